@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from attrs import frozen
 
@@ -42,6 +44,9 @@ class Settings:
     itself."""
     on_ending: Callable[[], None] = lambda: None
     """Called when a run starts to stop, for whatever reason. It must neither block nor raise."""
+    factory: partial[Any] | None = None
+    """Makes the same worker in a child process, for isolated handlers. Its arguments are
+    positional, and either module-level variables or picklable."""
 
     def __attrs_post_init__(self) -> None:
         """Check all ranges.
