@@ -17,23 +17,63 @@ def create_app() -> Flask:
 from __future__ import annotations
 
 import os
+import threading
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
-from weakref import ReferenceType, WeakKeyDictionary, ref
+from weakref import ReferenceType, WeakKeyDictionary, WeakSet, ref
 
 import click
+from attrs import evolve
 from flask import Flask, current_app, has_app_context
 from flask.cli import ScriptInfo
 
 from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
+from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.errors import ConfigurationError
-from buquet.store.location import url_of
+from buquet.store.location import OPTIONS, QUEUE_OPTIONS, url_of
+from buquet.testing import sandbox
 from buquet.worker import Worker
 
 CONFIG = "BUQUET_"
 """The prefix of configuration keys: the rest is the name of an option of `connect`."""
+
+
+class _Connection:
+    """The queue that an app's configuration names. Tests often change that after `init_app`."""
+
+    def __init__(self, app: Flask) -> None:
+        self.options = self._at_init = app.config.get_namespace(CONFIG)
+        self._was_testing = app.testing
+        self._queue = _connect(self.options)
+        self.attached: WeakSet[Queue] = WeakSet()
+        """The queues that have been set up for the app."""
+
+    def queue(self, app: Flask) -> Queue:
+        """Return the queue, which is a new one if the configuration has changed."""
+        keys = {name: CONFIG + name.upper() for name in (*OPTIONS, *QUEUE_OPTIONS)}
+        options = {name: app.config[key] for name, key in keys.items() if key in app.config}
+        is_real = not self._was_testing and all(
+            options.get(name) == self._at_init.get(name) for name in sandbox.PLACE
+        )
+        is_testing = app.testing or options.get("immediate") != self._at_init.get("immediate")
+        is_off_limits = is_real and is_testing and sandbox.is_test_run()
+        if is_off_limits or options.get("url") == "memory:":
+            options = sandbox.in_memory(options)
+        if options != self.options:
+            queue = _connect(options)
+            sandbox.copy_hooks(self._queue, queue)
+            self._queue.close()
+            self._queue, self.options = queue, options
+        return self._queue
+
+
+def _connect(options: dict[str, Any]) -> Queue:
+    try:
+        return connect(**options)
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{CONFIG}… in app.config: {error}") from None
 
 
 class Buquet(Registry):
@@ -48,7 +88,10 @@ class Buquet(Registry):
 
     def __init__(self, app: Flask | None = None) -> None:
         super().__init__()
-        self._queues: WeakKeyDictionary[Flask, Queue] = WeakKeyDictionary()
+        self._connections: WeakKeyDictionary[Flask, _Connection] = WeakKeyDictionary()
+        self._redirect = sandbox.Redirect()
+        self._lock = threading.RLock()
+        renew_lock_after_fork(self, threading.RLock)
         if app is not None:
             self.init_app(app)
 
@@ -63,17 +106,21 @@ class Buquet(Registry):
         """
         if "buquet" in app.extensions:
             raise ConfigurationError("init_app was called twice for this app. Call it once.")
-        try:
-            queue = connect(**app.config.get_namespace(CONFIG))
-        except ConfigurationError as error:
-            raise ConfigurationError(f"{CONFIG}… in app.config: {error}") from None
-        queue.hooks.contexts.append(partial(_context_of, ref(app)))
-        self.bind(queue)
-        self._queues[app] = queue
+        self._connections[app] = _Connection(app)
         app.extensions["buquet"] = self
         app.cli.add_command(_command)
-        if queue.immediate is not None:
-            self.worker(app)
+        self._queue_of(app)
+
+    def bind(self, queue: Queue, *, unless_bound: bool = False) -> None:
+        """Send the tasks of all its apps to a queue. In a test, this lasts until the test ends.
+
+        Args:
+            queue: the queue.
+            unless_bound: only tell it the tasks' defaults and schemas.
+        """
+        super().bind(queue)
+        if not unless_bound:
+            self._redirect.bind(queue)
 
     @property
     def queue(self) -> Queue:
@@ -86,9 +133,18 @@ class Buquet(Registry):
         return self._queue_of(_current_app())
 
     def _queue_of(self, app: Flask) -> Queue:
-        if app not in self._queues:
+        if app not in self._connections:
             raise ConfigurationError(f"App {app.name!r} has no queue. Call init_app(app) first.")
-        return self._queues[app]
+        connection = self._connections[app]
+        with self._lock:
+            queue = self._redirect.instead_of(connection.queue(app))
+            if queue not in connection.attached:
+                connection.attached.add(queue)
+                queue.hooks.contexts.append(partial(_context_of, ref(app)))
+                super().bind(queue)
+                if queue.immediate is not None:
+                    self.worker(app)
+        return queue
 
     def worker(self, app: Flask, **settings: Any) -> Worker:
         """Create a worker for an app. Each attempt runs in its own application context.
@@ -102,6 +158,7 @@ class Buquet(Registry):
         """
         worker = Worker(self._queue_of(app), self, **settings)
         worker.middleware(lambda _: app.app_context())
+        worker.settings = evolve(worker.settings, factory=partial(_worker_of, app))
         return worker
 
 
@@ -111,6 +168,10 @@ def __getattr__(name: str) -> Worker:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}", name=name)
     is_here = has_app_context()  # not so in the processes that a supervisor starts
     app = _current_app() if is_here else ScriptInfo(os.environ.get("FLASK_APP")).load_app()
+    return _worker_of(app)
+
+
+def _worker_of(app: Flask) -> Worker:
     made: Worker = app.extensions["buquet"].worker(app)
     return made
 

@@ -125,7 +125,7 @@ def test_hooks_have_an_application_context_too(buquet: Buquet) -> None:
 
 def test_a_queue_does_not_keep_its_app_alive(buquet: Buquet) -> None:
     app = make_app(buquet)
-    queue, there = buquet._queues[app], ref(app)
+    queue, there = buquet._queue_of(app), ref(app)
     task = queue.submit("paint", ttl_seconds=0)
     expired: list[str] = []
     queue.on_expired(lambda task: expired.append(task.id))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.apps import AppConfig
 
-from buquet.contrib.django.queues import queue_opened
+from buquet.contrib.django.queues import queue_opened, real_places
 from buquet.contrib.django.site import HAS_DJANGO_TASKS
 from buquet.contrib.django.worker import run_at_once
 
@@ -16,7 +16,8 @@ class BuquetConfig(AppConfig):  # type: ignore[misc]  # Django has no types
     label = "buquet"
 
     def ready(self) -> None:
-        """Have tasks run at once where the settings say `immediate`."""
+        """Prepare for the site's tests, and register the system checks."""
+        real_places()
         queue_opened.connect(run_at_once)
         if HAS_DJANGO_TASKS:
             # Django checks TASKS only in a process that has imported its tasks.

@@ -6,8 +6,11 @@ import os
 import sys
 import threading
 from collections.abc import Mapping
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 from django.conf import settings
 from django.core.signals import setting_changed
@@ -15,7 +18,9 @@ from django.dispatch import Signal
 
 from buquet.client.queue import Queue, connect
 from buquet.concurrency.fork import renew_lock_after_fork
-from buquet.store.location import url_of
+from buquet.errors import ConfigurationError
+from buquet.store.location import open_store, url_of
+from buquet.testing import sandbox
 
 DEFAULT_FILE = "queue.db"
 """Where the tasks are unless a setting says otherwise: a file in `BASE_DIR`."""
@@ -26,31 +31,85 @@ PREFIX = "django:"
 queue_opened = Signal()
 """Sent with each new `queue`."""
 
+redirect = sandbox.Redirect()
+
+_announced: WeakSet[Queue] = WeakSet()
 _opened: list[tuple[dict[str, Any], Queue]] = []
-_lock = threading.Lock()
-renew_lock_after_fork(sys.modules[__name__])
+_stand_ins: dict[Queue, Queue] = {}
+"""What tests use in place of the real queues."""
+_lock = threading.RLock()
+renew_lock_after_fork(sys.modules[__name__], threading.RLock)
 
 
 def open_queue(options: Mapping[str, Any]) -> Queue:
     """Return the queue that options of `connect` name. Nothing is sent or opened yet.
 
+    Tests get a queue in memory in place of a real one.
+
     Raises:
         ConfigurationError: as `connect` does.
     """
     with _lock:
-        for known, queue in _opened:
-            if known == options:
-                return queue
-        queue = connect(**{**_default_store(options), **options})
-        _opened.append((dict(options), queue))
-    queue_opened.send(None, queue=queue)
+        queue = _connect(options)
+        if sandbox.is_test_run() and _is_off_limits(queue):
+            queue = _stand_in(queue, options)
+        queue = redirect.instead_of(queue)
+        if queue not in _announced:
+            _announced.add(queue)
+            queue_opened.send(None, queue=queue)
     return queue
+
+
+def _connect(options: Mapping[str, Any]) -> Queue:
+    for known, queue in _opened:
+        if known == options:
+            return queue
+    queue = connect(**{**_default_store(options), **options})
+    _opened.append((dict(options), queue))
+    return queue
+
+
+@cache
+def real_places() -> list[dict[str, Any]]:
+    """Return where the site's stores are. Call it at startup, before a test changes settings."""
+    configured = [each.get("OPTIONS", {}) for each in getattr(settings, "TASKS", {}).values()]
+    places = [
+        {name: options[name] for name in sandbox.PLACE if name in options}
+        for options in [dict[str, Any](), *configured]
+        if isinstance(options, Mapping)
+    ]
+    return [_default_store(each) | each or {"url": os.environ.get("BUQUET_URL")} for each in places]
+
+
+@cache
+def _real_urls() -> set[str]:
+    urls = set()
+    for place in real_places():
+        with suppress(ConfigurationError):  # then nobody can write to it
+            urls.add(url_of(open_store(**place)))
+    return urls - {"memory:"}
+
+
+def _is_off_limits(queue: Queue) -> bool:
+    is_allowed = getattr(settings, "BUQUET_REAL_QUEUE_IN_TESTS", False)
+    return not is_allowed and url_of(queue.store) in _real_urls()
+
+
+def _stand_in(real: Queue, options: Mapping[str, Any]) -> Queue:
+    if real not in _stand_ins:
+        queue = connect(**sandbox.in_memory(options))
+        for other, known in _stand_ins.items():
+            if share_store(real, other):
+                queue = Queue(known.store, by=real.ledger.by, immediate=bool(real.immediate))
+        sandbox.copy_hooks(real, queue)
+        _stand_ins[real] = queue
+    return _stand_ins[real]
 
 
 def share_store(one: Queue, other: Queue) -> bool:
     """Return whether two queues have the same tasks, whatever else they were opened with."""
     place = url_of(one.store)
-    return one is other or (place != "memory:" and place == url_of(other.store))
+    return one.store is other.store or (place != "memory:" and place == url_of(other.store))
 
 
 def _default_store(options: Mapping[str, Any]) -> dict[str, Path]:
@@ -65,7 +124,10 @@ def _forget(*, setting: str, **_: Any) -> None:
         with _lock:
             for _options, queue in _opened:
                 queue.close()
+            for queue in _stand_ins.values():
+                queue.close()
             _opened.clear()
+            _stand_ins.clear()
 
 
 setting_changed.connect(_forget)

@@ -18,7 +18,7 @@ from buquet.client.schedule_sync import Declaration
 from buquet.client.submit import resolve, unique
 from buquet.client.submit.options import SubmitOptions
 from buquet.clock import EPOCH
-from buquet.contrib.django.queues import open_queue, share_store
+from buquet.contrib.django.queues import open_queue, redirect, share_store
 from buquet.core import keys, payload
 from buquet.errors import ConfigurationError, InvalidOptions
 
@@ -95,8 +95,19 @@ class SiteRegistry(Registry):
         """
         queue = get_queue()
         if queue is not self._queue:
-            self.bind(queue)
+            super().bind(queue)
         return queue
+
+    def bind(self, queue: Queue, *, unless_bound: bool = False) -> None:
+        """Send all tasks of the site to a queue. In a test, this lasts until the test ends.
+
+        Args:
+            queue: the queue.
+            unless_bound: only tell it the tasks' defaults and schemas.
+        """
+        super().bind(queue)
+        if not unless_bound:
+            redirect.bind(queue)
 
 
 tasks = SiteRegistry()

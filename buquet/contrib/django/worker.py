@@ -9,9 +9,11 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Collection, Iterator
+from functools import partial
 from typing import Any
 
 import django
+from attrs import evolve
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.template.autoreload import reset_loaders
@@ -44,7 +46,14 @@ def make_worker(
             setting is out of range.
     """
     _log_once()
-    return _worker_of(get_queue(alias), queue_names, **settings)
+    worker = _worker_of(get_queue(alias), queue_names, **settings)
+    worker.settings = evolve(worker.settings, factory=partial(_set_up_worker, alias, queue_names))
+    return worker
+
+
+def _set_up_worker(alias: str, queue_names: Collection[str] | None) -> Worker:
+    django.setup()
+    return make_worker(alias, queue_names)
 
 
 def _log_once() -> None:
@@ -111,8 +120,7 @@ def __getattr__(name: str) -> Worker:
             "directory that contains manage.py, with DJANGO_SETTINGS_MODULE=mysite.settings in "
             "the environment."
         ) from error
-    django.setup()
     queue_names = os.environ.get("BUQUET_QUEUE_NAMES")
-    return make_worker(
+    return _set_up_worker(
         os.environ.get("BUQUET_BACKEND", DEFAULT), queue_names.split(",") if queue_names else None
     )

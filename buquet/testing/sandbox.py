@@ -1,0 +1,122 @@
+"""Keeps the tests of a Django or Flask site away from its real queue, and from each other."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from types import FrameType
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from attrs import define, evolve, field
+
+from buquet.client.queue import Queue
+from buquet.store import MemoryStore
+from buquet.store.location import S3_OPTIONS
+
+PLACE = ("url", "bucket", "prefix", "path")
+"""The options of `connect` that say where a store is."""
+
+_RUNNERS = ("_pytest.", "unittest.suite", "django.test.runner")
+
+
+@define(eq=False)
+class Sandbox:
+    """What lasts for one test."""
+
+    queue: Queue | None = None
+    """The fixture `buquet_queue`, if the test uses it."""
+    bound: dict[Redirect, Queue] = field(factory=dict)
+    emptied: set[MemoryStore] = field(factory=set)
+
+
+_of_pytest: list[Sandbox] = []
+_of_unittest: WeakKeyDictionary[object, Sandbox] = WeakKeyDictionary()
+_lock = threading.Lock()
+
+
+class Redirect:
+    """Decides whether a site uses the queue that its settings name, or another."""
+
+    def __init__(self) -> None:
+        self._bound: Queue | None = None
+
+    def bind(self, queue: Queue) -> None:
+        """Use this queue until the end of the current test; outside of one, from now on."""
+        if sandbox := _current():
+            sandbox.bound[self] = queue
+        else:
+            self._bound = queue
+
+    def instead_of(self, configured: Queue) -> Queue:
+        """Return the queue to use. One in memory is emptied when a test first asks for it."""
+        queue, sandbox = self._bound or configured, _current()
+        if sandbox is None:
+            return queue
+        if self in sandbox.bound:
+            return sandbox.bound[self]
+        if sandbox.queue and not (queue.immediate and isinstance(queue.store, MemoryStore)):
+            return sandbox.queue
+        with _lock:
+            if isinstance(queue.store, MemoryStore) and queue.store not in sandbox.emptied:
+                sandbox.emptied.add(queue.store)
+                # In place, so that the workers and hooks of a test class stay attached.
+                while page := queue.store.list(""):
+                    queue.store.delete(each.key for each in page)
+        return queue
+
+
+@contextmanager
+def one_test(queue: Queue | None = None) -> Iterator[None]:
+    """Mark the duration of a pytest test, or of the queue that it asks for."""
+    _of_pytest.append(evolve(_current() or Sandbox(), queue=queue))
+    try:
+        yield
+    finally:
+        _of_pytest.pop()
+
+
+def is_test_run() -> bool:
+    """Return whether pytest, unittest or `manage.py test` is running, even between tests."""
+    return bool(_of_pytest) or any(_module(each).startswith(_RUNNERS) for each in _main_stack())
+
+
+def in_memory(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return options of `connect` with their store replaced by one in memory."""
+    kept = {name: each for name, each in options.items() if name not in (*PLACE, *S3_OPTIONS)}
+    return {**kept, "url": "memory:"}
+
+
+def copy_hooks(source: Queue, target: Queue) -> None:
+    """Give a queue the hooks and middleware of the one that it replaces."""
+    target.hooks.expired += source.hooks.expired
+    target.intake.middleware += source.intake.middleware
+
+
+def _current() -> Sandbox | None:
+    if _of_pytest:
+        return _of_pytest[-1]
+    for frame in _main_stack():
+        if _module(frame) == "unittest.case" and frame.f_code.co_name in ("run", "debug"):
+            return _of_unittest.setdefault(frame.f_locals["self"], Sandbox())
+    return None
+
+
+def _main_stack() -> Iterator[FrameType]:
+    """Yield the frames of the main thread, where a test runs while other threads serve it.
+
+    Neither unittest nor Django tells a library that a test is running. Indirect signs, such as
+    `mail.outbox`, also occur on staging sites, whose tasks would then be lost.
+    """
+    if "unittest" not in sys.modules and "pytest" not in sys.modules:
+        return
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)  # noqa: SLF001 -- documented
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
