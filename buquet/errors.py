@@ -165,6 +165,16 @@ class CannotExpire(InvalidTransition):
     verb = "marked expired"
 
 
+class CannotRunNow(InvalidTransition):
+    """Raised by `run_now` on a task that is not pending, or waits for dependencies."""
+
+    verb = "run now"
+
+
+class HandlerOutdated(BuquetError):
+    """Raised in an attempt if the task needs newer code than this worker has."""
+
+
 class CannotArchive(InvalidTransition):
     """Raised by `archive` on a task that has not ended."""
 

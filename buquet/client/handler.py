@@ -60,6 +60,8 @@ class HandlerOptions(SubmitOptions, total=False):
     """How many tasks of the type a process runs at a time."""
     rate: str | None
     """How many of them a process starts per unit of time: `5/s`, `10/m`, `100/h`, `1000/d`."""
+    isolate: bool
+    """Whether attempts run in a child process, which can be killed."""
     retry_on: Errors
     """Retry an attempt only if it raised one of these. Other exceptions fail the task at once."""
     give_up_on: Errors
@@ -89,6 +91,10 @@ class Handler:
     """See `HandlerOptions`."""
     takes_arguments: bool = False
     """Whether the input is an object with the function's arguments by name."""
+    functions: Callable[[str], Handler | None] | None = field(default=None, repr=False)
+    """For a Django queue: finds the handler of one of its functions, by `Task.name`."""
+    arguments_of: Callable[[Any], Mapping[str, Any]] | None = field(default=None, repr=False)
+    """For a Django function: returns the arguments that an input stands for, by name."""
 
     def __attrs_post_init__(self) -> None:
         """Refuse what would otherwise fail only in a worker."""

@@ -54,7 +54,9 @@ class Standing(Enum):
     """It may belong to a commit in progress: to be left alone, unless it is old."""
 
 
-def new_batch(batch_id: str, task_type: str, priority: int = 0, *tasks: Task) -> Batch:
+def new_batch(
+    batch_id: str, task_type: str, priority: int = 0, *tasks: Task, labels: str = ""
+) -> Batch:
     """Return a batch in the current format. Its entry has yet to be placed."""
     return Batch(
         id=batch_id,
@@ -63,6 +65,7 @@ def new_batch(batch_id: str, task_type: str, priority: int = 0, *tasks: Task) ->
         tasks=tasks,
         requires=(FLAT_KEYS,),
         due=0,
+        labels=labels,
     )
 
 

@@ -13,6 +13,9 @@ newest sorts first. A generation is a counter and the random digits of its write
 of a batch has `first` there: only its submitter writes it. The shard is the first digit of the
 batch id, and `micros` is the due time within the minute, so each shard lists oldest first.
 
+Labels may follow the task type: `,f=` a Django function, `,l=` the key of a shared limit, and `,w`
+while all its tasks wait for dependencies.
+
 Batches of formats 1 and 2 keep their keys:
 
     ready/{minute}/{batch_id}/{generation}/{priority}/{count}/{expires}/{task_type}
@@ -44,6 +47,12 @@ PAYLOADS = "payloads/"
 FLAT_PAYLOAD = "v3-"
 """Starts the mark of a payload of format 3. Its key is one that older versions leave alone: they
 can't find a batch that has no object yet, and would prune its payloads as orphans."""
+
+WAITING = ",w"
+"""The last label of an entry whose tasks all wait for dependencies."""
+
+LONGEST_NAMES = 140
+"""How long a type and a function may be together in a key, whose last part may have 255 bytes."""
 
 MICROS_PER_MINUTE = 60_000_000
 
@@ -129,6 +138,26 @@ class Entry:
         return self.position[0]
 
     @property
+    def function(self) -> str:
+        """The Django function of its tasks, if the key tells."""
+        return self.labels and self.labels.partition(",f=")[2].partition(",")[0]
+
+    @property
+    def name(self) -> str:
+        """What views call its tasks: their Django function, or else their type."""
+        return self.function or self.task_type
+
+    @property
+    def limit(self) -> str:
+        """The key of the shared limit of its tasks, if their producer knew it."""
+        return self.labels and self.labels.partition(",l=")[2].partition(",")[0]
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether all its tasks wait for dependencies."""
+        return self.labels.endswith(WAITING)
+
+    @property
     def is_first(self) -> bool:
         """Whether its body holds the new batch. All other entries are empty."""
         return self.generation == 0
@@ -150,6 +179,12 @@ class EndedKey:
     def key(self) -> str:
         """The key that says so."""
         return f"{ENDED}{self.status}/{_LAST_MINUTE - self.minute:010d}/{self.batch_id}"
+
+
+def labels(task_type: str, function: str, limit: str) -> str:
+    """Return the labels of a new batch. They are hints, so one that does not fit is left out."""
+    fits = _TASK_TYPE.fullmatch(function) and len(task_type + function) <= LONGEST_NAMES
+    return (f",f={function}" if fits else "") + (f",l={limit}" if limit else "")
 
 
 def parse_entry(key: str) -> Entry | None:

@@ -32,6 +32,20 @@ LONGEST_WAIT = 366 * 86400
 TASK_NUMBERS = 0x10000
 """How many tasks a batch can hold: the last 16 bits of an id number them."""
 
+DJANGO = "django:"
+"""Starts the task types of `django.tasks`. All functions of a Django queue share one type."""
+
+
+def function_of(task_type: str, input: Any) -> str:
+    """Return the path of the Django function that an input calls; empty for other tasks."""
+    path = input.get("task") if task_type.startswith(DJANGO) and isinstance(input, dict) else ""
+    return path if isinstance(path, str) and len(path) <= 500 and path.isprintable() else ""
+
+
+def kind_of(task_type: str, function: str) -> str:
+    """Return what selects a handler: the task type, and the Django function if there is one."""
+    return f"{task_type} {function}" if function else task_type
+
 
 class TaskStatus(StrEnum):
     """Where a task is in its life."""
@@ -145,6 +159,8 @@ class Task:
 
     id: str
     task_type: str
+    function: str = field(default="", repr=False)
+    """The path of its Django function, if it has one. Version 0.1 did not store it: use `name`."""
     input: Any = field(default=None, repr=False)
     """The handler's input: any JSON value."""
     status: TaskStatus = TaskStatus.PENDING
@@ -187,6 +203,8 @@ class Task:
     retry_count: int = 0
     lost_count: int = 0
     """How often a worker died, or lost touch with the store, while it had the task."""
+    deferred_since: datetime | None = _when()
+    """Since when it has waited for a worker with newer code."""
     reschedule_count: int = 0
     max_reschedules: int | None = None
     """How often a handler may reschedule it; None for no limit."""
@@ -215,6 +233,25 @@ class Task:
     def batch_id(self) -> str:
         """The id of the batch that holds it."""
         return self.id[:-4] + "0000"
+
+    @property
+    def name(self) -> str:
+        """What views call it: the path of its Django function, or else its type."""
+        return self.kind.partition(" ")[2] or self.task_type
+
+    @property
+    def kind(self) -> str:
+        """Its type and Django function in one string, by which a worker finds its handler."""
+        if not self.task_type.startswith(DJANGO):
+            return self.task_type
+        function = function_of(self.task_type, vars(self).get("input")) or self.function
+        return kind_of(self.task_type, function)
+
+    @property
+    def expiry_reason(self) -> str:
+        """Why it did not start by its deadline; empty if it has not expired, or nobody knows."""
+        details = next((each.details for each in self.history if each.event == "expired"), {})
+        return str(details.get("cause") or details.get("reason") or "")
 
     @property
     def shard(self) -> str:
@@ -274,7 +311,8 @@ class Task:
 
     def to_dict(self) -> dict[str, Any]:
         """Return all fields as JSON values, times as RFC 3339."""
-        return json_values(self)
+        derived = {"name": self.name, "expiry_reason": self.expiry_reason}
+        return json_values(self, "function") | derived
 
     def __getstate__(self) -> dict[str, Any]:
         """Read the payloads for a pickle or copy, which can't take the store along."""
@@ -383,7 +421,7 @@ class Batch:
     expires: int | None = None
     """The earliest deadline among these, in epoch seconds."""
     labels: str = ""
-    """Optional fields of its entry's key, which a newer version may have set."""
+    """Optional fields of its entry's key: see `keys.labels`."""
 
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
@@ -391,6 +429,11 @@ class Batch:
     def unfinished(self) -> tuple[Task, ...]:
         """The tasks that have not ended."""
         return tuple([task for task in self.tasks if not task.status.is_final])
+
+    @property
+    def name(self) -> str:
+        """The name of its next task, or of its last one if all have ended."""
+        return next((task.name for task in self.unfinished or self.tasks[-1:]), self.task_type)
 
     @property
     def active(self) -> tuple[Task, ...]:
@@ -411,7 +454,7 @@ _Value = TypeVar("_Value", Task, Batch)
 def changed(value: _Value, **changes: Any) -> _Value:
     """Return a copy of a task or a batch with other values in some fields.
 
-    `attrs.evolve` checks all 33 fields of a task again, and takes five times as long: too long for
+    `attrs.evolve` checks all fields of a task again, and takes five times as long: too long for
     what each write does to a hundred tasks.
     """
     state = vars(value) | changes

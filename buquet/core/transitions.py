@@ -14,12 +14,13 @@ from typing import Any
 from attrs import Attribute, Factory, field, frozen
 
 from buquet.core import durations, index
-from buquet.core.model import Batch, Revision, Task, TaskStatus, changed, rfc3339
+from buquet.core.model import Batch, Revision, Task, TaskStatus, changed, function_of, rfc3339
 from buquet.errors import (
     CannotArchive,
     CannotCancel,
     CannotExpire,
     CannotReplay,
+    CannotRunNow,
     InvalidOptions,
     InvalidTransition,
 )
@@ -35,8 +36,9 @@ _NO_ERROR: Mapping[str, Any] = {"last_error": None, "last_traceback": None}
 ALLOWED: Mapping[str, frozenset[TaskStatus]] = {
     "claim": frozenset({TaskStatus.PENDING}),
     "replace": frozenset({TaskStatus.PENDING}),
+    "run now": frozenset({TaskStatus.PENDING}),
     **dict.fromkeys(
-        ("complete", "fail", "retry", "reschedule", "release", "recover", "give in"),
+        ("complete", "fail", "retry", "reschedule", "release", "defer", "recover", "give in"),
         frozenset({TaskStatus.RUNNING}),
     ),
     "expire": frozenset({TaskStatus.PENDING, TaskStatus.RUNNING}),
@@ -80,6 +82,9 @@ Transition = Callable[[Task, Facts], Task]
 
 LEAST_RESCHEDULE = timedelta(seconds=1)
 """The shortest time by which a task can be rescheduled."""
+
+DEFERRED_FOR = timedelta(hours=1)
+"""How long a task waits for a worker with newer code, before it fails."""
 
 
 def create(task: Task, facts: Facts) -> Task:
@@ -167,6 +172,35 @@ def release(task: Task, facts: Facts, *, delay: timedelta = timedelta(0)) -> Tas
     return _put_off(changed(task, attempt=task.attempt - 1), facts, "released", due, {})
 
 
+def defer(task: Task, facts: Facts, *, error: str) -> Task:
+    """Leave a task to a worker with newer code, for a bounded time. The attempt does not count."""
+    _check(task, "defer")
+    since = task.deferred_since or facts.now
+    if facts.now - since >= DEFERRED_FOR:
+        return fail(task, facts, error=f"{error} No worker could run it for an hour.")
+    seconds = min(max((facts.now - since).total_seconds() / 4, 2), 60) * (1 - facts.chance / 2)
+    due = facts.now + timedelta(seconds=seconds)
+    if task.expires_at is not None:  # the pause must not be what expires it
+        due = min(due, facts.now + max((task.expires_at - facts.now) / 2, LEAST_RESCHEDULE))
+    text = f"Waiting for a worker with newer code: {error}"
+    again = changed(
+        task, attempt=task.attempt - 1, deferred_since=since, last_error=text, last_traceback=None
+    )
+    return _put_off(again, facts, "deferred", due, {"error": error})
+
+
+def run_now(task: Task, facts: Facts) -> Task:
+    """Make a scheduled or retrying task due at once. Its deadline stays.
+
+    Raises:
+        CannotRunNow: if it is not pending.
+    """
+    _check(task, "run now", CannotRunNow)
+    if task.available_at <= facts.now:
+        return task
+    return _become(task, facts, "brought forward", available_at=facts.now)
+
+
 def recover(task: Task, facts: Facts) -> Task:
     """Recover a task from a worker whose lease has lapsed. The attempt is used up."""
     _check(task, "recover")
@@ -183,10 +217,10 @@ def give_in(task: Task, facts: Facts) -> Task:
     return _cancelled(task, facts)
 
 
-def expire(task: Task, facts: Facts, *, reason: str = "") -> Task:
-    """End a task that did not start by its deadline."""
+def expire(task: Task, facts: Facts, *, reason: str = "", cause: str = "") -> Task:
+    """End a task that did not start by its deadline. The cause is a short form of the reason."""
     _check(task, "expire")
-    details = _times(expired_at=facts.now) | _reason(reason)
+    details = _times(expired_at=facts.now) | _reason(reason) | ({"cause": cause} if cause else {})
     return _become(task, facts, "expired", TaskStatus.EXPIRED, details, expired_at=facts.now)
 
 
@@ -194,6 +228,7 @@ def replace(task: Task, facts: Facts, *, input: Any, **terms: Any) -> Task:
     """Replace a pending task's input and options, such as times, as if it were new."""
     _check(task, "replace")
     details = {"available_at": rfc3339(terms["available_at"])}
+    terms["function"] = function_of(task.task_type, input)
     return _become(task, facts, "replaced", details=details, input=input, **_AS_NEW, **terms)
 
 
@@ -262,6 +297,7 @@ _AS_NEW: Mapping[str, Any] = {
     **dict.fromkeys(("started_at", "completed_at", "cancelled_at", "cancelled_by")),
     **dict.fromkeys(("attempt", "retry_count", "lost_count", "reschedule_count"), 0),
     "worker_id": None,
+    "deferred_since": None,
     "cancel_requested": False,
 }
 """What a replay resets, and a replacement."""
@@ -324,7 +360,10 @@ def _put_off(
         return _cancelled(task, facts)
     if task.is_expired_at(due):
         reason = f"it could begin again at {rfc3339(due)}, not before its deadline"
-        return expire(task, facts, reason=reason)
+        cause = {"deferred": "no worker", "released": "backlog"}.get(event, "retry too late")
+        return expire(task, facts, reason=reason, cause=cause)
+    if task.deferred_since and event not in ("deferred", "released"):
+        task = changed(task, deferred_since=None)
     details = {**details, **_times(available_at=due if due > facts.now else None)}
     return _become(task, facts, event, TaskStatus.PENDING, details, available_at=due)
 

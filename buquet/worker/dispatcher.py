@@ -119,7 +119,7 @@ class Dispatcher:
 
     def _begin_read(self, candidate: Candidate) -> Candidate:
         state, table = self.state, self.state.table
-        table.line.advance(candidate, min(candidate.count, state.threads), state.room.get)
+        table.line.advance(candidate, min(candidate.count, state.threads), state.room_for)
         table.take(candidate)
         if table.lanes[candidate.lane].reads_left == 0:
             self.timer.wake()
@@ -130,13 +130,13 @@ class Dispatcher:
 
     def take_alike(self, first: Candidate) -> list[Candidate]:
         """Take more single tasks of the same short type, to be claimed together with one."""
-        task_type, found = first.entry.task_type, list[Candidate]()
-        if first.count > 1 or task_type in self._registry.limits:
+        kind, found = first.kind, list[Candidate]()
+        if first.count > 1 or kind in self._registry.limits:
             return found
         with self._changed:
-            most = min(planner.prefetch(self.state, task_type), CLAIMED_TOGETHER) - 1
+            most = min(planner.prefetch(self.state, kind), CLAIMED_TOGETHER) - 1
             while len(found) < most and (best := self.state.first()):
-                if (best.entry.task_type, best.count, best.needs_thread) != (task_type, 1, False):
+                if (best.kind, best.count, best.needs_thread) != (kind, 1, False):
                     break
                 found.append(self._begin_read(best))
             self.state.promised += len(found)
@@ -199,10 +199,11 @@ class Dispatcher:
             if first and first is not row and not first.is_void:
                 return ()
             chosen = planner.to_claim(state, tasks, now)
-            if limit := self._registry.limits.get(tasks[0].task_type):
-                chosen = chosen[: limit.take(len(chosen), ending=len(ending))]
+            if limit := self._registry.limits.get(tasks[0].kind):
+                ends = sum(each.kind == tasks[0].kind for each in ending)
+                chosen = chosen[: limit.take(len(chosen), ending=ends)]
             if first:
-                state.table.line.advance(first, len(chosen), state.room.get)
+                state.table.line.advance(first, len(chosen), state.room_for)
             if row and len(chosen) == row.entry.count:
                 row.is_taken = True
             if chosen and must_be_alone(chosen[0]):
@@ -212,7 +213,7 @@ class Dispatcher:
 
     def assign(self, chosen: Sequence[Task], claims: Sequence[Claim]) -> Sequence[Claim]:
         """Queue the claims made of the chosen tasks. Return them if the worker is stopping."""
-        if chosen and (limit := self._registry.limits.get(chosen[0].task_type)):
+        if chosen and (limit := self._registry.limits.get(chosen[0].kind)):
             limit.refund(len(chosen) - len(claims))
         with self._changed:
             self._writing.remove(threading.current_thread())
@@ -227,11 +228,12 @@ class Dispatcher:
             self._wake_one()
             return ()
 
-    def end_claims(self, task_type: str, count: int) -> None:
-        """Note that claims have ended: the limit of their type may permit more."""
-        if limit := self._registry.limits.get(task_type):
-            limit.end(count)
-            self.timer.wake()
+    def end_claims(self, claims: Sequence[Claim]) -> None:
+        """Note that claims have ended: their limits may permit more."""
+        for claim in claims:
+            if limit := self._registry.limits.get(claim.kind):
+                limit.end(1)
+                self.timer.wake()
 
     def done(self, task: Task) -> None:
         """Note that an attempt is over, or will not be made."""
@@ -278,10 +280,10 @@ def _new_state(ledger: Ledger, settings: Settings, registry: HandlerRegistry) ->
 
     def cost(candidate: Candidate) -> tuple[float, float]:
         # A second for a type that has not run yet, and something for the requests of a batch.
-        task_type = candidate.entry.task_type
-        seconds = registry.durations.get(task_type, 1.0)
+        kind = candidate.kind
+        seconds = registry.durations.get(kind, 1.0)
         seconds += (0.1 if is_remote else 0.01) / candidate.count
-        limit = registry.limits.get(task_type)
+        limit = registry.limits.get(kind)
         return seconds / settings.threads, limit.spacing(seconds) if limit else 0.0
 
     table = Table(Line(salt=int(ledger.digits(8), 16)), cost)

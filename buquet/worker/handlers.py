@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Collection
 
@@ -10,10 +11,12 @@ from attrs import define, field
 from buquet.client.handler import Handler
 from buquet.client.naming import aliases
 from buquet.clock import Clock
-from buquet.core.model import EVERYTHING
+from buquet.core.model import EVERYTHING, Task
 from buquet.errors import ConfigurationError
 from buquet.worker.jobs import Candidate, Claim
-from buquet.worker.limits import Limit
+from buquet.worker.limits import LocalLimit
+
+logger = logging.getLogger(__name__)
 
 
 @define
@@ -23,11 +26,16 @@ class HandlerRegistry:
     handlers: dict[str, Handler] = field(factory=dict)
     """By their task types, and by the aliases of these."""
     _aliases: set[str] = field(factory=set, init=False)
-    limits: dict[str, Limit] = field(factory=dict)
+    limits: dict[str, LocalLimit] = field(factory=dict)
+    """By the kinds of tasks, as `Task.kind` has them."""
+    _functions: dict[str, Handler] = field(factory=dict, init=False)
+    """The handlers of the Django functions that have come up, by kind."""
+    _limit_of: dict[Handler, LocalLimit] = field(factory=dict, init=False)
+    clock: Clock | None = None
     paused: Collection[str] = ()
     """The paused task types; `*` stands for all. Each heartbeat updates them."""
     durations: dict[str, float] = field(factory=dict, init=False)
-    """How many seconds the attempts of each type have taken lately."""
+    """How many seconds the attempts of each kind have taken lately."""
 
     def add(self, handler: Handler, clock: Clock) -> None:
         """Register a handler.
@@ -35,16 +43,20 @@ class HandlerRegistry:
         Raises:
             ConfigurationError: if the type already has a handler.
         """
-        known = self.handlers.get(handler.task_type)
-        if known is not None and known.task_type == handler.task_type:
-            raise ConfigurationError(
-                f"Task type {handler.task_type!r} already has a handler: {known.name}. "
-                "Give this one another name."
-            )
-        self._drop_alias(handler.task_type)
-        self.handlers[handler.task_type] = handler
-        if handler.concurrency is not None or handler.rate is not None:
-            self.limits[handler.task_type] = Limit(clock, handler.concurrency, handler.rate)
+        names = _declared_names(handler)
+        for name in names:
+            known = self.handlers.get(name)
+            if known is not None and name in _declared_names(known):
+                raise ConfigurationError(
+                    f"Task type {name!r} already has a handler: {known.name}. "
+                    "Give this one another name."
+                )
+        self.clock, limit = clock, _local_limit(handler, clock)
+        for name in names:
+            self._drop_alias(name)
+            self.handlers[name] = handler
+            if limit:
+                self.limits[name] = limit
         for alias in aliases(handler.function, handler.task_type):
             if alias in self._aliases:  # it could mean either function
                 self._drop_alias(alias)
@@ -55,7 +67,7 @@ class HandlerRegistry:
                     self.limits[alias] = self.limits[handler.task_type]
 
     def _drop_alias(self, name: str) -> None:
-        if name in self.handlers and self.handlers[name].task_type != name:
+        if name in self.handlers and name not in _declared_names(self.handlers[name]):
             del self.handlers[name]
             self.limits.pop(name, None)
 
@@ -73,15 +85,43 @@ class HandlerRegistry:
                 )
         chosen = {self.handlers[name] for name in task_types}
         return HandlerRegistry(
-            {name: each for name, each in self.handlers.items() if each in chosen}, self.limits
+            {name: each for name, each in self.handlers.items() if each in chosen},
+            self.limits,
+            self.clock,
         )
 
-    def is_paused(self, task_type: str) -> bool:
-        """Return whether a type is paused."""
-        declared = self.handlers[task_type].task_type if task_type in self.handlers else task_type
-        return bool(self.paused) and (
-            task_type in self.paused or declared in self.paused or EVERYTHING in self.paused
-        )
+    def handler_of(self, task: Task) -> Handler:
+        """Return the handler of a task whose type this worker serves."""
+        return self.find(task.kind) or self.handlers[task.task_type]
+
+    def find(self, kind: str) -> Handler | None:
+        """Return the handler of a kind. The first time, that may import a Django function."""
+        if found := self.known(kind):
+            return found
+        task_type, _, function = kind.partition(" ")
+        of_type = self.handlers.get(task_type)
+        if of_type is None:
+            return None
+        try:
+            found = of_type.functions(function) if of_type.functions else None
+        except (Exception, SystemExit):  # the attempt runs into the same error, and stores it
+            logger.debug("Could not import %s.", function, exc_info=True)
+        if found and self.clock and (limit := _local_limit(found, self.clock)):
+            self.limits[kind] = self._limit_of.setdefault(found, limit)  # aliases share it
+        elif task_type in self.limits:
+            self.limits[kind] = self.limits[task_type]
+        return self._functions.setdefault(kind, found) if found else of_type
+
+    def known(self, kind: str) -> Handler | None:
+        """Return the handler of a kind if it has been found, without running user code."""
+        return self.handlers.get(kind) or self._functions.get(kind)
+
+    def is_paused(self, kind: str) -> bool:
+        """Return whether a type or a Django function is paused."""
+        if not self.paused:
+            return False
+        declared = self.handlers[kind].task_type if kind in self.handlers else kind
+        return any(name in self.paused for name in (*kind.split(" "), declared, EVERYTHING))
 
     def serves(self, task_type: str) -> bool:
         """Return whether there is a handler for a type, and it is not paused."""
@@ -93,17 +133,18 @@ class HandlerRegistry:
         return frozenset(filter(self.serves, types)) if self.paused else types
 
     def room(self, reading: Collection[Candidate], ending: Collection[Claim]) -> dict[str, float]:
-        """Return how many more tasks of each served type its limit allows.
+        """Return how many more tasks of each served kind its limit allows.
 
         Args:
             reading: batches that are being read. Each will need room for one.
             ending: claims that end with the next write.
         """
         room = dict.fromkeys(self.served(), math.inf)
-        for name in room.keys() & self.limits.keys():
-            ends = sum(each.task.task_type == name for each in ending)
-            reads = sum(each.entry.task_type == name for each in reading)
-            room[name] = max(self.limits[name].room(ending=ends) - reads, 0)
+        for kind, limit in tuple(self.limits.items()):
+            if kind.partition(" ")[0] in room:
+                ends = sum(each.kind == kind for each in ending)
+                reads = sum(each.kind == kind for each in reading)
+                room[kind] = max(limit.room(ending=ends) - reads, 0)
         return room
 
     def opens_in(self) -> float:
@@ -111,7 +152,17 @@ class HandlerRegistry:
         waits = (limit.opens_in() for limit in tuple(self.limits.values()))
         return min((wait for wait in waits if wait > 0), default=math.inf)
 
-    def note_duration(self, task_type: str, seconds: float) -> None:
+    def note_duration(self, kind: str, seconds: float) -> None:
         """Record how long an attempt took. The mean favours recent ones."""
-        mean = self.durations.get(task_type, seconds)
-        self.durations[task_type] = mean + 0.2 * (seconds - mean)
+        mean = self.durations.get(kind, seconds)
+        self.durations[kind] = mean + 0.2 * (seconds - mean)
+
+
+def _declared_names(handler: Handler) -> tuple[str, ...]:
+    return (handler.task_type, *handler.options.get("aliases", ()))
+
+
+def _local_limit(handler: Handler, clock: Clock) -> LocalLimit | None:
+    if handler.concurrency is None and handler.rate is None:
+        return None
+    return LocalLimit(clock, handler.concurrency, handler.rate)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from datetime import datetime, timedelta
 
-from attrs import define, field, frozen
+from attrs import Factory, define, field, frozen
 
 from buquet.core import index, transitions
 from buquet.core.keys import Entry
-from buquet.core.model import Batch, Progress, Task, TaskStatus
+from buquet.core.model import Batch, Progress, Task, TaskStatus, kind_of
 from buquet.core.transitions import Transition
 from buquet.ledger.reader import Loaded
 
@@ -47,6 +47,8 @@ class Claim:
     lease_lost: bool = False
     progress: Progress | None = None
     """The last progress that its handler has reported."""
+    kind: str = Factory(lambda self: self.task.kind, takes_self=True)
+    """As at the claim. A task of version 0.1 shows its function only once its input is read."""
 
     @property
     def patience(self) -> float:
@@ -91,6 +93,8 @@ class Candidate:
     count: int
     not_before: float
     """When its batch is next worth a read."""
+    kind: str
+    """That of its next task."""
     polled_at: float = 0.0
     """When a poll found it."""
     is_unread: bool = True
@@ -110,7 +114,8 @@ class Candidate:
     def listed(cls, entry: Entry, modified: datetime) -> Candidate:
         """Make a candidate of an entry alone."""
         deadline, due = math.inf if entry.expires is None else entry.expires, entry.due
-        return cls(entry, modified, due, deadline, max(entry.count, 1), due)
+        kind = kind_of(entry.task_type, entry.function)
+        return cls(entry, modified, due, deadline, max(entry.count, 1), due, kind)
 
     @classmethod
     def of(cls, batch: Batch, now: datetime) -> Candidate:
@@ -127,6 +132,7 @@ class Candidate:
             deadline=min(deadlines).timestamp() if deadlines else math.inf,
             count=max(len(pending), 1),
             not_before=due if pending else math.inf,
+            kind=pending[0].kind if pending else entry.task_type,
             is_unread=False,
             is_own=True,
             is_taken=not pending,

@@ -9,7 +9,7 @@ from buquet.client.rate import Rate
 from buquet.clock import Clock
 
 
-class Limit:
+class LocalLimit:
     """The limits of one task type within this process.
 
     Claims count, not only running tasks, so no task is claimed that can't start. The rate is a

@@ -112,9 +112,10 @@ class Poller:
         if now < state.scans.polled_at - LARGEST_CORRECTION.total_seconds():
             state.scans.polled_at, state.won = now - state.poll_max, (now, "", 0)
             state.scans.looked_back_at, state.roster_read = 0, (now, 0)
-        if served - state.table.served:
+        paused = frozenset(self._registry.paused)
+        if served - state.table.served or state.table.paused - paused:
             state.scans.looked_back_at = 0
-        state.table.served = served
+        state.table.served, state.table.paused = served, paused
 
     def _is_done(self) -> bool:
         """Return whether a burst is over: a poll between two idle moments has found nothing."""

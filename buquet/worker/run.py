@@ -125,6 +125,7 @@ class Run(Forkable):
             watchdog=self.watchdog,
             on_error=hooks.error,
             middleware=hooks.middleware,
+            defers=self.has_pool,
         )
         self.threads = Threads(clock, self.timer)
         self._events = Events(settings.id, queue, hooks, self.heartbeat, burst or not self.has_pool)

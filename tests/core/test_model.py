@@ -197,7 +197,8 @@ def test_a_dict_of_a_task_has_all_its_fields_as_json() -> None:
     shown = make_any(TaskStatus.EXPIRED, ttl=1, input={"a": [1]}).to_dict()
 
     hidden = {"extra"}
-    assert set(shown) == {name for name in Task.__annotations__ if name not in hidden}
+    stored = Task.__annotations__.keys() - {*hidden, "function"}
+    assert set(shown) == stored | {"name", "expiry_reason"}
     assert shown["status"] == "expired"
     assert shown["expired_at"] == "2026-01-01T12:00:01.000000Z"
     assert shown["history"][1]["event"] == "expired"

@@ -25,6 +25,7 @@ from buquet.core import transitions
 from buquet.core.batch import Commit
 from buquet.core.model import Task, rfc3339
 from buquet.core.transitions import KEPT_REVISIONS, Facts
+from buquet.errors import CannotRunNow
 from buquet.testing.clock import START
 from tests.core.making import (
     claimed,
@@ -49,6 +50,8 @@ TRANSITIONS: dict[str, tuple[Transition, set[TaskStatus], type[InvalidTransition
     "retry": (partial(transitions.retry, error="e"), {R}, InvalidTransition),
     "reschedule": (partial(transitions.reschedule, delay=timedelta(1)), {R}, InvalidTransition),
     "release": (transitions.release, {R}, InvalidTransition),
+    "defer": (partial(transitions.defer, error="e"), {R}, InvalidTransition),
+    "run now": (transitions.run_now, {P}, CannotRunNow),
     "recover": (transitions.recover, {R}, InvalidTransition),
     "give in": (transitions.give_in, {R}, InvalidTransition),
     "replace": (

@@ -27,7 +27,7 @@ from buquet.core.transitions import Facts, change_tasks
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.jobs import Claim
-from buquet.worker.limits import Limit
+from buquet.worker.limits import LocalLimit
 from tests.helpers import World
 
 T = TypeVar("T")
@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 def test_a_rate_lets_a_burst_start_at_once_and_then_one_after_another() -> None:
     clock = FakeClock()
-    limit = Limit(clock, None, parse_rate("10/m"))
+    limit = LocalLimit(clock, None, parse_rate("10/m"))
 
     assert limit.take(99) == 10
     assert limit.take(1) == 0
@@ -47,7 +47,7 @@ def test_a_rate_lets_a_burst_start_at_once_and_then_one_after_another() -> None:
 
 
 def test_leave_that_was_not_made_use_of_is_not_lost() -> None:
-    limit = Limit(FakeClock(), 2, parse_rate("5/h"))
+    limit = LocalLimit(FakeClock(), 2, parse_rate("5/h"))
 
     assert limit.take(9) == 2
     limit.refund(1)
@@ -57,7 +57,7 @@ def test_leave_that_was_not_made_use_of_is_not_lost() -> None:
 
 
 def test_a_claim_that_ends_makes_room_for_another_in_the_same_write() -> None:
-    limit = Limit(FakeClock(), 2, None)
+    limit = LocalLimit(FakeClock(), 2, None)
     assert limit.take(9) == 2
 
     assert limit.take(9, ending=1) == 1

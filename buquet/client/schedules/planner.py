@@ -160,6 +160,7 @@ class Planner:
         )
         absent = _absent(schedule, schedule.batch_id(due))
         task = build.task(keys.task_id(absent.id, 0), item, terms, facts)
+        absent = evolve(absent, labels=item.labels)
         new = index.with_tasks(absent, [task], facts.now, facts.tail)
         try:
             result = self._ledger.commit(Loaded(absent, None), new, facts)

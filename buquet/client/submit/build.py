@@ -11,7 +11,7 @@ from attrs import field, frozen
 from buquet.client.submit.options import SubmitOptions
 from buquet.client.submit.resolve import KEY_OPTIONS, Terms, terms
 from buquet.core import index, keys, payload, transitions
-from buquet.core.model import Batch, Task
+from buquet.core.model import Batch, Task, function_of
 from buquet.core.transitions import Facts
 from buquet.errors import InvalidOptions
 
@@ -29,6 +29,14 @@ class Item:
     options: SubmitOptions = field(factory=SubmitOptions)
     default_arguments: Mapping[str, Any] = field(factory=dict, repr=False)
     """For a unique task, the defaults of its function, if this process knows them."""
+    limit: str = ""
+    """The key of its shared limit, if this process knows it."""
+
+    @property
+    def labels(self) -> str:
+        """What its entry tells beside its type."""
+        function = function_of(self.task_type, self.input)
+        return keys.labels(self.task_type, function, self.limit) if function or self.limit else ""
 
     @property
     def is_unique(self) -> bool:
@@ -86,7 +94,9 @@ def batch(group: Sequence[Item], agreed: Sequence[Terms], facts: Facts, random_b
         task(keys.task_id(batch_id, number), each, terms, facts)
         for number, (each, terms) in enumerate(zip(group, agreed, strict=True))
     )
-    new = index.new_batch(batch_id, group[0].task_type, agreed[0].priority, *tasks)
+    new = index.new_batch(
+        batch_id, group[0].task_type, agreed[0].priority, *tasks, labels=group[0].labels
+    )
     return index.placed(new, due)
 
 
@@ -95,6 +105,7 @@ def task(task_id: str, each: Item, agreed: Terms, facts: Facts) -> Task:
     new = Task(
         id=task_id,
         task_type=each.task_type,
+        function=function_of(each.task_type, each.input),
         input=each.input,
         created_at=facts.now,
         updated_at=facts.now,

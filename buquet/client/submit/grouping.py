@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator
 
 from attrs import define, field
 
@@ -39,10 +39,10 @@ class _Group:
 
 @define
 class _Filling:
-    """The groups that are being filled, one for each type."""
+    """The groups that are being filled, one for each type, priority and labels."""
 
     batch_size: int
-    groups: dict[tuple[str, int], _Group] = field(factory=dict)
+    groups: dict[Hashable, _Group] = field(factory=dict)
     count: int = 0
     size: int = 0
 
@@ -51,7 +51,7 @@ class _Filling:
         if new.is_unique:
             yield [new]
             return
-        kind = new.task_type, new.options.get("priority", 0)
+        kind = new.task_type, new.options.get("priority", 0), new.labels
         group = self.groups.get(kind)
         if group and group.size + new.size > BATCH_BYTES:
             yield self._close(kind)
@@ -70,7 +70,7 @@ class _Filling:
         for kind in list(self.groups):
             yield self._close(kind)
 
-    def _close(self, kind: tuple[str, int]) -> list[Item]:
+    def _close(self, kind: Hashable) -> list[Item]:
         group = self.groups.pop(kind)
         self.count -= len(group.items)
         self.size -= group.size

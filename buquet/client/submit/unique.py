@@ -16,7 +16,7 @@ from buquet.client.submit import build, resolve
 from buquet.client.submit.build import Item
 from buquet.client.submit.options import OnConflict
 from buquet.core import index, keys, payload, transitions
-from buquet.core.model import FOLLOW_UP, TASK_NUMBERS, Batch, Task, TaskStatus, changed
+from buquet.core.model import FLAT_KEYS, FOLLOW_UP, TASK_NUMBERS, Batch, Task, TaskStatus, changed
 from buquet.core.transitions import Facts
 from buquet.errors import InvalidOptions, StoreUnclear, SubmitUnclear, UniqueConflict
 from buquet.ledger.ledger import Ledger
@@ -65,13 +65,13 @@ def store(ledger: Ledger, item: Item) -> Task:
         if old is None:
             new = build.task(_next_id(batch), item, terms, facts)
             found[:] = [changed(new, remembered_seconds=key.remembered_for.total_seconds())]
-            return _with_tasks(batch, (*_kept(batch), found[0]), facts)
+            return _with_tasks(batch, (*_kept(batch), found[0]), item, facts)
         if _is_to_be_replaced(old, item, key):
             own = {**vars(terms), "remembered_seconds": key.remembered_for.total_seconds()}
             new = transitions.replace(old, facts, input=item.input, **own)
             found[:] = [changed(new, is_duplicate=True)]
             tasks = tuple(new if each is old else each for each in batch.tasks)
-            return _with_tasks(batch, tasks, facts)
+            return _with_tasks(batch, tasks, item, facts)
         old = ledger.payloads.fill(old)
         if _is_in_conflict(old, item, key):
             status = old.status if old.task_type == item.task_type else None
@@ -216,5 +216,7 @@ def _next_id(batch: Batch) -> str:
     return keys.task_id(batch.id, (keys.task_number(batch.tasks[-1].id) + 1) % TASK_NUMBERS)
 
 
-def _with_tasks(batch: Batch, tasks: tuple[Task, ...], facts: Facts) -> Batch:
+def _with_tasks(batch: Batch, tasks: tuple[Task, ...], item: Item, facts: Facts) -> Batch:
+    if FLAT_KEYS in batch.requires:
+        batch = changed(batch, labels=item.labels)
     return index.with_tasks(batch, tasks, facts.now, facts.tail, wake=True)

@@ -144,14 +144,14 @@ class ClaimedBatch:
             if any(outcome.wake for outcome in added):  # others should get these tasks at once
                 self._gather_until = 0.0
             elif not self._outcomes:
-                self._gather_until = self._monotonic() + self._gathers_for()
+                self._gather_until = self._monotonic() + self._gathers_for(added)
             self._outcomes += added
 
-    def _gathers_for(self) -> float:
-        registry, task_type = self._shared.registry, self.batch.task_type
-        if len(self._claims) == 1 or task_type in registry.limits:  # it would keep its slot
+    def _gathers_for(self, outcomes: Sequence[Outcome]) -> float:
+        registry, kind = self._shared.registry, outcomes[0].claim.kind if outcomes else ""
+        if len(self._claims) == 1 or kind in registry.limits:  # it would keep its slot
             return GATHER_SECONDS
-        seconds = 2 * registry.durations.get(task_type, 0.0)
+        seconds = 2 * registry.durations.get(kind, 0.0)
         return min(max(seconds, GATHER_SECONDS), planner.AHEAD_IN_BATCH)
 
     def may_write(self) -> bool:
@@ -176,9 +176,10 @@ class ClaimedBatch:
             return self.may_write()
         state, waiting = self._shared.dispatcher.state, self._shared.dispatcher.next_claim()
         if self._shared.combines:
-            return not (waiting and planner.prefetch(state, waiting.task.task_type))
+            return not (waiting and planner.prefetch(state, waiting.kind))
         others_follow = len(self._claims) > len(self._outcomes)
-        return not (others_follow and (waiting or planner.prefetch(state, self.batch.task_type)))
+        is_short = any(planner.prefetch(state, each.claim.kind) for each in self._outcomes[:1])
+        return not (others_follow and (waiting or is_short))
 
     def _unwritten(self, outcomes: Iterable[Outcome]) -> list[Outcome]:
         return [each for each in outcomes if self._claims.get(each.claim.task.id) is each.claim]
@@ -344,6 +345,11 @@ class ClaimedBatch:
 
     def _claimable(self, batch: Batch, now: datetime) -> Sequence[Task]:
         tasks = [task for task in batch.active if task.is_available_at(now)]
+        if tasks and tasks[0].kind != batch.task_type:  # an old batch may have several functions
+            tasks = [task for task in tasks if not self._shared.registry.is_paused(task.kind)]
+            tasks = [task for task in tasks if task.kind == tasks[0].kind]
+            if tasks:
+                self._shared.registry.find(tasks[0].kind)  # so that its limit is known
         return tasks[: (len(tasks) + 1) // 2] if self.contended_until else tasks
 
     def _telling(self, batch: Batch) -> Batch:
@@ -388,8 +394,7 @@ class ClaimedBatch:
                 for each in claims
                 if self._claims.get(each.task.id) is each
             ]
-        if ended:  # all of one type, which may no longer be that of the batch
-            self._shared.dispatcher.end_claims(ended[0].task.task_type, len(ended))
+        self._shared.dispatcher.end_claims(ended)
 
     def _take_over(self, current: Loaded | None) -> None:
         """Continue with the batch in the store, or without tasks if somebody has deleted it."""

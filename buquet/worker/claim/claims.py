@@ -279,7 +279,7 @@ class Claims:
         stale = self._dispatcher.withdraw(now)
         for claim in stale:
             # Its type has become slower: no more are claimed ahead.
-            self._shared.registry.note_duration(claim.task.task_type, now - claim.claimed_at)
+            self._shared.registry.note_duration(claim.kind, now - claim.claimed_at)
         self.release(stale)
         if self._tidy_at <= now:
             self._tidy_at = math.inf
@@ -380,7 +380,7 @@ class Claims:
             leases = self._ledger.workers.leases(batch, now)
         except BuquetError:
             return now.timestamp() + LOOK_AGAIN
-        if self._shared.registry.is_paused(batch.task_type):
+        if any(self._shared.registry.is_paused(task.kind) for task in batch.active):
             return now.timestamp() + LOOK_AGAIN
         has_handler = batch.task_type in self._shared.registry.handlers
         moment = (index.next_event if has_handler else index.next_settling)(batch, leases)

@@ -21,6 +21,7 @@ from buquet.core.transitions import Transition
 from buquet.errors import (
     BuquetError,
     CancelledError,
+    HandlerOutdated,
     InvalidOptions,
     InvalidPayload,
     PermanentError,
@@ -53,6 +54,8 @@ class Runner:
     """Called with the error of each failed attempt."""
     _middleware: list[Middleware]
     """The middleware around each attempt, outermost first."""
+    _defers: bool = True
+    """Whether a task may wait for a worker with newer code. In a test, none will come."""
     _pid: int = field(factory=os.getpid, init=False)
 
     def run(self, claim: Claim) -> Outcome | None:
@@ -86,7 +89,7 @@ class Runner:
         latest = self._queue.ledger.latest()
         if task.is_expired_at(latest):
             reason = "its deadline passed while it waited for a thread"
-            return Outcome(claim, partial(transitions.expire, reason=reason))
+            return Outcome(claim, partial(transitions.expire, reason=reason, cause="backlog"))
         if claim.lease_lost or self._lease.has_lapsed(latest):
             return released(claim)
         clock = self._queue.ledger.store.clock
@@ -112,7 +115,7 @@ class Runner:
                 task.task_type,
             )
             return None
-        self._registry.note_duration(task.task_type, seconds)
+        self._registry.note_duration(task.kind, seconds)
         if attempt.is_interrupted:
             return Outcome(claim, self.timed_out(claim))
         if isinstance(result, BaseException):
@@ -134,7 +137,7 @@ class Runner:
 
     def timeout_of(self, task: Task) -> float:
         """Return how many seconds an attempt may run: as its task says, or else its handler."""
-        return task.timeout_seconds or self._registry.handlers[task.task_type].timeout_seconds
+        return task.timeout_seconds or self._registry.handler_of(task).timeout_seconds
 
     def timed_out(self, claim: Claim) -> Transition:
         """Return the transition of a task whose attempt ran too long."""
@@ -145,7 +148,7 @@ class Runner:
 
     def _call(self, claim: Claim) -> Transition:
         task = claim.task
-        handler = self._registry.handlers[task.task_type]
+        handler = self._registry.handler_of(task)
 
         def call() -> Any:
             current_task.set(task)
@@ -168,19 +171,25 @@ class Runner:
     def _transition_after(self, error: BaseException, claim: Claim) -> Transition:
         if isinstance(error, CancelledError):
             return transitions.give_in
+        if isinstance(error, HandlerOutdated):
+            if self._defers:
+                told = (claim.task.id, claim.task.name, error)
+                logger.warning("Task %s (%s) needs a worker with newer code: %s", *told)
+                return partial(transitions.defer, error=str(error))
+            error = PermanentError(str(error))
         if isinstance(error, RescheduleError):
             try:
                 return _reschedule(error)
             except InvalidOptions as refusal:
                 error = PermanentError(str(refusal))
-        handler = self._registry.handlers[claim.task.task_type]
+        handler = self._registry.handler_of(claim.task)
         return self._failed(claim, error, text=describe(error, handler.name))
 
     def _failed(self, claim: Claim, error: BaseException, *, text: str) -> Transition:
         task = claim.task
         self._queue.hooks.collect(self._on_error, task, error)
         name, attempt = f"{task.id} ({task.task_type})", f"{task.attempt} of {task.max_retries + 1}"
-        is_permanent = not self._registry.handlers[task.task_type].is_worth_a_retry(error)
+        is_permanent = not self._registry.handler_of(task).is_worth_a_retry(error)
         if is_permanent or task.attempt > task.max_retries:
             level, fate = logging.ERROR, f"failed permanently on attempt {attempt}"
         else:

@@ -35,7 +35,7 @@ class Line:
         self.roster = Roster()
         self._salt = salt
         self._numbers = count()
-        self._by_age: defaultdict[str, list[_Place]] = defaultdict(list)  # heaps, by type
+        self._by_age: defaultdict[str, list[_Place]] = defaultdict(list)  # heaps, by kind
         self._at_risk: defaultdict[str, list[_Place]] = defaultdict(list)
         self._late: list[_Place] = []
         self._risky_until: dict[int, float] = {}  # the latest deadline at risk, by priority
@@ -66,8 +66,8 @@ class Line:
             tasks = (each.count + hidden.get(each, 0)) / self.roster.seat(task_type).size
             pool, limit = cost(each)
             for_pool += tasks * pool
-            for_limit[task_type] += tasks * limit
-            if each.deadline < now + MARGIN + 2 * max(for_pool, for_limit[task_type]):
+            for_limit[each.kind] += tasks * limit
+            if each.deadline < now + MARGIN + 2 * max(for_pool, for_limit[each.kind]):
                 self._risky_until[priority] = max(self._risky_until.get(priority, 0), each.deadline)
 
     def join(self, candidate: Candidate, now: float) -> None:
@@ -85,9 +85,9 @@ class Line:
             heappush(self._late, place)
         if candidate.is_void:
             return
-        heappush(self._by_age[entry.task_type], place)
+        heappush(self._by_age[candidate.kind], place)
         if candidate.deadline <= max(self._risky_until.get(entry.priority, 0), now + MARGIN):
-            heappush(self._at_risk[entry.task_type], (place[0], deadline, age, number, candidate))
+            heappush(self._at_risk[candidate.kind], (place[0], deadline, age, number, candidate))
 
     def _tier(self, candidate: Candidate, now: float) -> int:
         entry = candidate.entry

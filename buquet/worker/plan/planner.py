@@ -76,9 +76,14 @@ class State:
     has_changed: bool | None = None
     """Whether anybody has written since the last poll; None if the store does not tell."""
 
+    def room_for(self, kind: str) -> float:
+        """Return how many more tasks of a kind may start."""
+        room = self.room.get(kind)
+        return self.room.get(kind.partition(" ")[0], 0) if room is None else room
+
     def first(self) -> Candidate | None:
         """Return the first candidate in line, unless a higher priority is being listed."""
-        first = self.table.line.first(self.room.get)
+        first = self.table.line.first(self.room_for)
         return first if first and first.entry.priority >= self.table.awaited else None
 
 
@@ -160,9 +165,9 @@ def to_probe(state: State, now: float) -> tuple[list[Candidate], list[Candidate]
     return fresh if 2 * len(fresh) <= state.free else [], seen[:3] if len(seen) > 3 else []
 
 
-def prefetch(state: State, task_type: str, left: int = 1) -> int:
+def prefetch(state: State, kind: str, left: int = 1) -> int:
     """Return how many tasks may be claimed before a thread is free, of those `left` in a batch."""
-    seconds = max(state.durations.get(task_type, math.inf), 1e-6)
+    seconds = max(state.durations.get(kind, math.inf), 1e-6)
     is_large = state.saves_writes and left > 2 * state.threads and seconds <= AHEAD_IN_BATCH
     return state.threads * max(int(min(AHEAD_SECONDS / seconds, AHEAD_PER_THREAD)), is_large)
 
@@ -172,7 +177,7 @@ def next_read(state: State, *, ahead: bool) -> Candidate | None:
     first = state.first()
     if first is None or (first.needs_thread and state.has_claims_waiting):
         return None
-    extra = prefetch(state, first.entry.task_type) if ahead and not first.needs_thread else 0
+    extra = prefetch(state, first.kind) if ahead and not first.needs_thread else 0
     return first if state.free + extra > state.promised else None
 
 
@@ -182,15 +187,15 @@ def to_claim(state: State, tasks: Sequence[Task], now: float) -> Sequence[Task]:
     A task whose worker has died is claimed with care, so that another death takes few tasks with
     it: after one death only for a free thread, and after two only if no other starts beside it.
     """
-    task_type = tasks[0].task_type
+    kind = tasks[0].kind
     tasks = sorted(tasks, key=lambda task: (_deadline(task), task.available_at))
     plain = [task for task in tasks if not needs_thread(state, task, now)]
     careful = [task for task in tasks if needs_thread(state, task, now) and not must_be_alone(task)]
-    chosen = plain[: max(state.free + prefetch(state, task_type, len(tasks)), 0)]
+    chosen = plain[: max(state.free + prefetch(state, kind, len(tasks)), 0)]
     chosen += careful[: max(state.free - len(chosen), 0)]
     if not chosen and not state.has_claims_waiting:
         chosen = [task for task in tasks if must_be_alone(task)][:1]
-    return chosen[: int(min(len(chosen), state.room.get(task_type, 0)))]
+    return chosen[: int(min(len(chosen), state.room_for(kind)))]
 
 
 def needs_thread(state: State, task: Task, now: float) -> bool:

@@ -54,6 +54,7 @@ class Table:
         self.rows: dict[str, Candidate] = {}
         self.lanes: defaultdict[LaneKey, Lane] = defaultdict(Lane)
         self.served: frozenset[str] = frozenset()
+        self.paused: frozenset[str] = frozenset()
         self.limited: Collection[str] = ()
         self.awaited = -math.inf
         """The priority of a lane that is being refilled. Lower ones wait for that."""
@@ -168,11 +169,13 @@ class Table:
         """Give a candidate its lane. Return whether it is of any use to this worker."""
         entry = candidate.entry
         is_served, is_late = entry.task_type in self.served, candidate.deadline <= now
+        if self.paused and entry.function in self.paused:
+            is_served = False
         if not is_served or (is_late and candidate.count == 1):
             candidate.lane = ()
             return is_late or candidate.not_before > max(now, entry.due)
         ttl = -1 if entry.expires is None else 4 * math.log2(max(entry.expires - entry.due, 4))
-        limit = entry.task_type if entry.task_type in self.limited else ""
+        limit = candidate.kind if candidate.kind in self.limited else ""
         candidate.lane = (entry.priority, int(ttl), limit)
         return True
 
