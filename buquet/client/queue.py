@@ -88,6 +88,8 @@ class Queue:
         self.immediate = Immediate() if immediate else None
         self.schedules = Schedules(self.ledger, self.intake, self.hooks)
         """Recurring tasks."""
+        self.opener: partial[Queue] | None = None
+        """The call of `connect` that made it, for a child process to repeat."""
         self._coalescer = Coalescer(self.ledger)
         self._batching: set[object] = {self} if coalesce else set()
         """One mark for each reason to coalesce submits: the option, and open `batching` blocks."""
@@ -734,7 +736,9 @@ def connect(
             raise ConfigurationError(f"{name} must be True or False, not {given!r}.")
     options.setdefault("on_request", metrics.count_request)
     store = open_store(url, **options)
-    return Queue(store, by=by, coalesce=coalesce, immediate=immediate)
+    queue = Queue(store, by=by, coalesce=coalesce, immediate=immediate)
+    queue.opener = partial(connect, url, by=by, coalesce=coalesce, **options)
+    return queue
 
 
 def _pausable(task_type: str | None) -> str:
