@@ -3,7 +3,7 @@
 from buquet import version
 from buquet.client.change.cancel import CancelReport
 from buquet.client.change.update import ChangeReport
-from buquet.client.handler import HandlerOptions, Validator
+from buquet.client.handler import HandlerOptions
 from buquet.client.intake import NewTask, Submission
 from buquet.client.prune import PruneReport
 from buquet.client.query.selection import Filters, MoreFilters, StatusName
@@ -12,6 +12,7 @@ from buquet.client.queue import Queue, ReplayManyOptions, ResubmitManyOptions, c
 from buquet.client.registry import Registry, TaskFunction
 from buquet.client.schedules.schedules import Periodic, PeriodicOptions, ScheduleOptions, Schedules
 from buquet.client.submit.options import Deadline, OnConflict, SubmitOptions
+from buquet.client.typed.schemas import Validator
 from buquet.clock import Clock, Event
 from buquet.core.backlog import Backlog
 from buquet.core.model import (
@@ -33,6 +34,7 @@ from buquet.errors import (
     CannotExpire,
     CannotReplay,
     CannotResubmit,
+    CannotRunNow,
     ConfigurationError,
     Contention,
     DamagedObject,
@@ -83,6 +85,7 @@ __all__ = [
     "CannotExpire",
     "CannotReplay",
     "CannotResubmit",
+    "CannotRunNow",
     "CatchUp",
     "ChangeReport",
     "Clock",

@@ -4,12 +4,12 @@
 BuquetError
 ├── ConfigurationError     a URL, a setting or an argument is wrong (a ValueError)
 ├── InvalidOptions         an option is out of range, or contradicts another (a ValueError)
-├── InvalidPayload         an input or output is not JSON (a TypeError)
+├── InvalidPayload         an input or output can't be stored or converted (a TypeError)
 │   └── PayloadTooLarge    it is larger than a task may carry
 ├── TaskError              about one task
 │   ├── TaskNotFound
 │   ├── InvalidTransition  its status does not allow it
-│   │   └── CannotCancel, CannotReplay, CannotExpire, CannotArchive, CannotResubmit
+│   │   └── CannotCancel, CannotReplay, CannotExpire, CannotArchive, CannotResubmit, CannotRunNow
 │   └── TaskNotCompleted   it has no output
 │       └── TaskFailed, TaskExpired, TaskCancelled, TaskUnfinished
 ├── ScheduleNotFound       there is no schedule of this name
@@ -80,7 +80,7 @@ class InvalidOptions(BuquetError, ValueError):
 
 @define(slots=False, repr=False)
 class InvalidPayload(BuquetError, TypeError):
-    """Raised when a value is not JSON."""
+    """Raised when a value can't be stored as JSON, or converted back."""
 
     path: str
     """Where in the value the problem is, e.g. `input.users[3].born`."""
@@ -169,10 +169,6 @@ class CannotRunNow(InvalidTransition):
     """Raised by `run_now` on a task that is not pending, or waits for dependencies."""
 
     verb = "run now"
-
-
-class HandlerOutdated(BuquetError):
-    """Raised in an attempt if the task needs newer code than this worker has."""
 
 
 class CannotArchive(InvalidTransition):
@@ -398,6 +394,10 @@ class DamagedObject(BuquetError):
 
     def __str__(self) -> str:
         return f"The object {self.key!r} can't be read: {self.reason}. It was left unchanged."
+
+
+class HandlerOutdated(BuquetError):
+    """Raised in an attempt if the task needs newer code than this worker has. Internal."""
 
 
 class HandlerSignal(Exception):

@@ -6,26 +6,27 @@ exceptions whether to retry, and checks the output.
 
 from __future__ import annotations
 
-import inspect
-import warnings
-from collections.abc import Callable, Mapping
-from dataclasses import is_dataclass
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
-from typing import Any, Protocol, cast, is_typeddict
+from typing import Any, cast
 
-from attrs import field, frozen, has
+from attrs import field, frozen
 
 from buquet.client.hooks import require_plain
-from buquet.client.parameters import accepts_task_context, json_defaults
+from buquet.client.naming import declared_aliases
+from buquet.client.parameters import Parameters, takes_context
 from buquet.client.rate import Rate, parse_rate
 from buquet.client.submit import resolve
 from buquet.client.submit.options import SubmitOptions
+from buquet.client.typed import round_trip, schemas
+from buquet.client.typed.encode import encode
+from buquet.client.typed.schemas import Validator
 from buquet.clock import EPOCH
-from buquet.core import codec, keys
+from buquet.core import keys, payload
 from buquet.errors import (
-    ConfigurationError,
     InvalidOptions,
     InvalidPayload,
+    PayloadTooLarge,
     PermanentError,
     RetryableError,
 )
@@ -33,21 +34,7 @@ from buquet.errors import (
 TIMEOUT_SECONDS = 300.0
 """How long an attempt may run, unless its handler or its task says otherwise."""
 
-CONTEXT = "context"
-"""The parameter that receives the `TaskContext`. It is not part of the input."""
-
 Errors = type[BaseException] | tuple[type[BaseException], ...]
-
-_JSON = (dict, list, str, int, float, bool)
-_POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-_NAMELESS = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_POSITIONAL)
-
-
-class Validator(Protocol):
-    """Any object that checks values, such as a validator of JSON schemas."""
-
-    def validate(self, value: Any, /) -> Any:
-        """Raise an exception if the value is not valid, or return False."""
 
 
 class HandlerOptions(SubmitOptions, total=False):
@@ -56,6 +43,8 @@ class HandlerOptions(SubmitOptions, total=False):
     `timeout_seconds` is not stored with each task: workers apply the value in their own code.
     """
 
+    aliases: Sequence[str]
+    """Former names of the task type. Tasks that are stored under these run too."""
     concurrency: int | None
     """How many tasks of the type a process runs at a time."""
     rate: str | None
@@ -67,7 +56,7 @@ class HandlerOptions(SubmitOptions, total=False):
     give_up_on: Errors
     """Fail the task at once if an attempt raised one of these."""
     input_schema: type | Validator
-    """The schema of an input: an attrs class, a dataclass, or an object with `validate(value)`."""
+    """The schema of an input: a class with fields, or an object with `validate(value)`."""
     output_schema: type | Validator
     """The schema of an output."""
 
@@ -104,15 +93,20 @@ class Handler:
         for name in ("retry_on", "give_up_on"):
             _require_errors(self.options.get(name, ()), name)
         for name in ("input_schema", "output_schema"):
-            _require_schema(self.options.get(name), name)
-        _ = self.concurrency, self.rate  # which refuse what is no limit
-        _ = self._wants_context  # which refuses parameters that can't be served
+            schemas.require_schema(self.options.get(name), name)
+        _ = self.concurrency, self.rate, self.aliases  # which refuse what is not valid
+        _ = self.parameters if self.takes_arguments else self._wants_context  # likewise
 
     @property
     def name(self) -> str:
         """The name of the function, for messages."""
         function = self.function
         return getattr(function, "__qualname__", type(function).__qualname__)
+
+    @cached_property
+    def aliases(self) -> tuple[str, ...]:
+        """The former names of its task type."""
+        return declared_aliases(self.options.get("aliases", ()), self.task_type)
 
     @property
     def timeout_seconds(self) -> float:
@@ -141,72 +135,49 @@ class Handler:
         given = {name: value for name, value in self.options.items() if name not in left_out}
         return cast(SubmitOptions, given)
 
+    @cached_property
+    def parameters(self) -> Parameters:
+        """Those of a function that `takes_arguments`."""
+        return Parameters(self.function, self.name)
+
     def __call__(self, input: Any, context: Any) -> Any:
         """Run the function."""
         if self.takes_arguments:
-            input = {} if input is None else input  # as `buquet submit` has it without an input
-            self.require_arguments(input)
-            is_wanted = self._wants_context or (self._requires_own_context and CONTEXT not in input)
-            more = {CONTEXT: context} if is_wanted else {}
-            try:
-                return self.function(**input, **more)
-            except TypeError as error:
-                if error.__traceback__ and error.__traceback__.tb_next:  # the function's own
-                    raise
-                raise InvalidPayload(
-                    "input", f"does not match the function's parameters: {error}"
-                ) from None
+            return self.parameters.call(input, context)
         return self.function(input, context) if self._wants_context else self.function(input)
 
-    def bind(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
+    def bind(self, /, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Return the input that stands for a call of the function with these arguments.
 
         Raises:
             TypeError: if the function does not take these arguments.
+            InvalidPayload: if one can't be stored.
         """
-        try:
-            bound = self._bind(args, kwargs)
-        except TypeError as error:
-            options = SubmitOptions.__annotations__.keys() & kwargs.keys()
-            strays = sorted(options - self._signature.parameters.keys())
-            hint = f" If it is an option, write using({strays[0]}=…).submit(…)." if strays else ""
-            raise TypeError(f"{self.name}(): {error}.{hint}") from None
-        more: dict[str, Any] = bound.arguments.pop(self._variadic, {})
-        return bound.arguments | more
+        arguments, types = self.parameters.bind(args, kwargs), self.parameters.types
+        schema = self.options.get("input_schema")
+        if types.are_plain and schema is None:
+            return arguments
+        return types.stored(arguments, "input", schema)
 
-    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> inspect.BoundArguments:
-        try:
-            return self._signature.bind(*args, **kwargs)
-        except TypeError:
-            if not self._requires_own_context or CONTEXT in kwargs:
-                raise
-        bound = _without_context(self._signature).bind(*args, **kwargs)
-        warnings.warn(
-            f"{self.name}() was submitted without 'context', so that parameter gets the "
-            "TaskContext. Pass a value, or annotate it as TaskContext.",
-            DeprecationWarning,
-            stacklevel=5,
-        )
-        return bound
+    def arguments(self, input: Any) -> dict[str, Any]:
+        """Return the arguments that a stored input stands for, converted and with their defaults.
 
-    @cached_property
-    def default_arguments(self) -> Mapping[str, Any]:
-        """The arguments that mean the same whether an input has them or not."""
-        return json_defaults(self._signature) if self.takes_arguments else {}
-
-    def require_arguments(self, given: Any) -> None:
-        """Refuse an input that is not an object with the function's arguments by name.
+        For a handler that takes the whole input, these are its members, if it has any.
 
         Raises:
-            InvalidPayload: if it is no object.
+            Exception: what an attempt would raise for this input; see `Parameters.read`.
         """
-        if not isinstance(given, Mapping):
-            example = ", ".join(f'"{name}": …' for name in self._signature.parameters)
-            kind = type(given).__name__
-            raise InvalidPayload(
-                "input",
-                f"is of type {kind}, but {self.name} takes its arguments by name: {{{example}}}",
-            )
+        input = payload.copy(input)
+        if self.arguments_of:
+            return dict(self.arguments_of(input))
+        if self.takes_arguments:
+            return {**self.parameters.defaults, **self.parameters.read(input)}
+        return input if isinstance(input, dict) else {}
+
+    @property
+    def default_arguments(self) -> Mapping[str, Any]:
+        """The arguments that mean the same whether an input has them or not."""
+        return self.parameters.stored_defaults if self.takes_arguments else {}
 
     def is_worth_a_retry(self, error: BaseException) -> bool:
         """Return whether to retry an attempt that raised this."""
@@ -216,13 +187,41 @@ class Handler:
             return False
         return isinstance(error, self.options.get("retry_on", BaseException))
 
+    def stored_input(self, value: Any, path: str) -> Any:
+        """Convert the typed values in an input, if annotations or a schema say what they are.
+
+        Raises:
+            InvalidPayload: naming a value that can't be stored.
+        """
+        schema = self.options.get("input_schema")
+        if self.takes_arguments and isinstance(value, dict):
+            return self.parameters.types.stored(value, path, schema)
+        return round_trip.stored(value, schema, path) if isinstance(schema, type) else value
+
     def check_input(self, value: Any, path: str = "input") -> None:
         """Check an input by its schema, if there is one.
 
         Raises:
             InvalidPayload: saying what is wrong, and where.
         """
-        _check(value, self.options.get("input_schema"), path)
+        schemas.check(value, self.options.get("input_schema"), path)
+
+    def stored_output(self, value: Any) -> Any:
+        """Return a copy of what the function has returned, as JSON.
+
+        Its annotation plays no part: the work is done, and a wrong one must not fail the task.
+
+        Raises:
+            InvalidPayload: if it can't be stored, or is against its schema.
+        """
+        try:
+            payload.size(value, "output")
+        except PayloadTooLarge:
+            raise
+        except InvalidPayload:
+            value = encode(value, "output")
+        self.check_output(value)
+        return payload.copy(value)
 
     def check_output(self, value: Any) -> None:
         """Check an output by its schema, if there is one.
@@ -230,68 +229,11 @@ class Handler:
         Raises:
             InvalidPayload: saying what is wrong, and where.
         """
-        _check(value, self.options.get("output_schema"), "output")
-
-    @cached_property
-    def _signature(self) -> inspect.Signature:
-        """The function's parameters except the context."""
-        signature = inspect.signature(self.function)
-        return _without_context(signature) if self._wants_context else signature
-
-    @cached_property
-    def _requires_own_context(self) -> bool:
-        """Whether `context` is a required argument. Version 0.1 never stored one."""
-        own = self._signature.parameters.get(CONTEXT)
-        return own is not None and _is_required(own)
-
-    @cached_property
-    def _variadic(self) -> str:
-        kinds = {each.kind: each.name for each in self._signature.parameters.values()}
-        return kinds.get(inspect.Parameter.VAR_KEYWORD, "")
+        schemas.check(value, self.options.get("output_schema"), "output")
 
     @cached_property
     def _wants_context(self) -> bool:
-        if self.takes_arguments:
-            return self._wants_named_context()
-        try:
-            parameters = list(inspect.signature(self.function).parameters.values())
-        except (TypeError, ValueError):
-            return False  # a builtin without a signature: it gets the input, as most want
-        required = [each for each in parameters if _is_required(each)]
-        positional = [each for each in parameters if each.kind in _POSITIONAL]
-        takes_any = any(each.kind is inspect.Parameter.VAR_POSITIONAL for each in parameters)
-        keyword_only = [each for each in required if each.kind not in _POSITIONAL]
-        if keyword_only or len(required) > 2 or not (positional or takes_any):
-            raise ConfigurationError(
-                f"{self.name} can't be a handler, which takes (input) or (input, context). "
-                "To submit a function with its own parameters, declare it with Registry.task."
-            )
-        return len(required) == 2 or any(each.name == CONTEXT for each in positional[1:2])
-
-    def _wants_named_context(self) -> bool:
-        parameters = inspect.signature(self.function).parameters
-        nameless = [each.name for each in parameters.values() if each.kind in _NAMELESS]
-        if nameless:
-            raise ConfigurationError(
-                f"{self.name} can't be a task: its arguments are stored by name, and "
-                f"{nameless[0]!r} can't be passed by name."
-            )
-        if next(iter(parameters), "") == "self":
-            raise ConfigurationError(
-                f"{self.name} can't be a task: it takes 'self', which can't be stored. "
-                "Make it a plain function. A parameter called 'context' gets the TaskContext."
-            )
-        return CONTEXT in parameters and accepts_task_context(parameters[CONTEXT], self.function)
-
-
-def _without_context(signature: inspect.Signature) -> inspect.Signature:
-    others = [each for each in signature.parameters.values() if each.name != CONTEXT]
-    return signature.replace(parameters=others)
-
-
-def _is_required(parameter: inspect.Parameter) -> bool:
-    variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-    return parameter.default is parameter.empty and parameter.kind not in variadic
+        return takes_context(self.function, self.name)
 
 
 def _require_errors(given: Any, name: str) -> None:
@@ -300,29 +242,3 @@ def _require_errors(given: Any, name: str) -> None:
         raise InvalidOptions(
             f"{name} must be an exception class, or a tuple of them, not {given!r}."
         )
-
-
-def _require_schema(given: Any, name: str) -> None:
-    if isinstance(given, type):
-        is_schema = has(given) or is_dataclass(given) or is_typeddict(given) or given in _JSON
-    else:
-        is_schema = given is None or callable(getattr(given, "validate", None))
-    if not is_schema:
-        raise InvalidOptions(
-            f"{name} can't be {given!r}. Pass an attrs class, a dataclass, or an object with a "
-            "method validate(value)."
-        )
-
-
-def _check(value: Any, schema: type | Validator | None, path: str) -> None:
-    if schema is None:
-        return
-    if isinstance(schema, type):
-        codec.check_shape(value, schema, path)
-        return
-    try:
-        is_valid = schema.validate(value)
-    except Exception as error:
-        raise InvalidPayload(path, f"is not valid: {str(error).rstrip('.')}") from error
-    if is_valid is False:
-        raise InvalidPayload(path, "does not match its schema")

@@ -1,46 +1,217 @@
-"""What the annotations and defaults of a task function's parameters mean."""
+"""The parameters of a task function: from a call to a stored input, and back."""
 
 from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable
+import warnings
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from types import SimpleNamespace, UnionType
-from typing import Any, Protocol, Union, get_args, get_origin, get_type_hints
+from functools import cached_property
+from typing import Any, Protocol
 
-from buquet.core import payload
-from buquet.errors import InvalidPayload
+from buquet.client.submit.options import SubmitOptions
+from buquet.client.typed import hints
+from buquet.client.typed.function import Annotations, resolve, signature_of
+from buquet.client.typed.misfit import Misfit, Unknown
+from buquet.errors import ConfigurationError, HandlerOutdated, InvalidPayload, PermanentError
+
+CONTEXT = "context"
+"""The parameter that receives the `TaskContext`. It is not part of the input."""
+
+_POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+_NAMELESS = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_POSITIONAL)
 
 
-def accepts_task_context(parameter: inspect.Parameter, function: Callable[..., Any]) -> bool:
-    """Return whether a `TaskContext` fits the annotation of a function's parameter."""
-    # On its own, since other annotations may name types that only a type checker imports.
-    alone = SimpleNamespace(__annotations__={"it": parameter.annotation})
+class Parameters:
+    """Those of a function whose input is an object with its arguments by name.
+
+    Raises:
+        ConfigurationError: if an argument can't be stored that way.
+    """
+
+    def __init__(self, function: Callable[..., Any], name: str) -> None:
+        self._function, self._name = function, name
+        signature = signature_of(function)
+        _require_names(signature, name)
+        context = signature.parameters.get(CONTEXT)
+        self._wants_context = context is not None and _accepts_task_context(context, function)
+        self._requires_context = context is not None and _is_required(context)
+        """Even if it is an ordinary argument: version 0.1 never stored one."""
+        self._signature = _without_context(signature) if self._wants_context else signature
+        kinds = {each.kind: each.name for each in signature.parameters.values()}
+        self._variadic = kinds.get(inspect.Parameter.VAR_KEYWORD, "")
+        self._types: Annotations | None = None
+
+    @property
+    def types(self) -> Annotations:
+        """Their annotations. These are resolved late, since they may name later definitions."""
+        if self._types is None or self._types.are_stale:
+            self._types = Annotations(self._function, self._signature)
+        return self._types
+
+    @cached_property
+    def defaults(self) -> dict[str, Any]:
+        """Their default values, by name."""
+        parameters = self._signature.parameters.values()
+        return {each.name: each.default for each in parameters if each.default is not each.empty}
+
+    @cached_property
+    def stored_defaults(self) -> dict[str, Any]:
+        """The defaults that a caller could also pass, as JSON."""
+        stored: dict[str, Any] = {}
+        for name, value in self.defaults.items():
+            with suppress(InvalidPayload):
+                stored |= self.types.stored({name: value}, "")
+        return stored
+
+    def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Return the arguments of a call by name.
+
+        Raises:
+            TypeError: if the function does not take these arguments.
+        """
+        try:
+            bound = self._bind(args, kwargs)
+        except TypeError as error:
+            options = SubmitOptions.__annotations__.keys() & kwargs.keys()
+            strays = sorted(options - self._signature.parameters.keys())
+            hint = f" If it is an option, write using({strays[0]}=…).submit(…)." if strays else ""
+            raise TypeError(f"{self._name}(): {error}.{hint}") from None
+        more: dict[str, Any] = bound.arguments.pop(self._variadic, {})
+        return bound.arguments | more
+
+    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> inspect.BoundArguments:
+        try:
+            return self._signature.bind(*args, **kwargs)
+        except TypeError:
+            if self._wants_context or not self._requires_context or CONTEXT in kwargs:
+                raise
+        bound = _without_context(self._signature).bind(*args, **kwargs)
+        warnings.warn(
+            f"{self._name}() was submitted without 'context', so that parameter gets the "
+            "TaskContext. Pass a value, or annotate it as TaskContext.",
+            DeprecationWarning,
+            stacklevel=6,
+        )
+        return bound
+
+    def require_object(self, given: Any) -> None:
+        """Refuse an input that is not an object with the function's arguments by name.
+
+        Raises:
+            InvalidPayload: if it is no object.
+        """
+        if not isinstance(given, Mapping):
+            example = ", ".join(f'"{name}": …' for name in self._signature.parameters)
+            kind = type(given).__name__
+            raise InvalidPayload(
+                "input",
+                f"is of type {kind}, but {self._name} takes its arguments by name: {{{example}}}",
+            )
+
+    def read(self, input: Any) -> Mapping[str, Any]:
+        """Return the arguments that a stored input stands for.
+
+        Raises:
+            InvalidPayload: if it is no object.
+            HandlerOutdated: if it seems to be meant for a newer version of the function.
+            PermanentError: if it can't be converted otherwise.
+        """
+        given: Mapping[str, Any] = {} if input is None else input  # as `buquet submit` may have it
+        self.require_object(given)
+        types = self.types
+        try:
+            return given if types.are_plain else types.arguments(given)
+        except Unknown as error:
+            raise HandlerOutdated(str(error)) from None
+        except Misfit as error:
+            if unknown := self._unknown(given):
+                raise self._outdated(unknown[0]) from None
+            raise PermanentError(str(error)) from error.__cause__
+
+    def call(self, input: Any, context: Any) -> Any:
+        """Run the function with a stored input."""
+        arguments = self.read(input)
+        is_wanted = self._wants_context or (self._requires_context and CONTEXT not in arguments)
+        try:
+            return self._function(**arguments, **({CONTEXT: context} if is_wanted else {}))
+        except TypeError as error:
+            # The signature alone does not tell, since a decorator may take arguments of its own.
+            for name in self._unknown(arguments):
+                if f"unexpected keyword argument '{name}'" in str(error):
+                    raise self._outdated(name) from None
+            if error.__traceback__ and error.__traceback__.tb_next:  # the function's own
+                raise
+            raise InvalidPayload(
+                "input", f"does not match the function's parameters: {error}"
+            ) from None
+
+    def _unknown(self, arguments: Mapping[str, Any]) -> list[str]:
+        return [] if self._variadic else sorted(arguments.keys() - self._signature.parameters)
+
+    def _outdated(self, name: str) -> HandlerOutdated:
+        return HandlerOutdated(f"input.{name} is not a parameter of {self._name}().")
+
+
+def takes_context(function: Callable[..., Any], name: str) -> bool:
+    """Return whether a handler takes `(input, context)` rather than `(input)`.
+
+    Raises:
+        ConfigurationError: if it takes neither.
+    """
     try:
-        hint = get_type_hints(alone, getattr(inspect.unwrap(function), "__globals__", {}))["it"]
+        parameters = list(signature_of(function).parameters.values())
+    except (TypeError, ValueError):
+        return False  # a builtin without a signature: it gets the input, as most want
+    required = [each for each in parameters if _is_required(each)]
+    positional = [each for each in parameters if each.kind in _POSITIONAL]
+    takes_any = any(each.kind is inspect.Parameter.VAR_POSITIONAL for each in parameters)
+    keyword_only = [each for each in required if each.kind not in _POSITIONAL]
+    if keyword_only or len(required) > 2 or not (positional or takes_any):
+        raise ConfigurationError(
+            f"{name} can't be a handler, which takes (input) or (input, context). "
+            "To submit a function with its own parameters, declare it with Registry.task."
+        )
+    return len(required) == 2 or any(each.name == CONTEXT for each in positional[1:2])
+
+
+def _require_names(signature: inspect.Signature, name: str) -> None:
+    nameless = [each.name for each in signature.parameters.values() if each.kind in _NAMELESS]
+    if nameless:
+        raise ConfigurationError(
+            f"{name} can't be a task: its arguments are stored by name, and "
+            f"{nameless[0]!r} can't be passed by name."
+        )
+    if next(iter(signature.parameters), "") == "self":
+        raise ConfigurationError(
+            f"{name} can't be a task: it takes 'self', which can't be stored. "
+            "Make it a plain function. A parameter called 'context' gets the TaskContext."
+        )
+
+
+def _without_context(signature: inspect.Signature) -> inspect.Signature:
+    others = [each for each in signature.parameters.values() if each.name != CONTEXT]
+    return signature.replace(parameters=others)
+
+
+def _is_required(parameter: inspect.Parameter) -> bool:
+    variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+    return parameter.default is parameter.empty and parameter.kind not in variadic
+
+
+def _accepts_task_context(parameter: inspect.Parameter, function: Callable[..., Any]) -> bool:
+    try:
+        hint = resolve(parameter.annotation, function)
     except Exception:  # noqa: BLE001 -- an annotation can be any expression
         return bool(re.search(r"TaskContext|\b(Context|Ctx)\b|^Any\b", str(parameter.annotation)))
-    return _fits(hint)
+    return any(map(_fits_task_context, hints.members(hint)))
 
 
-def _fits(hint: Any) -> bool:
-    hint = getattr(hint, "__value__", hint)  # of a `type` statement
-    if get_origin(hint) in (Union, UnionType):
-        return any(map(_fits, get_args(hint)))
+def _fits_task_context(hint: Any) -> bool:
     return (
         hint in (inspect.Parameter.empty, Any, object)
         or Protocol in getattr(hint, "__bases__", ())
         # By name, since the worker's layer is above this one.
         or any(each.__name__ == "TaskContext" for each in getattr(hint, "__mro__", ()))
     )
-
-
-def json_defaults(signature: inspect.Signature) -> dict[str, Any]:
-    """Return the defaults that a caller could also pass, by the names of their parameters."""
-    defaults = {}
-    for name, parameter in signature.parameters.items():
-        with suppress(InvalidPayload):
-            payload.size(parameter.default, name)
-            defaults[name] = payload.copy(parameter.default)
-    return defaults

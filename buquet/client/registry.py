@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import update_wrapper
+from itertools import count
 from pathlib import Path
 from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 
@@ -17,7 +18,7 @@ from buquet.client.submit import resolve
 from buquet.client.submit.options import CARRIED_OVER, SubmitOptions
 from buquet.core.model import Task
 from buquet.core.owners import Owner
-from buquet.errors import ConfigurationError
+from buquet.errors import ConfigurationError, InvalidOptions, InvalidPayload
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -44,6 +45,8 @@ class Registry:
         """Those of the module that created it."""
         self.handlers: dict[str, Handler] = {}
         """The handlers declared so far, by task type."""
+        self._aliases: dict[str, Handler] = {}
+        """Those that have aliases, by these."""
         self.schedules: dict[str, Periodic] = {}
         """The schedules declared so far, by name."""
         self._queue: Queue | None = None
@@ -68,7 +71,7 @@ class Registry:
             file, spec = Path(self._globals.get("__file__") or ""), self._globals.get("__spec__")
             variable = next((key for key, each in self._globals.copy().items() if each is self), "")
             name, folder = f"{spec.name if spec else file.stem}:{variable}", str(file.parent)
-        owner = Owner(name=name, folder=folder, task_types=tuple(self.handlers))
+        owner = Owner(name=name, folder=folder, task_types=tuple(self.handlers | self._aliases))
         return owner, list(self.schedules.values())
 
     def bind(self, queue: Queue, *, unless_bound: bool = False) -> None:
@@ -82,7 +85,7 @@ class Registry:
             self._queue = queue
         known = queue.intake.handlers.maps
         if not any(each is self.handlers for each in known):
-            known.append(self.handlers)
+            known += [self.handlers, self._aliases]
 
     @overload
     def task(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
@@ -146,10 +149,18 @@ class Registry:
 
         def declare(function: Callable[P, R]) -> TaskFunction[P, R]:
             task = function if isinstance(function, TaskFunction) else self.task(function)
-            task.handler.require_arguments(arguments or {})
+            task.handler.parameters.require_object(arguments or {})
             _require_options_of_runs(task)
+            if name is None and task.handler.aliases:
+                raise ConfigurationError(
+                    f"Task {task.task_type!r} has aliases, so its schedule needs a name. Pass the "
+                    f"one that it has had so far, such as name={task.handler.aliases[0]!r}, or the "
+                    "old schedule would keep running beside the new one."
+                )
             try:
                 input = task.handler.bind(**(arguments or {}))
+            except InvalidPayload:
+                raise
             except TypeError as error:
                 raise TypeError(
                     f"{error} Pass it in @tasks.periodic(…, arguments={{…}})."
@@ -174,12 +185,15 @@ class Registry:
             )
         own_type = task_type or naming.type_of(function)
         handler = Handler(own_type, function, options, takes_arguments=True)
-        if handler.task_type in self.handlers:
-            raise ConfigurationError(
-                f"Task type {handler.task_type!r} is already declared: "
-                f"{self.handlers[handler.task_type].name}. Give this one another name."
-            )
+        for name in (handler.task_type, *handler.aliases):
+            if other := self.handlers.get(name) or self._aliases.get(name):
+                how = ":" if other.task_type == name else " as an alias of"
+                raise ConfigurationError(
+                    f"Task type {name!r} is already declared{how} {other.name}. "
+                    "Give this one another name."
+                )
         self.handlers[handler.task_type] = handler
+        self._aliases.update(dict.fromkeys(handler.aliases, handler))
         return TaskFunction(self, handler)
 
 
@@ -254,11 +268,35 @@ class TaskFunction(Generic[P, R]):
             BuquetError: as `Queue.submit_many` does.
         """
 
-        def bound(call: Mapping[str, Any]) -> tuple[str, Any]:
-            self.handler.require_arguments(call)
-            return self.task_type, self.handler.bind(**call)
+        def bound(number: int, call: Mapping[str, Any]) -> tuple[str, Any]:
+            try:
+                self.handler.parameters.require_object(call)
+                return self.task_type, self.handler.bind(**call)
+            except InvalidPayload as error:
+                error.path = f"tasks[{number}].{error.path}"
+                raise
 
         # A generator may change an argument for its next call, so the queue must copy each in turn.
-        inputs = map(bound, calls)
+        inputs = map(bound, count(), calls)
         given = list(inputs) if isinstance(calls, Sequence) else inputs
         return self._registry.queue.submit_many(given, **self._options)
+
+    def result(self, task: Task) -> R:
+        """Return the output of one of its tasks, converted to the function's return type.
+
+        Raises:
+            TaskNotCompleted: as `Task.result` does.
+            InvalidPayload: if the output can't be converted.
+            InvalidOptions: if the task belongs to another function.
+        """
+        given: object = task
+        if not isinstance(given, Task):
+            kind = type(given).__name__
+            raise TypeError(f"Pass a task, such as queue.wait(id), not a value of type {kind}.")
+        handler = self.handler
+        is_own = task.task_type in (self.task_type, *handler.aliases)
+        if not is_own and task.task_type not in naming.aliases(handler.function, self.task_type):
+            raise InvalidOptions(
+                f"Task {task.id!r} is of type {task.task_type!r}, not {self.task_type!r}."
+            )
+        return cast(R, handler.parameters.types.result(task.result()))

@@ -83,6 +83,13 @@ def canonical(value: Any) -> str:
     return json.dumps(value, sort_keys=True, allow_nan=False)
 
 
+def order(value: Any) -> tuple[int, Any]:
+    """Return a key by which any payloads can be sorted: numbers, then strings, then the rest."""
+    if isinstance(value, int | float):
+        return 0, value
+    return (1, value) if isinstance(value, str) else (2, canonical(value))
+
+
 def _measure(value: Any, path: str, depth: int, known: _Known) -> tuple[int, int]:
     """Check a value; return how many bytes it takes as JSON at least, and how deeply it nests.
 
@@ -134,5 +141,16 @@ def _size(value: Any, path: str) -> int:
             if not math.isfinite(value):
                 raise InvalidPayload(path, f"is {value!r}, which JSON does not support")
             return 3
-    kind = type(value).__name__
-    raise InvalidPayload(path, f"is of type {kind}, which JSON does not support: convert it first")
+    raise _unsupported(value, path)
+
+
+def _unsupported(value: Any, path: str) -> InvalidPayload:
+    kind = value.__class__  # which, unlike type(), sees through Django's lazy `request.user`
+    bases = {each.__name__ for each in kind.__mro__ if each.__module__.startswith("django.db.")}
+    if "Model" in bases:
+        advice = "a Django model: pass its primary key, and load it where it is needed"
+    elif "QuerySet" in bases:
+        advice = "a Django query: pass a list of primary keys"
+    else:
+        advice = "which JSON does not support: convert it first"
+    return InvalidPayload(path, f"is of type {kind.__name__}, {advice}")

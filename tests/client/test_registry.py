@@ -139,7 +139,7 @@ def test_a_task_with_wrong_arguments_fails_with_what_is_wrong_and_no_traceback_o
     def greet(name: str) -> str:
         return name + 1  # type: ignore[operator]  # a TypeError of its own
 
-    wrong, own = queue.submit("greet", {"nam": "Ann"}), queue.submit("greet", {"name": "Ann"})
+    wrong, own = queue.submit("greet", {}), queue.submit("greet", {"name": "Ann"})
 
     Worker(queue, tasks, check=False).drain()
 

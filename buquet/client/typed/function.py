@@ -1,0 +1,134 @@
+"""Applies the annotations of a function to its arguments and its result."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, get_args, get_origin, get_type_hints
+
+from buquet.client.typed import hints, round_trip
+from buquet.client.typed.decode import decode
+from buquet.client.typed.encode import encode
+from buquet.client.typed.misfit import Misfit, foremost
+from buquet.errors import InvalidPayload
+
+_RETURN, _OTHERS = "->", "**"
+"""Stand for the result and for `**kwargs` among the names of parameters."""
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    # By default, a name that only a type checker imports would raise NameError.
+    signature_of = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+else:
+    signature_of = inspect.signature
+
+
+def resolve(annotation: Any, function: Callable[..., Any]) -> Any:
+    """Evaluate one annotation of a function. Others may name types that are not imported."""
+    alone = SimpleNamespace(__annotations__={"it": annotation})
+    return get_type_hints(alone, _globals_of(function))["it"]
+
+
+def _globals_of(function: Callable[..., Any]) -> dict[str, Any]:
+    function = inspect.unwrap(function)
+    if isinstance(function, partial):
+        return _globals_of(function.func)
+    module = sys.modules.get(getattr(function, "__module__", ""))
+    return getattr(function, "__globals__", vars(module) if module else {})
+
+
+class Annotations:
+    """The annotations of a function, as far as they can be resolved."""
+
+    def __init__(self, function: Callable[..., Any], signature: inspect.Signature) -> None:
+        self._globals = _globals_of(function)
+        self._names_seen = len(self._globals)
+        self._hints: dict[str, Any] = {}
+        """By name. `Any` stands for all that need no conversion."""
+        self._unresolved: dict[str, str] = {}
+        """The reasons, by name."""
+        for each in signature.parameters.values():
+            name = _OTHERS if each.kind is each.VAR_KEYWORD else each.name
+            self._add(name, each.annotation, function)
+        self.are_plain = all(each is Any for each in self._hints.values())
+        """Whether the function takes its arguments as they are stored."""
+        self._add(_RETURN, signature.return_annotation, function)
+
+    def _add(self, name: str, annotation: Any, function: Callable[..., Any]) -> None:
+        try:
+            hint = resolve(annotation, function)
+            is_unpacked = getattr(get_origin(hint), "__name__", "") == "Unpack"
+            found = hints.field_hints(get_args(hint)[0]) if is_unpacked else {name: hint}
+            self._hints |= {key: Any if hints.is_plain(it) else it for key, it in found.items()}
+        except Exception as error:  # noqa: BLE001 -- an annotation can be any expression
+            self._hints[name], self._unresolved[name] = Any, str(error)
+
+    @property
+    def are_stale(self) -> bool:
+        """Whether the function's module may since have defined a name that was missing."""
+        return bool(self._unresolved) and len(self._globals) != self._names_seen
+
+    def stored(self, arguments: Mapping[str, Any], path: str, schema: Any = None) -> dict[str, Any]:
+        """Return arguments as JSON.
+
+        Args:
+            arguments: by name.
+            path: what to call them in errors.
+            schema: if it is a class, it allows typed values where the function takes plain JSON.
+
+        Raises:
+            InvalidPayload: naming a value that can't be stored, or would not arrive as it is.
+        """
+        document = {}
+        for name, value in arguments.items():
+            hint, place = self._hint(name), f"{path}.{name}"
+            if hint is Any and isinstance(schema, type):
+                with suppress(NameError):
+                    hint = hints.field_hints(schema).get(name, Any)
+            try:
+                document[name] = round_trip.stored(value, hint, place)
+            except InvalidPayload as error:
+                if name not in self._unresolved:
+                    raise
+                encode(value, place)  # which raises if no annotation would help
+                raise InvalidPayload(
+                    place,
+                    f"is not JSON, and its annotation can't be resolved: {self._unresolved[name]}. "
+                    "Define or import the type at the top level of the module",
+                ) from error
+        return document
+
+    def arguments(self, input: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a stored input as the function's arguments.
+
+        Raises:
+            Misfit: naming a value that can't be converted.
+        """
+        arguments, errors = {}, []
+        for name, value in input.items():
+            try:
+                arguments[name] = decode(value, self._hint(name), f"input.{name}")
+            except Misfit as error:
+                errors.append(error)
+        if errors:
+            raise foremost(errors)
+        return arguments
+
+    def result(self, output: Any) -> Any:
+        """Return a stored output as the function's return type.
+
+        Raises:
+            InvalidPayload: naming a value that can't be converted.
+        """
+        try:
+            return decode(output, self._hints[_RETURN], "output")
+        except Misfit as error:
+            raise InvalidPayload(error.path, error.reason) from error.__cause__
+
+    def _hint(self, name: str) -> Any:
+        return self._hints.get(name, self._hints.get(_OTHERS, Any))

@@ -1,0 +1,185 @@
+"""Reads annotations: which of them ask for a conversion, and of what kind."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter, OrderedDict, abc, defaultdict, deque
+from enum import Enum, auto
+from functools import lru_cache
+from types import UnionType
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Literal,
+    NewType,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+import attrs
+
+from buquet.client.typed import models, scalars
+
+COLLECTIONS: dict[Any, type] = {
+    **dict.fromkeys((abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable), list),
+    **dict.fromkeys((abc.Set, abc.MutableSet), set),
+    **{each: each for each in (list, tuple, set, frozenset, deque)},
+}
+MAPPINGS: dict[Any, type] = {
+    **dict.fromkeys((abc.Mapping, abc.MutableMapping, defaultdict), dict),
+    **{each: each for each in (dict, OrderedDict, Counter)},
+}
+"""The class that a function receives, by the container in its annotation."""
+
+
+class Form(Enum):
+    """The kinds of annotation."""
+
+    SCALAR = auto()
+    ENUM = auto()
+    MODEL = auto()
+    RECORD = auto()
+    """A dataclass or an attrs class."""
+    NAMED_TUPLE = auto()
+    TYPED_DICT = auto()
+    COLLECTION = auto()
+    MAPPING = auto()
+    UNION = auto()
+    LITERAL = auto()
+    OTHER = auto()
+    """A JSON scalar, `Any`, or a class that can't be stored."""
+
+
+_BY_ORIGIN: dict[Any, Form] = {
+    **dict.fromkeys(COLLECTIONS, Form.COLLECTION),
+    **dict.fromkeys(MAPPINGS, Form.MAPPING),
+    Union: Form.UNION,
+    UnionType: Form.UNION,
+    Literal: Form.LITERAL,
+}
+
+
+def bare(hint: Any) -> Any:
+    """Return the type behind `Annotated`, `Final`, `NewType` and `type` statements."""
+    if get_origin(hint) in (Annotated, Final):
+        return bare(get_args(hint)[0])
+    if isinstance(hint, NewType):
+        return bare(hint.__supertype__)
+    if type(class_of(hint)).__name__ == "TypeAliasType":  # of typing, or typing_extensions
+        try:
+            return bare(_filled(class_of(hint).__value__, hint))
+        except NameError:
+            return Any
+    return hint if isinstance(hint, abc.Hashable) else Any
+
+
+def class_of(hint: Any) -> Any:
+    """Return a type without its arguments."""
+    return get_origin(hint) or hint
+
+
+def form_of(hint: Any) -> Form:
+    """Return the kind of a bare annotation."""
+    kind = class_of(hint)
+    if kind in _BY_ORIGIN or not isinstance(kind, type):
+        return _BY_ORIGIN.get(kind, Form.OTHER)
+    return _form_of_class(kind)
+
+
+@lru_cache(maxsize=1024)
+def _form_of_class(kind: type) -> Form:
+    tests = {
+        Form.ENUM: issubclass(kind, Enum),
+        Form.SCALAR: issubclass(kind, scalars.TYPES),
+        Form.MODEL: models.is_model(kind),
+        Form.RECORD: dataclasses.is_dataclass(kind) or attrs.has(kind),
+        Form.NAMED_TUPLE: issubclass(kind, tuple) and hasattr(kind, "_fields"),
+        Form.TYPED_DICT: issubclass(kind, dict) and hasattr(kind, "__total__"),
+    }
+    return next((form for form, applies in tests.items() if applies), Form.OTHER)
+
+
+def fields(kind: Any) -> tuple[Any, ...]:
+    """Return the fields of a dataclass or an attrs class."""
+    return tuple(attrs.fields(kind) if attrs.has(kind) else dataclasses.fields(kind))
+
+
+@lru_cache(maxsize=1024)
+def field_hints(hint: Any) -> dict[str, Any]:
+    """Return the annotations of a class.
+
+    Raises:
+        NameError: if one can't be resolved.
+    """
+    return {name: _filled(each, hint) for name, each in get_type_hints(class_of(hint)).items()}
+
+
+def members(hint: Any) -> list[Any]:
+    """Return the alternatives of a union. Any other type is its only alternative."""
+    hint = bare(hint)
+    if form_of(hint) is not Form.UNION:
+        return [hint]
+    return [each for argument in get_args(hint) for each in members(argument)]
+
+
+def is_plain(hint: Any, outer: tuple[Any, ...] = ()) -> bool:
+    """Return whether an annotation leaves JSON as it is.
+
+    Raises:
+        NameError: if an annotation in one of its classes can't be resolved.
+    """
+    hint = bare(hint)
+    form, kind, parts = form_of(hint), class_of(hint), get_args(hint)
+    if form is Form.OTHER or hint in outer:
+        return True
+    if form is Form.LITERAL:
+        return not any(isinstance(each, Enum) for each in parts)
+    if form in (Form.RECORD, Form.NAMED_TUPLE, Form.TYPED_DICT):
+        parts = tuple(field_hints(hint).values())
+    # Every part is visited, so that an annotation that can't be resolved is found here.
+    are_plain = [is_plain(each, (*outer, hint)) for each in parts]
+    if form is Form.MAPPING:
+        has_text_keys = not parts or takes_as_it_is(parts[0], "")
+        return MAPPINGS[kind] is dict and has_text_keys and all(are_plain)
+    is_json = form in (Form.UNION, Form.TYPED_DICT) or COLLECTIONS.get(kind) is list
+    return is_json and all(are_plain)
+
+
+def takes_as_it_is(hint: Any, value: Any) -> bool:
+    """Return whether an annotation allows a JSON value without conversion."""
+    return any(has_shape(value, each) and is_plain(each) for each in members(hint))
+
+
+def has_shape(value: Any, hint: Any) -> bool:
+    """Return whether a JSON value may stand for a bare annotation, judging by its top level."""
+    match form_of(hint):
+        case Form.COLLECTION | Form.NAMED_TUPLE:
+            return isinstance(value, list)
+        case Form.MAPPING:
+            return isinstance(value, dict)
+        case Form.RECORD | Form.TYPED_DICT:
+            return isinstance(value, dict) and all(
+                has_shape(value[name], each)
+                for name, each in field_hints(hint).items()
+                if name in value and get_origin(each) is Literal
+            )
+        case Form.LITERAL:
+            return value in [getattr(each, "value", each) for each in get_args(hint)]
+        case Form.OTHER:
+            is_number = hint is float and type(value) is int
+            return is_number or hint in (*type(value).__mro__, Any)
+    return True
+
+
+def _filled(hint: Any, generic: Any) -> Any:
+    """Replace the type variables in an annotation with the arguments of the class that has it."""
+    variables = getattr(class_of(generic), "__parameters__", ())
+    given = dict(zip(variables, get_args(generic), strict=False))
+    if isinstance(hint, TypeVar):
+        return given.get(hint, hint)
+    own = getattr(hint, "__parameters__", ()) if get_origin(hint) else ()
+    return hint[tuple(given.get(each, each) for each in own)] if own and given else hint

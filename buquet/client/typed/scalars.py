@@ -1,0 +1,76 @@
+"""The JSON form of standard types that hold no other values."""
+
+from __future__ import annotations
+
+from datetime import date, datetime, time, timedelta
+from decimal import Context, Decimal
+from pathlib import PurePath
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+from buquet.client.typed.misfit import invalid
+
+TYPES = (UUID, Decimal, PurePath, date, time, timedelta)
+
+_MICROSECOND = timedelta(microseconds=1)
+_EXACT = Context(prec=28)
+"""The application's own context may round, or read any text as NaN."""
+
+
+def write(value: Any) -> str | float:
+    """Return a value of one of the `TYPES` as JSON."""
+    if isinstance(value, timedelta):
+        exact = Decimal(value // _MICROSECOND).scaleb(-6, _EXACT)
+        # A float has too few digits for the microseconds of centuries.
+        return float(exact) if Decimal(str(float(exact))) == exact else str(exact)
+    if isinstance(value, date | time):
+        zone = getattr(getattr(value, "tzinfo", None), "key", None)
+        return value.isoformat() + (f"[{zone}]" if zone else "")
+    return str(value)
+
+
+def read(value: Any, kind: type[Any]) -> Any:
+    """Return JSON as one of the `TYPES`.
+
+    Raises:
+        Misfit: if it is not one.
+    """
+    try:
+        if issubclass(kind, timedelta):
+            return kind(microseconds=round(_seconds(value).scaleb(6, _EXACT)))
+        if issubclass(kind, Decimal):
+            return kind(Decimal(str(value), _EXACT))
+        if isinstance(value, str):
+            return _moment(value, kind) if issubclass(kind, date | time) else kind(value)
+    except (ValueError, TypeError, ArithmeticError, LookupError, OSError):  # the last two: zones
+        pass
+    raise invalid(value, kind)
+
+
+def zone_of(value: Any) -> object:
+    """Return what identifies a value's time zone: its offset if that is fixed, or else its name."""
+    zone = getattr(value, "tzinfo", None)
+    if zone is None:
+        return None
+    offset = zone.utcoffset(None)
+    return (getattr(zone, "key", None) or zone) if offset is None else offset
+
+
+def _seconds(value: Any) -> Decimal:
+    return Decimal(str(value), _EXACT).quantize(Decimal("1e-6"), context=_EXACT)
+
+
+def _moment(text: str, kind: Any) -> Any:
+    text, _, name = text.partition("[")
+    moment = kind.fromisoformat(text)
+    if not name:
+        return moment
+    zone = ZoneInfo(name.removesuffix("]"))
+    if moment.tzinfo is None or not isinstance(moment, datetime):
+        return moment.replace(tzinfo=zone)
+    for fold in (0, 1):  # the offset says which of two equal clock times is meant
+        local = moment.replace(tzinfo=zone, fold=fold)
+        if local.utcoffset() == moment.utcoffset():
+            return local
+    return moment.astimezone(zone)  # the zone's rules have changed

@@ -1,0 +1,136 @@
+"""Checks stored JSON against `input_schema` and `output_schema`, which enforce every type."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import datetime
+from functools import cache
+from pathlib import Path
+from types import GenericAlias
+from typing import Any, Protocol, get_args
+
+from cattrs import Converter, transform_error
+from cattrs.cols import is_any_set, is_sequence, list_structure_factory
+from cattrs.strategies import configure_union_passthrough
+from cattrs.v import format_exception
+
+from buquet.client.typed import hints, models, scalars
+from buquet.client.typed.decode import decode
+from buquet.client.typed.hints import Form
+from buquet.client.typed.misfit import Misfit, invalid
+from buquet.errors import InvalidOptions, InvalidPayload
+
+_JSON = (dict, list, str, int, float, bool)
+
+
+class Validator(Protocol):
+    """Any object that checks values, such as a validator of JSON schemas."""
+
+    def validate(self, value: Any, /) -> Any:
+        """Raise an exception if the value is not valid, or return False."""
+
+
+def require_schema(given: Any, name: str) -> None:
+    """Refuse an option that is neither a schema nor None."""
+    if isinstance(given, type):
+        forms = (Form.RECORD, Form.TYPED_DICT, Form.MODEL)
+        is_schema = hints.form_of(given) in forms or given in _JSON
+    else:
+        is_schema = given is None or callable(getattr(given, "validate", None))
+    if not is_schema:
+        raise InvalidOptions(
+            f"{name} can't be {given!r}. Pass an attrs class, a dataclass, a pydantic model, or an "
+            "object with a method validate(value)."
+        )
+
+
+def check(value: Any, schema: type | Validator | None, path: str) -> None:
+    """Check JSON against a schema, if there is one.
+
+    Raises:
+        InvalidPayload: saying what is wrong, and where.
+    """
+    if schema is None:
+        return
+    if isinstance(schema, type):
+        _check_shape(value, schema, path)
+        return
+    try:
+        is_valid = schema.validate(value)
+    except Exception as error:
+        raise InvalidPayload(path, f"is not valid: {str(error).rstrip('.')}") from error
+    if is_valid is False:
+        raise InvalidPayload(path, "does not match its schema")
+
+
+def _check_shape(value: Any, kind: type, path: str) -> None:
+    try:
+        _converter().structure(value, kind)
+    except Exception as error:
+        if isinstance(error, Misfit) and models.is_model(kind):
+            raise InvalidPayload(path + error.path, error.reason) from None
+        faults = (each.rpartition(" @ $") for each in transform_error(error, "$", _reason))
+        reasons = "; ".join(f"{path}{place}: {reason}" for reason, _, place in faults)
+        raise InvalidPayload(path, f"is not a valid {kind.__name__}: {reasons}") from error
+
+
+def _reason(error: BaseException, kind: type | None) -> str:
+    if isinstance(error, AttributeError) and error.name == "keys":
+        return "expected an object"
+    return format_exception(error, kind)
+
+
+def _exactly(*allowed: type) -> Callable[[Any, Any], Any]:
+    def structure(value: Any, kind: Any) -> Any:
+        if type(value) not in allowed:
+            raise invalid(value, kind)
+        return allowed[0](value)
+
+    return structure
+
+
+def _list_hook(kind: Any, converter: Converter) -> Callable[[Any, Any], Any]:
+    """Check a list, tuple or set. In JSON each is a list, and a text is not one of letters."""
+    as_list: Any = GenericAlias(list, next(iter(get_args(kind)), Any))
+    read, require_list = list_structure_factory(as_list, converter), _exactly(list, tuple)
+    return lambda value, _: read(require_list(value, kind), as_list)
+
+
+def _has_number_keys(kind: Any) -> bool:
+    return hints.form_of(kind) is Form.MAPPING and get_args(kind)[:1] in ((int,), (float,))
+
+
+def _number_keys_hook(kind: Any, converter: Converter) -> Callable[[Any, Any], Any]:
+    key, item, *_ = (*get_args(kind), Any)
+    read = converter.get_structure_hook(GenericAlias(dict, (str, item)))
+    return lambda value, _: {key(name): each for name, each in read(value, dict).items()}
+
+
+def _is_union_of_scalars(kind: Any) -> bool:
+    members = hints.members(kind)
+    return len(members) > 1 and all(hints.form_of(each) is Form.SCALAR for each in members)
+
+
+def _one_of_scalars(value: Any, kind: Any) -> Any:
+    if value is None:
+        raise invalid(value, kind)
+    return decode(value, kind)
+
+
+@cache
+def _converter() -> Converter:
+    """Return a converter that never guesses: it does not take a text for a number."""
+    converter = Converter(forbid_extra_keys=True)
+    for kind in (str, bool, int):
+        converter.register_structure_hook(kind, _exactly(kind))
+    converter.register_structure_hook(float, _exactly(float, int))
+    for scalar in (*scalars.TYPES, datetime, Path):
+        converter.register_structure_hook(scalar, scalars.read)
+    converter.register_structure_hook_func(models.is_model, models.validate)
+    converter.register_structure_hook_func(_is_union_of_scalars, _one_of_scalars)
+    converter.register_structure_hook_factory(_has_number_keys, _number_keys_hook)
+    converter.register_structure_hook_factory(
+        lambda kind: is_sequence(kind) or is_any_set(kind), _list_hook
+    )
+    configure_union_passthrough(str | bool | int | float | None, converter)
+    return converter
