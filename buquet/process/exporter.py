@@ -85,3 +85,8 @@ def count_with_others() -> None:
         return number if os.getpid() == pid else str(os.getpid())  # a handler may have forked
 
     values.ValueClass = values.MultiProcessValue(name)
+
+
+def count_alone() -> None:
+    """Count in memory. Each child of a worker would otherwise leave files in the shared folder."""
+    values.ValueClass = values.MutexValue

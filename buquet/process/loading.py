@@ -56,7 +56,7 @@ def load_worker(target: str) -> Worker:
         )
     if os.getcwd() not in sys.path:  # noqa: PTH109 -- compared with text
         sys.path.insert(0, os.getcwd())  # noqa: PTH109
-    with _explained(module_name):
+    with explained(module_name):
         module = importlib.import_module(module_name)
         found = _follow(module, name)
     if found is None:
@@ -72,7 +72,7 @@ def load_worker(target: str) -> Worker:
 
 
 @contextmanager
-def _explained(module_name: str) -> Iterator[None]:
+def explained(module_name: str) -> Iterator[None]:
     """Turn what a module raises while it is imported into an error that says where."""
     token = importing.set(module_name)
     try:

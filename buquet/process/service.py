@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from datetime import timedelta
 from pathlib import Path
 from typing import TypedDict
@@ -10,7 +11,7 @@ from attrs import evolve, field, frozen
 from cattrs.preconf.json import make_converter
 
 from buquet.process.exporter import LOOPBACK
-from buquet.process.logs import LogFormat
+from buquet.process.logs import LogFormat, log_to_stderr
 from buquet.worker.health import file_of
 
 _converter = make_converter(omit_if_default=True)
@@ -60,6 +61,11 @@ class Service:
         if "health_file" in settings:
             settings["health_file"] = file_of(settings["health_file"], number)
         return evolve(self, settings=settings, processes=None, metrics_port=None, as_json=False)
+
+    def set_up_logging(self, *, with_pid: bool) -> None:
+        """Make this process log as the options say."""
+        level = logging.WARNING if self.quiet else logging.INFO
+        log_to_stderr(debug=self.debug, level=level, log_format=self.log_format, with_pid=with_pid)
 
     def to_json(self) -> str:
         """Return it as the argument of `python -m buquet.process`."""

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 import signal
 import sys
-from functools import partial
 
 from buquet.process import exporter, lifeline, stdout
 from buquet.process.ending import Leave
 from buquet.process.exits import DONE
 from buquet.process.loading import require_current_folder
-from buquet.process.logs import log_to_stderr
 from buquet.process.service import Service
 from buquet.process.supervisor import Plan, Supervisor
 from buquet.process.worker_process import WorkerProcess
@@ -29,16 +26,14 @@ def serve(service: Service) -> None:
     if service.folder is not None and str(service.folder) not in sys.path:
         sys.path.append(str(service.folder))
     supervisor = lifeline.take()
-    level = logging.WARNING if service.quiet else logging.INFO
-    log = partial(log_to_stderr, debug=service.debug, level=level, log_format=service.log_format)
     if supervisor is None and (service.processes is not None or service.reload):
-        log(with_pid=True)
+        service.set_up_logging(with_pid=True)
         _supervise(service)
         return
     exporter.count_with_others()
 
     def set_up() -> None:
-        log(with_pid=supervisor is not None)
+        service.set_up_logging(with_pid=supervisor is not None)
         if supervisor is None:
             exporter.serve(service.metrics_port, service.metrics_host)
 

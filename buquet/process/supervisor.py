@@ -35,6 +35,7 @@ from buquet.process.exits import DONE, FAILED, INTERRUPTED, LEFT, NO_STORE, REPL
 from buquet.process.lifeline import Lifeline
 from buquet.process.stopping import AT_ONCE, GRACEFULLY, HINT, StopRequests, hearing
 from buquet.worker import health
+from buquet.worker.execute.process_exit import ending
 
 logger = logging.getLogger(__name__)
 
@@ -348,17 +349,3 @@ class Supervisor:
 
 def _is_process_1() -> bool:
     return os.getpid() == 1
-
-
-def ending(code: int) -> str:
-    """Describe how a process ended.
-
-    >>> ending(-11), ending(1)
-    ('was killed by SIGSEGV', 'exited with code 1')
-    """
-    if code >= 0:
-        return f"exited with code {code}"
-    try:
-        return f"was killed by {signal.Signals(-code).name}"
-    except ValueError:
-        return f"was killed by signal {-code}"

@@ -8,6 +8,7 @@ import signal
 import threading
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 
 from attrs import define, evolve, field
 
@@ -15,7 +16,7 @@ from buquet.clock import SystemClock
 from buquet.core import texts
 from buquet.core.durations import format_duration
 from buquet.errors import BuquetError, ConfigurationError
-from buquet.process import lifeline, stderr, stdout
+from buquet.process import exporter, lifeline, stderr, stdout
 from buquet.process.ending import AT_ONCE_SECONDS, EXIT_SECONDS, TIDY_SECONDS, Leave, last_resort
 from buquet.process.exits import DONE, FAILED, LEFT, REPLACE, one_line
 from buquet.process.lifeline import Lifeline
@@ -92,8 +93,9 @@ class WorkerProcess:
             **self.service.settings,
             handles_signals=False,
             on_ending=self._on_ending,
+            on_starting=partial(self._say_what_is_served, worker),
+            factory=partial(_load_in_child, self.service, self.supervisor is not None),
         )
-        worker.on_startup(lambda: self._say_what_is_served(worker))
         return worker
 
     def _run(self, worker: Worker, *, burst: bool) -> RunReport:
@@ -202,3 +204,13 @@ class WorkerProcess:
     def _tell_supervisor(self, *words: object) -> None:
         if self.supervisor is not None:
             self.supervisor.say(*words)
+
+
+def _load_in_child(service: Service, is_supervised: bool) -> Worker:
+    """Load the worker again, in a child that runs its isolated handlers."""
+    stdout.escape_unencodable()
+    if is_supervised:
+        exporter.count_alone()
+    worker = load_worker(service.target)
+    service.set_up_logging(with_pid=is_supervised)
+    return worker

@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import count
 
@@ -27,7 +27,9 @@ from buquet.worker.claim.claimed_batch import Shared
 from buquet.worker.claim.claims import Claims
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.events import Events, RunReport, WorkerHooks
-from buquet.worker.execute.runner import Runner, end_if_forked
+from buquet.worker.execute.isolation.pool import ChildPool
+from buquet.worker.execute.process_exit import end_if_forked
+from buquet.worker.execute.runner import Runner
 from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.health import HealthFile
@@ -65,6 +67,7 @@ class Run(Forkable):
         registry: its handlers.
         hooks: its hooks.
         burst: whether it ends when nothing is due.
+        children: the processes for isolated handlers. Without them, these run like any other.
     """
 
     has_pool = True
@@ -77,6 +80,7 @@ class Run(Forkable):
         hooks: WorkerHooks,
         *,
         burst: bool = False,
+        children: ChildPool | None = None,
     ) -> None:
         if settings.task_types is not None:
             registry = registry.only(settings.task_types)
@@ -85,6 +89,7 @@ class Run(Forkable):
         self._registry = registry
         self._hooks = hooks
         self._burst = burst
+        self._children = children
         self._pid = os.getpid()
         self._begun = count(1)
         self._has_done_enough = False
@@ -126,6 +131,7 @@ class Run(Forkable):
             on_error=hooks.error,
             middleware=hooks.middleware,
             defers=self.has_pool,
+            children=children,
         )
         self.threads = Threads(clock, self.timer)
         self._events = Events(settings.id, queue, hooks, self.heartbeat, burst or not self.has_pool)
@@ -143,8 +149,12 @@ class Run(Forkable):
         def should_stop() -> bool:
             return stop.is_set() or self._has_done_enough or self.threads.error is not None
 
-        first_beat = partial(once_there, self.heartbeat.beat, self._ledger.store.clock, stop)
-        with self._at_work(first_beat):
+        def first_beat() -> None:
+            if self._children is not None:
+                self._children.check(stop.is_set)
+            once_there(self.heartbeat.beat, self._ledger.store.clock, stop)
+
+        with self._children or nullcontext(), self._at_work(first_beat):
             try:
                 self._start_threads()
                 if self.heartbeat.control.has_schedules:  # this worker may end before it sweeps
@@ -230,6 +240,7 @@ class Run(Forkable):
     def _begin(self, first_beat: Callable[[], object]) -> None:
         try:
             self._call_hooks(self._queue.hooks.call, self._hooks.startup)
+            self._settings.on_starting()
             first_beat()
         except BaseException:
             self._settings.on_ending()
@@ -257,6 +268,8 @@ class Run(Forkable):
             is_over = self.threads.join_pool(self._settings.grace)
             if not is_over and (running := len(self.claims.all())):
                 logger.warning("No longer waiting for running tasks. Released: %d.", running)
+            if self._children is not None:
+                self._children.close()  # first, or another worker could start their tasks too
             self._end_claims()
         finally:
             self.threads.stop_services(SERVICES_END_WITHIN)

@@ -42,6 +42,8 @@ class Settings:
     handles_signals: bool = True
     """Whether a run on the main thread stops on SIGTERM and SIGINT. The CLI handles these
     itself."""
+    on_starting: Callable[[], None] = lambda: None
+    """Called after the startup hooks. Unlike these, it is not called in child processes."""
     on_ending: Callable[[], None] = lambda: None
     """Called when a run starts to stop, for whatever reason. It must neither block nor raise."""
     factory: partial[Any] | None = None

@@ -28,6 +28,8 @@ from buquet.ledger.identity import host_name
 from buquet.store.check import check_store
 from buquet.worker.drain import Drain
 from buquet.worker.events import RunReport, WorkerHooks
+from buquet.worker.execute.isolation.blueprint import Parts
+from buquet.worker.execute.isolation.pool import ChildPool
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.run import Run, once_there
 from buquet.worker.settings import Settings
@@ -260,8 +262,9 @@ class Worker:
             A report with the number of tasks that are due later.
 
         Raises:
-            ConfigurationError: if there are no handlers, if it is running already, or if
-                `buquet worker` is importing the module that calls it.
+            ConfigurationError: if there are no handlers, if it is running already, if a child
+                process can't import an isolated handler, or if `buquet worker` is importing the
+                module that calls it.
             StoreUnsuitable: if the store lacks a feature, by its name.
             StoreError: if the store can't be used at the start, or, with `burst`, at any time.
         """
@@ -290,6 +293,7 @@ class Worker:
         """Run everything that is due in the calling thread, then return. For tests and scripts.
 
         It waits neither for limits nor for tasks that are due later, and enforces no timeouts.
+        Handlers with `isolate=True` run in the calling thread too.
 
         Args:
             retries: wait for tasks that are retried or rescheduled meanwhile. With a
@@ -376,7 +380,10 @@ class Worker:
                 turn.release()
 
     def _new_run(self, *, burst: bool = False) -> Run:
-        self._run = Run(self.queue, self.settings, self._registry, self._hooks, burst=burst)
+        children = ChildPool(parts_of(self), self.settings)
+        self._run = Run(
+            self.queue, self.settings, self._registry, self._hooks, burst=burst, children=children
+        )
         return self._run
 
     def _new_drain(self, hooks: WorkerHooks, *, is_alone: bool) -> Drain:
@@ -407,3 +414,17 @@ class Worker:
 
         with answering((signal.SIGTERM, signal.SIGINT), on_signal):
             yield
+
+
+def parts_of(worker: Worker) -> Parts:
+    """Return what an attempt needs of a worker. Not a method, since it is no public API."""
+    registries, handlers, hooks = worker._registries, worker._registry, worker._hooks  # noqa: SLF001
+    return Parts(
+        worker=worker,
+        queue=worker.queue,
+        registries=registries,
+        handlers=handlers,
+        middleware=hooks.middleware,
+        startup=hooks.startup,
+        shutdown=hooks.shutdown,
+    )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from scripts.bench import fleet, process, s3, scale, sqlite
+from scripts.bench import fleet, isolation, process, s3, scale, sqlite
 from scripts.bench.figures import Figure
 from scripts.bench.settings import Settings
 
@@ -17,4 +17,5 @@ GROUPS: dict[str, Measure] = {
     "s3": s3.measure,
     "scale": scale.measure,
     "process": process.measure,
+    "isolation": isolation.measure,
 }

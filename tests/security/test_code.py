@@ -1,4 +1,4 @@
-"""No document becomes code: nothing in the package unpickles, evaluates or runs a shell."""
+"""No document becomes code: nothing from the store is unpickled, evaluated or run by a shell."""
 
 from __future__ import annotations
 
@@ -15,8 +15,14 @@ from tests.docs.reading import ROOT, name_of
 SOURCES = sorted((ROOT / "buquet").rglob("*.py"))
 MODULES = {"pickle", "cPickle", "shelve", "marshal", "dill", "yaml", "code", "codeop", "jsonpickle"}
 CALLS = {"eval", "exec", "compile", "__import__", "system", "popen", "import_module"}
-LOADERS = {"buquet/process/loading.py": {"import_module"}}
-"""What imports the module that is named on the command line, and nothing else."""
+LOADERS = {
+    "buquet/process/loading.py": {"import_module"},
+    "buquet/process/rebuilding.py": {"import_module"},
+    "buquet/worker/execute/isolation/references.py": {"import_module"},
+}
+"""What imports the module that is named on the command line, or in a child those of its worker."""
+PICKLERS = {f"buquet/worker/execute/isolation/{name}.py" for name in ("channel", "references")}
+"""They read only what a worker and its own child send each other over a socket pair."""
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=name_of)
@@ -35,7 +41,7 @@ def test_no_module_of_the_package_turns_data_into_code(path: Path) -> None:
                 called |= {name} if owner != "re" else set()
                 assert not [each for each in node.keywords if each.arg == "shell"]
 
-    assert not imported & MODULES
+    assert imported & MODULES == ({"pickle"} if name_of(path) in PICKLERS else set())
     assert called & CALLS == LOADERS.get(name_of(path), set())
 
 

@@ -4,31 +4,32 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
-from contextlib import ExitStack, suppress
-from contextvars import copy_context
+from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import Any
 
 from attrs import define, field
 
 from buquet.client.hooks import Hook, about, is_ctrl_c
 from buquet.client.queue import Queue
-from buquet.core import durations, payload, transitions
+from buquet.core import durations, transitions
 from buquet.core.model import Task
 from buquet.core.transitions import Transition
 from buquet.errors import (
     BuquetError,
     CancelledError,
+    ConfigurationError,
     HandlerOutdated,
     InvalidOptions,
-    InvalidPayload,
     PermanentError,
     RescheduleError,
     StoreUnavailable,
 )
-from buquet.worker.execute.context import Middleware, TaskContext, current_task
+from buquet.worker.execute.call import call_handler
+from buquet.worker.execute.context import Middleware, current_task
+from buquet.worker.execute.isolation.child import Aborted, Child
+from buquet.worker.execute.isolation.pool import ChildPool
+from buquet.worker.execute.process_exit import end_if_forked
 from buquet.worker.execute.tracebacks import describe, exc_info, traceback_of
 from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
 from buquet.worker.handlers import HandlerRegistry
@@ -56,6 +57,8 @@ class Runner:
     """The middleware around each attempt, outermost first."""
     _defers: bool = True
     """Whether a task may wait for a worker with newer code. In a test, none will come."""
+    _children: ChildPool | None = None
+    """The processes for isolated handlers. Without them, these run like any other."""
     _pid: int = field(factory=os.getpid, init=False)
 
     def run(self, claim: Claim) -> Outcome | None:
@@ -86,7 +89,27 @@ class Runner:
             return Outcome(claim, partial(transitions.release, delay=INPUT_AGAIN))
         except BuquetError as error:
             return Outcome(claim, self._transition_after(error, claim))
-        latest = self._queue.ledger.latest()
+        if self._children is not None and self._registry.handler_of(task).options.get("isolate"):
+            return self._attempt_in_child(claim, self._children)
+        return self._attempt(claim, self._call_in_time)
+
+    def _attempt_in_child(self, claim: Claim, children: ChildPool) -> Outcome | None:
+        try:  # first, since starting one may take beyond the deadline
+            child = children.take()
+        except ConfigurationError as error:
+            if children.is_closed:
+                return released(claim)
+            logger.warning("Task %s (%s) has to wait: %s", claim.task.id, claim.task.name, error)
+            return Outcome(claim, partial(transitions.defer, error=str(error)))
+        try:
+            return self._attempt(claim, partial(self._call_in_child, child))
+        finally:
+            children.give_back(child)
+
+    def _attempt(
+        self, claim: Claim, call: Callable[[TimedAttempt], Transition | BaseException]
+    ) -> Outcome | None:
+        task, latest = claim.task, self._queue.ledger.latest()
         if task.is_expired_at(latest):
             reason = "its deadline passed while it waited for a thread"
             return Outcome(claim, partial(transitions.expire, reason=reason, cause="backlog"))
@@ -97,7 +120,7 @@ class Runner:
         attempt = TimedAttempt(claim)
         # No variable here may hold an error: its traceback leads back to this frame, and all that
         # the handler had in its hands would have to wait for the garbage collector.
-        return self._end(attempt, self._call_in_time(attempt), clock.monotonic() - begun)
+        return self._end(attempt, call(attempt), clock.monotonic() - begun)
 
     def _end(
         self, attempt: TimedAttempt, result: Transition | BaseException, seconds: float
@@ -108,6 +131,8 @@ class Runner:
         end_if_forked(self._pid, problem)
         if problem is not None and is_ctrl_c(problem):
             raise problem
+        if isinstance(problem, Aborted):
+            return released(claim)
         if attempt.is_abandoned:
             logger.warning(
                 "Task %s (%s) ended after it had been abandoned: its result is dropped.",
@@ -147,26 +172,20 @@ class Runner:
         return self._failed(claim, error, text=f"timeout: {error}.")
 
     def _call(self, claim: Claim) -> Transition:
-        task = claim.task
-        handler = self._registry.handler_of(task)
+        handler = self._registry.handler_of(claim.task)
+        output = call_handler(handler, claim, self._queue, self._middleware)
+        return partial(transitions.complete, output=output)
 
-        def call() -> Any:
-            current_task.set(task)
-            context = TaskContext(claim, self._queue)
-            with ExitStack() as stack:
-                for surround in self._middleware:
-                    stack.enter_context(surround(context))
-                # A copy: changes that the handler makes must not reach the store.
-                return handler(payload.copy(task.input), context)
-
-        # In its own context: the next task on this thread does not see what this one sets.
-        output = copy_context().run(call)
+    def _call_in_child(self, child: Child, attempt: TimedAttempt) -> Transition | BaseException:
+        """Do as `_call_in_time` does, in a child process."""
+        task = attempt.claim.task
+        token = current_task.set(task)  # for the log records that the child forwards
         try:
-            payload.size(output, "output")
-            handler.check_output(output)
-        except InvalidPayload as error:
-            raise PermanentError(str(error)) from error
-        return partial(transitions.complete, output=payload.copy(output))
+            return partial(transitions.complete, output=child.run(attempt, self.timeout_of(task)))
+        except BaseException as error:  # noqa: BLE001 -- SystemExit is the handler's failure too
+            return error
+        finally:
+            current_task.reset(token)
 
     def _transition_after(self, error: BaseException, claim: Claim) -> Transition:
         if isinstance(error, CancelledError):
@@ -230,31 +249,3 @@ def _reschedule(error: RescheduleError) -> Transition:
     if min(delay, extend) < timedelta(0):
         raise InvalidOptions(f"{error!r} has a negative number of seconds.")
     return partial(transitions.reschedule, delay=delay, extend=extend)
-
-
-def end_if_forked(pid: int, error: BaseException | None = None) -> None:
-    """Exit this process at once, without exit handlers, if a handler has forked it.
-
-    It is a copy of the worker, and must not carry on as a second one.
-
-    Args:
-        pid: the process of the worker.
-        error: what the user's code has raised, if anything.
-    """
-    if os.getpid() == pid:
-        return
-    for stream in (sys.stdout, sys.stderr):
-        with suppress(Exception):  # closed, or full
-            stream.flush()
-    os._exit(_exit_code(error))
-
-
-def _exit_code(error: BaseException | None) -> int:
-    """Return the exit code that Python itself would have used."""
-    if error is None:
-        return 0
-    if not isinstance(error, SystemExit):
-        return 1
-    if error.code is None:
-        return 0
-    return error.code & 0xFF if isinstance(error.code, int) else 1

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from attrs import define
+
 from buquet.errors import (
     BuquetError,
     HandlerSignal,
@@ -26,6 +28,18 @@ CAUSE_LIMIT = 300
 """How many causes a stored traceback has, and how many characters of each one's message."""
 
 
+@define(slots=False, repr=False)
+class ChildTraceback(Exception):
+    """The cause of an error that was copied from a child process: what its traceback said there."""
+
+    description: str
+    stored: str
+    logged: str
+
+    def __str__(self) -> str:
+        return f"\n{self.logged.rstrip()}"
+
+
 def describe(error: BaseException, handler: str | None = None) -> str:
     """Describe an error and where it was raised, in a form fit to be stored.
 
@@ -33,6 +47,8 @@ def describe(error: BaseException, handler: str | None = None) -> str:
         error: the error.
         handler: the name of the handler that raised it. If given, buquet's own lines are left out.
     """
+    if isinstance(error.__cause__, ChildTraceback):
+        return error.__cause__.description
     frames = [
         each
         for each in traceback.extract_tb(error.__traceback__)
@@ -40,11 +56,12 @@ def describe(error: BaseException, handler: str | None = None) -> str:
     ]
     place = f"{Path(frames[-1].filename).name}:{frames[-1].lineno}" if frames else handler
     # A lone surrogate in the text could not be written down.
-    described = _summary(error).encode("utf-8", "replace").decode()[:ERROR_LIMIT]
+    described = summary(error).encode("utf-8", "replace").decode()[:ERROR_LIMIT]
     return f"{described} ({place})" if place else described
 
 
-def _summary(error: BaseException) -> str:
+def summary(error: BaseException) -> str:
+    """Return the class and the message of an error."""
     kind = type(error).__name__
     try:
         text = str(error)
@@ -58,6 +75,8 @@ def exc_info(error: BaseException) -> tuple[type[BaseException], BaseException, 
 
     An error that buquet raises on purpose, such as for an output that is not JSON, needs none.
     """
+    if isinstance(error.__cause__, ChildTraceback):
+        return (type(error), error, None) if error.__cause__.logged else None
     trace = error.__traceback__
     while trace is not None and PACKAGE in Path(trace.tb_frame.f_code.co_filename).parents:
         trace = trace.tb_next
@@ -72,12 +91,14 @@ def traceback_of(error: BaseException) -> str:
     It has files and lines, but no variables. The errors that led to this one come first, with their
     messages. If it is long, the end of each part is kept.
     """
+    if isinstance(error.__cause__, ChildTraceback):
+        return error.__cause__.stored
     frames, kind = _frames(error), type(error)
     module = "" if kind.__module__ == "builtins" else f"{kind.__module__}."
     causes = list(_causes(error)) if frames else []
     del causes[KEPT_CAUSES - 1 : -1]  # the root cause says most
     parts = [
-        f"{_frames(cause)}{_summary(cause)[:CAUSE_LIMIT]}\n\n{link}\n\n"
+        f"{_frames(cause)}{summary(cause)[:CAUSE_LIMIT]}\n\n{link}\n\n"
         for cause, link in reversed(causes)
     ] + [f"{frames}{module}{kind.__qualname__}"]
     if sum(map(len, parts)) > TRACEBACK_LIMIT:

@@ -28,10 +28,10 @@ def submit(queue: Queue, tasks: int, *, many: bool, threads: int) -> None:
             list(pool.map(partial(queue.submit, "noop"), range(tasks)))
 
 
-def drain(queue: Queue, tasks: int) -> float:
+def drain(queue: Queue, tasks: int, *, threads: int, isolate: bool) -> float:
     """Run a worker until it has written that all have completed; return the seconds."""
-    worker = Worker(queue)
-    worker.task("noop")(noop)
+    worker = Worker(queue, threads=threads)
+    worker.task("noop", isolate=isolate)(noop)
     completed = 0
     lock = threading.Lock()
     begun = perf_counter()
@@ -57,14 +57,17 @@ def main() -> None:
     parser.add_argument("tasks", type=int)
     parser.add_argument("--many", action="store_true")
     parser.add_argument("--threads", type=int, default=1)
+    parser.add_argument("--worker-threads", type=int, default=8)
+    parser.add_argument("--isolate", action="store_true")
     given = parser.parse_args()
     with connect(path=given.path) as queue:
         begun = perf_counter()
         submit(queue, given.tasks, many=given.many, threads=given.threads)
         submitted = perf_counter() - begun
-        drained = drain(queue, given.tasks)
+        drained = drain(queue, given.tasks, threads=given.worker_threads, isolate=given.isolate)
         done = sum(1 for _ in queue.list(TaskStatus.COMPLETED))
     print(json.dumps({"submit": submitted, "drain": drained, "done": done}))
 
 
-main()
+if __name__ == "__main__":
+    main()

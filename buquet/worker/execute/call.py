@@ -1,0 +1,44 @@
+"""Calls a handler inside its middleware, in a pool thread or in a child process."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import ExitStack
+from contextvars import copy_context
+from typing import Any
+
+from buquet.client.handler import Handler
+from buquet.client.queue import Queue
+from buquet.core import payload
+from buquet.errors import InvalidPayload, PermanentError
+from buquet.worker.execute.context import Middleware, TaskContext, current_task
+from buquet.worker.jobs import Claim
+
+
+def call_handler(
+    handler: Handler, claim: Claim, queue: Queue, middleware: Iterable[Middleware]
+) -> Any:
+    """Return the output of an attempt, as it will be stored.
+
+    Raises:
+        PermanentError: if it can't be stored.
+        BaseException: whatever the handler or the middleware raises.
+    """
+
+    def call() -> Any:
+        current_task.set(claim.task)
+        context = TaskContext(claim, queue)
+        with ExitStack() as stack:
+            for surround in middleware:
+                stack.enter_context(surround(context))
+            # A copy: changes that the handler makes must not reach the store.
+            return handler(payload.copy(claim.task.input), context)
+
+    # In its own context: the next task on this thread does not see what this one sets.
+    output = copy_context().run(call)
+    try:
+        payload.size(output, "output")
+        handler.check_output(output)
+        return payload.copy(output)
+    except InvalidPayload as error:
+        raise PermanentError(str(error)) from error

@@ -1,0 +1,203 @@
+"""One child process, as its worker sees it."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import Any
+
+from buquet.clock import SystemClock
+from buquet.core.model import Progress
+from buquet.errors import CancelledError, ConfigurationError, RetryableError, TaskTimeout
+from buquet.worker.execute.isolation import guard
+from buquet.worker.execute.isolation.blueprint import Blueprint
+from buquet.worker.execute.isolation.channel import (
+    STOP_SIGNALS,
+    TIME_IS_UP,
+    Channel,
+    Finished,
+    Flags,
+    Started,
+)
+from buquet.worker.execute.isolation.logs import Logged
+from buquet.worker.execute.process_exit import ending
+from buquet.worker.execute.watchdog import TimedAttempt
+
+START_SECONDS = 300.0
+"""How long a child may take for its imports and startup hooks."""
+
+REACTION_SECONDS = 3.0
+"""How long a handler has to react to a timeout or a cancel request, before it is killed."""
+
+EXIT_SECONDS = 1.0
+"""How long a child that is being replaced has for its shutdown hooks. Its task waits for that."""
+
+# The path comes first, since buquet itself may be found only there.
+_PROGRAM = (
+    "import sys; sys.path[:] = sys.argv[2:]; from buquet.process.isolated import main; main()"
+)
+
+_now = SystemClock().monotonic  # processes take real time, whatever clock the store has
+
+
+class Aborted(Exception):
+    """Raised for an attempt whose child was killed because the worker is stopping."""
+
+
+class Child:
+    """A child process and its guard. One thread uses it at a time, but any may call `kill`.
+
+    Between attempts, the child is in the guard's process group. During one, it leads a group of
+    its own. That tells the programs that an attempt leaves behind from those of a startup hook.
+
+    Raises:
+        OSError: if the system can't start another process.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._is_killed = False
+        ours, theirs = socket.socketpair()
+        with theirs, ExitStack() as undo:
+            undo.enter_context(ours)
+            arguments = ("-c", _PROGRAM, theirs.fileno(), *sys.path)
+            self._process = undo.enter_context(_python(*arguments, pass_fds=(theirs.fileno(),)))
+            undo.callback(self._process.kill)
+            self._guard = _python("-S", guard.__file__, os.getpid(), self._process.pid)
+            undo.pop_all()
+        self._channel = Channel(ours)
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether both processes are still there."""
+        return self._process.poll() is None and self._guard.poll() is None
+
+    def load(self, blueprint: Blueprint, is_stopped: Callable[[], bool]) -> None:
+        """Have it import the worker, and wait until it is ready.
+
+        Raises:
+            ConfigurationError: if it does not get ready, saying why.
+        """
+        self._channel.post((self._guard.pid, blueprint))
+        end = _now() + START_SECONDS
+        try:
+            while not isinstance(message := self._receive(), Started):
+                if is_stopped() or _now() > end:
+                    raise ConfigurationError(f"It was not ready within {START_SECONDS:g} seconds.")
+        except EOFError:
+            raise ConfigurationError(f"It {self._fate()} while it was starting.") from None
+        if message.problem is not None:
+            raise ConfigurationError(message.problem)
+
+    def run(self, attempt: TimedAttempt, seconds: float) -> Any:
+        """Run an attempt, and return its output. None of its processes outlives this call.
+
+        Raises:
+            Aborted: if another thread calls `kill`.
+            BaseException: a copy of what the handler raised, or what stands for the child's death.
+        """
+        try:
+            finished = self._supervise(attempt, _now() + seconds)
+        except EOFError:
+            if self._is_killed:
+                raise Aborted from None
+            raise RetryableError(f"The handler's process {self._fate()}.") from None
+        except BaseException:
+            self.kill()
+            raise
+        # A timeout may have struck inside a library, and left it in any state.
+        if attempt.is_interrupted or finished.left_processes:
+            self.stop(EXIT_SECONDS)
+        if finished.failure is not None:
+            raise finished.failure.rebuild()
+        return finished.output
+
+    def _supervise(self, attempt: TimedAttempt, timeout_at: float) -> Finished:
+        claim, sent, kill_at = attempt.claim, Flags(), math.inf
+        self._channel.post(claim.task)
+        while _now() < kill_at:
+            if (flags := Flags(claim.cancel_requested, claim.lease_lost)) != sent:
+                self._channel.post(sent := flags)
+            message = self._receive()
+            if isinstance(message, Finished):
+                return message
+            if isinstance(message, Progress):
+                claim.progress = message
+            if _now() >= timeout_at and not attempt.is_interrupted:
+                attempt.is_interrupted = True
+                self._process.send_signal(TIME_IS_UP)
+            if attempt.is_interrupted or sent.cancel_requested:
+                kill_at = min(kill_at, _now() + REACTION_SECONDS)
+        raise TaskTimeout if attempt.is_interrupted else CancelledError(claim.task.id)
+
+    def _receive(self) -> Any:
+        """Return the next message, or None after a tick.
+
+        Raises:
+            EOFError: if the child has died, and all that it sent has been read.
+        """
+        self._channel.flush()
+        was_dead = self._process.poll() is not None
+        message = self._channel.receive()
+        if message is None and was_dead:  # a process that it forked keeps the socket open
+            raise EOFError
+        if isinstance(message, Logged):
+            message.emit()
+        return message
+
+    def _fate(self) -> str:
+        self.stop(EXIT_SECONDS)
+        code = self._process.returncode
+        return ending(code) + (", perhaps for lack of memory" if code == -signal.SIGKILL else "")
+
+    def ask_to_exit(self) -> None:
+        """Have it call its shutdown hooks and exit."""
+        self._channel.hang_up()
+
+    def stop(self, seconds: float) -> None:
+        """Give it some time to exit, then kill what is left and close the socket."""
+        end = _now() + seconds
+        self.ask_to_exit()
+        try:
+            with suppress(EOFError):
+                while _now() < end:
+                    self._receive()
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(max(end - _now(), 0))
+        finally:
+            self.kill()
+            self._channel.close()
+
+    def kill(self) -> None:
+        """Kill it with all its subprocesses, and reap it."""
+        with self._lock:
+            if self._is_killed:  # by now, the ids may be those of other processes
+                return
+            self._is_killed = True
+            guard.kill(self._process.pid, self._guard.pid)
+            for process in (self._process, self._guard):
+                process.wait()
+                with suppress(ChildProcessError):
+                    while True:  # as process 1 of a container, we inherit the orphans
+                        os.waitpid(-process.pid, 0)
+
+
+def _python(*arguments: object, pass_fds: tuple[int, ...] = ()) -> subprocess.Popen[bytes]:
+    """Start an interpreter in a new process group, with the stop signals blocked from birth."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    try:
+        return subprocess.Popen(  # noqa: S603 -- our own programs
+            [sys.executable, "-P", *["-O"] * sys.flags.optimize, *map(str, arguments)],
+            stdin=subprocess.DEVNULL,
+            pass_fds=pass_fds,
+            process_group=0,
+        )
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)

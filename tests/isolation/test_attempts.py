@@ -1,0 +1,98 @@
+"""An isolated handler can do what one in a thread can."""
+
+import logging
+import os
+
+import pytest
+
+from buquet import Queue, RetryPolicy, Worker, connect
+from tests.helpers import wait_until
+from tests.isolation import app
+from tests.isolation.conftest import at_work
+
+
+def test_one_child_runs_task_after_task(queue: Queue, worker: Worker) -> None:
+    large = "é" * 2_000_000
+    tasks = [app.pid.submit(), app.echo.submit(large), app.pid.submit()]
+    worker.run(burst=True)
+    first, echoed, second = (queue.get(each.id).result() for each in tasks)
+    assert first == second != os.getpid()
+    assert echoed == large
+    assert not app.running([first])
+
+
+def test_errors_end_as_in_a_thread(
+    queue: Queue, worker: Worker, caplog: pytest.LogCaptureFixture
+) -> None:
+    ways = ["listed", "unlisted", "given up", "unpicklable", "local", "permanent", "later"]
+    calls = [{"how": how} for how in [*ways, "output", "exit"]]
+    fail = app.fail.using(retry_policy=RetryPolicy(initial_seconds=600))
+    threaded = fail.submit_many(calls)
+    worker.drain()
+    caplog.clear()
+    errors = {}
+    worker.on_error(lambda task, error: errors.update({task.input["how"]: error}))
+    isolated = fail.submit_many(calls)
+    worker.run(burst=True)
+
+    for one, other in zip(threaded, isolated, strict=True):
+        for name in ("status", "attempt", "reschedule_count", "last_error", "last_traceback"):
+            assert getattr(queue.get(other.id), name) == getattr(queue.get(one.id), name)
+    assert errors["listed"].filename == "a.png"
+    assert (type(errors["unpicklable"]), errors["unpicklable"].code) == (app.Declined, 402)
+    assert type(errors["local"]) is OSError
+    assert "in fail\n" in caplog.text
+    assert "ValueError: the cause" in caplog.text
+
+
+def test_middleware_and_submits(queue: Queue, worker: Worker) -> None:
+    worker.middleware(app.set_tenant)
+    task = app.chain.using(headers={"tenant": "north"}).submit()
+    with at_work(worker):
+        followers = queue.wait(task.id, timeout=30).result()
+        assert [queue.wait(each, timeout=30).result() for each in followers] == ["north", 1]
+
+
+def test_logs_reach_the_workers_handlers(worker: Worker, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "shop")
+    app.pid.submit()
+    worker.run(burst=True)
+    (record,) = (each for each in caplog.records if each.name == "shop")
+    assert (record.getMessage(), record.order) == ("Hello from a child", 7)
+    assert record.process != os.getpid()
+
+
+def test_progress_and_cancel_keep_the_child(queue: Queue, worker: Worker) -> None:
+    task = app.wait.submit()
+    with at_work(worker):
+        wait_until(lambda: queue.progress(task.id))
+        assert queue.progress(task.id).text == "half"
+        queue.cancel(task.id)
+        assert queue.wait(task.id, timeout=30).status == "cancelled"
+        assert [queue.wait(app.pid.submit().id, timeout=30).result()] == app.notes("pids")
+
+
+def test_a_handler_learns_that_the_lease_is_lost(worker: Worker) -> None:
+    app.wait.submit()
+    with at_work(worker):
+        wait_until(lambda: app.notes("pids"))
+        worker._run.claims.lose_lease()
+        wait_until(lambda: app.notes("lease_lost") == [1])
+
+
+def test_what_a_startup_hook_starts_lasts_as_long_as_the_child(
+    queue: Queue, worker: Worker
+) -> None:
+    worker.on_startup(app.start_helper)
+    worker.on_shutdown(app.note_shutdown)
+    with at_work(worker):
+        child = queue.wait(app.pid.submit().id, timeout=30).result()
+        assert len(app.running(app.notes("helpers"))) == 1
+    wait_until(lambda: not app.running(app.notes("helpers")))
+    assert set(app.notes("shutdowns")) == {child, os.getpid()}
+
+
+def test_immediate_mode_does_not_isolate() -> None:
+    queue = connect("memory:", immediate=True)
+    Worker(queue).task("pid", isolate=True)(lambda _: os.getpid())
+    assert queue.submit("pid").result() == os.getpid()
