@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import wraps
+from pathlib import Path
 from typing import Annotated, Any, Concatenate, ParamSpec, get_type_hints
 
 import typer
-from attrs import NOTHING, define, fields, has
+from attrs import NOTHING, define, fields, frozen, has
 
 from buquet.cli.output import show
-from buquet.cli.settings import overridden
+from buquet.cli.settings import is_typed, overridden
 from buquet.cli.url_checks import check_url, warn_if_missing
 from buquet.client.queue import Queue, connect
 from buquet.errors import ConfigurationError
 from buquet.process.loading import EXAMPLE
+from buquet.store.location import url_of
+from buquet.testing.sandbox import is_test_run
 
 Url = Annotated[
     str | None,
@@ -40,6 +44,31 @@ Debug = Annotated[
 _P = ParamSpec("_P")
 
 
+@frozen
+class Site:
+    """The Django or Flask site whose own command line is running a command."""
+
+    queue: Queue
+    worker: str
+    import_tasks: Callable[[], object] = lambda: None
+    """Imports the modules that declare its tasks' defaults and hooks."""
+    export: Callable[[], object] = lambda: None
+    """Tells the processes of a worker how to find the site."""
+
+
+_site: ContextVar[Site | None] = ContextVar("site", default=None)
+
+
+@contextmanager
+def within(site: Site) -> Iterator[None]:
+    """Make commands use a site's queue and worker, unless their arguments name others."""
+    token = _site.set(site)
+    try:
+        yield
+    finally:
+        _site.reset(token)
+
+
 @define
 class Session:
     """The common options of one call of `buquet`."""
@@ -53,6 +82,7 @@ class Session:
     """The worker to use if none is named: `shop.tasks:worker`."""
     program: typer.Context | None = None
     """The context of the whole program."""
+    site: Site | None = None
 
     @contextmanager
     def queue(self, *, is_new: bool = False, **options: Any) -> Iterator[Queue]:
@@ -62,19 +92,32 @@ class Session:
             ConfigurationError: if nobody else could ever see it.
         """
         self._export("BUQUET_ENDPOINT_URL", self.endpoint_url)
-        if self.url is not None and self.url.startswith("memory:"):
-            raise ConfigurationError(
-                "A memory: queue is lost when this command exits. "
-                "Use an S3 bucket or a SQLite file."
-            )
-        check_url(self.url)
-        with connect(self.url, **options) as queue:
+        with self._open(options) as queue:
             if not is_new:
                 warn_if_missing(queue.store)
             yield queue
 
+    def _open(self, options: Mapping[str, Any]) -> Queue:
+        if self.site and self.url is None:
+            self.site.import_tasks()
+            queue = self.site.queue
+            if url_of(queue.store) == "memory:" and is_test_run():
+                return queue
+            _refuse_memory(url_of(queue.store))
+            return queue.opener(**options) if options and queue.opener else queue
+        if self.url is None:
+            _point_to_manage_py("No store specified.", "pass --url")
+        _refuse_memory(self.url)
+        check_url(self.url)
+        return connect(self.url, **options)
+
     def export(self) -> None:
         """Make `connect()` in the user's code open the selected queue."""
+        if self.site:
+            if self.url is not None:
+                show.warn("The URL is ignored: a site's worker uses the store in its settings.")
+            self.site.export()
+            return
         check_url(self.url)
         self._export("BUQUET_URL", self.url)
         self._export("BUQUET_ENDPOINT_URL", self.endpoint_url)
@@ -91,11 +134,38 @@ class Session:
         """
         found = target or self.app
         if found is None:
+            _point_to_manage_py("No worker specified.", f"name one, as in {EXAMPLE}")
             raise ConfigurationError(
                 f"No worker specified. Pass its module and variable, as in {EXAMPLE}, or set app "
                 "in the configuration file."
             )
         return found
+
+
+def _refuse_memory(url: str | None) -> None:
+    if url is not None and url.startswith("memory:"):
+        raise ConfigurationError(
+            "A memory: queue is lost when this command exits. Use an S3 bucket or a SQLite file."
+        )
+
+
+def _point_to_manage_py(problem: str, alternative: str) -> None:
+    with suppress(OSError):  # the current folder may be gone
+        for folder in (Path.cwd(), *Path.cwd().parents):
+            if (script := folder / "manage.py").is_file():
+                raise ConfigurationError(
+                    f"{problem} In a Django project, put 'python {os.path.relpath(script)}' "
+                    f"before this command, or {alternative}."
+                )
+
+
+def _use_site(session: Session, site: Site, context: typer.Context) -> None:
+    """Prefer a site to the environment and the configuration file, but not to arguments."""
+    session.site = site
+    if not is_typed(context, "app"):
+        session.app = site.worker
+    if not is_typed(context, "url", "profile", "endpoint_url"):
+        session.url = session.endpoint_url = None
 
 
 def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable[..., None]:
@@ -118,6 +188,8 @@ def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable
     ) -> None:
         session: Session = context.find_object(Session) or Session()
         session.url = session.url if url is None else url
+        if site := _site.get():
+            _use_site(session, site, context)
         session.as_json = session.as_json or as_json
         session.debug = session.debug or debug
         session.quiet = session.quiet or quiet

@@ -110,6 +110,15 @@ def overridden(context: Any) -> Iterator[str]:
                 yield f"{both}. Unset the variable to use the profile."
 
 
+def is_typed(context: Any, *names: str) -> bool:
+    """Return whether any of these options is among the arguments, before or after the command."""
+    return any(
+        option.name in names and _source(each, option) == "COMMANDLINE"
+        for each in (context.find_root(), context)
+        for option in each.command.params
+    )
+
+
 def _source(context: Any, option: Any) -> str | None:
     return getattr(context.get_parameter_source(option.name), "name", None)
 

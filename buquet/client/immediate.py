@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import atexit
 import threading
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 
 from buquet.errors import ConfigurationError
 
@@ -31,6 +31,16 @@ class Immediate:
         """Stop the workers that submits have started."""
         atexit.unregister(self.close)
         self._closing.close()
+
+    @contextmanager
+    def held_back(self) -> Iterator[None]:
+        """Run what this thread submits within the block only at its end."""
+        was_running, self._here.is_running = self._here.is_running, True
+        try:
+            yield
+        finally:
+            self._here.is_running = was_running
+        self.run()
 
     def run(self) -> None:
         """Run what is due. Inside a handler, only note that there is more to run.

@@ -52,8 +52,7 @@ class _Connection:
 
     def queue(self, app: Flask) -> Queue:
         """Return the queue, which is a new one if the configuration has changed."""
-        keys = {name: CONFIG + name.upper() for name in (*OPTIONS, *QUEUE_OPTIONS)}
-        options = {name: app.config[key] for name, key in keys.items() if key in app.config}
+        options = _options_of(app)
         is_real = not self._was_testing and all(
             options.get(name) == self._at_init.get(name) for name in sandbox.PLACE
         )
@@ -67,6 +66,11 @@ class _Connection:
             self._queue.close()
             self._queue, self.options = queue, options
         return self._queue
+
+
+def _options_of(app: Flask) -> dict[str, Any]:
+    keys = {name: CONFIG + name.upper() for name in (*OPTIONS, *QUEUE_OPTIONS)}
+    return {name: app.config[key] for name, key in keys.items() if key in app.config}
 
 
 def _connect(options: dict[str, Any]) -> Queue:
@@ -197,11 +201,13 @@ def _current_app() -> Flask:
 def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
     """Run the tasks of this app, and look after them: see flask buquet --help."""
     from buquet.cli.app import main  # noqa: PLC0415 -- a web process does not need it
+    from buquet.cli.session import Site, within  # noqa: PLC0415
 
     if script.app_import_path:  # for processes that are started from here
         os.environ["FLASK_APP"] = script.app_import_path
-    os.environ["BUQUET_URL"] = url_of(current_app.extensions["buquet"].queue.store)
-    options = current_app.config.get_namespace(CONFIG)
+    queue = current_app.extensions["buquet"].queue
+    os.environ["BUQUET_URL"] = url_of(queue.store)
+    options = _options_of(current_app)
     for name, variable in (
         ("endpoint_url", "BUQUET_ENDPOINT_URL"),
         ("region_name", "AWS_DEFAULT_REGION"),
@@ -209,4 +215,5 @@ def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
         if value := options.get(name):
             os.environ[variable] = value
     os.environ["BUQUET_APP"] = "buquet.contrib.flask:worker"
-    main(arguments)
+    with within(Site(queue, os.environ["BUQUET_APP"])):
+        main(arguments)

@@ -2,37 +2,51 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Protocol
 
 from buquet.client.queue import Queue
 from buquet.client.registry import TaskFunction
+from buquet.client.typed.encode import matches
 from buquet.core.model import Task
 
 ANYTHING: Any = object()
 """Stands for any input."""
 
 
+class DjangoTask(Protocol):
+    """A function of `django.tasks`."""
+
+    @property
+    def module_path(self) -> str:
+        """Its dotted path."""
+
+
 def assert_submitted(
-    queue: Queue, task_type: str | TaskFunction[..., Any], input: Any = ANYTHING
+    queue: Queue, task_type: str | TaskFunction[..., Any] | DjangoTask, input: Any = ANYTHING
 ) -> Task:
     """Assert that a task was submitted, whatever its status. Return the latest one.
 
     Args:
         queue: where it should be.
-        task_type: its type, or the function that was submitted.
-        input: its input. If it is an object, some of its members are enough.
+        task_type: its type or name, or the function that was submitted.
+        input: its input. If it is an object, some of its members are enough. For a function
+            of `django.tasks`, these are the arguments by name.
 
     Raises:
         AssertionError: if there is none. It lists the tasks that were submitted.
     """
-    wanted = task_type if isinstance(task_type, str) else task_type.task_type
+    if isinstance(task_type, TaskFunction):
+        wanted = task_type.task_type
+    else:
+        wanted = task_type if isinstance(task_type, str) else task_type.module_path
     found = sorted(queue.list(), key=lambda task: task.created_at, reverse=True)
     for task in found:
-        if task.task_type == wanted and _fits(task.input, input):
+        given = task.input if task.task_type == wanted else _arguments(queue, task)
+        if wanted in (task.task_type, task.name) and _fits(given, input):
             return task
     with_input = "" if input is ANYTHING else f" with the input {input!r}"
-    there = "".join(f"\n  {task.task_type} {task.input!r}" for task in found) or " none"
-    is_elsewhere = not isinstance(task_type, str) and wanted not in queue.intake.handlers
+    there = "".join(f"\n  {task.name} {_arguments(queue, task)!r}" for task in found) or " none"
+    is_elsewhere = isinstance(task_type, TaskFunction) and wanted not in queue.intake.handlers
     hint = (
         "\nIts registry is not bound to this queue: call bind(queue) first." if is_elsewhere else ""
     )
@@ -41,7 +55,13 @@ def assert_submitted(
     )
 
 
+def _arguments(queue: Queue, task: Task) -> Any:
+    of_type = queue.intake.handlers.get(task.task_type)
+    handler = of_type.functions(task.name) if of_type and of_type.functions else None
+    return handler.arguments_of(task.input) if handler and handler.arguments_of else task.input
+
+
 def _fits(found: Any, wanted: Any) -> bool:
     if isinstance(found, dict) and isinstance(wanted, dict):
-        return all(name in found and found[name] == value for name, value in wanted.items())
-    return bool(wanted is ANYTHING or found == wanted)
+        return all(name in found and matches(found[name], value) for name, value in wanted.items())
+    return wanted is ANYTHING or matches(found, wanted)

@@ -245,11 +245,27 @@ def test_schedules_are_saved_listed_and_changed(
     assert "There are no schedules" in capsys.readouterr().err
 
     (line,) = run("buquet_schedule", "sync")
-    assert line == "nightly\tshop.report\tnext at 2030-01-02T03:00:00.000000Z"
-    assert run("buquet_schedule", "disable", "nightly") == ["nightly\tshop.report\tdisabled"]
+    assert line == "nightly\tshop.report\tnext at 2030-01-02T03:00:00.000000Z\tUTC"
+    assert run("buquet_schedule", "disable", "nightly") == ["nightly\tshop.report\tdisabled\tUTC"]
     (task_id,) = run("buquet_schedule", "trigger", "nightly")
     assert queue.get(task_id).task_type == "shop.report"
     assert run("buquet_schedule", "delete", "nightly") == []
+
+
+@pytest.mark.parametrize(
+    "command", ["sweep", "prune --older-than=7d", "worker --burst", "schedule sync"]
+)
+def test_verbosity_0_is_silent(command: str) -> None:
+    assert run(*f"buquet_{command} -v0".split()) == []
+
+
+def test_every_command_of_buquet_works_on_the_queue_of_the_site(queue: Queue) -> None:
+    (task_id,) = run("buquet", "submit", "-t", thumbnail.task_type, "-i", '{"image_id": 7}')
+
+    assert queue.get(task_id).input == {"image_id": 7}
+    assert task_id in run("buquet", "list", "--status", "pending")[0]
+    with pytest.raises(CommandError, match="exit code 2"):
+        run("buquet", "list", "--status", "late")
 
 
 def test_the_tables_of_a_site_can_be_dumped() -> None:

@@ -127,7 +127,7 @@ def test_what_is_not_worth_another_attempt_fails_at_once(worker: Worker) -> None
     for each in (refused, odd, fine):
         each.refresh()
     assert [each.status for each in (refused, odd, fine)] == ["FAILED", "FAILED", "SUCCESSFUL"]
-    assert issubclass(odd.errors[0].exception_class, TypeError)
+    assert odd.errors[0].exception_class is TypeError
     assert fine.return_value == ["a tuple", "bytes"]
 
 

@@ -1,7 +1,7 @@
 """Buquet in a Django site: add `buquet.contrib.django` to INSTALLED_APPS.
 
 Functions of `django.tasks` are enqueued by `buquet.contrib.django.backend.BuquetBackend`. Others
-are declared with `tasks`, and need nothing but buquet. `manage.py buquet_worker` runs both.
+are declared with `tasks`, and need nothing but buquet. `manage.py buquet worker` runs both.
 """
 
 from buquet.contrib.django.site import get_queue, submit_on_commit, tasks

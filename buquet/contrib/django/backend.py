@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
-from difflib import get_close_matches
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from inspect import signature
-from typing import Any, cast
+from typing import Any
 
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
@@ -21,73 +20,20 @@ from buquet.contrib.django.compat import (
     Task,
     TaskResult,
     TaskResultDoesNotExist,
-    normalize_json,
-    task_enqueued,
+    raised_as,
+    send,
 )
+from buquet.contrib.django.functions import find
+from buquet.contrib.django.handlers import handler_of_queue
 from buquet.contrib.django.queues import PREFIX, open_queue
 from buquet.contrib.django.results import is_django_task, result_of, task_of
+from buquet.contrib.django.task import BuquetTask, prepare, require_known, split, with_options
 from buquet.core import keys
 from buquet.errors import BuquetError, ConfigurationError, InvalidOptions, TaskNotFound
 from buquet.store import location
 
-TASK_OPTIONS = SubmitOptions.__annotations__.keys() - {"priority", "schedule_at"}
-"""The options of a submit, but for those that Django has its own words for."""
-
-DJANGO_OPTIONS = {each.name for each in fields(Task)}
-"""What Django itself knows of a task."""
-
 STORE_OPTIONS = signature(connect).parameters.keys() - {"options"} | set(location.OPTIONS)
 """The options of `connect`."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
-    """A task of `django.tasks` that takes the options of a submit."""
-
-    options: SubmitOptions = field(default_factory=SubmitOptions, compare=False)
-
-    def __init__(self, *, options: SubmitOptions | None = None, **given: Any) -> None:
-        own, others = _split(given)
-        _require_known(others, DJANGO_OPTIONS)
-        object.__setattr__(self, "options", resolve.merged(options or SubmitOptions(), own))
-        # Not super(): a dataclass with slots is another class than the one that stands here.
-        Task.__init__(self, **others)
-
-    def using(self, **options: Any) -> BuquetTask:
-        """Return the same task with other options: those of Django, and those of `submit`.
-
-        So `remind.using(ttl=timedelta(hours=1)).enqueue(12)` starts within the hour, or never.
-
-        Raises:
-            TypeError: if there is no such option.
-            InvalidTask: if an option is out of range.
-        """
-        own, others = _split(options)
-        _require_known(others, DJANGO_OPTIONS)
-        return cast(BuquetTask, replace(Task.using(self, **others), **own))
-
-
-def _split(options: Mapping[str, Any]) -> tuple[SubmitOptions, dict[str, Any]]:
-    """Tell the options of a submit from others."""
-    own = {name: each for name, each in options.items() if name in TASK_OPTIONS}
-    others = {name: each for name, each in options.items() if name not in TASK_OPTIONS}
-    return cast(SubmitOptions, own), others
-
-
-def _require_known(given: Iterable[str], others: Collection[str]) -> None:
-    """Refuse an option that is neither one of a submit nor among others.
-
-    Raises:
-        TypeError: if there is one; says which one may be meant.
-    """
-    known = sorted(TASK_OPTIONS | set(others))
-    for name in given:
-        if name in others:
-            continue
-        meant = "run_after" if name == "schedule_at" else name.lower()
-        close = get_close_matches(meant, known, n=1)
-        hint = f"Did you mean {close[0]!r}?" if close else f"Valid options: {', '.join(known)}."
-        raise TypeError(f"Unknown option {name!r}. {hint}")
 
 
 class BuquetBackend(BaseTaskBackend):  # type: ignore[misc]
@@ -115,6 +61,9 @@ class BuquetBackend(BaseTaskBackend):  # type: ignore[misc]
             )
         super().__init__(alias, params)
         self._strays = sorted(params.keys() - {"BACKEND", "QUEUES", "OPTIONS"})
+        for name in self.queues:
+            with suppress(InvalidOptions):  # `check` reports it
+                handler_of_queue(name)
 
     @property
     def queue(self) -> Queue:
@@ -123,9 +72,9 @@ class BuquetBackend(BaseTaskBackend):  # type: ignore[misc]
         Raises:
             ConfigurationError: if `OPTIONS` names no store, or has an option that does not exist.
         """
-        _, store = _split(self.options)
+        _, store = split(self.options)
         try:
-            _require_known(store, STORE_OPTIONS)
+            require_known(store, STORE_OPTIONS)
         except TypeError as error:
             raise ConfigurationError(str(error)) from None
         return open_queue(store)
@@ -133,7 +82,7 @@ class BuquetBackend(BaseTaskBackend):  # type: ignore[misc]
     @property
     def defaults(self) -> SubmitOptions:
         """The options of all tasks, unless a task has its own."""
-        own, _ = _split(self.options)
+        own, _ = split(self.options)
         return own
 
     def validate_task(self, task: Task) -> None:
@@ -142,12 +91,13 @@ class BuquetBackend(BaseTaskBackend):  # type: ignore[misc]
         Raises:
             InvalidTask: saying why.
         """
-        super().validate_task(task)
+        with raised_as(InvalidTask):
+            super().validate_task(task)
         try:
-            keys.check_task_type(PREFIX + task.queue_name)
+            handler_of_queue(task.queue_name)
         except InvalidOptions as error:
             raise InvalidTask(_about_name(task.queue_name)) from error
-        if own := getattr(task, "options", None):
+        if own := split(getattr(task, "options", {}))[0]:
             try:
                 resolve.terms(resolve.merged(self.defaults, own), EPOCH)
             except InvalidOptions as error:
@@ -162,23 +112,13 @@ class BuquetBackend(BaseTaskBackend):  # type: ignore[misc]
             BuquetError: as `Queue.submit` does.
         """
         self.validate_task(task)
-        input = {
-            "task": task.module_path,
-            "backend": self.alias,
-            "args": normalize_json(args),
-            "kwargs": normalize_json(kwargs),
-        }
-        options = resolve.merged(self.defaults, getattr(task, "options", SubmitOptions()))
-        if task.run_after is not None:
-            options = resolve.merged(options, {"schedule_at": task.run_after})
-        own: SubmitOptions = {**options, "priority": int(task.priority)}
-        if own.get("unique") or own.get("idempotency_key"):
-            # The key of a function, not of all functions of a queue.
-            own.setdefault("idempotency_scope", task.module_path)
-        stored = self.queue.submit(PREFIX + task.queue_name, input, **own)
-        result = result_of(stored, task)
-        task_enqueued.send(type(self), task_result=result)
-        return result
+        task_type, input, options = prepare(task, self, args, kwargs)
+        queue = self.queue
+        # Receivers expect task_enqueued before task_started.
+        with queue.immediate.held_back() if queue.immediate else nullcontext():
+            result = result_of(queue.submit(task_type, input, **options), task)
+            send("task_enqueued", result, type(self))
+        return result_of(queue.get(result.id), task) if queue.immediate else result
 
     def get_result(self, result_id: str) -> TaskResult:
         """Read what became of a task.
@@ -214,6 +154,22 @@ class BuquetBackend(BaseTaskBackend):  # type: ignore[misc]
             except InvalidOptions:
                 text = f"{_place(self.alias, 'QUEUES')}: {_about_name(name)}"
                 yield checks.Error(text, id="buquet.E002")
+
+
+def enqueue_prepared(task_type: str, input: Mapping[str, Any], options: SubmitOptions) -> None:
+    """Enqueue what `prepare` has returned, so that Django's signals and test backends see it."""
+    own, others = split(options)
+    task = with_options(
+        find(input["task"]),
+        {
+            **own,
+            "backend": input["backend"],
+            "queue_name": task_type.removeprefix(PREFIX),
+            "priority": others.get("priority", 0),
+            "run_after": others.get("schedule_at"),
+        },
+    )
+    task.get_backend().enqueue(task, input["args"], input["kwargs"])
 
 
 def _place(alias: str, name: str) -> str:

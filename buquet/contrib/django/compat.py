@@ -1,37 +1,75 @@
 """Django's tasks: those of Django 6, or of the package `django-tasks` before it.
 
-Importing this raises `ImportError` where there is neither.
+Importing this raises `ImportError` where there is neither. A site on Django 6 may use both, as
+Wagtail does. Both read `TASKS`, and a backend can't tell which one is calling, so each gets every
+signal and can catch every error.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib import import_module
 from importlib.util import find_spec
+from typing import Any
 
 if find_spec("django.tasks"):
     from django.tasks import TaskContext, TaskResult, TaskResultStatus, task_backends
     from django.tasks.backends.base import BaseTaskBackend
     from django.tasks.base import Task, TaskError
-    from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
     from django.tasks.signals import task_enqueued, task_finished, task_started
     from django.utils.json import normalize_json
 else:
-    from django_tasks import (
-        TaskContext,
-        TaskResult,
-        TaskResultStatus,
-        exceptions,
-        task_backends,
-    )
+    from django_tasks import TaskContext, TaskResult, TaskResultStatus, task_backends
     from django_tasks.backends.base import BaseTaskBackend
     from django_tasks.base import Task, TaskError
-    from django_tasks.exceptions import TaskResultDoesNotExist
     from django_tasks.signals import task_enqueued, task_finished, task_started
     from django_tasks.utils import normalize_json
 
-    # Its name until 0.12.
-    InvalidTask = getattr(exceptions, "InvalidTask", None) or exceptions.InvalidTaskError
+_PACKAGES = [name for name in ("django.tasks", "django_tasks") if find_spec(name)]
+
+
+def _of_each(module: str, *names: str) -> tuple[Any, ...]:
+    """Return what the packages have under any of these names, which differ between versions."""
+    modules = (f"{package}.{module}" for package in _PACKAGES)
+    found = (vars(import_module(each)) for each in modules if find_spec(each))
+    return tuple(dict.fromkeys(each[name] for each in found for name in names if name in each))
+
+
+def _error(*names: str) -> Any:
+    kinds = _of_each("exceptions", *names)
+    return kinds[0] if len(kinds) == 1 else type(names[0], kinds, {"__module__": __name__})
+
+
+TASK_CLASSES = _of_each("base", "Task")
+InvalidTask = _error("InvalidTask", "InvalidTaskError")
+TaskResultDoesNotExist = _error("TaskResultDoesNotExist")
+TaskResultMismatch = _error("TaskResultMismatch")
+
+_SIGNALS = {
+    name: _of_each("signals", name) for name in ("task_enqueued", "task_started", "task_finished")
+}
+
+
+def send(name: str, result: TaskResult, sender: type | None = None) -> None:
+    """Send a signal of each package, by default from the class of the task's backend."""
+    for signal in _SIGNALS[name]:
+        signal.send(sender or type(result.task.get_backend()), task_result=result)
+
+
+@contextmanager
+def raised_as(kind: type[Exception]) -> Iterator[None]:
+    """Turn an error of Django's own code into the one that both packages' users can catch."""
+    try:
+        yield
+    except Exception as error:
+        if type(error) in kind.__bases__ and kind.__module__ == __name__:
+            raise kind(*error.args) from None
+        raise
+
 
 __all__ = [
+    "TASK_CLASSES",
     "BaseTaskBackend",
     "InvalidTask",
     "Task",
@@ -39,8 +77,11 @@ __all__ = [
     "TaskError",
     "TaskResult",
     "TaskResultDoesNotExist",
+    "TaskResultMismatch",
     "TaskResultStatus",
     "normalize_json",
+    "raised_as",
+    "send",
     "task_backends",
     "task_enqueued",
     "task_finished",

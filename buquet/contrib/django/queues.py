@@ -16,6 +16,7 @@ from django.conf import settings
 from django.core.signals import setting_changed
 from django.dispatch import Signal
 
+from buquet.client.handler import Handler
 from buquet.client.queue import Queue, connect
 from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.errors import ConfigurationError
@@ -31,6 +32,9 @@ PREFIX = "django:"
 queue_opened = Signal()
 """Sent with each new `queue`."""
 
+queue_handlers: dict[str, Handler] = {}
+"""The handlers of the queue names that this process has met, by task type."""
+
 redirect = sandbox.Redirect()
 
 _announced: WeakSet[Queue] = WeakSet()
@@ -39,6 +43,12 @@ _stand_ins: dict[Queue, Queue] = {}
 """What tests use in place of the real queues."""
 _lock = threading.RLock()
 renew_lock_after_fork(sys.modules[__name__], threading.RLock)
+
+
+def is_call(task_type: object, input: object) -> bool:
+    """Return whether a type and an input stand for a call of a function of `django.tasks`."""
+    has_form = isinstance(input, dict) and input.keys() == {"task", "backend", "args", "kwargs"}
+    return has_form and str(task_type).startswith(PREFIX)
 
 
 def open_queue(options: Mapping[str, Any]) -> Queue:
@@ -56,6 +66,7 @@ def open_queue(options: Mapping[str, Any]) -> Queue:
         queue = redirect.instead_of(queue)
         if queue not in _announced:
             _announced.add(queue)
+            queue.intake.handlers.maps.append(queue_handlers)
             queue_opened.send(None, queue=queue)
     return queue
 

@@ -13,16 +13,15 @@ from datetime import datetime
 from django.conf import settings
 from django.core.exceptions import SuspiciousOperation
 from django.utils import timezone
-from django.utils.module_loading import import_string
 
 from buquet.contrib.django.compat import Task, TaskError, TaskResult, TaskResultStatus
-from buquet.contrib.django.queues import PREFIX
+from buquet.contrib.django.functions import find
+from buquet.contrib.django.queues import PREFIX, is_call
 from buquet.core.model import Task as StoredTask
 from buquet.core.model import TaskStatus
 from buquet.errors import TaskCancelled, TaskExpired, TaskFailed, TaskNotCompleted
 
-_FORM = {"task", "backend", "args", "kwargs"}
-"""What the input of such a task has."""
+RETURN_VALUE = "The return value"
 
 _PLACE = re.compile(r" \([^()]+\)\Z")
 """Where an error was raised, which its text ends with."""
@@ -35,8 +34,7 @@ _UNFINISHED = {
 
 def is_django_task(stored: StoredTask) -> bool:
     """Return whether a task was enqueued through `django.tasks`. It must have been read whole."""
-    has_form = isinstance(stored.input, dict) and stored.input.keys() == _FORM
-    return has_form and stored.task_type.startswith(PREFIX)
+    return is_call(stored.task_type, stored.input)
 
 
 def task_of(stored: StoredTask) -> Task:
@@ -48,10 +46,7 @@ def task_of(stored: StoredTask) -> Task:
     """
     if not is_django_task(stored):
         raise SuspiciousOperation(f"Task {stored.id} was not enqueued through django.tasks.")
-    path = stored.input["task"]
-    found = import_string(path)
-    if not isinstance(found, Task):
-        raise SuspiciousOperation(f"Task {stored.id} refers to {path!r}, which is not a task.")
+    found = find(stored.input["task"])
     due = stored.history[0].details.get("schedule_at")
     return found.using(
         priority=stored.priority,
@@ -101,6 +96,8 @@ def _errors(stored: StoredTask, problem: TaskNotCompleted | None) -> Iterator[Ta
     if stored.last_error is not None:
         frames, _, name = (stored.last_traceback or "").rstrip().rpartition("\n")
         path = name if "." in name else f"builtins.{name}" if name else _path(TaskFailed)
+        if stored.last_error.startswith(f"InvalidPayload: {RETURN_VALUE}"):
+            path = _path(TypeError)  # as Django's own backends report it
         head = f"Traceback (most recent call last):\n{frames}\n" if frames else ""
         text = _PLACE.sub("", stored.last_error)
         yield TaskError(exception_class_path=path, traceback=f"{head}{text}\n")

@@ -2,28 +2,34 @@
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, Unpack, overload
 from uuid import uuid4
 
 from attrs import evolve
 from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 
+from buquet.client.handler import HandlerOptions
 from buquet.client.intake import NewTask
 from buquet.client.queue import Queue
-from buquet.client.registry import Registry
+from buquet.client.registry import P, R, Registry, TaskFunction
 from buquet.client.schedule_sync import Declaration
+from buquet.client.schedules.periodic import PeriodicOptions
 from buquet.client.submit import resolve, unique
 from buquet.client.submit.options import SubmitOptions
 from buquet.clock import EPOCH
-from buquet.contrib.django.queues import open_queue, redirect, share_store
+from buquet.contrib.django.queues import PREFIX, is_call, open_queue, redirect, share_store
 from buquet.core import keys, payload
 from buquet.errors import ConfigurationError, InvalidOptions
 
 if TYPE_CHECKING:
     from buquet.contrib.django.backend import BuquetBackend
+
+_Task = TypeVar("_Task")
 
 DEFAULT = "default"
 """The backend in `TASKS` that is meant unless another is named."""
@@ -43,7 +49,7 @@ def get_queue(alias: str = DEFAULT) -> Queue:
     Raises:
         ConfigurationError: if there is no such queue, or its settings are wrong.
     """
-    backends = _backends()
+    backends = _backends(alias)
     if alias in backends:
         return backends[alias].queue
     if alias != DEFAULT:
@@ -55,36 +61,136 @@ def get_queue(alias: str = DEFAULT) -> Queue:
 
 
 def get_queues() -> dict[str, Queue]:
-    """Return the queues in `TASKS`, each by its first alias; the default queue if there are none.
-
-    Raises:
-        ConfigurationError: if the settings of one are wrong.
-    """
+    """Return the queues in `TASKS`, each by its first alias; or else the default queue."""
     found: dict[str, Queue] = {}
-    for alias, backend in _backends().items():
+    for alias, backend in usable_backends().items():
         if not any(share_store(backend.queue, queue) for queue in found.values()):
             found[alias] = backend.queue
     return found or {DEFAULT: get_queue()}
 
 
-def _backends() -> dict[str, BuquetBackend]:
-    """Return the backends in `TASKS` that are buquet's, by alias."""
+def usable_backends() -> dict[str, BuquetBackend]:
+    """Return buquet's backends in `TASKS` whose settings are valid, by alias."""
+    found = {}
+    for alias, backend in _backends().items():
+        with suppress(ConfigurationError):  # the system checks report it, as does any use of it
+            _ = backend.queue
+            found[alias] = backend
+    return found
+
+
+def _backends(needed: str | None = None) -> dict[str, BuquetBackend]:
+    """Return the backends in `TASKS` that are buquet's. Skip a broken one, unless it is needed."""
     if not HAS_DJANGO_TASKS:
         return {}
     from buquet.contrib.django.backend import BuquetBackend  # noqa: PLC0415 -- it needs them
     from buquet.contrib.django.compat import task_backends  # noqa: PLC0415
 
-    return {each.alias: each for each in task_backends.all() if isinstance(each, BuquetBackend)}
+    found = {}
+    for alias in task_backends:
+        try:
+            found[alias] = task_backends[alias]
+        except ImproperlyConfigured:
+            if alias == needed:
+                raise
+    return {alias: each for alias, each in found.items() if isinstance(each, BuquetBackend)}
+
+
+def _is_django_task(function: object) -> bool:
+    if not HAS_DJANGO_TASKS:
+        return False
+    from buquet.contrib.django.compat import TASK_CLASSES  # noqa: PLC0415 -- it needs them
+
+    return isinstance(function, TASK_CLASSES)
+
+
+class _Periodic(Protocol):
+    """Makes a plain function a task, and leaves one of Django as it is."""
+
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
+
+    @overload
+    def __call__(self, function: _Task, /) -> _Task: ...
 
 
 class SiteRegistry(Registry):
     """The task functions of a site. They are submitted to its default queue."""
 
+    def __init__(self, *, name: str | None = None) -> None:
+        super().__init__(name=name)
+        self._recurring: set[Callable[..., Any]] = set()
+
     def declaration(self) -> Declaration:
         """Return its schedules. Every site has this registry, so the settings identify it."""
         owner, schedules = super().declaration()
         name = self.name or f"django:{settings.SETTINGS_MODULE}"
-        return evolve(owner, name=name, folder=str(getattr(settings, "BASE_DIR", ""))), schedules
+        # A later deploy is recognized by a shared type, and a site may have no `@tasks.task`.
+        types = (*owner.task_types, PREFIX + DEFAULT)
+        folder = str(getattr(settings, "BASE_DIR", ""))
+        return evolve(owner, name=name, folder=folder, task_types=types), schedules
+
+    def options(self, **options: Unpack[HandlerOptions]) -> Callable[[_Task], _Task]:
+        """Give a function of `django.tasks` the options of `task`. Put it above Django's `@task`.
+
+        Raises:
+            TypeError: if there is no such option.
+            InvalidTask: if an option is out of range.
+            ConfigurationError: if it does not stand between `@tasks.periodic` and `@task`.
+        """
+
+        def declare(task: Any) -> Any:
+            if not _is_django_task(task):
+                raise ConfigurationError(
+                    "Put @tasks.options(…) above Django's @task. "
+                    "For any other function, write @tasks.task(…)."
+                )
+            if task.func in self._recurring:
+                raise ConfigurationError(
+                    f"The schedule of {task.module_path} would miss these options. "
+                    "Put @tasks.periodic(…) above @tasks.options(…)."
+                )
+            from buquet.contrib.django.task import with_options  # noqa: PLC0415 -- it needs them
+
+            return with_options(task, options)
+
+        return declare
+
+    def periodic(
+        self,
+        cron: str | None = None,
+        *,
+        name: str | None = None,
+        arguments: Mapping[str, Any] | None = None,
+        **options: Unpack[PeriodicOptions],
+    ) -> _Periodic:
+        """Declare a recurring task, as `Registry.periodic` does. It also takes Django's `@task`."""
+        declare_plain = super().periodic(cron, name=name, arguments=arguments, **options)
+
+        def declare(task: Any) -> Any:
+            if not _is_django_task(task):
+                return declare_plain(task)
+            from buquet.contrib.django.task import schedule_of  # noqa: PLC0415 -- it needs them
+
+            given = schedule_of(task, name, arguments or {}, {"cron": cron, **options})
+            if self.schedules.setdefault(given.name, given) is not given:
+                raise ConfigurationError(
+                    f"Two schedules are named {given.name!r}. Give one a name=."
+                )
+            self._recurring.add(task.func)
+            return task
+
+        return declare
+
+    def _declare(
+        self, task_type: str | None, function: Callable[P, R], options: Mapping[str, Any]
+    ) -> TaskFunction[P, R]:
+        if _is_django_task(function):
+            raise ConfigurationError(
+                "This function already has Django's @task. To give it options, "
+                "write @tasks.options(…) in place of @tasks.task(…)."
+            )
+        return super()._declare(task_type, function, options)
 
     @property
     def queue(self) -> Queue:
@@ -140,8 +246,9 @@ def submit_on_commit(task: NewTask, *, using: str | None = None) -> str:
             f"submit_on_commit takes what prepare returns, not {task!r}. "
             "Write submit_on_commit(send_welcome.prepare(user_id=12))."
         )
-    queue = tasks.queue
     task_type, input, *rest = task
+    is_django = is_call(task_type, input)
+    queue = get_queue(input["backend"]) if is_django else tasks.queue
     options = queue.intake.options(task_type, rest[0] if rest else SubmitOptions())
     item = queue.intake.item(task_type, input, options)
     resolve.terms(options, EPOCH)
@@ -152,6 +259,17 @@ def submit_on_commit(task: NewTask, *, using: str | None = None) -> str:
         )
     # The key decides the id, and no other task has it.
     options = resolve.merged(options, {"unique": uuid4().hex})
-    store = partial(queue.submit, task_type, payload.copy(input), **options)
+    if is_django:
+        options.setdefault("idempotency_scope", input["task"])
+    copy = payload.copy(item.input)
+
+    def store() -> None:
+        if is_django:
+            from buquet.contrib.django.backend import enqueue_prepared  # noqa: PLC0415 -- it needs them
+
+            enqueue_prepared(task_type, copy, options)
+        else:
+            queue.submit(task_type, copy, **options)
+
     transaction.on_commit(store, using=using)
     return keys.task_id(unique.key_of(evolve(item, options=options)).batch_id, 0)

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import logging
 import os
+from collections import ChainMap
 from collections.abc import Collection, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import django
 from attrs import evolve
@@ -20,13 +21,19 @@ from django.template.autoreload import reset_loaders
 from django.utils import timezone, translation
 from django.utils.module_loading import autodiscover_modules
 
+from buquet.client.handler import Handler
 from buquet.client.queue import Queue
+from buquet.client.registry import Registry
+from buquet.client.schedule_sync import Declaration
+from buquet.client.schedules.periodic import Periodic
 from buquet.contrib.django.connections import usable_connections
-from buquet.contrib.django.queues import share_store
-from buquet.contrib.django.site import DEFAULT, HAS_DJANGO_TASKS, get_queue, tasks
+from buquet.contrib.django.queues import PREFIX, queue_handlers, share_store
+from buquet.contrib.django.site import DEFAULT, HAS_DJANGO_TASKS, get_queue, tasks, usable_backends
 from buquet.errors import ConfigurationError
 from buquet.worker import TaskContext, Worker
 from buquet.worker.worker import importing
+
+logger = logging.getLogger(__name__)
 
 
 def make_worker(
@@ -38,7 +45,7 @@ def make_worker(
 
     Args:
         alias: which backend in `TASKS`.
-        queue_names: run only the functions of `django.tasks` that were enqueued under these names.
+        queue_names: serve only these queue names. The functions of `tasks` belong to `default`.
         **settings: see `Worker`.
 
     Raises:
@@ -62,8 +69,9 @@ def _log_once() -> None:
         logging.getLogger("django").propagate = False
 
 
-def run_at_once(*, queue: Queue, **_: Any) -> None:
-    """Have a new queue make its worker with its first task, if that is to run immediately."""
+def prepare_queue(*, queue: Queue, **_: Any) -> None:
+    """Tell a new queue the site's functions. In immediate mode, its first task makes a worker."""
+    tasks.bind(queue, unless_bound=True)
     if queue.immediate is None:
         return
     workers = queue.immediate.workers
@@ -78,21 +86,79 @@ def run_at_once(*, queue: Queue, **_: Any) -> None:
 
 def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **settings: Any) -> Worker:
     autodiscover_modules("tasks")
-    serves_all = queue_names is None and share_store(queue, tasks.queue)
-    worker = Worker(queue, *([tasks] if serves_all else []), **settings)
+    worker = Worker(queue, _Served(queue, queue_names), **settings)
     worker.middleware(_surround)
     if usable_connections not in queue.hooks.contexts:
         queue.hooks.contexts.append(usable_connections)
     if HAS_DJANGO_TASKS:
-        from buquet.contrib.django.running import serve  # noqa: PLC0415 -- it needs them
+        from buquet.contrib.django import running  # noqa: PLC0415 -- it needs them
 
-        serve(worker, queue_names)
+        running.cancel_coroutines_on_shutdown(worker)
+        running.send_task_finished(worker)
     if not worker.task_types:
         raise ConfigurationError(
             "This site has no tasks. Configure a BuquetBackend in TASKS, or declare functions "
             "with @tasks.task in an app's `tasks` module."
         )
     return worker
+
+
+class _Served(Registry):
+    """The part of a site that one worker serves."""
+
+    def __init__(self, queue: Queue, names: Collection[str] | None) -> None:
+        super().__init__()
+        self._is_default = _is_default(queue)
+        self._backends = {
+            alias: each
+            for alias, each in usable_backends().items()
+            if share_store(each.queue, queue)
+        }
+        parts = [queue_handlers if queue.immediate and names is None else self._of_queues(names)]
+        if self._is_default and (names is None or DEFAULT in names):
+            parts.append(tasks.handlers)
+        self.handlers = cast(dict[str, Handler], ChainMap(*parts))  # sees later declarations
+
+    def _of_queues(self, wanted: Collection[str] | None) -> dict[str, Handler]:
+        known = set[str]().union(*(each.queues for each in self._backends.values()))
+        if any(not each.queues for each in self._backends.values()):
+            if wanted is None:
+                raise ConfigurationError(
+                    "QUEUES is empty, so tasks may have any queue name. "
+                    "Specify which ones to serve."
+                )
+            known.update(wanted)
+        names = known if wanted is None else set(wanted)
+        if unknown := names - known - ({DEFAULT} if self._is_default else set()):
+            there = ", ".join(sorted(known)) or "none"
+            raise ConfigurationError(f"Unknown queue {min(unknown)!r}. Configured queues: {there}.")
+        if not known:
+            return {}
+        from buquet.contrib.django.handlers import handler_of_queue  # noqa: PLC0415 -- it needs django.tasks
+
+        return {PREFIX + name: handler_of_queue(name) for name in names & known}
+
+    def declaration(self) -> Declaration:
+        """Return all schedules of its store. Those that it left out would count as orphans."""
+        owner, schedules = tasks.declaration()
+        return owner, [each for each in schedules if self._belongs_here(each)]
+
+    def _belongs_here(self, schedule: Periodic) -> bool:
+        if schedule.task_type in tasks.handlers:
+            return self._is_default
+        alias = schedule.input["backend"]
+        if alias not in usable_backends():
+            logger.warning(
+                "Schedule %s will not run: TASKS[%r] is not a BuquetBackend.", schedule.name, alias
+            )
+        return alias in self._backends
+
+
+def _is_default(queue: Queue) -> bool:
+    try:
+        return share_store(queue, get_queue())
+    except (ConfigurationError, ImproperlyConfigured):  # no reason to stop another backend
+        return False
 
 
 def _surround(context: TaskContext) -> Iterator[None]:  # noqa: ARG001 -- as middleware

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from buquet.contrib.django.queues import open_queue
 from buquet.contrib.django.site import DEFAULT
-from buquet.errors import BuquetError
+from buquet.errors import BuquetError, ConfigurationError
+from buquet.store.location import url_of
+
+WORKER = "buquet.contrib.django.worker:worker"
 
 
 class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
@@ -29,15 +36,41 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
         Raises:
             CommandError: if a setting is wrong, or the store can't be used.
         """
+        self._is_quiet = options.get("verbosity") == 0
         try:
             return super().execute(*args, **options)
         except BuquetError as error:
             raise CommandError(str(error)) from error
 
+    def say(self, line: str) -> None:
+        """Write a line, unless the verbosity is 0."""
+        if not self._is_quiet:
+            self.stdout.write(line)
+
     def report(self, counts: Mapping[str, int]) -> None:
         """Write a line for each number."""
         for name, number in counts.items():
-            self.stdout.write(f"{name}: {number}")
+            self.say(f"{name}: {number}")
+
+
+def add_queue_name(parser: CommandParser) -> None:
+    """Add the option that limits a worker to some queue names."""
+    parser.add_argument(
+        "--queue-name",
+        type=names,
+        metavar="NAME,...",
+        help="Serve only these queue names. @tasks.task functions are in default. [default: all]",
+    )
+
+
+def export_worker(given: Mapping[str, Any]) -> None:
+    """Tell each process, through the environment, which worker of which site to make."""
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
+    with suppress(ConfigurationError):  # where each backend has a store of its own
+        # Else a configuration file, meant for `buquet list` and the like, would name another.
+        os.environ["BUQUET_URL"] = url_of(open_queue({}).store)
+    os.environ["BUQUET_BACKEND"] = given["backend"]
+    os.environ["BUQUET_QUEUE_NAMES"] = ",".join(given["queue_name"] or ())
 
 
 def names(text: str) -> list[str]:

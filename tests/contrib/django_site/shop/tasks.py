@@ -30,7 +30,7 @@ def render(template: str) -> None:
     DONE.append(render_to_string(template))
 
 
-@tasks.periodic("0 3 * * *", name="nightly")
+@tasks.periodic("0 3 * * *", name="nightly", timezone="UTC")
 @tasks.task("shop.report")
 def report() -> None:
     DONE.append("report")

@@ -51,6 +51,8 @@ class Command(QueueCommand):
                 self.stderr.write(f"{deleted}: deleted")
         elif action in CHANGES:
             getattr(queue.schedules, action)(name)
+        if action != "list" and not options["verbosity"]:
+            return
         now, schedules = queue.now(), list(queue.schedules)
         if not schedules:
             hint = "" if action == "sync" else " Run sync to save those declared in code."
@@ -59,4 +61,5 @@ class Command(QueueCommand):
             due = schedule.next_run(now)
             stopped = "over" if schedule.is_enabled else "disabled"
             state = f"next at {rfc3339(due)}" if due else stopped
-            self.stdout.write(f"{schedule.name}\t{schedule.task_type}\t{state}")
+            zone = f"\t{schedule.timezone}" if schedule.cron else ""
+            self.stdout.write(f"{schedule.name}\t{schedule.task_type}\t{state}{zone}")

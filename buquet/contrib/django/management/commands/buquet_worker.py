@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import os
-import sys
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any
 
 from attrs import evolve, fields
@@ -16,8 +13,12 @@ from buquet.cli.app import defaults_of
 from buquet.cli.commands.worker import WorkerOptions
 from buquet.cli.program import UsageError, usage_message
 from buquet.contrib.django.management.arguments import add_options
-from buquet.contrib.django.management.base import QueueCommand, names
-from buquet.contrib.django.queues import open_queue
+from buquet.contrib.django.management.base import (
+    WORKER,
+    QueueCommand,
+    add_queue_name,
+    export_worker,
+)
 from buquet.contrib.django.worker import make_worker
 from buquet.errors import ConfigurationError
 from buquet.process import exporter
@@ -32,20 +33,15 @@ class Command(QueueCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options: ours, and those of `buquet worker`."""
         super().add_arguments(parser)
-        parser.add_argument(
-            "--queue-name",
-            type=names,
-            metavar="NAME,...",
-            help="Run only django.tasks functions with these queue names. [default: all]",
-        )
+        add_queue_name(parser)
         add_options(parser, WorkerOptions)
 
     def handle(self, **given: Any) -> None:
         """Run a worker: from the command line as `buquet worker` does, else within this program."""
         own = {each.name: given[each.name] for each in fields(WorkerOptions) if each.name in given}
-        options = WorkerOptions(target="buquet.contrib.django.worker:worker", **own)
+        options = WorkerOptions(target=WORKER, **own)
         if self._called_from_command_line or options.is_supervised:
-            _export(given)
+            export_worker(given)
             process.run_and_exit(
                 lambda: process.serve(_service(options, given)), debug=given["traceback"]
             )
@@ -53,19 +49,9 @@ class Command(QueueCommand):
         worker = make_worker(given["backend"], given["queue_name"])
         worker.settings = evolve(worker.settings, **options.settings())
         served = ", ".join(worker.settings.task_types or worker.task_types)
-        self.stdout.write(f"Serving {served} from {url_of(worker.queue.store)}.")
+        self.say(f"Serving {served} from {url_of(worker.queue.store)}.")
         report = worker.run(burst=options.burst)
         self.report({**report.done, "left for later": report.left})
-
-
-def _export(given: Mapping[str, Any]) -> None:
-    """Tell each process, through the environment, which worker of which site to make."""
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
-    with suppress(ConfigurationError):  # where each backend has a store of its own
-        # Else a configuration file, meant for `buquet list` and the like, would name another.
-        os.environ["BUQUET_URL"] = url_of(open_queue({}).store)
-    os.environ["BUQUET_BACKEND"] = given["backend"]
-    os.environ["BUQUET_QUEUE_NAMES"] = ",".join(given["queue_name"] or ())
 
 
 def _service(options: WorkerOptions, given: Mapping[str, Any]) -> process.Service:

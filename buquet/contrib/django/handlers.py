@@ -1,0 +1,158 @@
+"""Handlers for `django.tasks`: one per queue name, which hands each function to one of its own."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import partial
+from inspect import iscoroutinefunction
+from typing import Any
+
+from asgiref.sync import async_to_sync
+from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
+
+from buquet.client.handler import TIMEOUT_SECONDS, Handler
+from buquet.client.submit import resolve
+from buquet.contrib.django.compat import (
+    InvalidTask,
+    Task,
+    TaskContext,
+    normalize_json,
+    send,
+)
+from buquet.contrib.django.functions import arguments_of, find, signature_of
+from buquet.contrib.django.queues import PREFIX, queue_handlers
+from buquet.contrib.django.results import RETURN_VALUE, is_django_task, result_of, task_of
+from buquet.core.keys import check_task_type, named_batch_id
+from buquet.core.model import Task as StoredTask
+from buquet.errors import HandlerOutdated, InvalidOptions, InvalidPayload
+from buquet.worker import TaskContext as Attempt
+
+MOMENT = 0.5
+"""How many seconds a coroutine has beyond its timeout, for the worker to note that time is up."""
+
+UNKNOWN = (ImportError, ImproperlyConfigured, InvalidTask, SuspiciousOperation)
+"""What `task_of` raises for a function, backend or queue name that this code does not have."""
+
+cancels: ContextVar[set[Callable[[], object]]] = ContextVar("cancels")
+"""Cancel the coroutines that the current worker is running, from any thread."""
+
+_handlers: dict[str, tuple[Task, Handler]] = {}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BuquetContext(TaskContext):  # type: ignore[misc]  # Django has no types
+    """Django's context, with everything that buquet's `TaskContext` offers."""
+
+    _attempt: Attempt = field(repr=False, compare=False)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._attempt, name)
+
+
+def handler_of_queue(name: str) -> Handler:
+    """Return the handler of a queue name, which the site's queues know from then on.
+
+    Raises:
+        InvalidOptions: if the name can't be part of a task type.
+    """
+    task_type = PREFIX + name
+    if task_type not in queue_handlers:
+        new = Handler(task_type, _run, {"give_up_on": InvalidPayload}, functions=handler_named)
+        queue_handlers.setdefault(task_type, new)
+    return queue_handlers[task_type]
+
+
+def handler_named(path: str) -> Handler | None:
+    """Return the handler of the function with this path or alias, if there is one."""
+    try:
+        task = find(path)
+        known = _handlers.get(task.module_path)
+        if known is None or known[0] is not task:
+            known = _handlers[task.module_path] = task, make_handler(task)
+    except (Exception, SystemExit):  # noqa: BLE001 -- an import runs any code; the attempt reports it
+        return None
+    return known[1]
+
+
+def make_handler(task: Task) -> Handler:
+    """Return a handler with the options of a function.
+
+    Raises:
+        InvalidOptions: if one is out of range.
+    """
+    defaults: Any = getattr(task.get_backend(), "defaults", {})
+    own: Any = getattr(task, "options", {})
+    options: dict[str, Any] = dict(resolve.merged(defaults, own))
+    hopeless = options.get("give_up_on", ())
+    options["give_up_on"] = (
+        *(hopeless if isinstance(hopeless, tuple) else [hopeless]),
+        InvalidPayload,
+    )
+    try:
+        name = check_task_type(task.module_path)
+    except InvalidOptions:  # Python allows longer names, and more letters
+        name = named_batch_id(task.module_path)
+    return Handler(name, _run, options, arguments_of=partial(arguments_of, task))
+
+
+def _run(input: Any, context: Attempt) -> Any:
+    task = _task_to_run(context.task)
+    _require_parameters(task, input, follow_wrapped=False)
+    result = result_of(context.task, task)
+    send("task_started", result)
+    own = [BuquetContext(task_result=result, _attempt=context)] if task.takes_context else []
+    call = partial(task.func, *own, *result.args, **result.kwargs)
+    if iscoroutinefunction(task.func):
+        handler = handler_named(task.module_path)
+        usual = handler.timeout_seconds if handler else TIMEOUT_SECONDS
+        limit = context.task.timeout_seconds or usual
+        call = partial(async_to_sync(_within), limit + MOMENT, call)
+    try:
+        returned = call()
+    except TypeError as error:
+        # A decorator may use up arguments, so only the call shows whether the function takes them.
+        if str(error).startswith(f"{task.func.__qualname__}() "):
+            _require_parameters(task, input, follow_wrapped=True)
+        raise
+    try:
+        return normalize_json(returned)
+    except (TypeError, ValueError) as error:
+        raise InvalidPayload(RETURN_VALUE, f"is not JSON: {error}") from error
+
+
+def _task_to_run(stored: StoredTask) -> Task:
+    try:
+        return task_of(stored)
+    except UNKNOWN as error:
+        if not is_django_task(stored):
+            raise
+        raise HandlerOutdated(
+            f"This worker can't load {stored.input['task']}: {str(error).rstrip('.')}."
+        ) from error
+
+
+def _require_parameters(task: Task, input: Mapping[str, Any], *, follow_wrapped: bool) -> None:
+    signature = signature_of(task, follow_wrapped=follow_wrapped)
+    try:
+        signature.bind_partial(*input["args"], **input["kwargs"])
+    except TypeError as error:
+        raise HandlerOutdated(
+            f"This worker's {task.module_path} does not take the task's arguments: {error}."
+        ) from None
+
+
+async def _within(seconds: float, call: Callable[[], Awaitable[Any]]) -> Any:
+    """Await a coroutine for so long at the most. No exception in its thread would reach it."""
+    task: Any = asyncio.current_task()
+    cancel = partial(asyncio.get_running_loop().call_soon_threadsafe, task.cancel)
+    cancels.get().add(cancel)
+    try:
+        async with asyncio.timeout(seconds):
+            return await call()
+    finally:
+        cancels.get().remove(cancel)

@@ -1,0 +1,85 @@
+"""The command `buquet`, which offers all commands of the command line."""
+
+from __future__ import annotations
+
+import sys
+from argparse import REMAINDER, ArgumentParser
+from collections.abc import Sequence
+from contextlib import redirect_stderr, redirect_stdout
+from typing import Any
+
+from django.core.management.base import CommandError, CommandParser
+from django.utils.module_loading import autodiscover_modules
+
+from buquet.cli.app import app, main
+from buquet.cli.session import Site, within
+from buquet.contrib.django.management.base import (
+    WORKER,
+    QueueCommand,
+    add_queue_name,
+    export_worker,
+)
+from buquet.contrib.django.site import get_queue
+
+_OPTIONS = ("--backend", "--queue-name", "--settings", "--pythonpath")
+_FLAGS = ("--traceback", "--skip-checks", "--no-color")
+
+
+class Command(QueueCommand):
+    """Runs a command of `buquet` on a queue of this site."""
+
+    help = "Run and manage the tasks of this site. See manage.py buquet --help."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        """Add the options that select the queue."""
+        super().add_arguments(parser)
+        add_queue_name(parser)
+        parser.add_argument("args", nargs=REMAINDER, help="A buquet command and its options.")
+
+    def run_from_argv(self, argv: Sequence[str]) -> None:
+        """Give Django its own options, wherever they stand, and leave the rest to buquet."""
+        parser = ArgumentParser("manage.py buquet", add_help=False, allow_abbrev=False)
+        for name in _OPTIONS:
+            parser.add_argument(
+                name, dest="own", metavar="VALUE", action="append", type=f"{name}={{}}".format
+            )
+        for name in _FLAGS:
+            parser.add_argument(name, dest="own", action="append_const", const=name)
+        known, self._typed = parser.parse_known_args(argv[2:])
+        super().run_from_argv([*argv[:2], *(known.own or ())])
+
+    def handle(self, *arguments: str, **given: Any) -> None:
+        """Run the command.
+
+        Raises:
+            CommandError: if it fails under `call_command`, with its exit code.
+        """
+        arguments = tuple(self._typed) if self._called_from_command_line else arguments
+        if given["queue_name"] and "worker" not in arguments:
+            raise CommandError(
+                "--queue-name is an option of worker. To select tasks, use --type django:NAME."
+            )
+        site = Site(
+            get_queue(given["backend"]),
+            WORKER,
+            import_tasks=lambda: autodiscover_modules("tasks"),
+            export=lambda: export_worker(given),
+        )
+        with within(site):
+            if self._called_from_command_line:
+                main(["--debug", *arguments] if given["traceback"] else arguments)
+            with (
+                redirect_stdout(given.get("stdout") or sys.stdout),
+                redirect_stderr(given.get("stderr") or sys.stderr),
+            ):
+                _call(arguments)
+
+
+def _call(arguments: Sequence[str]) -> None:
+    try:
+        app(arguments)
+    except SystemExit as end:
+        if end.code:
+            raise CommandError(
+                f"buquet failed with exit code {end.code}. See stderr.", returncode=end.code
+            ) from None

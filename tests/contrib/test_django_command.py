@@ -1,0 +1,91 @@
+"""`manage.py buquet`, as people type it."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from buquet import connect
+from buquet.cli.app import app
+from tests.contrib.django_site.shop.tasks import task
+
+SETTINGS = """
+from pathlib import Path
+
+BASE_DIR = Path(__file__).parent
+INSTALLED_APPS = ["buquet.contrib.django"]
+BACKEND = "buquet.contrib.django.backend.BuquetBackend"
+TASKS = {
+    "default": {"BACKEND": BACKEND},
+    "far": {"BACKEND": BACKEND, "OPTIONS": {"path": BASE_DIR / "far.db"}},
+}
+"""
+
+JOBS = f"""
+import os
+
+from buquet.contrib.django import tasks
+from {task.__module__} import task
+
+@tasks.options(isolate=True, max_retries=0)
+@task(backend="far", takes_context=True)
+async def convert(context, crash=False):
+    context.report_progress(0.5)
+    return os._exit(1) if crash else context.attempt
+"""
+
+ENQUEUE = """
+from jobs import convert
+
+convert.enqueue(crash=True)
+convert.enqueue()
+convert.using(ttl_seconds=0).enqueue()
+"""
+
+
+@pytest.mark.long
+def test_a_backend_is_served_and_listed_by_function(tmp_path: Path) -> None:
+    (tmp_path / "mysite.py").write_text(SETTINGS)
+    (tmp_path / "jobs.py").write_text(JOBS)
+
+    def manage(*arguments: str) -> str:
+        done = subprocess.run(
+            [sys.executable, "-m", "django", *arguments, "--settings", "mysite"],
+            cwd=tmp_path,
+            env=os.environ | {"BUQUET_URL": "sqlite:///default.db"},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    manage("shell", "-c", ENQUEUE)
+    manage("buquet", "--backend=far", "worker", "--burst", "--queue-name", "default")
+
+    with connect(path=tmp_path / "far.db") as queue:
+        outputs = {each.status: each.output for each in queue.list()}
+    assert outputs == {"failed": None, "completed": 1, "expired": None}
+    assert "\texpired\t" in manage("buquet", "list", "--status", "expired", "--backend", "far")
+    assert json.loads(manage("buquet", "--json", "list")) == []
+
+
+@pytest.mark.parametrize("command", ["list", "worker"])
+def test_plain_buquet_points_to_manage_py(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    (tmp_path / "manage.py").touch()
+    (tmp_path / "shop").mkdir()
+    monkeypatch.chdir(tmp_path / "shop")
+    monkeypatch.delenv("BUQUET_URL", raising=False)
+
+    result = CliRunner().invoke(app, [command])
+
+    assert result.exit_code == 2
+    assert "put 'python ../manage.py' before this command" in result.output

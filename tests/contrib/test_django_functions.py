@@ -1,0 +1,371 @@
+"""A function of `django.tasks` can do what a `@tasks.task` can."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from importlib import import_module
+from importlib.util import find_spec
+from textwrap import dedent
+from types import ModuleType
+from typing import Any
+from uuid import UUID
+
+import pytest
+from django.core.checks import run_checks
+from django.core.exceptions import ImproperlyConfigured
+from django.db import transaction
+from django.test import override_settings
+
+from buquet import ConfigurationError, InvalidPayload, Queue, Registry
+from buquet.client.schedule_sync import sync_schedules
+from buquet.contrib.django import functions, get_queue, submit_on_commit, tasks
+from buquet.contrib.django.compat import BaseTaskBackend, InvalidTask
+from buquet.contrib.django.worker import make_worker
+from buquet.testing import FakeClock, assert_submitted
+from tests.contrib.django_site.settings import BACKEND
+from tests.contrib.django_site.shop.tasks import add, note, task, thumbnail
+
+Deploy = Callable[[str], Any]
+
+PACKAGES = [name for name in ("django.tasks", "django_tasks") if find_spec(name)]
+MEMORY = {"BACKEND": BACKEND, "QUEUES": ["default", "mail"], "OPTIONS": {"url": "memory:"}}
+IMMEDIATE = {"BACKEND": BACKEND, "QUEUES": [], "OPTIONS": {"url": "memory:", "immediate": True}}
+
+
+@pytest.fixture(autouse=True)
+def _settings() -> Iterator[None]:
+    with override_settings(
+        TASKS={"default": MEMORY, "far": MEMORY | {"OPTIONS": {"url": "memory:", "by": "far"}}}
+    ):
+        yield
+
+
+@pytest.fixture
+def deploy(monkeypatch: pytest.MonkeyPatch) -> Deploy:
+    """Replaces the module `jobs` with one of this source."""
+
+    def load(source: str) -> ModuleType:
+        module = ModuleType("jobs")
+        monkeypatch.setitem(sys.modules, "jobs", module)
+        monkeypatch.setattr(tasks, "schedules", {})
+        monkeypatch.setattr(functions, "_renamed", {})
+        vars(module).update(task=task, tasks=tasks)
+        exec(dedent(source), vars(module))
+        return module
+
+    return load
+
+
+# --- options
+
+
+@pytest.mark.parametrize("option", ["retry_on=KeyError", "give_up_on=ValueError"])
+def test_exceptions_decide_about_retries(deploy: Deploy, buquet_queue: Queue, option: str) -> None:
+    jobs = deploy(f"""
+        @tasks.options({option}, max_retries=1)
+        @task
+        def größe(is_passing):
+            raise KeyError if is_passing else ValueError
+    """)
+    results = [jobs.größe.enqueue(each) for each in (True, False)]
+
+    make_worker().drain(retries=True)
+
+    assert [buquet_queue.get(each.id).attempt for each in results] == [2, 1]
+
+
+def test_a_rate_holds_back_only_its_own_function(deploy: Deploy, buquet_queue: Queue) -> None:
+    jobs = deploy("@tasks.options(rate='1/h')\n@task\ndef slow(): ...")
+    buquet_queue.submit_many([jobs.slow.prepare(), add.prepare(1, 2)] * 3)
+
+    make_worker().drain()
+
+    assert [each.name for each in buquet_queue.list("pending")] == ["jobs.slow"] * 2
+
+
+def test_a_schema_checks_the_arguments_by_name(deploy: Deploy) -> None:
+    jobs = deploy("""
+        from dataclasses import make_dataclass
+
+        @tasks.options(input_schema=make_dataclass("Size", [("width", int)]))
+        @task
+        def resize(width): ...
+    """)
+    jobs.resize.enqueue(80)
+
+    with pytest.raises(InvalidPayload, match="width"):
+        jobs.resize.enqueue("wide")
+    assert make_worker().drain().done["completed"] == 1
+
+
+def test_the_context_reports_progress_and_sees_a_cancel(deploy: Deploy) -> None:
+    jobs = deploy("""
+        from threading import Event
+
+        @tasks.options(timeout_seconds=30, max_retries=0)
+        @task(takes_context=True)
+        def export(context):
+            context.report_progress(0.5, "half")
+            while not Event().wait(0.01):
+                context.raise_if_cancelled()
+                if progress := context.queue.progress(context.task_result.id):
+                    context.queue.cancel(context.task.id, reason=progress.text)
+    """)
+    result = jobs.export.enqueue()
+
+    make_worker(lease=timedelta(seconds=2)).run(burst=True)
+
+    stored = get_queue().get(result.id)
+    assert stored.status == "cancelled"
+    assert "half" in [each.details.get("reason") for each in stored.history]
+
+
+def test_options_do_no_harm_under_a_backend_of_django(deploy: Deploy) -> None:
+    backend = BaseTaskBackend.__module__.replace("base", "immediate.ImmediateBackend")
+    with override_settings(TASKS={"default": {"BACKEND": backend}}):
+        jobs = deploy("""
+            calls = []
+
+            @tasks.periodic("@daily")
+            @tasks.options(concurrency=1, max_retries=5)
+            @task
+            def ping():
+                calls.append(1)
+        """)
+        jobs.ping.using(ttl_seconds=5).enqueue()
+        submit_on_commit(jobs.ping.prepare())
+
+    assert jobs.calls == [1, 1]
+
+
+@pytest.mark.parametrize(
+    ("decorators", "error", "told"),
+    [
+        ("tasks.options(rat='1/s'); task", TypeError, "Did you mean 'rate'"),
+        ("tasks.options(concurrency=0); task", InvalidTask, "at least 1"),
+        ("task; tasks.options(rate='1/s')", ConfigurationError, "above Django's @task"),
+        ("tasks.options(); tasks.periodic('@daily'); task", ConfigurationError, "would miss"),
+        ("tasks.periodic('@daily', arguments={'a': 1}); task", TypeError, "'a'"),
+        ("tasks.periodic('@daily'); tasks.periodic('@hourly'); task", ConfigurationError, "Two"),
+        (
+            "tasks.periodic('@daily'); tasks.options(unique=True); task",
+            ConfigurationError,
+            "unique",
+        ),
+        (
+            "tasks.periodic('@daily'); tasks.options(aliases=['a.b']); task",
+            ConfigurationError,
+            "name='a.b'",
+        ),
+        ("lambda it: it.using(rate='1/s'); task", TypeError, "applies to all calls"),
+        ("tasks.task(rate='1/s'); task", ConfigurationError, "@tasks.options"),
+    ],
+)
+def test_a_wrong_declaration_is_refused(
+    deploy: Deploy, decorators: str, error: type[Exception], told: str
+) -> None:
+    with pytest.raises(error, match=told):
+        deploy("".join(f"@{each}\n" for each in decorators.split("; ")) + "def job(): ...")
+
+
+def test_a_call_is_found_by_its_arguments(buquet_queue: Queue) -> None:
+    result = add.enqueue(1, two=2)
+
+    assert assert_submitted(buquet_queue, add, {"one": 1, "two": 2}).id == result.id
+    assert assert_submitted(buquet_queue, "django:default", {"args": [1]}).id == result.id
+    with pytest.raises(AssertionError, match=r"shop\.tasks\.add \{'one': 1, 'two': 2\}"):
+        assert_submitted(buquet_queue, note)
+
+
+def test_a_prepared_call_goes_to_its_backend_on_commit() -> None:
+    far = add.using(backend="far", queue_name="mail", priority=3, max_retries=7)
+    with transaction.atomic():
+        task_id = submit_on_commit(far.prepare(1, 2))
+        assert list(get_queue("far").list()) == []
+
+    make_worker("far").drain()
+
+    stored = get_queue("far").get(task_id)
+    assert (stored.task_type, stored.priority, stored.max_retries) == ("django:mail", 3, 7)
+    assert far.get_result(task_id).return_value == 3
+
+
+def test_typed_arguments_are_stored_on_commit_and_found(buquet_queue: Queue) -> None:
+    key = UUID(int=7)
+    registry = Registry()
+    registry.bind(buquet_queue)
+
+    @registry.task
+    def ship(order: UUID) -> None: ...
+
+    task_id = submit_on_commit(ship.prepare(key))
+
+    assert assert_submitted(buquet_queue, ship, {"order": key}).id == task_id
+
+
+# --- schedules
+
+DIGEST = """
+    @tasks.periodic("0 3 * * *", arguments={"to": "all"})
+    @tasks.options(max_retries=7, ttl_seconds=60)
+    @task(queue_name="mail", priority=3)
+    def digest(to):
+        return to
+"""
+
+
+def test_a_schedule_runs_a_function_with_its_options(
+    deploy: Deploy, buquet_queue: Queue, buquet_clock: FakeClock
+) -> None:
+    jobs, worker = deploy(DIGEST), make_worker(queue_names=["mail"])
+    (schedule,) = worker.declare_schedules()
+    due = schedule.next_run(buquet_queue.now())
+    buquet_clock.advance(seconds=(due - buquet_queue.now()).total_seconds())
+
+    buquet_queue.schedules.plan()
+    worker.drain()
+
+    run = assert_submitted(buquet_queue, jobs.digest)
+    assert (run.priority, run.max_retries, run.expires_at) == (3, 7, due + timedelta(minutes=1))
+    assert jobs.digest.get_result(run.id).return_value == "all"
+
+
+def test_a_schedule_is_saved_in_the_store_of_its_backend_until_it_is_dropped(
+    deploy: Deploy,
+) -> None:
+    deploy(DIGEST.replace("priority=3", "backend='far'"))
+    assert make_worker().declare_schedules() == []
+    make_worker("far").declare_schedules()
+
+    deploy("")
+
+    report = sync_schedules(get_queue("far"), make_worker("far").declarations(), prune=True)
+    assert report.deleted == ["jobs.digest"]
+
+
+@pytest.mark.parametrize(
+    ("zone", "given", "ids"),
+    [("Asia/Tokyo", "", ["buquet.W002"]), ("Asia/Tokyo", "timezone='UTC', ", []), ("UTC", "", [])],
+)
+def test_a_cron_line_without_a_zone_stays_in_utc_with_a_warning(
+    deploy: Deploy, zone: str, given: str, ids: list[str]
+) -> None:
+    with override_settings(TIME_ZONE=zone):
+        deploy(DIGEST.replace("arguments", f"{given}arguments"))
+
+        assert [each.id for each in run_checks()] == ids
+        assert make_worker().declare_schedules()[0].timezone == "UTC"
+
+
+# --- deploys
+
+NEW = "@task\ndef send(to, copy=None, urgent=False): return to"
+WRAPPED = """
+from functools import wraps
+
+def logged(function):
+    return wraps(function)(lambda *args, level=0, **kwargs: function(*args, **kwargs))
+
+@task
+@logged
+def send(to, copy=None): return to
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "told"),
+    [
+        (None, "No module named 'jobs'"),
+        ("", "can't load jobs.send"),
+        ("def send(): ...", "not a task"),
+        ("@task\ndef send(to, copy): ...", "urgent"),
+        ("@task\nasync def send(to, *, urgent): ...", "too many positional"),
+        (WRAPPED, "urgent"),
+    ],
+    ids=["module", "function", "decorator", "keyword", "positional", "wrapped"],
+)
+def test_a_task_waits_for_a_worker_that_can_run_it(
+    deploy: Deploy, buquet_queue: Queue, buquet_clock: FakeClock, old: str | None, told: str
+) -> None:
+    result = deploy(NEW).send.using(max_retries=0).enqueue("ann", "bob", urgent=True)
+    deploy(old or "")
+    if old is None:
+        del sys.modules["jobs"]
+
+    make_worker().run(burst=True)
+
+    stored = buquet_queue.get(result.id)
+    assert (stored.status, stored.attempt) == ("pending", 0)
+    assert told in stored.last_error
+    deploy(NEW)
+    buquet_clock.advance(minutes=5)
+    make_worker().drain()
+    result.refresh()
+    assert (result.return_value, result.attempts, result.errors) == ("ann", 1, [])
+
+
+def test_a_decorator_may_take_arguments_of_its_own(deploy: Deploy) -> None:
+    deploy(WRAPPED).send.enqueue("ann", level=1)
+
+    assert make_worker().drain().done["completed"] == 1
+
+
+def test_a_renamed_function_runs_its_old_tasks(deploy: Deploy) -> None:
+    old = deploy(NEW).send.enqueue("ann")
+    jobs = deploy("@tasks.options(aliases=['jobs.send'])\n" + NEW.replace("send", "mail"))
+
+    make_worker().drain()
+
+    assert jobs.mail.get_result(old.id).return_value == "ann"
+    with pytest.raises(ConfigurationError, match="have the alias"):
+        tasks.options(aliases=["jobs.send"])(add)
+
+
+# --- settings
+
+
+def test_plain_functions_belong_to_the_queue_name_default() -> None:
+    assert thumbnail.task_type in make_worker(queue_names=["default", "mail"]).task_types
+    assert make_worker(queue_names=["mail"]).task_types == ("django:mail",)
+
+
+def test_immediate_mode_runs_any_queue_name() -> None:
+    with override_settings(TASKS={"default": IMMEDIATE}):
+        for name in ("default", "never-seen"):
+            assert add.using(queue_name=name).enqueue(1, 2).return_value == 3
+
+
+@pytest.mark.parametrize(
+    "broken", [{"BACKEND": "no.Such"}, MEMORY | {"QUEUES": 1}, MEMORY | {"OPTIONS": {"url": "?"}}]
+)
+def test_a_broken_backend_breaks_only_itself(broken: dict[str, Any]) -> None:
+    with override_settings(TASKS={"broken": broken, "default": IMMEDIATE}):
+        assert add.enqueue(1, 2).return_value == 3
+        assert thumbnail.submit(1).status == "completed"
+        with pytest.raises((ImproperlyConfigured, ConfigurationError)):
+            get_queue("broken")
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+def test_each_package_gets_its_signals_and_errors(deploy: Deploy, package: str) -> None:
+    signals, errors = (import_module(f"{package}.{each}") for each in ("signals", "exceptions"))
+    seen: list[str] = []
+
+    def receive(task_result: Any, **_: Any) -> None:
+        seen.append(task_result.status)
+
+    for signal in (signals.task_enqueued, signals.task_started, signals.task_finished):
+        signal.connect(receive)  # weakly, so until this test ends
+    with override_settings(TASKS={"default": IMMEDIATE}):
+        send = deploy(f"from {package} import task\n{NEW}").send
+        send.enqueue("ann")
+
+        assert seen == ["READY", "RUNNING", "SUCCESSFUL"]
+        with pytest.raises(errors.TaskResultDoesNotExist):
+            send.get_result("123")
+        with pytest.raises(errors.TaskResultMismatch):
+            send.get_result(add.enqueue(1, 2).id)
+        with pytest.raises(errors.TaskException, match="priority"):
+            send.using(priority=101)
