@@ -1,6 +1,7 @@
 """Submit functions as tasks: once for each key, and tried again after errors that may pass."""
 
 import logging
+from decimal import Decimal
 
 from buquet import Registry, RetryPolicy, TaskContext, Worker, connect
 
@@ -10,12 +11,12 @@ quick = RetryPolicy(initial_seconds=0.1, jitter=0)
 
 
 @tasks.task("charge", retry_on=ConnectionError, retry_policy=quick)
-def charge(order: int, cents: int, *, context: TaskContext | None = None) -> str:
-    if cents <= 0:
+def charge(order: int, amount: Decimal, *, context: TaskContext | None = None) -> str:
+    if amount <= 0:
         raise ValueError("nothing to charge")  # not worth a retry
     if context is not None and context.attempt == 1:
         raise ConnectionError("the bank is busy")
-    return f"charged {cents} cents for order {order}"
+    return f"charged {amount} for order {order}"
 
 
 queue = connect("memory:")
@@ -23,11 +24,11 @@ tasks.bind(queue)
 
 # --- in the web application: a request that comes twice charges once
 
-first = charge.using(idempotency_key="order-1").submit(1, cents=500)
-again = charge.using(idempotency_key="order-1").submit(1, cents=500)
+first = charge.using(idempotency_key="order-1").submit(1, Decimal("4.90"))
+again = charge.using(idempotency_key="order-1").submit(1, Decimal("4.90"))
 print(again.id == first.id, again.is_duplicate)
 
-free = charge.submit(2, cents=0)
+free = charge.submit(2, Decimal(0))
 
 # --- in the worker
 
@@ -37,10 +38,10 @@ Worker(queue, tasks).drain(retries=True)
 
 print(queue.get(first.id).result(), "on attempt", queue.get(first.id).attempt)
 print(queue.get(free.id).status, "on attempt", queue.get(free.id).attempt)
-print(charge(3, cents=700))  # still a plain function
+print(charge(3, Decimal("7.00")))  # still a plain function
 
 # Output:
 # True True
-# charged 500 cents for order 1 on attempt 2
+# charged 4.90 for order 1 on attempt 2
 # failed on attempt 1
-# charged 700 cents for order 3
+# charged 7.00 for order 3

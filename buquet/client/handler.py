@@ -220,16 +220,8 @@ class Handler:
             raise
         except InvalidPayload:
             value = encode(value, "output")
-        self.check_output(value)
-        return payload.copy(value)
-
-    def check_output(self, value: Any) -> None:
-        """Check an output by its schema, if there is one.
-
-        Raises:
-            InvalidPayload: saying what is wrong, and where.
-        """
         schemas.check(value, self.options.get("output_schema"), "output")
+        return payload.copy(value)
 
     @cached_property
     def _wants_context(self) -> bool:

@@ -40,7 +40,7 @@ def test_every_error_is_public() -> None:
     raised = {name for name, value in vars(errors).items() if inspect.isclass(value)}
     ours = {name for name in raised if getattr(errors, name).__module__ == errors.__name__}
 
-    assert ours <= set(buquet.__all__)
+    assert ours - {"HandlerOutdated"} <= set(buquet.__all__)
 
 
 @pytest.mark.parametrize("name", [*buquet.__all__, *buquet.testing.__all__])

@@ -119,8 +119,8 @@ def test_what_a_failed_handler_had_in_its_hands_is_let_go_at_once(
         gc.enable()
 
 
-def returns_a_set(input: int) -> set[int]:
-    return {input}
+def returns_bytes(input: int) -> bytes:
+    return b"raw"
 
 
 def reports_too_much(input: int, context: TaskContext) -> None:
@@ -138,10 +138,10 @@ def reschedules_into_the_past(input: int) -> None:
 @pytest.mark.parametrize(
     ("handler", "place"),
     [
-        (returns_a_set, "returns_a_set"),
+        (returns_bytes, "returns_bytes"),
         (reschedules_into_the_past, "reschedules_into_the_past"),
         (dict, "dict"),
-        (partial(returns_a_set), "partial"),
+        (partial(returns_bytes), "partial"),
         (reports_too_much, "test_outcomes.py:{}"),
         (submits_a_set, "test_outcomes.py:{}"),
     ],
@@ -375,9 +375,9 @@ def test_the_log_shows_where_an_error_was_raised_from_the_first_line_of_user_cod
 def test_an_output_that_is_not_json_is_logged_without_a_traceback(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
-    run_one(world, returns_a_set)
+    run_one(world, returns_bytes)
 
-    assert "output is of type set" in caplog.text
+    assert "output is of type bytes" in caplog.text
     assert "Traceback" not in caplog.text
 
 

@@ -6,13 +6,12 @@ None and values of plain JSON types alone, as a Python call does.
 
 from __future__ import annotations
 
-import reprlib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum
 from functools import cache, lru_cache
 from itertools import chain, repeat
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Any, TypeVar, get_args
 
 from cattrs import ClassValidationError, Converter
@@ -71,8 +70,8 @@ def _enum(value: Any, kind: Any) -> Any:
         if matches(value, member):
             return member
     if any(type(member.value) is type(value) for member in kind):
-        raise Unknown("", f"is {reprlib.repr(value)}, which is not a member of {name_of(kind)}")
-    raise invalid(value, kind)
+        raise Unknown("", f"is not a member of {name_of(kind)}")
+    raise invalid(kind)
 
 
 def _literal(value: Any, hint: Any) -> Any:
@@ -83,10 +82,14 @@ def _literal(value: Any, hint: Any) -> Any:
 
 
 def _misshapen(value: Any, hint: Any) -> Any:
-    """Pass on what is not the annotated container, unless its items need a conversion."""
-    if all(map(hints.is_plain, get_args(hint))):
+    """Pass on a value of another shape, unless the annotation has a type that JSON lacks."""
+    forms = (Form.COLLECTION, Form.MAPPING, Form.OTHER)
+    if all(
+        hints.form_of(each) in forms and all(map(hints.is_plain, get_args(each)))
+        for each in hints.members(hint)
+    ):
         return value
-    raise invalid(value, hint)
+    raise invalid(hint)
 
 
 def _items(value: list[Any], kinds: Iterator[Any]) -> list[Any]:
@@ -134,7 +137,7 @@ def _key(text: str, hint: Any) -> Any:
 
 def _typed_dict(value: Any, hint: Any) -> Any:
     if not isinstance(value, dict):
-        raise invalid(value, hint)
+        raise invalid(hint)
     kinds = hints.field_hints(hint)
     return {key: decode(each, kinds.get(key, Any), f".{key}") for key, each in value.items()}
 
@@ -144,7 +147,7 @@ def _named_tuple(value: Any, hint: Any) -> Any:
     if isinstance(value, dict):
         return kind(**_typed_dict(value, hint))
     if not isinstance(value, list):
-        raise invalid(value, hint)
+        raise invalid(hint)
     if len(value) > len(kind._fields):
         raise Unknown("", f"has more items than {name_of(kind)} has fields")
     return kind(*_items(value, (kinds.get(name, Any) for name in kind._fields)))
@@ -152,7 +155,7 @@ def _named_tuple(value: Any, hint: Any) -> Any:
 
 def _record(value: Any, hint: Any) -> Any:
     if not isinstance(value, dict):
-        raise invalid(value, hint)
+        raise invalid(hint)
     fields = hints.fields(hints.class_of(hint))
     if unknown := value.keys() - {each.name for each in fields}:
         raise unknown_field(min(unknown), hint)
@@ -207,10 +210,11 @@ def _union(value: Any, hint: Any) -> Any:
             errors.append(error)
     if found:
         return _best(value, found)
-    if not errors and isinstance(value, dict) and Form.RECORD in map(hints.form_of, members):
+    if errors:  # a class that has all the fields is the one meant, so its error counts
+        raise min(errors, key=_remoteness)
+    if isinstance(value, dict) and Form.RECORD in map(hints.form_of, members):
         raise Unknown("", f"has a tag that fits none of {hint}")
-    # A class that has all the fields is the one meant, so its error counts.
-    raise min(errors, key=_remoteness, default=invalid(value, hint))
+    return _misshapen(value, hint)
 
 
 def _remoteness(error: Misfit) -> tuple[bool, bool]:
@@ -226,7 +230,7 @@ def _best(value: Any, found: list[Any]) -> Any:
     classes = [type(each).__name__ for each in found if hints.form_of(type(each)) in own]
     if len(classes) > 1:
         raise Misfit("", f"could be {' or '.join(classes)}, which look the same as JSON")
-    return found[0]
+    return min(found, key=lambda each: isinstance(each, PurePath))  # any text is a path
 
 
 _READERS: dict[Form, Hook] = {

@@ -31,7 +31,7 @@ else:
 def resolve(annotation: Any, function: Callable[..., Any]) -> Any:
     """Evaluate one annotation of a function. Others may name types that are not imported."""
     alone = SimpleNamespace(__annotations__={"it": annotation})
-    return get_type_hints(alone, _globals_of(function))["it"]
+    return hints.bare(get_type_hints(alone, _globals_of(function))["it"])
 
 
 def _globals_of(function: Callable[..., Any]) -> dict[str, Any]:

@@ -118,30 +118,40 @@ def field_hints(hint: Any) -> dict[str, Any]:
     return {name: _filled(each, hint) for name, each in get_type_hints(class_of(hint)).items()}
 
 
-def members(hint: Any) -> list[Any]:
-    """Return the alternatives of a union. Any other type is its only alternative."""
+@lru_cache(maxsize=1024)
+def members(hint: Any) -> tuple[Any, ...]:
+    """Return the alternatives of a union. Any other type is its only alternative.
+
+    They are sorted, since `A | B` equals `B | A` in every cache, Python's own included.
+    """
     hint = bare(hint)
     if form_of(hint) is not Form.UNION:
-        return [hint]
-    return [each for argument in get_args(hint) for each in members(argument)]
+        return (hint,)
+    return tuple(sorted((each for part in get_args(hint) for each in members(part)), key=str))
 
 
-def is_plain(hint: Any, outer: tuple[Any, ...] = ()) -> bool:
+@lru_cache(maxsize=1024)
+def is_plain(hint: Any) -> bool:
     """Return whether an annotation leaves JSON as it is.
 
     Raises:
         NameError: if an annotation in one of its classes can't be resolved.
     """
+    return _is_plain(hint, set())
+
+
+def _is_plain(hint: Any, seen: set[Any]) -> bool:
     hint = bare(hint)
     form, kind, parts = form_of(hint), class_of(hint), get_args(hint)
-    if form is Form.OTHER or hint in outer:
+    if form is Form.OTHER or hint in seen:
         return True
+    seen.add(hint)
     if form is Form.LITERAL:
         return not any(isinstance(each, Enum) for each in parts)
     if form in (Form.RECORD, Form.NAMED_TUPLE, Form.TYPED_DICT):
         parts = tuple(field_hints(hint).values())
     # Every part is visited, so that an annotation that can't be resolved is found here.
-    are_plain = [is_plain(each, (*outer, hint)) for each in parts]
+    are_plain = [_is_plain(each, seen) for each in parts]
     if form is Form.MAPPING:
         has_text_keys = not parts or takes_as_it_is(parts[0], "")
         return MAPPINGS[kind] is dict and has_text_keys and all(are_plain)

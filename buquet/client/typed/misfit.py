@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import reprlib
 from collections.abc import Iterable
 from typing import Any
 
@@ -21,9 +20,9 @@ class Unknown(Misfit):
     """Raised for a field or an enum member that a newer version of the class may have."""
 
 
-def invalid(value: Any, kind: Any) -> Misfit:
-    """Return the error for a value that is not of a type."""
-    return Misfit("", f"is {reprlib.repr(value)}, which is not a valid {name_of(kind)}")
+def invalid(kind: Any) -> Misfit:
+    """Return the error for a value that is not of a type. It is logged, so it omits the value."""
+    return Misfit("", f"is not a valid {name_of(kind)}")
 
 
 def unknown_field(name: str, kind: Any) -> Unknown:

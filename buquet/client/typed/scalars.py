@@ -45,7 +45,7 @@ def read(value: Any, kind: type[Any]) -> Any:
             return _moment(value, kind) if issubclass(kind, date | time) else kind(value)
     except (ValueError, TypeError, ArithmeticError, LookupError, OSError):  # the last two: zones
         pass
-    raise invalid(value, kind)
+    raise invalid(kind)
 
 
 def zone_of(value: Any) -> object:

@@ -83,7 +83,7 @@ def _reason(error: BaseException, kind: type | None) -> str:
 def _exactly(*allowed: type) -> Callable[[Any, Any], Any]:
     def structure(value: Any, kind: Any) -> Any:
         if type(value) not in allowed:
-            raise invalid(value, kind)
+            raise invalid(kind)
         return allowed[0](value)
 
     return structure
@@ -113,7 +113,7 @@ def _is_union_of_scalars(kind: Any) -> bool:
 
 def _one_of_scalars(value: Any, kind: Any) -> Any:
     if value is None:
-        raise invalid(value, kind)
+        raise invalid(kind)
     return decode(value, kind)
 
 

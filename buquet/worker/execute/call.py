@@ -37,8 +37,6 @@ def call_handler(
     # In its own context: the next task on this thread does not see what this one sets.
     output = copy_context().run(call)
     try:
-        payload.size(output, "output")
-        handler.check_output(output)
-        return payload.copy(output)
+        return handler.stored_output(output)
     except InvalidPayload as error:
         raise PermanentError(str(error)) from error
