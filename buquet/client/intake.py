@@ -15,7 +15,7 @@ from buquet.client.submit import build, resolve, unique
 from buquet.client.submit.build import Item
 from buquet.client.submit.options import SubmitOptions
 from buquet.core.model import Task
-from buquet.errors import InvalidOptions, InvalidPayload
+from buquet.errors import InvalidOptions, InvalidPayload, PayloadTooLarge
 
 NewTask = tuple[str, Any] | tuple[str, Any, SubmitOptions]
 """A task to submit: its type, its input and its own options, if any."""
@@ -74,12 +74,20 @@ class Intake:
             InvalidPayload: if its input is not JSON, too large, or against its schema.
         """
         path = f"{path}input"
-        new = build.item(number, task_type, input, options, path=path)
-        handler = self.handlers.get(new.task_type)
+        handler = self.handlers.get(task_type) if isinstance(task_type, str) else None
+        try:
+            new = build.item(number, task_type, input, options, path=path)
+        except InvalidPayload as error:
+            if handler is None or isinstance(error, PayloadTooLarge):
+                raise
+            input = handler.stored_input(input, path)
+            new = build.item(number, task_type, input, options, path=path)
         if handler is not None:
             handler.check_input(input, path)
-            if handler.default_arguments and new.is_unique:
-                return evolve(new, default_arguments=handler.default_arguments)
+            if new.is_unique:
+                new = evolve(
+                    new, default_arguments=handler.default_arguments, aliases=handler.aliases
+                )
         return new
 
     def items(

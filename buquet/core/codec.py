@@ -12,16 +12,12 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from functools import lru_cache
 from hashlib import sha256
-from types import GenericAlias
-from typing import Any, TypeVar, get_args
+from typing import Any, TypeVar
 
 from attrs import fields
-from cattrs import BaseValidationError, Converter, transform_error
-from cattrs.cols import is_any_set, is_sequence, list_structure_factory
+from cattrs import BaseValidationError, Converter
 from cattrs.fns import identity
 from cattrs.gen import make_dict_structure_fn, make_dict_unstructure_fn, override
-from cattrs.strategies import configure_union_passthrough
-from cattrs.v import format_exception
 
 from buquet.core import keys
 from buquet.core.model import (
@@ -42,7 +38,7 @@ from buquet.core.model import (
 from buquet.core.owners import Owner, Owners
 from buquet.core.payload import MAX_DEPTH, dumps
 from buquet.core.schedule import CatchUp, Schedule
-from buquet.errors import BuquetError, DamagedObject, InvalidPayload
+from buquet.errors import BuquetError, DamagedObject
 
 DOCUMENT_DEPTH = MAX_DEPTH + 20
 """How deep a document may be nested: a payload, plus the levels around it."""
@@ -82,20 +78,6 @@ def decode_payload(body: bytes, key: str) -> Any:
 def digest(body: bytes) -> str:
     """Return the digest that identifies a payload."""
     return sha256(body).hexdigest()
-
-
-def check_shape(value: Any, kind: type, path: str) -> None:
-    """Check that a payload has the shape of an attrs class, or of another type that cattrs knows.
-
-    Raises:
-        InvalidPayload: saying what is wrong, and where.
-    """
-    try:
-        _shapes.structure(value, kind)
-    except Exception as error:
-        faults = (each.rpartition(" @ $") for each in transform_error(error, "$", _reason))
-        reasons = "; ".join(f"{path}{place}: {reason}" for reason, _, place in faults)
-        raise InvalidPayload(path, f"is not a valid {kind.__name__}: {reasons}") from error
 
 
 # --- documents
@@ -402,42 +384,3 @@ def _make_converter() -> Converter:
 
 
 _converter = _make_converter()
-
-
-def _reason(error: BaseException, kind: type | None) -> str:
-    if isinstance(error, AttributeError) and error.name == "keys":
-        return "expected an object"
-    return format_exception(error, kind)
-
-
-def _list_hook(kind: Any, converter: Converter) -> Callable[[Any, Any], Any]:
-    """Check a list, tuple or set. In JSON each is a list, and a text is not one of letters."""
-    item = next(iter(get_args(kind)), Any)
-    as_list: Any = GenericAlias(list, item)
-    read = list_structure_factory(as_list, converter)
-
-    def structure(value: Any, _: Any) -> Any:
-        if type(value) not in (list, tuple):
-            raise _wrong(value, "list")
-        return read(value, as_list)
-
-    return structure
-
-
-def _make_shapes() -> Converter:
-    """Return a converter that never guesses: it does not take a text for a number."""
-
-    def is_list(kind: Any) -> bool:
-        return is_sequence(kind) or is_any_set(kind)
-
-    converter = Converter(forbid_extra_keys=True)
-    for kind in (str, bool, int):
-        converter.register_structure_hook(kind, _exactly(kind))
-    converter.register_structure_hook(float, _number)
-    converter.register_structure_hook(datetime, _parsed("time", _moment))
-    converter.register_structure_hook_factory(is_list, _list_hook)
-    configure_union_passthrough(str | bool | int | float | None, converter)
-    return converter
-
-
-_shapes = _make_shapes()

@@ -90,7 +90,7 @@ class Schedules:
             InvalidOptions: if an option is out of range or contradicts another.
             InvalidPayload: if the input is not JSON, too large, or against its schema.
         """
-        self._check_input(task_type, input)
+        input = self._stored_input(task_type, input)
         settled = self._settled(task_type, options)
         return _with_warnings(
             self._change(name, partial(make_schedule, name, task_type, input, settled))
@@ -116,14 +116,15 @@ class Schedules:
             new = make_schedule(given.name, given.task_type, given.input, settled, old, now)
             return evolve(new, is_declared=True)
 
-        self._check_input(given.task_type, given.input)
+        self._stored_input(given.task_type, given.input)
         settled = self._settled(given.task_type, given.options)
         return _with_warnings(self._change(given.name, edit))
 
-    def _check_input(self, task_type: str, input: Any) -> None:
-        size = self._intake.item(task_type, input, {}).size
-        if size > LARGE:  # the record is rewritten for each occurrence
-            raise PayloadTooLarge("input", size, LARGE)
+    def _stored_input(self, task_type: str, input: Any) -> Any:
+        item = self._intake.item(task_type, input, {})
+        if item.size > LARGE:  # the record is rewritten for each occurrence
+            raise PayloadTooLarge("input", item.size, LARGE)
+        return item.input
 
     def enable(self, name: str) -> Schedule:
         """Enable a schedule again, from now on.

@@ -29,6 +29,8 @@ class Item:
     options: SubmitOptions = field(factory=SubmitOptions)
     default_arguments: Mapping[str, Any] = field(factory=dict, repr=False)
     """For a unique task, the defaults of its function, if this process knows them."""
+    aliases: tuple[str, ...] = ()
+    """Likewise, the former names of its type."""
     limit: str = ""
     """The key of its shared limit, if this process knows it."""
 

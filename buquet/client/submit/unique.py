@@ -53,6 +53,7 @@ def store(ledger: Ledger, item: Item) -> Task:
         SubmitUnclear: if it is unclear whether it is stored.
         StoreError: if it is not stored.
     """
+    item = _under_name_in_use(ledger, item)
     key = _key_in_use(ledger, item)
     found: list[Task] = []
 
@@ -144,12 +145,27 @@ def _key_in_use(ledger: Ledger, item: Item) -> Key:
         spellings = map(payload.canonical, (item.input, {**item.default_arguments, **item.input}))
         for name in sorted(set(spellings) - {key.name}):
             other = evolve(key, name=name)
-            loaded = ledger.load(other.batch_id)
-            if loaded:
-                facts = ledger.facts()
-                if _standing(ledger.settle(loaded.batch, facts), other, facts.now):
-                    return other
+            if _holder(ledger, other):
+                return other
     return key
+
+
+def _under_name_in_use(ledger: Ledger, item: Item) -> Item:
+    """Return an item under a former name of its type, if a task of that name has its key."""
+    for alias in item.aliases:
+        former = evolve(item, task_type=alias)
+        holder = _holder(ledger, _key_in_use(ledger, former))
+        if holder and holder.task_type == alias:
+            return former
+    return item
+
+
+def _holder(ledger: Ledger, key: Key) -> Task | None:
+    loaded = ledger.load(key.batch_id)
+    if not loaded:
+        return None
+    facts = ledger.facts()
+    return _standing(ledger.settle(loaded.batch, facts), key, facts.now)
 
 
 def _text(value: Any, demand: str) -> str:

@@ -93,7 +93,7 @@ def form_of(hint: Any) -> Form:
 @lru_cache(maxsize=1024)
 def _form_of_class(kind: type) -> Form:
     tests = {
-        Form.ENUM: issubclass(kind, Enum),
+        Form.ENUM: issubclass(kind, Enum) and bool(kind.__members__),
         Form.SCALAR: issubclass(kind, scalars.TYPES),
         Form.MODEL: models.is_model(kind),
         Form.RECORD: dataclasses.is_dataclass(kind) or attrs.has(kind),

@@ -13,7 +13,7 @@ from buquet.core import payload
 def is_model(kind: Any) -> bool:
     """Return whether a type is a model of pydantic 2."""
     base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
-    return isinstance(kind, type) and base in kind.__mro__ and hasattr(kind, "model_dump")
+    return isinstance(kind, type) and base in kind.__mro__[1:] and hasattr(kind, "model_dump")
 
 
 def write(model: Any) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import datetime
+from enum import Enum
 from functools import cache
 from pathlib import Path
 from types import GenericAlias
@@ -18,6 +19,7 @@ from buquet.client.typed import hints, models, scalars
 from buquet.client.typed.decode import decode
 from buquet.client.typed.hints import Form
 from buquet.client.typed.misfit import Misfit, invalid
+from buquet.core import codec, payload
 from buquet.errors import InvalidOptions, InvalidPayload
 
 _JSON = (dict, list, str, int, float, bool)
@@ -53,7 +55,7 @@ def check(value: Any, schema: type | Validator | None, path: str) -> None:
     if schema is None:
         return
     if isinstance(schema, type):
-        _check_shape(value, schema, path)
+        _check_shape(payload.copy(value), schema, path)
         return
     try:
         is_valid = schema.validate(value)
@@ -82,6 +84,8 @@ def _reason(error: BaseException, kind: type | None) -> str:
 
 def _exactly(*allowed: type) -> Callable[[Any, Any], Any]:
     def structure(value: Any, kind: Any) -> Any:
+        if hints.form_of(kind) is Form.ENUM:  # cattrs gives a StrEnum the hook of str
+            return _converted(value, kind)
         if type(value) not in allowed:
             raise invalid(kind)
         return allowed[0](value)
@@ -92,26 +96,31 @@ def _exactly(*allowed: type) -> Callable[[Any, Any], Any]:
 def _list_hook(kind: Any, converter: Converter) -> Callable[[Any, Any], Any]:
     """Check a list, tuple or set. In JSON each is a list, and a text is not one of letters."""
     as_list: Any = GenericAlias(list, next(iter(get_args(kind)), Any))
-    read, require_list = list_structure_factory(as_list, converter), _exactly(list, tuple)
+    read, require_list = list_structure_factory(as_list, converter), _exactly(list)
     return lambda value, _: read(require_list(value, kind), as_list)
 
 
 def _has_number_keys(kind: Any) -> bool:
-    return hints.form_of(kind) is Form.MAPPING and get_args(kind)[:1] in ((int,), (float,))
+    key = next(iter(get_args(kind)), None)
+    is_number = isinstance(key, type) and issubclass(key, int | float)
+    return is_number and hints.form_of(kind) is Form.MAPPING
 
 
 def _number_keys_hook(kind: Any, converter: Converter) -> Callable[[Any, Any], Any]:
     key, item, *_ = (*get_args(kind), Any)
     read = converter.get_structure_hook(GenericAlias(dict, (str, item)))
-    return lambda value, _: {key(name): each for name, each in read(value, dict).items()}
+    return lambda value, _: {
+        converter.structure(codec.loads(name), key): each
+        for name, each in read(value, dict).items()
+    }
 
 
-def _is_union_of_scalars(kind: Any) -> bool:
-    members = hints.members(kind)
-    return len(members) > 1 and all(hints.form_of(each) is Form.SCALAR for each in members)
+def _is_typed_union(kind: Any) -> bool:
+    forms = [hints.form_of(each) for each in hints.members(kind)]
+    return len(forms) > 1 and set(forms) <= {Form.SCALAR, Form.ENUM, Form.MODEL}
 
 
-def _one_of_scalars(value: Any, kind: Any) -> Any:
+def _converted(value: Any, kind: Any) -> Any:
     if value is None:
         raise invalid(kind)
     return decode(value, kind)
@@ -126,8 +135,9 @@ def _converter() -> Converter:
     converter.register_structure_hook(float, _exactly(float, int))
     for scalar in (*scalars.TYPES, datetime, Path):
         converter.register_structure_hook(scalar, scalars.read)
+    converter.register_structure_hook(Enum, _converted)
     converter.register_structure_hook_func(models.is_model, models.validate)
-    converter.register_structure_hook_func(_is_union_of_scalars, _one_of_scalars)
+    converter.register_structure_hook_func(_is_typed_union, _converted)
     converter.register_structure_hook_factory(_has_number_keys, _number_keys_hook)
     converter.register_structure_hook_factory(
         lambda kind: is_sequence(kind) or is_any_set(kind), _list_hook

@@ -5,11 +5,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from decimal import Decimal, localcontext
+from enum import Enum
 from pathlib import Path
 from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import pytest
+from pydantic import BaseModel
 from typing_extensions import TypeAliasType
 
 from buquet import InvalidPayload, PayloadTooLarge
@@ -126,6 +128,8 @@ def test_a_typed_value_is_stored_as_json_and_arrives_as_it_was(tasks, hint, valu
         (Decimal | float, 1),
         (Line | dict, {"price": "1"}),
         (Any, "2030-01-02"),
+        (Enum, "any"),
+        (BaseModel, {"any": 1}),
         (bytes, "text"),
         (Exception, 5),
         ("NotImported", {"price": "1"}),
