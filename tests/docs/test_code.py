@@ -268,6 +268,6 @@ def test_the_code_of_a_document_runs_and_prints_what_it_says(
     monkeypatch.setenv("BUQUET_ENDPOINT_URL", moto.endpoint)
     code = "\n".join(blocks(path, "python"))
 
-    exec(compile(code, name_of(path), "exec"), {"__name__": "__main__"})
+    exec(compile(code, name_of(path), "exec", dont_inherit=True), {"__name__": "__main__"})
 
     assert capsys.readouterr().out.splitlines() == shown(code)
