@@ -70,3 +70,10 @@ def await_runs(environment: dict[str, str], count: int, within: float = 60) -> N
 def await_running(queue: Queue) -> None:
     """Wait until a task is seen running."""
     await_true(lambda: any(queue.list("running")), 60)
+
+
+def has_namespaces() -> bool:
+    try:
+        return subprocess.run(["unshare", "--pid", "--fork", "true"], check=False).returncode == 0
+    except OSError:
+        return False

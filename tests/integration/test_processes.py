@@ -13,7 +13,15 @@ from pathlib import Path
 import pytest
 
 from buquet import Queue, RetryPolicy, TaskStatus, connect
-from tests.integration.processes import REPO, WORKER, await_runs, await_true, end, worker_process
+from tests.integration.processes import (
+    REPO,
+    WORKER,
+    await_runs,
+    await_true,
+    end,
+    has_namespaces,
+    worker_process,
+)
 
 WAITING = {"wait": True, "number": 7}
 
@@ -243,13 +251,6 @@ def test_forked_children_with_the_worker_of_their_parent_are_two_workers(
 
 
 # --- as process 1
-
-
-def has_namespaces() -> bool:
-    try:
-        return subprocess.run(["unshare", "--pid", "--fork", "true"], check=False).returncode == 0
-    except OSError:
-        return False
 
 
 def children(pid: int) -> list[int]:

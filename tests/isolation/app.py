@@ -102,6 +102,8 @@ def misbehave(how: str) -> None:
             if os.fork() == 0:
                 time.sleep(170)
             os._exit(3)
+        case "exec":
+            os.execvp("sleep", ["sleep", "170"])
         case "raise":
             raise ValueError("no luck")
 

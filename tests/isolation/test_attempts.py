@@ -2,6 +2,8 @@
 
 import logging
 import os
+from decimal import Decimal
+from uuid import UUID
 
 import pytest
 
@@ -19,6 +21,15 @@ def test_one_child_runs_task_after_task(queue: Queue, worker: Worker) -> None:
     assert first == second != os.getpid()
     assert echoed == large
     assert not app.running([first])
+
+
+def test_arguments_are_converted_in_the_child(queue: Queue, worker: Worker) -> None:
+    typed = app.typed.submit(UUID(int=3), Decimal("1.10"))
+    with connect() as newer_producer:
+        newer = newer_producer.submit("pid", {"added": 1})
+    worker.run(burst=True)
+    assert queue.get(typed.id).output == "3.30"
+    assert queue.history(newer.id)[-1].event == "deferred"
 
 
 def test_errors_end_as_in_a_thread(

@@ -11,11 +11,14 @@ import pytest
 from buquet import Queue, RetryPolicy, Worker
 from buquet.worker.execute.isolation import child
 from tests.helpers import wait_until
-from tests.integration.processes import end, worker_process
+from tests.integration.processes import end, has_namespaces, worker_process
 from tests.isolation import app
 from tests.isolation.conftest import at_work
 
 TARGET = "tests.isolation.app:worker"
+
+KILLS = int(os.environ.get("KILLS", "20"))
+"""Each costs the start of an interpreter. Try KILLS=200 after a change to how children end."""
 
 
 @pytest.fixture
@@ -28,11 +31,12 @@ def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     ("how", "error"),
     [
         ("hold the GIL", "timeout"),
-        ("block in C", "timeout"),
+        pytest.param("block in C", "timeout", marks=pytest.mark.long),
         ("segfault", "killed by SIGSEGV"),
-        ("get killed", "lack of memory"),
-        ("fork and exit", "exited with code 3"),
-        ("raise", "no luck"),
+        pytest.param("get killed", "lack of memory", marks=pytest.mark.long),
+        pytest.param("fork and exit", "exited with code 3", marks=pytest.mark.long),
+        pytest.param("exec", "closed its connection", marks=pytest.mark.long),
+        pytest.param("raise", "no luck", marks=pytest.mark.long),
         ("return", None),
     ],
 )
@@ -68,6 +72,7 @@ def test_a_cancel_kills_a_stuck_handler_and_spares_its_neighbour(queue: Queue) -
         assert queue.wait(neighbour.id, timeout=30).attempt == 1
 
 
+@pytest.mark.long
 def test_a_child_that_dies_while_idle_costs_no_attempt(queue: Queue, worker: Worker) -> None:
     with at_work(worker):
         pid = queue.wait(app.pid.submit().id, timeout=30).result()
@@ -76,6 +81,7 @@ def test_a_child_that_dies_while_idle_costs_no_attempt(queue: Queue, worker: Wor
         assert queue.wait(app.pid.submit().id, timeout=30).attempt == 1
 
 
+@pytest.mark.long
 def test_a_result_is_read_even_if_its_child_has_died(
     queue: Queue, worker: Worker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,6 +116,7 @@ def test_all_processes_end_with_a_killed_worker(queue: Queue) -> None:
         wait_until(lambda: not app.running(children + app.notes("pids")))
 
 
+@pytest.mark.long
 def test_signals_to_all_processes_leave_the_grace_period(queue: Queue) -> None:
     task = app.wait.submit()
     with worker_process(dict(os.environ), TARGET) as process:
@@ -127,15 +134,27 @@ def test_signals_to_all_processes_leave_the_grace_period(queue: Queue) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("_impatient")
-def test_200_kills_leave_no_zombie_and_no_descriptor(queue: Queue) -> None:
+def test_many_kills_leave_no_zombie_and_no_descriptor(queue: Queue) -> None:
     me = psutil.Process()
     queue.close()
     children, descriptors = me.children(), me.num_fds()
-    calls = [{"how": how} for how in ("hold the GIL", "get killed")] * 100
+    calls = [{"how": how} for how in ("hold the GIL", "get killed")] * (KILLS // 2)
     app.misbehave.using(timeout_seconds=0.1).submit_many(calls)
     report = Worker(queue, app.tasks, threads=2).run(burst=True)
     queue.close()
-    assert report.done["failed"] == 200
+    assert report.done["failed"] == len(calls)
     assert set(me.children()) <= set(children)
     assert me.num_fds() <= descriptors
     wait_until(lambda: not app.running(app.notes("pids")))
+
+
+@pytest.mark.long
+def test_process_1_reaps_the_programs_that_it_kills(queue: Queue) -> None:
+    if not has_namespaces():
+        pytest.skip("may not make PID namespaces here")
+    task = app.misbehave.submit("fork and exit")
+    unshare = ("unshare", "--pid", "--fork", "--kill-child")
+    with worker_process(dict(os.environ), TARGET, prefix=unshare) as process:
+        assert queue.wait(task.id, timeout=30).status == "failed"
+        (process_1,) = psutil.Process(process.pid).children()
+        assert process_1.children() == []

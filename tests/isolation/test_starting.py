@@ -55,15 +55,19 @@ def test_a_script(queue: Queue, tmp_path: Path, command: str) -> None:
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop/jobs.py").write_text(SCRIPT)
     assert "in __mp_main__" in python(tmp_path, command)
-    assert [(each.status, each.attempt) for each in queue.list()] == [("failed", 1)]
+    (task,) = queue.list()
+    assert (task.status, task.attempt) == ("failed", 1)
+    assert task.last_traceback.endswith("\n__main__.Hopeless")
 
 
+@pytest.mark.long
 def test_a_script_without_a_main_block_is_not_run_twice(queue: Queue, tmp_path: Path) -> None:
     (tmp_path / "jobs.py").write_text(SCRIPT.replace('__name__ == "__main__"', "True"))
     assert "can't import the handler __main__.job" in python(tmp_path, "jobs.py", code=1)
     assert [(each.status, each.attempt) for each in queue.list()] == [("pending", 0)]
 
 
+@pytest.mark.long
 def test_a_supervised_child_logs_like_its_worker(queue: Queue) -> None:
     task = app.pid.submit()
     options = ("--burst", "--processes", "1", "--log-format", "json")
@@ -75,6 +79,7 @@ def test_a_supervised_child_logs_like_its_worker(queue: Queue) -> None:
     assert line["pid"] == queue.get(task.id).result() != serving["pid"]
 
 
+@pytest.mark.long
 def test_a_child_connects_with_the_same_options(
     moto_store: S3Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,6 +115,7 @@ def test_a_queue_in_memory_is_refused() -> None:
         Worker(connect("memory:"), app.tasks).run(burst=True)
 
 
+@pytest.mark.long
 def test_a_task_waits_while_no_child_can_start(
     queue: Queue, worker: Worker, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -121,3 +127,101 @@ def test_a_task_waits_while_no_child_can_start(
     task = queue.get(task.id)
     assert (task.status, task.attempt) == ("pending", 0)
     assert "other.db, but its worker to" in task.last_error
+
+
+FLASK_APP = """
+import os
+
+from flask import Flask, current_app
+
+from buquet.contrib.flask import Buquet
+
+app = Flask("shop")
+buquet = Buquet(app)
+
+@buquet.task("job", isolate=True)
+def job():
+    follow.submit()
+    return [current_app.name, os.getpgrp() == os.getpid()]
+
+@buquet.task("follow")
+def follow():
+    pass
+
+if __name__ == "__main__":
+    buquet.worker(app).run(burst=True)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("command", ["shop.py", "-m flask --app shop buquet worker --burst"])
+def test_a_flask_app(queue: Queue, tmp_path: Path, command: str) -> None:
+    (tmp_path / "shop.py").write_text(FLASK_APP)
+    task = queue.submit("job")
+    python(tmp_path, command)
+    assert queue.get(task.id).result() == ["shop", True]
+    assert [each.status for each in queue.list(task_type="follow")] == ["completed"]
+
+
+DJANGO_SITE = {
+    "settings.py": """
+INSTALLED_APPS = ["buquet.contrib.django", "shop"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}}
+TASKS = {"default": {"BACKEND": "buquet.contrib.django.backend.BuquetBackend"}}
+LANGUAGE_CODE = "de"
+""",
+    "shop/tasks.py": """
+import os
+
+from django.db import connection
+from django.utils import translation
+
+from buquet.contrib.django import tasks
+
+try:
+    from django.tasks import task
+except ImportError:
+    from django_tasks import task
+
+@tasks.task("job", isolate=True)
+def job():
+    translation.activate("fr")
+    follow.enqueue()
+    return os.getpid()
+
+@tasks.options(isolate=True)
+@task
+def follow():
+    connection.ensure_connection()
+    return [os.getpid(), translation.get_language(), os.getpgrp() == os.getpid()]
+""",
+    "work.py": """
+import django
+from django.core.management import call_command
+
+django.setup()
+call_command("buquet_worker", burst=True, threads=1)
+""",
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "command",
+    [
+        "work.py",
+        "-m django buquet_worker --burst --threads 1",
+        "-m django buquet worker --burst --threads 1 --processes 1",
+    ],
+)
+def test_a_django_site(
+    queue: Queue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    (tmp_path / "shop").mkdir()
+    for name, text in DJANGO_SITE.items():
+        (tmp_path / name).write_text(text)
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+    task = queue.submit("job")
+    python(tmp_path, command)
+    (follower,) = queue.list(task_type="django:default")
+    assert follower.result() == [queue.get(task.id).result(), "de", True]

@@ -153,24 +153,26 @@ class Child:
         return message
 
     def _fate(self) -> str:
-        self.stop(EXIT_SECONDS)
-        code = self._process.returncode
+        code = self.stop(EXIT_SECONDS)
+        if code is None:
+            return "closed its connection to the worker"
         return ending(code) + (", perhaps for lack of memory" if code == -signal.SIGKILL else "")
 
     def ask_to_exit(self) -> None:
         """Have it call its shutdown hooks and exit."""
         self._channel.hang_up()
 
-    def stop(self, seconds: float) -> None:
-        """Give it some time to exit, then kill what is left and close the socket."""
+    def stop(self, seconds: float) -> int | None:
+        """Give it some time to exit, then kill what is left. Return its own exit code, if any."""
         end = _now() + seconds
         self.ask_to_exit()
         try:
             with suppress(EOFError):
                 while _now() < end:
                     self._receive()
-            with suppress(subprocess.TimeoutExpired):
-                self._process.wait(max(end - _now(), 0))
+            return self._process.wait(max(end - _now(), 0))
+        except subprocess.TimeoutExpired:
+            return None
         finally:
             self.kill()
             self._channel.close()

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from attrs import frozen
 
-from buquet.worker.execute.isolation.references import try_dumps, try_loads
+from buquet.worker.execute.isolation.references import SCRIPT, try_dumps, try_loads
 from buquet.worker.execute.tracebacks import (
     ChildTraceback,
     describe,
@@ -38,6 +38,7 @@ class Failure:
         """Take apart what the handler with this name has raised."""
         info = exc_info(error)
         logged = "".join(traceback.format_exception(*info)) if info else ""
+        stored = traceback_of(error).replace(f"{SCRIPT}.", "__main__.")
         return cls(
             whole=try_dumps(error),
             classes=[
@@ -46,7 +47,7 @@ class Failure:
             args=try_dumps(error.args),
             attributes={name: try_dumps(value) for name, value in vars(error).items()},
             summary=summary(error),
-            origin=ChildTraceback(describe(error, handler), traceback_of(error), logged),
+            origin=ChildTraceback(describe(error, handler), stored, logged),
         )
 
     def rebuild(self) -> BaseException:
