@@ -19,6 +19,8 @@ class Immediate:
     def __init__(self) -> None:
         self.workers: list[Callable[[], object]] = []
         """One for each worker of this process: runs what is due."""
+        self.fallback: Callable[[], object] | None = None
+        """Runs what they leave."""
         self._here = _Here()
         self._closing = ExitStack()
 
@@ -48,7 +50,7 @@ class Immediate:
         Raises:
             ConfigurationError: if there is no worker.
         """
-        if not self.workers:
+        if not (self.workers or self.fallback):
             raise ConfigurationError(
                 "Immediate mode needs a worker in the same process, and there is none. "
                 "Import the module that creates the Worker for this queue."
@@ -60,7 +62,7 @@ class Immediate:
         try:
             while self._here.has_more:
                 self._here.has_more = False
-                for drain in self.workers:
+                for drain in filter(None, (*self.workers, self.fallback)):
                     drain()
         finally:
             self._here.is_running = False

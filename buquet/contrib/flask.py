@@ -31,6 +31,7 @@ from flask.cli import ScriptInfo
 from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
 from buquet.concurrency.fork import renew_lock_after_fork
+from buquet.contrib.immediate import site_drain
 from buquet.errors import ConfigurationError
 from buquet.store.location import OPTIONS, QUEUE_OPTIONS, url_of
 from buquet.testing import sandbox
@@ -147,7 +148,8 @@ class Buquet(Registry):
                 queue.hooks.contexts.append(partial(_context_of, ref(app)))
                 super().bind(queue)
                 if queue.immediate is not None:
-                    self.worker(app)
+                    make = partial(self._worker_on, queue, app)
+                    queue.immediate.workers.append(site_drain(queue.immediate, make))
         return queue
 
     def worker(self, app: Flask, **settings: Any) -> Worker:
@@ -160,7 +162,10 @@ class Buquet(Registry):
         Raises:
             ConfigurationError: if the app has no queue, or a setting is out of range.
         """
-        worker = Worker(self._queue_of(app), self, **settings)
+        return self._worker_on(self._queue_of(app), app, **settings)
+
+    def _worker_on(self, queue: Queue, app: Flask, **settings: Any) -> Worker:
+        worker = Worker(queue, self, **settings)
         worker.middleware(lambda _: app.app_context())
         worker.settings = evolve(worker.settings, factory=partial(_worker_of, app))
         return worker

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import lru_cache
 from types import FrameType
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from attrs import define, evolve, field
@@ -18,6 +19,8 @@ from buquet.store.location import S3_OPTIONS
 
 PLACE = ("url", "bucket", "prefix", "path")
 """The options of `connect` that say where a store is."""
+
+_T = TypeVar("_T")
 
 _RUNNERS = ("_pytest.", "unittest.suite", "django.test.runner")
 
@@ -76,6 +79,12 @@ def one_test(queue: Queue | None = None) -> Iterator[None]:
         yield
     finally:
         _of_pytest.pop()
+
+
+def once_per_test(make: Callable[[], _T]) -> Callable[[], _T]:
+    """Return a function that remembers what it has made until another test begins."""
+    cached = lru_cache(maxsize=1)(lambda _sandbox: make())
+    return lambda: cached(_current())
 
 
 def is_test_run() -> bool:

@@ -274,7 +274,8 @@ def test_each_signal_comes_once_with_the_result_as_it_is_then(
     good = ("finished", BuquetBackend, "SUCCESSFUL", TaskStatus.COMPLETED)
     bad = ("finished", BuquetBackend, "FAILED", TaskStatus.FAILED)
     assert seen == [enqueued, started, good, enqueued, started, started, bad]
-    (told,) = [each for each in caplog.records if each.name.startswith("django") and each.exc_info]
+    package = BaseTaskBackend.__module__.removesuffix(".backends.base")
+    (told,) = [each for each in caplog.records if each.name == package and each.exc_info]
     assert told.exc_info is not None
     assert told.exc_info[0] is shop.NoStock
 

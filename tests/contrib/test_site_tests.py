@@ -44,7 +44,11 @@ DJANGOS = {"BACKEND": BaseTaskBackend.__module__.replace("base", "immediate.Imme
 buquet = Buquet()
 
 
-@buquet.task(idempotency_key="once")
+@tasks.task(rate="1/h")
+def rare(): ...
+
+
+@buquet.task(idempotency_key="once", rate="1/h")
 def paint():
     return "blue"
 
@@ -89,12 +93,16 @@ class TestImmediate(SimpleTestCase):
         assert not thumbnail.using(idempotency_key="once").submit(1).is_duplicate
         order.enqueue("bread")
         assert len(list(get_queue().list("pending"))) == 1
+        assert rare.submit().status == "completed"
+        get_queue().pause()
+        assert add.enqueue(1, 2).status == "READY"
 
     test_once_more = test_once
 
 
 class TestFlask(TestCase):
     apps = [create_app(BUQUET_URL="memory:"), create_app(TESTING=True)]
+    immediate = create_app(BUQUET_IMMEDIATE=True)
 
     def test_bind(self):
         queue = connect("memory:")
@@ -111,8 +119,10 @@ class TestFlask(TestCase):
     test_once_more = test_once
 
     def test_immediate(self):
-        with create_app(BUQUET_IMMEDIATE=True).app_context():
+        with self.immediate.app_context():
             assert paint.submit().result() == "blue"
+
+    test_immediate_again = test_immediate
 
 
 def test_the_fixture(buquet_queue):
@@ -145,7 +155,7 @@ def python(site: Path, *arguments: str, settings: str = "") -> str:
     ("runner", "summary"),
     [
         ("django test", "\nOK\n"),
-        ("pytest -p buquet.testing.plugin", " 11 passed"),
+        ("pytest -p buquet.testing.plugin", " 12 passed"),
         pytest.param("unittest", "\nOK\n", marks=pytest.mark.long),
         pytest.param("django test --parallel 2", "\nOK\n", marks=pytest.mark.long),
     ],

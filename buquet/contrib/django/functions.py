@@ -10,6 +10,7 @@ from typing import Any
 from django.core.exceptions import SuspiciousOperation
 from django.utils.module_loading import autodiscover_modules, import_string
 
+from buquet.client.typed import function
 from buquet.contrib.django.compat import TASK_CLASSES, Task
 from buquet.errors import ConfigurationError
 
@@ -56,7 +57,7 @@ def _import(path: str) -> Task:
 
 def signature_of(task: Task, *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return the parameters that callers of `enqueue` fill: all but the context."""
-    signature = inspect.signature(task.func, follow_wrapped=follow_wrapped)
+    signature = function.signature_of(task.func, follow_wrapped=follow_wrapped)
     parameters = list(signature.parameters.values())
     if task.takes_context and parameters[0].kind is not inspect.Parameter.VAR_POSITIONAL:
         del parameters[0]

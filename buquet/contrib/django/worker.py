@@ -29,6 +29,7 @@ from buquet.client.schedules.periodic import Periodic
 from buquet.contrib.django.connections import usable_connections
 from buquet.contrib.django.queues import PREFIX, queue_handlers, share_store
 from buquet.contrib.django.site import DEFAULT, HAS_DJANGO_TASKS, get_queue, tasks, usable_backends
+from buquet.contrib.immediate import site_drain
 from buquet.errors import ConfigurationError
 from buquet.worker import TaskContext, Worker
 from buquet.worker.worker import importing
@@ -72,16 +73,8 @@ def _log_once() -> None:
 def prepare_queue(*, queue: Queue, **_: Any) -> None:
     """Tell a new queue the site's functions. In immediate mode, its first task makes a worker."""
     tasks.bind(queue, unless_bound=True)
-    if queue.immediate is None:
-        return
-    workers = queue.immediate.workers
-
-    def begin() -> None:
-        worker = _worker_of(queue)
-        workers.remove(begin)
-        worker.drain()
-
-    workers.append(begin)
+    if queue.immediate is not None:
+        queue.immediate.fallback = site_drain(queue.immediate, partial(_worker_of, queue))
 
 
 def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **settings: Any) -> Worker:
