@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import decimal
 import enum
+import json
 import math
 import pathlib
 import uuid
@@ -96,6 +97,25 @@ def arrives_as(sent: Any, got: Any) -> bool:
             return type(got) is str and str.__str__(sent) == got
 
 
+def converted(result: Any) -> Any:
+    """Replace the typed values in a result with their documented form."""
+    match result:
+        case dict():
+            return {
+                key if isinstance(key, str) else json.dumps(key): converted(item)
+                for key, item in result.items()
+            }
+        case list() | tuple() | set() | frozenset() | deque():
+            return [converted(each) for each in result]
+        case dt.date():
+            return result.isoformat()
+        case dt.timedelta():
+            return result.total_seconds()
+        case decimal.Decimal() | uuid.UUID() | pathlib.PurePath():
+            return str(result)
+    return result
+
+
 @pytest.fixture(scope="module", params=["memory", "sqlite"])
 def queue(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Any:
     path: Path = tmp_path_factory.mktemp("payloads") / "queue.db"
@@ -131,6 +151,6 @@ def test_any_value_that_a_handler_returns_comes_back_or_fails_the_task(value: An
 
     done = queue.get(task.id)
     if done.last_error is None:
-        assert arrives_as(value, done.result())
+        assert arrives_as(converted(value), done.result())
     else:
         assert done.last_error.startswith("PermanentError: output")
