@@ -84,7 +84,7 @@ class _Encoder:
         for key, item in value.items():
             name = self.write(key, path, depth)
             if not isinstance(name, str):
-                payload.size(name, f"a key of {path}")
+                payload.size(name, f"{path}.<key>")
                 name = payload.canonical(name)
             if name in document:
                 raise InvalidPayload(path, f"has two keys that would both be stored as {name!r}")

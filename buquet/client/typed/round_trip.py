@@ -76,7 +76,7 @@ def _parts(sent: Any, received: Any, path: str) -> Iterator[tuple[Any, Any, str]
     elif isinstance(received, _SETS):
         equals = {each: each for each in received}
         for each in (each for each in sent if isinstance(each, Hashable)):
-            yield each, equals[each] if each in equals else encode(each, ""), f"an item of {path}"
+            yield each, equals[each] if each in equals else encode(each, ""), f"{path}.<item>"
 
 
 def _entries(sent: Any, received: Any, path: str) -> Iterator[tuple[Any, Any, str]]:
@@ -86,7 +86,7 @@ def _entries(sent: Any, received: Any, path: str) -> Iterator[tuple[Any, Any, st
         if type(other) is str and not isinstance(key, str):
             advice = "JSON keys must be strings, unless an annotation gives their type"
             raise InvalidPayload(path, f"has the key {key!r}; {advice}")
-        yield key, other, f"a key of {path}"
+        yield key, other, f"{path}.<key>"
         yield sent[key], received[other], f"{path}.{key}"
 
 
