@@ -5,13 +5,14 @@ from buquet.client.change.cancel import CancelReport
 from buquet.client.change.update import ChangeReport
 from buquet.client.handler import HandlerOptions
 from buquet.client.intake import NewTask, Submission
+from buquet.client.limit import Limit
 from buquet.client.prune import PruneReport
 from buquet.client.query.selection import Filters, MoreFilters, StatusName
 from buquet.client.query.stats import Stats
 from buquet.client.queue import Queue, ReplayManyOptions, ResubmitManyOptions, connect
 from buquet.client.registry import Registry, TaskFunction
 from buquet.client.schedules.schedules import Periodic, PeriodicOptions, ScheduleOptions, Schedules
-from buquet.client.submit.options import Deadline, OnConflict, SubmitOptions
+from buquet.client.submit.options import Deadline, HasId, OnConflict, SubmitOptions
 from buquet.client.typed.schemas import Validator
 from buquet.clock import Clock, Event
 from buquet.core.backlog import Backlog
@@ -67,6 +68,7 @@ from buquet.errors import (
     TaskUnfinished,
     TooManyLostThreads,
     UniqueConflict,
+    UnknownDependency,
     WaitTimeout,
 )
 from buquet.store import Store
@@ -98,9 +100,11 @@ __all__ = [
     "Filters",
     "HandlerOptions",
     "HandlerSignal",
+    "HasId",
     "InvalidOptions",
     "InvalidPayload",
     "InvalidTransition",
+    "Limit",
     "MoreFilters",
     "NewTask",
     "OnConflict",
@@ -155,6 +159,7 @@ __all__ = [
     "TaskUnfinished",
     "TooManyLostThreads",
     "UniqueConflict",
+    "UnknownDependency",
     "Validator",
     "WaitTimeout",
     "Worker",

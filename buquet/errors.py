@@ -131,6 +131,16 @@ class TaskNotFound(TaskError):
         return shortened(f"There is no task {self.task_id!r} in this queue.")
 
 
+class UnknownDependency(TaskNotFound):
+    """Raised by a submit if `depends_on` names a task that is not in this queue."""
+
+    def __str__(self) -> str:
+        return shortened(
+            f"Can't depend on {self.task_id!r}: there is no such task in this queue. Check the "
+            "id; a task that ended long ago may have been pruned."
+        )
+
+
 @define(slots=False, repr=False)
 class InvalidTransition(TaskError):
     """Raised when a task's status does not allow the operation."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 from itertools import takewhile
 from typing import TypeVar
@@ -17,12 +17,13 @@ from buquet.client.queue import Queue
 from buquet.client.schedules.planner import AHEAD
 from buquet.clock import EPOCH, Event
 from buquet.concurrency.fan_out import act_on_each
-from buquet.core import index, keys
+from buquet.core import index, keys, lateness
 from buquet.core.backlog import Backlog, backlog_of
 from buquet.core.batch import Commit
+from buquet.core.dependencies import RECHECK_EVERY
 from buquet.core.index import Standing
 from buquet.core.keys import Entry, minute_of
-from buquet.core.model import Batch, TaskStatus, WorkerRecord
+from buquet.core.model import Batch, Task, TaskStatus, WorkerRecord
 from buquet.errors import BuquetError, DamagedObject, StoreError
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.lock import Lock
@@ -107,6 +108,7 @@ class Sweeper:
         self._plan_again_at = EPOCH
         self._regular_ahead: timedelta | None = None
         self._has_lost_a_race = False
+        self._fleet: tuple[Collection[str], Collection[WorkerRecord]] | None = None
 
     def sweep_once(self, *, full: bool = False, ahead: timedelta = AHEAD) -> SweepReport:
         """Expire late tasks, recover lost ones, delete stale entries, and plan schedules.
@@ -141,7 +143,7 @@ class Sweeper:
         self._plan_again_at = self._ledger.now() + ahead / 3
 
     def _sweep(self, report: SweepReport, ahead: timedelta, *, full: bool) -> None:
-        now, self._has_lost_a_race = self._ledger.now(), False
+        now, self._has_lost_a_race, self._fleet = self._ledger.now(), False, None
         lapsed = [
             each for each in self._ledger.workers.all(silent_at=now) if each.is_lapsed_at(now)
         ]
@@ -153,8 +155,10 @@ class Sweeper:
             backlog.count(entry, now, not_pending=not_pending)
 
         def worth_a_visit() -> Iterator[ListedEntry]:
-            for place, found in enumerate(self._due(now, report, everything=full), start=1):
-                if full or self._is_worth_a_visit(found.entry, place, now):
+            place = 0
+            for found in self._due(now, report, everything=full):
+                place += not (found.entry.is_waiting or self._is_left_to_workers(found.entry, now))
+                if full or self._is_worth_a_visit(found, place, now):
                     yield found
                 else:
                     count(found.entry)
@@ -223,11 +227,18 @@ class Sweeper:
             lambda each: each.entry.minute <= minute, self._ledger.entries(after=after)
         )
 
-    def _is_worth_a_visit(self, entry: Entry, place: int, now: datetime) -> bool:
+    def _is_worth_a_visit(self, found: ListedEntry, place: int, now: datetime) -> bool:
+        entry = found.entry
         due, _ = self._seen.get(entry.key, (now, 0))
         if due > now:
             return False
-        return entry.has_expired_at(now) or (place <= OLDEST and entry.due <= now.timestamp())
+        if entry.has_expired_at(now):
+            self._read_fleet()  # here, or each thread would
+            return True
+        if entry.is_waiting:
+            return now - found.modified >= RECHECK_EVERY
+        is_due = place <= OLDEST and entry.due <= now.timestamp()
+        return is_due and not self._is_left_to_workers(entry, now)
 
     # --- visits
 
@@ -276,7 +287,8 @@ class Sweeper:
         """Write what `settle` finds to do, retrying after lost races. Return the events."""
         for _ in self._ledger.tries(10):
             facts = self._ledger.facts()
-            settled = self._ledger.settle(current.batch, facts)
+            checked = self._ledger.dependencies.check(current.batch, facts)
+            settled = self._ledger.settle(checked, facts, why_late=self._why_late)
             self._remember(settled, facts.now)
             if settled is current.batch:
                 break
@@ -290,10 +302,26 @@ class Sweeper:
             current = result.current
         return []
 
+    def _why_late(self, task: Task) -> str:
+        return lateness.why_late(task, *self._read_fleet())
+
+    def _is_left_to_workers(self, entry: Entry, now: datetime) -> bool:
+        """Return whether a batch may be waiting for a limit. Workers settle it in its turn."""
+        workers = self._read_fleet()[1] if entry.limit else ()
+        return any(entry.task_type in w.task_types and not w.is_lapsed_at(now) for w in workers)
+
+    def _read_fleet(self) -> tuple[Collection[str], Collection[WorkerRecord]]:
+        """Read the pauses and the workers, once in a sweep that needs them."""
+        if self._fleet is None:
+            self._fleet = self._ledger.control.read().paused, tuple(self._ledger.workers.all())
+        return self._fleet
+
     def _remember(self, batch: Batch, now: datetime) -> None:
         """Remember when there is next something to do in a batch, so that it is not read before."""
         # Due tasks may be claimed at any moment by a worker that then dies, so always read them.
         due = index.next_event(batch, self._ledger.workers.leases(batch, now))
+        if batch.waiting:
+            due = min(due or now + RECHECK_EVERY, now + RECHECK_EVERY)
         key = index.ready_key(batch)
         if key is not None and due is not None:
             # Running tasks may be pending again by their deadline, without a move of the entry.

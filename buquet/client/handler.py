@@ -13,6 +13,7 @@ from typing import Any, cast
 from attrs import field, frozen
 
 from buquet.client.hooks import require_plain
+from buquet.client.limit import Limit, LimitKey, check_limit, key_for
 from buquet.client.naming import declared_aliases
 from buquet.client.parameters import Parameters, takes_context
 from buquet.client.rate import Rate, parse_rate
@@ -49,6 +50,8 @@ class HandlerOptions(SubmitOptions, total=False):
     """How many tasks of the type a process runs at a time."""
     rate: str | None
     """How many of them a process starts per unit of time: `5/s`, `10/m`, `100/h`, `1000/d`."""
+    limit: Limit | None
+    """A limit that all workers share."""
     isolate: bool
     """Whether attempts run in a child process, which can be killed."""
     retry_on: Errors
@@ -96,6 +99,11 @@ class Handler:
             schemas.require_schema(self.options.get(name), name)
         _ = self.concurrency, self.rate, self.aliases  # which refuse what is not valid
         _ = self.parameters if self.takes_arguments else self._wants_context  # likewise
+        check_limit(self.limit, self.function if self.takes_arguments else None)
+        if self.options.get("depends_on") is not None:
+            raise InvalidOptions(
+                f"depends_on belongs to one submit: write {self.name}.using(depends_on=…)."
+            )
 
     @property
     def name(self) -> str:
@@ -127,6 +135,23 @@ class Handler:
         """How many of its tasks a process starts per unit of time; None for any number."""
         given = self.options.get("rate")
         return None if given is None else parse_rate(given)
+
+    @property
+    def limit(self) -> Limit | None:
+        """Its limit for the whole fleet."""
+        return self.options.get("limit")
+
+    def limit_key(self, limit: Limit, input: Any) -> LimitKey:
+        """Return under which key of its limit a stored input falls.
+
+        Raises:
+            InvalidOptions: if it has none.
+        """
+        if limit.per is None:
+            return LimitKey(limit)
+        by_name = self.takes_arguments or self.arguments_of is not None
+        given = self.arguments(input) if by_name else payload.copy(input)
+        return key_for(limit, limit.per, given, by_name=by_name)
 
     @cached_property
     def defaults(self) -> SubmitOptions:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from datetime import datetime
 from typing import Any
 
@@ -14,8 +14,14 @@ from buquet.client.handler import Handler
 from buquet.client.submit import build, resolve, unique
 from buquet.client.submit.build import Item
 from buquet.client.submit.options import SubmitOptions
-from buquet.core.model import Task
-from buquet.errors import InvalidOptions, InvalidPayload, PayloadTooLarge
+from buquet.core.model import Task, function_of
+from buquet.errors import (
+    HandlerOutdated,
+    InvalidOptions,
+    InvalidPayload,
+    PayloadTooLarge,
+    PermanentError,
+)
 
 NewTask = tuple[str, Any] | tuple[str, Any, SubmitOptions]
 """A task to submit: its type, its input and its own options, if any."""
@@ -46,6 +52,8 @@ class Intake:
         self, options: SubmitOptions, task_type: str | None = None
     ) -> AbstractContextManager[Submission]:
         """Run the middleware around a submit. It may change the headers in the options."""
+        if "depends_on" in options:
+            options["depends_on"] = resolve.needs(options["depends_on"])
         submission = Submission(task_type, resolve.headers(options.get("headers")))
         return self._surround(submission, options) if self.middleware else nullcontext(submission)
 
@@ -84,6 +92,7 @@ class Intake:
             new = build.item(number, task_type, input, options, path=path)
         if handler is not None:
             handler.check_input(input, path)
+            new = _with_limit(new, handler)
             if new.is_unique:
                 new = evolve(
                     new, default_arguments=handler.default_arguments, aliases=handler.aliases
@@ -129,6 +138,20 @@ class Intake:
         # What is no text may not even be hashable; `item` says what is wrong with it.
         handler = self.handlers.get(task_type) if isinstance(task_type, str) else None
         return resolve.merged(handler.defaults, given) if handler else given
+
+
+def _with_limit(item: Item, handler: Handler) -> Item:
+    """Add the key of a task's shared limit, so that workers need not read it while that is full."""
+    if handler.functions and (function := function_of(item.task_type, item.input)):
+        with suppress(Exception):  # then it is left to a worker that can import it
+            handler = handler.functions(function) or handler
+    limit = handler.limit
+    try:
+        return evolve(item, limit=handler.limit_key(limit, item.input).key) if limit else item
+    except (PermanentError, HandlerOutdated) as error:
+        raise InvalidPayload(
+            "input", f"does not fit {handler.name}: {str(error).rstrip('.')}"
+        ) from error
 
 
 def _snapshot(options: SubmitOptions) -> SubmitOptions:

@@ -56,6 +56,8 @@ class PruneReport:
     """Matching tasks that were kept because another task in their batch must stay."""
     reserved: int = 0
     """Matching tasks that were kept because their key is still reserved."""
+    needed: int = 0
+    """Matching tasks that were kept because an unfinished task depends on their batch."""
 
 
 @frozen
@@ -64,6 +66,7 @@ class _Kept:
 
     kept: int
     reserved: int
+    needed: int = 0
 
 
 @frozen
@@ -169,6 +172,10 @@ class Pruner:
         now = self._ledger.now()
         old = [each.key for each in page if now - each.modified > self._older_than]
         self._delete_orphans(list(filter(_owner, old)), report)
+        limits = [key for key in old if key.startswith(keys.LIMITS)]
+        if limits and not self._is_dry:
+            self._check()
+            list(act_on_each(partial(self._delete_if_idle, now), limits, name="prune"))
         keys_of_batches = list(filter(keys.batch_id_of, old))
         batches = list(act_on_each(partial(self._read, now), keys_of_batches, name="prune"))
         report.errors += sum(isinstance(each, BuquetError) for each in batches)
@@ -176,6 +183,7 @@ class Pruner:
             if isinstance(each, _Kept):
                 report.kept += each.kept
                 report.reserved += each.reserved
+                report.needed += each.needed
         self._delete([each for each in batches if isinstance(each, _Old)], report)
 
     def _read(self, now: datetime, key: str) -> _Old | _Kept | BuquetError | None:
@@ -203,7 +211,10 @@ class Pruner:
             (now - (task.ended_at or task.updated_at)).total_seconds() > task.remembered_seconds
             for task in old
         )
-        return None if free == len(batch.tasks) else _Kept(free, len(old) - free)
+        if free < len(batch.tasks):
+            return _Kept(free, len(old) - free)
+        is_needed = any(self._ledger.dependencies.is_in_force(mark, now) for mark in batch.marks)
+        return _Kept(0, 0, free) if is_needed else None
 
     def _is_old(self, task: Task, now: datetime) -> bool:
         """Return whether a task ended long ago.
@@ -224,6 +235,14 @@ class Pruner:
             store.delete(chain(*(batch.others for batch in batches)))
         report.batches += len(batches)
         report.tasks += sum(batch.tasks for batch in batches)
+
+    def _delete_if_idle(self, now: datetime, key: str) -> None:
+        digest = key.removeprefix(keys.LIMITS).removesuffix(".json")
+        saved = self._ledger.limits.read(digest)
+        record = self._ledger.limits.without_lapsed(digest, saved.record, now)
+        is_idle = not record.holders and record.last_start < (now - PRUNED_AFTER).timestamp()
+        if saved.etag and record.write and is_idle:
+            self._ledger.store.delete_if(key, saved.etag)
 
     def _check(self) -> None:
         if not self._is_checked:
@@ -249,7 +268,7 @@ class Pruner:
 
 def _belongings(store: Store) -> Iterator[Listed]:
     """Walk what belongs to tasks, and may have outlived them."""
-    return chain(walk(store, keys.PAYLOADS), walk(store, keys.ENDED))
+    return chain(walk(store, keys.PAYLOADS), walk(store, keys.ENDED), walk(store, keys.LIMITS))
 
 
 def _owner(key: str) -> str | None:

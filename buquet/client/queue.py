@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -15,6 +16,7 @@ from buquet.client import metrics
 from buquet.client.change import cancel, update
 from buquet.client.change.actions import ACTIONS, action_named
 from buquet.client.change.cancel import CancelReport
+from buquet.client.change.dependents import replay_with_dependents
 from buquet.client.change.update import BulkChange, ChangeReport
 from buquet.client.hooks import Hook, Hooks, register, register_middleware
 from buquet.client.immediate import Immediate
@@ -40,11 +42,13 @@ from buquet.core.model import (
     WorkerRecord,
     changed,
 )
-from buquet.errors import ConfigurationError, InvalidOptions
+from buquet.errors import CannotReplay, ConfigurationError, InvalidOptions
 from buquet.ledger.ledger import Ledger
 from buquet.store import Store, open_store
 from buquet.store.defaults import with_defaults
 from buquet.store.patience import one_operation
+
+logger = logging.getLogger(__name__)
 
 
 class ReplayManyOptions(Filters, Deadline, total=False):
@@ -149,7 +153,7 @@ class Queue:
         """
         with self._submitting(options, task_type) as submission:
             item = self.intake.item(task_type, input, self.intake.options(task_type, options))
-            if self._batching and not item.is_unique:
+            if self._batching and not (item.is_unique or item.needs):
                 submission.tasks = [self._coalescer.store(item)]
             else:
                 submission.tasks = one_operation(insert.store)(self.ledger, [item])
@@ -472,11 +476,20 @@ class Queue:
         """
         return self._change(task_id, "expire", by)
 
-    def replay(self, task_id: str, *, by: str | None = None, **deadline: Unpack[Deadline]) -> Task:
+    def replay(
+        self,
+        task_id: str,
+        *,
+        dependents: bool = False,
+        by: str | None = None,
+        **deadline: Unpack[Deadline],
+    ) -> Task:
         """Make a failed or cancelled task pending again. It keeps its id; its counters start at 0.
 
         Args:
             task_id: the task.
+            dependents: also replay the tasks that were cancelled because of it. One that can't be
+                is logged; `replay_many` reports it.
             by: who replays it, for its history.
             **deadline: a new deadline: `ttl`, `ttl_seconds` or `expires_at`.
 
@@ -486,7 +499,15 @@ class Queue:
                 no new one is given.
             InvalidOptions: if the new deadline is not valid.
         """
-        return self._change(task_id, "replay", by, **deadline)
+        if not dependents:
+            return self._change(task_id, "replay", by, **deadline)
+        task_id = keys.check_task_id(task_id)
+        report = self.change_many("replay", [task_id], by=by, dependents=True, **deadline)
+        for key, error in report.errors.items():
+            if key == task_id or not isinstance(error, CannotReplay):
+                raise error
+            logger.warning("A dependent was not replayed: %s", error)
+        return self._read(task_id)
 
     def replay_many(
         self,
@@ -494,6 +515,7 @@ class Queue:
         *,
         dry_run: bool = False,
         by: str | None = None,
+        dependents: bool = False,
         **options: Unpack[ReplayManyOptions],
     ) -> ChangeReport:
         """Replay many tasks, with one write per batch.
@@ -502,6 +524,7 @@ class Queue:
             task_ids: which; or name them by filters, such as `status="failed"`.
             dry_run: change nothing, and report what would happen.
             by: who replays them, for their histories.
+            dependents: also replay the tasks that were cancelled because of them.
             **options: a new deadline, and filters: see `Filters`. Unless a status is given, failed
                 and cancelled tasks are meant.
 
@@ -516,7 +539,9 @@ class Queue:
         filters, deadline = selection.split(options)
         resolve.deadline(deadline, self.now())
         ids = self._chosen(task_ids, filters, "replay")
-        return self.change_many("replay", ids, by=by, dry_run=dry_run, **deadline)
+        return self.change_many(
+            "replay", ids, by=by, dry_run=dry_run, dependents=dependents, **deadline
+        )
 
     def resubmit(self, task_id: str, **options: Unpack[SubmitOptions]) -> Task:
         """Submit a new task with the type, input and options of one that has ended.
@@ -633,14 +658,15 @@ class Queue:
             task_ids: which.
             dry_run: change nothing, and report what would happen.
             by: who changes them, for their histories.
-            **options: `reason` to cancel, a new deadline to replay, and `archive` and
-                `SubmitOptions` to resubmit.
+            **options: `reason` to cancel, a new deadline and `dependents` to replay, and
+                `archive` and `SubmitOptions` to resubmit.
 
         Raises:
             InvalidOptions: if there is no such action, or an option is not valid.
             TypeError: if the action has no such option.
         """
         chosen = action_named(action, options)
+        apply = replay_with_dependents if options.pop("dependents", False) else update.change_many
         if chosen.makes_copies and not dry_run:
             return self.resubmit_many(task_ids, by=by, **options)
         if chosen.has_deadline and not chosen.makes_copies:
@@ -648,7 +674,7 @@ class Queue:
         transition = partial(chosen.transition, **options)
         change = BulkChange(self.ledger, transition, by, chosen.wakes, dry_run)
         with self.hooks.called_after():
-            return update.change_many(change, task_ids)
+            return apply(change, task_ids)
 
     def prune(
         self,

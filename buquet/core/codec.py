@@ -25,6 +25,7 @@ from buquet.core.model import (
     Batch,
     Control,
     Ended,
+    Mark,
     Pause,
     Progress,
     RetryPolicy,
@@ -38,6 +39,7 @@ from buquet.core.model import (
 from buquet.core.owners import Owner, Owners
 from buquet.core.payload import MAX_DEPTH, dumps
 from buquet.core.schedule import CatchUp, Schedule
+from buquet.core.slots import Holder, LimitRecord
 from buquet.errors import BuquetError, DamagedObject
 
 DOCUMENT_DEPTH = MAX_DEPTH + 20
@@ -123,7 +125,7 @@ def decode_batch(body: bytes, key: str) -> Batch:
     return batch
 
 
-def encode_record(record: WorkerRecord | Schedule | Control | Owners) -> bytes:
+def encode_record(record: WorkerRecord | Schedule | Control | Owners | LimitRecord) -> bytes:
     """Write a record other than a batch as JSON."""
     return dumps(_converter.unstructure(record))
 
@@ -168,6 +170,15 @@ def decode_owners(body: bytes, key: str) -> Owners:
         DamagedObject: if it is something else.
     """
     return _read(body, key, Owners)
+
+
+def decode_limit(body: bytes, key: str) -> LimitRecord:
+    """Read the object of a shared limit.
+
+    Raises:
+        DamagedObject: if it is something else.
+    """
+    return _read(body, key, LimitRecord)
 
 
 def to_json(value: Any, *, on_one_line: bool = False) -> str:
@@ -364,7 +375,7 @@ def _make_converter() -> Converter:
     )
     converter.register_structure_hook(TaskStatus, _parsed("status", lru_cache(TaskStatus)))
     converter.register_unstructure_hook(TaskStatus, str)
-    for kind in (RetryPolicy, Revision, Task, Progress, Ended, Pause):
+    for kind in (RetryPolicy, Revision, Task, Progress, Ended, Pause, Mark):
         _with_extra(converter, kind)
     _with_extra(converter, Batch, "tasks")
     converter.register_structure_hook_func(
@@ -378,8 +389,8 @@ def _make_converter() -> Converter:
     converter.register_structure_hook(CatchUp, _parsed("catch-up policy", CatchUp))
     converter.register_unstructure_hook(CatchUp, str)
     _with_extra(converter, Schedule)
-    _with_extra(converter, Owner)
-    _with_extra(converter, Owners)
+    for record in (Owner, Owners, Holder, LimitRecord):
+        _with_extra(converter, record)
     return converter
 
 

@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 from enum import Enum
 
 from buquet.core.keys import (
+    WAITING,
     EndedKey,
     Entry,
     batch_key,
@@ -21,7 +22,7 @@ from buquet.core.keys import (
     minute_of,
     split_minute,
 )
-from buquet.core.model import FLAT_KEYS, FOLLOW_UP, Batch, Task, TaskStatus, changed
+from buquet.core.model import DEPENDENCIES, FLAT_KEYS, FOLLOW_UP, Batch, Task, TaskStatus, changed
 from buquet.errors import DamagedObject
 
 INDEXED_STATUSES = (TaskStatus.FAILED, TaskStatus.CANCELLED, TaskStatus.EXPIRED)
@@ -63,7 +64,7 @@ def new_batch(
         task_type=task_type,
         priority=priority,
         tasks=tasks,
-        requires=(FLAT_KEYS,),
+        requires=(FLAT_KEYS, DEPENDENCIES) if tasks and tasks[0].is_waiting else (FLAT_KEYS,),
         due=0,
         labels=labels,
     )
@@ -117,7 +118,7 @@ def first_key(batch: Batch) -> str | None:
         expires=_first_deadline(deadlines),
         task_type=batch.task_type,
         micros=first_micros(batch.id) if FLAT_KEYS in batch.requires else None,
-        labels=batch.labels,
+        labels=_labels(batch, is_waiting=DEPENDENCIES in batch.requires),
     )
     return first.key
 
@@ -180,7 +181,7 @@ def with_tasks(
 
     The entry moves when what is left is all for later, when something is due sooner than the entry
     (which was parked), or when pollers must read it again at once: a finished batch has come back
-    to life, a follow-up no longer waits, or `wake` says so.
+    to life, a task no longer waits for another, or `wake` says so.
     """
     new = changed(batch, tasks=tuple(tasks))
     if FOLLOW_UP in new.requires and len(new.unfinished) <= 1:
@@ -188,10 +189,12 @@ def with_tasks(
         wake = True
     left = new.active
     if not left:
-        return new
+        stays = not new.waiting or (new.labels.endswith(WAITING) and batch.unfinished and not wake)
+        due = max(min((task.available_at for task in new.waiting), default=now), now)
+        return new if stays else moved(new, due, tail)
     pending = [task.available_at for task in left if task.status is TaskStatus.PENDING]
     due = max(min(pending, default=now), now)
-    if wake or not batch.unfinished:
+    if wake or not batch.unfinished or (batch.waiting and len(left) > len(batch.active)):
         return moved(new, due, tail)
     if not pending:
         return new
@@ -240,7 +243,12 @@ def placed(batch: Batch, due: datetime) -> Batch:
         micros=micros if FLAT_KEYS in batch.requires else None,
         count=len(left),
         expires=_first_deadline(deadlines),
+        labels=_labels(batch, is_waiting=bool(batch.waiting) and not batch.active),
     )
+
+
+def _labels(batch: Batch, *, is_waiting: bool) -> str:
+    return batch.labels.removesuffix(WAITING) + (WAITING if is_waiting else "")
 
 
 def _first_deadline(deadlines: Sequence[datetime]) -> int | None:
@@ -257,7 +265,8 @@ def next_event(batch: Batch, leases: Mapping[str, datetime]) -> datetime | None:
         task.available_at if task.status is TaskStatus.PENDING else held_until(task, leases)
         for task in batch.active
     )
-    return min(moments, default=None)
+    deadlines = (task.expires_at for task in batch.waiting if task.expires_at)
+    return min((*moments, *deadlines), default=None)
 
 
 def next_settling(batch: Batch, leases: Mapping[str, datetime]) -> datetime | None:

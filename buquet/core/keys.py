@@ -6,6 +6,7 @@
     workers/{worker_id}.json
     schedules/{name}.json
     payloads/{task_id}.{input or output}-v3-{created}-{version}-{digest}.json
+    limits/{digest}.json
     locks/{name}.json
 
 A minute is minutes since the epoch, ten digits; an inverted one is 9999999999 less it, so that the
@@ -43,6 +44,7 @@ CONTROL = "control.json"
 WORKERS = "workers/"
 SCHEDULES = "schedules/"
 PAYLOADS = "payloads/"
+LIMITS = "limits/"
 
 FLAT_PAYLOAD = "v3-"
 """Starts the mark of a payload of format 3. Its key is one that older versions leave alone: they
@@ -261,6 +263,11 @@ def payload_task(key: str) -> str | None:
     """Return the id of the task whose payload is under a key; None if it is not a payload's key."""
     task_id = re.split("[./]", key.removeprefix(PAYLOADS))[0]
     return task_id if is_task_id(task_id) else None
+
+
+def limit_key(digest: str) -> str:
+    """Return the key of the object of a shared limit."""
+    return f"{LIMITS}{digest}.json"
 
 
 def lock_key(name: str) -> str:

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from attrs import Attribute, asdict, field, frozen
 
+from buquet.core import id_runs
 from buquet.errors import (
     ConfigurationError,
     InvalidOptions,
@@ -177,6 +178,13 @@ class Task:
     """Texts that travel with it beside its input, for middleware: a trace or a language, for
     example."""
 
+    needs: str | None = field(default=None, repr=False, validator=id_runs.check)
+    """`depends_on` as it is stored."""
+    cursor: int | None = field(default=None, repr=False)
+    """While it waits for dependencies: how many of their batches are known to have ended."""
+    on_dependency_failure: str = field(default="cancel", repr=False)
+    """`run` if it starts however its dependencies end."""
+
     created_at: datetime = field(validator=_aware)
     available_at: datetime = field(validator=_aware)
     """When it is due: it does not start earlier."""
@@ -254,6 +262,30 @@ class Task:
         return str(details.get("cause") or details.get("reason") or "")
 
     @property
+    def depends_on(self) -> tuple[str, ...]:
+        """The ids of its dependencies, in the order given."""
+        return tuple(id_runs.unpack(self.needs or ""))
+
+    @property
+    def has_dependencies(self) -> bool:
+        """Whether it has any. Unlike a long `depends_on`, this never costs a request."""
+        return "needs" in self.apart or self.needs is not None
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether it is pending, and waits for dependencies."""
+        return self.cursor is not None and self.status is TaskStatus.PENDING
+
+    @property
+    def outcome(self) -> TaskStatus | None:
+        """How it ended, even if it was archived since; None if it has not."""
+        if self.status is not TaskStatus.ARCHIVED:
+            return self.status if self.status.is_final else None
+        if self.expired_at or self.cancelled_at:
+            return TaskStatus.EXPIRED if self.expired_at else TaskStatus.CANCELLED
+        return TaskStatus.COMPLETED if self.last_error is None else TaskStatus.FAILED
+
+    @property
     def shard(self) -> str:
         """The first hex digit of its id."""
         return self.id[0]
@@ -269,7 +301,7 @@ class Task:
         return self.expired_at or self.cancelled_at or self.completed_at
 
     def is_available_at(self, now: datetime) -> bool:
-        """Return whether it may start: pending, due, and before its deadline.
+        """Return whether it may start: pending, due, not waiting, and before its deadline.
 
         Here and below, a `now` without a zone is local time.
 
@@ -278,6 +310,7 @@ class Task:
         """
         return (
             self.status is TaskStatus.PENDING
+            and self.cursor is None
             and self.available_at <= moment(now)
             and not self.is_expired_at(now)
         )
@@ -311,8 +344,12 @@ class Task:
 
     def to_dict(self) -> dict[str, Any]:
         """Return all fields as JSON values, times as RFC 3339."""
-        derived = {"name": self.name, "expiry_reason": self.expiry_reason}
-        return json_values(self, "function") | derived
+        return json_values(self, "function", "needs", "cursor") | {
+            "name": self.name,
+            "expiry_reason": self.expiry_reason,
+            "depends_on": list(self.depends_on),
+            "is_waiting": self.is_waiting,
+        }
 
     def __getstate__(self) -> dict[str, Any]:
         """Read the payloads for a pickle or copy, which can't take the store along."""
@@ -321,7 +358,7 @@ class Task:
         return state
 
 
-PAYLOADS = ("input", "output")
+PAYLOADS = ("input", "output", "needs")
 
 
 @frozen
@@ -385,8 +422,21 @@ PAYLOADS_APART = "payloads-apart"
 FOLLOW_UP = "follow-up"
 """The batch has two unfinished tasks, and the second must wait until the first has ended."""
 
-FEATURES = (FLAT_KEYS, PAYLOADS_APART, FOLLOW_UP)
+DEPENDENCIES = "dependencies"
+"""Tasks of the batch may have to wait for other tasks."""
+
+FEATURES = (FLAT_KEYS, PAYLOADS_APART, FOLLOW_UP, DEPENDENCIES)
 """The features of batches that this version knows."""
+
+
+@frozen
+class Mark:
+    """A note in a batch that another batch depends on some of its tasks."""
+
+    batch_id: str = field(validator=id_runs.check)
+    tasks: str = field(validator=id_runs.check)
+    at: datetime = field(validator=_aware)
+    extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
 
 @frozen(kw_only=True, slots=False)
@@ -407,6 +457,7 @@ class Batch:
     the version that submitted it can always read it."""
     taken: str = ""
     """A hint from the last worker that claimed here: digests of the entries it knew to be taken."""
+    marks: tuple[Mark, ...] = ()
 
     due: int
     """The minute since the epoch at which it is due."""
@@ -438,14 +489,24 @@ class Batch:
     @property
     def active(self) -> tuple[Task, ...]:
         """The unfinished tasks that wait for no other. Only these may be claimed."""
-        return self.unfinished[:1] if FOLLOW_UP in self.requires else self.unfinished
+        tasks = self.unfinished[:1] if FOLLOW_UP in self.requires else self.unfinished
+        if DEPENDENCIES in self.requires:
+            return tuple(task for task in tasks if not task.is_waiting)
+        return tasks
+
+    @property
+    def waiting(self) -> tuple[Task, ...]:
+        """The tasks that wait for dependencies."""
+        if DEPENDENCIES not in self.requires:
+            return ()
+        return tuple(task for task in self.unfinished if task.is_waiting)
 
     def task(self, task_id: str) -> Task | None:
         """Return the task with this id, if it is in here."""
         return next((task for task in self.tasks if task.id == task_id), None)
 
 
-_NOT_IN_ENTRY = frozenset({"tasks", "writes", "taken"})
+_NOT_IN_ENTRY = frozenset({"tasks", "writes", "taken", "marks"})
 """The fields of a batch whose change leaves its cached entry valid."""
 
 _Value = TypeVar("_Value", Task, Batch)
@@ -514,6 +575,10 @@ class WorkerRecord:
     """How many tasks ended in each minute of the last hour, without empty minutes."""
     version: str = "0.1.0"
     """The version of buquet that it runs. 0.1.0 did not report it."""
+    limits: tuple[str, ...] = field(default=(), repr=False)
+    """The keys of the shared limits whose slots this heartbeat renews."""
+    held_back: tuple[str, ...] = field(default=(), repr=False)
+    """The kinds of tasks that a limit has lately kept from its free threads."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
     @property

@@ -36,7 +36,7 @@ _NO_ERROR: Mapping[str, Any] = {"last_error": None, "last_traceback": None}
 ALLOWED: Mapping[str, frozenset[TaskStatus]] = {
     "claim": frozenset({TaskStatus.PENDING}),
     "replace": frozenset({TaskStatus.PENDING}),
-    "run now": frozenset({TaskStatus.PENDING}),
+    **dict.fromkeys(("run now", "unblock", "cascade"), frozenset({TaskStatus.PENDING})),
     **dict.fromkeys(
         ("complete", "fail", "retry", "reschedule", "release", "defer", "recover", "give in"),
         frozenset({TaskStatus.RUNNING}),
@@ -79,6 +79,8 @@ class Facts:
 
 Transition = Callable[[Task, Facts], Task]
 """A change of a task: one of the functions below, with its other arguments bound."""
+
+WhyLate = Callable[[Task], str]
 
 LEAST_RESCHEDULE = timedelta(seconds=1)
 """The shortest time by which a task can be rescheduled."""
@@ -196,9 +198,37 @@ def run_now(task: Task, facts: Facts) -> Task:
         CannotRunNow: if it is not pending.
     """
     _check(task, "run now", CannotRunNow)
+    if task.is_waiting:
+        raise CannotRunNow(task.id, task.status, "It is waiting for its dependencies.")
     if task.available_at <= facts.now:
         return task
     return _become(task, facts, "brought forward", available_at=facts.now)
+
+
+def unblock(task: Task, facts: Facts) -> Task:
+    """Let a task start whose dependencies have ended as it requires."""
+    _check(task, "unblock")
+    if task.is_expired_at(facts.latest):
+        return expire(task, facts, cause=WAITED)
+    due = max(task.available_at, facts.now)
+    return _become(task, facts, "unblocked", cursor=None, available_at=due)
+
+
+DEPENDENCY = "dependency"
+"""The detail that names the dependency because of which a task has ended."""
+
+WAITED = "waiting for dependencies"
+
+
+def cascade(task: Task, facts: Facts, *, dependency_id: str, dependency: Task | None) -> Task:
+    """End a waiting task, since a dependency has ended without completing, or is gone."""
+    _check(task, "cascade")
+    outcome = dependency.outcome if dependency else "deleted"
+    verb = outcome if outcome in (TaskStatus.FAILED, TaskStatus.EXPIRED) else f"was {outcome}"
+    details = {DEPENDENCY: dependency_id, "reason": f"dependency {dependency_id} {verb}"}
+    if outcome is TaskStatus.EXPIRED:
+        return _become(task, facts, "expired", outcome, details, expired_at=facts.now)
+    return _become(task, facts, "cancelled", TaskStatus.CANCELLED, details, cancelled_at=facts.now)
 
 
 def recover(task: Task, facts: Facts) -> Task:
@@ -285,6 +315,7 @@ def replay(task: Task, facts: Facts, *, expires_at: datetime | None) -> Task:
             task.id, task.status, f"Its deadline was {rfc3339(deadline)}; pass a new one (ttl)."
         )
     new = {**_AS_NEW, "available_at": facts.now, "expires_at": deadline}
+    new["cursor"] = 0 if task.has_dependencies else None
     details = _times(expires_at=deadline)
     return _become(task, facts, "replayed", TaskStatus.PENDING, details, **new)
 
@@ -321,20 +352,26 @@ def archive(task: Task, facts: Facts, *, copy_id: str | None = None) -> Task:
     return _become(task, facts, "archived", TaskStatus.ARCHIVED, details)
 
 
-def settle(batch: Batch, facts: Facts, leases: Mapping[str, datetime]) -> Batch:
+def settle(
+    batch: Batch, facts: Facts, leases: Mapping[str, datetime], why_late: WhyLate | None = None
+) -> Batch:
     """Expire late tasks of a batch, and recover lost ones.
 
     Args:
         batch: as it was loaded.
         facts: the time, and who makes the transition.
         leases: until when workers are known to be alive, by their records.
+        why_late: tells why a task has not started, if the caller can.
     """
 
     def settled(task: Task) -> Task:
         if task.status is TaskStatus.RUNNING:
             return recover(task, facts) if facts.now >= index.held_until(task, leases) else task
         is_late = task.status is TaskStatus.PENDING and task.is_expired_at(facts.latest)
-        return expire(task, facts) if is_late else task
+        if not is_late:
+            return task
+        cause = WAITED if task.is_waiting else why_late and why_late(task)
+        return expire(task, facts, cause=cause or "")
 
     return change_tasks(batch, facts, settled)
 

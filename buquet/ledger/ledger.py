@@ -11,21 +11,21 @@ from __future__ import annotations
 import logging
 import math
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
 from buquet.concurrency.backoff import backoff_seconds
 from buquet.concurrency.shield import shielded
-from buquet.core import codec, index, keys, transitions
+from buquet.core import codec, dependencies, index, keys, transitions
 from buquet.core.batch import Commit
 from buquet.core.index import Standing
 from buquet.core.model import (
     Batch,
     changed,
 )
-from buquet.core.transitions import Facts
+from buquet.core.transitions import Facts, WhyLate
 from buquet.errors import (
     BuquetError,
     Contention,
@@ -36,7 +36,9 @@ from buquet.errors import (
 )
 from buquet.ledger.compare_and_set import Lost, compare_and_set
 from buquet.ledger.control import ControlRecord
+from buquet.ledger.dependencies import Dependencies
 from buquet.ledger.identity import default_identity
+from buquet.ledger.limit_records import LimitRecords
 from buquet.ledger.observers import Observer, notify
 from buquet.ledger.reader import (
     BatchReader,
@@ -91,6 +93,8 @@ class Ledger(BatchReader):
         self.chance = chance or random.SystemRandom()
         self.workers = WorkerRecords(store, self.tries)
         self.control = ControlRecord(store, self.tries)
+        self.limits = LimitRecords(store, self.workers, self.tries)
+        self.dependencies = Dependencies(self)
 
     def facts(self, by: str | None = None) -> Facts:
         """Gather what a transition must know. `begun` comes first, so that slow answers count."""
@@ -137,7 +141,9 @@ class Ledger(BatchReader):
             self._note(entry)
             notify(self.observers, Commit.of(None, batch, facts.now))
             created = Loaded(batch, None)
-            if self._is_late(facts.begun):
+            # A batch is made before its dependencies are marked, which may take long.
+            is_old = entry.is_waiting and facts.now.timestamp() - entry.due > 30
+            if is_old or self._is_late(facts.begun):
                 self._try_to_bring_forward(created)
         return created
 
@@ -158,7 +164,7 @@ class Ledger(BatchReader):
             )
 
     def commit(self, old: Loaded, new: Batch, facts: Facts) -> Loaded | Lost[Loaded]:
-        """Put `new` in the place of `old`, if `old` is still there.
+        """Put `new` in the place of `old`, if `old` is still there, and wake its dependents.
 
         A `Loaded` that comes back may hold more than `new`: others may have written since. `Lost`
         means that others were faster, or that the commit was held up for so long that it had to be
@@ -168,13 +174,46 @@ class Ledger(BatchReader):
             StoreUnclear: if nobody can tell whether it took effect, or will.
             StoreError: if it did not: the store refuses it.
         """
+        result = self._commit(old, new, facts)
+        if isinstance(result, Loaded):
+            self.wake(dependencies.woken(old.batch, new))
+        return result
+
+    def _commit(self, old: Loaded, new: Batch, facts: Facts) -> Loaded | Lost[Loaded]:
         with shielded():  # observers take locks of the whole process as well
             return self._conclude(old, *self._draft(old, new, facts))
+
+    def wake(self, wakes: dependencies.Wakes) -> None:
+        """Check waiting batches, and then those that wait for what this ends.
+
+        It raises no error of the store: a sweep makes up for a check that has failed.
+        """
+        while wakes:
+            batch_id = next(iter(wakes))
+            known = wakes.pop(batch_id)
+            try:
+                for other, failures in self.check(self.load(batch_id), known).items():
+                    wakes[other] = wakes.get(other, set()) | failures
+            except BuquetError as error:
+                self.pass_over(batch_id, error)
+
+    def check(self, loaded: Loaded | None, failures: Collection[str]) -> dependencies.Wakes:
+        """Check the dependencies of a batch, and write what follows. Return whom that wakes."""
+        for _ in self.tries(TRIES, within=CHANGE_WITHIN, least=LEAST_TRIES):
+            if loaded is None or not loaded.batch.waiting:
+                break
+            facts = self.facts()
+            new = self.dependencies.check(loaded.batch, facts, failures)
+            result = loaded if new is loaded.batch else self._commit(loaded, new, facts)
+            if isinstance(result, Loaded):
+                return dependencies.woken(loaded.batch, new)
+            loaded = result.current
+        return {}
 
     def commit_many(
         self, changes: Sequence[tuple[Loaded, Batch, Facts]]
     ) -> list[Loaded | Lost[Loaded] | BuquetError]:
-        """Make several changes of different batches, each as `commit` does.
+        """Make several changes of different batches, each as `commit` does, but wake nobody.
 
         Returns:
             For each what `commit` would have returned, or raised.
@@ -301,10 +340,12 @@ class Ledger(BatchReader):
             loaded = result.current
         raise Contention(batch_id, tried)
 
-    def settle(self, batch: Batch, facts: Facts, *, but: str = "") -> Batch:
+    def settle(
+        self, batch: Batch, facts: Facts, *, but: str = "", why_late: WhyLate | None = None
+    ) -> Batch:
         """Do the housekeeping that is due in a batch, in memory; leave the worker `but` alone."""
         leases = self.workers.leases(batch, facts.now) | {but: LATEST}
-        return transitions.settle(batch, facts, leases)
+        return transitions.settle(batch, facts, leases, why_late)
 
     def tries(self, most: int, *, within: float = math.inf, least: int = 1) -> Iterator[int]:
         """Count tries from 0, with growing random waits in between.

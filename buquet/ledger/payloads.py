@@ -17,6 +17,7 @@ from buquet.concurrency.shield import shielded
 from buquet.core import codec, keys
 from buquet.core.model import (
     FLAT_KEYS,
+    PAYLOADS,
     PAYLOADS_APART,
     Batch,
     Task,
@@ -63,7 +64,7 @@ class Payloads:
 
     def _store_of(self, task: Task, form: str) -> Task:
         apart = dict(task.apart)
-        for name in {"input", "output"} - apart.keys():
+        for name in sorted({*PAYLOADS} - apart.keys()):
             body = dumps(getattr(task, name))
             if len(body) > LARGE:
                 created = (task.created_at - EPOCH) // timedelta(microseconds=1)

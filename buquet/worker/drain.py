@@ -5,6 +5,7 @@ from __future__ import annotations
 from operator import itemgetter
 
 from buquet.worker.events import RunReport
+from buquet.worker.plan.grant import BLOCK
 from buquet.worker.run import STORE_AGAIN, Run
 
 
@@ -14,7 +15,7 @@ class Drain(Run):
     has_pool = False
 
     def drain(self, *, retries: bool = False) -> RunReport:
-        """Do everything that is due in the calling thread, without timeouts or waiting for limits.
+        """Do everything that is due in the calling thread, without timeouts or long waits.
 
         Args:
             retries: whether to wait for tasks that this run postpones.
@@ -55,10 +56,25 @@ class Drain(Run):
             if self.dispatcher.next_claim() is None:
                 self.poller.step()
             if (job := self.dispatcher.next(block=False)) is None:
+                if self._wait_for_rate():
+                    continue
                 return has_worked
             self.do(job)
             self._queue.hooks.run_pending()
             has_worked = True
+
+    def _wait_for_rate(self) -> bool:
+        """Wait if a shared rate is about to let a task start: it spaces even the first few."""
+        seconds = self.claims.limits.next_start_in()
+        with self.dispatcher.planning():
+            state = self.dispatcher.state
+            if not state.grants or self.claims.problem() or not state.table.count_waiting():
+                return False
+            if state.first():  # it just has
+                return True
+        if seconds <= BLOCK:
+            self._ledger.store.clock.sleep(seconds + 0.0001)
+        return seconds <= BLOCK
 
     def _write_what_is_left(self) -> None:
         while self.claims.count_unwritten():

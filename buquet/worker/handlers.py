@@ -9,10 +9,11 @@ from collections.abc import Collection
 from attrs import define, field
 
 from buquet.client.handler import Handler
+from buquet.client.limit import Limit, LimitKey
 from buquet.client.naming import aliases
 from buquet.clock import Clock
-from buquet.core.model import EVERYTHING, Task
-from buquet.errors import ConfigurationError
+from buquet.core.model import EVERYTHING, Task, WorkerRecord
+from buquet.errors import ConfigurationError, StoreError
 from buquet.worker.jobs import Candidate, Claim
 from buquet.worker.limits import LocalLimit
 
@@ -36,6 +37,10 @@ class HandlerRegistry:
     """The paused task types; `*` stands for all. Each heartbeat updates them."""
     durations: dict[str, float] = field(factory=dict, init=False)
     """How many seconds the attempts of each kind have taken lately."""
+    held_back: dict[str, float] = field(factory=dict, init=False)
+    """When a limit last kept each kind from a free thread, in epoch seconds."""
+    peers: Collection[WorkerRecord] = field(default=(), init=False)
+    """The other workers, as the roster has them."""
 
     def add(self, handler: Handler, clock: Clock) -> None:
         """Register a handler.
@@ -51,12 +56,17 @@ class HandlerRegistry:
                     f"Task type {name!r} already has a handler: {known.name}. "
                     "Give this one another name."
                 )
+        for other in self.handlers.values():
+            _require_same_terms(handler, other)
         self.clock, limit = clock, _local_limit(handler, clock)
         for name in names:
             self._drop_alias(name)
             self.handlers[name] = handler
             if limit:
                 self.limits[name] = limit
+        self._add_script_names(handler)
+
+    def _add_script_names(self, handler: Handler) -> None:
         for alias in aliases(handler.function, handler.task_type):
             if alias in self._aliases:  # it could mean either function
                 self._drop_alias(alias)
@@ -116,6 +126,29 @@ class HandlerRegistry:
         """Return the handler of a kind if it has been found, without running user code."""
         return self.handlers.get(kind) or self._functions.get(kind)
 
+    def shared_limit(self, kind: str) -> Limit | None:
+        """Return the shared limit of a kind whose handler has been found."""
+        handler = self.known(kind)
+        return handler.limit if handler else None
+
+    def is_limited(self, kind: str) -> bool:
+        """Return whether a kind has a limit of either sort."""
+        return kind in self.limits or self.shared_limit(kind) is not None
+
+    def limit_key(self, task: Task, limit: Limit) -> LimitKey:
+        """Return the key of a task's shared limit. Tasks that have none share one.
+
+        Raises:
+            StoreError: if its large input can't be read.
+        """
+        try:
+            return self.handler_of(task).limit_key(limit, task.input if limit.per else None)
+        except StoreError:
+            raise
+        except (Exception, SystemExit):  # its producer lacked the code, and could not refuse it
+            logger.debug("Task %s has no key for limit %r.", task.id, limit.name, exc_info=True)
+            return LimitKey(limit, "(no key)")
+
     def is_paused(self, kind: str) -> bool:
         """Return whether a type or a Django function is paused."""
         if not self.paused:
@@ -152,6 +185,10 @@ class HandlerRegistry:
         waits = (limit.opens_in() for limit in tuple(self.limits.values()))
         return min((wait for wait in waits if wait > 0), default=math.inf)
 
+    def lately_held_back(self, now: float) -> tuple[str, ...]:
+        """Return the kinds that a limit has held back since about the last sweep."""
+        return tuple(sorted(kind for kind, at in self.held_back.copy().items() if now - at < 90))
+
     def note_duration(self, kind: str, seconds: float) -> None:
         """Record how long an attempt took. The mean favours recent ones."""
         mean = self.durations.get(kind, seconds)
@@ -159,7 +196,18 @@ class HandlerRegistry:
 
 
 def _declared_names(handler: Handler) -> tuple[str, ...]:
-    return (handler.task_type, *handler.options.get("aliases", ()))
+    return (handler.task_type, *handler.aliases)
+
+
+def _require_same_terms(one: Handler, other: Handler) -> None:
+    ours, theirs = one.limit, other.limit
+    if not (ours and theirs and ours.name == theirs.name):
+        return
+    if len({(each.concurrency, each.spacing, each.per is None) for each in (ours, theirs)}) > 1:
+        raise ConfigurationError(
+            f"{other.name} and {one.name} share the limit {ours.name!r}, but define it "
+            "differently. Use one Limit for both, or two names."
+        )
 
 
 def _local_limit(handler: Handler, clock: Clock) -> LocalLimit | None:

@@ -10,8 +10,9 @@ from typing import Any
 from attrs import define, evolve, field
 
 from buquet.clock import Event
+from buquet.core import lateness
 from buquet.core.keys import minute_of
-from buquet.core.model import Control, Ended, Revision, TaskStatus, WorkerRecord
+from buquet.core.model import Control, Ended, Revision, Task, TaskStatus, WorkerRecord
 from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.worker.claim.claims import Claims
@@ -88,13 +89,26 @@ class Heartbeat:
             lease_expires_at=until,
             running=tuple(claim.task.id for claim in claims),
             progress={claim.task.id: claim.progress for claim in claims if claim.progress},
+            limits=self._claims.limits.held(),
+            held_back=self._registry.lately_held_back(now.timestamp()),
             counters=dict(self.counters),
             ended=self._lately_ended(now),
         )
         self._etag = self._ledger.workers.write(self._record, self._etag)
+        # With a margin, since the clocks of others may be a little ahead.
+        if self._lease.has_lapsed(self._ledger.latest() + self._lease.span / 20):
+            self._claims.lose_slots()
         self._lease.expires_at = until
         self._has_lapsed = False
         self._read_control()
+
+    def why_late(self, task: Task) -> str:
+        """Return why a task has missed its deadline, as far as is known without a request."""
+        now, registry = self._ledger.latest(), self._registry
+        own = evolve(self._record, held_back=registry.lately_held_back(now.timestamp()))
+        # The roster reads each record once, so only what never changes counts.
+        peers = [evolve(each, lease_expires_at=now, held_back=()) for each in registry.peers]
+        return lateness.why_late(task, registry.paused, [evolve(own, lease_expires_at=now), *peers])
 
     def _read_control(self) -> None:
         try:

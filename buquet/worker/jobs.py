@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from datetime import datetime, timedelta
 
 from attrs import Factory, define, field, frozen
@@ -11,7 +12,7 @@ from buquet.core import index, transitions
 from buquet.core.keys import Entry
 from buquet.core.model import Batch, Progress, Task, TaskStatus, kind_of
 from buquet.core.transitions import Transition
-from buquet.ledger.reader import Loaded
+from buquet.ledger.reader import ListedEntry, Loaded
 
 WAITS_AT_MOST = 5.0
 """How many seconds a prefetched task waits for a thread before it is released to other workers."""
@@ -26,6 +27,8 @@ class Lease:
 
     span: timedelta
     expires_at: datetime
+    lapses: int = 0
+    """How often it was renewed too late."""
 
     def allows_claims(self, now: datetime) -> bool:
         """Return whether enough of it is left for a new claim: at least half."""
@@ -49,6 +52,8 @@ class Claim:
     """The last progress that its handler has reported."""
     kind: str = Factory(lambda self: self.task.kind, takes_self=True)
     """As at the claim. A task of version 0.1 shows its function only once its input is read."""
+    limit: str = ""
+    """The key of the shared limit that it counts against."""
 
     @property
     def patience(self) -> float:
@@ -95,6 +100,8 @@ class Candidate:
     """When its batch is next worth a read."""
     kind: str
     """That of its next task."""
+    limit: str
+    """The key of that task's shared limit, as far as is known."""
     polled_at: float = 0.0
     """When a poll found it."""
     is_unread: bool = True
@@ -115,7 +122,7 @@ class Candidate:
         """Make a candidate of an entry alone."""
         deadline, due = math.inf if entry.expires is None else entry.expires, entry.due
         kind = kind_of(entry.task_type, entry.function)
-        return cls(entry, modified, due, deadline, max(entry.count, 1), due, kind)
+        return cls(entry, modified, due, deadline, max(entry.count, 1), due, kind, entry.limit)
 
     @classmethod
     def of(cls, batch: Batch, now: datetime) -> Candidate:
@@ -133,6 +140,7 @@ class Candidate:
             count=max(len(pending), 1),
             not_before=due if pending else math.inf,
             kind=pending[0].kind if pending else entry.task_type,
+            limit=entry.limit if pending else "",
             is_unread=False,
             is_own=True,
             is_taken=not pending,
@@ -149,5 +157,37 @@ class CallHooks:
     """There are hooks to call."""
 
 
-Job = Claim | Candidate | CallHooks
+@frozen
+class Wake:
+    """Check the dependencies of a waiting batch."""
+
+    batch_id: str
+    failures: frozenset[str] = frozenset()
+    """The batches in which one has failed."""
+    listed: ListedEntry | None = None
+    """Its entry, if this is a recheck."""
+
+
+@frozen
+class GiveBack:
+    """Give back what this worker does not use of a shared limit."""
+
+    key: str
+
+
+Chore = Wake | GiveBack
+"""A job that others wait for. If no pool thread is free, the poll loop does it."""
+
+
+@define
+class Reservation:
+    """The tasks that a write is about to claim."""
+
+    tasks: Sequence[Task] = ()
+    limit: str = ""
+    starts: list[float] = field(factory=list)
+    lapses: int = 0
+
+
+Job = Claim | Candidate | Chore | CallHooks
 """A job for a pool thread."""

@@ -16,6 +16,7 @@ from buquet.worker.claim.claims import Claims
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.health import HealthFile
+from buquet.worker.jobs import Wake
 from buquet.worker.plan import planner
 from buquet.worker.plan.roster import Roster
 from buquet.worker.plan.scan import Kind, Scan
@@ -64,13 +65,14 @@ class Poller:
     def step(self, spawn: Spawn = lambda scan: scan()) -> planner.Plan:
         """Do what the planner says, and return its plan."""
         state = self._dispatcher.state
-        flush_in = self._claims.flush_in()
+        tend_in, flush_in = self._claims.limits.tend(), self._claims.flush_in()
         if not state.has_changed:  # once it has, it stays so until the next poll
             revision = self._ledger.store.revision()
             state.has_changed = None if revision is None else revision != self._revision
         with self._dispatcher.planning() as now:
             self._notice_changes(now)
-            state.flush_at = now + flush_in
+            state.flush_at, state.opens_at = now + flush_in, min(state.opens_at, now + tend_in)
+            self._registry.held_back |= dict.fromkeys(state.held_back(), now)
             plan = planner.plan(state, now)
         if plan.flush:
             self._claims.flush()
@@ -171,6 +173,8 @@ class Poller:
         with self._dispatcher.planning() as now:
             self.problems.pop(scan.kind, None)
             state.scans.finish(scan, now)
+            for each in scan.waiting:
+                self._dispatcher.add_chore(Wake(each.entry.batch_id, listed=each))
         if self._health_file is not None:
             self._health_file.touch()
 
@@ -185,6 +189,7 @@ class Poller:
                 "Could not list the other workers; keeping the last known list: %s", error
             )
             return
+        self._registry.peers = live
         roster = Roster.of(self._worker_id, tuple(self._registry.handlers), live)
         with self._dispatcher.planning() as now:
             if roster != state.table.line.roster:

@@ -25,6 +25,7 @@ from buquet.sweeper import Sweeper
 from buquet.version import VERSION
 from buquet.worker.claim.claimed_batch import Shared
 from buquet.worker.claim.claims import Claims
+from buquet.worker.claim.shared_limits import SharedLimits
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.events import Events, RunReport, WorkerHooks
 from buquet.worker.execute.isolation.pool import ChildPool
@@ -34,7 +35,7 @@ from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.health import HealthFile
 from buquet.worker.heartbeat import Heartbeat
-from buquet.worker.jobs import Candidate, Claim, Job, Lease, Outcome, released
+from buquet.worker.jobs import Candidate, Chore, Claim, Job, Lease, Outcome, released
 from buquet.worker.poller import Poller
 from buquet.worker.settings import Settings
 from buquet.worker.threads import Threads
@@ -102,6 +103,8 @@ class Run(Forkable):
         pool = settings if self.has_pool else evolve(settings, threads=1)
         self.dispatcher = Dispatcher(ledger, pool, registry, self.lease)
         self.dispatcher.state.saves_writes = self.has_pool and not ledger.store.shares_commits
+        sweeps = self.has_pool and not burst and settings.sweep_interval is not None
+        self.dispatcher.state.scans.rechecks = not sweeps
         self.timer = self.dispatcher.timer
         shared = Shared(
             worker_id=settings.id,
@@ -109,6 +112,8 @@ class Run(Forkable):
             dispatcher=self.dispatcher,
             registry=registry,
             lease=self.lease,
+            limits=SharedLimits(settings.id, ledger, self.dispatcher, self.lease),
+            why_late=lambda task: self.heartbeat.why_late(task),  # noqa: PLW0108 -- it comes below
             gathers=self.has_pool,
         )
         self.claims = Claims(shared)
@@ -121,7 +126,7 @@ class Run(Forkable):
             health_file=HealthFile(settings.health_file) if settings.health_file else None,
         )
         record = _record(settings, registry, ledger)
-        self.heartbeat = Heartbeat(ledger, record, self.lease, self.claims, registry)
+        self.heartbeat: Heartbeat = Heartbeat(ledger, record, self.lease, self.claims, registry)
         self.watchdog = Watchdog(clock, self._abandon)
         self._runner = Runner(
             queue=queue,
@@ -177,6 +182,8 @@ class Run(Forkable):
             return self._run_task(job)
         if isinstance(job, Candidate):
             self._read(job)
+        elif isinstance(job, Chore):
+            self.claims.do(job, may_claim=True)
         return True
 
     def _read(self, candidate: Candidate) -> None:
@@ -287,6 +294,8 @@ class Run(Forkable):
             self.claims.write_ready(at_once=True)
         unwritten = self.claims.count_unwritten()
         self.claims.forget()
+        if not unwritten:  # else the store is unavailable
+            self.claims.finish_chores()
         if unwritten:
             logger.error(
                 "Worker %s stopped with unsaved results; those tasks may run again after its "

@@ -82,6 +82,7 @@ class Fleet:
         self.queue = Queue(Remote(self, process, 0), chance=random.Random(seed))
         self.on_request = lambda store, operation, *arguments, **options: None
         self.latency = 0.02
+        self.handler = self.handle
         self.processes, self.workers = [], []
         self.waits = {}
         """By task id, in the order of their starts."""
@@ -95,12 +96,12 @@ class Fleet:
             worker = Worker(queue, check=False, **settings)
             worker.settings = evolve(worker.settings, id=process.name)
             for task_type in types:
-                worker.task(task_type, timeout_seconds=86400, **limits or {})(self._handle)
+                worker.task(task_type, timeout_seconds=86400, **limits or {})(self.handler)
             self.engine.start(process, "main", worker.run)
             self.processes.append(process)
             self.workers.append(worker)
 
-    def _handle(self, seconds, context):
+    def handle(self, seconds, context):
         self.waits[context.task.id] = (context.now() - context.task.available_at).total_seconds()
         self.ran_on[context.task.worker_id] += 1
         self.bucket.clock.sleep(seconds)

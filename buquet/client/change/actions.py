@@ -68,7 +68,7 @@ ACTIONS: Mapping[str, Action] = {
         done="replayed",
         meaning="Tasks run again, under the same ids.",
         transition=_replay,
-        options=tuple(Deadline.__annotations__),
+        options=(*Deadline.__annotations__, "dependents"),
         statuses=transitions.ALLOWED["replay"],
         wakes=True,
     ),

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 
 from attrs import define, evolve, field, frozen
 
+from buquet.client.change.revive import secure_dependencies
 from buquet.client.submit import build, grouping, insert
 from buquet.client.submit.options import SubmitOptions
 from buquet.concurrency.fan_out import act_on_each
@@ -59,6 +60,8 @@ class BulkChange:
     """Whether to change nothing, and only find out what would happen."""
     task_type: str | None = None
     """The type of the tasks, where none are given."""
+    revived: Container[str] = ()
+    """For a dry run, the tasks that would have been replayed by now."""
     results: Results = field(factory=dict, init=False)
 
     def apply(self, task_ids: Sequence[str]) -> None:
@@ -111,6 +114,7 @@ class BulkChange:
             mine = evolve(facts, by=self.by or facts.by)
             of_type = (task.id for task in batch.unfinished if task.task_type == self.task_type)
             chosen = set(task_ids or of_type)
+            secured: set[object] = set()
 
             def change(task: Task) -> Task:
                 if task.id not in chosen:
@@ -118,6 +122,7 @@ class BulkChange:
                 try:
                     changed = self.transition(task, mine)
                     _require_alone(task, changed, batch, results)
+                    self._secure(task, changed, secured)
                     results[task.id] = changed
                 except InvalidTransition as error:
                     results[task.id] = error
@@ -137,6 +142,13 @@ class BulkChange:
         except (Contention, *OF_ONE_BATCH) as error:
             return dict.fromkeys(task_ids or (batch_id,), error)
         return {task_id: TaskNotFound(task_id) for task_id in task_ids} | results
+
+    def _secure(self, task: Task, new: Task, secured: set[object]) -> None:
+        """Prepare a replay. The tasks of a batch usually share their dependencies."""
+        is_replay = new.is_waiting and task.status.is_final
+        if is_replay and (terms := (task.needs, task.on_dependency_failure)) not in secured:
+            secure_dependencies(self.ledger, task, is_dry=self.is_dry, revived=self.revived)
+            secured.add(terms)
 
 
 @one_operation
@@ -189,7 +201,7 @@ def resubmit_many(
         old_ids = [task.id for task in originals]
         try:
             copies = insert.store(ledger, group)
-        except (InvalidOptions, SubmitUnclear, UniqueConflict) as error:
+        except (InvalidOptions, SubmitUnclear, TaskNotFound, UniqueConflict) as error:
             new.update(dict.fromkeys(old_ids, error))
             return
         new.update(zip(old_ids, copies, strict=True))

@@ -9,9 +9,9 @@ from typing import Any
 from attrs import field, frozen
 
 from buquet.client.submit.options import SubmitOptions
-from buquet.client.submit.resolve import KEY_OPTIONS, Terms, terms
+from buquet.client.submit.resolve import KEY_OPTIONS, Terms, needs, terms
 from buquet.core import index, keys, payload, transitions
-from buquet.core.model import Batch, Task, function_of
+from buquet.core.model import Batch, Task, changed, function_of
 from buquet.core.transitions import Facts
 from buquet.errors import InvalidOptions
 
@@ -25,12 +25,14 @@ class Item:
     task_type: str
     input: Any = field(repr=False)
     size: int
-    """The size of its input as JSON, in bytes."""
+    """The size of its input as JSON and of its dependencies, in bytes."""
     options: SubmitOptions = field(factory=SubmitOptions)
     default_arguments: Mapping[str, Any] = field(factory=dict, repr=False)
     """For a unique task, the defaults of its function, if this process knows them."""
     aliases: tuple[str, ...] = ()
     """Likewise, the former names of its type."""
+    needs: str = field(default="", repr=False)
+    """Its dependencies, as they are stored."""
     limit: str = ""
     """The key of its shared limit, if this process knows it."""
 
@@ -72,8 +74,10 @@ def item(
             f"{name} is not the name of a task type. To submit a function, declare it with "
             f"@tasks.task of a Registry, and call {name}.submit(…)."
         )
-    size = payload.size(input, path)
-    return Item(number, keys.check_task_type(task_type), payload.copy(input), size, options or {})
+    packed = needs(options.get("depends_on")) if options else ""
+    size = payload.size(input, path) + len(packed)
+    task_type = keys.check_task_type(task_type)
+    return Item(number, task_type, payload.copy(input), size, options or {}, needs=packed)
 
 
 def terms_of(group: Sequence[Item], now: datetime) -> list[Terms]:
@@ -113,4 +117,7 @@ def task(task_id: str, each: Item, agreed: Terms, facts: Facts) -> Task:
         updated_at=facts.now,
         **vars(agreed),
     )
+    if each.needs:
+        policy = each.options.get("on_dependency_failure", "cancel")
+        new = changed(new, needs=str(each.needs), cursor=0, on_dependency_failure=policy)
     return transitions.create(new, facts)

@@ -39,7 +39,7 @@ class _Group:
 
 @define
 class _Filling:
-    """The groups that are being filled, one for each type, priority and labels."""
+    """The groups that are being filled, one for each type, priority, labels and dependencies."""
 
     batch_size: int
     groups: dict[Hashable, _Group] = field(factory=dict)
@@ -51,7 +51,7 @@ class _Filling:
         if new.is_unique:
             yield [new]
             return
-        kind = new.task_type, new.options.get("priority", 0), new.labels
+        kind = new.task_type, new.options.get("priority", 0), new.labels, new.needs
         group = self.groups.get(kind)
         if group and group.size + new.size > BATCH_BYTES:
             yield self._close(kind)

@@ -9,10 +9,11 @@ from typing import NoReturn
 
 from attrs import define, field
 
-from buquet.client.submit import build, grouping, unique
+from buquet.client.submit import build, grouping, marks, resolve, unique
 from buquet.client.submit.build import Item
 from buquet.concurrency.fan_out import act_on_each
-from buquet.core.model import Task
+from buquet.core.model import Batch, Task
+from buquet.core.transitions import Facts
 from buquet.errors import SubmitManyError, SubmitUnclear
 from buquet.ledger.ledger import Ledger
 
@@ -27,13 +28,47 @@ def store(ledger: Ledger, group: list[Item]) -> list[Task]:
         SubmitUnclear: if it is unclear whether it is stored.
         StoreError: if it is not stored.
         UniqueConflict: if there is another task with its key.
+        UnknownDependency: if a dependency does not exist.
     """
-    if group[0].is_unique:
-        return [unique.store(ledger, group[0])]
-    facts = ledger.facts()
+    write = _Write(group)
+    _mark(ledger, [write])
+    return _store(ledger, write)
+
+
+def _mark(ledger: Ledger, writes: Iterable[_Write]) -> None:
+    """Mark the dependencies of groups. A mark names a batch, so the batches are made first."""
+    dependents = []
+    waiting = [write for write in writes if write.group[0].needs]
+    for write in waiting:
+        first = write.group[0]
+        if first.is_unique:
+            resolve.terms(first.options, ledger.now())
+        else:
+            write.batch = _batch(ledger, write.group, ledger.facts())
+        dependents.append((write.batch.id if write.batch else str(write.key()), first.needs))
+    if waiting:
+        marked = marks.mark(ledger, dependents)
+        for write in waiting:
+            write.marked = marked
+
+
+def _batch(ledger: Ledger, group: list[Item], facts: Facts) -> Batch:
     agreed = build.terms_of(group, facts.now)
-    batch = build.batch(group, agreed, facts, ledger.chance.getrandbits(128))
-    return list(ledger.create(batch, facts).batch.tasks)
+    return build.batch(group, agreed, facts, ledger.chance.getrandbits(128))
+
+
+def _store(ledger: Ledger, write: _Write) -> list[Task]:
+    if write.group[0].is_unique:
+        tasks = [unique.store(ledger, write.group[0], write.marked)]
+    else:
+        facts = ledger.facts()
+        if write.marked:
+            write.marked.require_fresh(facts)
+        batch = write.batch or _batch(ledger, write.group, facts)
+        tasks = list(ledger.create(batch, facts).batch.tasks)
+    if write.marked:  # whoever has ended a dependency until now found nobody to wake
+        ledger.wake({tasks[0].batch_id: write.marked.failures})
+    return tasks
 
 
 def store_all(ledger: Ledger, items: list[Item], batch_size: int) -> list[Task]:
@@ -43,7 +78,8 @@ def store_all(ledger: Ledger, items: list[Item], batch_size: int) -> list[Task]:
         SubmitManyError: if it fails halfway; it says what is stored.
     """
     writes: list[_Write] = []
-    groups = grouping.groups(items, batch_size)
+    groups = list(map(_Write, grouping.groups(items, batch_size)))
+    _mark(ledger, groups)
     with _storing(ledger, groups, writes, total=len(items)) as done:
         for _ in done:
             pass
@@ -57,7 +93,13 @@ def store_stream(ledger: Ledger, items: Iterable[Item], batch_size: int) -> Iter
         SubmitManyError: if the store fails; `stored` are those that were not yielded.
     """
     writes: deque[_Write] = deque()
-    with _storing(ledger, grouping.groups(items, batch_size), writes) as done:
+
+    def marked(group: list[Item]) -> _Write:
+        write = _Write(group)
+        _mark(ledger, [write])
+        return write
+
+    with _storing(ledger, map(marked, grouping.groups(items, batch_size)), writes) as done:
         for write in done:
             writes.popleft()
             yield from write.tasks
@@ -70,6 +112,8 @@ class _Write:
     group: list[Item]
     tasks: list[Task] = field(factory=list)
     unclear: tuple[str, ...] = ()
+    batch: Batch | None = None
+    marked: marks.Marked | None = None
 
     def key(self) -> object:
         """Return a key that writes share if they must keep their order."""
@@ -80,7 +124,7 @@ class _Write:
 @contextmanager
 def _storing(
     ledger: Ledger,
-    groups: Iterable[list[Item]],
+    groups: Iterable[_Write],
     writes: MutableSequence[_Write],
     total: int | None = None,
 ) -> Iterator[Iterator[_Write]]:
@@ -90,14 +134,14 @@ def _storing(
     def begun() -> Iterator[_Write]:
         try:
             for group in groups:
-                writes.append(_Write(group))
+                writes.append(group)
                 yield writes[-1]
         except Exception as error:  # noqa: BLE001 -- raised below, once all that came before is stored
             failures.append(error)
 
     def write_down(write: _Write) -> _Write:
         try:
-            write.tasks = store(ledger, write.group)
+            write.tasks = _store(ledger, write)
         except SubmitUnclear as error:
             write.unclear = error.task_ids
             raise

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 from enum import StrEnum
-from typing import Literal, TypedDict
+from typing import Literal, Protocol, TypedDict
 
 from buquet.core.model import RetryPolicy
+
+
+class HasId(Protocol):
+    """A `Task`, or a `TaskResult` of Django."""
+
+    @property
+    def id(self) -> str:
+        """The id of the task."""
 
 
 class Deadline(TypedDict, total=False):
@@ -40,6 +48,11 @@ class SubmitOptions(Deadline, total=False):
     """How often a handler may reschedule it; None for no limit."""
     headers: Mapping[str, str] | None
     """A dict of texts that travel with the task, for middleware; up to 16,384 characters."""
+
+    depends_on: HasId | str | Collection[HasId | str] | None
+    """The tasks that must complete before it starts: a task, an id, or a list of either."""
+    on_dependency_failure: Literal["cancel", "run"]
+    """With `run`, it starts once its dependencies have ended, however they did."""
 
     unique: str | bool | None
     """A key: while a task with this type and key is unfinished, no second one is stored. True uses

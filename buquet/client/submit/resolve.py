@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 from typing import Any, cast
 
 from attrs import field, frozen
 
 from buquet.client.submit.options import CARRIED_OVER, Deadline, SubmitOptions
-from buquet.core import durations
+from buquet.core import dependencies, durations, id_runs, keys
 from buquet.core.model import TASK_NUMBERS, RetryPolicy, Task, moment, rfc3339
 from buquet.core.schedule import Schedule
-from buquet.errors import InvalidOptions
+from buquet.errors import InvalidOptions, UnknownDependency
 
 HEADERS_LENGTH = 16 * 1024
 """How many characters the headers of a task may have, names included."""
@@ -63,6 +63,7 @@ def terms(options: Mapping[str, Any], now: datetime) -> Terms:
     """
     given = known(options, SubmitOptions)
     _require_key(given)
+    _check_dependency_options(given)
     available_at = _moment(given, now, "schedule_at", "delay") or now
     expires_at = _moment(given, available_at, *Deadline.__annotations__)
     is_scheduled = given.get("schedule_at") is not None or bool(given.get("delay"))
@@ -131,9 +132,64 @@ def headers(value: Any) -> dict[str, str]:
     return dict(value)
 
 
+class Needs(str):
+    """The option `depends_on`, checked and packed. All tasks of a submit share one."""
+
+    __slots__ = ()
+
+
+def needs(given: Any) -> Needs:
+    """Pack the option `depends_on`.
+
+    Raises:
+        InvalidOptions: if it is not a task, an id or a list of them, or names too many.
+        UnknownDependency: if a string is not a task id.
+    """
+    if given is None or isinstance(given, Needs):
+        return given or _NO_NEEDS
+    is_list = isinstance(given, Collection) and not isinstance(given, str | bytes | Mapping)
+    if is_list and len(given) > dependencies.MOST:
+        raise InvalidOptions(
+            f"depends_on has {len(given):,} tasks; the limit is {dependencies.MOST:,}. Join them "
+            "in groups, and depend on those joins."
+        )
+    return Needs(id_runs.pack(map(_dependency_id, given if is_list else [given])))
+
+
+_NO_NEEDS = Needs()
+
+
+def _dependency_id(given: Any) -> str:
+    text = getattr(given, "id", given)
+    if not isinstance(text, str):
+        raise InvalidOptions(
+            "depends_on takes a submitted task, its id, or a list of either, not a value of type "
+            f"{type(given).__name__}."
+        )
+    if not keys.is_task_id(task_id := text.strip().lower()):
+        raise UnknownDependency(text)
+    return task_id
+
+
+def _check_dependency_options(given: Mapping[str, Any]) -> None:
+    if (policy := given.get("on_dependency_failure", "cancel")) not in ("cancel", "run"):
+        raise InvalidOptions(f"on_dependency_failure must be 'cancel' or 'run', not {policy!r}.")
+    # New dependencies for a task that exists could close a cycle.
+    if given.get("depends_on") and given.get("on_conflict") in ("replace", "debounce"):
+        is_unique = any(given.get(name) for name in KEY_OPTIONS)
+        if is_unique:
+            raise InvalidOptions(
+                f"depends_on can't be combined with on_conflict='{given['on_conflict']}': a stored "
+                "task keeps its dependencies. Pass on_conflict='return', or unique=None."
+            )
+
+
 def like(task: Task | Schedule, options: SubmitOptions) -> SubmitOptions:
     """Return the options for resubmitting a task: its own, except for its times."""
     own = {name: getattr(task, name) for name in CARRIED_OVER}
+    if isinstance(task, Task) and task.needs:
+        own["depends_on"] = Needs(task.needs)
+        own["on_dependency_failure"] = task.on_dependency_failure
     return merged(cast(SubmitOptions, own), options)
 
 

@@ -14,9 +14,19 @@ from attrs import evolve, frozen
 
 from buquet.client.submit import build, resolve
 from buquet.client.submit.build import Item
+from buquet.client.submit.marks import Marked, mark
 from buquet.client.submit.options import OnConflict
-from buquet.core import index, keys, payload, transitions
-from buquet.core.model import FLAT_KEYS, FOLLOW_UP, TASK_NUMBERS, Batch, Task, TaskStatus, changed
+from buquet.core import id_runs, index, keys, payload, transitions
+from buquet.core.model import (
+    DEPENDENCIES,
+    FLAT_KEYS,
+    FOLLOW_UP,
+    TASK_NUMBERS,
+    Batch,
+    Task,
+    TaskStatus,
+    changed,
+)
 from buquet.core.transitions import Facts
 from buquet.errors import InvalidOptions, StoreUnclear, SubmitUnclear, UniqueConflict
 from buquet.ledger.ledger import Ledger
@@ -45,7 +55,7 @@ class Key:
         return keys.named_batch_id("unique", self.scope, self.name)
 
 
-def store(ledger: Ledger, item: Item) -> Task:
+def store(ledger: Ledger, item: Item, marked: Marked | None = None) -> Task:
     """Store a task, unless there is one with its key: then return that one.
 
     Raises:
@@ -53,12 +63,20 @@ def store(ledger: Ledger, item: Item) -> Task:
         SubmitUnclear: if it is unclear whether it is stored.
         StoreError: if it is not stored.
     """
-    item = _under_name_in_use(ledger, item)
+    given, item = item, _under_name_in_use(ledger, item)
     key = _key_in_use(ledger, item)
+    if marked and key != key_of(given):  # the marks name another batch
+        marked = mark(ledger, [(key.batch_id, item.needs)])
+    return _store_under(ledger, key, item, marked)
+
+
+def _store_under(ledger: Ledger, key: Key, item: Item, marked: Marked | None) -> Task:
     found: list[Task] = []
 
     def edit(batch: Batch, facts: Facts) -> Batch:
         found.clear()
+        if marked:
+            marked.require_fresh(facts)
         terms = resolve.terms(item.options, facts.now)
         old = _standing(batch, key, facts.now)
         if old is not None and _needs_follow_up(old, item, key):
@@ -66,7 +84,8 @@ def store(ledger: Ledger, item: Item) -> Task:
         if old is None:
             new = build.task(_next_id(batch), item, terms, facts)
             found[:] = [changed(new, remembered_seconds=key.remembered_for.total_seconds())]
-            return _with_tasks(batch, (*_kept(batch), found[0]), item, facts)
+            batch = _trimmed(ledger, batch, facts.now)
+            return _with_tasks(batch, (*batch.tasks, found[0]), item, facts)
         if _is_to_be_replaced(old, item, key):
             own = {**vars(terms), "remembered_seconds": key.remembered_for.total_seconds()}
             new = transitions.replace(old, facts, input=item.input, **own)
@@ -212,10 +231,18 @@ def _needs_follow_up(old: Task, item: Item, key: Key) -> bool:
     return is_running and key.on_conflict is OnConflict.DEBOUNCE
 
 
-def _kept(batch: Batch) -> tuple[Task, ...]:
-    """Return the tasks that stay beside a new one: the latest, and one that is still running."""
-    older, latest = batch.tasks[: 1 - KEPT_TASKS], batch.tasks[1 - KEPT_TASKS :]
-    return (*(task for task in older if not task.status.is_final), *latest)
+def _trimmed(ledger: Ledger, batch: Batch, now: datetime) -> Batch:
+    """Keep the latest tasks beside a new one, and those that are running or that others need."""
+    gone = {task.id for task in batch.tasks[: 1 - KEPT_TASKS] if task.status.is_final}
+    marked = [(each, set(id_runs.unpack(each.tasks))) for each in batch.marks]
+    for each, ids in marked:
+        if ids & gone and ledger.dependencies.is_in_force(each, now):
+            gone -= ids
+    return changed(
+        batch,
+        tasks=tuple(task for task in batch.tasks if task.id not in gone),
+        marks=tuple(each for each, ids in marked if not ids & gone),
+    )
 
 
 def _is_in_conflict(old: Task, item: Item, key: Key) -> bool:
@@ -233,6 +260,9 @@ def _next_id(batch: Batch) -> str:
 
 
 def _with_tasks(batch: Batch, tasks: tuple[Task, ...], item: Item, facts: Facts) -> Batch:
+    if item.needs or item.limit:  # version 0.1 would ignore either, so it must refuse the batch
+        features = (FLAT_KEYS, DEPENDENCIES) if item.needs else (FLAT_KEYS,)
+        batch = changed(batch, requires=tuple(dict.fromkeys((*batch.requires, *features))))
     if FLAT_KEYS in batch.requires:
         batch = changed(batch, labels=item.labels)
     return index.with_tasks(batch, tasks, facts.now, facts.tail, wake=True)

@@ -14,25 +14,26 @@ import logging
 import math
 import threading
 from collections.abc import Generator, Iterable, Sequence
-from datetime import datetime
 from functools import partial
 from typing import TypeVar
 
 from attrs import evolve, frozen
 
 from buquet.clock import EPOCH
-from buquet.core import index, transitions
+from buquet.core import dependencies, index, transitions
 from buquet.core.keys import Entry
-from buquet.core.model import Batch, Task, TaskStatus, changed
-from buquet.core.transitions import Facts
+from buquet.core.model import Batch, TaskStatus, changed
+from buquet.core.transitions import Facts, WhyLate
 from buquet.errors import BuquetError, Contention, StoreRefused
 from buquet.ledger.compare_and_set import Lost
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import Loaded
 from buquet.worker.claim import edits
+from buquet.worker.claim.choice import Choice
+from buquet.worker.claim.shared_limits import SharedLimits
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.handlers import HandlerRegistry
-from buquet.worker.jobs import Claim, Lease, Outcome, released
+from buquet.worker.jobs import Claim, Lease, Outcome, Reservation, Wake, released
 from buquet.worker.plan import planner
 from buquet.worker.timer import Backoff
 
@@ -72,6 +73,8 @@ class Shared:
     dispatcher: Dispatcher
     registry: HandlerRegistry
     lease: Lease
+    limits: SharedLimits
+    why_late: WhyLate
     gathers: bool
     """Whether results may wait for others. That needs a poll loop, which writes them in time."""
 
@@ -92,6 +95,10 @@ class ClaimedBatch:
         self.refreshed_at = EPOCH
         self.contended_until = 0.0
         """Set if another worker was here first. Then this one claims half of what is due."""
+        self.must_check = False
+        """Whether the next write has to check the dependencies of its waiting tasks."""
+        self.choice = Choice(shared.registry, shared.dispatcher)
+        self._checks = False
         self._shared = shared
         self._lock = threading.Lock()
         self._claims: dict[str, Claim] = {}
@@ -141,7 +148,7 @@ class ClaimedBatch:
         """Add results, unless their claims are lost. `write` writes them."""
         with self._lock:
             added = self._unwritten(outcomes)
-            if any(outcome.wake for outcome in added):  # others should get these tasks at once
+            if any(each.wake or each.claim.limit for each in added):  # others wait for these
                 self._gather_until = 0.0
             elif not self._outcomes:
                 self._gather_until = self._monotonic() + self._gathers_for(added)
@@ -208,6 +215,9 @@ class ClaimedBatch:
         try:
             with self._lock:
                 outcomes, self._outcomes = self._outcomes, []
+                self._checks = is_next and self.must_check
+                if self._checks:
+                    self.must_check = False
             if outcomes or is_next:
                 yield from self._write(outcomes, may_claim=may_claim, is_next=is_next)
                 self.backoff.succeed()
@@ -311,16 +321,35 @@ class ClaimedBatch:
             yield from self._write([Outcome(claim, transition, is_refused=True)], may_claim=False)
 
     def _try_to_write(
-        self, outcomes: Sequence[Outcome], *, may_claim: bool, is_next: bool
+        self, outcomes: Sequence[Outcome], *, may_claim: bool, is_next: bool, may_ask: bool = True
     ) -> Writing[bool]:
         """Return whether the results were written, or dropped with their claims."""
         shared = self._shared
         facts = shared.ledger.facts(shared.worker_id)
         batch = edits.with_outcomes(self.batch, outcomes, self._lease_ids(), facts)
-        batch = shared.ledger.settle(batch, facts, but=shared.worker_id)
-        tasks = self._claimable(batch, facts.now) if may_claim else ()
+        if self._checks:
+            batch = shared.ledger.dependencies.check(batch, facts)
+        batch = shared.ledger.settle(batch, facts, but=shared.worker_id, why_late=shared.why_late)
         ending = [each.claim for each in self._unwritten(outcomes)]
-        chosen = shared.dispatcher.reserve(self.entry.key, tasks, is_next=is_next, ending=ending)
+        tasks, limit = self.choice.claimable(batch, facts.now, ending) if may_claim else ([], None)
+        tasks = tasks[: (len(tasks) + 1) // 2] if self.contended_until else tasks
+        if limit and is_next and may_ask and shared.limits.ask(limit, tasks[0].kind, len(tasks)):
+            again = self._try_to_write(outcomes, may_claim=True, is_next=True, may_ask=False)
+            return (yield from again)  # time has passed
+        reserved = shared.dispatcher.reserve(
+            self.entry.key,
+            tasks,
+            is_next=is_next,
+            ending=ending,
+            shared=limit.key if limit else "",
+            at=facts.now.timestamp(),
+        )
+        return (yield from self._commit(batch, outcomes, reserved, facts))
+
+    def _commit(
+        self, batch: Batch, outcomes: Sequence[Outcome], reserved: Reservation, facts: Facts
+    ) -> Writing[bool]:
+        shared, chosen = self._shared, reserved.tasks
         claimed: list[Claim] = []
         try:
             lease_id = f"{shared.worker_id}/{facts.tail}"
@@ -336,21 +365,14 @@ class ClaimedBatch:
                 return answer.current is None
             self.forget(outcome.claim for outcome in outcomes)
             if answer is not None:
+                for batch_id, failures in dependencies.woken(self.batch, batch).items():
+                    shared.dispatcher.add_chore(Wake(batch_id, frozenset(failures)))
                 self._take_over(answer)
-                claimed = self._note_claims(lease_id)
+                claimed = self._note_claims(lease_id, reserved.limit)
             return True
         finally:
-            if unwanted := shared.dispatcher.assign(chosen, claimed):
+            if unwanted := shared.dispatcher.assign(reserved, claimed):
                 self.add(released(claim) for claim in unwanted)
-
-    def _claimable(self, batch: Batch, now: datetime) -> Sequence[Task]:
-        tasks = [task for task in batch.active if task.is_available_at(now)]
-        if tasks and tasks[0].kind != batch.task_type:  # an old batch may have several functions
-            tasks = [task for task in tasks if not self._shared.registry.is_paused(task.kind)]
-            tasks = [task for task in tasks if task.kind == tasks[0].kind]
-            if tasks:
-                self._shared.registry.find(tasks[0].kind)  # so that its limit is known
-        return tasks[: (len(tasks) + 1) // 2] if self.contended_until else tasks
 
     def _telling(self, batch: Batch) -> Batch:
         """Return the batch with word for peers of the entries that are taken, until it ends."""
@@ -375,10 +397,10 @@ class ClaimedBatch:
         """Return the lease ids of the claims, by the ids of their tasks."""
         return {claim.task.id: claim.task.lease_id for claim in self.claims()}
 
-    def _note_claims(self, lease_id: str) -> list[Claim]:
+    def _note_claims(self, lease_id: str, limit: str) -> list[Claim]:
         """Record the claims that were made under a new lease id, and return them."""
         claimed = [
-            Claim(task, self._monotonic())
+            Claim(task, self._monotonic(), limit=limit)
             for task in self.batch.tasks
             if task.lease_id == lease_id and task.status is TaskStatus.RUNNING
         ]

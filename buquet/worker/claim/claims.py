@@ -17,6 +17,7 @@ from buquet.core.model import Batch, TaskStatus
 from buquet.errors import BuquetError
 from buquet.ledger.reader import OF_ONE_BATCH, Loaded
 from buquet.store import COMMIT_TIME_LIMIT
+from buquet.worker.claim.choice import Choice
 from buquet.worker.claim.claimed_batch import (
     Answer,
     ClaimedBatch,
@@ -25,7 +26,7 @@ from buquet.worker.claim.claimed_batch import (
     Writing,
 )
 from buquet.worker.dispatcher import LOOK_AGAIN
-from buquet.worker.jobs import Candidate, Claim, Outcome, released
+from buquet.worker.jobs import Candidate, Chore, Claim, GiveBack, Outcome, Wake, released
 from buquet.worker.plan import planner
 
 logger = logging.getLogger(__name__)
@@ -45,6 +46,9 @@ MAKING = 0.1
 DAMAGED_AGAIN = 600.0
 """After how many seconds to read a damaged batch again."""
 
+LAST_CHORES_WITHIN = 2.0
+"""For how many seconds a stopping worker begins chores. Sweeps and leases see to the rest."""
+
 HOPELESS = 8
 """After this many failures in a row, about a minute, a burst gives up writing results."""
 
@@ -53,6 +57,7 @@ class Claims:
     """The claims of a worker by batch."""
 
     def __init__(self, shared: Shared) -> None:
+        self.limits = shared.limits
         self._shared = shared
         self._ledger = shared.ledger
         self._dispatcher = shared.dispatcher
@@ -126,6 +131,9 @@ class Claims:
     def _read(self, candidate: Candidate) -> Writing[None]:
         now = self._ledger.now()
         try:
+            if candidate.limit and not self._may_start(candidate, now.timestamp()):
+                self._dispatcher.offer(evolve(candidate, not_before=candidate.due), now.timestamp())
+                return
             held = self._by_batch.get(candidate.entry.batch_id)
             if held and candidate.entry.generation > held.batch.generation:
                 held.refresh()  # somebody else has made a task available
@@ -146,6 +154,13 @@ class Claims:
             self._put_off(
                 candidate, DAMAGED_AGAIN if isinstance(error, OF_ONE_BATCH) else LOOK_AGAIN
             )
+
+    def _may_start(self, candidate: Candidate, now: float) -> bool:
+        """Look at the shared limit of a batch, so that it is not read while it has to wait."""
+        handler = self._shared.registry.find(candidate.kind)
+        if not (handler and handler.limit) or candidate.is_void or candidate.deadline <= now:
+            return True
+        return self.limits.look(candidate.limit, handler.limit, candidate.entry.task_type)
 
     def _load(self, candidate: Candidate, now: datetime) -> Loaded | None:
         """Return the batch of a candidate. Return None if its entry leads nowhere, or not yet."""
@@ -224,6 +239,46 @@ class Claims:
             self._state.has_met_stranger |= theirs[0].worker_id not in table.line.roster.peers
         return max(task.updated_at for task in theirs).timestamp() + LEFT_TO_PEER
 
+    # --- chores
+
+    def do(self, chore: Chore, *, may_claim: bool = False) -> None:
+        """Do a chore. Only a pool thread may claim."""
+        if isinstance(chore, GiveBack):
+            self.limits.give_back(chore.key)
+            return
+        try:
+            self._wake(chore, may_claim=may_claim)
+        except BuquetError as error:  # a sweep makes up for it
+            self._ledger.pass_over(chore.batch_id, error)
+
+    def _wake(self, wake: Wake, *, may_claim: bool) -> None:
+        """Check a waiting batch. If it is next, the write that unblocks its tasks claims them."""
+        if wake.listed:
+            loaded: object = self._ledger.read_entry(wake.listed.entry, wake.listed.modified)
+        else:
+            loaded = self._ledger.load(wake.batch_id)
+        if not (isinstance(loaded, Loaded) and loaded.batch.waiting):
+            return
+        with self._dispatcher.planning():
+            is_next = self._state.room_for(loaded.batch.task_type) and not self._state.first()
+        if may_claim and is_next and not wake.failures and not self.is_held(wake.batch_id):
+            held = self._hold(loaded)
+            held.must_check = True
+            candidate = Candidate.of(loaded.batch, self._ledger.now())
+            self._carry_out([self._claim(candidate, loaded, 0.0)])
+            if not held.must_check:
+                return
+        for batch_id, failures in self._ledger.check(loaded, wake.failures).items():
+            self._dispatcher.add_chore(Wake(batch_id, frozenset(failures)))
+
+    def finish_chores(self) -> None:
+        """Do the chores that a stopping worker has left, and give back its slots."""
+        clock = self._ledger.store.clock
+        end = clock.monotonic() + LAST_CHORES_WITHIN
+        while clock.monotonic() < end and (chore := self._dispatcher.take_chore(math.inf)):
+            self.do(chore)
+        self.limits.close(until=end)
+
     # --- write results
 
     def finish(self, outcome: Outcome) -> None:
@@ -281,6 +336,8 @@ class Claims:
             # Its type has become slower: no more are claimed ahead.
             self._shared.registry.note_duration(claim.kind, now - claim.claimed_at)
         self.release(stale)
+        if self._shared.gathers and (chore := self._dispatcher.take_chore(now)):
+            self.do(chore)
         if self._tidy_at <= now:
             self._tidy_at = math.inf
             with suppress(BuquetError):  # the next reader deletes them
@@ -339,13 +396,19 @@ class Claims:
         for claim in self.all():
             claim.lease_lost = True
 
+    def lose_slots(self) -> None:
+        """Tell the handlers under a shared limit that others may have taken their slots."""
+        self.limits.lapse()
+        for claim in self.all():
+            claim.lease_lost |= bool(claim.limit)
+
     # --- let go
 
     def _let_go(self, held: ClaimedBatch) -> None:
         """Enter what is left of a batch into the table, and close it if nothing is claimed."""
         if self._close(held):
             if held.batch.unfinished:
-                self._come_back_to(held.loaded, held.contended_until)
+                self._come_back_to(held.loaded, held.contended_until, held.choice)
             elif held.entry.key in self._state.table.rows:  # somebody else has ended it
                 self._dispatcher.drop(held.entry.key, self._ledger.now().timestamp())
             return
@@ -353,15 +416,22 @@ class Claims:
         with self._lock:  # so that no older state of the batch is entered after a newer one
             if self._by_batch.get(held.batch.id) is held and not held.is_writing:
                 candidate = self._candidate(held.batch, held.contended_until, now)
+                held.choice.describe(candidate, held.batch, now)
                 if pause := held.backoff.left():
                     candidate.not_before = max(candidate.not_before, now.timestamp() + pause)
                 self._dispatcher.offer(candidate, now.timestamp())
 
-    def _come_back_to(self, loaded: Loaded, contended_until: float) -> None:
+    def _come_back_to(
+        self, loaded: Loaded, contended_until: float, choice: Choice | None = None
+    ) -> None:
         """Have a batch without claims of ours read again when there is something to do in it."""
         batch, now = loaded.batch, self._ledger.now()
         candidate = self._candidate(batch, contended_until, now)
+        if candidate.entry.is_waiting and not candidate.entry.has_expired_at(now):
+            return  # whoever unblocks it moves its entry
         candidate.not_before = self._next_read(batch, now)
+        if choice:
+            choice.describe(candidate, batch, now)
         if candidate.not_before <= now.timestamp():
             candidate.loaded = loaded
         self._dispatcher.offer(candidate, now.timestamp())

@@ -44,6 +44,16 @@ class TaskContext:
         """The task as it was claimed."""
         return own(self._claim.task)
 
+    @cached
+    def dependencies(self) -> list[Task]:
+        """The tasks of `depends_on`, in the order given. They are read on first use.
+
+        Raises:
+            TaskNotFound: if one was deleted from the store by something other than buquet.
+        """
+        found = self._queue.ledger.dependencies.of(self._claim.task)
+        return [found[each] or self._queue.get(each) for each in self._claim.task.depends_on]
+
     @property
     def attempt(self) -> int:
         """Which attempt this is, from 1."""

@@ -27,6 +27,14 @@ Cost = Callable[[Candidate], tuple[float, float]]
 
 _Place = tuple[float, float, float, int, Candidate]
 
+Gate = tuple[str, str]
+"""A kind of task, and the key of a shared limit or nothing."""
+
+IsOpen = Callable[[str, str], object]
+"""Tells whether a task behind a gate may start."""
+
+_Heaps = defaultdict[Gate, list[_Place]]
+
 
 class Line:
     """The candidates that are due, in order. One that is no longer `in_line` is skipped."""
@@ -35,8 +43,8 @@ class Line:
         self.roster = Roster()
         self._salt = salt
         self._numbers = count()
-        self._by_age: defaultdict[str, list[_Place]] = defaultdict(list)  # heaps, by kind
-        self._at_risk: defaultdict[str, list[_Place]] = defaultdict(list)
+        self._by_age: _Heaps = defaultdict(list)
+        self._at_risk: _Heaps = defaultdict(list)
         self._late: list[_Place] = []
         self._risky_until: dict[int, float] = {}  # the latest deadline at risk, by priority
         self._jumps = 0
@@ -66,8 +74,8 @@ class Line:
             tasks = (each.count + hidden.get(each, 0)) / self.roster.seat(task_type).size
             pool, limit = cost(each)
             for_pool += tasks * pool
-            for_limit[each.kind] += tasks * limit
-            if each.deadline < now + MARGIN + 2 * max(for_pool, for_limit[each.kind]):
+            for_limit[each.limit or each.kind] += tasks * limit
+            if each.deadline < now + MARGIN + 2 * max(for_pool, for_limit[each.limit or each.kind]):
                 self._risky_until[priority] = max(self._risky_until.get(priority, 0), each.deadline)
 
     def join(self, candidate: Candidate, now: float) -> None:
@@ -85,9 +93,11 @@ class Line:
             heappush(self._late, place)
         if candidate.is_void:
             return
-        heappush(self._by_age[candidate.kind], place)
+        heappush(self._by_age[candidate.kind, ""], place)
         if candidate.deadline <= max(self._risky_until.get(entry.priority, 0), now + MARGIN):
-            heappush(self._at_risk[candidate.kind], (place[0], deadline, age, number, candidate))
+            heappush(
+                self._at_risk[candidate.kind, ""], (place[0], deadline, age, number, candidate)
+            )
 
     def _tier(self, candidate: Candidate, now: float) -> int:
         entry = candidate.entry
@@ -100,14 +110,14 @@ class Line:
             return OVERTAKEN
         return OWN if seat.owns(entry.batch_id) else OTHERS
 
-    def first(self, is_open: Callable[[str], object]) -> Candidate | None:
+    def first(self, is_open: IsOpen) -> Candidate | None:
         """Return the next candidate of the types that may start; without one, one to expire."""
         oldest, urgent = _first(self._by_age, is_open), _first(self._at_risk, is_open)
         may_jump = oldest and urgent and urgent[0] == oldest[0] and self._jumps < JUMPS
         place = (urgent if may_jump else oldest) or _head(self._late)
         return place[-1] if place else None
 
-    def advance(self, candidate: Candidate, tasks: int, is_open: Callable[[str], object]) -> None:
+    def advance(self, candidate: Candidate, tasks: int, is_open: IsOpen) -> None:
         """Note that tasks of the first candidate are about to start."""
         oldest = _first(self._by_age, is_open)
         if oldest and oldest[-1] is not candidate:
@@ -117,13 +127,26 @@ class Line:
             if oldest[1] == OWN:
                 self._reached[0][candidate.entry.priority] = candidate.due
 
+    def gates(self) -> list[Gate]:
+        """Return the gates at which candidates wait. A limit has one once it was found full."""
+        return [gate for gate, heap in self._by_age.items() if _head(heap)]
+
     def note_listing(self) -> None:
         """Note that the front of the line was listed again: what is still there was left behind."""
         self._reached = [dict(self._reached[0]), *self._reached[:-1]]
 
 
-def _first(heaps: Mapping[str, list[_Place]], is_open: Callable[[str], object]) -> _Place | None:
-    heads = [head for name, heap in heaps.items() if (head := _head(heap)) and is_open(name)]
+def _first(heaps: _Heaps, is_open: IsOpen) -> _Place | None:
+    heads = []
+    for (kind, limit), heap in tuple(heaps.items()):
+        if not ((head := _head(heap)) and is_open(kind, limit)):
+            continue
+        # Only a full limit gets a heap of its own: there may be one for each of many customers.
+        while head and (own := head[-1].limit) != limit and not is_open(kind, own):
+            heappush(heaps[kind, own], heappop(heap))
+            head = _head(heap)
+        if head:
+            heads.append(head)
     return min(heads, default=None)
 
 

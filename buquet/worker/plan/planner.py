@@ -13,6 +13,7 @@ from attrs import define, field, frozen
 
 from buquet.core.model import Task
 from buquet.worker.jobs import Candidate, must_be_alone
+from buquet.worker.plan.grant import Grant
 from buquet.worker.plan.order import MARGIN
 from buquet.worker.plan.scan import Kind, Scans
 from buquet.worker.plan.table import Table
@@ -59,6 +60,12 @@ class State:
     has_claims_waiting: bool = False
     room: dict[str, float] = field(factory=dict)
     """How many more tasks of each type its limit allows. A type that may not start is missing."""
+    grants: dict[str, Grant] = field(factory=dict)
+    """What it holds of shared limits, by their keys."""
+    reading: dict[str, Candidate] = field(factory=dict)
+    """The batches that threads are reading, by the keys of their entries."""
+    now: float = 0.0
+    """When all this was last brought up to date."""
     opens_at: float = math.inf
     """When a rate or a backoff allows more."""
     won: tuple[float, str, int] = (0.0, "", 0)
@@ -81,9 +88,23 @@ class State:
         room = self.room.get(kind)
         return self.room.get(kind.partition(" ")[0], 0) if room is None else room
 
+    def is_open(self, kind: str, limit: str) -> bool:
+        """Return whether another batch of a kind and a shared limit is worth a read."""
+        if not limit or not self.room_for(kind):
+            return self.room_for(kind) > 0
+        grant = self.grants.get(limit)
+        room = grant.room(self.now) + grant.may_ask(self.now) if grant else 1
+        return room > 0 and room > sum(each.limit == limit for each in self.reading.values())
+
+    def held_back(self) -> set[str]:
+        """Return the kinds of tasks that only a limit keeps from a free thread."""
+        if self.free <= 0 or not self.room or self.first():
+            return set()
+        return {kind for kind, _ in self.table.line.gates()}
+
     def first(self) -> Candidate | None:
         """Return the first candidate in line, unless a higher priority is being listed."""
-        first = self.table.line.first(self.room_for)
+        first = self.table.line.first(self.is_open)
         return first if first and first.entry.priority >= self.table.awaited else None
 
 
@@ -130,7 +151,7 @@ def _poll_at(state: State) -> float:
         pause = keys / KEYS_A_SECOND if state.has_changed and state.free > 0 else longest
     else:
         # Only work that it has won makes a worker poll sooner; each empty poll adds half.
-        is_held_back = not any(state.room.values()) and state.table.line.first(bool)
+        is_held_back = not any(state.room.values()) and state.table.line.gates()
         pause = (polled_at - won_at) / 2 if state.free > 0 and not is_held_back else longest
         if state.poll_min is None:
             seat = state.table.line.roster.seat(won_type)
@@ -175,9 +196,10 @@ def prefetch(state: State, kind: str, left: int = 1) -> int:
 def next_read(state: State, *, ahead: bool) -> Candidate | None:
     """Return the batch for a free thread to read, if there is demand for its tasks."""
     first = state.first()
-    if first is None or (first.needs_thread and state.has_claims_waiting):
+    is_careful = first and (first.needs_thread or first.limit)
+    if first is None or (is_careful and state.has_claims_waiting):
         return None
-    extra = prefetch(state, first.kind) if ahead and not first.needs_thread else 0
+    extra = prefetch(state, first.kind) if ahead and not is_careful else 0
     return first if state.free + extra > state.promised else None
 
 

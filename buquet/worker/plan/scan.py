@@ -14,7 +14,9 @@ from enum import Enum, auto
 from attrs import define, field
 
 from buquet.core import index, keys
+from buquet.core.dependencies import RECHECK_EVERY
 from buquet.core.keys import Position
+from buquet.ledger.reader import ListedEntry
 from buquet.ledger.watermark import LOOK_BACK_EVERY
 from buquet.store import PAGE, Listed
 from buquet.worker.jobs import Candidate, LaneKey
@@ -58,6 +60,8 @@ class Scan:
     resume_at: float = math.inf
     """When to go on after a failure."""
     size: int = 0
+    waiting: list[ListedEntry] = field(factory=list)
+    """The batches to recheck, which wait for dependencies."""
     tasks: Counter[LaneKey] = field(factory=Counter)
 
 
@@ -69,6 +73,9 @@ class Scans:
     _poll_max: float
     _is_thrifty: bool
     """Whether requests cost money. Then only the owner of a delayed batch wakes for it."""
+    rechecks: bool = False
+    """Whether look-backs have waiting tasks checked, since this worker has no sweeper."""
+    _has_seen_waiting: bool = False
     under_way: dict[Kind, Scan] = field(factory=dict)
     polled_at: float = 0.0
     looked_back_at: float = 0.0
@@ -91,7 +98,8 @@ class Scans:
         if kind in self.under_way:
             return self.under_way[kind].resume_at
         if kind is Kind.LOOK_BACK:
-            return self.looked_back_at + LOOK_BACK_EVERY.total_seconds()
+            every = RECHECK_EVERY if self._has_seen_waiting else LOOK_BACK_EVERY
+            return self.looked_back_at + every.total_seconds()
         if kind is Kind.REFILL:
             return 0 if any(lane.reads_left <= 0 for lane in lanes) else math.inf
         if not self.is_long:
@@ -113,7 +121,7 @@ class Scans:
         )
         until = (now, "z")
         if kind is Kind.LOOK_BACK:
-            since, self.looked_back_at = (0, ""), now
+            since, self.looked_back_at, self._has_seen_waiting = (0, ""), now, False
         elif kind is Kind.REFILL:
             (lane, since, until), is_whole = self._open_lane(now), False
         elif kind is Kind.POLL and self.is_long and not whole:
@@ -166,6 +174,11 @@ class Scans:
         if entry is None or entry.due > now + self._poll_max:
             return None
         table, candidate = self._table, Candidate.listed(entry, listed.modified)
+        if self.rechecks and entry.is_waiting:
+            self._has_seen_waiting = True
+            is_old = now - listed.modified.timestamp() >= RECHECK_EVERY.total_seconds()
+            if scan.kind is Kind.LOOK_BACK and is_old:
+                scan.waiting.append(ListedEntry(entry, listed.modified))
         if entry.due > now:
             is_own = table.line.roster.owns(entry)
             if (self._is_thrifty and not is_own) or len(table.rows) > PAGE:

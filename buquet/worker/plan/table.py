@@ -8,7 +8,7 @@ run next is in memory, however long the backlog before it.
 from __future__ import annotations
 
 import math
-from collections import OrderedDict, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection
 from heapq import heappop, heappush
 from zlib import crc32
@@ -21,6 +21,9 @@ from buquet.worker.plan.order import Cost, Line
 
 KEPT = 5000
 """How many due candidates are kept, in all lanes together."""
+
+CROWD = 100
+"""How many due candidates of one shared limit make a lane of their own."""
 
 WORTH_A_LISTING = 16
 """About how many reads cost as much as one listing."""
@@ -56,6 +59,7 @@ class Table:
         self.served: frozenset[str] = frozenset()
         self.paused: frozenset[str] = frozenset()
         self.limited: Collection[str] = ()
+        self._crowded: set[str] = set()
         self.awaited = -math.inf
         """The priority of a lane that is being refilled. Lower ones wait for that."""
         self._cost = cost
@@ -145,6 +149,7 @@ class Table:
     def _trim(self, now: float) -> dict[LaneKey, list[Candidate]]:
         """Cut off long lanes. Return the due candidates that are left."""
         due: defaultdict[LaneKey, list[Candidate]] = defaultdict(list)
+        self._find_crowds()
         for key, each in tuple(self.rows.items()):
             if not self._classify(each, now):
                 self.remove(key)
@@ -165,18 +170,27 @@ class Table:
         self._trim_at = len(self.rows) + KEPT
         return due
 
+    def _find_crowds(self) -> None:
+        """Give a lane of its own to each shared limit that could keep others out of memory."""
+        counts = Counter(each.limit for each in self.rows.values() if each.limit)
+        self._crowded &= {name[2] for name in self.lanes if name}
+        self._crowded |= {key for key, count in counts.items() if count >= CROWD}
+        if any(lane.cut for lane in self.lanes.values()):
+            self._crowded |= {key for _, key in self.line.gates() if key}
+
     def _classify(self, candidate: Candidate, now: float) -> bool:
         """Give a candidate its lane. Return whether it is of any use to this worker."""
         entry = candidate.entry
         is_served, is_late = entry.task_type in self.served, candidate.deadline <= now
-        if self.paused and entry.function in self.paused:
+        if entry.labels and (entry.is_waiting or entry.function in self.paused):
             is_served = False
         if not is_served or (is_late and candidate.count == 1):
             candidate.lane = ()
             return is_late or candidate.not_before > max(now, entry.due)
         ttl = -1 if entry.expires is None else 4 * math.log2(max(entry.expires - entry.due, 4))
         limit = candidate.kind if candidate.kind in self.limited else ""
-        candidate.lane = (entry.priority, int(ttl), limit)
+        is_crowded = candidate.limit in self._crowded
+        candidate.lane = (entry.priority, int(ttl), candidate.limit if is_crowded else limit)
         return True
 
     # --- A listing does not show that an entry is taken. Each claim names those that its worker

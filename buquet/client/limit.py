@@ -1,0 +1,150 @@
+"""`Limit`: a limit that all workers share, as code declares it."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import json
+from collections.abc import Callable, Mapping
+from datetime import date
+from decimal import Decimal
+from enum import Enum
+from pathlib import PurePath
+from typing import Any
+from uuid import UUID
+
+from attrs import field, frozen
+
+from buquet.client.rate import parse_rate
+from buquet.errors import InvalidOptions
+
+LONGEST_NAME = 128
+
+
+@frozen
+class Limit:
+    """A limit for the whole fleet. Task types that name the same limit share it.
+
+    Raises:
+        InvalidOptions: if it limits nothing, or an argument is not valid.
+    """
+
+    name: str
+    concurrency: int | None = field(default=None, kw_only=True)
+    """How many tasks run at a time."""
+    rate: str | None = field(default=None, kw_only=True)
+    """How many start per unit of time, evenly spaced: `25/s`, `10/m`, `100/h`, `1000/d`."""
+    per: str | Callable[..., object] | None = field(default=None, kw_only=True)
+    """The name of an argument, or a function that takes some of the arguments by name. Each of
+    its values has a limit of its own."""
+
+    def __attrs_post_init__(self) -> None:
+        """Refuse what would otherwise fail only in a worker."""
+        name, number = self.name, self.concurrency
+        if not (isinstance(name, str) and 0 < len(name) <= LONGEST_NAME and name.isprintable()):
+            raise InvalidOptions(
+                f"The name of a Limit must be a string of 1 to {LONGEST_NAME} printable "
+                f"characters, not {name!r}."
+            )
+        if number is not None and (type(number) is not int or not 1 <= number <= 1_000_000):
+            raise InvalidOptions(
+                f"Limit {name!r}: concurrency must be an int from 1 to 1,000,000, not {number!r}."
+            )
+        if not self.spacing and number is None:
+            raise InvalidOptions(f"Limit {name!r} limits nothing. Pass concurrency, rate or both.")
+        if not (self.per is None or isinstance(self.per, str) or callable(self.per)):
+            raise InvalidOptions(
+                f"Limit {name!r}: per must be the name of an argument, or a function of the "
+                f"arguments, not {self.per!r}."
+            )
+
+    @property
+    def spacing(self) -> float:
+        """The seconds between two starts; 0 without a rate."""
+        rate = None if self.rate is None else parse_rate(self.rate)
+        return rate.seconds / rate.count if rate else 0.0
+
+
+@frozen
+class LimitKey:
+    """A limit, for one value of its `per`."""
+
+    limit: Limit = field(hash=False)
+    value: str = ""
+
+    @property
+    def key(self) -> str:
+        """The digest that names its object, and labels the entries of its tasks."""
+        return hashlib.sha256(json.dumps([self.limit.name, self.value]).encode()).hexdigest()[:16]
+
+
+def check_limit(limit: object, function: Callable[..., Any] | None) -> None:
+    """Check the option `limit` of a handler, and that a function has the arguments of `per`.
+
+    Raises:
+        InvalidOptions: if it is not a `Limit`, or its `per` does not fit.
+    """
+    if limit is None:
+        return
+    if not isinstance(limit, Limit):
+        raise InvalidOptions(f"limit must be a Limit(name, concurrency=…, rate=…), not {limit!r}.")
+    if limit.per is None or function is None or _takes_any(function):
+        return
+    known = inspect.signature(function).parameters
+    for name in [limit.per] if isinstance(limit.per, str) else _required(limit.per):
+        if name not in known:
+            raise InvalidOptions(
+                f"Limit {limit.name!r} is per {name!r}, which is not an argument of the task. "
+                f"Its arguments: {', '.join(known) or 'none'}."
+            )
+
+
+def _required(function: Callable[..., Any]) -> list[str]:
+    return [
+        each.name
+        for each in inspect.signature(function).parameters.values()
+        if each.default is each.empty and each.kind not in (each.VAR_KEYWORD, each.VAR_POSITIONAL)
+    ]
+
+
+def _takes_any(function: Callable[..., Any]) -> bool:
+    parameters = inspect.signature(function).parameters.values()
+    return any(each.kind is each.VAR_KEYWORD for each in parameters)
+
+
+def key_for(
+    limit: Limit, per: str | Callable[..., object], given: Any, *, by_name: bool
+) -> LimitKey:
+    """Return the key of one task, given its arguments `by_name`, or else its input.
+
+    Raises:
+        InvalidOptions: if `per` has no value for it.
+    """
+    if isinstance(per, str) and not (isinstance(given, Mapping) and per in given):
+        raise InvalidOptions(f"Limit {limit.name!r} is per {per!r}, but this task has no {per!r}.")
+    try:
+        if isinstance(per, str):
+            return LimitKey(limit, _text(given[per]))
+        return LimitKey(limit, _text(_call(per, given) if by_name else per(given)))
+    except Exception as error:
+        raise InvalidOptions(
+            f"Limit {limit.name!r} has no key for this task: {error!r}."
+        ) from error
+
+
+def _call(per: Callable[..., object], arguments: Mapping[str, Any]) -> object:
+    wanted = arguments if _takes_any(per) else inspect.signature(per).parameters
+    return per(**{name: each for name, each in arguments.items() if name in wanted})
+
+
+def _text(value: object) -> str:
+    """Write a value alike in every process, whether it arrives typed or as JSON."""
+    if isinstance(value, Enum):
+        return _text(value.value)
+    if isinstance(value, date):
+        return value.isoformat()
+    if isinstance(value, tuple | list):
+        return json.dumps(list(map(_text, value)), ensure_ascii=False)
+    if value is None or isinstance(value, str | int | float | UUID | Decimal | PurePath):
+        return str(value)
+    raise TypeError(f"per needs a string, a number or an id, not a {type(value).__name__}")

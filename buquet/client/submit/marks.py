@@ -1,0 +1,76 @@
+"""Marks the tasks that others are about to wait for. That comes first, so that none is pruned."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import datetime
+
+from attrs import frozen
+
+from buquet.concurrency.fan_out import act_on_each
+from buquet.core import dependencies, id_runs, index
+from buquet.core.model import Batch, Mark, Task
+from buquet.core.transitions import Facts
+from buquet.errors import StoreUnavailable, StoreUnclear, UnknownDependency
+from buquet.ledger.ledger import Ledger
+
+
+@frozen
+class Marked:
+    """The marks of one submit."""
+
+    at: datetime
+    failures: set[str]
+    """The batches in which a dependency had already failed."""
+
+    def require_fresh(self, facts: Facts) -> None:
+        """Refuse to store a dependent whose marks may lapse before it is there."""
+        if facts.now - self.at > dependencies.MARK_HOLDS_FOR / 2:
+            raise StoreUnavailable(
+                "Recording the dependencies took over half an hour, so the task was not stored. "
+                "Submit it again. Dependencies from submit_many take a hundredth of the time."
+            )
+
+
+def mark(ledger: Ledger, dependents: Iterable[tuple[str, str]]) -> Marked:
+    """Mark dependencies, with one write for each of their batches.
+
+    Args:
+        ledger: where they are.
+        dependents: the id of each batch that will wait, and its dependencies.
+
+    Raises:
+        UnknownDependency: if one does not exist.
+        StoreError: if one could not be marked.
+    """
+    done = Marked(ledger.now(), set())
+    marks: dict[str, list[Mark]] = {}
+    for dependent, needs in dependents:
+        for batch_id, runs in id_runs.by_batch(needs).items():
+            marks.setdefault(batch_id, []).append(Mark(dependent, runs, done.at))
+
+    def write(batch_id: str) -> None:
+        batch = _write(ledger, batch_id, marks[batch_id])
+        if any(map(dependencies.has_failed, _tasks(batch, marks[batch_id]).values())):
+            done.failures.add(batch_id)
+
+    for _ in act_on_each(write, marks, name="submit"):
+        pass
+    return done
+
+
+def _write(ledger: Ledger, batch_id: str, marks: list[Mark]) -> Batch:
+    def edit(batch: Batch, _: Facts) -> Batch:
+        for task_id, task in _tasks(batch, marks).items():
+            if task is None:
+                raise UnknownDependency(task_id)
+        return dependencies.marked(batch, marks)
+
+    try:
+        return ledger.change(batch_id, edit, absent=index.new_batch(batch_id, "")).batch
+    except StoreUnclear as error:  # a mark too many does no harm
+        raise StoreUnavailable(f"Could not record a dependency: {error}") from error
+
+
+def _tasks(batch: Batch, marks: list[Mark]) -> dict[str, Task | None]:
+    return dependencies.tasks_in(batch, " ".join(dict.fromkeys(each.tasks for each in marks)))

@@ -1,0 +1,106 @@
+"""The rules for tasks that wait for tasks. Only stored states decide, so nothing is counted."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from datetime import timedelta
+
+from buquet.core import id_runs, transitions
+from buquet.core.model import DEPENDENCIES, Batch, Mark, Task, TaskStatus, changed
+from buquet.core.transitions import Facts
+
+MOST = 100_000
+"""How many dependencies a task may have."""
+
+RECHECK_EVERY = timedelta(minutes=3)
+"""How often a waiting task is checked, in case whoever should have woken it has died."""
+
+MARK_HOLDS_FOR = timedelta(hours=1)
+"""How long a mark keeps its tasks for a dependent that is not stored yet, or not yet replayed."""
+
+SAVED_AFTER, MOST_READS = 8, 200
+"""How many ended batches are worth a write of the cursor, and how many one check passes at most."""
+
+Wakes = dict[str, set[str]]
+"""The batches to check, each with the batches in which a dependency of it has not completed."""
+
+Read = Callable[[str], Batch | None]
+
+
+def tasks_in(batch: Batch | None, runs: str) -> dict[str, Task | None]:
+    """Return some tasks of a batch by id, with None for those that it lacks."""
+    there = {task.id: task for task in batch.tasks} if batch else {}
+    return {task_id: there.get(task_id) for task_id in id_runs.unpack(runs)}
+
+
+def has_failed(task: Task | None) -> bool:
+    """Return whether a dependency has ended without completing, or is gone."""
+    return task is None or task.outcome not in (None, TaskStatus.COMPLETED)
+
+
+def checked(task: Task, needs: str, facts: Facts, read: Read, failures: Collection[str]) -> Task:
+    """Return a waiting task as its dependencies leave it: unblocked, ended, or still waiting.
+
+    Args:
+        task: the task.
+        needs: its dependencies.
+        facts: the time, and who checks.
+        read: gives a batch as it is stored.
+        failures: batches to read out of turn, since a dependency has failed in them.
+    """
+    runs, is_strict = id_runs.by_batch(needs), task.on_dependency_failure != "run"
+    order, cursor = list(runs), task.cursor or 0
+    # A failed task may be replayed after the cursor has passed it, so that takes a second round.
+    end = len(order) * (1 if is_strict else 2)
+
+    def failure(batch_id: str) -> Task | None:
+        for task_id, each in tasks_in(read(batch_id), runs[batch_id]).items() if is_strict else ():
+            if has_failed(each):
+                return transitions.cascade(task, facts, dependency_id=task_id, dependency=each)
+        return None
+
+    if ended := next(filter(None, map(failure, sorted(runs.keys() & failures))), None):
+        return ended
+    for place in range(cursor, min(end, cursor + MOST_READS)):
+        batch_id = order[place % len(order)]
+        if ended := failure(batch_id):
+            return ended
+        if not _have_ended(tasks_in(read(batch_id), runs[batch_id]).values()):
+            reached = place % len(order)
+            return task if 0 <= reached - cursor < SAVED_AFTER else changed(task, cursor=reached)
+    if cursor + MOST_READS < end:
+        return changed(task, cursor=cursor + MOST_READS)
+    return transitions.unblock(task, facts)
+
+
+def _have_ended(tasks: Iterable[Task | None]) -> bool:
+    return all(task is None or task.status.is_final for task in tasks)
+
+
+def marked(batch: Batch, marks: Collection[Mark]) -> Batch:
+    """Return the batch with new marks, which replace older ones that say the same."""
+    new = {(mark.batch_id, mark.tasks): mark for mark in (*batch.marks, *marks)}
+    return changed(batch, marks=tuple(new.values()))
+
+
+def woken(old: Batch, new: Batch) -> Wakes:
+    """Return the batches to check after a commit."""
+    wakes: Wakes = {}
+    if new.marks:
+        ended = {task.id for task in old.unfinished} - {task.id for task in new.unfinished}
+        for mark in new.marks if ended else ():
+            awaited = tasks_in(new, mark.tasks)
+            news = [awaited[task_id] for task_id in ended & awaited.keys()]
+            if any(map(has_failed, news)):
+                wakes[mark.batch_id] = {new.id}
+            elif news and _have_ended(awaited.values()):
+                wakes.setdefault(mark.batch_id, set())
+    if DEPENDENCIES in new.requires:
+        # A task has begun to wait, or its check was cut short.
+        before = {task.id: task.cursor or 0 for task in old.waiting}
+        if any(
+            task.id not in before or task.cursor == before[task.id] + MOST_READS
+            for task in new.waiting
+        ):
+            wakes.setdefault(new.id, set())
+    return wakes

@@ -1,0 +1,49 @@
+"""A list of task ids as one short string: `{id}+99` is that task and the next 99 of its batch."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from typing import Any
+
+_RUN = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}(?:\+[0-9]{1,5})?"
+_RUNS = re.compile(rf"{_RUN}(?: {_RUN})*+")
+
+
+def pack(ids: Iterable[str]) -> str:
+    """Write ids in their order."""
+    runs: list[str] = []
+    first, more = "", 0
+    for each in ids:
+        if first[:-4] == each[:-4] and int(each[-4:], 16) == int(first[-4:], 16) + more + 1:
+            more += 1
+            runs[-1] = f"{first}+{more}"
+        else:
+            first, more = each, 0
+            runs.append(each)
+    return " ".join(runs)
+
+
+def unpack(runs: str) -> Iterator[str]:
+    """Iterate over the ids."""
+    for run in runs.split():
+        first, _, more = run.partition("+")
+        start = int(first[-4:], 16)
+        for number in range(start, start + int(more or 0) + 1):
+            yield f"{first[:-4]}{number:04x}"
+
+
+@lru_cache(maxsize=8)
+def by_batch(runs: str) -> dict[str, str]:
+    """Return the runs of each batch, in the order in which the batches first appear."""
+    found: dict[str, list[str]] = {}
+    for run in runs.split():
+        found.setdefault(f"{run[:32]}0000", []).append(run)
+    return {batch_id: " ".join(own) for batch_id, own in found.items()}
+
+
+def check(_: object, __: object, runs: Any) -> None:
+    """Validate a field of an attrs class."""
+    if runs is not None and not _RUNS.fullmatch(runs):
+        raise ValueError("its list of dependencies is not valid")

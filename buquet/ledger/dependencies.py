@@ -1,0 +1,92 @@
+"""Reads the tasks that a task depends on, and those that depend on it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from datetime import datetime
+from functools import cache
+
+from buquet.concurrency.fan_out import act_on_each
+from buquet.core import dependencies, id_runs, keys, transitions
+from buquet.core.model import Batch, Mark, Task, unread
+from buquet.core.transitions import Facts
+from buquet.errors import DamagedObject
+from buquet.ledger.reader import BatchReader
+
+KEPT_LISTS = 8
+"""How many long lists of dependencies a process keeps. A join is checked many times."""
+
+
+class Dependencies:
+    """Both directions of `depends_on`."""
+
+    def __init__(self, reader: BatchReader) -> None:
+        self._reader = reader
+        self._lists: dict[str, str] = {}
+
+    def batch(self, batch_id: str) -> Batch | None:
+        """Read a batch; None if there is none."""
+        loaded = self._reader.load(batch_id)
+        return loaded.batch if loaded else None
+
+    def needs(self, task: Task) -> str:
+        """Return the dependencies of a task, as `id_runs` writes them."""
+        if "needs" not in unread(task):
+            return task.needs or ""
+        digest = task.apart["needs"]
+        if len(self._lists) > KEPT_LISTS:
+            self._lists.clear()
+        return self._lists.get(digest) or self._lists.setdefault(digest, task.needs or "")
+
+    def check(self, batch: Batch, facts: Facts, failures: Collection[str] = ()) -> Batch:
+        """Unblock or end the waiting tasks of a batch, in memory, as their dependencies say."""
+        if not batch.waiting:
+            return batch
+        read = cache(self.batch)
+
+        def checked(task: Task) -> Task:
+            if not task.is_waiting:
+                return task
+            return dependencies.checked(task, self.needs(task), facts, read, failures)
+
+        try:
+            return transitions.change_tasks(batch, facts, checked)
+        except DamagedObject as error:  # its tasks can still expire, or be cancelled
+            self._reader.pass_over(batch.id, error)
+            return batch
+
+    def of(self, task: Task) -> dict[str, Task | None]:
+        """Read the dependencies of a task by id, with None for those that are gone."""
+        runs = id_runs.by_batch(self.needs(task))
+        found: dict[str, Task | None] = {}
+        batches = act_on_each(self.batch, runs, name="dependencies")
+        for batch, own in zip(batches, runs.values(), strict=True):
+            found |= dependencies.tasks_in(batch, own)
+        return found
+
+    def on(self, task_ids: Collection[str]) -> Iterator[Task]:
+        """Read the tasks that depend on any of these, a batch at a time."""
+        ids = set(task_ids)
+        names_one = cache(lambda runs: not ids.isdisjoint(id_runs.unpack(runs)))
+        own = filter(None, map(self.batch, sorted({*map(keys.batch_id_of_task, ids)})))
+        marked = [mark.batch_id for batch in own for mark in batch.marks if names_one(mark.tasks)]
+        for batch in filter(None, map(self.batch, dict.fromkeys(marked))):
+            yield from (task for task in batch.tasks if names_one(self.needs(task)))
+
+    def is_in_force(self, mark: Mark, now: datetime) -> bool:
+        """Return whether the tasks of a mark must be kept for the batch that it names."""
+        is_recent = now - mark.at < dependencies.MARK_HOLDS_FOR
+        try:
+            batch = self.batch(mark.batch_id)
+            dependents = [
+                task
+                for task in (batch.tasks if batch else ())
+                if mark.tasks in id_runs.by_batch(self.needs(task)).values()
+            ]
+        except DamagedObject:
+            return True
+        if any(not task.status.is_final for task in dependents):
+            return True
+        # A dependent may be about to be stored, or replayed.
+        is_over = bool(dependents) and all(task.outcome == "completed" for task in dependents)
+        return is_recent and (keys.is_named(mark.batch_id) or not is_over)

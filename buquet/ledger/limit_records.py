@@ -1,0 +1,77 @@
+"""The objects of shared limits, which change by compare-and-set."""
+
+from __future__ import annotations
+
+import logging
+from datetime import datetime
+
+from attrs import evolve, frozen
+
+from buquet.concurrency.shield import shielded
+from buquet.core import codec, keys, slots
+from buquet.core.slots import LimitRecord
+from buquet.errors import DamagedObject
+from buquet.ledger.compare_and_set import Lost, Tries, put_if_unchanged
+from buquet.ledger.worker_records import WorkerRecords
+from buquet.store import Store, Stored
+
+logger = logging.getLogger(__name__)
+
+
+@frozen
+class SavedLimit:
+    """A limit as it is in the store."""
+
+    record: LimitRecord
+    etag: str | None
+    """None if it has no object."""
+
+
+@frozen
+class LimitRecords:
+    """The limits in a store, by their keys."""
+
+    _store: Store
+    _workers: WorkerRecords
+    _tries: Tries
+
+    def read(self, key: str) -> SavedLimit:
+        """Read a limit. One that nobody has used is empty."""
+        with shielded():
+            return _decoded(key, self._store.get(keys.limit_key(key)))
+
+    def write(self, key: str, old: SavedLimit, new: LimitRecord) -> SavedLimit:
+        """Replace a limit if it is unchanged. Return what is there then: `new`, or the winner's.
+
+        Raises:
+            StoreError: if it could not be written, or nobody can tell.
+        """
+        result = put_if_unchanged(
+            self._store,
+            keys.limit_key(key),
+            codec.encode_record(new),
+            expected=old.etag,
+            tries=self._tries,
+        )
+        return (
+            _decoded(key, result.current) if isinstance(result, Lost) else SavedLimit(new, result)
+        )
+
+    def without_lapsed(self, key: str, record: LimitRecord, now: datetime) -> LimitRecord:
+        """Return a limit without the holders whose leases had expired at `now`."""
+        valid = (
+            each
+            for each in record.holders
+            if now < each.until or slots.is_renewed(key, self._workers.read(each.worker_id), now)
+        )
+        return evolve(record, holders=tuple(valid))
+
+
+def _decoded(key: str, stored: Stored | None) -> SavedLimit:
+    if stored is None:
+        return SavedLimit(LimitRecord(), None)
+    try:
+        return SavedLimit(codec.decode_limit(stored.body, keys.limit_key(key)), stored.etag)
+    except DamagedObject as error:
+        logger.warning("A limit counts as unused, and will be written anew: %s", error)
+        return SavedLimit(LimitRecord(), stored.etag)

@@ -1,0 +1,247 @@
+"""Limits that all workers share: what they allow, and what they cost."""
+
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from datetime import timedelta
+
+import pytest
+
+from buquet import Limit, Worker
+from buquet.client.submit import insert
+from tests.fleet.fleet import new_fleet
+
+ONE_EACH = Limit("sync", concurrency=1, per="key")
+
+
+class Limited:
+    """A fleet whose tasks have a limit, and what they did."""
+
+    def __init__(self, fleet):
+        self.fleet, self.limit = fleet, None
+        self.running, self.most, self.starts = Counter(), Counter(), defaultdict(list)
+        self.limit_writes, self.read = 0, set()
+        fleet.handler, fleet.on_request = self._handle, self._note
+
+    def declare(self, limit, types=("work",)):
+        self.limit, producer = limit, Worker(self.fleet.queue)
+        for name in types:
+            producer.task(name, limit=limit)(self._handle)
+
+    def start(self, count, **settings):
+        self.fleet.start(count, limits={"limit": self.limit}, **settings)
+
+    def submit(self, count, takes=0.25, key="a", **options):
+        return [self.fleet.submit({"key": key, "takes": takes}, **options) for _ in range(count)]
+
+    def submit_batch(self, count, takes=0.25):
+        queue = self.fleet.queue
+        self.fleet.submitted += count
+        insert.store(
+            queue.ledger, [queue.intake.item("work", {"key": "a", "takes": takes}, {})] * count
+        )
+
+    def _handle(self, input, context):
+        key = input.get("key")
+        self.starts[key].append(self.fleet.engine.time)
+        self.running[key] += 1
+        self.most[key] = max(self.most[key], self.running[key])
+        self.fleet.handle(input["takes"], context)
+        self.running[key] -= 1
+
+    def _note(self, store, operation, key, *_, **__):
+        self.limit_writes += operation == "put" and key.startswith("limits/")
+        if operation == "get" and key.startswith(("tasks/", "ready/")):
+            self.read.add(key)
+
+    def span(self, key="a"):
+        return self.starts[key][-1] - self.starts[key][0]
+
+    def most_within(self, seconds):
+        starts = self.starts["a"]
+        return max(bisect_left(starts, at + seconds) - place for place, at in enumerate(starts))
+
+
+@pytest.fixture
+def fleet():
+    with new_fleet() as made:
+        yield made
+
+
+@pytest.fixture
+def limited(fleet):
+    return Limited(fleet)
+
+
+def test_each_key_runs_one_task_at_a_time_and_keys_run_side_by_side(fleet, limited):
+    limited.declare(ONE_EACH)
+    for _ in range(20):
+        for key in range(12):
+            limited.submit(1, 1, key)
+    limited.start(4, threads=4)
+    begun = fleet.engine.time
+
+    fleet.finish()
+
+    assert limited.most == dict.fromkeys(range(12), 1)
+    assert fleet.engine.time - begun < 32
+
+
+@pytest.mark.parametrize("concurrency", [1, 3, 10])
+def test_under_a_backlog_slots_are_handed_on_without_a_write(fleet, limited, concurrency):
+    limited.declare(Limit("db", concurrency=concurrency))
+    limited.submit(120, 1)
+    limited.start(4)
+
+    fleet.finish()
+
+    assert limited.most["a"] == concurrency
+    assert limited.limit_writes / 120 <= 0.2
+    assert limited.span() < 120 / concurrency * 1.3
+
+
+def test_a_limit_as_large_as_the_fleet_does_not_slow_it_down():
+    def span(limit):
+        with new_fleet() as fleet:
+            limited = Limited(fleet)
+            limited.declare(limit)
+            limited.submit(400, 1)
+            limited.start(2)
+            fleet.finish()
+            return limited.span()
+
+    assert span(Limit("db", concurrency=16)) < 1.1 * span(None)
+
+
+@pytest.mark.parametrize(
+    ("workers", "takes", "batch"), [(1, 0.05, 0), (8, 0.05, 0), (8, 1, 0), (8, 0.25, 100)]
+)
+def test_a_rate_is_used_and_never_exceeded(fleet, limited, workers, takes, batch):
+    limited.declare(Limit("api", rate="20/s"))
+    for _ in range(3):
+        limited.submit_batch(100, takes) if batch else limited.submit(100, takes)
+    limited.start(workers)
+
+    fleet.finish()
+
+    assert limited.most_within(1) <= 20 + 11
+    assert limited.most_within(10) <= 200 + 11
+    assert 300 / limited.span() >= 0.9 * 20
+    assert limited.limit_writes / 300 <= (0.2 if takes < 1 else 0.4)  # 8 threads use 8 starts
+
+
+def test_a_rate_and_a_concurrency_hold_together(fleet, limited):
+    limited.declare(Limit("api", rate="4/s", concurrency=2))
+    limited.submit(40, 0.01)
+    limited.submit(10, 3)
+    limited.start(3)
+
+    fleet.finish(within=45)
+
+    assert limited.most["a"] == 2
+    assert limited.most_within(5) <= 20 + 3
+
+
+def test_a_slow_rate_loses_no_turn(fleet, limited):
+    limited.declare(Limit("api", rate="1/m"))
+    limited.submit(6)
+    limited.start(3)
+
+    fleet.finish()
+
+    assert limited.most_within(59) == 1
+    assert limited.span() < 5 * 63
+
+
+@pytest.mark.parametrize("limit", [Limit("api", rate="5/s"), ONE_EACH])
+def test_limits_work_on_a_store_that_takes_a_second(fleet, limited, limit):
+    fleet.latency = 1
+    limited.declare(limit)
+    limited.submit(10)
+    limited.start(2)
+
+    fleet.finish(within=120)
+
+
+@pytest.mark.parametrize(
+    "terms", [{"concurrency": 1}, {"rate": "9/s"}, {"concurrency": 5, "rate": "30/m"}]
+)
+def test_without_contention_a_task_costs_at_most_two_more_writes(fleet, limited, terms):
+    limited.declare(Limit("sync", **terms))
+    limited.start(4)
+    for _ in range(10):
+        fleet.run(12)
+        limited.submit(1)
+    fleet.finish()
+    fleet.run(30)
+
+    assert 10 <= limited.limit_writes <= 20
+
+
+def test_a_slot_lasts_as_long_as_its_worker_and_no_longer(fleet, limited):
+    limited.declare(ONE_EACH)
+    limited.submit(1, 9999, max_retries=0)
+    limited.start(1)
+    fleet.run(5)
+    limited.start(1)
+    [waiting] = limited.submit(1)
+    fleet.run(400)
+    assert fleet.queue.get(waiting).attempt == 0
+
+    fleet.processes[0].die()
+    fleet.run(60 + 5)
+
+    assert fleet.queue.get(waiting).attempt == 1
+
+
+@pytest.mark.long
+def test_ten_thousand_tasks_of_one_key_hold_up_no_other_and_are_not_read(fleet, limited):
+    limited.declare(ONE_EACH)
+    limited.submit(10_000, 9999)
+    before = limited.submit(1, key="b")
+    limited.start(2)
+    fleet.run(10)
+    after = limited.submit(1, key="c")
+    fleet.run(5.2)
+
+    assert {*before, *after} <= fleet.waits.keys()
+    fleet.run(70)  # with a sweep
+    assert len(limited.read) < 20
+
+
+def test_a_delayed_task_holds_no_slot_and_a_waiting_one_expires_without_an_attempt(fleet, limited):
+    limited.declare(ONE_EACH)
+    limited.start(2)
+    limited.submit(1, delay=timedelta(hours=1))
+    [running] = limited.submit(1, 100)
+    fleet.run(6)
+    [late] = limited.submit(1, ttl_seconds=30)
+    fleet.run(40)
+
+    task = fleet.queue.get(late)
+    assert list(fleet.waits) == [running]
+    assert (task.status, task.attempt, task.expiry_reason) == ("expired", 0, "at its limit")
+
+
+def test_tasks_from_a_producer_without_the_code_are_limited_too(fleet, limited):
+    limited.limit = ONE_EACH
+    fleet.submit_batch([{"key": n % 3, "takes": 1} for n in range(30)] + [{"takes": 1}] * 5)
+    limited.submit(5, 1, key=0)
+    limited.start(3)
+
+    fleet.finish(within=30)
+
+    assert limited.most == dict.fromkeys([0, 1, 2, None], 1)
+
+
+def test_a_worker_of_another_type_gets_its_turn_beside_a_backlog(fleet, limited):
+    limited.declare(ONE_EACH, types=("work", "other"))
+    limited.submit(100, 1)
+    limited.start(1)
+    fleet.run(3)
+    [other] = limited.submit(1, task_type="other")
+    limited.start(1, types=("other",))
+
+    fleet.finish(within=130)
+
+    assert fleet.waits[other] < 30
+    assert limited.most["a"] == 1
