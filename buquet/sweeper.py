@@ -108,7 +108,8 @@ class Sweeper:
         self._plan_again_at = EPOCH
         self._regular_ahead: timedelta | None = None
         self._has_lost_a_race = False
-        self._fleet: tuple[Collection[str], Collection[WorkerRecord]] | None = None
+        self._listed: list[Listed] = []
+        self._fleet: Collection[WorkerRecord] | None = None
 
     def sweep_once(self, *, full: bool = False, ahead: timedelta = AHEAD) -> SweepReport:
         """Expire late tasks, recover lost ones, delete stale entries, and plan schedules.
@@ -144,9 +145,9 @@ class Sweeper:
 
     def _sweep(self, report: SweepReport, ahead: timedelta, *, full: bool) -> None:
         now, self._has_lost_a_race, self._fleet = self._ledger.now(), False, None
-        lapsed = [
-            each for each in self._ledger.workers.all(silent_at=now) if each.is_lapsed_at(now)
-        ]
+        self._listed = list(walk(self._ledger.store, keys.WORKERS))
+        silent = self._ledger.workers.all(silent_at=now, listing=self._listed)
+        lapsed = [each for each in silent if each.is_lapsed_at(now)]
         self._recover_lost(lapsed, report)
 
         def count(entry: Entry) -> None:
@@ -303,17 +304,17 @@ class Sweeper:
         return []
 
     def _why_late(self, task: Task) -> str:
-        return lateness.why_late(task, *self._read_fleet())
+        return lateness.why_late(task, self._ledger.control.last.paused, self._read_fleet())
 
     def _is_left_to_workers(self, entry: Entry, now: datetime) -> bool:
         """Return whether a batch may be waiting for a limit. Workers settle it in its turn."""
-        workers = self._read_fleet()[1] if entry.limit else ()
+        workers = self._read_fleet() if entry.limit else ()
         return any(entry.task_type in w.task_types and not w.is_lapsed_at(now) for w in workers)
 
-    def _read_fleet(self) -> tuple[Collection[str], Collection[WorkerRecord]]:
-        """Read the pauses and the workers, once in a sweep that needs them."""
+    def _read_fleet(self) -> Collection[WorkerRecord]:
+        """Read the records of all workers, once in a sweep that needs them."""
         if self._fleet is None:
-            self._fleet = self._ledger.control.read().paused, tuple(self._ledger.workers.all())
+            self._fleet = tuple(self._ledger.workers.all(listing=self._listed))
         return self._fleet
 
     def _remember(self, batch: Batch, now: datetime) -> None:

@@ -32,10 +32,13 @@ class ControlRecord:
     def __init__(self, store: Store, tries: Tries) -> None:
         self._store = store
         self._tries = tries
+        self.last = Control()
+        """What `read` has last found."""
 
     def read(self) -> Control:
         """Read what has been switched."""
-        return self._read()[0]
+        self.last = control = self._read()[0]
+        return control
 
     def _read(self) -> tuple[Control, str | None]:
         with shielded():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
 
 from buquet.clock import EPOCH
@@ -12,7 +12,7 @@ from buquet.core import codec, keys
 from buquet.core.model import Batch, Progress, Task, TaskStatus, WorkerRecord
 from buquet.errors import DamagedObject, StoreUnavailable
 from buquet.ledger.compare_and_set import Tries, put_if_unchanged
-from buquet.store import Store, walk
+from buquet.store import Listed, Store, walk
 
 logger = logging.getLogger(__name__)
 
@@ -94,13 +94,16 @@ class WorkerRecords:
 
     # --- of all
 
-    def all(self, *, silent_at: datetime | None = None) -> Iterator[WorkerRecord]:
+    def all(
+        self, *, silent_at: datetime | None = None, listing: Iterable[Listed] | None = None
+    ) -> Iterator[WorkerRecord]:
         """Read the records of all workers, or only of those that are silent.
 
         Args:
             silent_at: the time by which a worker counts as silent if it has not written lately.
+            listing: their keys, if they were just listed.
         """
-        for listed in walk(self._store, keys.WORKERS):
+        for listed in walk(self._store, keys.WORKERS) if listing is None else listing:
             if silent_at is None or silent_at - listed.modified >= SILENCE:
                 record = self.read(listed.key.removeprefix(keys.WORKERS).removesuffix(".json"))
                 if record is not None:

@@ -261,9 +261,9 @@ class Dispatcher:
         tasks: Sequence[Task],
         *,
         is_next: bool,
-        ending: Sequence[Claim],
-        shared: str,
-        at: float,
+        ending: Sequence[Claim] = (),
+        shared: str = "",
+        at: float = 0.0,
     ) -> Reservation:
         """Choose tasks to claim, and reserve room for them. `assign` must follow, once.
 
@@ -273,7 +273,7 @@ class Dispatcher:
             is_next: whether the batch was first in line when it was taken. If not, it must be now.
             ending: the claims that the same write ends.
             shared: the key of the tasks' shared limit, if they have one.
-            at: the time of the claim.
+            at: the time of the claim, for that limit.
         """
         with self._changed:
             self._writing.append(threading.current_thread())

@@ -52,6 +52,12 @@ TRANSITIONS: dict[str, tuple[Transition, set[TaskStatus], type[InvalidTransition
     "release": (transitions.release, {R}, InvalidTransition),
     "defer": (partial(transitions.defer, error="e"), {R}, InvalidTransition),
     "run now": (transitions.run_now, {P}, CannotRunNow),
+    "unblock": (transitions.unblock, {P}, InvalidTransition),
+    "cascade": (
+        partial(transitions.cascade, dependency_id="", dependency=None),
+        {P},
+        InvalidTransition,
+    ),
     "recover": (transitions.recover, {R}, InvalidTransition),
     "give in": (transitions.give_in, {R}, InvalidTransition),
     "replace": (

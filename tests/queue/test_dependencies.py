@@ -18,7 +18,7 @@ from buquet import (
     Worker,
     connect,
 )
-from buquet.core import keys
+from buquet.core import keys, transitions
 from buquet.testing import Crash, FaultyStore
 from tests.helpers import World
 
@@ -67,15 +67,15 @@ def test_a_handler_fans_out_and_joins_on_one_thread(store):
     tasks = Registry()
     tasks.bind(queue)
 
-    @tasks.task(name="square", max_retries=7)
+    @tasks.task("square", max_retries=7)
     def square(number):
         return number**2
 
-    @tasks.task(name="gather", priority=100, max_retries=9)
+    @tasks.task("gather", priority=100, max_retries=9)
     def gather(context):
         return [each.result() for each in context.dependencies]
 
-    @tasks.task(name="plan")
+    @tasks.task("plan")
     def plan(context):
         parts = square.submit_many([{"number": number} for number in range(4)])
         last = square.using(depends_on=context.task).submit(9)
@@ -109,7 +109,7 @@ def test_a_task_waits_through_a_retry_and_can_not_be_hurried(site, queue):
         (first.id,),
     )
     with pytest.raises(CannotRunNow, match="dependencies"):
-        queue.run_now(second.id)
+        transitions.run_now(waiting, queue.ledger.facts())
     site.errors.clear()
     site.finish_all()
     assert site.runs == [0, 0, 1]

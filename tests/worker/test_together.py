@@ -89,13 +89,13 @@ def test_single_short_tasks_are_claimed_with_one_call_and_ended_with_one(world: 
     assert not any(run.claims.is_held(batch.id) for batch in world.batches())
 
 
-def test_no_more_than_thirty_two_are_claimed_together(world: Shop) -> None:
+def test_no_more_than_a_hundred_are_claimed_together(world: Shop) -> None:
     submit(world, 100)
     run = running(world, lambda input: input)
 
     read_one(run)
 
-    assert world.shared.sizes == [32]
+    assert world.shared.sizes == [100]
 
 
 def test_tasks_that_cannot_be_retried_are_claimed_only_for_free_threads(world: Shop) -> None:
