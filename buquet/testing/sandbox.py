@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from functools import lru_cache
 from types import FrameType
 from typing import Any, TypeVar
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from attrs import define, evolve, field
 
@@ -32,12 +32,13 @@ class Sandbox:
     queue: Queue | None = None
     """The fixture `buquet_queue`, if the test uses it."""
     bound: dict[Redirect, Queue] = field(factory=dict)
-    emptied: set[MemoryStore] = field(factory=set)
 
 
 _of_pytest: list[Sandbox] = []
 _of_unittest: WeakKeyDictionary[object, Sandbox] = WeakKeyDictionary()
-_lock = threading.Lock()
+_used: WeakSet[MemoryStore] = WeakSet()
+"""The sites' stores in memory, which are emptied between tests."""
+_lock = threading.RLock()
 
 
 class Redirect:
@@ -54,26 +55,22 @@ class Redirect:
             self._bound = queue
 
     def instead_of(self, configured: Queue) -> Queue:
-        """Return the queue to use. One in memory is emptied when a test first asks for it."""
-        queue, sandbox = self._bound or configured, _current()
-        if sandbox is None:
-            return queue
+        """Return the queue to use."""
+        queue, sandbox = self._bound or configured, _current() or Sandbox()
         if self in sandbox.bound:
             return sandbox.bound[self]
-        if sandbox.queue and not (queue.immediate and isinstance(queue.store, MemoryStore)):
-            return sandbox.queue
+        if not isinstance(queue.store, MemoryStore):
+            return sandbox.queue or queue
         with _lock:
-            if isinstance(queue.store, MemoryStore) and queue.store not in sandbox.emptied:
-                sandbox.emptied.add(queue.store)
-                # In place, so that the workers and hooks of a test class stay attached.
-                while page := queue.store.list(""):
-                    queue.store.delete(each.key for each in page)
-        return queue
+            _used.add(queue.store)
+        return queue if queue.immediate else sandbox.queue or queue
 
 
 @contextmanager
 def one_test(queue: Queue | None = None) -> Iterator[None]:
     """Mark the duration of a pytest test, or of the queue that it asks for."""
+    if not _of_pytest:
+        _empty_stores()
     _of_pytest.append(evolve(_current() or Sandbox(), queue=queue))
     try:
         yield
@@ -109,8 +106,26 @@ def _current() -> Sandbox | None:
         return _of_pytest[-1]
     for frame in _main_stack():
         if _module(frame) == "unittest.case" and frame.f_code.co_name in ("run", "debug"):
-            return _of_unittest.setdefault(frame.f_locals["self"], Sandbox())
+            return _sandbox_of(frame.f_locals["self"])
     return None
+
+
+def _sandbox_of(test: Any) -> Sandbox:
+    """Return the sandbox of a unittest test, which begins when it first asks for a queue."""
+    with _lock:
+        if test not in _of_unittest:
+            _of_unittest[test] = Sandbox()
+            _empty_stores()
+            test.addCleanup(_empty_stores)  # the next test may drain before it asks
+        return _of_unittest[test]
+
+
+def _empty_stores() -> None:
+    """Empty them in place, so that the workers and hooks of a test class stay attached."""
+    with _lock:
+        for store in _used:
+            while page := store.list(""):
+                store.delete(each.key for each in page)
 
 
 def _main_stack() -> Iterator[FrameType]:
