@@ -7,15 +7,17 @@ from email.message import EmailMessage
 
 from flask import Flask, abort, current_app, flash, redirect, render_template, request, url_for
 
-from buquet import TaskNotFound
+from buquet import Limit, TaskNotFound
 from buquet.contrib.flask import Buquet
 
 buquet = Buquet()
 
+MAIL_SERVER = Limit("mail server", concurrency=2)  # across all workers
+
 # --- what the site leaves to its workers
 
 
-@buquet.task("welcome", max_retries=5)
+@buquet.task("welcome", max_retries=5, limit=MAIL_SERVER)
 def welcome(email):
     send_mail(email, "Welcome to the club", "Good to have you.")
 
@@ -39,7 +41,14 @@ def report(context):
 @buquet.periodic("0 3 * * *", timezone="Europe/Berlin", ttl="next")
 @buquet.task("nightly")
 def nightly():
-    send_mail("board@example.org", "The club", f"{len(members())} members today.")
+    tell_board.using(depends_on=report.submit()).submit()
+
+
+@buquet.task("tell_board", limit=MAIL_SERVER)
+def tell_board(context):
+    providers = context.dependencies[0].result()
+    text = "\n".join(f"{name}: {count}" for name, count in providers.items())
+    send_mail("board@example.org", "The club", text)
 
 
 # --- the site

@@ -18,7 +18,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.test import override_settings
 
-from buquet import ConfigurationError, InvalidPayload, Queue, Registry
+from buquet import ConfigurationError, InvalidPayload, Limit, Queue, Registry
 from buquet.client.schedule_sync import sync_schedules
 from buquet.contrib.django import functions, get_queue, submit_on_commit, tasks
 from buquet.contrib.django.compat import BaseTaskBackend, InvalidTask
@@ -51,7 +51,7 @@ def deploy(monkeypatch: pytest.MonkeyPatch) -> Deploy:
         monkeypatch.setitem(sys.modules, "jobs", module)
         monkeypatch.setattr(tasks, "schedules", {})
         monkeypatch.setattr(functions, "_renamed", {})
-        vars(module).update(task=task, tasks=tasks)
+        vars(module).update(task=task, tasks=tasks, Limit=Limit)
         exec(dedent(source), vars(module))
         return module
 
@@ -93,7 +93,7 @@ def test_a_schema_checks_the_arguments_by_name(deploy: Deploy) -> None:
         @task
         def resize(width): ...
     """)
-    jobs.resize.enqueue(80)
+    jobs.resize.using(depends_on=[]).enqueue(80)
 
     with pytest.raises(InvalidPayload, match="width"):
         jobs.resize.enqueue("wide")
@@ -145,6 +145,7 @@ def test_options_do_no_harm_under_a_backend_of_django(deploy: Deploy) -> None:
     [
         ("tasks.options(rat='1/s'); task", TypeError, "Did you mean 'rate'"),
         ("tasks.options(concurrency=0); task", InvalidTask, "at least 1"),
+        ("tasks.options(limit=Limit('a', rate='1/s', per='b')); task", InvalidTask, "per 'b'"),
         ("task; tasks.options(rate='1/s')", ConfigurationError, "above Django's @task"),
         ("tasks.options(); tasks.periodic('@daily'); task", ConfigurationError, "would miss"),
         ("tasks.periodic('@daily', arguments={'a': 1}); task", TypeError, "'a'"),
@@ -203,6 +204,40 @@ def test_typed_arguments_are_stored_on_commit_and_found(buquet_queue: Queue) -> 
     task_id = submit_on_commit(ship.prepare(key))
 
     assert assert_submitted(buquet_queue, ship, {"order": key}).id == task_id
+
+
+def test_workers_share_a_limit_for_each_value(deploy: Deploy, buquet_queue: Queue) -> None:
+    jobs = deploy("""
+        @tasks.options(limit=Limit("api", rate="1/h", per="shop"))
+        @task(takes_context=True)
+        def sync(context, shop="north"):
+            return shop
+    """)
+    for call in (jobs.sync.prepare(), jobs.sync.prepare("north"), jobs.sync.prepare(shop="south")):
+        submit_on_commit(call)
+        make_worker().drain()
+
+    assert sorted(each.output for each in buquet_queue.list("completed")) == ["north", "south"]
+
+
+@pytest.mark.parametrize("backend", [MEMORY, IMMEDIATE], ids=["drained", "immediate"])
+def test_a_function_waits_for_results_and_for_ids_from_before_the_commit(
+    deploy: Deploy, backend: dict[str, Any]
+) -> None:
+    jobs = deploy("""
+        @task(takes_context=True, priority=100)
+        def total(context):
+            return sum(each.output for each in context.dependencies)
+    """)
+    with override_settings(TASKS={"default": backend}):
+        with transaction.atomic():
+            steps = [add.enqueue(1, 2), submit_on_commit(add.prepare(3, 4))]
+            steps.append(submit_on_commit(jobs.total.using(depends_on=steps).prepare()))
+        last = jobs.total.using(depends_on=steps).enqueue()
+        if backend is MEMORY:
+            make_worker().drain()
+
+        assert jobs.total.get_result(last.id).return_value == 20
 
 
 # --- schedules

@@ -112,6 +112,7 @@ def test_the_workers_of_a_site_do_all_that_its_page_says(name: str, tmp_path: Pa
 
         queue.schedules.trigger("nightly")
         assert done("nightly").status == "completed"
+        assert done("tell_board").status == "completed"
 
     mails = [path.read_text() for path in (site / "mail").rglob("*") if path.is_file()]
     subjects = [re.findall("^Subject: (.*)$", mail, re.MULTILINE) for mail in mails]

@@ -14,6 +14,7 @@ from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
 
 from buquet.client.handler import TIMEOUT_SECONDS, Handler
+from buquet.client.limit import check_limit
 from buquet.client.submit import resolve
 from buquet.contrib.django.compat import (
     InvalidTask,
@@ -88,6 +89,9 @@ def make_handler(task: Task) -> Handler:
     defaults: Any = getattr(task.get_backend(), "defaults", {})
     own: Any = getattr(task, "options", {})
     options: dict[str, Any] = dict(resolve.merged(defaults, own))
+    for name in ("depends_on", "on_dependency_failure"):  # they belong to one call
+        options.pop(name, None)
+    check_limit(options.get("limit"), task.func)
     hopeless = options.get("give_up_on", ())
     options["give_up_on"] = (
         *(hopeless if isinstance(hopeless, tuple) else [hopeless]),

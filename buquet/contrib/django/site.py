@@ -259,6 +259,8 @@ def submit_on_commit(task: NewTask, *, using: str | None = None) -> str:
         )
     # The key decides the id, and no other task has it.
     options = resolve.merged(options, {"unique": uuid4().hex})
+    if "depends_on" in options:  # the caller may add to its list before the commit
+        options["depends_on"] = resolve.needs(options["depends_on"])
     if is_django:
         options.setdefault("idempotency_scope", input["task"])
     copy = payload.copy(item.input)

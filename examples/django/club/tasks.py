@@ -6,11 +6,14 @@ from datetime import timedelta
 from django.core.mail import send_mail
 from django.utils import timezone
 
+from buquet import Limit
 from buquet.contrib.django import tasks
 from club.models import Member
 
+MAIL_SERVER = Limit("mail server", concurrency=2)  # across all workers
 
-@tasks.task("welcome", max_retries=5)
+
+@tasks.task("welcome", max_retries=5, limit=MAIL_SERVER)
 def welcome(member_id):
     member = Member.objects.get(pk=member_id)
     send_mail("Welcome to the club", "Good to have you.", None, [member.email])
@@ -36,4 +39,11 @@ def report(context):
 @tasks.task("nightly")
 def nightly():
     new = Member.objects.filter(joined_at__gte=timezone.now() - timedelta(days=1)).count()
-    send_mail("New members", f"{new} since yesterday.", None, ["board@example.org"])
+    tell_board.using(depends_on=report.submit()).submit(new)
+
+
+@tasks.task("tell_board", limit=MAIL_SERVER)
+def tell_board(new, context):
+    providers = context.dependencies[0].result()
+    text = f"{new} since yesterday. The club uses {len(providers)} mail providers."
+    send_mail("New members", text, None, ["board@example.org"])
