@@ -9,6 +9,7 @@ from buquet.client.limit import Limit
 from buquet.client.prune import PruneReport
 from buquet.client.query.selection import Filters, MoreFilters, StatusName
 from buquet.client.query.stats import Stats
+from buquet.client.query.tally import Counts
 from buquet.client.queue import Queue, ReplayManyOptions, ResubmitManyOptions, connect
 from buquet.client.registry import Registry, TaskFunction
 from buquet.client.schedules.schedules import Periodic, PeriodicOptions, ScheduleOptions, Schedules
@@ -93,6 +94,7 @@ __all__ = [
     "Clock",
     "ConfigurationError",
     "Contention",
+    "Counts",
     "DamagedObject",
     "Deadline",
     "Ended",

@@ -41,6 +41,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
     "list": tasks.list_tasks,
     "history": tasks.history,
     "wait": tasks.wait,
+    "run-now": changes.run_now,
     "cancel": changes.cancel,
     "expire": changes.expire,
     "replay": changes.replay,

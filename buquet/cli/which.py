@@ -11,6 +11,7 @@ from attrs import frozen
 
 from buquet.cli.options import AnyTaskIds, Statuses
 from buquet.cli.parsers import parse_past, whole
+from buquet.client.change.actions import Action
 from buquet.client.query.selection import Filters
 from buquet.client.queue import Queue
 from buquet.core.durations import earlier
@@ -39,7 +40,10 @@ class Which:
     task_type: Annotated[
         str | None,
         typer.Option(
-            "--type", "-t", metavar="TYPE", help="Only tasks of this type; 'shop.*' is a pattern."
+            "--type",
+            "-t",
+            metavar="TYPE",
+            help="Only tasks of this type or Django function; 'shop.*' is a pattern.",
         ),
     ] = None
     since: Annotated[Any, _time("since this time; 2h means 2 hours ago")] = None
@@ -54,6 +58,9 @@ class Which:
     input: Annotated[str | None, _text("TEXT", "Only tasks whose input contains this string.")] = (
         None
     )
+    retrying: Annotated[
+        bool, typer.Option("--retrying", help="Only tasks that are pending after a failed attempt.")
+    ] = False
     limit: Annotated[
         int | None,
         typer.Option(
@@ -73,7 +80,7 @@ class Which:
     def has_filters(self) -> bool:
         """Whether there are any filters. A limit is none."""
         given = (self.task_type, self.since, self.until, self.worker, self.error, self.input)
-        return bool(self.statuses) or any(each is not None for each in given)
+        return bool(self.statuses) or self.retrying or any(each is not None for each in given)
 
     @property
     def only_type(self) -> str | None:
@@ -96,17 +103,19 @@ class Which:
             "worker": self.worker,
             "error": self.error,
             "input": self.input,
+            "retrying": self.retrying or None,
         }
 
-    def find(self, queue: Queue, default: Collection[TaskStatus]) -> list[str]:
-        """Return the ids of the tasks that fit the filters.
+    def find(self, queue: Queue, action: Action) -> list[str]:
+        """Return the ids of the tasks that fit the filters, and an action.
 
         Raises:
             InvalidOptions: if no filter is given.
         """
         if not self.has_filters:
             raise InvalidOptions("Specify the tasks: pass their ids, or filters such as --status.")
-        filters = self.filters(queue.now(), default) | {"limit": self.limit}
+        filters = self.filters(queue.now(), action.default_statuses) | {"limit": self.limit}
+        filters["due_after"] = queue.now() if action.is_for_later else None
         return [task.id for task in queue.list(**filters)]
 
 

@@ -9,6 +9,7 @@ import threading
 from collections import Counter as Count
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
+from functools import cache
 
 from prometheus_client import Counter, Gauge, Histogram, Metric
 from prometheus_client.metrics import MetricWrapperBase
@@ -93,6 +94,18 @@ _DURATION = _Histogram(
     ["task_type"],
     buckets=_DURATION_BUCKETS,
 )
+# Metrics of their own, since another label would split the series of a type.
+_FUNCTION_EVENTS = _Counter(
+    "buquet_function_events",
+    "What happened to the tasks of each Django function.",
+    ["task_type", "function", "event"],
+)
+_FUNCTION_DURATION = _Histogram(
+    "buquet_function_duration_seconds",
+    "Time from claim to end of the attempt that ended the task, for each Django function.",
+    ["task_type", "function"],
+    buckets=_DURATION_BUCKETS,
+)
 _REQUESTS = _Counter("buquet_store_requests", "Requests sent to the store.", ["operation"])
 
 
@@ -124,14 +137,25 @@ def observe_commit(commit: Commit) -> None:
 
 def _count(task: Task, revision: Revision) -> None:
     counter = _BY_EVENT.get(revision.event)
+    name = task.name
     if counter is not None:
         counter.labels(task.task_type).inc()
+        if name != task.task_type:
+            _events_of(task.task_type, name)[revision.event].inc()
     if revision.event == "created" and task.expires_at is not None:
         ttl = max(task.expires_at - task.available_at, timedelta(0))
         _TTL.labels(task.task_type).observe(ttl.total_seconds())
     if revision.event in ("completed", "failed") and task.started_at is not None:
         seconds = (revision.at - task.started_at).total_seconds()
         _DURATION.labels(task.task_type).observe(seconds)
+        if name != task.task_type:
+            _FUNCTION_DURATION.labels(task.task_type, name).observe(seconds)
+
+
+@cache
+def _events_of(task_type: str, function: str) -> Mapping[str, Counter]:
+    """Start all counters of a function at 0, so that its first failure shows as an increase."""
+    return {event: _FUNCTION_EVENTS.labels(task_type, function, event) for event in _BY_EVENT}
 
 
 def count_lost_race(batch: Batch) -> None:

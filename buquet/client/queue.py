@@ -22,7 +22,7 @@ from buquet.client.hooks import Hook, Hooks, register, register_middleware
 from buquet.client.immediate import Immediate
 from buquet.client.intake import Intake, NewTask, Submission
 from buquet.client.prune import ALL_ENDED, Pruner, PruneReport
-from buquet.client.query import listing, selection, stats, waiting
+from buquet.client.query import selection, stats, waiting
 from buquet.client.query.inspector import Inspector
 from buquet.client.query.selection import Filters, MoreFilters, Selection, StatusName
 from buquet.client.query.stats import Stats
@@ -305,22 +305,21 @@ class Queue:
     ) -> Iterator[Task]:
         """Iterate over tasks, last changed first, reading them on demand.
 
-        Failed, cancelled and expired tasks are ordered by when they ended, and only their batches
-        are read. Pending and running tasks cost a read per unfinished batch. Completed and archived
-        ones cost a read for every batch in the queue, and are ordered by when their batch last
-        changed. If you ask for several statuses, unfinished tasks come first.
+        It is always complete, but on S3 the order is approximate: see docs/operations.md.
+        If you ask for unfinished tasks and for failed, cancelled or expired ones, the unfinished
+        come first.
 
         Args:
             status: only tasks with this status, or one of these.
-            task_type: only tasks of this type, or of types that match a pattern such as `shop.*`.
+            task_type: only tasks whose type or name is this, or matches a pattern such as `shop.*`.
             limit: how many tasks at most.
-            **filters: `since`, `until`, `worker`, `error`, `input`: see `Filters`.
+            **filters: see `Filters`.
 
         Raises:
             InvalidOptions: if a status does not exist, or a filter is not valid.
         """
         given: Filters = {"status": status, "task_type": task_type, "limit": limit, **filters}
-        return listing.last_changed_first(self.ledger, Selection.of(given))
+        return iter(self.inspector.tasks(Selection.of(given)))
 
     def stats(self) -> Stats:
         """Count unfinished tasks, and the failed, expired and cancelled ones of the last day."""
@@ -331,6 +330,7 @@ class Queue:
         """Keep workers from starting tasks of a type, or of any type, until `resume`.
 
         They notice at their next heartbeat. Running tasks continue, and deadlines still apply.
+        To pause one function of a Django queue, pass its dotted path.
 
         Raises:
             InvalidOptions: if it is no task type.
@@ -475,6 +475,15 @@ class Queue:
             CannotExpire: if it is not pending.
         """
         return self._change(task_id, "expire", by)
+
+    def run_now(self, task_id: str, *, by: str | None = None) -> Task:
+        """Make a task that is scheduled or waits for a retry due now. Its deadline stays.
+
+        Raises:
+            TaskNotFound: if there is none with this id.
+            CannotRunNow: if it is not pending.
+        """
+        return self._change(task_id, "run_now", by)
 
     def replay(
         self,
@@ -654,7 +663,7 @@ class Queue:
         """Apply an action, given by its name, to many tasks, with one write per batch.
 
         Args:
-            action: `cancel`, `expire`, `replay`, `resubmit` or `archive`.
+            action: `run_now`, `cancel`, `expire`, `replay`, `resubmit` or `archive`.
             task_ids: which.
             dry_run: change nothing, and report what would happen.
             by: who changes them, for their histories.
@@ -725,7 +734,7 @@ class Queue:
         if task_ids is not None:
             return update.normalized(task_ids)
         wanted = Selection.of(cast(Filters, filters), default=ACTIONS[action].default_statuses)
-        return [task.id for task in listing.last_changed_first(self.ledger, wanted)]
+        return [task.id for task in self.inspector.tasks(wanted)]
 
     def _change(self, task_id: str, name: str, by: str | None, /, **options: Any) -> Task:
         action = action_named(name, options)

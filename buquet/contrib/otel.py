@@ -74,6 +74,7 @@ def _run(context: TaskContext) -> Iterator[None]:
             "messaging.message.id": task.id,
             "messaging.client.id": task.worker_id or "",
             "buquet.attempt": context.attempt,
+            **({"buquet.function": task.name} if task.name != task.task_type else {}),
         },
         links=[Link(origin)] if origin.is_valid else [],
         record_exception=False,

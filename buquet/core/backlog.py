@@ -8,8 +8,8 @@ from datetime import datetime, timedelta
 from attrs import define
 
 from buquet.core.index import held_until
-from buquet.core.keys import Entry, start_of
-from buquet.core.model import Batch, TaskStatus
+from buquet.core.keys import Entry, is_named, start_of
+from buquet.core.model import Batch, Task, TaskStatus
 
 NEAR = timedelta(minutes=5)
 """A deadline is near when it is no further away than this."""
@@ -23,13 +23,47 @@ class Backlog:
     ready: int = 0
     """Due now."""
     scheduled: int = 0
-    """Scheduled for later."""
+    """Scheduled for later, including those that wait for a retry or for other tasks."""
     near_expiration: int = 0
     """With a deadline within the next five minutes; in an estimate, all of a batch with one."""
     oldest_due_at: datetime | None = None
     """When the oldest of the ready ones was due."""
     running: int = 0
     """Running, or claimed. The keys of entries do not tell."""
+    retrying: int = 0
+    """Those of the scheduled ones that wait after a failed attempt."""
+
+    @property
+    def pending(self) -> int:
+        """How many are ready or scheduled."""
+        return self.ready + self.scheduled
+
+    @property
+    def postponed(self) -> int:
+        """How many are scheduled, and not retrying."""
+        return self.scheduled - self.retrying
+
+    def add(
+        self, number: int, due_at: datetime, now: datetime, *, is_near: bool, is_retry: bool
+    ) -> None:
+        """Add waiting tasks that are alike."""
+        self.near_expiration += number * is_near
+        if due_at > now:
+            self.scheduled += number
+            self.retrying += number * is_retry
+        elif number:
+            self.ready += number
+            self._note_due(due_at)
+
+    def merge(self, other: Backlog) -> None:
+        """Add the tasks of another backlog."""
+        self.ready += other.ready
+        self.scheduled += other.scheduled
+        self.retrying += other.retrying
+        self.near_expiration += other.near_expiration
+        self.running += other.running
+        if other.oldest_due_at:
+            self._note_due(other.oldest_due_at)
 
     def count(self, entry: Entry, now: datetime, *, not_pending: int = 0) -> None:
         """Add the tasks of one entry: an estimate.
@@ -37,14 +71,16 @@ class Backlog:
         An entry counts the tasks that were unfinished when it was written. Some may have ended
         since, or be running; `not_pending` says of how many that is known.
         """
-        number = max(entry.count - not_pending, 0)
-        if entry.due > now.timestamp():
-            self.scheduled += number
-        elif number:
-            self.ready += number
-            self._note_due(start_of(entry.minute, entry.micros))
-        if entry.has_expired_at(now + NEAR) and not entry.has_expired_at(now):
-            self.near_expiration += number
+        if entry.is_waiting:
+            self.scheduled += entry.count
+            return
+        self.add(
+            max(entry.count - not_pending, 0),
+            start_of(entry.minute, entry.micros),
+            now,
+            is_near=entry.has_expired_at(now + NEAR) and not entry.has_expired_at(now),
+            is_retry=is_likely_retry(entry),
+        )
 
     def count_batch(self, batch: Batch, now: datetime, leases: Mapping[str, datetime]) -> None:
         """Add the tasks of a batch, exactly.
@@ -63,15 +99,22 @@ class Backlog:
             if is_claimed and due_at > now:
                 self.running += 1
             elif not task.is_expired_at(now):
-                self.near_expiration += task.is_expired_at(now + NEAR)
-                if due_at > now:
-                    self.scheduled += 1
-                else:
-                    self.ready += 1
-                    self._note_due(due_at)
+                is_near = task.is_expired_at(now + NEAR)
+                self.add(1, due_at, now, is_near=is_near, is_retry=is_retrying(task))
 
     def _note_due(self, due_at: datetime) -> None:
         self.oldest_due_at = min(self.oldest_due_at or due_at, due_at)
+
+
+def is_retrying(task: Task) -> bool:
+    """Return whether a task is pending after a failed attempt."""
+    return task.status is TaskStatus.PENDING and task.retry_count > 0
+
+
+def is_likely_retry(entry: Entry) -> bool:
+    """Guess whether an entry that is not due yet waits for a retry: that is why most have moved."""
+    first_generation = 1 if is_named(entry.batch_id) else 0
+    return entry.generation > first_generation and not entry.is_waiting
 
 
 def backlog_of(found: dict[str, Backlog], task_type: str) -> Backlog:

@@ -573,6 +573,8 @@ class WorkerRecord:
     """How many tasks it has completed, failed, …"""
     ended: tuple[Ended, ...] = ()
     """How many tasks ended in each minute of the last hour, without empty minutes."""
+    recent: Mapping[str, Any] = field(factory=dict, repr=False)
+    """The batches of the last tasks that it ended, each with the time in epoch seconds."""
     version: str = "0.1.0"
     """The version of buquet that it runs. 0.1.0 did not report it."""
     limits: tuple[str, ...] = field(default=(), repr=False)

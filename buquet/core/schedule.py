@@ -21,7 +21,7 @@ from cronsim import CronSim
 from buquet.core import keys
 from buquet.core.cron import parse_cron, zone
 from buquet.core.durations import format_duration
-from buquet.core.model import RetryPolicy, rfc3339
+from buquet.core.model import RetryPolicy, function_of, rfc3339
 from buquet.errors import InvalidOptions
 
 MOST_CAUGHT_UP = 100
@@ -162,6 +162,16 @@ class Schedule:
             return f"every {format_duration(timedelta(seconds=self.every_seconds))}"
         return f"{self.cron}{'' if self.timezone == 'UTC' else f' {self.timezone}'}"
 
+    @property
+    def zoned_rhythm(self) -> str:
+        """The same, with the time zone of a cron line even if it is UTC."""
+        return f"{self.cron} {self.timezone}" if self.cron else self.rhythm
+
+    @property
+    def task_name(self) -> str:
+        """The `Task.name` of its runs."""
+        return function_of(self.task_type, self.input) or self.task_type
+
     def next_run(self, now: datetime) -> datetime | None:
         """Return when it runs next; None if it is disabled or over."""
         return next(self.after(now), None) if self.is_enabled else None
@@ -184,7 +194,7 @@ class Schedule:
         start = max(moment, self.starts_at - timedelta(microseconds=1))
         yield from dropwhile(lambda due: due <= start, self._cron(start, reverse=False))
 
-    def _back_from(self, moment: datetime) -> Iterator[datetime]:
+    def back_from(self, moment: datetime) -> Iterator[datetime]:
         """Return the times up to a moment at which it was due, the latest first."""
         if self.ends_at is not None:
             moment = min(moment, self.ends_at - timedelta(microseconds=1))
@@ -219,7 +229,7 @@ class Schedule:
         """
         if not self.is_enabled:
             return []
-        missed = takewhile(lambda due: due > self.planned_until, self._back_from(now))
+        missed = takewhile(lambda due: due > self.planned_until, self.back_from(now))
         coming = takewhile(lambda due: due <= until, self.after(max(now, self.planned_until)))
         return [*reversed(list(islice(missed, _CAUGHT_UP[self.catch_up]))), *coming]
 
@@ -229,7 +239,7 @@ class Schedule:
         if not (self.is_enabled and most):
             return []
         missed = evolve(old, catch_up=CatchUp.ALL).to_plan(now, now)
-        return [due for due in missed if next(self._back_from(due), None) == due][-most:]
+        return [due for due in missed if next(self.back_from(due), None) == due][-most:]
 
     def is_misplanned(self, now: datetime, until: datetime) -> bool:
         """Return whether a clock that was ahead has planned it, for somebody who plans `until`."""
@@ -237,7 +247,7 @@ class Schedule:
 
     def planned_last(self) -> Iterator[datetime]:
         """Return the runs up to the last that has been planned, the latest first."""
-        return self._back_from(self.planned_until)
+        return self.back_from(self.planned_until)
 
     def deadline(self, due: datetime) -> datetime | None:
         """Return the deadline of the run that is due at a time; None if it has none."""

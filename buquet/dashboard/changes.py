@@ -17,9 +17,8 @@ from buquet.core.durations import parse_duration
 from buquet.core.model import Task, TaskStatus, rfc3339
 from buquet.dashboard import filters
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.metered import Search
 from buquet.dashboard.page import Page, Redirect
-from buquet.dashboard.parts import View, button, facts, hidden, short
+from buquet.dashboard.parts import View, button, facts, hidden, label_of, short
 from buquet.errors import BuquetError, InvalidOptions, StoreError
 
 AT_A_TIME = 250
@@ -34,6 +33,8 @@ MOST_REQUESTS = 300
 
 CLOCKS_AGREE = timedelta(seconds=1)
 """How far the time of a change may be ahead of the time here."""
+
+ARCHIVES = "The originals are archived, which removes them from this list."
 
 NONE = texts.count(0, "task")
 
@@ -64,19 +65,24 @@ def confirmation(view: View) -> Page:
     """
     wanted = _Wanted.of(view, view.request.query)
     number = texts.count(len(wanted.ids), "task") if wanted.ids else _count(view, wanted)
-    label = wanted.name.capitalize()
+    verb, _, adverb = label_of(wanted.name).partition(" ")
+    label = f"{verb} {number} {adverb}".strip()
     back = tag.a("Back", href=view.link("tasks", **wanted.chosen))
     if number == NONE:
-        return Page(title=f"No tasks to {wanted.name}", body=markup(wanted.told(), tag.p(back)))
+        return Page(
+            title=f"No tasks to {label_of(wanted.name).lower()}",
+            body=markup(wanted.told(), tag.p(back)),
+        )
     return Page(
-        title=f"{label} {number}?",
+        title=f"{label}?",
         body=markup(
             tag.p(wanted.action.meaning),
+            tag.p(ARCHIVES) if wanted.archives else None,
             wanted.told(),
             view.form(
                 wanted.tasks(),
                 deadline_field() if wanted.action.has_deadline else None,
-                button(f"{label} {number}", name="do", value=wanted.name, class_="sure"),
+                button(label, name="do", value=wanted.name, class_="sure"),
                 back,
                 to="change",
             ),
@@ -107,20 +113,26 @@ class _Wanted:
         asked_at = filters.time(form.get("asked_at", [""])[0], now) or now
         ttl = form.get("ttl", [""])[0].strip()
         is_all = form.get("which") == ["all"]
-        span = parse_duration(ttl) if ttl else None
+        span = parse_duration(ttl) if ttl.lower() not in ("", "none") else None
         ids = None if is_all else tuple(dict.fromkeys(form.get("id", ())))
         if ids == ():
             raise InvalidOptions("No tasks are selected. Go back, and select some.")
         selection = filters.selection(view.request, chosen, asked_at, action.default_statuses)
+        if action.is_for_later:
+            selection = evolve(selection, due_after=now)
         # What changes while people think is not what they were asked about.
         latest = min(asked_at, now) + CLOCKS_AGREE
         until = min(selection.until or latest, latest)
         return cls(name, action, span, ids, chosen, asked_at, evolve(selection, until=until))
 
+    @property
+    def archives(self) -> bool:
+        """Whether it archives what it copies, so that it goes on with the others if repeated."""
+        return self.action.makes_copies and self.ids is None
+
     def apply(self, view: View, ids: Sequence[str]) -> ChangeReport:
         """Change these tasks."""
-        # Archived, so that the same change, made again, goes on with the others.
-        offered: dict[str, Any] = {"ttl": self.ttl, "archive": self.ids is None}
+        offered: dict[str, Any] = {"ttl": self.ttl, "archive": self.archives}
         options = {name: value for name, value in offered.items() if name in self.action.options}
         return view.queue.change_many(self.name, ids, by=view.request.viewer.name, **options)
 
@@ -151,13 +163,13 @@ def _change_one(view: View, wanted: _Wanted) -> Redirect:
 def deadline_field() -> Markup:
     """Return the field for a new deadline."""
     return tag.label(
-        "New deadline", tag.input(name="ttl", placeholder="none, or 1h", autocomplete="off")
+        "New deadline", tag.input(name="ttl", placeholder="e.g. 1h", autocomplete="off")
     )
 
 
 def _count(view: View, wanted: _Wanted) -> str:
     """Say how many tasks match, as far as that can be found out in a moment."""
-    search = Search(view.queue, wanted.selection, MOST_REQUESTS)
+    search = view.queue.inspector.tasks(wanted.selection, MOST_REQUESTS)
     number = sum(1 for _ in islice(search, MOST_COUNTED))
     is_all = number < MOST_COUNTED and not search.is_cut
     return texts.count(number, "task") if is_all else f"{number:,} tasks or more"

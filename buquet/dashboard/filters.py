@@ -12,10 +12,14 @@ from buquet.client.query.selection import Filters, Selection
 from buquet.core.durations import earlier
 from buquet.core.model import Task, TaskStatus
 from buquet.core.times import parse_past
-from buquet.dashboard.page import Request, type_of
+from buquet.dashboard.page import Request, own_name
+from buquet.errors import InvalidOptions
 
-NAMES = ("status", "type", "input", "error", "worker", "since", "until")
+NAMES = ("status", "type", "input", "error", "worker", "since", "until", "waiting")
 """What tasks are chosen by, as it is named in a URL."""
+
+WAITING = ("scheduled", "retrying")
+"""The kinds of pending tasks that have a list of their own."""
 
 
 def given(values: Mapping[str, Sequence[str]]) -> dict[str, str]:
@@ -56,7 +60,7 @@ def selection(
     """
     name = chosen.get("type")
     found = Selection.of(_as_filters(chosen, now), default=default)
-    if name is None or request.name_of is type_of:
+    if name is None or request.name_of is own_name:
         return found
     # The index knows only types, so it can't leave out those with other names.
     given = {each: getattr(found, each) for each in fields_dict(Selection)}
@@ -65,12 +69,17 @@ def selection(
 
 
 def _as_filters(chosen: Mapping[str, str], now: datetime) -> Filters:
+    waiting = chosen.get("waiting")
+    if waiting not in (None, *WAITING):
+        raise InvalidOptions(f"waiting must be {' or '.join(WAITING)}, not {waiting!r}.")
     return {
         "status": chosen.get("status"),
         "task_type": chosen.get("type"),
         "input": chosen.get("input"),
         "error": chosen.get("error"),
         "worker": chosen.get("worker"),
+        "retrying": waiting == "retrying" if waiting else None,
+        "due_after": now if waiting == "scheduled" else None,
         "since": time(chosen.get("since"), now),
         "until": time(chosen.get("until"), now),
     }

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
+from buquet.client.query.tally import Counts
 from buquet.core import texts
 from buquet.core.backlog import Backlog
 from buquet.core.model import EVERYTHING, TaskStatus, WorkerRecord
@@ -14,23 +16,22 @@ from buquet.dashboard.chart import chart
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.order import Order
 from buquet.dashboard.page import Page
-from buquet.dashboard.parts import View, ago, bar, button, hidden, number, short, table
-from buquet.dashboard.snapshot import LOOK_EVERY, MOST_ENDED, Snapshot
+from buquet.dashboard.parts import View, ago, bar, button, hidden, short, table, wrappable
+from buquet.dashboard.snapshot import LOOK_EVERY, Snapshot
 from buquet.dashboard.summary import summary
 
 MOST_TASKS = 20
 """How many running tasks of a worker are shown."""
 
-ESTIMATE = (
-    "Ready and scheduled are estimates, because the backlog is large: tasks that have just "
-    "started or ended may still count."
-)
+ESTIMATE = "~ marks estimates: there are too many tasks to read them all."
+CUT = "+ means that there may be more, also of other types. The command buquet stats counts all."
 
 LATELY = "Failed, expired and cancelled: in the last day."
 
 UNFINISHED = {
     "Ready": "ready",
-    "Scheduled": "scheduled",
+    "Scheduled": "postponed",
+    "Retrying": "retrying",
     "Deadline near": "near_expiration",
     "Oldest": "oldest_due_at",
     "Running": "running",
@@ -58,8 +59,11 @@ def overview(view: View) -> Page:
             summary(view, found),
             chart(found.ended),
             _types(view, found),
-            tag.p(ESTIMATE, class_="note") if found.stats.is_estimate else None,
-            None if is_paused else _pause_all(view),
+            tag.p(ESTIMATE, class_="note")
+            if found.stats.is_estimate or found.stats.sampled
+            else None,
+            tag.p(CUT, class_="note") if found.stats.cut else None,
+            None if is_paused else _pause_many(view, found),
             tag.h2("Workers"),
             _workers(view, found),
         ),
@@ -67,8 +71,19 @@ def overview(view: View) -> Page:
     )
 
 
-def _pause_all(view: View) -> Markup | None:
-    return view.form(hidden("do", "pause"), button("Pause all"), to="pause")
+def _pause_many(view: View, found: Snapshot) -> Markup | None:
+    """Offer to pause everything, or a Django queue, which has only rows for its functions."""
+    counted = found.stats.by_name
+    queues = {each.task_type for each in counted} - {each.name for each in counted}
+    return view.form(
+        hidden("do", "pause"),
+        button("Pause all"),
+        [
+            button(f"Pause {name}", name="type", value=name)
+            for name in sorted(queues.difference(found.stats.paused))
+        ],
+        to="pause",
+    )
 
 
 def _resume_all(view: View) -> Markup:
@@ -77,15 +92,14 @@ def _resume_all(view: View) -> Markup:
 
 
 def _types(view: View, found: Snapshot) -> Markup:
-    stats = found.stats
-    types = {name for status in ENDED.values() for name in stats.ended.get(status, {})}
-    types |= stats.unfinished.keys() | set(stats.paused) - {EVERYTHING}
-    order = Order(
-        view.request, _values(found), default="Type", largest_first={*COLUMNS} - {"Oldest"}
-    )
+    counted = found.stats.by_name
+    # A pause needs a row to be resumed from, even if no task has its name.
+    others = set(found.stats.paused) - {EVERYTHING, *(each.name for each in counted)}
+    types = [*counted, *(Counts(name, name, Backlog(name)) for name in others)]
+    order = Order(view.request, _values(), default="Type", largest_first={*COLUMNS} - {"Oldest"})
     shown = table(
         ("Type", *COLUMNS, ""),
-        [tuple(_row(view, found, name)) for name in order.first(sorted(types), len(types))],
+        [tuple(_row(view, found, each)) for each in order.first(types, len(types))],
         empty="No tasks are waiting, and none failed, expired or were cancelled in the last day.",
         label="Tasks by type",
         numbers=COLUMNS,
@@ -94,44 +108,46 @@ def _types(view: View, found: Snapshot) -> Markup:
     return markup(shown, tag.p(LATELY, class_="note") if types else None)
 
 
-def _values(found: Snapshot) -> Mapping[str, Callable[[str], Any]]:
-    """Return what the columns say of a type, to sort by."""
+def _values() -> Mapping[str, Callable[[Counts], Any]]:
+    """Return what the columns say of a row, to sort by."""
 
-    def waiting(name: str, task_type: str) -> Any:
-        return getattr(found.stats.unfinished.get(task_type), name, None) or None
+    def waiting(name: str, counts: Counts) -> Any:
+        return getattr(counts.unfinished, name) or None
 
-    def ended(status: TaskStatus, task_type: str) -> int | None:
-        return found.stats.ended.get(status, {}).get(task_type)
+    def ended(status: TaskStatus, counts: Counts) -> int | None:
+        return counts.ended.get(status)
 
     return (
-        {"Type": str}
+        {"Type": attrgetter("name")}
         | {column: partial(waiting, name) for column, name in UNFINISHED.items()}
         | {column: partial(ended, status) for column, status in ENDED.items()}
     )
 
 
-def _row(view: View, found: Snapshot, task_type: str) -> Iterator[object]:
-    unfinished = found.stats.unfinished.get(task_type, Backlog(task_type))
-    is_paused = task_type in found.stats.paused
+def _row(view: View, found: Snapshot, counts: Counts) -> Iterator[object]:
+    name, unfinished, stats = counts.name, counts.unfinished, found.stats
 
-    def tasks(status: TaskStatus) -> str:
-        return view.link("tasks", type=task_type, status=status)
+    def tasks(number: int, status: TaskStatus = TaskStatus.PENDING, **query: str) -> Markup | None:
+        link = view.link("tasks", type=name, status=status, **query)
+        return tag.a(stats.marked(number, status), href=link) if number else None
 
-    yield markup(
-        tag.a(task_type, href=view.link("tasks", type=task_type)),
+    is_paused = name in stats.paused or counts.task_type in stats.paused
+    is_unserved = unfinished.pending and stats.workers and counts.task_type in stats.unserved
+    yield tag.div(
+        tag.a(wrappable(name), href=view.link("tasks", type=name)),
         tag.span("paused", class_="badge paused") if is_paused else None,
+        tag.span("no worker", class_="badge paused") if is_unserved else None,
+        tag.div(counts.task_type, class_="note") if name != counts.task_type else None,
     )
-    yield number(unfinished.ready, tasks(TaskStatus.PENDING))
-    yield number(unfinished.scheduled, tasks(TaskStatus.PENDING))
-    near = view.link("tasks", type=task_type, status=TaskStatus.PENDING, sort="Deadline")
-    yield number(unfinished.near_expiration, near)
+    yield tasks(unfinished.ready)
+    yield tasks(unfinished.postponed, waiting="scheduled")
+    yield tasks(unfinished.retrying, waiting="retrying")
+    yield tasks(unfinished.near_expiration, sort="Deadline")
     yield ago(unfinished.oldest_due_at, found.now)
-    yield number(unfinished.running, tasks(TaskStatus.RUNNING))
+    yield tasks(unfinished.running, TaskStatus.RUNNING)
     for status in ENDED.values():
-        ended = found.stats.ended.get(status, {})
-        is_cut = sum(ended.values()) >= MOST_ENDED
-        yield number(ended.get(task_type, 0), tasks(status), or_more=is_cut)
-    yield _pause(view, task_type, is_paused=is_paused)
+        yield tasks(counts.ended[status], status)
+    yield _pause(view, name, is_paused=name in stats.paused)
 
 
 def _pause(view: View, task_type: str, *, is_paused: bool) -> Markup | None:

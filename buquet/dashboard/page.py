@@ -31,9 +31,9 @@ class Viewer:
     """Whether they may change anything, or only look."""
 
 
-def type_of(task: Task) -> str:
-    """Return the type of a task: its name, unless it has another."""
-    return task.task_type
+def own_name(task: Task) -> str:
+    """Return the name of a task."""
+    return task.name
 
 
 @frozen(kw_only=True)
@@ -50,7 +50,7 @@ class Request:
     the pages has checked that the form is one of theirs."""
     form_fields: Markup = Markup("")
     """Goes into each form that changes something: what the frame needs to know it again."""
-    name_of: Callable[[Task], str] = type_of
+    name_of: Callable[[Task], str] = own_name
     """Gives the name under which people know a task."""
 
     def link(self, *parts: str, **query: str | None) -> str:

@@ -15,7 +15,7 @@ from buquet.dashboard.changes import Form, change, confirmation
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.overview import overview
 from buquet.dashboard.page import Page, Redirect, Request
-from buquet.dashboard.parts import View
+from buquet.dashboard.parts import View, wrappable
 from buquet.dashboard.queues import queues
 from buquet.dashboard.schedules import change_schedule, schedules
 from buquet.dashboard.snapshot import LOOK_EVERY, Latest
@@ -33,7 +33,7 @@ from buquet.errors import (
 
 logger = logging.getLogger(__name__)
 
-LOGGED = ("do", "id", "which", "status", "type", "name")
+LOGGED = ("do", "id", "which", "status", "type", "waiting", "name")
 """What of a form is logged. Texts to search for may be confidential, as inputs are."""
 
 _NAME = re.compile(r"[A-Za-z0-9._-]*[A-Za-z0-9_-][A-Za-z0-9._-]*")
@@ -119,7 +119,7 @@ class Pages:
 
 def _whole(page: Page, request: Request, navigation: Markup | None = None) -> Page:
     """Return a page with its heading, which also says whether it is refreshed."""
-    heading = tag.header(tag.h1(page.title, id="page"), _refreshed(page, request))
+    heading = tag.header(tag.h1(wrappable(page.title), id="page"), _refreshed(page, request))
     return evolve(page, body=markup(navigation, heading, page.body))
 
 

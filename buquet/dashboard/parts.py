@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any
@@ -16,6 +17,9 @@ from buquet.dashboard.markup import Markup, lines, markup, tag
 from buquet.dashboard.order import Order
 from buquet.dashboard.page import Request
 from buquet.dashboard.snapshot import Latest
+
+SHORT_NAME = 16
+"""A name of up to so many characters fits into any column."""
 
 LONGEST_TEXT = 20_000
 """How many characters of an input, an output or an error a page shows."""
@@ -89,12 +93,24 @@ def bar(progress: Progress) -> Markup:
     return markup(told, f" {done:.0%} {progress.text}")
 
 
-def number(value: int, link: str | None = None, *, or_more: bool = False) -> str:
+def number(value: int) -> str:
     """Return a number for a table, in which nothing is easier to read than many zeros."""
-    if not value:
-        return ""
-    text = f"{value:,}{'+' if or_more else ''}"
-    return tag.a(text, href=link) if link else text
+    return f"{value:,}" if value else ""
+
+
+def wrappable(name: str) -> Markup:
+    """Return a name that wraps between its words, rather than within one.
+
+    >>> wrappable("shop.tasks.send_confirmation")
+    'shop.<wbr>tasks.<wbr>send_<wbr>confirmation'
+    """
+    words = re.split(r"(?<=[._:])(?=[^._:])", name) if len(name) > SHORT_NAME else [name]
+    return Markup("<wbr>".join(map(markup, words)))
+
+
+def label_of(action: str) -> str:
+    """Return the label of an action's button."""
+    return action.replace("_", " ").capitalize()
 
 
 def block(text: str) -> Markup:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from buquet.core.model import TaskStatus
 from buquet.dashboard.markup import markup, tag
 from buquet.dashboard.page import Page
 from buquet.dashboard.parts import View, ago, number, table
@@ -33,12 +34,13 @@ def _row(view: View) -> tuple[object, ...]:
     except BuquetError as error:  # the others can be seen all the same
         return markup(link, tag.div(error, class_="error")), *[""] * len(COLUMNS)
     waiting = found.stats.unfinished.values()
+    ready, running = sum(each.ready for each in waiting), found.stats.running
     oldest = min((each.oldest_due_at for each in waiting if each.oldest_due_at), default=None)
     return (
         link,
-        number(sum(each.ready for each in waiting)),
+        found.stats.marked(ready, TaskStatus.PENDING) if ready else "",
         ago(oldest, found.now),
-        number(found.stats.running),
+        found.stats.marked(running, TaskStatus.RUNNING) if running else "",
         number(found.stats.workers),
         number(sum(each.completed for each in found.ended)),
         number(sum(each.failed for each in found.ended)),

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from datetime import datetime
+
+from buquet.core.schedule import Schedule
 from buquet.dashboard.changes import Form
 from buquet.dashboard.markup import Markup, tag
 from buquet.dashboard.page import Page, Redirect
-from buquet.dashboard.parts import View, ago, button, hidden, table
+from buquet.dashboard.parts import View, ago, badge, button, hidden, table, wrappable
 from buquet.errors import InvalidOptions
 
 
@@ -14,17 +17,25 @@ def schedules(view: View) -> Page:
     now = view.queue.now()
     rows = [
         (
-            each.name,
-            each.rhythm,
+            wrappable(each.name),
+            each.zoned_rhythm,
             ago(each.next_run(now), now) or ("over" if each.is_enabled else "disabled"),
-            tag.a(each.task_type, href=view.link("tasks", type=each.task_type)),
+            _last_run(view, each, now),
+            tag.a(wrappable(each.task_name), href=view.link("tasks", type=each.task_name)),
             _changes(view, each.name, is_enabled=each.is_enabled),
         )
         for each in view.queue.schedules
     ]
-    header = ("Name", "Runs", "Next", "Type", "")
+    header = ("Name", "Runs", "Next", "Last run", "Type", "")
     body = table(header, rows, empty="There are no schedules.", label="Schedules")
     return Page(title="Schedules", body=body)
+
+
+def _last_run(view: View, schedule: Schedule, now: datetime) -> Markup | None:
+    run = view.queue.inspector.last_run(schedule, now)
+    if run is None:
+        return None
+    return tag.a(badge(run.status), " ", ago(run.updated_at, now), href=view.link("tasks", run.id))
 
 
 def _changes(view: View, name: str, *, is_enabled: bool) -> Markup | None:

@@ -55,6 +55,12 @@ addEventListener("submit", (event) => {
   else sentAt = event.timeStamp;
 });
 
+// On a phone, the filters would push the tasks off the screen.
+
+if (matchMedia("(max-width: 45rem)").matches) {
+  document.querySelector(".buquet details")?.removeAttribute("open");
+}
+
 // A page of tasks can be selected as a whole.
 
 const boxes = [...document.querySelectorAll(".buquet td [name=id]")];

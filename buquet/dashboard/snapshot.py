@@ -5,16 +5,19 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable
 from datetime import datetime, timedelta
+from typing import cast
 
 from attrs import frozen
 
 from buquet.client.query import stats
+from buquet.client.query.metered import Metered
 from buquet.client.query.stats import Stats
 from buquet.client.queue import Queue
 from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.core.model import Ended, WorkerRecord
-from buquet.dashboard.metered import metered
 from buquet.errors import BuquetError
+from buquet.store import Store
+from buquet.store.base import SqlStore
 
 LOOK_EVERY = 10
 """Seconds from one look at a queue to the next, at least."""
@@ -24,9 +27,6 @@ REQUESTS_A_SECOND = 10
 
 MINUTES = 60
 """For how many minutes it is known how many tasks have ended."""
-
-MOST_ENDED = 100
-"""How many failed tasks, expired ones and cancelled ones are read to count them."""
 
 
 @frozen
@@ -88,10 +88,12 @@ class Latest:
         return found.now < moment <= self._queue.now()
 
     def _take(self) -> tuple[Snapshot | BuquetError, int]:
-        queue, store = metered(self._queue)
+        queue, store = self._queue, Metered(self._queue.store)
+        if not isinstance(queue.store, SqlStore):  # whose reads are free
+            queue = Queue(cast(Store, store))
         try:
             workers = queue.workers()
-            found = queue.inspector.stats(workers, most_ended=MOST_ENDED)
+            found = queue.inspector.stats(workers)
             now = queue.now()
             ended = stats.ended_lately(self._remembered(workers, now), now, minutes=MINUTES)
             return Snapshot(now, workers, ended, found), store.spent

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from buquet.client.query.stats import Stats
 from buquet.core import texts
 from buquet.core.model import TaskStatus
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.parts import View, ago
-from buquet.dashboard.snapshot import MOST_ENDED, Snapshot
+from buquet.dashboard.snapshot import Snapshot
 
 NOBODY = "Tasks are ready, but no worker is alive. Start one to run them."
 
@@ -19,7 +20,7 @@ def summary(view: View, found: Snapshot) -> Markup:
     oldest = min((each.oldest_due_at for each in waiting if each.oldest_due_at), default=None)
 
     def tile(name: str, value: int, note: object, status: TaskStatus, **query: str) -> Markup:
-        text = f"{value:,}{'+' if status in found.stats.ended and value >= MOST_ENDED else ''}"
+        text = found.stats.marked(value, status)
         return tag.div(
             tag.dt(name),
             tag.dd(
@@ -36,7 +37,7 @@ def summary(view: View, found: Snapshot) -> Markup:
     since = markup("oldest: ", ago(oldest, found.now)) if oldest else None
     by = f"on {texts.count(workers, 'worker')}"
     return markup(
-        tag.p(NOBODY, class_="warning") if ready and not workers else None,
+        _warning(found.stats),
         tag.dl(
             tile("Ready", ready, since, TaskStatus.PENDING),
             tile("Deadline near", near, "within 5 minutes", TaskStatus.PENDING, sort="Deadline"),
@@ -46,3 +47,10 @@ def summary(view: View, found: Snapshot) -> Markup:
             class_="tiles",
         ),
     )
+
+
+def _warning(stats: Stats) -> Markup | None:
+    if not stats.workers and any(each.ready for each in stats.unfinished.values()):
+        return tag.p(NOBODY, class_="warning")
+    text = f"No running worker has a handler for {', '.join(stats.unserved)}."
+    return tag.p(text, class_="warning") if stats.unserved else None

@@ -28,6 +28,7 @@ from buquet.dashboard.parts import (
     button,
     facts,
     hidden,
+    label_of,
     short,
     when,
 )
@@ -48,7 +49,7 @@ def task(view: View, task_id: str) -> Page:
     return Page(
         title=f"{view.request.name_of(found)} {short(found.id)}",
         body=markup(
-            _changes(view, found),
+            _changes(view, found, now),
             facts(_facts(view, found, now)),
             _error(found),
             tag.h2("Input"),
@@ -71,6 +72,7 @@ def _facts(view: View, found: Task, now: datetime) -> dict[str, object]:
     progress, worker = view.queue.inspector.progress(found), found.worker_id
     return {
         "Status": badge(found.status),
+        "Why it expired": found.expiry_reason or None,
         "Progress": bar(progress) if progress else None,
         "Type": tag.a(found.task_type, href=view.link("tasks", type=found.task_type)),
         "Id": tag.code(found.id),
@@ -101,14 +103,16 @@ def _payload(view: View, found: Task, name: str) -> Markup:
     return tag.p("This value is large. ", tag.a("Show it", href=view.request.again(whole="yes")))
 
 
-def _changes(view: View, found: Task) -> Markup | None:
+def _changes(view: View, found: Task, now: datetime) -> Markup | None:
     possible = {name: each for name, each in ACTIONS.items() if found.status in each.statuses}
+    if found.available_at <= now:
+        possible.pop("run_now", None)
     if not possible:
         return None
     return view.form(
         hidden("id", found.id),
         [
-            button(name.capitalize(), name="do", value=name, title=change.meaning)
+            button(label_of(name), name="do", value=name, title=change.meaning)
             for name, change in possible.items()
         ],
         deadline_field() if any(each.has_deadline for each in possible.values()) else None,

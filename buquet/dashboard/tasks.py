@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
+from functools import partial
 from http import HTTPStatus
 from itertools import islice
 from operator import attrgetter
@@ -12,7 +13,11 @@ from typing import Any
 from attrs import frozen
 
 from buquet.client.change.actions import ACTIONS
-from buquet.core import texts
+from buquet.client.query.ids import whole_id
+from buquet.client.query.listing import PAGE_REQUESTS
+from buquet.core import texts, timing
+from buquet.core.backlog import is_retrying
+from buquet.core.durations import format_duration
 from buquet.core.model import (
     Task,
     TaskStatus,
@@ -20,24 +25,36 @@ from buquet.core.model import (
 )
 from buquet.dashboard import filters
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.metered import Search
 from buquet.dashboard.order import Order
 from buquet.dashboard.page import Page, Redirect
-from buquet.dashboard.parts import View, ago, badge, button, hidden, short, table
+from buquet.dashboard.parts import (
+    View,
+    ago,
+    badge,
+    button,
+    hidden,
+    label_of,
+    short,
+    table,
+    wrappable,
+)
 from buquet.errors import InvalidOptions
 
 PER_PAGE = 50
 
 MOST_REQUESTS = 500
-"""How often the store is read for one page of the list."""
+"""How often the store is read for one page of a list that is filtered or sorted."""
+
+FURTHER = 10
+FURTHEST = 2
+"""By which factor "Search further" raises the requests, and how often."""
+
+SHORT_ID = 8
 
 MOST_SORTED = 10_000
 """How many tasks are sorted by a column: those that changed last."""
 
-SPENT = (
-    f"The search stopped after {MOST_REQUESTS:,} requests to the store. "
-    "Narrow the filters, by status or time, to find more."
-)
+REPORTED = "Tasks that ended since their worker's last heartbeat are not listed yet."
 ONLY_THE_LATEST = (
     f"Only the {MOST_SORTED:,} most recently changed tasks are sorted. "
     "Narrow the filters to sort others."
@@ -48,23 +65,25 @@ LONGEST_ERROR = 200
 """How many characters of an input, and of an error, a list shows."""
 
 _LABELS = {
-    "type": ("Type", "mail or shop.*"),
+    "type": ("Type", "shop.*"),
     "input": ("Input", "contains"),
     "error": ("Error", "contains"),
     "worker": ("Worker", "id prefix"),
-    "since": ("Changed since", "2h, or a time"),
-    "until": ("Changed before", "1d, or a time"),
-    "task": ("Id", "full id"),
+    "since": ("Changed since", "2h"),
+    "until": ("Changed before", "1d"),
+    "task": ("Id", "first digits"),
 }
 
 
 def tasks(view: View) -> Page | Redirect:
     """Return a page of the list of tasks; where an id is given, go to that task."""
     if task_id := view.request.query.get("task", [""])[0].strip():
-        return Redirect(view.link("tasks", task_id))
+        # The list shows the first task of a batch without its number.
+        typed = f"{task_id}…0000" if len(task_id) == SHORT_ID else task_id
+        return Redirect(view.link("tasks", whole_id(view.queue.inspector, typed)))
     chosen, order = filters.given(view.request.query), _order(view)
     try:
-        found = _find(view, chosen, order, _number(view))
+        found = _find(view, chosen, order, _number(view, "page", 1, 10_000))
     except InvalidOptions as error:  # it can be mended where it stands
         wrong = tag.p(error, class_="warning")
         body = markup(_statuses(view, chosen), _filters(view, chosen, ()), wrong)
@@ -74,7 +93,8 @@ def tasks(view: View) -> Page | Redirect:
         body=markup(
             _statuses(view, chosen),
             _filters(view, chosen, found.tasks),
-            _list(view, found.tasks, chosen, order),
+            found.note,
+            _list(view, found.tasks, chosen, order) if found.tasks or not found.note else None,
             _pages(view, found),
         ),
     )
@@ -82,14 +102,22 @@ def tasks(view: View) -> Page | Redirect:
 
 def _order(view: View) -> Order:
     """Return the order of the list; by default the tasks that changed last come first."""
+    now = view.queue.now()
     values: Mapping[str, Callable[[Task], Any]] = {
         "Status": attrgetter("status"),
         "Type": view.request.name_of,
         "Changed": attrgetter("updated_at"),
+        "Waited": partial(timing.waited, now=now),
+        "Ran": partial(timing.ran, now=now),
         "Attempt": attrgetter("attempt"),
         "Deadline": attrgetter("expires_at"),
     }
-    return Order(view.request, values, default="-Changed", largest_first={"Changed", "Attempt"})
+    return Order(
+        view.request,
+        values,
+        default="-Changed",
+        largest_first={"Changed", "Waited", "Ran", "Attempt"},
+    )
 
 
 @frozen
@@ -100,44 +128,62 @@ class ResultPage:
     number: int
     """Which page it is, from 1."""
     has_more: bool
-    cut: str | None
+    note: Markup | None
     """Why some tasks that match may be missing."""
 
 
-def _number(view: View) -> int:
-    text = view.request.query.get("page", ["1"])[0]
-    return min(max(int(text), 1), 10_000) if text.isdecimal() and len(text) < 9 else 1
+def _number(view: View, name: str, least: int, most: int) -> int:
+    text = view.request.query.get(name, [""])[0]
+    return min(max(int(text), least), most) if text.isdecimal() and len(text) < 9 else least
 
 
 def _find(view: View, chosen: Mapping[str, str], order: Order, number: int) -> ResultPage:
     wanted = filters.selection(view.request, chosen, view.queue.now())
-    search = Search(view.queue, wanted, MOST_REQUESTS)
+    further = _number(view, "further", 0, FURTHEST)
+    is_plain = chosen.keys() <= {"status", "waiting"} and order.chosen == order.default
+    requests = (PAGE_REQUESTS if is_plain and number == 1 else MOST_REQUESTS) * FURTHER**further
+    search = view.queue.inspector.tasks(wanted, requests)
     start = (number - 1) * PER_PAGE
     end = start + PER_PAGE + 1  # one more, to see whether there is another page
-    tasks, cut = iter(search), None
+    tasks, note = iter(search), None
     if order.chosen == order.default:
         found = list(islice(tasks, start, end))
     else:
         found = order.first(islice(tasks, MOST_SORTED), end)[start:]
-        cut = ONLY_THE_LATEST if next(tasks, None) else None
+        note = tag.p(ONLY_THE_LATEST, class_="warning") if next(tasks, None) else None
     if search.is_cut:
-        cut = SPENT
-    return ResultPage(found[:PER_PAGE], number, len(found) > PER_PAGE, cut)
+        note = _cut(view, search.examined, further, has_found=bool(found))
+    elif search.is_reported and found and not note:
+        note = tag.p(REPORTED, class_="note")
+    # A bucket gives the order only roughly.
+    return ResultPage(order.first(found[:PER_PAGE], PER_PAGE), number, len(found) > PER_PAGE, note)
+
+
+def _cut(view: View, examined: int, further: int, *, has_found: bool) -> Markup:
+    """Say that a search has stopped early, and how to go on."""
+    return tag.p(
+        "Only part of this queue was searched, so tasks may be missing, also newer ones. "
+        if has_found
+        else f"Nothing yet in the first {texts.count(examined, 'task')}. ",
+        tag.a("Search further", href=view.request.again(further=str(further + 1)))
+        if further < FURTHEST
+        else "Narrow the filters, or search everything with the command buquet list --all.",
+        class_="warning",
+    )
 
 
 def _statuses(view: View, chosen: Mapping[str, str]) -> Markup:
     """Return a link for each status, which keeps the other filters."""
-    return tag.nav(
-        (
-            tag.a(
-                status or "all",
-                href=view.request.again(status=status, page=None),
-                aria_current="true" if chosen.get("status", "") == status else None,
-            )
-            for status in ("", *TaskStatus)
-        ),
-        aria_label="Status",
-    )
+    current = chosen.get("waiting") or chosen.get("status", "all")
+
+    def link(status: str | None, waiting: str | None = None) -> Markup:
+        label = waiting or status or "all"
+        href = view.request.again(status=status, waiting=waiting, page=None, further=None)
+        return tag.a(label, href=href, aria_current="true" if label == current else None)
+
+    pending, *others = map(link, TaskStatus)
+    kinds = [link(TaskStatus.PENDING, each) for each in filters.WAITING]
+    return tag.nav(link(None), pending, kinds, others, aria_label="Status")
 
 
 def _filters(view: View, chosen: Mapping[str, str], found: Iterable[Task]) -> Markup:
@@ -154,9 +200,9 @@ def _filters(view: View, chosen: Mapping[str, str], found: Iterable[Task]) -> Ma
         )
         for name, (label, hint) in _LABELS.items()
     ]
-    kept = {"status": chosen.get("status"), "sort": view.request.query.get("sort", [""])[0]}
+    kept = {name: view.request.query.get(name, [""])[0] for name in ("status", "waiting", "sort")}
     types = sorted({view.request.name_of(task) for task in found})
-    return tag.form(
+    form = tag.form(
         [hidden(name, value) for name, value in kept.items() if value],
         fields,
         tag.datalist([tag.option(value=each) for each in types], id="types"),
@@ -167,6 +213,9 @@ def _filters(view: View, chosen: Mapping[str, str], found: Iterable[Task]) -> Ma
         class_="filters",
         role="search",
     )
+    active = ", ".join(f"{name} {chosen[name]}" for name in _LABELS if name in chosen)
+    # The script folds them on a phone.
+    return tag.details(tag.summary(f"Filters: {active}" if active else "Filters"), form, open=True)
 
 
 def _list(view: View, found: Sequence[Task], chosen: Mapping[str, str], order: Order) -> Markup:
@@ -175,17 +224,21 @@ def _list(view: View, found: Sequence[Task], chosen: Mapping[str, str], order: O
     rows = [
         (
             *([_checkbox(task, view.request.name_of(task))] if may_change else []),
-            badge(task.status),
-            tag.a(view.request.name_of(task), href=view.link("tasks", task.id)),
+            tag.span("retrying", class_="badge pending")
+            if is_retrying(task)
+            else badge(task.status),
+            tag.a(wrappable(view.request.name_of(task)), href=view.link("tasks", task.id)),
             tag.code(short(task.id)),
             ago(task.updated_at, now),
+            _span(timing.waited(task, now)),
+            _span(timing.ran(task, now)),
             f"{task.attempt} of {task.max_retries + 1}",
             ago(task.expires_at, now),
             _details(task, now),
         )
         for task in found
     ]
-    header = ("Status", "Type", "Id", "Changed", "Attempt", "Deadline", "Input")
+    header = ("Status", "Type", "Id", "Changed", "Waited", "Ran", "Attempt", "Deadline", "Input")
     shown = table(
         ("Select", *header) if may_change else header,
         rows,
@@ -196,6 +249,10 @@ def _list(view: View, found: Sequence[Task], chosen: Mapping[str, str], order: O
     if not (found and may_change):
         return shown
     return tag.form(shown, _changes(chosen), method="get", action=view.link("change"))
+
+
+def _span(span: timedelta | None) -> str | None:
+    return None if span is None else format_duration(span)
 
 
 def _checkbox(task: Task, name: str) -> Markup:
@@ -214,6 +271,7 @@ def _details(task: Task, now: datetime) -> Markup:
         if without_unread(task).input is not None
         else None,
         tag.div("due ", ago(task.available_at, now), class_="note") if is_early else None,
+        tag.div(f"expired: {task.expiry_reason}", class_="note") if task.expiry_reason else None,
         tag.div(task.last_error[:LONGEST_ERROR], class_="error") if task.last_error else None,
     )
 
@@ -225,7 +283,7 @@ def _changes(chosen: Mapping[str, str]) -> Markup:
         _choice("all", "all that match the filters"),
         [hidden(name, value) for name, value in chosen.items()],
         [
-            button(name.capitalize(), name="do", value=name, title=change.meaning)
+            button(label_of(name), name="do", value=name, title=change.meaning)
             for name, change in ACTIONS.items()
             if status is None or status in change.statuses
         ],
@@ -244,10 +302,9 @@ def _pages(view: View, found: ResultPage) -> Markup:
     def page(number: int, label: str) -> Markup:
         return tag.a(label, href=view.request.again(page=str(number)))
 
-    steps = tag.nav(
+    return tag.nav(
         page(found.number - 1, "← Newer") if found.number > 1 else None,
         tag.span(f"Page {found.number}") if found.number > 1 or found.has_more else None,
         page(found.number + 1, "Older →") if found.has_more else None,
         aria_label="Pages",
     )
-    return markup(tag.p(found.cut, class_="warning") if found.cut else None, steps)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
-from typing import Protocol
+from typing import Any, Protocol
 
 from attrs import field, frozen
 
@@ -147,6 +148,14 @@ class Store(Protocol):
     def close(self) -> None:
         """Flush, and close the connections. The store can still be used."""
         return
+
+
+class SqlStore(ABC):
+    """A store whose objects are rows of `buquet_objects`, so that lists and counts can use SQL."""
+
+    @abstractmethod
+    def select(self, query: str, **values: object) -> Sequence[Any]:
+        """Return the rows of a query, given the values of its named parameters."""
 
 
 def commit_in_steps(

@@ -71,7 +71,7 @@ class Events:
         self._heartbeat.counters.update(own)
         for task, revision in commit.revisions:
             if revision.by == self._worker_id or revision.event == "expired":
-                self._heartbeat.count_end(revision)  # including what its sweeper has expired
+                self._heartbeat.count_end(task, revision)  # including what its sweeper has expired
             if revision.by == self._worker_id:
                 self._queue.hooks.collect(self._hooks.after(revision.event), task)
                 if task.status.is_final and logger.isEnabledFor(logging.INFO):

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import logging
-from collections import Counter
+from collections import Counter, deque
 from datetime import datetime, timedelta
 from typing import Any
 
 from attrs import define, evolve, field
 
+from buquet.client.query.candidates import RECENT
 from buquet.clock import Event
 from buquet.core import lateness
-from buquet.core.keys import minute_of
+from buquet.core.keys import batch_id_of_task, minute_of
 from buquet.core.model import Control, Ended, Revision, Task, TaskStatus, WorkerRecord
 from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
@@ -49,6 +50,8 @@ class Heartbeat:
     """What the worker has done, by event. Each beat publishes it."""
     _ended: Counter[tuple[int, TaskStatus]] = field(factory=Counter, init=False)
     """How many tasks have ended, by minute and status."""
+    _recent: deque[tuple[str, datetime]] = field(factory=lambda: deque(maxlen=RECENT), init=False)
+    """The last tasks that have ended. No index leads to completed ones, so lists start here."""
     _etag: str | None = field(default=None, init=False)
     _has_lapsed: bool = field(default=False, init=False)
 
@@ -57,11 +60,12 @@ class Heartbeat:
         """The time between two beats."""
         return self._lease.span / BEATS_PER_LEASE
 
-    def count_end(self, revision: Revision) -> None:
+    def count_end(self, task: Task, revision: Revision) -> None:
         """Count a change of a task if it ends the task."""
         if revision.status in _ENDS:
             # Unlike +=, this misses none if another thread counts at the same time.
             self._ended.update(((minute_of(revision.at), revision.status),))
+            self._recent.append((task.id, revision.at))
 
     def _lately_ended(self, now: datetime) -> tuple[Ended, ...]:
         """Return how many tasks ended in the last hour, by minute, and forget older ones."""
@@ -93,6 +97,9 @@ class Heartbeat:
             held_back=self._registry.lately_held_back(now.timestamp()),
             counters=dict(self.counters),
             ended=self._lately_ended(now),
+            recent={
+                batch_id_of_task(each): int(at.timestamp()) for each, at in self._recent.copy()
+            },
         )
         self._etag = self._ledger.workers.write(self._record, self._etag)
         # With a margin, since the clocks of others may be a little ahead.

@@ -61,7 +61,7 @@ def test_tasks_are_shown_by_the_functions_that_they_call() -> None:
     browser = client("view_task")
 
     path = "tests.contrib.django_site.shop.tasks.add"
-    assert f">{path}</a>" in browser.get(f"{HOME}default/tasks").text
+    assert f">{path}</a>" in browser.get(f"{HOME}default/tasks").text.replace("<wbr>", "")
     page = browser.get(f"{HOME}default/tasks/{result.id}").text
     assert f"{path} {result.id[:8]}" in page
     assert "django:default" in page

@@ -30,8 +30,8 @@ def test_entries_are_counted_by_type_and_by_whether_they_are_due() -> None:
     )
 
     assert found == {
-        "a": Backlog("a", 5, 10, oldest_due_at=START - timedelta(minutes=5)),
-        "b": Backlog("b", scheduled=1),
+        "a": Backlog("a", 5, 10, oldest_due_at=START - timedelta(minutes=5), retrying=10),
+        "b": Backlog("b", scheduled=1, retrying=1),
     }
 
 

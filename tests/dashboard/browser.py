@@ -58,7 +58,7 @@ class Answer:
 
     def _read(self) -> _Reader:
         reader = _Reader()
-        reader.feed(self.html)
+        reader.feed(self.html.replace("<wbr>", ""))
         return reader
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from buquet import PermanentError, Queue, StoreUnavailable, Worker
 from buquet.dashboard import Dashboard
-from buquet.dashboard.snapshot import LOOK_EVERY, MOST_ENDED
+from buquet.dashboard.snapshot import LOOK_EVERY
 from buquet.dashboard.tasks import MOST_REQUESTS
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
@@ -80,7 +80,7 @@ def test_a_look_that_costs_much_is_not_taken_again_soon(
     assert not spent(store)
 
 
-def test_of_many_failures_only_the_newest_are_read(
+def test_of_many_failures_only_a_sample_is_read(
     browser: Browser, queue: Queue, store: FaultyStore
 ) -> None:
     worker = Worker(queue, check=False)
@@ -89,13 +89,13 @@ def test_of_many_failures_only_the_newest_are_read(
     def mail(_: object) -> None:
         raise PermanentError("no")
 
-    for _ in range(MOST_ENDED + 50):
+    for _ in range(200):
         queue.submit("mail")
     worker.drain()
     spent(store)
 
-    assert f"{MOST_ENDED}+" in browser.open("/queue").text
-    assert spent(store)["get"] < MOST_ENDED + 60  # they are read and sorted by fifties
+    assert "Failed ~200" in browser.open("/queue").text
+    assert spent(store).total() <= 150
 
 
 def test_a_store_that_is_unavailable_is_asked_once_for_all(
@@ -118,7 +118,8 @@ def test_a_search_for_what_is_rare_ends_and_says_so(
     page = browser.open("/queue/tasks?status=pending&error=never")
 
     assert spent(store).total() <= MOST_REQUESTS
-    assert f"The search stopped after {MOST_REQUESTS} requests" in page.text
+    assert "Nothing yet in the first 249 tasks. Search further" in page.text
+    assert "No tasks match" not in page.text
 
 
 def test_the_page_of_a_task_costs_two_reads(

@@ -20,7 +20,7 @@ ELEMENTS = {
     *("h1", "h2", "p", "a", "span", "div", "time", "code", "pre", "strong", "progress"),
     *("dl", "dt", "dd", "ul", "ol", "li", "table", "thead", "tbody", "tr", "th", "td"),
     *("form", "fieldset", "legend", "label", "input", "datalist", "option", "button"),
-    *("figure", "figcaption", "svg", "g", "rect"),
+    *("figure", "figcaption", "svg", "g", "rect", "details", "summary"),
 }
 
 

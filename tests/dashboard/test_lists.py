@@ -205,7 +205,14 @@ def test_only_changes_that_can_be_made_are_offered(browser: Browser, queue: Queu
         return {each["value"] for each in browser.open(url).elements("button") if "value" in each}
 
     assert offered("/queue/tasks?status=failed") == {"replay", "resubmit", "archive"}
-    assert offered("/queue/tasks") == {"cancel", "expire", "replay", "resubmit", "archive"}
+    assert offered("/queue/tasks") == {
+        "cancel",
+        "expire",
+        "run_now",
+        "replay",
+        "resubmit",
+        "archive",
+    }
     nothing = browser.open("/queue/change?which=all&do=cancel")
     assert "No tasks to cancel" in nothing.text
     assert not nothing.elements("button")

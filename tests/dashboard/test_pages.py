@@ -57,7 +57,7 @@ def test_the_overview_is_sorted_by_the_column_that_people_click(
     claim(queue, queue.submit("mail").id)
 
     def types(page: Answer) -> list[str]:
-        return re.findall(r'data-label="Type"><a[^>]*>(\w+)', page.html)
+        return re.findall(r'data-label="Type"><div><a[^>]*>(\w+)', page.html)
 
     def click(page: Answer, heading: str) -> Answer:
         found = re.search(rf'<th[^>]*><a href="([^"]*)">{heading}</a>', page.html)

@@ -412,7 +412,7 @@ MUTATIONS = (
     ),
     Mutation(
         "who lists deletes what is being written",
-        "client.query.listing",
+        "client.query.ended",
         "        if not found and read_at - modified > STRAY_AGE:\n",
         "        if not found:\n",
         breaks="index",

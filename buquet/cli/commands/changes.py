@@ -1,4 +1,4 @@
-"""The commands that change tasks: cancel, expire, replay, resubmit and archive."""
+"""The commands that change tasks: run-now, cancel, expire, replay, resubmit and archive."""
 
 from __future__ import annotations
 
@@ -102,6 +102,16 @@ class Cancel(BulkCommand):
         would_be = "would be " if self.is_dry else ""
         asked = f"{len(outcome['requested']):,} running {would_be}asked to stop"
         return f"{super().summary(outcome).rstrip('.')}; {asked}."
+
+
+def run_now(session: Session, *, which: Which, dry_run: DryRun = False) -> None:
+    """Make scheduled and retrying tasks due now.
+
+    They keep their deadlines, and queue up behind the tasks that are already due.
+
+    Example: buquet run-now --retrying --type shop.mail
+    """
+    _run(session, which, BulkCommand(action="run_now", is_dry=dry_run))
 
 
 def cancel(
@@ -224,7 +234,7 @@ def _run(session: Session, which: Which, change: BulkCommand) -> None:
         if which.task_ids:
             code = _change_named(session, queue, which.task_ids, change)
         else:
-            ids = which.find(queue, ACTIONS[change.action].default_statuses)
+            ids = which.find(queue, ACTIONS[change.action])
             code = _change_found(session, queue, ids, change)
     if code:
         raise typer.Exit(code)

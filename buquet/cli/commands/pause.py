@@ -9,11 +9,11 @@ import typer
 from buquet.cli.commands.workers import served_types
 from buquet.cli.output import show
 from buquet.cli.session import Session
-from buquet.core.model import EVERYTHING
+from buquet.core.model import DJANGO, EVERYTHING
 
 AnyType = Annotated[
     str | None,
-    typer.Argument(metavar="[TYPE]", help="A task type.  [default: all types]"),
+    typer.Argument(metavar="[TYPE]", help="A task type or Django function.  [default: all types]"),
 ]
 
 
@@ -24,9 +24,14 @@ def pause(session: Session, *, task_type: AnyType = None) -> None:
     """
     with session.queue() as queue:
         queue.pause(task_type)
-        known = served_types(queue) | queue.stats().unfinished.keys()
+        found = queue.inspector.stats(queue.workers())
+        known = {*served_types(queue), *found.unfinished, *(each.name for each in found.by_name)}
     _report(session, "paused", task_type)
-    if task_type is not None and task_type not in known:
+    if task_type is None or task_type in known:
+        return
+    if any(each.startswith(DJANGO) for each in known):  # workers don't list their functions
+        show.note("Check the spelling. No task of this type or function is waiting.")
+    else:
         show.note(
             "Check the spelling. No task of this type is waiting, and no running worker has a "
             "handler for it."

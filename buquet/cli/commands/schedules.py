@@ -20,7 +20,7 @@ from buquet.cli.options import (
     duration,
     time,
 )
-from buquet.cli.output import show
+from buquet.cli.output import lists, show
 from buquet.cli.output.report import named_if_output_is_lost
 from buquet.cli.output.tables import detail, show_columns
 from buquet.cli.parsers import one_of, parse_span
@@ -30,7 +30,7 @@ from buquet.cli.settings import settings_of
 from buquet.client.queue import Queue
 from buquet.client.schedule_sync import Declaration, sync_schedules
 from buquet.core import texts
-from buquet.core.model import json_values, rfc3339
+from buquet.core.model import Task, json_values, rfc3339
 from buquet.core.owners import FILE, Owner
 from buquet.core.schedule import CatchUp, Schedule
 from buquet.process import stdout
@@ -47,20 +47,21 @@ def _parse_ttl(text: str) -> timedelta | str:
 
 
 def list_schedules(session: Session) -> None:
-    """List the schedules, and when each runs next.
+    """List the schedules, with their next and last runs.
 
     Example: buquet schedule list
     """
     with session.queue() as queue:
         now = queue.now()
         found = list(queue.schedules)
+        last = {each.name: queue.inspector.last_run(each, now) for each in found}
     if session.as_json:
-        show.say_json([as_json(schedule, now) for schedule in found])
+        show.say_json([as_json(each, now) | _last_as_json(last[each.name]) for each in found])
     elif not found:
         show.note("There are no schedules.")
     elif console := show.terminal():
-        rows = [_row(schedule, now) for schedule in found]
-        show_columns(("SCHEDULE", "WHEN", "NEXT", "TYPE"), rows, console)
+        rows = [(*_row(each, now), _last_in_short(last[each.name], now)) for each in found]
+        show_columns(("SCHEDULE", "WHEN", "NEXT", "TYPE", "LAST STATUS"), rows, console)
     else:
         for schedule in found:
             show.say_fields(*_row(schedule, now))
@@ -74,14 +75,18 @@ def show_schedule(session: Session, *, name: Name) -> None:
     with session.queue() as queue:
         now = queue.now()
         schedule = queue.schedules.get(name)
+        last = queue.inspector.last_run(schedule, now)
     runs = list(islice(schedule.after(now), RUNS_SHOWN)) if schedule.is_enabled else []
     if session.as_json:
-        show.say_json(as_json(schedule, now) | {"next_runs": [rfc3339(each) for each in runs]})
+        following = {"next_runs": [rfc3339(each) for each in runs]}
+        show.say_json(as_json(schedule, now) | following | _last_as_json(last))
         return
     for key, value in as_json(schedule, now).items():
         if value not in (None, {}) and key != "next_run":
             shown = texts.payload(value) if key == "input" else detail(value, now)
             show.say(Text.assemble((f"{key}: ", "bold"), texts.clean(shown)))
+    if last is not None:
+        show.say(f"last: {last.id} {_last_in_short(last, now)}")
     for run in runs:
         show.say(f"next: {texts.when(run, now)}")
 
@@ -269,6 +274,14 @@ def _next_in_short(schedule: Schedule, now: datetime) -> str:
     return texts.absolute(following)
 
 
+def _last_as_json(run: Task | None) -> dict[str, Any]:
+    return {"last_run": lists.as_json(run, ("id", "status", "updated_at")) if run else None}
+
+
+def _last_in_short(run: Task | None, now: datetime) -> str:
+    return f"{run.status} {texts.relative(run.updated_at, now, units=1)}" if run else "-"
+
+
 def _state(schedule: Schedule) -> str:
     return "over" if schedule.is_enabled else "disabled"
 
@@ -276,7 +289,7 @@ def _state(schedule: Schedule) -> str:
 def _row(schedule: Schedule, now: datetime) -> tuple[str, ...]:
     return (
         schedule.name,
-        texts.clean(schedule.rhythm),
+        texts.clean(schedule.zoned_rhythm if show.terminal() else schedule.rhythm),
         _next_in_short(schedule, now),
-        texts.clean(schedule.task_type),
+        texts.clean(schedule.task_name if show.terminal() else schedule.task_type),
     )

@@ -13,17 +13,16 @@ from buquet.cli.output import show
 from buquet.cli.output.tables import cell, squeezed
 from buquet.cli.session import Session
 from buquet.client.query.stats import Stats
+from buquet.client.query.tally import Counts
 from buquet.core import texts
 from buquet.core.backlog import Backlog
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import EVERYTHING, TaskStatus, json_values
 
 _ENDED = sorted(INDEXED_STATUSES)
-_UNFINISHED = ("READY", "SCHEDULED", "NEAR", "OLDEST", "RUN")  # short, to leave room for types
+_UNFINISHED = ("READY", "SCHEDULED", "RETRY", "NEAR", "OLDEST", "RUN")
 _HEADER = ("TYPE", *_UNFINISHED, *(each.upper() for each in _ENDED))
-_NUMBER_STYLES = (*[""] * 4, *(show.STYLES[each] for each in (TaskStatus.RUNNING, *_ENDED)))
-_LEAST_TYPE = 8
-"""The least width of the type column. A narrow terminal gets lines that are too wide."""
+_NUMBER_STYLES = (*[""] * 5, *(show.STYLES[each] for each in (TaskStatus.RUNNING, *_ENDED)))
 _LEGEND = "NEAR: deadline within 5 minutes. CANCELLED, EXPIRED, FAILED: in the last day."
 
 
@@ -54,6 +53,13 @@ def stats_as_json(found: Stats) -> dict[str, Any]:
         "paused": list(found.paused),
         "unfinished": backlog_as_json(found.unfinished),
         "ended": {str(status): dict(found.ended.get(status, {})) for status in _ENDED},
+        "by_name": [
+            {"name": each.name}
+            | json_values(each.unfinished)
+            | {str(status): each.ended[status] for status in _ENDED}
+            for each in found.by_name
+        ],
+        "unserved": list(found.unserved),
     }
 
 
@@ -63,12 +69,16 @@ def show_stats(found: Stats, now: datetime) -> None:
     if console is None:
         for row in _numbers(found):
             show.say_fields(*row)
+        if found.is_estimate:
+            show.note("The counts of unfinished tasks are estimates.")
         return
     console.print(headline(found))
     note_pauses(found.paused)
     if lines := list(table_lines(found, now, console.width)):
         console.print(*lines, sep="\n")
         console.print(Text(_LEGEND, "dim"))
+        if found.unserved:
+            show.note(unserved(found))
     else:
         show.note(
             "No unfinished tasks, and none that failed, expired or were cancelled in the last day."
@@ -78,7 +88,14 @@ def show_stats(found: Stats, now: datetime) -> None:
 def headline(found: Stats) -> str:
     """Return a line with the numbers of workers and running tasks."""
     workers, tasks = texts.count(found.workers, "worker"), texts.count(found.running, "task")
-    return f"{workers} alive, {tasks} running"
+    return (
+        f"{workers} alive, {'about ' if found.is_estimate and found.workers else ''}{tasks} running"
+    )
+
+
+def unserved(found: Stats) -> str:
+    """Return a line with the types that wait for a worker."""
+    return texts.clean(f"No running worker has a handler for {', '.join(found.unserved)}.")
 
 
 def note_pauses(paused: Collection[str]) -> None:
@@ -96,6 +113,7 @@ def _numbers(found: Stats) -> Iterator[tuple[str, str, int]]:
         name = texts.clean(task_type)
         yield "ready", name, each.ready
         yield "scheduled", name, each.scheduled
+        yield "retrying", name, each.retrying
         yield "near_expiration", name, each.near_expiration
         yield "running", name, each.running
     for status in _ENDED:
@@ -106,39 +124,49 @@ def _numbers(found: Stats) -> Iterator[tuple[str, str, int]]:
 def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
     """Return the lines of a table.
 
-    To make it fit, it leaves out the final statuses that no task has, and then shortens types.
+    To make it fit, it leaves out empty columns, and then gives long names a line of their own.
     """
-    ended = {status: names for status, names in found.ended.items() if names}
-    types = found.unfinished.keys() | {name for names in ended.values() for name in names}
-    if not types:
+    if not found.by_name:
         return
-    rows = [_HEADER, *(_row(found, task_type, now) for task_type in sorted(types))]
+    rows = [_HEADER, *(_row(found, each, now) for each in found.by_name)]
     longest, *widths = (max(map(cell_len, column)) for column in zip(*rows, strict=True))
-    for number, status in enumerate(_ENDED, start=len(_UNFINISHED)):
-        if longest + sum(2 + each for each in widths if each) > width and status not in ended:
+
+    def room() -> int:
+        return width - sum(2 + each for each in widths if each)
+
+    for number in reversed(range(1, len(widths))):
+        if longest > room() and not any(row[number + 1] for row in rows[1:]):
             widths[number] = 0
-    room = max(width - sum(2 + each for each in widths if each), _LEAST_TYPE)
+    first = max(min(room(), longest), 0)
     for row in rows:
-        line = Text(cell(squeezed(row[0], room), min(room, longest)))
+        fits = cell_len(row[0]) <= first
+        if not fits and row is not _HEADER:
+            yield Text(squeezed(row[0], width))
+        line = Text(cell(row[0] if fits else "", first), "bold" if row is _HEADER else "")
         for text, each, style in zip(row[1:], widths, _NUMBER_STYLES, strict=True):
             if each:
                 line.append(f"  {text:>{each}}", "" if row is _HEADER else style)
-        if row is _HEADER:
-            line.stylize("bold")
         yield line
+    yield from _marks(found)
 
 
-def _row(found: Stats, task_type: str, now: datetime) -> tuple[str, ...]:
-    each = found.unfinished.get(task_type, Backlog(task_type))
+def _marks(found: Stats) -> Iterator[Text]:
+    if found.is_estimate or found.sampled:
+        yield Text("~ is an estimate.", "dim")
+    if found.cut:
+        yield Text("+ means that there may be more: `buquet stats` counts all.", "dim")
+
+
+def _row(found: Stats, counts: Counts, now: datetime) -> tuple[str, ...]:
+    def shown(number: int, status: TaskStatus = TaskStatus.PENDING) -> str:
+        return found.marked(number, status) if number else ""
+
+    each = counts.unfinished
     oldest = each.oldest_due_at
     return (
-        texts.clean(task_type),
-        *(_number(number) for number in (each.ready, each.scheduled, each.near_expiration)),
+        texts.clean(counts.name),
+        *map(shown, (each.ready, each.postponed, each.retrying, each.near_expiration)),
         texts.relative(oldest, now, units=1).removesuffix(" ago") if oldest else "",
-        _number(each.running),
-        *(_number(found.ended.get(status, {}).get(task_type, 0)) for status in _ENDED),
+        shown(each.running, TaskStatus.RUNNING),
+        *(shown(counts.ended[status], status) for status in _ENDED),
     )
-
-
-def _number(number: int) -> str:
-    return f"{number:,}" if number else ""

@@ -152,7 +152,9 @@ def tail(session: Session, *, which: Which) -> None:
 
 def _show(session: Session, task: Task, revision: Revision) -> None:
     if session.as_json:
-        told = {"id": task.id, "task_type": task.task_type} | json_values(revision)
+        told = {"id": task.id, "task_type": task.task_type, "name": task.name} | json_values(
+            revision
+        )
         show.say_json(told, on_one_line=True)
     elif console := show.terminal():
         show.say(_row(task, revision, console.width))
@@ -166,4 +168,4 @@ def _row(task: Task, revision: Revision, width: int) -> Text:
     row.append(status_cell(revision.status))
     if width >= _WIDE:
         row.append(f"  {cell(texts.clean(revision.event), _EVENT)}")
-    return row.append(f"  {squeezed(texts.clean(task.task_type), width - len(row.plain) - 2)}")
+    return row.append(f"  {squeezed(texts.clean(task.name), width - len(row.plain) - 2)}")

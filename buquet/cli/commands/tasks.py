@@ -14,7 +14,7 @@ from attrs import evolve
 
 from buquet.cli.commands.stats import note_pauses
 from buquet.cli.commands.workers import served_types
-from buquet.cli.find import find_id, find_ids
+from buquet.cli.find import find_ids
 from buquet.cli.options import TaskId, TaskIds, duration
 from buquet.cli.output import lists, show, tables
 from buquet.cli.output.lists import Layout, parse_fields
@@ -22,7 +22,10 @@ from buquet.cli.output.report import code_of_many
 from buquet.cli.parsers import one_of
 from buquet.cli.session import Session
 from buquet.cli.which import Which
-from buquet.client.query.listing import KEPT_BATCHES
+from buquet.client.query.ended import KEPT_BATCHES
+from buquet.client.query.ids import whole_id
+from buquet.client.query.listing import PAGE_REQUESTS
+from buquet.client.query.selection import Selection
 from buquet.client.queue import Queue
 from buquet.core import keys, texts
 from buquet.core.batch import task_in
@@ -51,7 +54,7 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
                 show.say()
             _show(queue, task)
             if task.status is TaskStatus.PENDING:
-                note_pauses([name for name in (EVERYTHING, task.task_type) if name in paused()])
+                note_pauses(sorted({EVERYTHING, task.task_type, task.name} & paused().keys()))
                 if task.task_type not in served():
                     show.note(f"No running worker has a handler for {texts.clean(task.task_type)}.")
     if code:
@@ -104,7 +107,7 @@ def history(session: Session, *, task_id: TaskId) -> None:
     Example: buquet history 8f3a
     """
     with session.queue() as queue:
-        task = queue.get(find_id(queue, task_id))
+        task = queue.get(whole_id(queue.inspector, task_id))
         if session.as_json:
             show.say_json(task.to_dict()["history"])
         else:
@@ -212,9 +215,15 @@ def list_tasks(
             raise typer.Exit(code)
         limit = DEFAULT_LIMIT if which.limit is None else which.limit
         most = None if everything else limit
-        found = queue.list(**which.filters(queue.now()))
+        wanted = Selection.of(which.filters(queue.now()))
+        # Running tasks seldom fill a page, and to rule out others takes a walk over all keys.
+        is_quick = not everything and which == Which(statuses=[TaskStatus.RUNNING])
+        search = queue.inspector.tasks(wanted, PAGE_REQUESTS if is_quick else math.inf)
+        found = iter(search)
         number = lists.show_list(islice(found, most), queue.now(), layout or usual, names or ())
         if which.limit is None and number == most and next(found, None) is not None:
             show.note(f"Showing only the first {number}. Use --limit N or --all to see more.")
+        elif search.is_cut:
+            show.note("Tasks that have just started may be missing. Use --all to search them all.")
         elif number == 0 and most != 0:
             show.note("No tasks match." if which.has_filters else "There are no tasks.")

@@ -13,7 +13,7 @@ from rich.console import Console, Group
 from rich.live import Live
 from rich.text import Text
 
-from buquet.cli.commands.stats import headline, show_stats, stats_as_json, table_lines
+from buquet.cli.commands.stats import headline, show_stats, stats_as_json, table_lines, unserved
 from buquet.cli.commands.tail import Budget
 from buquet.cli.output import show
 from buquet.cli.output.tables import fitting, percent
@@ -79,6 +79,8 @@ def _screen(queue: Queue, width: int) -> list[Text]:
     ]
     if found.paused:
         head.append((f"paused: {', '.join(found.paused)}", "yellow"))
+    if found.unserved:
+        head.append((unserved(found), "yellow"))
     return [
         *(Text(fitting(texts.clean(text), width), style) for text, style in head),
         Text(),

@@ -63,7 +63,7 @@ def as_json(record: WorkerRecord, now: datetime) -> dict[str, Any]:
         record = evolve(record, running=(), progress={})
     else:
         last = ()
-    return json_values(record) | {"state": state(record, now), "last_running": last}
+    return json_values(record, "recent") | {"state": state(record, now), "last_running": last}
 
 
 def state(record: WorkerRecord, now: datetime) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from difflib import get_close_matches
 from enum import StrEnum
@@ -19,10 +19,14 @@ from buquet.cli.output.tables import (
     ID_WIDTH,
     STATUS_WIDTH,
     cell,
+    fitting,
     show_columns,
     squeezed,
     status_cell,
 )
+from buquet.core import timing
+from buquet.core.backlog import is_retrying
+from buquet.core.durations import format_duration
 from buquet.core.model import (
     Task,
     TaskStatus,
@@ -33,7 +37,7 @@ from buquet.core.model import (
 from buquet.core.texts import absolute, clean, payload, relative
 
 _SECRET = frozenset({"input", "output", "last_error", "last_traceback", "history"})
-"""Shown only if `--fields` names them: payloads, and texts that may quote them."""
+"""In a pipe only if `--fields` names them: payloads, and texts that may quote them."""
 
 PLAIN = (
     "id",
@@ -47,14 +51,19 @@ PLAIN = (
 """The fields in a pipe."""
 
 FIELDS = (
-    *(each.name for each in fields(Task) if each.init and each.name != "extra"),
+    *(each.name for each in fields(Task) if each.init and each.name not in ("extra", "function")),
     "ended_at",
+    "name",
+    "expiry_reason",
 )
 """What `--fields` may name."""
 
 _WHEN = 14
 _TIME = 20
-_WIDE = 110
+_SPAN = 6
+_ONE_LINE = 100
+"""From this width on, a list has a column for types. Below it, they have a line of their own."""
+_WIDE = 120
 """From this width on, a list also shows deadlines."""
 
 
@@ -138,25 +147,34 @@ def _show_rows(tasks: Iterable[Task], now: datetime, console: Console) -> int:
     for number, task in enumerate(tasks, 1):
         if number == 1:
             console.print(Text(_header(console.width).rstrip(), "bold"))
-        console.print(_row(task, now, console.width))
+        console.print(*_lines(task, now, console.width), sep="\n")
     return number
 
 
 def _header(width: int) -> str:
     cells = [cell("ID", ID_WIDTH), cell("STATUS", STATUS_WIDTH), cell("WHEN", _WHEN)]
+    cells += ["WAITED".rjust(_SPAN), "RAN".rjust(_SPAN)]
     if width >= _WIDE:
         cells.append(cell("DEADLINE", _TIME))
-    return "  ".join([*cells, "TYPE"])
+    return "  ".join([*cells, "TYPE"] if width >= _ONE_LINE else cells)
 
 
-def _row(task: Task, now: datetime, width: int) -> Text:
-    row = Text(f"{clean(task.id)}  ")
+def _lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
+    """Yield a task's row. Below it come its name, if that does not fit, and what went wrong."""
+    row, name = Text(f"{clean(task.id)}  "), clean(task.name)
     row.append(status_cell(task.status))
     row.append(f"  {cell(_when_in_short(task, now), _WHEN)}  ")
+    for span in (timing.waited(task, now), timing.ran(task, now)):
+        row.append(f"{'' if span is None else format_duration(span).split()[0]:>{_SPAN}}  ")
     if width >= _WIDE:
         row.append(cell(absolute(task.expires_at) if task.expires_at else "", _TIME) + "  ")
-    row.append(squeezed(clean(task.task_type), width - cell_len(row.plain)))
-    return row
+    if width >= max(_ONE_LINE, cell_len(row.plain + name)):
+        yield row.append(name)
+    else:
+        row.rstrip()
+        yield from (row, Text(f"  {squeezed(name, width - 2)}"))
+    if problem := ": ".join(filter(None, (task.expiry_reason, task.last_error))):
+        yield Text(fitting(f"  {clean(problem[:width])}", width), "red")
 
 
 def _when_in_short(task: Task, now: datetime) -> str:
@@ -170,7 +188,9 @@ def _when_in_short(task: Task, now: datetime) -> str:
     if task.is_expired_at(now):
         return "too late"
     if task.available_at > now:
-        return f"due {relative(task.available_at, now, units=1)}"
+        return (
+            f"{'retry' if is_retrying(task) else 'due'} {relative(task.available_at, now, units=1)}"
+        )
     if task.expires_at is not None:
         return f"expires {relative(task.expires_at, now, units=1)}"
     return f"due {relative(task.available_at, now, units=1)}"

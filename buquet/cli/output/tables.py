@@ -45,6 +45,8 @@ def show_task(task: Task, now: datetime, progress: Progress | None = None) -> No
     if progress is not None:
         _field("progress", _progress(progress, now))
     _field("type", task.task_type)
+    if task.name != task.task_type:
+        _field("name", task.name)
     for name in _TIMES:
         moment: datetime | None = getattr(task, name)
         if moment is not None and not (name == "available_at" and moment == task.created_at):
@@ -82,6 +84,7 @@ def _less_common(task: Task) -> dict[str, Any]:
         "worker": task.worker_id,
         "cancel_requested": "yes" if task.cancel_requested else None,
         "cancelled_by": task.cancelled_by,
+        "expiry_reason": task.expiry_reason,
     }
     return {name: value for name, value in every.items() if value}
 

@@ -33,6 +33,8 @@ class Action:
     """Which tasks it can change."""
     default_statuses: Collection[TaskStatus] = Factory(lambda self: self.statuses, takes_self=True)
     """Which tasks filters select unless they name a status."""
+    is_for_later: bool = False
+    """Whether filters select only the tasks that are not due yet."""
     wakes: bool = False
     """Whether workers must look at the tasks at once."""
     makes_copies: bool = False
@@ -63,6 +65,14 @@ ACTIONS: Mapping[str, Action] = {
         meaning="Pending tasks never run, as if their deadlines had passed.",
         transition=transitions.mark_expired,
         statuses=(TaskStatus.PENDING,),
+    ),
+    "run_now": Action(
+        done="expedited",
+        meaning="Tasks that are scheduled or wait for a retry become due now.",
+        transition=transitions.run_now,
+        statuses=(TaskStatus.PENDING,),
+        is_for_later=True,
+        wakes=True,
     ),
     "replay": Action(
         done="replayed",

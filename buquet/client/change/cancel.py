@@ -8,6 +8,7 @@ from functools import partial
 from attrs import field, frozen
 
 from buquet.client.change.update import BulkChange, Results, normalized
+from buquet.client.query.selection import Selection
 from buquet.core import keys, transitions
 from buquet.core.model import Task
 from buquet.errors import CannotCancel, TaskError, TaskNotFound
@@ -67,14 +68,15 @@ def cancel_many(
 def cancel_by_type(
     ledger: Ledger, task_type: str, *, by: str | None, reason: str, is_dry: bool
 ) -> CancelReport:
-    """Cancel all unfinished tasks of a type, found by the keys of the index alone.
+    """Cancel all unfinished tasks of a type or name, found by the keys of the index alone.
 
     Raises:
         InvalidOptions: if it is no task type.
         StoreError: if the store can't be used; some may have been cancelled by then.
     """
     known_type = keys.check_task_type(task_type)
-    found = (each.entry for each in ledger.entries() if each.entry.task_type == known_type)
+    wanted = Selection.of({"task_type": known_type})
+    found = (each.entry for each in ledger.entries() if wanted.may_have(each.entry))
     transition = partial(transitions.cancel, reason=reason)
     change = BulkChange(ledger, transition, by, is_dry=is_dry, task_type=known_type)
     change.apply_to_batches({entry.batch_id: () for entry in found})

@@ -59,7 +59,7 @@ class BulkChange:
     is_dry: bool = False
     """Whether to change nothing, and only find out what would happen."""
     task_type: str | None = None
-    """The type of the tasks, where none are given."""
+    """The type or name of the tasks, where none are given."""
     revived: Container[str] = ()
     """For a dry run, the tasks that would have been replayed by now."""
     results: Results = field(factory=dict, init=False)
@@ -112,7 +112,11 @@ class BulkChange:
         def edit(batch: Batch, facts: Facts) -> Batch:
             results.clear()
             mine = evolve(facts, by=self.by or facts.by)
-            of_type = (task.id for task in batch.unfinished if task.task_type == self.task_type)
+            of_type = (
+                task.id
+                for task in batch.unfinished
+                if self.task_type in (task.task_type, task.name)
+            )
             chosen = set(task_ids or of_type)
             secured: set[object] = set()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Iterator
 from datetime import datetime
@@ -15,7 +16,9 @@ from buquet.client.query.stats import Stats
 from buquet.core import index, keys
 from buquet.core.index import Standing
 from buquet.core.model import Batch, Progress, Task, WorkerRecord
+from buquet.core.schedule import Schedule
 from buquet.ledger.ledger import Ledger
+from buquet.store import walk
 
 
 @frozen
@@ -45,7 +48,9 @@ class Inspector:
         """Return the ids of unfinished batches that start so, and of up to two others."""
         objects = self._ledger.store.list(keys.BATCHES + start, limit=2)
         batch_ids = {batch_id for each in objects if (batch_id := keys.batch_id_of(each.key))}
-        return batch_ids | {each for each, _ in self.unfinished_batches() if each.startswith(start)}
+        listed = (each.key for each in walk(self._ledger.store, keys.READY) if start in each.key)
+        unfinished = (entry.batch_id for entry in map(keys.parse_entry, listed) if entry)
+        return batch_ids | {each for each in unfinished if each.startswith(start)}
 
     def count_stale_entries(self, limit: int) -> int:
         """Count how many of the first entries of the index their batches have left behind."""
@@ -54,9 +59,15 @@ class Inspector:
             index.standing(each, self.batch(each.batch_id)) is Standing.STALE for each in entries
         )
 
-    def tasks(self, wanted: Selection) -> Iterator[Task]:
-        """Iterate over the selected tasks, last changed first."""
-        return listing.last_changed_first(self._ledger, wanted)
+    def tasks(self, wanted: Selection, most_requests: float = math.inf) -> listing.Search:
+        """Search for the selected tasks, last changed first."""
+        return listing.Search(self._ledger, wanted, most_requests)
+
+    def last_run(self, schedule: Schedule, now: datetime) -> Task | None:
+        """Read the last run that was due since a schedule changed; None if it is not stored."""
+        due = next(schedule.back_from(min(now, schedule.planned_until)), None)
+        batch = self.readable_batch(schedule.batch_id(due)) if due else None
+        return batch.tasks[0] if batch and batch.tasks else None
 
     def with_payloads(self, task: Task) -> Task:
         """Return a task with the payloads that are stored apart."""
@@ -70,9 +81,9 @@ class Inspector:
         """Read a worker's last heartbeat."""
         return self._ledger.workers.read(worker_id)
 
-    def stats(self, workers: Collection[WorkerRecord], *, most_ended: int | None = None) -> Stats:
-        """Count tasks as `Queue.stats` does, with heartbeats that have already been read."""
-        return stats.count(self._ledger, workers, most_ended=most_ended)
+    def stats(self, workers: Collection[WorkerRecord]) -> Stats:
+        """Count tasks for a live view: with few requests, and heartbeats that have been read."""
+        return stats.count(self._ledger, workers, is_quick=True)
 
     def count_events(self) -> Counter[str]:
         """Return a live count of the events that this queue writes to histories from now on."""

@@ -1,180 +1,167 @@
-"""Lists tasks, last changed first, lazily, and through the index where possible."""
+"""Lists tasks, last changed first, reading batches only as they are needed."""
 
 from __future__ import annotations
 
 import heapq
-import logging
-from collections import Counter
+import math
 from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
-from functools import lru_cache
-from itertools import chain, groupby, islice
-from operator import itemgetter
+from itertools import islice
+from operator import attrgetter
+from typing import cast
 
+from attrs import evolve
+
+from buquet.client.query import sql
+from buquet.client.query.candidates import Candidate, ListedCandidates
+from buquet.client.query.ended import SORTED_TOGETHER, EndedIndex, ended_at
+from buquet.client.query.metered import Metered, SpentAll
 from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
 from buquet.core import keys
-from buquet.core.index import INDEXED_STATUSES, STRAY_AGE
-from buquet.core.keys import EndedKey, minute_of
+from buquet.core.index import INDEXED_STATUSES
+from buquet.core.keys import Entry, minute_of
 from buquet.core.model import Batch, Task, TaskStatus
-from buquet.errors import StoreAccessDenied
 from buquet.ledger.ledger import Ledger
-from buquet.ledger.reader import OF_ONE_BATCH
-from buquet.store import walk
+from buquet.ledger.reader import OF_ONE_BATCH, Loaded
+from buquet.store import Store
+from buquet.store.base import SqlStore
 
-logger = logging.getLogger(__name__)
+PAGE_REQUESTS = 140
+"""How many requests the first page of a view may make, besides reading workers' records."""
 
-SORTED_TOGETHER = 50
-"""How many ended keys of one minute are read and sorted before the first task is yielded."""
-
-CLOCKS_AGREE = timedelta(minutes=1)
-"""By how much an object's time may differ from that in its tasks, which was taken before the
-write."""
-
-KEPT_BATCHES = 64
-"""How many batches are remembered while walking the index, since several keys may lead to one."""
+SHARE_OF_READS = 0.38
+"""How much of a budget is not spent on listing keys, but kept for reading batches. It is twice as
+much for pending tasks, since a batch without an object takes two reads."""
 
 
-def last_changed_first(ledger: Ledger, wanted: Selection) -> Iterator[Task]:
-    """Iterate over the selected tasks.
-
-    Failed, cancelled and expired ones come in the order in which they ended, by their index (where
-    more than `SORTED_TOGETHER` batches have some in the same minute, to the minute). Others come in
-    the order in which their batches last changed.
-    """
-    unfinished = [each for each in wanted.statuses if not each.is_final]
-    indexed = [each for each in wanted.statuses if each in INDEXED_STATUSES]
-    if len(unfinished) + len(indexed) < len(wanted.statuses):
-        found = _tasks(ledger, _all_batches(ledger, wanted.since))
-    else:
-        since = minute_of(wanted.since) if wanted.since else 0
-        until = minute_of(wanted.until) if wanted.until else None
-        ended = (_ended(ledger, each, since=since, until=until) for each in sorted(indexed))
-        found = chain(
-            _tasks(ledger, _unfinished_batches(ledger, wanted)) if unfinished else (),
-            heapq.merge(*ended, key=_ended_at, reverse=True),
-        )
-
-    def is_wanted(task: Task) -> bool:
-        try:
-            return wanted.has(task)
-        except OF_ONE_BATCH as error:  # a filter on the input may have to read it
-            ledger.pass_over(task.batch_id, error)
-            return False
-
-    return islice(filter(is_wanted, found), wanted.limit)
-
-
-def count_ended(
-    ledger: Ledger, since: datetime, *, most: int | None = None
-) -> dict[TaskStatus, dict[str, int]]:
-    """Count failed, cancelled and expired tasks that ended since a time, by status and type.
+class Search:
+    """The selected tasks, last changed first.
 
     Args:
-        ledger: the ledger.
-        since: the time.
-        most: how many of each status are counted, the newest first; None for all.
+        ledger: where they are.
+        wanted: which.
+        most_requests: after how many requests to stop. SQLite is always searched in full.
     """
-    ended = {each: _ended(ledger, each, since=minute_of(since)) for each in INDEXED_STATUSES}
-    return {
-        status: dict(Counter(task.task_type for task in islice(tasks, most)))
-        for status, tasks in ended.items()
-    }
+
+    def __init__(self, ledger: Ledger, wanted: Selection, most_requests: float = math.inf) -> None:
+        self._wanted = wanted
+        self._workers = ledger.workers.all
+        self._most = math.inf if isinstance(ledger.store, SqlStore) else most_requests
+        self._meter = Metered(ledger.store, self._most)
+        self._ledger = ledger if math.isinf(self._most) else Ledger(cast(Store, self._meter))
+        self._listed: ListedCandidates | None = None
+        self._has_spent_all = False
+        self.examined = 0
+        """How many tasks have been read so far."""
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether tasks may be missing so far, because the requests did not suffice."""
+        return self._has_spent_all or (self._listed is not None and self._listed.is_partial)
+
+    @property
+    def is_reported(self) -> bool:
+        """Whether the first tasks are those that workers named in their last heartbeats."""
+        return self._listed is not None and self._listed.is_reported
+
+    def __iter__(self) -> Iterator[Task]:
+        """Walk the tasks."""
+        return islice(self._tasks(), self._wanted.limit)
+
+    def _tasks(self) -> Iterator[Task]:
+        wanted = self._wanted
+        unfinished = [each for each in wanted.statuses if not each.is_final]
+        indexed = sorted(each for each in wanted.statuses if each in INDEXED_STATUSES)
+        if len(unfinished) + len(indexed) < len(wanted.statuses):
+            yield from self._from_batches(wanted)
+            return
+        if unfinished:
+            yield from self._from_batches(evolve(wanted, statuses=unfinished))
+        try:
+            yield from heapq.merge(*map(self._ended, indexed), key=ended_at, reverse=True)
+        except SpentAll:
+            self._has_spent_all = True
+
+    def _ended(self, status: TaskStatus) -> Iterator[Task]:
+        wanted, store = evolve(self._wanted, statuses=[status]), self._ledger.store
+        if isinstance(store, SqlStore) and sql.has_over(
+            store, SORTED_TOGETHER, keys.ended_prefix(status)
+        ):
+            return self._from_batches(wanted)
+        since = minute_of(wanted.since) if wanted.since else 0
+        until = minute_of(wanted.until) if wanted.until else None
+        return self._matching(EndedIndex(self._ledger).tasks(status, since, until), wanted)
+
+    def _from_batches(self, wanted: Selection) -> Iterator[Task]:
+        """Read batches in order. Hold each task back until no later batch can have a newer one."""
+        store, held, seen = self._ledger.store, _HeldBack(), set()
+        found: Iterable[Candidate]
+        if isinstance(store, SqlStore):
+            found, precision = sql.candidates(store, wanted), timedelta.resolution
+        else:
+            found = self._listed = ListedCandidates(store, wanted, self._workers, self._pages_left)
+            precision = timedelta(seconds=1)
+        try:
+            for each in found:
+                if each.batch_id in seen:
+                    continue
+                seen.add(each.batch_id)
+                yield from held.release(after=each.modified - precision)
+                batch = read_batch(self._ledger, each.batch_id, each.entry)
+                held.add(self._matching(batch.tasks if batch else (), wanted))
+                yield from held.release(after=each.modified - precision)
+        except SpentAll:
+            self._has_spent_all = True
+        yield from held.release(after=None)
+
+    def _pages_left(self) -> float:
+        reads = 2 if TaskStatus.PENDING in self._wanted.statuses else 1
+        return self._most * (1 - reads * SHARE_OF_READS) - self._meter.spent
+
+    def _matching(self, tasks: Iterable[Task], wanted: Selection) -> Iterator[Task]:
+        for task in tasks:
+            self.examined += 1
+            try:
+                if wanted.has(task):
+                    yield task
+            except OF_ONE_BATCH as error:  # a filter on the input may have to read it
+                self._ledger.pass_over(task.batch_id, error)
 
 
-def read_batch(ledger: Ledger, batch_id: str) -> Batch | None:
-    """Read a batch. Return None if there is none, or if it can't be read, which is logged."""
+class _HeldBack:
+    """Tasks that have been read and not yet yielded, by batch, each with its newest last."""
+
+    def __init__(self) -> None:
+        self._batches: list[list[Task]] = []
+
+    def add(self, tasks: Iterable[Task]) -> None:
+        if found := sorted(tasks, key=attrgetter("updated_at")):
+            self._batches.append(found)
+
+    def release(self, after: datetime | None) -> Iterator[Task]:
+        """Yield the tasks that changed after a time, or all.
+
+        In a store that was copied, every object is newer than every task: so only a few are held.
+        """
+        while self._batches:
+            newest = max(self._batches, key=lambda tasks: tasks[-1].updated_at)
+            if after and newest[-1].updated_at <= after and len(self._batches) <= SORTED_TOGETHER:
+                return
+            yield newest.pop()
+            if not newest:
+                self._batches.remove(newest)
+
+
+def read_batch(ledger: Ledger, batch_id: str, entry: Entry | None = None) -> Batch | None:
+    """Read a batch. Return None if there is none, or if it can't be read, which is logged.
+
+    Its first entry, if that is known, saves a LIST.
+    """
     try:
-        loaded = ledger.load(batch_id)
+        found = ledger.read_entry(entry, EPOCH, tidy=False) if entry and entry.is_first else None
+        loaded = found if isinstance(found, Loaded) else ledger.load(batch_id)
     except OF_ONE_BATCH as error:
         ledger.pass_over(batch_id, error)
         return None
     return loaded.batch if loaded else None
-
-
-def _ended(
-    ledger: Ledger, status: TaskStatus, *, since: int, until: int | None = None
-) -> Iterator[Task]:
-    """Iterate over the tasks that ended in a status between two minutes, newest first."""
-
-    @lru_cache(KEPT_BATCHES)
-    def read(batch_id: str) -> tuple[tuple[Task, ...], datetime]:
-        """Read tasks, and return when the read began: a young key may have become wanted since."""
-        begun = ledger.now()
-        loaded = ledger.load(batch_id)
-        return loaded.batch.tasks if loaded else (), begun
-
-    def tasks_of(key: EndedKey, modified: datetime) -> list[Task]:
-        """Return the tasks that an ended key stands for. Delete an old one that stands for none."""
-        try:
-            tasks, read_at = read(key.batch_id)
-        except OF_ONE_BATCH as error:
-            ledger.pass_over(key.batch_id, error)
-            return []
-        found = [
-            task
-            for task in tasks
-            if task.status is status and minute_of(_ended_at(task)) == key.minute
-        ]
-        if not found and read_at - modified > STRAY_AGE:
-            _tidy(ledger, key)
-        return found
-
-    found = _entries(ledger, status, since, until)
-    for _, entries in groupby(found, key=lambda each: each[0].minute):
-        # The keys of a minute are in no order of time, so some are read and sorted together.
-        while some := list(islice(entries, SORTED_TOGETHER)):
-            tasks = [task for key, modified in some for task in tasks_of(key, modified)]
-            yield from sorted(tasks, key=_ended_at, reverse=True)
-
-
-def _entries(
-    ledger: Ledger, status: TaskStatus, since: int, until: int | None
-) -> Iterator[tuple[EndedKey, datetime]]:
-    """Walk the ended entries of a status, newest first, with the times when they were written."""
-    after = "" if until is None else EndedKey(status, until, "").key
-    for listed in walk(ledger.store, keys.ended_prefix(status), after=after):
-        key = keys.parse_ended(listed.key)
-        if key is not None and key.minute < since:
-            return
-        if key is not None:
-            yield key, listed.modified
-
-
-def _tidy(ledger: Ledger, key: EndedKey) -> None:
-    try:
-        ledger.store.delete([key.key])
-    except StoreAccessDenied as error:  # without the right to delete it is left to others
-        logger.debug("Could not delete the stale key %s: %s", key.key, error)
-
-
-def _ended_at(task: Task) -> datetime:
-    return task.ended_at or task.updated_at
-
-
-def _tasks(ledger: Ledger, batch_ids: Iterable[str]) -> Iterator[Task]:
-    for batch_id in batch_ids:
-        batch = read_batch(ledger, batch_id)
-        yield from reversed(batch.tasks if batch else ())
-
-
-def _unfinished_batches(ledger: Ledger, wanted: Selection) -> Iterator[str]:
-    found = (each for each in ledger.entries() if wanted.may_have_type(each.entry.task_type))
-    return _last_changed_first((each.modified, each.entry.batch_id) for each in found)
-
-
-def _all_batches(ledger: Ledger, since: datetime | None) -> Iterator[str]:
-    """Iterate over the batches that may have changed since a time, even those without an object."""
-    earliest = since - CLOCKS_AGREE if since else EPOCH
-    ready = ((each.modified, each.entry.batch_id) for each in ledger.entries())
-    objects = (
-        (listed.modified, batch_id)
-        for listed in walk(ledger.store, keys.BATCHES)
-        if listed.modified >= earliest and (batch_id := keys.batch_id_of(listed.key))
-    )
-    return _last_changed_first(chain(ready, objects))
-
-
-def _last_changed_first(found: Iterable[tuple[datetime, str]]) -> Iterator[str]:
-    newest = sorted(found, key=itemgetter(0), reverse=True)
-    return iter(dict.fromkeys(batch_id for _, batch_id in newest))

@@ -14,7 +14,9 @@ from attrs import frozen
 
 from buquet.clock import EPOCH
 from buquet.core import texts
-from buquet.core.model import Task, TaskStatus, moment, rfc3339
+from buquet.core.backlog import is_retrying
+from buquet.core.keys import Entry, minute_of
+from buquet.core.model import DJANGO, Task, TaskStatus, moment, rfc3339
 from buquet.errors import InvalidOptions
 
 StatusName = TaskStatus | str
@@ -35,6 +37,10 @@ class MoreFilters(TypedDict, total=False):
     """Text in the last error, in upper or lower case."""
     input: str | None
     """Text in the input as JSON, in upper or lower case."""
+    retrying: bool | None
+    """True for only the tasks that are pending after a failed attempt, False for the others."""
+    due_after: datetime | None
+    """Due after this time."""
 
 
 class Filters(MoreFilters, total=False):
@@ -43,7 +49,7 @@ class Filters(MoreFilters, total=False):
     status: StatusName | Iterable[StatusName] | None
     """One status, or several."""
     task_type: str | None
-    """A type, or a pattern such as `shop.*`."""
+    """A type, the name of a Django function, or a pattern such as `shop.*`."""
     limit: int | None
     """How many tasks at most."""
 
@@ -59,6 +65,8 @@ class Selection:
     worker: str | None = None
     error: str | None = None
     input: str | None = None
+    retrying: bool | None = None
+    due_after: datetime | None = None
     limit: int | None = None
 
     @classmethod
@@ -89,8 +97,14 @@ class Selection:
             raise InvalidOptions(
                 f"since ({rfc3339(since)}) is after until ({rfc3339(until)}). Swap them."
             )
+        retrying = given.get("retrying")
+        if not isinstance(retrying, bool | None):
+            raise InvalidOptions(f"retrying must be True or False, not {retrying!r}.")
+        statuses = frozenset(default if status is None else _statuses(status))
         return cls(
-            statuses=frozenset(default if status is None else _statuses(status)),
+            statuses=statuses & {TaskStatus.PENDING} if retrying else statuses,
+            retrying=retrying,
+            due_after=_time(given, "due_after"),
             task_type=_text(given, "task_type"),
             since=since,
             until=until,
@@ -100,15 +114,33 @@ class Selection:
             limit=limit,
         )
 
-    def may_have_type(self, task_type: str) -> bool:
-        """Return whether tasks of a type can match."""
-        return self.task_type is None or fnmatchcase(task_type, self.task_type)
+    @property
+    def are_started(self) -> bool:
+        """Whether it only has unfinished tasks that a worker has claimed at some time."""
+        return bool(self.retrying) or set(self.statuses) == {TaskStatus.RUNNING}
+
+    def may_have(self, entry: Entry) -> bool:
+        """Return whether tasks of an entry can match. An old entry does not name its function."""
+        # A single task is due within the minute of its entry, or earlier.
+        if self.due_after and entry.count == 1 and entry.minute < minute_of(self.due_after):
+            return False
+        return self._is_named(entry) or entry.name.startswith(DJANGO)
+
+    def _is_named(self, found: Task | Entry) -> bool:
+        pattern = self.task_type
+        return (
+            pattern is None
+            or fnmatchcase(found.task_type, pattern)
+            or fnmatchcase(found.name, pattern)
+        )
 
     def has(self, task: Task) -> bool:
         """Return whether a task matches."""
         return (
             task.status in self.statuses
-            and self.may_have_type(task.task_type)
+            and self._is_named(task)
+            and (self.retrying is None or self.retrying == is_retrying(task))
+            and (self.due_after is None or task.available_at > self.due_after)
             and (self.since is None or task.updated_at >= self.since)
             and (self.until is None or task.updated_at < self.until)
             and (self.worker is None or (task.worker_id or "").startswith(self.worker))

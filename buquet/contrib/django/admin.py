@@ -15,12 +15,7 @@ from django.utils.safestring import SafeString
 
 from buquet.client.queue import Queue
 from buquet.contrib.django.models import Task
-from buquet.contrib.django.queues import PREFIX
 from buquet.contrib.django.site import get_queues
-from buquet.core.model import Task as StoredTask
-from buquet.core.model import (
-    without_unread,
-)
 from buquet.dashboard import Pages, Redirect, Request, Viewer
 from buquet.dashboard.markup import tag
 from buquet.dashboard.wsgi import FILES, SCRIPT
@@ -64,7 +59,6 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
                 form=dict(request.POST.lists()) if request.method == "POST" else None,
                 viewer=Viewer(request.user.get_username(), self.has_change_permission(request)),
                 form_fields=token,
-                name_of=_name_of,
             )
         )
         if isinstance(answer, Redirect):
@@ -82,12 +76,6 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
 def _pages(*queues: tuple[str, Queue]) -> Pages:
     """Make the pages once: they remember what they have read for a moment."""
     return Pages(dict(queues))
-
-
-def _name_of(task: StoredTask) -> str:
-    """Return the function that a task calls. The type of a Django task only names its queue."""
-    is_known = task.task_type.startswith(PREFIX) and isinstance(without_unread(task).input, dict)
-    return str(task.input.get("task", task.task_type)) if is_known else task.task_type
 
 
 def _style(request: HttpRequest) -> HttpResponse:  # noqa: ARG001 -- as Django calls it

@@ -236,6 +236,7 @@ class SqlitePool(Forkable):
             connection.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
             # A shared commit touches more pages than that. Spilling would write some of them twice.
             connection.execute("PRAGMA cache_spill = 2000")
+            connection.execute("PRAGMA temp_store = MEMORY")  # /tmp may be read-only
             self._add_table(connection, tables)
         except BaseException:
             connection.close()

@@ -17,8 +17,18 @@ from attrs import frozen
 
 from buquet.clock import EPOCH, LARGEST_CORRECTION, Clock, SystemClock
 from buquet.concurrency.group_commit import GroupCommit, PendingWrite
+from buquet.concurrency.shield import shielded
 from buquet.errors import StoreError, StoreUnclear
-from buquet.store.base import COMMIT_TIME_LIMIT, PAGE, Change, Conflict, Listed, Store, Stored
+from buquet.store.base import (
+    COMMIT_TIME_LIMIT,
+    PAGE,
+    Change,
+    Conflict,
+    Listed,
+    SqlStore,
+    Store,
+    Stored,
+)
 from buquet.store.sqlite.errors import is_busy, is_full, translated
 from buquet.store.sqlite.pool import Connection, NoQueue, SqlitePool
 
@@ -27,7 +37,7 @@ logger = logging.getLogger(__name__)
 MICROSECOND = timedelta(microseconds=1)
 
 
-class SqliteStore(Store):
+class SqliteStore(Store, SqlStore):
     """Objects in one table of a SQLite file.
 
     Every call is atomic and on disk when it returns. Writes that threads of this process make at
@@ -103,8 +113,16 @@ class SqliteStore(Store):
         rows = self._read(query, bounds, lambda row: row[0].startswith(prefix))
         return [Listed(key, EPOCH + modified * MICROSECOND) for key, modified in rows]
 
+    def select(self, query: str, **values: object) -> Sequence[Any]:
+        """Return the rows of a query, given the values of its named parameters."""
+        with shielded():
+            return self._read(query, values)
+
     def _read(
-        self, query: str, values: tuple[Any, ...], belongs: Callable[[Any], bool] = bool
+        self,
+        query: str,
+        values: tuple[Any, ...] | dict[str, Any],
+        belongs: Callable[[Any], bool] = bool,
     ) -> Sequence[Any]:
         """Return the rows of a query, up to the first that does not belong to them.
 

@@ -2,6 +2,7 @@ import json
 import re
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -12,6 +13,7 @@ from rich.cells import cell_len
 from buquet import Queue, TaskStatus, Worker
 from buquet.cli.commands.stats import show_stats
 from buquet.client.query.stats import Stats
+from buquet.client.query.tally import Counts
 from buquet.core import texts
 from buquet.core.backlog import Backlog
 from tests.cli.terminal import on_terminal, without_colours
@@ -203,7 +205,8 @@ def test_a_list_fits_into_80_columns_and_is_in_colour(
     assert "\x1b[35mexpired" in shown
     lines = without_colours(shown).splitlines()
     assert lines[0].startswith("ID ")
-    assert len(lines) == 3
+    assert lines[2:4] == ["  fax", "  marked by an operator"]
+    assert lines[5:] == ["  a_task_type_that_is_far_too_long_for_a_line"]
     assert max(cell_len(line) for line in lines) <= 80
 
 
@@ -226,7 +229,7 @@ def test_a_short_type_is_not_cut_however_narrow_the_terminal_is(
 
     shown = without_colours(on_terminal(environment, "list", width=20))
 
-    assert shown.splitlines()[1].endswith("  sms")
+    assert shown.splitlines()[2] == "  sms"
 
 
 def test_a_wide_terminal_shows_deadlines_too(environment: dict[str, str], queue: Queue) -> None:
@@ -246,19 +249,19 @@ def test_stats_fit_into_80_columns(environment: dict[str, str], queue: Queue) ->
     assert max(cell_len(line) for line in lines) <= 80
 
 
-def test_stats_leave_out_empty_columns_before_they_shorten_types(
+def test_stats_leave_out_empty_columns_to_make_room_for_types(
     environment: dict[str, str], queue: Queue
 ) -> None:
     queue.submit("billing.invoices.create_monthly_invoice")
 
     lines = without_colours(on_terminal(environment, "stats")).splitlines()
 
-    assert lines[1].split() == ["TYPE", "READY", "SCHEDULED", "NEAR", "OLDEST", "RUN"]
+    assert lines[1].split() == ["TYPE", "READY", "SCHEDULED", "RETRY", "NEAR", "OLDEST"]
     assert lines[2].startswith("billing.invoices.create_monthly_invoice ")
 
 
-@pytest.mark.parametrize(("ready", "width"), [(1_234_567, 80), (1_234_567_890_123_456, 91)])
-def test_stats_shorten_types_and_never_numbers(
+@pytest.mark.parametrize(("ready", "width"), [(1_234_567, 80), (1_234_567_890_123_456, 83)])
+def test_stats_cut_neither_types_nor_numbers(
     ready: int, width: int, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
@@ -266,25 +269,17 @@ def test_stats_shorten_types_and_never_numbers(
     monkeypatch.setenv("COLUMNS", "80")
     now = datetime(2026, 1, 1, 12, tzinfo=UTC)
     kind = "send_email_reminder"
-    found = Stats(
-        unfinished={kind: Backlog(kind, ready, 2_500, 12_000, now - timedelta(hours=30), 8)},
-        running=8,
-        workers=1,
-        ended={
-            TaskStatus.CANCELLED: {kind: 5},
-            TaskStatus.EXPIRED: {kind: 30_000},
-            TaskStatus.FAILED: {kind: 1_204},
-        },
-    )
+    backlog = Backlog(kind, ready, 2_500, 12_000, now - timedelta(hours=30), 8)
+    ended = Counter({TaskStatus.CANCELLED: 5, TaskStatus.EXPIRED: 30_000, TaskStatus.FAILED: 1_204})
+    found = Stats({}, 8, 1, {}, by_name=(Counts(kind, kind, backlog, ended),))
 
     show_stats(found, now)
 
     lines = without_colours(capsys.readouterr().out).splitlines()
     numbers = [f"{ready:,}", "2,500", "12,000", "1d", "8", "5", "30,000", "1,204"]
-    assert lines[2].split()[1:] == numbers
-    assert lines[2].startswith("sen")
-    assert ".." in lines[2]
-    assert {len(line) for line in lines[1:3]} == {width}
+    assert lines[2] == kind
+    assert lines[3].split() == numbers
+    assert len(lines[1]) == len(lines[3]) == width
 
 
 def test_history_on_a_terminal_tells_times_both_ways(

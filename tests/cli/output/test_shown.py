@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from datetime import date, timedelta
+from datetime import timedelta
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -47,7 +47,7 @@ def names(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, str]:
     queue = world.queue()
     worker = world.worker(queue)
     worker.settings = evolve(worker.settings, id="web-1-4711-3eaf65")
-    worker.task("shop.refund")(lambda _: {"at": date(2026, 1, 1)})
+    worker.task("shop.refund")(lambda _: {"at": object()})
 
     failed = queue.submit("shop.refund", {"order": 17})
     done = queue.submit("ok", {"text": "Zoë"})

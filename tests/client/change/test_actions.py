@@ -8,6 +8,7 @@ from buquet.client.change.actions import ACTIONS
 AFTER = {
     "cancel": "cancelled",
     "expire": "expired",
+    "run_now": "pending",
     "replay": "pending",
     "resubmit": "pending",
     "archive": "archived",

@@ -4,14 +4,8 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Iterator
-from typing import Any, cast
+from typing import Any
 
-from attrs import define, field
-
-from buquet.client.query.selection import Selection
-from buquet.client.queue import Queue
-from buquet.core.model import Task
 from buquet.store import Listed, Store, Stored
 from buquet.store.base import PAGE
 
@@ -28,7 +22,7 @@ class Metered:
         most: how many times it may be read.
     """
 
-    def __init__(self, store: Store, most: float) -> None:
+    def __init__(self, store: Store, most: float = math.inf) -> None:
         self._store = store
         self._most = most
         self._lock = threading.Lock()
@@ -52,29 +46,3 @@ class Metered:
             if self.spent >= self._most:
                 raise SpentAll
             self.spent += 1
-
-
-def metered(queue: Queue, most: float = math.inf) -> tuple[Queue, Metered]:
-    """Return a copy of a queue that can be read only so often, and what counts it."""
-    store = Metered(queue.store, most)
-    return Queue(cast(Store, store)), store
-
-
-@define
-class Search:
-    """The tasks that match, those that changed last first, as far as some requests lead."""
-
-    queue: Queue
-    wanted: Selection
-    most: int
-    """How many requests."""
-    is_cut: bool = field(default=False, init=False)
-    """Whether they were spent before all tasks were found."""
-
-    def __iter__(self) -> Iterator[Task]:
-        """Walk the tasks."""
-        queue, _ = metered(self.queue, self.most)
-        try:
-            yield from queue.inspector.tasks(self.wanted)
-        except SpentAll:
-            self.is_cut = True

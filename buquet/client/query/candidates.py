@@ -1,0 +1,193 @@
+"""Decides which batches a list must read, and in which order, on a store that only lists keys.
+
+The keys of batches are in no order of time. So in a large queue, a list starts with those that are
+cheap to find, and walks all keys only if the reader goes on past them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime, timedelta
+from itertools import chain, islice
+from operator import attrgetter
+
+from attrs import define, field, frozen
+
+from buquet.client.query.selection import Selection
+from buquet.clock import EPOCH
+from buquet.core import keys
+from buquet.core.backlog import is_likely_retry
+from buquet.core.index import PARKED_FOR
+from buquet.core.keys import Entry
+from buquet.core.model import TaskStatus, WorkerRecord
+from buquet.store import PAGE, Listed, Store, walk
+
+CLOCKS_AGREE = timedelta(minutes=1)
+"""By how much an object's time may differ from that in its tasks, which was taken before the
+write."""
+
+FEW_OBJECTS = 20_000
+"""Up to about how many batches are listed in full, rather than found through workers' records."""
+
+FEW_READS = 20
+"""Up to how many batches are simply read, rather than ruled out by another listing."""
+
+RECENT = 120
+"""How many recent tasks are cheap to find: two pages of a list. A worker reports as many."""
+
+
+@frozen
+class Candidate:
+    """A batch that may have wanted tasks, and when it last changed, as far as is known."""
+
+    batch_id: str
+    modified: datetime
+    entry: Entry | None = None
+    """The entry that led to it, if any."""
+
+
+def candidates_of(listed: Iterable[Listed], wanted: Selection) -> Iterator[Candidate]:
+    """Turn keys of entries and batches into candidates, except those that the key rules out."""
+    earliest = wanted.since - CLOCKS_AGREE if wanted.since else EPOCH
+    for each in listed:
+        if entry := keys.parse_entry(each.key):
+            if wanted.may_have(entry):
+                yield Candidate(entry.batch_id, each.modified, entry)
+        elif each.modified >= earliest and (batch_id := keys.batch_id_of(each.key)):
+            yield Candidate(batch_id, each.modified)
+
+
+@define
+class ListedCandidates:
+    """The candidates for a selection, last changed first. A batch may come more than once."""
+
+    _store: Store
+    _wanted: Selection
+    _workers: Callable[[], Iterable[WorkerRecord]]
+    _pages_left: Callable[[], float]
+    """Returns how many more pages of keys may be listed."""
+    is_partial: bool = field(default=False, init=False)
+    """Whether a listing was cut short, so that batches may be missing."""
+    is_reported: bool = field(default=False, init=False)
+    """Whether the first batches are those that workers named in their last heartbeats."""
+
+    def __iter__(self) -> Iterator[Candidate]:
+        """Find the candidates, as they are needed."""
+        wanted = self._wanted
+        if wanted.retrying or (wanted.due_after and set(wanted.statuses) == {TaskStatus.PENDING}):
+            yield from self._for_later()
+        yield from self._started() if wanted.are_started else self._by_time()
+
+    def _for_later(self) -> Iterator[Candidate]:
+        """Find most of what is scheduled or retrying. The rest shares a batch with due tasks."""
+        now = keys.ready_after(keys.minute_of(self._store.now()))
+        for each in _newest_first(self._walk(keys.READY, after=now)):
+            if each.entry and self._wanted.retrying in (None, is_likely_retry(each.entry)):
+                yield each
+
+    def _by_time(self) -> Iterator[Candidate]:
+        are_final = [each.is_final for each in self._wanted.statuses]
+        # Entries first: a batch that finishes in between has an object by then.
+        entries, entries_since = ([], EPOCH) if all(are_final) else self._recent_entries()
+        objects, objects_since = self._recent_objects() if any(are_final) else ([], EPOCH)
+        since = max(entries_since, objects_since)
+        yield from _newest_first(each for each in entries + objects if each.modified >= since)
+        if entries_since > EPOCH:
+            entries += self._walk(keys.READY)
+        if since > EPOCH:
+            objects += self._walk(keys.BATCHES) if any(are_final) else ()
+            yield from _newest_first(entries + objects)
+
+    def _recent_entries(self) -> tuple[list[Candidate], datetime]:
+        """Return some entries, and a time since which no others were written.
+
+        No entry is written with a minute in the past, so the newest are in the last minutes. A
+        listing only goes forward: bisect for the minute at which to start.
+        """
+        first = self._store.list(keys.READY)
+        if len(first) < PAGE:
+            return list(candidates_of(first, self._wanted)), EPOCH
+        low, high = keys.shard_of(first[0].key) // 16, keys.minute_of(self._store.now()) + 1
+        later = keys.ready_after(high)
+        while high - low > 1:
+            middle = (low + high) // 2
+            page = self._store.list(keys.READY, after=keys.ready_after(middle), limit=RECENT)
+            has_enough = len(page) == RECENT and page[-1].key < later
+            low, high = (middle, high) if has_enough else (low, middle)
+        start = keys.ready_after(low)
+        if start < first[0].key:
+            return self._walk(keys.READY, first), EPOCH
+        return self._walk(keys.READY, after=start), keys.start_of(low)
+
+    def _recent_objects(self) -> tuple[list[Candidate], datetime]:
+        """Return some batches, and a time since which workers have reported no others."""
+        first = self._store.list(keys.BATCHES)
+        # Ids start with random digits, so the first page is a sample, and tells the total.
+        last_of_few = f"{keys.BATCHES}{0x10000 * PAGE // FEW_OBJECTS:04x}"
+        are_many = len(first) == PAGE and first[-1].key < last_of_few
+        if are_many and TaskStatus.COMPLETED in self._wanted.statuses:
+            reported = _newest_first(chain.from_iterable(map(self._reported, self._workers())))
+            # What an idle worker did long ago is not recent if others, now gone, have worked since.
+            floor = sorted(each.modified for each in first)[-FEW_READS]
+            if recent := [each for each in reported[:RECENT] if each.modified >= floor]:
+                self.is_reported = True
+                return recent, recent[-1].modified
+        return self._walk(keys.BATCHES, first), EPOCH
+
+    def _reported(self, record: WorkerRecord) -> Iterator[Candidate]:
+        latest = self._store.now().timestamp() + CLOCKS_AGREE.total_seconds()
+        listed = (
+            Listed(keys.batch_key(batch_id), EPOCH + timedelta(seconds=at))
+            for batch_id, at in record.recent.items()
+            if isinstance(at, int | float) and 0 < at <= latest
+        )
+        return candidates_of(listed, self._wanted)
+
+    def _started(self) -> Iterator[Candidate]:
+        """Find unfinished batches that a worker has written: they have an entry and an object."""
+        first = self._store.list(keys.READY)
+        front = list(candidates_of(first, self._wanted))
+        if len(first) < PAGE and len(front) <= FEW_READS:
+            yield from _newest_first(front)
+            return
+        first_objects = self._store.list(keys.BATCHES)
+        if len(first_objects) <= FEW_READS:
+            yield from _newest_first(candidates_of(first_objects, self._wanted))
+            return
+        if PAGE in (len(first), len(first_objects)) and not self._wanted.retrying:
+            yield from self._likely_running(front)
+        # The entry of a running task is due, or parked.
+        latest = (
+            math.inf if self._wanted.retrying else (self._store.now() + 2 * PARKED_FOR).timestamp()
+        )
+        entries = (each.entry for each in self._walk(keys.READY, first))
+        unfinished = {entry.batch_id for entry in entries if entry and entry.due <= latest}
+        objects = self._walk(keys.BATCHES, first_objects)
+        yield from _newest_first(each for each in objects if each.batch_id in unfinished)
+
+    def _likely_running(self, front: list[Candidate]) -> Iterator[Candidate]:
+        """Guess. These have no time, so that their tasks are not held back to be sorted."""
+        for record in self._workers():
+            for task_id in record.running:
+                yield Candidate(keys.batch_id_of_task(task_id), EPOCH)
+        # Since their heartbeats, workers have claimed from the front of the queue.
+        likely = sorted(front, key=attrgetter("entry.position"))[: FEW_READS // 2]
+        yield from (Candidate(each.batch_id, EPOCH, each.entry) for each in likely)
+
+    def _walk(
+        self, prefix: str, first: list[Listed] | None = None, *, after: str = ""
+    ) -> list[Candidate]:
+        """List as many keys as may be listed. `first` is the first page, if it is known."""
+        listed = list(first or ())
+        if first is None or len(first) == PAGE:
+            pages = max(self._pages_left(), 1)
+            most = None if math.isinf(pages) else int(pages) * PAGE
+            rest = walk(self._store, prefix, after=first[-1].key if first else after)
+            listed += islice(rest, most)
+            self.is_partial |= len(listed) - len(first or ()) == most
+        return list(candidates_of(listed, self._wanted))
+
+
+def _newest_first(found: Iterable[Candidate]) -> list[Candidate]:
+    return sorted(found, key=attrgetter("modified"), reverse=True)

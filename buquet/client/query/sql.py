@@ -1,0 +1,240 @@
+"""Finds and counts tasks with SQL, on a store that has it.
+
+The table has no index but its key, since every write would pay for another. So these queries scan,
+and avoid bodies where keys will do. They rely on the keys and documents of docs/protocol.md.
+"""
+
+# ruff: noqa: S608 -- of what users type, only letters and digits enter a query: see `_words`
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Container, Iterator
+from datetime import datetime, timedelta
+from itertools import takewhile
+from operator import itemgetter, methodcaller
+
+from attrs import evolve
+
+from buquet.client.query.candidates import CLOCKS_AGREE, RECENT, Candidate, candidates_of
+from buquet.client.query.selection import Selection
+from buquet.client.query.tally import Tally
+from buquet.clock import EPOCH
+from buquet.core import keys
+from buquet.core.backlog import NEAR
+from buquet.core.index import INDEXED_STATUSES
+from buquet.core.keys import EndedKey, Entry
+from buquet.core.model import FLAT_KEYS, TaskStatus, function_of, rfc3339
+from buquet.store import Listed
+from buquet.store.base import SqlStore
+
+LOOKED_UP = 20_000
+"""Up to how many batches are looked up one by one. For more, a scan of all is faster."""
+
+_MINUTE, _MICROS, _ID, _REST = slice(17), slice(19, 27), slice(28, 64), slice(64, None)
+"""The parts of an entry's key."""
+
+_TEXT = "CAST(body AS TEXT)"
+_ENTRIES = "key > 'ready/' AND key < 'ready0'"
+# A `+` keeps SQLite from using a term on the index, where it would read each row's body.
+_OBJECTS = "key > 'tasks/' AND +key < 'tasks0'"
+_IS_FLAT = "substr(key, 19, 1) = '/'"
+_BATCH_OF_ENTRY = f"substr(key, CASE WHEN {_IS_FLAT} THEN 29 ELSE 18 END, 36)"
+_CHOSEN = "key IN (SELECT value FROM json_each(:chosen))"
+_NO_FEATURES = f"""{_TEXT} LIKE '%"requires":["{FLAT_KEYS}"]%'"""
+_IS_PLAIN = f"{_NO_FEATURES} AND {_TEXT} NOT LIKE '%lease_id%'"
+_EACH_TASK = f"json_each(CASE WHEN json_valid({_TEXT}) THEN {_TEXT} ELSE '{{}}' END, '$.tasks')"
+_NAMES = "json_extract(value, '$.task_type', '$.function', '$.input.task')"
+
+
+def has_over(store: SqlStore, number: int, prefix: str) -> bool:
+    """Return whether more than so many keys have a prefix."""
+    query = "SELECT key FROM buquet_objects WHERE key > :prefix ORDER BY key LIMIT 1 OFFSET :number"
+    return any(
+        key.startswith(prefix) for (key,) in store.select(query, prefix=prefix, number=number)
+    )
+
+
+# --- lists
+
+
+def candidates(store: SqlStore, wanted: Selection) -> Iterator[Candidate]:
+    """Iterate over the candidates, last changed first. A batch may come more than once."""
+    words = "".join(f" AND {each}" for each in _has_words(wanted))
+    query = " UNION ALL ".join(
+        f"SELECT key, modified FROM buquet_objects WHERE {each} AND modified >= :since{words}"
+        for each in _places(store, wanted)
+    )
+    since = (wanted.since - CLOCKS_AGREE - EPOCH) // timedelta.resolution if wanted.since else 0
+    # The second query starts over: a cursor would miss batches that have changed in between.
+    for limit in (RECENT, -1):
+        rows = store.select(f"{query} ORDER BY modified DESC LIMIT {limit}", since=since)
+        listed = (Listed(key, EPOCH + at * timedelta.resolution) for key, at in rows)
+        yield from candidates_of(listed, wanted)
+        if len(rows) < limit:
+            return
+
+
+def _places(store: SqlStore, wanted: Selection) -> Iterator[str]:
+    """Yield conditions for the rows that may hold tasks of the wanted statuses."""
+    statuses = set(wanted.statuses)
+    if TaskStatus.PENDING in statuses and not wanted.are_started:
+        first = f"{_ENTRIES} AND length(body)"
+        if wanted.due_after:  # it was due after its key's minute only if it was scheduled
+            later = keys.ready_after(keys.minute_of(wanted.due_after))
+            first += f" AND (key > '{later}' OR {_contains('schedule_at')})"
+        yield first
+    if TaskStatus.COMPLETED in statuses:
+        yield _OBJECTS
+        return
+    if TaskStatus.PENDING in statuses:
+        yield _started(store)
+    elif TaskStatus.RUNNING in statuses:
+        yield f"{_started(store)} AND {_contains('lease_id')}"
+    for status in statuses.intersection(INDEXED_STATUSES):
+        yield _ended(store, status, 0)
+    if TaskStatus.ARCHIVED in statuses:
+        yield f"{_OBJECTS} AND {_contains('archived')}"
+
+
+def _has_words(wanted: Selection) -> Iterator[str]:
+    """Yield conditions that each batch with a wanted task meets, however its JSON is escaped."""
+    if wanted.retrying:
+        yield _contains("retry_count")
+    for text in ((wanted.task_type or "").partition("[")[0], wanted.worker, wanted.error):
+        yield from map(_contains, _words(text or ""))
+    if wanted.input and "\\" not in wanted.input:
+        for word in _words(wanted.input):
+            if word.lower() not in "null":  # an input that is null is left out
+                yield f"({_contains(word)} OR {_contains('apart')})"
+
+
+def _words(text: str) -> list[str]:
+    """Return the longest words of a text. They are safe in SQL, and JSON never escapes them."""
+    return sorted(re.findall(r"[A-Za-z0-9_]{3,100}", text), key=len, reverse=True)[:3]
+
+
+def _contains(word: str) -> str:
+    return f"{_TEXT} LIKE '%{word}%'"
+
+
+def _started(store: SqlStore) -> str:
+    """Return a condition for the objects of unfinished batches."""
+    return _objects_of(store, keys.READY, _BATCH_OF_ENTRY, _ENTRIES)
+
+
+def _ended(store: SqlStore, status: TaskStatus, since: int) -> str:
+    """Return a condition for the batches with tasks that ended in a status since a minute."""
+    prefix, last = keys.ended_prefix(status), EndedKey(status, since, "~").key
+    return _objects_of(store, prefix, "substr(key, -36)", f"key > '{prefix}' AND key < '{last}'")
+
+
+def _objects_of(store: SqlStore, prefix: str, batch_id: str, where: str) -> str:
+    chosen = f"key IN (SELECT 'tasks/' || {batch_id} || '.json' FROM buquet_objects WHERE {where})"
+    return f"{_OBJECTS} AND +{chosen}" if has_over(store, LOOKED_UP, prefix) else chosen
+
+
+# --- counts
+
+
+def count_ended(store: SqlStore, tally: Tally, status: TaskStatus, since: int) -> None:
+    """Count the tasks that ended in a status since a minute."""
+    rows = store.select(
+        f"SELECT {_NAMES}, count(*) FROM {_tasks(_ended(store, status, since))}"
+        " AND json_extract(value, '$.status') = :status"
+        " AND json_extract(value, '$.updated_at') >= :since GROUP BY 1",
+        status=str(status),
+        since=rfc3339(keys.start_of(since)),
+    )
+    for names, number in rows:
+        tally.of(*_type_and_name(names)).ended[status] += number
+
+
+def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
+    """Count the tasks that only wait for their time. Return the ids of the other batches.
+
+    Those have running tasks, or use a feature that decides which tasks may start.
+    """
+    is_plain = dict(
+        store.select(f"SELECT key, {_IS_PLAIN} FROM buquet_objects WHERE {_started(store)}")
+    )
+    started = set(map(keys.batch_id_of, is_plain))
+    for entry, alike in _first_entries(store, now, but=started):
+        # The key tells the times of a single task. In a batch, they may differ.
+        unclear = {} if entry.count == 1 else _unclear(store, alike)
+        if entry.micros is None:  # an older format
+            unclear = dict.fromkeys(alike, False)
+        is_plain |= unclear
+        clear = [key for key in alike if key not in unclear]
+        if clear and not entry.has_expired_at(now):
+            same_minute = takewhile(methodcaller("startswith", clear[0][_MINUTE]), clear)
+            oldest = keys.parse_entry(min(same_minute, key=itemgetter(_MICROS))) or entry
+            backlog = tally.of(entry.task_type, entry.name).unfinished
+            backlog.count(evolve(oldest, count=entry.count * len(clear)), now)
+    _count_pending(store, tally, now, [key for key, plain in is_plain.items() if plain])
+    others = (Listed(key, now) for key, plain in is_plain.items() if not plain)
+    return {each.batch_id for each in candidates_of(others, Selection.of({}))}
+
+
+def _first_entries(
+    store: SqlStore, now: datetime, *, but: Container[object]
+) -> Iterator[tuple[Entry, list[str]]]:
+    """Group the keys of first entries that differ only in id and time, and are all due or not.
+
+    To parse each key would take ten times as long.
+    """
+    minute, micros = keys.split_minute(now)
+    present = f"{keys.ready_after(minute)}{micros:08d}"
+    groups: dict[tuple[str, bool], list[str]] = defaultdict(list)
+    query = f"SELECT key FROM buquet_objects WHERE {_ENTRIES} AND length(body) ORDER BY key"
+    for (key,) in store.select(query):
+        if key[_ID] not in but:
+            groups[key[_REST], key[_MINUTE] + key[_MICROS] > present].append(key)
+    for alike in groups.values():
+        if entry := next(filter(None, map(keys.parse_entry, alike)), None):
+            yield entry, alike
+
+
+def _unclear(store: SqlStore, entry_keys: list[str]) -> dict[str, bool]:
+    """Return the first entries whose tasks may differ, and whether each is a plain batch."""
+    rows = store.select(
+        f"SELECT key, {_IS_PLAIN} FROM buquet_objects WHERE {_CHOSEN}"
+        f" AND ({_contains('schedule_at')} OR {_contains('expires_at')} OR NOT {_NO_FEATURES})",
+        chosen=json.dumps(entry_keys),
+    )
+    return dict(rows)
+
+
+def _count_pending(store: SqlStore, tally: Tally, now: datetime, batch_keys: list[str]) -> None:
+    due, deadline = "json_extract(value, '$.available_at')", "json_extract(value, '$.expires_at')"
+    rows = store.select(
+        f"""
+        SELECT {_NAMES}, {deadline} <= :near, json_extract(value, '$.retry_count') > 0,
+            min({due}), count(*)
+        FROM {_tasks(_CHOSEN)}
+        AND json_extract(value, '$.status') IS NULL AND ifnull({deadline} > :now, 1)
+        GROUP BY 1, 2, 3, {due} > :now
+        """,
+        chosen=json.dumps(batch_keys),
+        now=rfc3339(now),
+        near=rfc3339(now + NEAR),
+    )
+    for names, is_near, is_retry, oldest, number in rows:
+        try:
+            due_at = datetime.fromisoformat(oldest).astimezone(now.tzinfo)
+        except (TypeError, ValueError, OverflowError):  # a damaged batch
+            continue
+        backlog = tally.of(*_type_and_name(names)).unfinished
+        backlog.add(number, due_at, now, is_near=bool(is_near), is_retry=bool(is_retry))
+
+
+def _tasks(where: str) -> str:
+    """Return a FROM and a WHERE clause that have each task of some batches as `value`."""
+    return f"(SELECT body FROM buquet_objects WHERE {where}), {_EACH_TASK} WHERE type = 'object'"
+
+
+def _type_and_name(names: str) -> tuple[str, str]:
+    task_type, stored, called = json.loads(names)
+    return str(task_type), str(function_of(str(task_type), {"task": called}) or stored or task_type)

@@ -1,0 +1,55 @@
+"""Counts of tasks by name, and their sums by type."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from attrs import define, field, frozen
+
+from buquet.core.backlog import Backlog, backlog_of
+from buquet.core.index import INDEXED_STATUSES
+from buquet.core.model import TaskStatus
+
+
+@frozen
+class Counts:
+    """The tasks of one type that have one name."""
+
+    task_type: str
+    name: str
+    """The function of a Django task, otherwise the type."""
+    unfinished: Backlog
+    ended: Counter[TaskStatus] = field(factory=Counter)
+    """Failed, cancelled and expired tasks of the last day."""
+
+
+@define
+class Tally:
+    """Collects counts."""
+
+    _counts: dict[tuple[str, str], Counts] = field(factory=dict)
+
+    def of(self, task_type: str, name: str) -> Counts:
+        """Return the counts to add to."""
+        if (name, task_type) not in self._counts:
+            self._counts[name, task_type] = Counts(task_type, name, Backlog(task_type))
+        return self._counts[name, task_type]
+
+    def by_name(self) -> tuple[Counts, ...]:
+        """Return all counts, in the order of their names."""
+        return tuple(self._counts[each] for each in sorted(self._counts))
+
+    def unfinished_by_type(self) -> dict[str, Backlog]:
+        """Add up the unfinished tasks of each type that has been counted so far."""
+        found: dict[str, Backlog] = {}
+        for each in self._counts.values():
+            backlog_of(found, each.task_type).merge(each.unfinished)
+        return found
+
+    def ended_by_type(self) -> dict[TaskStatus, dict[str, int]]:
+        """Add up the tasks that ended, by status and type."""
+        found: dict[TaskStatus, dict[str, int]] = {status: {} for status in INDEXED_STATUSES}
+        for each in self._counts.values():
+            for status, number in each.ended.items():
+                found[status][each.task_type] = found[status].get(each.task_type, 0) + number
+        return found

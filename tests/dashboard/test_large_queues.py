@@ -1,0 +1,203 @@
+"""Lists and counts are right in a queue of many pages, and cost what they show."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from buquet import PermanentError, Queue, TaskStatus, Worker, connect
+from buquet.client.query import candidates, sql, stats
+from buquet.dashboard import Dashboard
+from buquet.testing import FakeClock, FaultyStore
+from tests.cli.commands.test_workers import claim
+from tests.dashboard.browser import Answer, Browser
+from tests.dashboard.conftest import TOKEN
+from tests.large_queue import FUNCTIONS, LargeQueue
+
+SIZES = {"ready": 3100, "scheduled": 60, "retrying": 55, "running": 3, "completed": 2100}
+SIZES |= {"failed": 109, "expired": 60, "cancelled": 5, "archived": 1}
+
+
+@pytest.fixture(scope="module")
+def large() -> LargeQueue:
+    return LargeQueue.of(FakeClock().now(), **SIZES)
+
+
+@pytest.fixture(scope="module")
+def file(large: LargeQueue, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Queue]:
+    with Queue(large.in_sqlite(tmp_path_factory.mktemp("large") / "queue.db")) as queue:
+        yield queue
+
+
+@pytest.fixture
+def bucket(large: LargeQueue, monkeypatch: pytest.MonkeyPatch) -> Queue:
+    monkeypatch.setattr(candidates, "FEW_OBJECTS", 1500)
+    return Queue(FaultyStore(large.in_memory()))
+
+
+def look(queue: Queue, path: str) -> Answer:
+    browser = Browser(Dashboard(queue, token=TOKEN, is_local=True))
+    browser.send("GET", f"/?token={TOKEN}")
+    return browser.open(f"/queue{path}")
+
+
+def ids_on(page: Answer) -> list[str]:
+    return [each["value"] for each in page.elements("input") if each.get("name") == "id"]
+
+
+def list_of(kind: str) -> str:
+    is_waiting = kind in ("scheduled", "retrying")
+    return f"/tasks?status=pending&waiting={kind}" if is_waiting else f"/tasks?status={kind}"
+
+
+@pytest.mark.parametrize("looked_up", [0, sql.LOOKED_UP])
+@pytest.mark.parametrize("kind", ["pending", *list(SIZES)[1:]])
+def test_first_pages_on_sqlite(
+    large: LargeQueue, file: Queue, kind: str, looked_up: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sql, "LOOKED_UP", looked_up)
+
+    assert ids_on(look(file, list_of(kind))) == large.ids[kind][:50]
+
+
+@pytest.mark.parametrize("has_worker", [True, False])
+@pytest.mark.parametrize("kind", ["pending", *list(SIZES)[1:-1]])
+def test_first_pages_on_a_bucket(
+    large: LargeQueue, bucket: Queue, kind: str, *, has_worker: bool
+) -> None:
+    if has_worker:
+        bucket.ledger.workers.write(large.heartbeat(), None)
+
+    page = look(bucket, list_of(kind))
+
+    assert ids_on(page) == large.ids[kind][:50]
+    assert "Search further" not in page.text
+    assert len(bucket.store.calls) <= 150
+
+
+def test_running_tasks_are_found_without_reading_pending_ones(
+    large: LargeQueue, bucket: Queue
+) -> None:
+    assert {task.id for task in bucket.list("running")} == set(large.ids["running"])
+    assert len(bucket.store.calls) < 40
+
+
+def test_a_heartbeat_leads_to_recent_tasks_without_a_walk(bucket: Queue) -> None:
+    worker = Worker(bucket, check=False)
+    worker.task("mail")(lambda _: None)
+    task = bucket.submit("mail")
+    clock, found = bucket.store.clock, []
+
+    @worker.task("look")
+    def look_while_it_runs(_: object) -> None:
+        worker._run.heartbeat.beat()
+        bucket.store.calls.clear()
+        found.extend(each.id for each in bucket.list("completed", limit=1))
+        found.append(len(bucket.store.calls))
+
+    clock.advance(1)
+    bucket.submit("look", priority=-1)
+    worker.drain()
+
+    assert found == [task.id, 4]  # a page of keys, the list of workers, the record, the batch
+
+
+def test_a_list_that_is_read_to_its_end_has_each_task_once(
+    large: LargeQueue, file: Queue, bucket: Queue
+) -> None:
+    bucket.ledger.workers.write(large.heartbeat(), None)
+
+    assert [task.id for task in file.list()] == large.ids[""]
+    assert sorted(task.id for task in bucket.list()) == sorted(large.ids[""])
+
+
+def test_an_old_task_is_found_on_sqlite_and_by_searching_further_on_a_bucket(
+    large: LargeQueue, file: Queue, bucket: Queue
+) -> None:
+    old = file.get(large.ids["completed"][900])
+    path = f"/tasks?status=completed&input={old.input['args'][0]}%22"
+
+    assert ids_on(look(file, path)) == [old.id]
+    page = look(bucket, path)
+    assert "Nothing yet in the first" in page.text
+    (further,) = (each["href"] for each in page.elements("a") if "further=" in each["href"])
+    assert ids_on(look(bucket, further.removeprefix("/queue"))) == [old.id]
+
+
+def test_the_overview_is_exact_on_sqlite(file: Queue) -> None:
+    found, page = file.stats(), look(file, "").text
+    backlog = found.unfinished["django:default"]
+
+    assert (backlog.ready, backlog.scheduled, backlog.retrying, found.running) == (3100, 115, 55, 3)
+    assert found.ended[TaskStatus.FAILED] == {"django:default": 109}
+    assert [each.name for each in found.by_name] == sorted(FUNCTIONS)
+    assert "Ready 3,100 " in page
+    assert "Failed 109 " in page
+
+
+def test_the_overview_of_a_bucket_marks_estimates(
+    large: LargeQueue, bucket: Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bucket.ledger.workers.write(large.heartbeat(), None)
+
+    page = look(bucket, "").text
+
+    assert len(bucket.store.calls) <= 150
+    assert "Ready ~3,100 " in page
+    assert "Failed ~1" in page
+    assert "Expired 60 " in page
+    monkeypatch.setattr(stats, "QUICK_DUE", 1000)
+    assert "+ oldest" in look(bucket, "").text
+    assert bucket.stats().unfinished["django:default"].ready == 3100
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_sql_counts_what_reading_every_batch_counts(
+    tmp_path: Path, clock: FakeClock, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    chance = random.Random(seed)
+
+    def options() -> dict[str, object]:
+        delay = timedelta(seconds=chance.choice([0, 0, 30, 900]))
+        return {"delay": delay, "ttl_seconds": chance.choice([None, None, 45, 200, 9000])}
+
+    def fail(number: int) -> None:
+        raise PermanentError("no") if number % 2 else OSError("again")
+
+    with connect(path=tmp_path / "queue.db", clock=clock) as queue:
+        worker = Worker(queue, check=False)
+        worker.task("flaky")(fail)
+        for number in range(40):
+            kind, priority = chance.choice(["flaky", "mail"]), chance.choice([-100, 0, 1])
+            given = [(kind, each, options()) for each in range(chance.choice([1, 1, 2, 11]))]
+            first = queue.submit_many(given, priority=priority)[0]
+            queue.submit(kind, number, unique=str(number), **options())
+            chance.choice([queue.cancel, lambda each: claim(queue, each), str, str])(first.id)
+            clock.advance(2)
+        worker.drain()
+        for _ in range(3):
+            monkeypatch.setattr(stats, "READ_AT_MOST", 1000)
+            read = queue.stats()
+            monkeypatch.setattr(stats, "READ_AT_MOST", 0)
+            assert queue.stats() == read
+            clock.advance(50)
+
+
+@pytest.mark.parametrize("body", [b"\xff{", b'{"requires":["flat-keys"],"tasks":[1,"x",{}]}'])
+def test_a_damaged_batch_does_not_stop_sql(tmp_path: Path, clock: FakeClock, body: bytes) -> None:
+    large = LargeQueue.of(clock.now(), retrying=120, failed=120)
+    with Queue(large.in_sqlite(tmp_path / "queue.db")) as queue:
+        for kind in ("retrying", "failed"):
+            queue.store.put(f"tasks/{large.ids[kind][0]}.json", body)
+
+        found = queue.stats()
+
+        assert {name: each.retrying for name, each in found.unfinished.items()} == {
+            "django:default": 119
+        }
+        assert found.ended[TaskStatus.FAILED] == {"django:default": 119}
+        assert len(list(queue.list())) == 238

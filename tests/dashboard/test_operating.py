@@ -1,0 +1,102 @@
+"""What an operator looks for: functions, retries, times, reasons, and the last run."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from urllib.parse import quote
+
+from buquet import Queue, Worker
+from buquet.dashboard.parts import short
+from buquet.testing import FakeClock
+from tests.cli.commands.test_workers import record
+from tests.dashboard.browser import Browser
+
+HOUR = timedelta(hours=1)
+
+
+def test_the_short_id_of_a_list_leads_to_its_task(browser: Browser, queue: Queue) -> None:
+    for task in queue.submit_many([("mail", number) for number in range(3)]):
+        assert browser.open(f"/queue/tasks?task={quote(short(task.id))}").url.endswith(task.id)
+
+
+def test_none_is_a_deadline(browser: Browser, queue: Queue) -> None:
+    task = queue.cancel(queue.submit("mail").id)
+
+    browser.post("/queue/change", [("do", "replay"), ("id", task.id), ("ttl", "None")])
+
+    assert queue.get(task.id).status == "pending"
+
+
+def test_resubmit_says_when_it_archives(browser: Browser, queue: Queue) -> None:
+    task = queue.cancel(queue.submit("mail").id)
+
+    assert "archived" in browser.open("/queue/change?do=resubmit&which=all").text
+    assert "archived" not in browser.open(f"/queue/change?do=resubmit&id={task.id}").text
+
+
+def test_tasks_are_sorted_by_their_own_last_change(queue: Queue, clock: FakeClock) -> None:
+    first, second = queue.submit_many([("mail", 1), ("mail", 2)])
+    clock.advance(5)
+    other = queue.submit("mail")
+    clock.advance(5)
+    queue.cancel(first.id)
+
+    assert [task.id for task in queue.list()] == [first.id, other.id, second.id]
+
+
+def test_run_now_takes_the_tasks_that_are_not_due(browser: Browser, queue: Queue) -> None:
+    queue.submit("mail")
+    later = queue.submit("mail", delay=HOUR)
+
+    assert "Run 1 task now?" in browser.open("/queue/change?do=run_now&which=all").text
+    assert "Run now" in browser.open(f"/queue/tasks/{later.id}").text
+    browser.post("/queue/change", [("do", "run_now"), ("which", "all")])
+
+    assert queue.get(later.id).available_at == queue.now()
+    assert "Run now" not in browser.open(f"/queue/tasks/{later.id}").text
+
+
+def test_a_list_has_times_and_reasons(browser: Browser, queue: Queue, clock: FakeClock) -> None:
+    worker = Worker(queue, check=False)
+
+    @worker.task("mail")
+    def mail(_: object) -> None:
+        clock.advance(7)
+        raise OSError("no route")
+
+    queue.submit("mail", ttl_seconds=95)
+    clock.advance(90)
+    worker.drain()
+
+    assert "1m 30s 7s 1 of 4" in browser.open("/queue/tasks").text
+    assert "expired: retry too late" in browser.open("/queue/tasks").text
+
+
+def test_the_overview_names_the_types_that_nobody_serves(browser: Browser, queue: Queue) -> None:
+    record(queue, task_types=("mail",))
+    queue.submit_many([("mail", None), ("fax", None)])
+
+    assert "No running worker has a handler for fax." in browser.open("/queue").text
+
+
+def test_a_django_function_and_its_queue_can_be_paused(browser: Browser, queue: Queue) -> None:
+    queue.submit("django:default", {"task": "shop.tasks.mail"})
+
+    for name in ("shop.tasks.mail", "django:default"):
+        assert f"Pause {name}" in browser.open("/queue").html
+        browser.post("/queue/pause", [("do", "pause"), ("type", name)])
+        assert f"Resume {name}" in browser.open("/queue").html
+
+
+def test_a_schedule_shows_its_zone_and_last_run(
+    browser: Browser, queue: Queue, clock: FakeClock
+) -> None:
+    queue.schedules.save("often", "django:default", {"task": "shop.sync"}, cron="* * * * *")
+    assert "* * * * * UTC in 1m shop.sync" in browser.open("/queue/schedules").text
+    worker = Worker(queue, check=False)
+    worker.task("django:default")(lambda _: None)
+    clock.advance(60)
+    worker.drain()
+    clock.advance(10)
+
+    assert "completed 10s ago" in browser.open("/queue/schedules").text
