@@ -72,7 +72,8 @@ def test_a_backend_is_served_and_listed_by_function(tmp_path: Path) -> None:
     with connect(path=tmp_path / "far.db") as queue:
         outputs = {each.status: each.output for each in queue.list()}
     assert outputs == {"failed": None, "completed": 1, "expired": None}
-    assert "\texpired\t" in manage("buquet", "list", "--status", "expired", "--backend", "far")
+    names = manage("buquet", "list", "--status", "expired", "--fields", "name", "--backend", "far")
+    assert names == "jobs.convert\n"
     assert json.loads(manage("buquet", "--json", "list")) == []
 
 
