@@ -18,7 +18,7 @@ django_tests=(tests/{contrib,core,concurrency} tests/store/sqlite/test_sqlite.py
 lowest_tests=(
     tests/{contrib,core}
     tests/cli/{test_help,test_exit_codes,output/test_shown}.py
-    tests/client/test_metrics.py
+    tests/client/{test_metrics.py,typed}
     tests/released/test_surface.py
     tests/store/s3/test_{s3,boto3,errors}.py
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from scripts.bench import fleet, isolation, process, s3, scale, sqlite
+from scripts.bench import fleet, isolation, limits, process, s3, scale, sqlite, workflows
 from scripts.bench.figures import Figure
 from scripts.bench.settings import Settings
 
@@ -18,4 +18,6 @@ GROUPS: dict[str, Measure] = {
     "scale": scale.measure,
     "process": process.measure,
     "isolation": isolation.measure,
+    "limits": limits.measure,
+    "workflows": workflows.measure,
 }

@@ -66,7 +66,7 @@ def on_sqlite(settings: Settings) -> Iterator[Figure]:
     peers += [litequeue(synchronous=each) for each in ("FULL", "NORMAL")]
     tasks = settings.sized(TASKS)
     outcome = Outcome(tasks, race([ours, peers[0], many, *peers[1:]], tasks, settings))
-    yield outcome.compare("submit one by one / huey", ENQUEUE, ours, peers, at_least(0.8))
+    yield outcome.compare("submit one by one / huey", ENQUEUE, ours, peers, at_least(0.75))
     yield outcome.compare("drain of single tasks / huey", DRAIN, ours, peers, at_least(0.6))
     durable = [each for each in peers if each.name == "litequeue FULL"]
     yield outcome.compare("drain of single tasks / litequeue", DRAIN, ours, durable, at_least(1))

@@ -9,6 +9,7 @@ from time import perf_counter
 
 from buquet import Queue, TaskContext, Worker, connect
 from scripts.bench.counting import CountingStore
+from scripts.bench.limited_tasks import declare
 from scripts.bench.processes import NOTES, STARTS
 
 
@@ -22,6 +23,7 @@ queue = connect()
 if NOTES in os.environ:
     queue = Queue(CountingStore(queue.store, note))
 worker = Worker(queue)
+declare(worker)
 
 
 @worker.task("noop")

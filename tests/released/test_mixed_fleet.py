@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from buquet import DamagedObject, Queue, Worker, connect
+from buquet import DamagedObject, Limit, Queue, Sweeper, Worker, connect
 from buquet.store import walk
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock
@@ -158,3 +158,31 @@ def test_optional_fields_of_a_key_do_not_keep_a_task_from_running():
 
     assert world.runs == [task.id]
     assert world.ready() == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("unique", [None, "new", "old"])
+def test_an_old_worker_never_starts_a_task_that_waits_or_is_limited(versions, python, unique):
+    old, new = versions
+    given = {"fails_once": False}
+    setup = f"""
+from app import *
+for key in ("old", "old too"):
+    queue.cancel(queue.submit("echo", {given}, unique=key).id)
+print(queue.submit("echo", {given}).id)
+"""
+    first = python(old, "-c", setup).stdout.strip()
+    with connect(new["BUQUET_URL"]) as queue:
+        waiting = queue.submit("echo", given, unique=unique, depends_on=first)
+        worker = Worker(queue)
+        worker.task("echo", limit=Limit("one", concurrency=1))(lambda input: "new")
+        limited = queue.submit("echo", given, unique=unique and f"{unique} too")
+
+        python(old, "-m", "buquet", "sweep", "--full")
+        python(old, "-c", "import app; app.worker.drain()")
+
+        assert queue.get(first).result()["by"] == "old"
+        assert [queue.get(each.id).attempt for each in (waiting, limited)] == [0, 0]
+        Sweeper(queue).sweep_once(full=True)
+        worker.drain()
+        assert [queue.get(each.id).result() for each in (waiting, limited)] == ["new", "new"]

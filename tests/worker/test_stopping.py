@@ -247,7 +247,7 @@ def test_what_is_claimed_after_the_stop_waits_for_no_thread():
     run.heartbeat.beat()
     chosen = run.dispatcher.reserve("", [task], is_next=True)
     run.dispatcher.close()
-    claim = Claim(chosen[0], claimed_at=0.0)
+    claim = Claim(chosen.tasks[0], claimed_at=0.0)
 
     assert run.dispatcher.assign(chosen, [claim]) == [claim]
     assert run.dispatcher.close() == []
@@ -259,9 +259,9 @@ def test_a_withdrawn_claim_that_had_to_run_alone_blocks_no_other():
     run = world.worker()._new_run()
     run.heartbeat.beat()
     chosen = run.dispatcher.reserve("", [evolve(task, lost_count=2)], is_next=True)
-    run.dispatcher.assign(chosen, [alone := Claim(chosen[0], claimed_at=0.0)])
-    assert not run.dispatcher.reserve("", [task], is_next=True)
+    run.dispatcher.assign(chosen, [alone := Claim(chosen.tasks[0], claimed_at=0.0)])
+    assert not run.dispatcher.reserve("", [task], is_next=True).tasks
 
     assert run.dispatcher.withdraw(5.0) == [alone]
 
-    assert run.dispatcher.reserve("", [task], is_next=True) == [task]
+    assert run.dispatcher.reserve("", [task], is_next=True).tasks == [task]

@@ -90,7 +90,7 @@ def test_single_short_tasks_are_claimed_with_one_call_and_ended_with_one(world: 
 
 
 def test_no_more_than_a_hundred_are_claimed_together(world: Shop) -> None:
-    submit(world, 100)
+    submit(world, 150)
     run = running(world, lambda input: input)
 
     read_one(run)
