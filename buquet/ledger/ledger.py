@@ -344,6 +344,8 @@ class Ledger(BatchReader):
         self, batch: Batch, facts: Facts, *, but: str = "", why_late: WhyLate | None = None
     ) -> Batch:
         """Do the housekeeping that is due in a batch, in memory; leave the worker `but` alone."""
+        if not batch.unfinished:
+            return batch
         leases = self.workers.leases(batch, facts.now) | {but: LATEST}
         return transitions.settle(batch, facts, leases, why_late)
 

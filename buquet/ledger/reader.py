@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import math
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from datetime import datetime
 from itertools import chain
 
@@ -104,8 +105,22 @@ class BatchReader:
         begun = self.store.clock.monotonic()
         key = self._first_keys.get(batch_id) or self._find_first(batch_id)
         stored = self.store.get(key) if key else None
-        if not (key and stored):
-            return None
+        return self._first(stored, key, batch_id, begun) if key and stored else None
+
+    def read_firsts(self, found: Iterable[tuple[keys.Entry, datetime]]) -> dict[str, Loaded]:
+        """Read first entries with one call, on the terms of an optimistic `read_entry`.
+
+        Return them by key. Any that is missing, for whatever reason, is left to `read_entry`.
+        """
+        begun, oldest = self.store.clock.monotonic(), self.now() - PRUNED_AFTER / 2
+        ids = {each.key: each.batch_id for each, at in found if each.is_first and at > oldest}
+        loaded = {}
+        with suppress(BuquetError):
+            for key, stored in self.store.get_many(list(ids)).items():
+                loaded[key] = self._first(stored, key, ids[key], begun)
+        return loaded
+
+    def _first(self, stored: Stored, key: str, batch_id: str, begun: float) -> Loaded:
         batch = self._lazy(_decoded(stored, key, batch_id))
         if index.ready_key(batch) != key:
             raise DamagedObject(key, "it holds a batch with a different key")

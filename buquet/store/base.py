@@ -83,6 +83,10 @@ class Store(Protocol):
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
         """Read an object; None if there is none, or if its etag is `unless`."""
 
+    def get_many(self, keys: Sequence[str]) -> dict[str, Stored]:
+        """Read up to a few hundred objects by key, leaving out those that do not exist."""
+        return {key: stored for key in keys if (stored := self.get(key))}
+
     def put(
         self, key: str, body: bytes, *, if_match: str | None = None, if_absent: bool = False
     ) -> str | Conflict:

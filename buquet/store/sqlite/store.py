@@ -73,6 +73,11 @@ class SqliteStore(Store, SqlStore):
         rows = self._read(query, (key, unless))
         return Stored(*rows[0]) if rows else None
 
+    def get_many(self, keys: Sequence[str]) -> dict[str, Stored]:
+        """Read objects with one query."""
+        rows = self._read(GET_MANY.format(",".join("?" * len(keys))), tuple(keys))
+        return {key: Stored(body, etag) for key, body, etag in rows}
+
     def put(
         self, key: str, body: bytes, *, if_match: str | None = None, if_absent: bool = False
     ) -> str | Conflict:
@@ -200,6 +205,7 @@ UPSERT = (
     f"{INSERT} ON CONFLICT (key)"
     " DO UPDATE SET body = excluded.body, etag = excluded.etag, modified = excluded.modified"
 )
+GET_MANY = "SELECT key, body, etag FROM buquet_objects WHERE key IN ({})"
 LIST = "SELECT key, modified FROM buquet_objects WHERE key {} ? ORDER BY key LIMIT ?"
 DELETE = "DELETE FROM buquet_objects WHERE key = ?"
 

@@ -102,7 +102,14 @@ class Claims:
 
     def read(self, *candidates: Candidate) -> None:
         """Read batches, settle them, and claim as many tasks as there is room for."""
-        self._carry_out([self._read(candidate) for candidate in candidates])
+        firsts = {}
+        if len(candidates) > 1 and self._is_alone():
+            unread = ((each.entry, each.modified) for each in candidates if each.is_unread)
+            firsts = self._ledger.read_firsts(unread)
+        self._carry_out([self._read(each, firsts.get(each.entry.key)) for each in candidates])
+
+    def _is_alone(self) -> bool:
+        return not (self._state.table.line.roster.peers or self._state.has_met_stranger)
 
     def observe(self, commit: Commit) -> None:
         """Enter what this process writes into the table: it needs no poll to be found."""
@@ -128,7 +135,7 @@ class Claims:
             self._meet_peers(loaded.batch, now)
         return True
 
-    def _read(self, candidate: Candidate) -> Writing[None]:
+    def _read(self, candidate: Candidate, first: Loaded | None) -> Writing[None]:
         now = self._ledger.now()
         try:
             if candidate.limit and not self._may_start(candidate, now.timestamp()):
@@ -137,7 +144,7 @@ class Claims:
             held = self._by_batch.get(candidate.entry.batch_id)
             if held and candidate.entry.generation > held.batch.generation:
                 held.refresh()  # somebody else has made a task available
-            loaded = held.loaded if held else self._load(candidate, now)
+            loaded = held.loaded if held else first or self._load(candidate, now)
             if loaded is None:
                 return
             until = held.contended_until if held else self._meet_peers(loaded.batch, now)
@@ -165,7 +172,7 @@ class Claims:
     def _load(self, candidate: Candidate, now: datetime) -> Loaded | None:
         """Return the batch of a candidate. Return None if its entry leads nowhere, or not yet."""
         # Beside peers a batch may have changed, and a GET costs a twelfth of a refused PUT.
-        is_alone = not (self._state.table.line.roster.peers or self._state.has_met_stranger)
+        is_alone = self._is_alone()
         age = (now - candidate.modified).total_seconds()
         if candidate.loaded and age < (COMMIT_TIME_LIMIT / 2 if is_alone else MAKING):
             return candidate.loaded
@@ -223,6 +230,8 @@ class Claims:
 
     def _meet_peers(self, batch: Batch, now: datetime) -> float:
         """Learn from the claims of live peers in a batch. Return until when it is theirs, or 0."""
+        if not batch.writes:  # nobody has claimed in it yet
+            return 0.0
         leases = self._ledger.workers.leases(batch, now)
         theirs = [
             task
