@@ -13,7 +13,7 @@ if command -v pyenv >/dev/null; then # have it offer all that it has, not only t
 fi
 
 # Django and Flask, and the code that depends most on the version of Python.
-django_tests=(tests/{contrib,core,concurrency} tests/store/sqlite/test_sqlite.py)
+django_tests=(tests/{contrib,core,concurrency,client/typed} tests/store/sqlite/test_sqlite.py)
 # Where our code meets a dependency.
 lowest_tests=(
     tests/{contrib,core}
@@ -34,7 +34,8 @@ install() {
     else
         echo "django~=$versions.0"
     fi | tee "$folder/wanted.txt"
-    [[ $versions == 6.* ]] && without=(--no-emit-package django-tasks) # Django 6 has its own
+    # 6.1 keeps the package beside its own tasks, as a Wagtail site does.
+    [[ $versions == 6.0 ]] && without=(--no-emit-package django-tasks)
 
     # uv keeps the pins that it finds in its output file, as far as the wanted versions allow.
     cp constraints.txt "$folder/pins.txt"

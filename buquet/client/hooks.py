@@ -17,6 +17,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
+from buquet.client.typed.function import signature_of
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core import payload
 from buquet.core.batch import Commit
@@ -166,7 +167,7 @@ def register_middleware(surround: F, middleware: list[Any]) -> F:
 
 def _takes(hook: Hook, arguments: Iterable[str]) -> bool:
     try:
-        inspect.signature(hook).bind(*arguments)
+        signature_of(hook).bind(*arguments)
     except TypeError:
         return False
     except ValueError:  # a builtin without a signature

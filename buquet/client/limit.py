@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import inspect
 import json
 from collections.abc import Callable, Mapping
 from datetime import date
@@ -16,6 +15,7 @@ from uuid import UUID
 from attrs import field, frozen
 
 from buquet.client.rate import parse_rate
+from buquet.client.typed.function import signature_of
 from buquet.errors import InvalidOptions
 
 LONGEST_NAME = 128
@@ -90,7 +90,7 @@ def check_limit(limit: object, function: Callable[..., Any] | None) -> None:
         raise InvalidOptions(f"limit must be a Limit(name, concurrency=…, rate=…), not {limit!r}.")
     if limit.per is None or function is None or _takes_any(function):
         return
-    known = inspect.signature(function).parameters
+    known = signature_of(function).parameters
     for name in [limit.per] if isinstance(limit.per, str) else _required(limit.per):
         if name not in known:
             raise InvalidOptions(
@@ -102,13 +102,13 @@ def check_limit(limit: object, function: Callable[..., Any] | None) -> None:
 def _required(function: Callable[..., Any]) -> list[str]:
     return [
         each.name
-        for each in inspect.signature(function).parameters.values()
+        for each in signature_of(function).parameters.values()
         if each.default is each.empty and each.kind not in (each.VAR_KEYWORD, each.VAR_POSITIONAL)
     ]
 
 
 def _takes_any(function: Callable[..., Any]) -> bool:
-    parameters = inspect.signature(function).parameters.values()
+    parameters = signature_of(function).parameters.values()
     return any(each.kind is each.VAR_KEYWORD for each in parameters)
 
 
@@ -133,7 +133,7 @@ def key_for(
 
 
 def _call(per: Callable[..., object], arguments: Mapping[str, Any]) -> object:
-    wanted = arguments if _takes_any(per) else inspect.signature(per).parameters
+    wanted = arguments if _takes_any(per) else signature_of(per).parameters
     return per(**{name: each for name, each in arguments.items() if name in wanted})
 
 

@@ -153,7 +153,7 @@ class HandlerRegistry:
         """Return whether a type or a Django function is paused."""
         if not self.paused:
             return False
-        declared = self.handlers[kind].task_type if kind in self.handlers else kind
+        declared = handler.task_type if (handler := self.known(kind)) else kind
         return any(name in self.paused for name in (*kind.split(" "), declared, EVERYTHING))
 
     def serves(self, task_type: str) -> bool:

@@ -161,7 +161,8 @@ def python(site: Path, *arguments: str, settings: str = "") -> str:
     ],
 )
 def test_each_test_has_an_empty_queue_in_memory(tmp_path: Path, runner: str, summary: str) -> None:
-    output = python(tmp_path, "-m", *runner.split())
+    settings = "" if runner.startswith("django") else "BUQUET_REAL_QUEUE_IN_TESTS = False"
+    output = python(tmp_path, "-m", *runner.split(), settings=settings)
 
     assert summary in output, output
     assert "Ran 0" not in output
@@ -173,11 +174,12 @@ def test_each_test_has_an_empty_queue_in_memory(tmp_path: Path, runner: str, sum
     [
         (["-c", "from test_cases import *; mail.outbox = []; add.enqueue(0, 0)"], ""),
         (
-            ["-m", "unittest", "test_cases.TestUnchangedSettings.test_bind"],
+            ["-m", "django", "test", "test_cases.TestUnchangedSettings.test_bind"],
             "BUQUET_REAL_QUEUE_IN_TESTS = True",
         ),
+        (["-m", "unittest", "test_cases.TestUnchangedSettings.test_bind"], ""),
     ],
-    ids=["outside of tests", "on request"],
+    ids=["outside of tests", "on request", "beside the real database"],
 )
 def test_the_real_queue_is_used(tmp_path: Path, arguments: list[str], settings: str) -> None:
     output = python(tmp_path, *arguments, settings=settings)

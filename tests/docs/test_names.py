@@ -81,7 +81,7 @@ KEYWORDS = {
     "save": {"input"} | SCHEDULE,
     "periodic": keywords(Registry.periodic) | SCHEDULE,
     "Worker": keywords(Worker),
-    "task": set(HandlerOptions.__annotations__),
+    "task": {*HandlerOptions.__annotations__, "takes_context"},  # the last is Django's
     "drain": keywords(Worker.drain),
     "run": keywords(Worker.run) | keywords(Sweeper.run),
     "stop": keywords(Worker.stop),
@@ -227,6 +227,7 @@ def test_environment_variables_that_are_named_are_read() -> None:
     text = "\n".join([*map(ours, CURRENT), *code])
     read = set(re.findall(r"environ(?:\.get\(|\[)\s*\"(BUQUET_\w+)\"", "\n".join(code)))
     read |= {"BUQUET_PROFILE", *variables_of_options()}
+    read |= set(re.findall(r'getattr\(settings, "(BUQUET_\w+)"', "\n".join(code)))
     of_boto3 = {"AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"}
     of_boto3.add("AWS_SESSION_TOKEN")
     for _, variables, *_ in BOTOCORE_DEFAUT_SESSION_VARIABLES.values():

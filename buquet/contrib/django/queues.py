@@ -13,6 +13,7 @@ from typing import Any
 from weakref import WeakSet
 
 from django.conf import settings
+from django.core import mail
 from django.core.signals import setting_changed
 from django.dispatch import Signal
 
@@ -61,7 +62,7 @@ def open_queue(options: Mapping[str, Any]) -> Queue:
     """
     with _lock:
         queue = _connect(options)
-        if sandbox.is_test_run() and _is_off_limits(queue):
+        if sandbox.is_test_run() and _is_off_limits(queue, options):
             queue = _stand_in(queue, options)
         queue = redirect.instead_of(queue)
         if queue not in _announced:
@@ -101,8 +102,14 @@ def _real_urls() -> set[str]:
     return urls - {"memory:"}
 
 
-def _is_off_limits(queue: Queue) -> bool:
-    is_allowed = getattr(settings, "BUQUET_REAL_QUEUE_IN_TESTS", False)
+def _is_off_limits(queue: Queue, options: Mapping[str, Any]) -> bool:
+    """Return whether a test must not use a queue.
+
+    A suite that leaves Django's database and email as they are means the store that it names too.
+    """
+    has_test_database = "pytest_django" in sys.modules or hasattr(mail, "outbox")
+    is_meant = options.keys() & sandbox.PLACE and not options.get("immediate")
+    is_allowed = getattr(settings, "BUQUET_REAL_QUEUE_IN_TESTS", is_meant and not has_test_database)
     return not is_allowed and url_of(queue.store) in _real_urls()
 
 

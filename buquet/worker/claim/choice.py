@@ -12,7 +12,7 @@ from datetime import datetime
 from attrs import define, field
 
 from buquet.client.limit import LimitKey
-from buquet.core.model import Batch, Task, TaskStatus
+from buquet.core.model import DJANGO, Batch, Task, TaskStatus
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.jobs import Candidate, Claim
@@ -40,7 +40,8 @@ class Choice:
         """
         registry = self._registry
         tasks = [task for task in batch.active if task.is_available_at(now)]
-        if tasks and tasks[0].kind != batch.task_type:
+        if tasks and batch.task_type.startswith(DJANGO):
+            registry.find(tasks[0].kind)  # it may be an alias of a paused function
             tasks = [task for task in tasks if not registry.is_paused(task.kind)]
             tasks = [task for task in tasks if task.kind == tasks[0].kind]
         handler = registry.find(tasks[0].kind) if tasks else None
