@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 from importlib import import_module
 from time import perf_counter
 
@@ -32,14 +33,19 @@ def main() -> None:
         queue.enqueue("run_rq.noop", number, result_ttl=0)
     submitted = perf_counter() - begun
 
+    class TimedWorker(Worker if given.fork else SimpleWorker):
+        def teardown(self) -> None:
+            """Report and exit: RQ's own teardown can wait a minute for its subscriber thread."""
+            drained = perf_counter() - begun
+            self.refresh()
+            times = {"submit": submitted, "drain": drained, "done": self.successful_job_count}
+            print(json.dumps(times), flush=True)
+            os._exit(0)
+
     import_module("run_rq")  # or each fork would have to
-    worker = (Worker if given.fork else SimpleWorker)([queue], connection=redis)
+    worker = TimedWorker([queue], connection=redis)
     begun = perf_counter()
     worker.work(burst=True, logging_level="WARNING")
-    drained = perf_counter() - begun
-    worker.refresh()
-    done = worker.successful_job_count
-    print(json.dumps({"submit": submitted, "drain": drained, "done": done}))
 
 
 if __name__ == "__main__":
