@@ -177,3 +177,8 @@ def last_words() -> str:
 
 def endpoint(input: None, context: TaskContext) -> str:
     return context.queue.store.client.meta.endpoint_url
+
+
+@tasks.task("total", isolate=True)
+def total(context: TaskContext) -> int:
+    return sum(each.result() for each in context.dependencies)

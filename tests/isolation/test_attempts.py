@@ -64,6 +64,12 @@ def test_middleware_and_submits(queue: Queue, worker: Worker) -> None:
         assert [queue.wait(each, timeout=30).result() for each in followers] == ["north", 1]
 
 
+def test_dependencies_are_read_in_the_child(queue: Queue, worker: Worker) -> None:
+    task = app.total.using(depends_on=[app.echo.submit(2), app.echo.submit(3)]).submit()
+    with at_work(worker):
+        assert queue.wait(task.id, timeout=30).result() == 5
+
+
 def test_logs_reach_the_workers_handlers(worker: Worker, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "shop")
     app.pid.submit()
