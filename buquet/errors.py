@@ -8,6 +8,7 @@ BuquetError
 │   └── PayloadTooLarge    it is larger than a task may carry
 ├── TaskError              about one task
 │   ├── TaskNotFound
+│   │   └── UnknownDependency
 │   ├── InvalidTransition  its status does not allow it
 │   │   └── CannotCancel, CannotReplay, CannotExpire, CannotArchive, CannotResubmit, CannotRunNow
 │   └── TaskNotCompleted   it has no output

@@ -16,6 +16,7 @@ SOURCES = sorted((ROOT / "buquet").rglob("*.py"))
 MODULES = {"pickle", "cPickle", "shelve", "marshal", "dill", "yaml", "code", "codeop", "jsonpickle"}
 CALLS = {"eval", "exec", "compile", "__import__", "system", "popen", "import_module"}
 LOADERS = {
+    "buquet/contrib/django/compat.py": {"import_module"},  # Django's own, by fixed names
     "buquet/process/loading.py": {"import_module"},
     "buquet/process/rebuilding.py": {"import_module"},
     "buquet/worker/execute/isolation/references.py": {"import_module"},
