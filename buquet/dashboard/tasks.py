@@ -14,7 +14,7 @@ from attrs import frozen
 
 from buquet.client.change.actions import ACTIONS
 from buquet.client.query.ids import whole_id
-from buquet.client.query.listing import PAGE_REQUESTS
+from buquet.client.query.listing import PAGE_REQUESTS, REPORTED
 from buquet.core import texts, timing
 from buquet.core.backlog import is_retrying
 from buquet.core.durations import format_duration
@@ -54,7 +54,6 @@ SHORT_ID = 8
 MOST_SORTED = 10_000
 """How many tasks are sorted by a column: those that changed last."""
 
-REPORTED = "Tasks that ended since their worker's last heartbeat are not listed yet."
 ONLY_THE_LATEST = (
     f"Only the {MOST_SORTED:,} most recently changed tasks are sorted. "
     "Narrow the filters to sort others."
@@ -266,10 +265,11 @@ def _checkbox(task: Task, name: str) -> Markup:
 def _details(task: Task, now: datetime) -> Markup:
     """Return what tells a task from others of its type, and what is about to become of it."""
     is_early = task.status is TaskStatus.PENDING and task.available_at > now
+    given = without_unread(task).input
+    if task.name != task.task_type and isinstance(given, dict):  # the function has its own column
+        given = {name: given[name] for name in ("args", "kwargs") if given.get(name)} or None
     return markup(
-        tag.code(texts.payload(task.input)[:LONGEST_INPUT])
-        if without_unread(task).input is not None
-        else None,
+        None if given is None else tag.code(texts.payload(given)[:LONGEST_INPUT]),
         tag.div("due ", ago(task.available_at, now), class_="note") if is_early else None,
         tag.div(f"expired: {task.expiry_reason}", class_="note") if task.expiry_reason else None,
         tag.div(task.last_error[:LONGEST_ERROR], class_="error") if task.last_error else None,

@@ -81,6 +81,8 @@ def test_who_may_change_tasks_does_it_on_the_admin_site(
         for page in pages:
             window.open(f"{url}buquet/task/default{page}")
             assert window.faults() == [], (page, width, scheme)
+        window.open(f"{url}buquet/task/default/tasks")
+        assert ("Changed since" in window.text) == (width > 600)  # a phone has the filters folded
 
 
 def test_who_may_only_view_tasks_finds_nothing_to_press(

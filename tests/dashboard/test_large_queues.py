@@ -10,13 +10,15 @@ from pathlib import Path
 import pytest
 
 from buquet import PermanentError, Queue, TaskStatus, Worker, connect
-from buquet.client.query import candidates, sql, stats
+from buquet.client.query import candidates, listing, sql, stats
 from buquet.dashboard import Dashboard
 from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import claim
 from tests.dashboard.browser import Answer, Browser
 from tests.dashboard.conftest import TOKEN
 from tests.large_queue import FUNCTIONS, LargeQueue
+from tests.released import RELEASES, restore
+from tests.released.snapshots import load
 
 SIZES = {"ready": 3100, "scheduled": 60, "retrying": 55, "running": 3, "completed": 2100}
 SIZES |= {"failed": 109, "expired": 60, "cancelled": 5, "archived": 1}
@@ -54,12 +56,12 @@ def list_of(kind: str) -> str:
     return f"/tasks?status=pending&waiting={kind}" if is_waiting else f"/tasks?status={kind}"
 
 
-@pytest.mark.parametrize("looked_up", [0, sql.LOOKED_UP])
+@pytest.mark.parametrize("cost", [0, 1000], ids=["lookups", "scan"])
 @pytest.mark.parametrize("kind", ["pending", *list(SIZES)[1:]])
 def test_first_pages_on_sqlite(
-    large: LargeQueue, file: Queue, kind: str, looked_up: int, monkeypatch: pytest.MonkeyPatch
+    large: LargeQueue, file: Queue, kind: str, cost: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sql, "LOOKED_UP", looked_up)
+    monkeypatch.setattr(sql, "LOOKUP_COST", cost)
 
     assert ids_on(look(file, list_of(kind))) == large.ids[kind][:50]
 
@@ -177,6 +179,7 @@ def test_sql_counts_what_reading_every_batch_counts(
             first = queue.submit_many(given, priority=priority)[0]
             queue.submit(kind, number, unique=str(number), **options())
             chance.choice([queue.cancel, lambda each: claim(queue, each), str, str])(first.id)
+            queue.submit_many([("last", 1, {"depends_on": first}), ("last", 2)][: number % 3])
             clock.advance(2)
         worker.drain()
         for _ in range(3):
@@ -201,3 +204,29 @@ def test_a_damaged_batch_does_not_stop_sql(tmp_path: Path, clock: FakeClock, bod
         }
         assert found.ended[TaskStatus.FAILED] == {"django:default": 119}
         assert len(list(queue.list())) == 238
+
+
+def test_a_list_says_when_it_has_seen_only_some_keys(
+    large: LargeQueue, bucket: Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(listing, "SHARE_OF_READS", 0.99)
+
+    page = look(bucket, "/tasks?status=completed")
+
+    assert len(ids_on(page)) == 50
+    assert "Only part of this queue was searched" in page.text
+    further = look(bucket, "/tasks?status=completed&further=1")
+    assert ids_on(further) == large.ids["completed"][:50]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_sql_counts_the_queue_of_a_release(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, release: str
+) -> None:
+    recorded = load("queues", release)
+    store = restore.in_sqlite(recorded, restore.clock_of(recorded), tmp_path / "queue.db")
+    with Queue(store) as queue:
+        read = queue.stats()
+        monkeypatch.setattr(stats, "READ_AT_MOST", 0)
+
+        assert queue.stats() == read

@@ -24,7 +24,7 @@ from buquet.cli.session import Session
 from buquet.cli.which import Which
 from buquet.client.query.ended import KEPT_BATCHES
 from buquet.client.query.ids import whole_id
-from buquet.client.query.listing import PAGE_REQUESTS
+from buquet.client.query.listing import PAGE_REQUESTS, REPORTED
 from buquet.client.query.selection import Selection
 from buquet.client.queue import Queue
 from buquet.core import keys, texts
@@ -221,6 +221,8 @@ def list_tasks(
         search = queue.inspector.tasks(wanted, PAGE_REQUESTS if is_quick else math.inf)
         found = iter(search)
         number = lists.show_list(islice(found, most), queue.now(), layout or usual, names or ())
+        if search.is_reported and number == most:
+            show.note(REPORTED)
         if which.limit is None and number == most and next(found, None) is not None:
             show.note(f"Showing only the first {number}. Use --limit N or --all to see more.")
         elif search.is_cut:

@@ -34,6 +34,8 @@ SHARE_OF_READS = 0.38
 """How much of a budget is not spent on listing keys, but kept for reading batches. It is twice as
 much for pending tasks, since a batch without an object takes two reads."""
 
+REPORTED = "Tasks that ended since their worker's last heartbeat are not at the top yet."
+
 
 class Search:
     """The selected tasks, last changed first.

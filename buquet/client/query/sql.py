@@ -4,7 +4,7 @@ The table has no index but its key, since every write would pay for another. So 
 and avoid bodies where keys will do. They rely on the keys and documents of docs/protocol.md.
 """
 
-# ruff: noqa: S608 -- of what users type, only letters and digits enter a query: see `_words`
+# ruff: noqa: S608 -- of what users type, only plain words enter a query: see `_words`
 
 from __future__ import annotations
 
@@ -30,8 +30,10 @@ from buquet.core.model import FLAT_KEYS, TaskStatus, function_of, rfc3339
 from buquet.store import Listed
 from buquet.store.base import SqlStore
 
-LOOKED_UP = 20_000
-"""Up to how many batches are looked up one by one. For more, a scan of all is faster."""
+LOOKUP_COST = 20
+"""About how many rows a scan passes in the time of one lookup by key."""
+
+MOST_LOOKUPS = 20_000
 
 _MINUTE, _MICROS, _ID, _REST = slice(17), slice(19, 27), slice(28, 64), slice(64, None)
 """The parts of an entry's key."""
@@ -82,7 +84,7 @@ def _places(store: SqlStore, wanted: Selection) -> Iterator[str]:
     statuses = set(wanted.statuses)
     if TaskStatus.PENDING in statuses and not wanted.are_started:
         first = f"{_ENTRIES} AND length(body)"
-        if wanted.due_after:  # it was due after its key's minute only if it was scheduled
+        if wanted.due_after:  # only a scheduled task is due later than its entry
             later = keys.ready_after(keys.minute_of(wanted.due_after))
             first += f" AND (key > '{later}' OR {_contains('schedule_at')})"
         yield first
@@ -122,18 +124,21 @@ def _contains(word: str) -> str:
 
 def _started(store: SqlStore) -> str:
     """Return a condition for the objects of unfinished batches."""
-    return _objects_of(store, keys.READY, _BATCH_OF_ENTRY, _ENTRIES)
+    return _objects_of(store, _BATCH_OF_ENTRY, _ENTRIES)
 
 
 def _ended(store: SqlStore, status: TaskStatus, since: int) -> str:
     """Return a condition for the batches with tasks that ended in a status since a minute."""
     prefix, last = keys.ended_prefix(status), EndedKey(status, since, "~").key
-    return _objects_of(store, prefix, "substr(key, -36)", f"key > '{prefix}' AND key < '{last}'")
+    return _objects_of(store, "substr(key, -36)", f"key > '{prefix}' AND key < '{last}'")
 
 
-def _objects_of(store: SqlStore, prefix: str, batch_id: str, where: str) -> str:
+def _objects_of(store: SqlStore, batch_id: str, where: str) -> str:
+    """Return a condition for the batches of some keys: lookups if they are few, else a scan."""
     chosen = f"key IN (SELECT 'tasks/' || {batch_id} || '.json' FROM buquet_objects WHERE {where})"
-    return f"{_OBJECTS} AND +{chosen}" if has_over(store, LOOKED_UP, prefix) else chosen
+    number = len(store.select(f"SELECT 1 FROM buquet_objects WHERE {where} LIMIT {MOST_LOOKUPS}"))
+    are_few = number < MOST_LOOKUPS and has_over(store, number * LOOKUP_COST, keys.BATCHES)
+    return chosen if are_few else f"{_OBJECTS} AND +{chosen}"
 
 
 # --- counts
@@ -161,12 +166,12 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
         store.select(f"SELECT key, {_IS_PLAIN} FROM buquet_objects WHERE {_started(store)}")
     )
     started = set(map(keys.batch_id_of, is_plain))
-    for entry, alike in _first_entries(store, now, but=started):
-        # The key tells the times of a single task. In a batch, they may differ.
-        unclear = {} if entry.count == 1 else _unclear(store, alike)
-        if entry.micros is None:  # an older format
-            unclear = dict.fromkeys(alike, False)
-        is_plain |= unclear
+    groups = list(_first_entries(store, now, but=started))
+    # The key tells the times of a single task. In a batch, they may differ.
+    unclear = _unclear(store, [key for entry, alike in groups if entry.count > 1 for key in alike])
+    unclear |= {key: False for entry, alike in groups if entry.micros is None for key in alike}
+    is_plain |= unclear
+    for entry, alike in groups:
         clear = [key for key in alike if key not in unclear]
         if clear and not entry.has_expired_at(now):
             same_minute = takewhile(methodcaller("startswith", clear[0][_MINUTE]), clear)
@@ -199,8 +204,10 @@ def _first_entries(
 
 def _unclear(store: SqlStore, entry_keys: list[str]) -> dict[str, bool]:
     """Return the first entries whose tasks may differ, and whether each is a plain batch."""
+    if not entry_keys:
+        return {}
     rows = store.select(
-        f"SELECT key, {_IS_PLAIN} FROM buquet_objects WHERE {_CHOSEN}"
+        f"SELECT key, {_IS_PLAIN} FROM buquet_objects WHERE {_ENTRIES} AND +{_CHOSEN}"
         f" AND ({_contains('schedule_at')} OR {_contains('expires_at')} OR NOT {_NO_FEATURES})",
         chosen=json.dumps(entry_keys),
     )
