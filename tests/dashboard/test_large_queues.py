@@ -11,6 +11,7 @@ import pytest
 
 from buquet import PermanentError, Queue, TaskStatus, Worker, connect
 from buquet.client.query import candidates, listing, sql, stats
+from buquet.client.query.selection import Selection
 from buquet.dashboard import Dashboard
 from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import claim
@@ -230,3 +231,20 @@ def test_sql_counts_the_queue_of_a_release(
         monkeypatch.setattr(stats, "READ_AT_MOST", 0)
 
         assert queue.stats() == read
+
+
+def test_tasks_that_were_just_submitted_do_not_hide_scheduled_ones(
+    large: LargeQueue, bucket: Queue
+) -> None:
+    for _ in range(100):
+        bucket.submit("mail")
+
+    assert ids_on(look(bucket, list_of("scheduled"))) == large.ids["scheduled"][:50]
+
+
+def test_sqlite_skips_newer_batches_without_reading_them(large: LargeQueue, file: Queue) -> None:
+    until = file.get(large.ids[""][3000]).updated_at
+    search = file.inspector.tasks(Selection.of({"until": until, "limit": 1}))
+
+    assert [task.id for task in search] == [large.ids[""][3001]]
+    assert search.examined == 1

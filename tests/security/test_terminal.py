@@ -103,7 +103,7 @@ def test_on_a_terminal_a_trick_is_shown_and_not_played(
         assert is_harmless(shown, but="\n")
         if command[0] in ("status", "history", "workers"):
             assert written in shown.replace("\n", "")
-        lines = {"list": 2, "history": 2, "workers": 3}.get(command[0])
+        lines = {"list": 3, "history": 2, "workers": 3}.get(command[0])
         assert lines in (None, len(shown.splitlines()))
 
 

@@ -81,9 +81,12 @@ class ListedCandidates:
 
     def _for_later(self) -> Iterator[Candidate]:
         """Find most of what is scheduled or retrying. The rest shares a batch with due tasks."""
-        now = keys.ready_after(keys.minute_of(self._store.now()))
-        for each in _newest_first(self._walk(keys.READY, after=now)):
-            if each.entry and self._wanted.retrying in (None, is_likely_retry(each.entry)):
+        now = self._store.now()
+        listed = self._walk(keys.READY, after=keys.ready_after(keys.minute_of(now)))
+        for each in _newest_first(listed):
+            if each.entry is None or each.entry.due <= now.timestamp():
+                continue
+            if self._wanted.retrying in (None, is_likely_retry(each.entry)):
                 yield each
 
     def _by_time(self) -> Iterator[Candidate]:

@@ -4,7 +4,7 @@ The table has no index but its key, since every write would pay for another. So 
 and avoid bodies where keys will do. They rely on the keys and documents of docs/protocol.md.
 """
 
-# ruff: noqa: S608 -- of what users type, only plain words enter a query: see `_words`
+# ruff: noqa: S608 -- of what users type, only times and plain words enter a query
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from buquet.core import keys
 from buquet.core.backlog import NEAR
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import EndedKey, Entry
-from buquet.core.model import FLAT_KEYS, TaskStatus, function_of, rfc3339
+from buquet.core.model import DJANGO, FLAT_KEYS, TaskStatus, function_of, rfc3339
 from buquet.store import Listed
 from buquet.store.base import SqlStore
 
@@ -64,15 +64,14 @@ def has_over(store: SqlStore, number: int, prefix: str) -> bool:
 
 def candidates(store: SqlStore, wanted: Selection) -> Iterator[Candidate]:
     """Iterate over the candidates, last changed first. A batch may come more than once."""
-    words = "".join(f" AND {each}" for each in _has_words(wanted))
+    filters = "".join(f" AND {each}" for each in _filters(wanted))
     query = " UNION ALL ".join(
-        f"SELECT key, modified FROM buquet_objects WHERE {each} AND modified >= :since{words}"
+        f"SELECT key, modified FROM buquet_objects WHERE {each}{filters}"
         for each in _places(store, wanted)
     )
-    since = (wanted.since - CLOCKS_AGREE - EPOCH) // timedelta.resolution if wanted.since else 0
     # The second query starts over: a cursor would miss batches that have changed in between.
     for limit in (RECENT, -1):
-        rows = store.select(f"{query} ORDER BY modified DESC LIMIT {limit}", since=since)
+        rows = store.select(f"{query} ORDER BY modified DESC LIMIT {limit}")
         listed = (Listed(key, EPOCH + at * timedelta.resolution) for key, at in rows)
         yield from candidates_of(listed, wanted)
         if len(rows) < limit:
@@ -101,8 +100,16 @@ def _places(store: SqlStore, wanted: Selection) -> Iterator[str]:
         yield f"{_OBJECTS} AND {_contains('archived')}"
 
 
-def _has_words(wanted: Selection) -> Iterator[str]:
+def _filters(wanted: Selection) -> Iterator[str]:
     """Yield conditions that each batch with a wanted task meets, however its JSON is escaped."""
+    if wanted.since:
+        yield f"modified >= {(wanted.since - CLOCKS_AGREE - EPOCH) // timedelta.resolution}"
+    if wanted.until:
+        yield (
+            f"(modified < {(wanted.until - EPOCH) // timedelta.resolution}"
+            f" OR EXISTS (SELECT 1 FROM {_EACH_TASK} WHERE type = 'object'"
+            f" AND json_extract(value, '$.updated_at') < '{rfc3339(wanted.until)}'))"
+        )
     if wanted.retrying:
         yield _contains("retry_count")
     for text in ((wanted.task_type or "").partition("[")[0], wanted.worker, wanted.error):
@@ -169,7 +176,10 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
     groups = list(_first_entries(store, now, but=started))
     # The key tells the times of a single task. In a batch, they may differ.
     unclear = _unclear(store, [key for entry, alike in groups if entry.count > 1 for key in alike])
-    unclear |= {key: False for entry, alike in groups if entry.micros is None for key in alike}
+    for entry, alike in groups:
+        if entry.micros is None or entry.name.startswith(DJANGO):  # older keys tell less
+            can_parse = entry.micros is not None and not entry.is_waiting
+            unclear.update({key: unclear.get(key, can_parse) for key in alike})
     is_plain |= unclear
     for entry, alike in groups:
         clear = [key for key in alike if key not in unclear]
