@@ -1,7 +1,8 @@
 """Run many seeds; the first that breaks a guarantee is shrunk and shown.
 
 python -m tests.simulation --seeds 20000
-python -m tests.simulation --keep tests/simulation/kept --seed 1234
+python -m tests.simulation --seeds 20000 --features
+python -m tests.simulation --keep tests/simulation/kept --first 1234 --seeds 1
 """
 
 from __future__ import annotations
@@ -10,10 +11,13 @@ import argparse
 import os
 import sys
 import time
+from collections import Counter
+from functools import partial
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
+from tests.simulation.feature_mutations import FEATURE_MUTATIONS
 from tests.simulation.mutations import MUTATIONS, plant
 
 STUCK_AFTER = 4.0
@@ -28,7 +32,10 @@ def main() -> int:
         _plant(asked.mutation)
     begun = time.perf_counter()
     calls = tasks = count = 0
-    for outcome in _outcomes(range(asked.first, asked.first + asked.seeds), asked.processes):
+    seen: Counter[str] = Counter()
+    seeds = range(asked.first, asked.first + asked.seeds)
+    for outcome in _outcomes(seeds, asked.processes, features=asked.features):
+        seen += outcome.counts
         count, calls, tasks = count + 1, calls + outcome.calls, tasks + outcome.tasks
         if outcome.violation is not None:
             print(f"seed {outcome.plan.seed}: {outcome.violation}", flush=True)
@@ -40,11 +47,12 @@ def main() -> int:
         f"{count:,} seeds, {tasks:,} tasks, {calls:,} calls to the store in {seconds:.0f} s: "
         "every guarantee held."
     )
+    print(", ".join(f"{number:,} {name}" for name, number in seen.most_common()))
     return 0
 
 
 def _plant(name: str) -> None:
-    plant(next(each for each in MUTATIONS if each.name == name))
+    plant(next(each for each in (*MUTATIONS, *FEATURE_MUTATIONS) if each.name == name))
     from tests.simulation import engine  # which imports what the fault is in
 
     engine.STUCK_AFTER = STUCK_AFTER
@@ -55,21 +63,25 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--seeds", type=int, default=1000, help="how many")
     parser.add_argument("--first", type=int, default=0, help="the first of them")
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1)
+    parser.add_argument(
+        "--features", action="store_true", help="short plans that all use Limit and depends_on"
+    )
     parser.add_argument("--mutation", help="plant this fault first")
     parser.add_argument("--quick", action="store_true", help="do not look for a smaller plan")
     parser.add_argument("--keep", type=Path, help="write the smaller plan into this folder")
     return parser
 
 
-def _outcomes(seeds: range, processes: int) -> Iterator:
+def _outcomes(seeds: range, processes: int, *, features: bool) -> Iterator:
     from tests.simulation.run import run_seed
 
+    run = partial(run_seed, features=features)
     if processes == 1:
-        yield from map(run_seed, seeds)
+        yield from map(run, seeds)
         return
     with ProcessPoolExecutor(processes) as pool:
         try:
-            yield from pool.map(run_seed, seeds, chunksize=5)
+            yield from pool.map(run, seeds, chunksize=5)
         finally:
             pool.shutdown(cancel_futures=True)
 
@@ -83,7 +95,7 @@ def _show(outcome, keep: Path | None) -> None:
     print(least.plan.to_json())
     if keep is not None:
         keep.mkdir(parents=True, exist_ok=True)
-        path = keep / f"seed-{least.plan.seed}.json"
+        path = keep / f"{'features' if least.plan.limited else 'seed'}-{least.plan.seed}.json"
         path.write_text(least.plan.to_json())
         print(f"Kept as {path}.", file=sys.stderr)
 

@@ -25,14 +25,19 @@ from buquet import (
     TaskNotFound,
     TaskStatus,
     UniqueConflict,
+    UnknownDependency,
     Worker,
 )
-from buquet.client.submit import build, insert
+from buquet.client.change import update
+from buquet.core import transitions
+from buquet.client.submit import insert
 from buquet.core.index import INDEXED_STATUSES
-from buquet.errors import InvalidOptions, InvalidTransition, StoreError
+from buquet.errors import HandlerOutdated, InvalidOptions, InvalidTransition, StoreError
 from buquet.store import Stored
 from buquet.testing import Crash
 from tests.simulation.engine import START, Process, sleep_until
+from tests.simulation.dependency_rules import DependencyRules
+from tests.simulation.limit_rules import LimitRules
 from tests.simulation.network import SimStore
 from tests.simulation.plan import A_DAY, Act, Actor
 from tests.simulation.witness import Witness, report
@@ -50,7 +55,10 @@ class Part:
     process: Process
     store: SimStore
     server: Witness
+    limits: LimitRules
+    dependencies: DependencyRules
     queue: Queue = field(init=False)
+    has_ended: bool = False
     is_at_work: bool = False
     """Whether it is a worker whose run has begun, and has not ended."""
 
@@ -67,10 +75,13 @@ class Part:
             "worker": self._work,
             "sweeper": self._sweep,
         }[self.plan.kind]()
+        self.has_ended = True
 
     # --- producers and operators
 
     def _act(self) -> None:
+        if self.plan.has_code:
+            self.worker()
         for number, act in enumerate(self.plan.acts):
             sleep_until(act.at)
             if act.what == "submit":
@@ -95,15 +106,25 @@ class Part:
             {"token": f"{self.plan.name}/{number}/{index}", "script": [list(s) for s in script]}
             | ({"key": act.key} if act.key else {})
             | ({"debounce": True} if act.on_conflict == "debounce" else {})
+            | ({"customer": act.customers[index % len(act.customers)]} if act.customers else {})
             for index, script in enumerate(act.scripts)
         ]
 
+    def _options(self, act: Act) -> Any:
+        known = list(self.server.acknowledged)
+        if not (act.needs and known):
+            return _options(act)
+        needs = [known[each % len(known)] for each in act.needs]
+        return _options(act) | {"depends_on": needs, "on_dependency_failure": act.policy}
+
     def _submit(self, act: Act, number: int) -> None:
         inputs = self._inputs(act, number)
-        options = _options(act)
+        options = self._options(act)
         if act.key:
             inputs = inputs[:1]
-        group = [build.item(n, act.task_type, each, options) for n, each in enumerate(inputs)]
+        item = self.queue.intake.item
+        # The first labels the batch. Labels are only hints, so they may be wrong for the rest.
+        group = [item(act.task_type, each, options, number=n) for n, each in enumerate(inputs)]
         try:
             tasks = insert.store(self.queue.ledger, group)
         except SubmitUnclear as error:
@@ -111,7 +132,7 @@ class Part:
             is_new = not act.key  # under a key, the same task may have had another input before
             if is_new and isinstance(found, Stored) and error.task_ids[0].encode() in found.body:
                 report("G1: a submit was stored and seen, and called unclear")
-        except (StoreError, UniqueConflict):
+        except (StoreError, UniqueConflict, UnknownDependency):
             self._note_refusal({each["token"] for each in inputs})
         else:
             if act.on_conflict == "debounce" and tasks[0].input != inputs[0]:
@@ -122,8 +143,8 @@ class Part:
         inputs = self._inputs(act, number)
         pairs = [(act.task_type, each) for each in inputs]
         try:
-            tasks = self.queue.submit_many(pairs, batch_size=2, **_options(act))
-        except StoreUnavailable:  # not even the time was known
+            tasks = self.queue.submit_many(pairs, batch_size=2, **self._options(act))
+        except (StoreUnavailable, UnknownDependency):  # before the first task was sent
             self._note_refusal({each["token"] for each in inputs})
         except SubmitManyError as error:
             self._note_tasks(error.stored)
@@ -156,6 +177,8 @@ class Part:
         before = self.server.task(task_id).version
         changes: dict[str, Callable[[], object]] = {
             "replay": lambda: self.queue.replay(task_id, ttl_seconds=act.ttl),
+            "run_now": lambda: update.change_one(self.queue.ledger, task_id, transitions.run_now, by=None, wake=True),
+            "revive": lambda: self._revive(task_id),
             "cancel_many": lambda: self.queue.cancel_many(known[first : first + 6]),
             "resubmit": lambda: self._note_tasks([self.queue.resubmit(task_id)]),
         }
@@ -166,11 +189,18 @@ class Part:
             own = [each.event for each in done if each.by == self.plan.name]
             if ONCE.get(act.what) in own:
                 report(f"G4: {act.what} of {task_id} took effect, and was called refused")
+        except UnknownDependency as error:
+            if error.task_id not in self.server.deleted:
+                report(f"G2: {error.task_id} was stored, and is not found")
         except TaskNotFound:
             if task_id not in self.server.deleted:
                 report(f"G2: {task_id} was stored, and is not found")
         except (StoreUnavailable, SubmitUnclear):
             pass
+
+    def _revive(self, task_id: str) -> None:
+        done = self.queue.replay_many([task_id], dependents=True)
+        self.dependencies.see_revived(done.changed, done.errors)
 
     def _schedule(self, act: Act) -> None:
         name = f"schedule-{act.which}"
@@ -250,15 +280,16 @@ class Part:
             self.queue,
             threads=self.plan.threads,
             lease=timedelta(seconds=self.plan.lease),
-            grace=timedelta(seconds=5),
+            grace=timedelta(seconds=self.plan.grace),
             poll_max=timedelta(seconds=self.plan.poll),
-            sweep_interval=timedelta(seconds=max(self.plan.lease, 5)),
+            sweep_interval=timedelta(seconds=max(self.plan.lease, 5)) if self.plan.sweeps else None,
             prune_after=timedelta(seconds=A_DAY) if self.plan.prunes else None,
             check=False,
         )
         worker.settings = evolve(worker.settings, id=self.plan.name)
-        for task_type in ("job", "mail"):
-            worker.task(task_type, timeout_seconds=A_DAY)(self.handle)
+        for task_type in self.plan.types:
+            limit = self.limits.limit_of(task_type)
+            worker.task(task_type, timeout_seconds=A_DAY, limit=limit)(self.handle)
         return worker
 
     def handle(self, input: Any, context: Any) -> Any:
@@ -274,8 +305,9 @@ class Part:
         ending, seconds = script[min(task.version // 3, len(script) - 1)]
         if task.version >= 3 * len(script):
             ending = "ok"
-        if seconds:
-            sleep_until(self.process.engine.time + seconds)
+        with self.limits.running(task):
+            if seconds:
+                sleep_until(self.process.engine.time + seconds)
         self._end(ending, context)
         return {"attempt": task.attempt, "token": input["token"]}
 
@@ -297,6 +329,7 @@ class Part:
             "retry": lambda: ValueError("again"),
             "fail": lambda: PermanentError("no"),
             "reschedule": lambda: RescheduleError(2),
+            "defer": lambda: HandlerOutdated("It is for newer code."),
             "far": lambda: RescheduleError(7000),
             "extend": lambda: RescheduleError(2, extend_expiration_seconds=10),
         }

@@ -30,6 +30,8 @@ class Mutation:
     """What the witness must say of it: the guarantee, and more where that is not enough."""
     within: int = 300
     """In how many seeds, from 0, it must be found."""
+    features: bool = False
+    """Whether it takes the plans for limits and dependencies."""
 
 
 def plant(mutation: Mutation) -> None:
@@ -164,8 +166,8 @@ MUTATIONS = (
     Mutation(
         "a move does not move the entry",
         "core.index",
-        "    if wake or not batch.unfinished:\n        return moved(new, due, tail)\n",
-        "",
+        "if wake or not batch.unfinished or (",
+        "if (",
         breaks="index",
     ),
     Mutation(
@@ -261,7 +263,7 @@ MUTATIONS = (
     Mutation(
         "leases are judged by the local clock",
         "ledger.ledger",
-        "        return transitions.settle(batch, facts, leases)\n",
+        "        return transitions.settle(batch, facts, leases, why_late)\n",
         "        from attrs import evolve\n"
         "        local = evolve(facts, now=self.store.clock.now())\n"
         "        return transitions.settle(batch, local, leases)\n",
@@ -441,8 +443,8 @@ MUTATIONS = (
     Mutation(
         "a sweep looks into nothing",
         "sweeper",
-        "entry.has_expired_at(now) or (place <= OLDEST and entry.due <= now.timestamp())\n",
-        "False\n",
+        "if full or self._is_worth_a_visit(found, place, now):",
+        "if full:",
         breaks="G6",
     ),
     Mutation(
@@ -575,8 +577,8 @@ MUTATIONS = (
     Mutation(
         "a pause is not obeyed",
         "worker.handlers",
-        "        return bool(self.paused) and (",
-        "        return False and (",
+        "if not self.paused:",
+        "if True:",
         breaks="pause",
     ),
     Mutation(
@@ -618,8 +620,8 @@ MUTATIONS = (
     Mutation(
         "what lists an ended task stays when that is gone",
         "client.prune",
-        "chain(walk(store, keys.PAYLOADS), walk(store, keys.ENDED))",
-        "walk(store, keys.PAYLOADS)",
+        " walk(store, keys.ENDED),",
+        "",
         breaks="index",
     ),
     Mutation(

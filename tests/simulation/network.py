@@ -86,6 +86,7 @@ class SimStore(Store):
             report(f"index: {key} was sent after its writer's time was up")
 
         def act() -> str | Conflict:
+            self.server.caller = self.process.name
             self.server.is_late = self._is_late(begun)
             if self.server.is_late:
                 self.server.late_writers[key] = self.process
@@ -176,6 +177,8 @@ class SimStore(Store):
         call = Call(act, is_write)
         if fate is None:
             return self._answered(call, there, back)
+        lasts = timedelta(seconds=fate.seconds + GIVES_UP_AFTER)
+        self.server.calm_since = max(self.server.calm_since, self.server.now() + lasts)
         if kind == "die_before":
             self.process.die()
             raise Crash

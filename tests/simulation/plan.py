@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import cattrs
-from attrs import asdict, evolve, frozen
+from attrs import asdict, evolve, field, frozen
 
 CALM_AT = 150.0
 """Seconds after which nothing goes wrong any more, in most plans."""
@@ -61,7 +61,7 @@ class Act:
     what: str
     """`submit`, `submit_many`, `cancel`, `cancel_many`, `replay`, `resubmit`, `mark_expired`,
     `archive`, `list`, `sweep`, `pause`, `resume` or `prune`; or `save`, `enable` or `disable` a
-    schedule, or `plan` all."""
+    schedule, or `plan` all; `run_now`; or `revive`, a replay with dependents."""
     scripts: tuple[tuple[tuple[str, float], ...], ...] = ()
     """For each task to be submitted: how its attempts end, and after how many seconds."""
     ttl: float | None = None
@@ -75,6 +75,12 @@ class Act:
     on_conflict: str | None = None
     ends: float = CALM_AT
     """When a schedule ends."""
+    customers: str = ""
+    """The keys of the limit, a letter each, which the tasks take in turn."""
+    needs: tuple[int, ...] = ()
+    """Which of the tasks known by then they depend on."""
+    policy: str = "cancel"
+    """Their `on_dependency_failure`."""
 
 
 @frozen
@@ -101,6 +107,15 @@ class Actor:
     """What it takes for the live workers: the `true` ones, `nobody`, or `ghosts` beside them."""
     lies: bool = False
     """Whether its claims call every entry taken."""
+    has_code: bool = False
+    """Whether it knows the handlers when it submits, and so labels entries with their limit."""
+    types: tuple[str, ...] = ("job", "mail")
+    sweeps: bool = True
+    grace: float = 5.0
+
+
+CLOSER = Actor("closer", "worker", lease=60.0)
+"""The worker that ends what a run has left."""
 
 
 @frozen
@@ -119,6 +134,18 @@ class Plan:
     """How many keys a worker lists at a time."""
     kept: int = 5000
     """How many candidates it keeps."""
+    limited: tuple[str, ...] = ()
+    """The types that share a limit per customer."""
+    concurrency: int | None = None
+    rate: str | None = None
+    recheck: float = 180.0
+    """Seconds between two checks of a waiting task."""
+    constants: dict[str, int] = field(factory=dict)
+    """Other values for constants of buquet, so that a few tasks reach the paths of many."""
+
+    def actor(self, name: str | None) -> Actor:
+        """Return the actor with a name."""
+        return next(each for each in (*self.actors, CLOSER) if each.name == name)
 
     def to_json(self) -> str:
         """Write it down, to be kept as a test."""
@@ -166,7 +193,7 @@ def _backlogs(seed: int, chance: random.Random) -> Plan:
                 Act(at, "submit", scripts=((("ok", chance.choice([0.1, 2.0, 9.0])),),))
                 for at in sorted(round(chance.uniform(0, 70), 2) for _ in range(20))
             ),
-            **_clock(chance),
+            **draw_clock(chance),
         )
         for n in range(2)
     )
@@ -221,7 +248,7 @@ def _keys(seed: int, chance: random.Random) -> Plan:
             f"producer-{n}",
             "producer",
             acts=tuple(submit(1 + time + chance.uniform(0, 0.1)) for time in times),
-            **_clock(chance),
+            **draw_clock(chance),
         )
         for n in range(3)
     )
@@ -266,15 +293,15 @@ def _schedules(seed: int, chance: random.Random) -> Plan:
             f"planner-{n}",
             "operator",
             acts=tuple(Act(round(time + chance.uniform(0, 0.1), 3), "plan") for time in times),
-            **_clock(chance),
+            **draw_clock(chance),
         )
         for n in range(3)
     )
     actors = (
-        Actor("operator", "operator", acts=(*saves, *changes), **_clock(chance)),
+        Actor("operator", "operator", acts=(*saves, *changes), **draw_clock(chance)),
         *planners,
         _sweeper(chance),
-        Actor("worker", "worker", threads=2, poll=5.0, lease=30.0, **_clock(chance)),
+        Actor("worker", "worker", threads=2, poll=5.0, lease=30.0, **draw_clock(chance)),
     )
     trouble = chance.choice([0.02, 0.1])
     fates = [fate for actor in planners for fate in _fates(chance, actor, trouble)]
@@ -294,7 +321,7 @@ def _deploys(seed: int, chance: random.Random) -> Plan:
             f"racer-{n}",
             "operator",
             acts=(evolve(act, at=round(450 + chance.uniform(0, 0.2), 3)),),
-            **_clock(chance),
+            **draw_clock(chance),
         )
         for n, act in enumerate(acts)
     ]
@@ -328,7 +355,7 @@ def _pauses(seed: int, chance: random.Random) -> Plan:
     )
     workers = tuple(_worker(chance, f"worker-{n}") for n in range(2))
     operators = tuple(
-        Actor(f"operator-{n}", "operator", acts=switches, **_clock(chance)) for n in range(2)
+        Actor(f"operator-{n}", "operator", acts=switches, **draw_clock(chance)) for n in range(2)
     )
     producers = tuple(_producer(chance, f"producer-{n}") for n in range(2))
     trouble = chance.choice([0.0, 0.0, 0.1])
@@ -381,7 +408,7 @@ def _prunes(seed: int, chance: random.Random) -> Plan:
             begins=begin + chance.uniform(0, 20),
             poll=5.0,
             prunes=True,
-            **_clock(chance),
+            **draw_clock(chance),
         ),
     )
     # One submit is sent twice, and takes effect again when the worker has left.
@@ -453,7 +480,7 @@ def _mixed(seed: int, chance: random.Random) -> Plan:
         return tuple(act(round(day + time, 3)) for day in days for time in times)
 
     actors = (
-        *(Actor(f"operator-{n}", "operator", acts=acts(), **_clock(chance)) for n in range(3)),
+        *(Actor(f"operator-{n}", "operator", acts=acts(), **draw_clock(chance)) for n in range(3)),
         evolve(_worker(chance, "worker-0"), stops=CALM_AT),
         evolve(_worker(chance, "worker-1"), begins=2 * A_DAY, stops=None, prunes=True),
     )
@@ -471,9 +498,9 @@ def _strays(seed: int, chance: random.Random) -> Plan:
     later = 3700.0
     sweeps = tuple(Act(later + chance.uniform(0, 2), "sweep") for _ in range(2))
     actors = (
-        Actor("producer", "producer", acts=(submit,), **_clock(chance)),
-        Actor("worker-0", "worker", threads=2, poll=1.0, **_clock(chance)),
-        Actor("operator", "operator", acts=sweeps, **_clock(chance)),
+        Actor("producer", "producer", acts=(submit,), **draw_clock(chance)),
+        Actor("worker-0", "worker", threads=2, poll=1.0, **draw_clock(chance)),
+        Actor("operator", "operator", acts=sweeps, **draw_clock(chance)),
         Actor("worker-1", "worker", begins=later + chance.uniform(0, 2), poll=20.0),
     )
     slow = (
@@ -542,7 +569,7 @@ def _deadlines(seed: int, chance: random.Random) -> Plan:
             begins=round(time + chance.uniform(1.2, 1.8), 3),
             stops=time + 15,
             poll=1.0,
-            **_clock(chance),
+            **draw_clock(chance),
         )
         for n, time in enumerate(times)
     )
@@ -555,10 +582,10 @@ def _held(seed: int, chance: random.Random) -> Plan:
     replay = Act(20.0, "replay")
     held = chance.choice(["producer", "operator"])
     actors = (
-        Actor("producer", "producer", acts=(submit,), **_clock(chance)),
-        Actor("operator", "operator", acts=(replay,), **_clock(chance)),
-        Actor("worker", "worker", poll=20.0, lease=30.0, **_clock(chance)),
-        Actor("sweeper", "sweeper", poll=20.0, **_clock(chance)),
+        Actor("producer", "producer", acts=(submit,), **draw_clock(chance)),
+        Actor("operator", "operator", acts=(replay,), **draw_clock(chance)),
+        Actor("worker", "worker", poll=20.0, lease=30.0, **draw_clock(chance)),
+        Actor("sweeper", "sweeper", poll=20.0, **draw_clock(chance)),
     )
     fate = Fate(held, chance.randint(2, 5), "pause_before", chance.choice([250.0, 400.0, 4500.0]))
     return Plan(seed, actors, (fate,))
@@ -568,11 +595,11 @@ def _old_words(seed: int, chance: random.Random) -> Plan:
     """Draw a plan in which what a worker says of itself often arrives late, behind newer words."""
     scripts = tuple((("ok", chance.choice([60.0, 90.0])),) for _ in range(2))
     submit = Act(1.0, "submit", scripts=scripts)
-    worker = Actor("worker-0", "worker", threads=2, lease=12.0, poll=20.0, **_clock(chance))
+    worker = Actor("worker-0", "worker", threads=2, lease=12.0, poll=20.0, **draw_clock(chance))
     actors = (
         Actor("producer", "producer", acts=(submit,)),
         worker,
-        Actor("sweeper", "sweeper", poll=2.0, **_clock(chance)),
+        Actor("sweeper", "sweeper", poll=2.0, **draw_clock(chance)),
     )
     fates = tuple(
         Fate(worker.name, call, "late", round(chance.uniform(0, LATEST_EFFECT), 3))
@@ -606,15 +633,15 @@ def _listings(seed: int, chance: random.Random) -> Plan:
     )
     looks = tuple(Act(round(chance.uniform(3, 75), 3), "list") for _ in range(40))
     actors = (
-        Actor("producer", "producer", acts=(submit,), **_clock(chance)),
-        Actor("operator-0", "operator", acts=acts, **_clock(chance)),
+        Actor("producer", "producer", acts=(submit,), **draw_clock(chance)),
+        Actor("operator-0", "operator", acts=acts, **draw_clock(chance)),
         Actor(
             "operator-1",
             "operator",
             acts=tuple(sorted(looks, key=lambda act: act.at)),
-            **_clock(chance),
+            **draw_clock(chance),
         ),
-        Actor("worker", "worker", poll=5.0, lease=30.0, **_clock(chance)),
+        Actor("worker", "worker", poll=5.0, lease=30.0, **draw_clock(chance)),
     )
     fates = tuple(
         Fate(name, call, kind, round(chance.uniform(*SPANS[kind]), 3))
@@ -638,8 +665,8 @@ def _broken_submits(seed: int, chance: random.Random) -> Plan:
         for n in range(6)
     )
     actors = (
-        Actor("producer", "producer", acts=acts, **_clock(chance)),
-        Actor("worker", "worker", poll=5.0, lease=30.0, **_clock(chance)),
+        Actor("producer", "producer", acts=acts, **draw_clock(chance)),
+        Actor("worker", "worker", poll=5.0, lease=30.0, **draw_clock(chance)),
     )
     fates = tuple(
         Fate("producer", call, kind, round(chance.uniform(*SPANS[kind]), 3))
@@ -662,9 +689,9 @@ def _full_disk(seed: int, chance: random.Random) -> Plan:
         for n in range(5)
     )
     actors = (
-        Actor("producer", "producer", acts=acts, **_clock(chance)),
+        Actor("producer", "producer", acts=acts, **draw_clock(chance)),
         *(
-            Actor(f"worker-{n}", "worker", threads=2, poll=2.0, lease=30.0, **_clock(chance))
+            Actor(f"worker-{n}", "worker", threads=2, poll=2.0, lease=30.0, **draw_clock(chance))
             for n in range(chance.choice([1, 2]))
         ),
         Actor("sweeper", "sweeper", poll=10.0),
@@ -708,8 +735,8 @@ def _lost_answers(seed: int, chance: random.Random) -> Plan:
     )
     actors = (
         Actor("producer", "producer", acts=(submit,)),
-        Actor("operator", "operator", acts=acts, **_clock(chance)),
-        Actor("worker", "worker", poll=1.0, lease=30.0, **_clock(chance)),
+        Actor("operator", "operator", acts=acts, **draw_clock(chance)),
+        Actor("worker", "worker", poll=1.0, lease=30.0, **draw_clock(chance)),
     )
     fates = tuple(
         Fate(
@@ -726,9 +753,9 @@ def _long_waits(seed: int, chance: random.Random) -> Plan:
     submit = Act(1.0, "submit", scripts=(_script(chance),), delay=4000.0)
     begins = 4000 + chance.uniform(0, 120)
     actors = (
-        Actor("producer", "producer", acts=(submit,), **_clock(chance)),
+        Actor("producer", "producer", acts=(submit,), **draw_clock(chance)),
         Actor("sweeper", "sweeper", begins=3990.0, poll=chance.choice([2.0, 20.0])),
-        Actor("worker", "worker", begins=begins, poll=5.0, lease=30.0, **_clock(chance)),
+        Actor("worker", "worker", begins=begins, poll=5.0, lease=30.0, **draw_clock(chance)),
     )
     return Plan(seed, actors, tuple(_fates(chance, actors[2], 0.05)), calm_at=begins + 90)
 
@@ -750,13 +777,13 @@ def _long_work(seed: int, chance: random.Random) -> Plan:
             threads=chance.choice([2, 4]),
             lease=60.0,
             poll=20.0,
-            **_clock(chance),
+            **draw_clock(chance),
         )
         for n in range(chance.choice([1, 2, 3]))
     )
     actors = (
-        Actor("producer", "producer", acts=(submit,), **_clock(chance)),
-        Actor("operator", "operator", acts=(cancel,), **_clock(chance)),
+        Actor("producer", "producer", acts=(submit,), **draw_clock(chance)),
+        Actor("operator", "operator", acts=(cancel,), **draw_clock(chance)),
         *workers,
     )
     fates = tuple(
@@ -769,7 +796,8 @@ def _long_work(seed: int, chance: random.Random) -> Plan:
     return Plan(seed, actors, fates, calm_at=1500.0)
 
 
-def _clock(chance: random.Random) -> dict[str, float]:
+def draw_clock(chance: random.Random) -> dict[str, float]:
+    """Draw how wrong the clock of an actor is."""
     return {
         "offset": chance.choice([0.0, 0.0, 0.3, -0.3, 3600.0, -3600.0]),
         "drift": chance.choice([0.0, 0.0, 1e-4, -1e-4, 5e-4, -5e-4]),
@@ -778,7 +806,7 @@ def _clock(chance: random.Random) -> dict[str, float]:
 
 def _producer(chance: random.Random, name: str) -> Actor:
     acts = sorted((_submit(chance) for _ in range(chance.randint(1, 5))), key=lambda act: act.at)
-    return Actor(name, "producer", acts=tuple(acts), **_clock(chance))
+    return Actor(name, "producer", acts=tuple(acts), **draw_clock(chance))
 
 
 def _submit(chance: random.Random) -> Act:
@@ -814,12 +842,12 @@ def _worker(chance: random.Random, name: str) -> Actor:
         threads=chance.choice([1, 2, 3]),
         lease=chance.choice([3.0, 10.0, 30.0]),
         poll=chance.choice([1.0, 5.0, 20.0]),
-        **_clock(chance),
+        **draw_clock(chance),
     )
 
 
 def _sweeper(chance: random.Random) -> Actor:
-    return Actor("sweeper", "sweeper", poll=chance.choice([5.0, 20.0]), **_clock(chance))
+    return Actor("sweeper", "sweeper", poll=chance.choice([5.0, 20.0]), **draw_clock(chance))
 
 
 def _operator(chance: random.Random) -> Actor:
@@ -835,7 +863,7 @@ def _operator(chance: random.Random) -> Actor:
         for _ in range(chance.randint(1, 6))
     ]
     acts.sort(key=lambda act: act.at)
-    return Actor("operator", "operator", acts=tuple(acts), **_clock(chance))
+    return Actor("operator", "operator", acts=tuple(acts), **draw_clock(chance))
 
 
 def _fates(chance: random.Random, actor: Actor, trouble: float) -> Iterator[Fate]:
@@ -880,6 +908,6 @@ def _less(actor: Actor) -> Iterator[Actor]:
                 less = evolve(act, scripts=scripts)
                 yield evolve(actor, acts=(*actor.acts[:index], less, *actor.acts[index + 1 :]))
     plain = Actor(actor.name, actor.kind)
-    for field in ("offset", "drift", "stops", "threads", "begins"):
-        if getattr(actor, field) != getattr(plain, field):
-            yield evolve(actor, **{field: getattr(plain, field)})
+    for name in ("offset", "drift", "stops", "threads", "begins"):
+        if getattr(actor, name) != getattr(plain, name):
+            yield evolve(actor, **{name: getattr(plain, name)})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
@@ -27,9 +28,12 @@ from tests.simulation.engine import (
     current,
     sleep_until,
 )
+from tests.simulation import feature_plans
+from tests.simulation.dependency_rules import DependencyRules
+from tests.simulation.limit_rules import LimitRules
 from tests.simulation.network import SimStore
-from tests.simulation.plan import A_DAY, Actor, Plan, make
-from tests.simulation.witness import Violation, Witness
+from tests.simulation.plan import A_DAY, CLOSER, Actor, Plan, make
+from tests.simulation.witness import KEPT, Violation, Witness
 
 PATIENCE = 5000.0
 """Seconds of calm in which workers that live must have ended all there is: once an hour they look
@@ -54,6 +58,7 @@ class Outcome:
     trace: tuple[str, ...]
     calls: int
     tasks: int
+    counts: Counter[str] = field(factory=Counter)
 
     @property
     def guarantee(self) -> str:
@@ -63,7 +68,7 @@ class Outcome:
 
 def run(plan: Plan) -> Outcome:
     """Run a plan to its end, or to the first thing that is wrong."""
-    with simulated(), mock.patch("buquet.ledger.payloads.LARGE", plan.large):
+    with simulated(), _constants(plan):
         world = _World(plan)
         violation = None
         try:
@@ -79,12 +84,24 @@ def run(plan: Plan) -> Outcome:
         tuple(world.trace),
         sum(part.store.calls for part in world.parts),
         len({task.id for task in world.server.tasks()} | world.server.deleted.keys()),
+        world.server.counts,
     )
 
 
-def run_seed(seed: int) -> Outcome:
-    """Run the plan of a seed."""
-    return run(make(seed))
+def run_seed(seed: int, *, features: bool = False) -> Outcome:
+    """Run the plan of a seed; with `features`, its plan for limits and dependencies."""
+    return run(feature_plans.make(seed) if features else make(seed))
+
+
+@contextmanager
+def _constants(plan: Plan) -> Iterator[None]:
+    values: dict[str, object] = {"ledger.payloads.LARGE": plan.large, **plan.constants}
+    for module in ("core.dependencies", "sweeper", "worker.plan.scan"):
+        values[f"{module}.RECHECK_EVERY"] = timedelta(seconds=plan.recheck)
+    with ExitStack() as stack:
+        for name, value in values.items():
+            stack.enter_context(mock.patch(f"buquet.{name}", value))
+        yield
 
 
 @contextmanager
@@ -108,12 +125,18 @@ class _World:
     plan: Plan
     engine: Engine = field(factory=Engine)
     server: Witness = field(init=False)
+    limits: LimitRules = field(init=False)
+    dependencies: DependencyRules = field(init=False)
     parts: list[Part] = field(factory=list)
     trace: list[str] = field(factory=list)
 
     def __attrs_post_init__(self) -> None:
         self.server = Witness(self.engine.now)
         self.server.tell = lambda what: self._tell("", "", what)
+        self.server.kept = self.plan.constants.get("client.submit.unique.KEPT_TASKS", KEPT)
+        self.limits = LimitRules(self.server, self.plan)
+        self.dependencies = DependencyRules(self.server, self.plan)
+        self.server.rules += [self.limits, self.dependencies]
 
     @contextmanager
     def varied(self) -> Iterator[None]:
@@ -123,8 +146,8 @@ class _World:
         def actor() -> Actor:
             return next(part.plan for part in self.parts if part.process is current().process)
 
-        def in_its_format(*arguments):
-            batch = new_batch(*arguments)
+        def in_its_format(*arguments, **options):
+            batch = new_batch(*arguments, **options)
             return evolve(batch, requires=()) if actor().is_old else batch
 
         def as_it_believes(records, now, *, but):
@@ -151,7 +174,10 @@ class _World:
         for actor in self.plan.actors:
             part = self._part(actor)
             self.engine.start(part.process, "main", part.live)
-        self._go(self.plan.calm_at)
+        if self.plan.limited:
+            self._go_while_busy()
+        else:
+            self._go(self.plan.calm_at)
         self._calm_down()
         self.engine.end()
         self._close()
@@ -160,7 +186,7 @@ class _World:
         process = Process(self.engine, actor.name, actor.offset, actor.drift)
         fates = {fate.call: fate for fate in self.plan.fates if fate.process == actor.name}
         store = SimStore(process, self.server, self.plan.seed, fates, self._note)
-        part = Part(actor, process, store, self.server)
+        part = Part(actor, process, store, self.server, self.limits, self.dependencies)
         self.parts.append(part)
         return part
 
@@ -175,6 +201,17 @@ class _World:
         for failure in self.engine.failures:
             raise failure
 
+    def _go_while_busy(self) -> None:
+        """Go on until the calm, unless all is done before: idle workers only cost time."""
+        self._go(max((act.at for each in self.plan.actors for act in each.acts), default=0))
+        clients = [part for part in self.parts if part.plan.acts]
+        while self.engine.time < self.plan.calm_at and (
+            self._unfinished()
+            or self.limits.are_slots_held()
+            or not all(part.has_ended or part.process.is_dead for part in clients)
+        ):
+            self._go(self.engine.time + 1)
+
     def _calm_down(self) -> None:
         """Let those who live go on undisturbed: they must end all that is due."""
         for part in self.parts:
@@ -188,6 +225,8 @@ class _World:
             self._unfinished() or self._are_paused() or self._stopping()
         ):
             self._go(self.engine.time + 5)
+            if self.plan.limited and not any(map(self._may_work, self.parts)):
+                return
             if self.engine.time - last > STOPS_WITHIN and (names := self._stopping()):
                 raise Violation(f"G2: {names[0]} was told to stop, and goes on")
             if paused_since := self.server.paused_since():
@@ -212,6 +251,9 @@ class _World:
             for part in self.parts
             if part.is_at_work and part.plan.stops is not None and not part.process.is_dead
         ]
+
+    def _may_work(self, part: Part) -> bool:
+        return part.plan.kind != "sweeper" and not (part.has_ended or part.process.is_dead)
 
     def _works_on(self, part: Part) -> bool:
         process, plan = part.process, part.plan
@@ -255,7 +297,7 @@ class _World:
 
     def _close(self) -> None:
         """Have fresh processes end what is left, and see that they find all of it."""
-        closer = self._part(Actor("closer", "worker", threads=1, lease=60.0))
+        closer = self._part(CLOSER)
         self.engine.start(closer.process, "main", lambda: self._finish_all(closer))
         self._go(self.engine.time + 120.0 * (ROUNDS + 5) + 3 * 3600 + 2 * A_DAY)
         if not closer.process.is_dead:
@@ -284,7 +326,8 @@ class _World:
         if left := [each.key for each in self.server.list(READY)]:
             raise Violation(f"index: {left[0]} is of no use, and stays")
         self._check_leftovers(closer)
-        self._check_cost(closer)
+        if not self.plan.limited:  # the queue is empty by now, so the other plans cover that
+            self._check_cost(closer)
         closer.process.die()
 
     def _check_leftovers(self, closer: Part) -> None:
@@ -292,7 +335,7 @@ class _World:
         sleep_until(self.engine.time + 2 * A_DAY)
         closer.queue.prune(older_than=timedelta(days=1))
         closer.store.flush()
-        for prefix in (keys.BATCHES, keys.READY, keys.ENDED, keys.PAYLOADS):
+        for prefix in (keys.BATCHES, keys.READY, keys.ENDED, keys.PAYLOADS, keys.LIMITS):
             if left := self.server.list(prefix):
                 raise Violation(f"index: {left[0].key} was not pruned, and stays for ever")
 

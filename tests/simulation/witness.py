@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable
 from datetime import datetime, timedelta
 from itertools import count, takewhile
 from typing import Any, NoReturn
@@ -17,7 +17,7 @@ from buquet.core import keys
 from buquet.core.batch import Commit
 from buquet.core.codec import decode_batch, decode_schedule, decode_worker
 from buquet.core.keys import Entry
-from buquet.core.model import EVERYTHING, Batch, Revision, Task, TaskStatus
+from buquet.core.model import EVERYTHING, Batch, Revision, Task, TaskStatus, WorkerRecord
 from buquet.core.schedule import CatchUp, Schedule
 from buquet.core.transitions import ALLOWED
 from buquet.ledger import control
@@ -51,13 +51,16 @@ MOVES = {
     "replayed": "replay",
     "replaced": "replace",
     "archived": "archive",
+    "deferred": "defer",
+    "brought forward": "run now",
+    "unblocked": "unblock",
 }
 MAY_MOVE_DEADLINES = {"rescheduled", "replayed", "replaced", "expired", "cancelled"}
 """The last two where a handler asked for more time, and it was not enough or not wanted."""
-BY_THE_OWNER = {"completed", "retried", "rescheduled", "released"}
+BY_THE_OWNER = {"completed", "retried", "rescheduled", "released", "deferred"}
 TOLD = ("status", "version")
 """What a history tells of a task."""
-IMMUTABLE = ("id", "task_type", "created_at")
+IMMUTABLE = ("id", "task_type", "created_at", "needs", "on_dependency_failure")
 TERMS = ("input", "max_retries", "priority")
 """What only a unique submit changes, which replaces a pending task."""
 
@@ -94,6 +97,22 @@ class Sign:
     """None where the worker has deleted it, as it does when it leaves."""
 
 
+class Rules:
+    """The rules of one feature. The witness tells them what has taken effect."""
+
+    def see_task(self, old: Task | None, new: Task) -> None:
+        """A task was stored or changed."""
+
+    def see_deleted(self, gone: Collection[Task]) -> None:
+        """Tasks were pruned or displaced."""
+
+    def see_limit(self, key: str) -> None:
+        """The object of a limit was written or deleted."""
+
+    def see_heartbeat(self, record: WorkerRecord) -> None:
+        """A worker is alive, so this is the time to look for what it should have done."""
+
+
 @define(eq=False)
 class Witness(MemoryStore):
     """The server: a store in memory that looks at each write."""
@@ -123,6 +142,12 @@ class Witness(MemoryStore):
     """The tasks that were deleted, with their batch, or since many with their key came later."""
     switched_at: datetime = START
     """When somebody paused or resumed something."""
+    calm_since: datetime = START
+    """When the last fault so far is over."""
+    kept: int = KEPT
+    rules: list[Rules] = field(factory=list)
+    counts: Counter[str] = field(factory=Counter)
+    """How often each thing of interest has happened."""
     _wanted_before: dict[str, set[str]] = field(factory=lambda: defaultdict(set))
     _signs: dict[str, list[Sign]] = field(factory=lambda: defaultdict(list))
     _runs: dict[tuple[str, datetime], dict[str, datetime]] = field(
@@ -157,6 +182,10 @@ class Witness(MemoryStore):
             elif key.startswith(keys.WORKERS):
                 record = decode_worker(body, key)
                 self._signs[record.id].append(Sign(self.now(), record.lease_expires_at))
+                for rules in self.rules:
+                    rules.see_heartbeat(record)
+            elif key.startswith(keys.LIMITS):
+                self._see_limit(key)
             elif entry := keys.parse_entry(key):
                 self._see_entry(entry, body)
         return answer
@@ -172,6 +201,8 @@ class Witness(MemoryStore):
                 self._check_index(self.batches[batch_id])
             if task_id := keys.payload_task(key):
                 self._check_payloads(keys.batch_id_of_task(task_id))
+            if key.startswith(keys.LIMITS):
+                self._see_limit(key)
             if key == keys.worker_key(self.caller):
                 self._signs[self.caller].append(Sign(self.now(), None))
 
@@ -197,6 +228,8 @@ class Witness(MemoryStore):
 
     def due(self, task: Task) -> datetime:
         """Return since when, or from when on, somebody should see to a task."""
+        if task.is_waiting:
+            return task.expires_at or self.now()
         if task.status is TaskStatus.PENDING:
             tasks = self.batches[task.batch_id].tasks if _key_of(task) else ()
             ahead = takewhile(lambda each: each.id != task.id, tasks)
@@ -205,7 +238,27 @@ class Witness(MemoryStore):
         signs = [sign.until for sign in self._signs[task.worker_id or ""] if sign.until]
         return max([task.lease_expires_at or task.updated_at, *signs[-1:]])
 
+    def has_held_lease(self, worker_id: str, *, since: datetime) -> bool:
+        """Return whether nobody can have seen a worker's lease lapsed from a time on."""
+        signs = self._signs[worker_id]
+        ends = [*(sign.at for sign in signs[1:]), self.now()]
+        return all(
+            sign.until is not None and end < sign.until - UNSURE
+            for sign, end in zip(signs, ends, strict=True)
+            if end >= since
+        )
+
     # --- the rules
+
+    def _see_limit(self, key: str) -> None:
+        for rules in self.rules:
+            rules.see_limit(key)
+
+    def _see_deleted(self, gone: Collection[Task], how: str) -> None:
+        self.deleted |= {task.id: task for task in gone}
+        self.counts[how] += len(gone)
+        for rules in self.rules if gone else ():
+            rules.see_deleted(gone)
 
     def _see_entry(self, entry: Entry, body: bytes) -> None:
         if entry.is_first and entry.batch_id not in self.batches:
@@ -220,6 +273,8 @@ class Witness(MemoryStore):
         self.batches[new.id] = new
         for task, revision in Commit.of(old, new, self.now()).revisions:
             self.tell(f"task {task.id} {revision.event} by {revision.by}")
+            if revision.event in ("deferred", "brought forward", "recovered", "replayed"):
+                self.counts[revision.event] += 1
         if self.is_late and self._missing(new):
             self.owed.add(new.id)
             self.were_late.add(new.id)
@@ -234,6 +289,8 @@ class Witness(MemoryStore):
             if task.input["token"] in self.refused:
                 raise Violation(f"G1: {task.id} is stored, and its submit said that it is not")
             self._check_task(before.get(task.id), task)
+            for rules in self.rules if revisions(before.get(task.id), task) else ():
+                rules.see_task(before.get(task.id), task)
 
     def _whole(self, task: Task) -> Task:
         """Return a task with what is stored apart from it."""
@@ -264,7 +321,7 @@ class Witness(MemoryStore):
             raise Violation(f"G2: {left[0]} was deleted, and has not ended")
         if self.now() - listed.modified < PRUNED_AFTER:
             raise Violation(f"G2: batch {batch_id} was deleted too early")
-        self.deleted |= {task.id: task for task in batch.tasks}
+        self._see_deleted(batch.tasks, "pruned")
         for task in batch.tasks:
             self.tell(f"task {task.id} deleted")
 
@@ -279,11 +336,11 @@ class Witness(MemoryStore):
         ids = {task.id for task in new.tasks}
         gone = [task for task in old.tasks if task.id not in ids] if old else []
         has_key = any(map(_key_of, new.tasks))
-        may_go = has_key and len(ids) >= KEPT and all(task.status.is_final for task in gone)
+        may_go = has_key and len(ids) >= self.kept and all(task.status.is_final for task in gone)
         is_larger = old is not None and len(ids) > len(old.tasks)
         if (gone and not may_go) or (is_larger and not has_key):
             raise Violation(f"G2: the tasks of batch {new.id} are others than before")
-        self.deleted |= {task.id: task for task in gone}
+        self._see_deleted(gone, "displaced")
         for key in filter(None, map(_key_of, new.tasks)):
             left = [
                 each for each in self.tasks() if _key_of(each) == key and not each.status.is_final
@@ -378,7 +435,7 @@ class Witness(MemoryStore):
         else:
             _check_identity(old, new)
         was = old
-        for revision in _revisions(old, new):
+        for revision in revisions(old, new):
             if was is not None:
                 self._check_step(was, revision, new)
             was = _after(was, revision, new)
@@ -418,7 +475,7 @@ class Witness(MemoryStore):
             raise Violation(f"G6: {new.id} is not available before its deadline")
         if old is None or old.version == new.version:
             return
-        events = {revision.event for revision in _revisions(old, new)}
+        events = {revision.event for revision in revisions(old, new)}
         if deadline != old.expires_at and not events & MAY_MOVE_DEADLINES:
             raise Violation(f"G6: the deadline of {new.id} was moved by {events}")
         is_early = old.expires_at is None or self.now() < old.expires_at - UNSURE
@@ -451,7 +508,7 @@ def _ready_key(batch: Batch | None) -> str | None:
     if "flat-keys" in batch.requires:
         return (
             f"ready/{batch.due:010d}/{batch.id[0]}/{batch.micros:08d}_{batch.id}_{move}"
-            f"_{batch.priority}_{batch.count}_{expires}_{batch.task_type}"
+            f"_{batch.priority}_{batch.count}_{expires}_{batch.task_type}{batch.labels}"
         )
     return (
         f"ready/{batch.due:010d}/{batch.id}/{move}"
@@ -472,6 +529,9 @@ def _wrong_with(batch: Batch, now: datetime) -> str:
     left = [task for task in batch.tasks if not task.status.is_final]
     deadlines = [task.expires_at.timestamp() for task in left if task.expires_at]
     free = left[:1] if "follow-up" in batch.requires else left
+    if batch.labels.endswith(",w") != all(task.is_waiting for task in free):
+        return "is wrong about whether all its tasks wait"
+    free = [task for task in free if not task.is_waiting] or free
     pending = [task.available_at for task in free if task.status is TaskStatus.PENDING]
     latest = max(min(pending), now + UNSURE) if pending else now + PARKED
     if (due := keys.start_of(batch.due, batch.micros)) > latest:
@@ -516,14 +576,15 @@ def _check_identity(old: Task, new: Task) -> None:
     for name in IMMUTABLE:
         if getattr(old, name) != getattr(new, name):
             raise Violation(f"G2: {name} of {new.id} has changed")
-    is_replaced = any(each.event == "replaced" for each in _revisions(old, new))
+    is_replaced = any(each.event == "replaced" for each in revisions(old, new))
     if not is_replaced and any(getattr(old, name) != getattr(new, name) for name in TERMS):
         raise Violation(f"G2: what was submitted as {new.id} has changed")
-    if old.version == new.version and old != new:
+    if old.version == new.version and evolve(old, cursor=new.cursor) != new:
         raise Violation(f"G4: {new.id} has changed without a line in its history")
 
 
-def _revisions(old: Task | None, new: Task) -> list[Revision]:
+def revisions(old: Task | None, new: Task) -> list[Revision]:
+    """Return what has happened to a task between two of its states."""
     known = old.version if old else 0
     return list(new.history[known - new.version :]) if new.version > known else []
 
@@ -534,7 +595,7 @@ def _after(was: Task | None, revision: Revision, new: Task) -> Task:
     if revision.event == "claimed":
         changes |= {"worker_id": revision.by, "attempt": revision.details["attempt"]}
         changes |= {"lease_expires_at": new.lease_expires_at or base.lease_expires_at}
-    if revision.event in ("released", "rescheduled"):
+    if revision.event in ("released", "rescheduled", "deferred"):
         changes |= {"attempt": base.attempt - 1}
     if revision.event in ("replayed", "replaced"):
         changes |= {"attempt": 0}
