@@ -288,6 +288,11 @@ class Claims:
             self.do(chore)
         self.limits.close(until=end)
 
+    def _hand_over(self) -> None:
+        """Do chores during the grace period, when neither the pool nor the poll loop takes any."""
+        if self._dispatcher.is_closed and not any(each.backoff.failures for each in self._held()):
+            self.finish_chores()
+
     # --- write results
 
     def finish(self, outcome: Outcome) -> None:
@@ -303,6 +308,7 @@ class Claims:
                 self._carry_out([self._write(held)])
         else:  # the results that it waits for may take long after all
             self._dispatcher.timer.wake(held.flush_in())
+        self._hand_over()
 
     def write_all(self) -> None:
         """Write the pending results of all batches, with one call."""
@@ -399,6 +405,7 @@ class Claims:
             except BuquetError as error:
                 logger.warning("Batch %s could not be read again: %s", held.batch.id, error)
             self._carry_out([self._write(held, may_claim=False)])
+        self._hand_over()
 
     def lose_lease(self) -> None:
         """Tell all handlers that the worker could not renew its lease in time."""

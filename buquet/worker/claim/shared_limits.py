@@ -300,11 +300,13 @@ class SharedLimits:
             self._leave(account)
 
     def close(self, *, until: float) -> None:
-        """Give back everything, up to a time in monotonic seconds."""
+        """Give back all that is unused, up to a time in monotonic seconds."""
         for key, account in tuple(self._accounts.items()):
-            if not account.grant.is_busy and self._ledger.store.clock.monotonic() < until:
+            with self._dispatcher.planning():
+                if account.grant.is_busy or self._ledger.store.clock.monotonic() >= until:
+                    continue
                 account.grant.is_busy = True
-                self.give_back(key)
+            self.give_back(key)
 
     @property
     def _kept_for(self) -> float:
