@@ -70,9 +70,8 @@ def checked(task: Task, needs: str, facts: Facts, read: Read, failures: Collecti
             # Word of a failure can be lost, or come before the task is stored. A large join finds
             # that failure in its turn, since reading all the rest each time would be quadratic.
             rest = order[reached + 1 :] if len(order) - reached <= SAVED_AFTER else ()
-            if ended := next(filter(None, map(failure, rest)), None):
-                return ended
-            return task if 0 <= reached - cursor < SAVED_AFTER else changed(task, cursor=reached)
+            waiting = task if 0 <= reached - cursor < SAVED_AFTER else changed(task, cursor=reached)
+            return next(filter(None, map(failure, rest)), waiting)
     if cursor + MOST_READS < end:
         return changed(task, cursor=cursor + MOST_READS)
     return transitions.unblock(task, facts)

@@ -12,9 +12,9 @@ import os
 import sys
 import time
 from collections import Counter
-from functools import partial
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from pathlib import Path
 
 from tests.simulation.feature_mutations import FEATURE_MUTATIONS
@@ -33,7 +33,7 @@ def main() -> int:
     begun = time.perf_counter()
     calls = tasks = count = 0
     seen: Counter[str] = Counter()
-    seeds = range(asked.first, asked.first + asked.seeds)
+    seeds = range(asked.first, asked.first + asked.seeds * asked.step, asked.step)
     for outcome in _outcomes(seeds, asked.processes, features=asked.features):
         seen += outcome.counts
         count, calls, tasks = count + 1, calls + outcome.calls, tasks + outcome.tasks
@@ -62,6 +62,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     parser.add_argument("--seeds", type=int, default=1000, help="how many")
     parser.add_argument("--first", type=int, default=0, help="the first of them")
+    parser.add_argument("--step", type=int, default=1, help="from one seed to the next")
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1)
     parser.add_argument(
         "--features", action="store_true", help="short plans that all use Limit and depends_on"

@@ -28,15 +28,13 @@ from buquet import (
     UnknownDependency,
     Worker,
 )
-from buquet.client.change import update
-from buquet.core import transitions
 from buquet.client.submit import insert
 from buquet.core.index import INDEXED_STATUSES
 from buquet.errors import HandlerOutdated, InvalidOptions, InvalidTransition, StoreError
 from buquet.store import Stored
 from buquet.testing import Crash
-from tests.simulation.engine import START, Process, sleep_until
 from tests.simulation.dependency_rules import DependencyRules
+from tests.simulation.engine import START, Process, sleep_until
 from tests.simulation.limit_rules import LimitRules
 from tests.simulation.network import SimStore
 from tests.simulation.plan import A_DAY, Act, Actor
@@ -69,6 +67,8 @@ class Part:
     def live(self) -> None:
         """Do what it is here for."""
         sleep_until(self.plan.begins)
+        if self.plan.has_code:
+            self.worker()  # which tells the queue of its handlers
         {
             "producer": self._act,
             "operator": self._act,
@@ -80,8 +80,6 @@ class Part:
     # --- producers and operators
 
     def _act(self) -> None:
-        if self.plan.has_code:
-            self.worker()
         for number, act in enumerate(self.plan.acts):
             sleep_until(act.at)
             if act.what == "submit":
@@ -177,7 +175,6 @@ class Part:
         before = self.server.task(task_id).version
         changes: dict[str, Callable[[], object]] = {
             "replay": lambda: self.queue.replay(task_id, ttl_seconds=act.ttl),
-            "run_now": lambda: update.change_one(self.queue.ledger, task_id, transitions.run_now, by=None, wake=True),
             "revive": lambda: self._revive(task_id),
             "cancel_many": lambda: self.queue.cancel_many(known[first : first + 6]),
             "resubmit": lambda: self._note_tasks([self.queue.resubmit(task_id)]),

@@ -15,7 +15,7 @@ from tests.simulation.engine import START
 from tests.simulation.plan import Plan
 from tests.simulation.witness import Rules, Violation, Witness, report, revisions
 
-WOKEN_WITHIN = timedelta(seconds=4)
+WOKEN_WITHIN = timedelta(seconds=3)
 """How long a wake may take if nothing has gone wrong."""
 
 TAKES_OVER_WITHIN = timedelta(seconds=45)

@@ -38,9 +38,7 @@ def make(seed: int) -> Plan:
         constants=constants,
         **chance.choice([{}, {}, {}, {"page": 3, "kept": 4}]),
     )
-    # An odd number of scenes, since odd seeds share commits.
-    scenes = (_anything, _lapses, _rates, _joins, _replays, _keys, _prunes, _stops, _lost_answers)
-    return scenes[seed % len(scenes)](plan, chance)
+    return SCENES[seed % len(SCENES)](plan, chance)
 
 
 def _anything(plan: Plan, chance: Random) -> Plan:
@@ -54,14 +52,21 @@ def _anything(plan: Plan, chance: Random) -> Plan:
 
 def _lapses(plan: Plan, chance: Random) -> Plan:
     """Workers lose their leases while they hold slots that others want."""
-    submits = [_job(0.1, chance.choice([0.5, 3.0, 8.0]), count=2) for _ in range(2)]
-    producer = _client(chance, "producer", [*submits, _job(1, needs=(0, 2))])
+    submits = [_job(0.1, chance.choice([0.5, 2.0, 6.0]), count=n) for n in (1, 1, 2)]
+    producer = _client(chance, "producer", [*submits, _job(0.1, needs=(0, 2))])
     workers = [evolve(each, lease=6.0, poll=2.0) for each in _workers(chance, 2)]
-    kinds = ("pause_before", "pause_after", "pause_after", "slow", "die_after")
+    kinds = ("pause_before", "pause_after", "die_after")
     fates = [
-        Fate(each.name, chance.randint(7, 35), chance.choice(kinds), chance.uniform(5, 9))
+        Fate(each.name, chance.randint(10, 35), chance.choice(kinds), chance.uniform(6, 9))
         for each in workers[: chance.randint(1, 2)]
     ]
+    if chance.random() < 0.6:  # a heartbeat comes late, while a write is under way
+        write = chance.choice(["put tasks", "put tasks", "put limits"])
+        fates = [
+            Fate("worker-0", 2, "slow", chance.uniform(5, 6.5), "put workers"),
+            Fate("worker-0", chance.choice([1, 1, 2]), "slow", chance.uniform(8, 9), write),
+        ]
+        workers[1] = evolve(workers[1], begins=chance.uniform(4, 7))
     plan = evolve(plan, concurrency=plan.concurrency or 1)
     return evolve(plan, actors=(producer, *workers), fates=tuple(fates))
 
@@ -72,35 +77,45 @@ def _rates(plan: Plan, chance: Random) -> Plan:
     submits = [_job(at, chance.choice([0, 0, 0.7]), count=count) for at in _times(chance, 2, 0, 2)]
     producer = _client(chance, "producer", [*submits, _job(3, needs=(0, -1))])
     plan = evolve(plan, rate=rate, concurrency=chance.choice([None, None, 2]))
+    if chance.random() < 0.5:  # its starts grow old
+        pause = Fate("worker-0", 1, "pause_after", chance.uniform(0.5, 3), "put limits")
+        plan = evolve(plan, fates=(pause,))
     return _troubled(plan, chance, [producer, *_workers(chance, chance.randint(2, 3))])
 
 
 def _joins(plan: Plan, chance: Random) -> Plan:
     """A join is submitted while its parts end, and a part that has failed is replayed."""
     parts = [
-        _job(0, chance.choice([0.2, 1.0, 9.0]), chance.choice(["ok", "ok", "fail"]), customers=name)
-        for name in "abc"
+        _job(0, seconds, chance.choice(["ok", "fail"]), customers=name)
+        for name, seconds in (("a", 0.2), ("b", 1.0), ("c", 10.0))
     ]
     policy = chance.choice(["cancel", "run"])
-    join = _job(chance.uniform(0.5, 2), needs=tuple(chance.sample(range(3), 3)), policy=policy)
-    replays = [Act(at, "replay", which=chance.randrange(3)) for at in _times(chance, 2, 3, 9)]
+    at = round(chance.uniform(0.5, 2), 3)
+    join = _job(at, needs=tuple(chance.sample(range(3), 3)), policy=policy)
+    replays = [Act(at, "replay", which=chance.randrange(3)) for at in _times(chance, 2, 3, 7)]
     workers = [evolve(each, threads=3) for each in _workers(chance, chance.randint(1, 2))]
-    return _troubled(plan, chance, [_client(chance, "producer", [*parts, join, *replays]), *workers])
+    producer = _client(chance, "producer", [*parts, join, *replays])
+    if chance.random() < 0.3:  # a part is cancelled at about the time when it is marked
+        acts = (_job(0, delay=5.0), _job(0, delay=10.0), _job(at, needs=(1, 0)))
+        cancel = Act(at + chance.uniform(-0.1, 0.1), "cancel")
+        clients = evolve(producer, acts=acts), _client(chance, "canceller", [cancel])
+        return evolve(plan, actors=(*clients, workers[0]), large=32)  # so the submit takes longer
+    return _troubled(plan, chance, [producer, *workers])
 
 
 def _replays(plan: Plan, chance: Random) -> Plan:
     """The root of a graph is replayed with its dependents, while its failure still spreads."""
-    graph = [_job(0, delay=8.0)]
+    graph = [_job(0, ending=chance.choice(ENDINGS), delay=8.0)]
     graph += [_job(0, needs=(-1, chance.randrange(n + 1))) for n in range(3)]
     revive = Act(4 + chance.choice([0.5, 2]) * chance.random(), "revive")
     actors = [
         _client(chance, "producer", graph),
-        _client(chance, "canceller", [Act(4, "cancel")]),
+        _client(chance, "canceller", [Act(3.8, "run_now"), Act(4, "cancel")]),
         _client(chance, "operator", [revive, Act(7, "revive")]),
         *(evolve(each, begins=5.0) for each in _workers(chance, 1)),
     ]
     plan = _troubled(plan, chance, actors)
-    slow = Fate("canceller", chance.randint(5, 20), "slow", chance.uniform(0.5, 3))
+    slow = Fate("canceller", chance.randint(8, 23), "slow", chance.uniform(0.5, 3))
     return evolve(plan, fates=(*plan.fates, slow))
 
 
@@ -137,7 +152,7 @@ def _prunes(plan: Plan, chance: Random) -> Plan:
     after = [_job(0, key="a"), Act(0, "replay", which=2), _job(0, needs=(chance.randrange(3),))]
     actors = [
         _client(chance, "producer", before),
-        _client(chance, "held", [_job(7, needs=(1,))]),
+        _client(chance, "held", [_job(7, needs=(chance.randrange(2),))]),
         evolve(_workers(chance, 1)[0], name="early", begins=2.0, stops=6.0),
         _client(chance, "pruner", [Act(day + 0.5, "prune")]),
         *(
@@ -148,7 +163,9 @@ def _prunes(plan: Plan, chance: Random) -> Plan:
     ]
     fates = (
         Fate("held", chance.randint(2, 6), chance.choice(["pause_before", "pause_after"]), day),
-        Fate("pruner", chance.randint(3, 25), "slow", chance.uniform(0, 2)),
+        Fate("pruner", 1, "slow", chance.uniform(0, 3), "delete ready"),
+        Fate("pruner", 1, "pause_after", chance.uniform(0, 2), "list tasks"),
+        Fate(f"operator-{chance.randint(1, 2)}", 1, "slow", chance.uniform(0, 3), "put ready"),
     )
     # A payload counts as an orphan if its submit is suspended for a day in its last request.
     plan = evolve(plan, large=64 * 1024)
@@ -164,6 +181,10 @@ def _stops(plan: Plan, chance: Random) -> Plan:
         _job(0, needs=(1,)),
     ]
     first, second = _workers(chance, 2)
+    if plan.constants["worker.plan.grant.CONFIRM_EVERY"] == 2:  # soon enough to get in line
+        workers = evolve(first, types=("job",)), evolve(second, types=("mail",), begins=1.5)
+        actors = (_client(chance, "producer", submits[1:]), *workers)
+        return evolve(plan, actors=actors, limited=("job", "mail"), concurrency=1)
     first = evolve(first, stops=chance.uniform(1, 9), grace=chance.choice([1.0, 30.0]), lease=6.0)
     workers = evolve(first, threads=2, types=("job",)), evolve(second, begins=1.5)
     return _troubled(plan, chance, [_client(chance, "producer", submits), *workers])
@@ -175,13 +196,23 @@ def _lost_answers(plan: Plan, chance: Random) -> Plan:
     workers, fates = _workers(chance, 2), []
     for worker in workers:
         first = chance.randint(6, 30)
-        for call in range(first, first + chance.randint(2, 6)):
-            fates.append(Fate(worker.name, call, chance.choice(AWAY), chance.uniform(0, 2)))
+        calls = range(first, first + chance.randint(2, 9))
+        fates += [Fate(worker.name, n, chance.choice(AWAY), chance.uniform(0, 1)) for n in calls]
+    if chance.random() < 0.4:  # it fails to give back a slot that only its peer has a use for
+        submits = [_job(0), _job(0, task_type="mail", needs=(0,), delay=4.0)]
+        fates = [Fate("worker-0", 2, chance.choice(["full", *AWAY]), 1.0, "put limits")]
+        workers = [evolve(workers[0], types=("job",)), evolve(workers[1], begins=2.0)]
+        plan = evolve(plan, limited=("job", "mail"), concurrency=1)
     return evolve(plan, actors=(_client(chance, "producer", submits), *workers), fates=tuple(fates))
+
+
+SCENES = (_anything, _lapses, _rates, _joins, _replays, _keys, _prunes, _stops, _lost_answers)
+"""Their number is odd, since odd seeds share commits."""
 
 
 def _job(at: float, seconds: float = 0.1, ending: str = "ok", *, count: int = 1, **more) -> Act:
     script = ((ending, seconds), ("ok", seconds if ending == "ok" else 6.0))
+    script = script[:1] + script if more.get("needs") else script  # an unblock counts as a step
     return Act(round(at, 3), "submit", scripts=count * (script,), **{"customers": "a"} | more)
 
 
@@ -236,7 +267,7 @@ def _workers(chance: Random, count: int) -> list[Actor]:
 def _troubled(plan: Plan, chance: Random, actors: list[Actor]) -> Plan:
     often = chance.choice([0.0, 0.01, 0.04])
     fates = tuple(fate for actor in actors for fate in _fates(chance, actor, often))
-    return evolve(plan, actors=tuple(actors), fates=fates)
+    return evolve(plan, actors=tuple(actors), fates=plan.fates + fates)
 
 
 def _fates(chance: Random, actor: Actor, often: float) -> Iterator[Fate]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime, timedelta
 from functools import partial
@@ -47,7 +48,7 @@ class SimStore(Store):
     process: Process
     server: Witness
     seed: int
-    fates: Mapping[int, Fate]
+    fates: Mapping[tuple[str, int], Fate]
     trace: Callable[[Process, str, str, str], None]
     calls: int = 0
     gets: int = 0
@@ -55,6 +56,7 @@ class SimStore(Store):
     lists: int = 0
     has_had_trouble: bool = False
     """Whether a fate has met any of its calls, also one of before the calm."""
+    _alike: Counter[str] = field(factory=Counter)
     _changes: dict[Fiber, Change] = field(factory=dict)
     """The commits under way, by the thread that makes them."""
     last_look: Any = None
@@ -165,7 +167,9 @@ class SimStore(Store):
         if self.process.is_dead:
             raise Crash
         self.calls += 1
-        fate = self.fates.get(self.calls)
+        among = f"{op} {key.partition('/')[0]}"
+        self._alike[among] += 1
+        fate = self.fates.get(("", self.calls)) or self.fates.get((among, self._alike[among]))
         if fate is not None and fate.kind == "full" and op in ("get", "list"):
             fate = None
         self.has_had_trouble |= fate is not None

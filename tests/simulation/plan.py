@@ -51,6 +51,8 @@ class Fate:
     sender has given up; doubled, with the second answer; or the process dies or is paused. Or
     `full`: refused if it is a write."""
     seconds: float = 0.0
+    among: str = ""
+    """Which calls count, as in `put limits`: an operation and a folder. By default, all."""
 
 
 @frozen

@@ -18,7 +18,9 @@ from buquet.core.keys import READY
 from buquet.ledger.worker_records import WorkerRecords
 from buquet.sweeper import Sweeper
 from buquet.worker.plan import scan, table
+from tests.simulation import feature_plans
 from tests.simulation.actors import Part
+from tests.simulation.dependency_rules import DependencyRules
 from tests.simulation.engine import (
     Engine,
     Process,
@@ -28,8 +30,6 @@ from tests.simulation.engine import (
     current,
     sleep_until,
 )
-from tests.simulation import feature_plans
-from tests.simulation.dependency_rules import DependencyRules
 from tests.simulation.limit_rules import LimitRules
 from tests.simulation.network import SimStore
 from tests.simulation.plan import A_DAY, CLOSER, Actor, Plan, make
@@ -184,7 +184,9 @@ class _World:
 
     def _part(self, actor: Actor) -> Part:
         process = Process(self.engine, actor.name, actor.offset, actor.drift)
-        fates = {fate.call: fate for fate in self.plan.fates if fate.process == actor.name}
+        fates = {
+            (fate.among, fate.call): fate for fate in self.plan.fates if fate.process == actor.name
+        }
         store = SimStore(process, self.server, self.plan.seed, fates, self._note)
         part = Part(actor, process, store, self.server, self.limits, self.dependencies)
         self.parts.append(part)

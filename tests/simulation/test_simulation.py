@@ -8,10 +8,13 @@ import os
 import re
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
 
+from tests.simulation import feature_plans
+from tests.simulation.feature_mutations import FEATURE_MUTATIONS
 from tests.simulation.mutations import MUTATIONS, Mutation, mutated
 from tests.simulation.plan import SPANS, Plan, make
 from tests.simulation.run import Outcome, run, run_seed
@@ -42,6 +45,19 @@ def test_every_guarantee_holds(first: int) -> None:
         assert run_seed(seed).violation is None, f"python -m tests.simulation --first {seed}"
 
 
+@pytest.mark.parametrize(
+    "seeds", [range(36), pytest.param(range(36, 150), marks=pytest.mark.long)], ids=str
+)
+def test_limits_and_dependencies_are_exercised_and_hold(seeds: range) -> None:
+    seen: Counter[str] = Counter()
+    for seed in seeds:
+        outcome = run_seed(seed, features=True)
+        assert outcome.violation is None, f"python -m tests.simulation --features --first {seed}"
+        seen += outcome.counts
+
+    assert seen.keys() >= {"limited starts", "evictions", "unblocks", "cascades", "replayed"}
+
+
 @pytest.mark.parametrize("path", KEPT, ids=lambda path: path.stem)
 def test_what_once_broke_a_guarantee_no_longer_does(path: Path) -> None:
     assert run(Plan.from_json(path.read_text())).violation is None
@@ -57,9 +73,9 @@ def test_a_seed_gives_the_same_run_in_any_process(seed: int) -> None:
 
 
 def test_a_plan_that_was_written_down_is_the_same_when_it_is_read() -> None:
-    assert [Plan.from_json(make(seed).to_json()) for seed in range(9)] == [
-        make(seed) for seed in range(9)
-    ]
+    plans = [draw(seed) for draw in (make, feature_plans.make) for seed in range(9)]
+
+    assert [Plan.from_json(plan.to_json()) for plan in plans] == plans
 
 
 def test_a_few_seeds_see_trouble_of_every_kind_and_every_guarantee_holds() -> None:
@@ -93,6 +109,8 @@ def test_what_breaks_a_guarantee_is_shown_with_as_little_as_it_takes() -> None:
 def look_for(mutation: Mutation, first: int, seeds: int) -> int | None:
     """Return the first seed that finds a planted fault; None if none does."""
     which = ["--first", str(first), "--seeds", str(seeds)]
+    if mutation.features:  # stay in the scene of the first seed
+        which += ["--features", "--step", str(len(feature_plans.SCENES)), "--processes", "1"]
     ran = _run("-m", "tests.simulation", "--mutation", mutation.name, *which, "--quick")
     assert ran.returncode in (0, 1), ran.stderr
     found = re.match(rf"seed (\d+): {mutation.breaks}: ", ran.stdout)
@@ -116,6 +134,18 @@ def test_a_planted_fault_is_found_by_who_knows_only_about_where(mutation: Mutati
     nearby = max(FOUND_AT.get(mutation.name, 0) - 2, 0)
 
     assert look_for(mutation, nearby, mutation.within) is not None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mutation", FEATURE_MUTATIONS, ids=lambda mutation: mutation.name)
+def test_a_planted_fault_of_limits_or_dependencies_is_found(mutation: Mutation) -> None:
+    assert look_for(mutation, FOUND_AT[mutation.name], mutation.within) is not None
+
+
+def test_every_fault_can_be_planted() -> None:
+    for mutation in (*MUTATIONS, *FEATURE_MUTATIONS):
+        path = REPO / "buquet" / f"{mutation.module.replace('.', '/')}.py"
+        assert mutated(path, mutation) != path.read_text()
 
 
 def test_a_fault_that_can_no_longer_be_planted_is_reported(tmp_path: Path) -> None:

@@ -148,6 +148,8 @@ class Witness(MemoryStore):
     rules: list[Rules] = field(factory=list)
     counts: Counter[str] = field(factory=Counter)
     """How often each thing of interest has happened."""
+    _written_at: dict[str, datetime] = field(factory=dict)
+    """When each batch was last written, other than to mark it."""
     _wanted_before: dict[str, set[str]] = field(factory=lambda: defaultdict(set))
     _signs: dict[str, list[Sign]] = field(factory=lambda: defaultdict(list))
     _runs: dict[tuple[str, datetime], dict[str, datetime]] = field(
@@ -271,6 +273,8 @@ class Witness(MemoryStore):
         new = evolve(written, tasks=tuple(map(self._whole, written.tasks)))
         old = self.batches.get(new.id)
         self.batches[new.id] = new
+        if old is None or old.marks == new.marks or old.tasks != new.tasks:
+            self._written_at[new.id] = self.now()
         for task, revision in Commit.of(old, new, self.now()).revisions:
             self.tell(f"task {task.id} {revision.event} by {revision.by}")
             if revision.event in ("deferred", "brought forward", "recovered", "replayed"):
@@ -316,10 +320,9 @@ class Witness(MemoryStore):
         batch = self.batches.pop(batch_id, None)
         if batch is None:
             return
-        (listed,) = self.list(keys.batch_key(batch_id))
         if left := [task.id for task in batch.tasks if not task.status.is_final]:
             raise Violation(f"G2: {left[0]} was deleted, and has not ended")
-        if self.now() - listed.modified < PRUNED_AFTER:
+        if self.now() - self._written_at[batch_id] < PRUNED_AFTER:
             raise Violation(f"G2: batch {batch_id} was deleted too early")
         self._see_deleted(batch.tasks, "pruned")
         for task in batch.tasks:
@@ -426,7 +429,9 @@ class Witness(MemoryStore):
         if key in wanted:
             raise Violation(f"index: {key} is used again")
         wanted.add(key)
-        if not self.is_late and new.due < keys.minute_of(self.now()) - WATERMARK:
+        # A dependent gets its key before it marks its dependencies, and is brought forward after.
+        may_be_old = self.is_late or (old is None and bool(new.waiting))
+        if not may_be_old and new.due < keys.minute_of(self.now()) - WATERMARK:
             raise Violation(f"index: {key} was written below the watermark")
 
     def _check_task(self, old: Task | None, new: Task) -> None:
