@@ -56,6 +56,7 @@ class Dispatcher:
         """The pauses after claims that the store did not accept."""
         self.is_closed = False
         self.state = _new_state(ledger, settings, registry)
+        self.state.table.line.shut_until = self.state.shut_until
         self._ledger = ledger
         self._registry = registry
         self._lease = lease

@@ -245,7 +245,11 @@ class SharedLimits:
                 0 if slots > state.threads and state.table.line.roster.peers else self._kept_for
             )
             for key, account in tuple(self._accounts.items()):
-                grant, due = account.grant, self._unused_at(account, kept_for)
+                grant = account.grant
+                if grant.starts_at > now and account.stored is None and not grant.starts:
+                    next_at = min(next_at, grant.starts_at)  # thousands may wait for a slow rate
+                    continue
+                due = self._unused_at(account, kept_for)
                 next_at = min(next_at, grant.opens_at(now), due if due > now else math.inf)
                 if due <= now and self._has_surplus(account):
                     grant.is_busy = True
@@ -269,7 +273,8 @@ class SharedLimits:
             last_start = grant.starts[-1] + START_WITHIN if grant.starts else 0
             return max(grant.idle_since + max(kept_for, self._write_takes), last_start)
         last_need = max(account.seen_at, grant.slots_at, grant.starts_at, *grant.starts[-1:])
-        return math.inf if grant.used else last_need + self._dispatcher.state.poll_max
+        kept_for = self._dispatcher.state.poll_max if grant.slots_at else BLOCK
+        return math.inf if grant.used else last_need + kept_for
 
     def give_back(self, key: str) -> None:
         """Give back the slots that no claim uses, and an unused start of a slow rate."""

@@ -41,6 +41,10 @@ class Line:
 
     def __init__(self, salt: int) -> None:
         self.roster = Roster()
+        self.shut_until: Callable[[str], float] = lambda _: 0.0
+        """Tells until when a shared limit is certain to stay full, if that is a while; else 0."""
+        self._shelved: list[tuple[float, int, Candidate]] = []  # a heap, of those behind such limits
+        self._shut: set[Gate] = set()
         self._salt = salt
         self._numbers = count()
         self._by_age: _Heaps = defaultdict(list)
@@ -57,6 +61,7 @@ class Line:
         """Line up all candidates anew. Behind some, `hidden` tasks wait that are not in memory."""
         for each in (self._by_age, self._at_risk, self._late, self._risky_until):
             each.clear()
+        self._shelved, self._shut = [], set()
         ordered = sorted(due, key=lambda each: (-each.entry.priority, each.due))
         if any(each.deadline < math.inf for each in ordered):
             self._assess([each for each in ordered if not each.is_void], hidden, cost, now)
@@ -112,14 +117,39 @@ class Line:
 
     def first(self, is_open: IsOpen) -> Candidate | None:
         """Return the next candidate of the types that may start; without one, one to expire."""
-        oldest, urgent = _first(self._by_age, is_open), _first(self._at_risk, is_open)
+        oldest, urgent = self._first(self._by_age, is_open), self._first(self._at_risk, is_open)
         may_jump = oldest and urgent and urgent[0] == oldest[0] and self._jumps < JUMPS
         place = (urgent if may_jump else oldest) or _head(self._late)
         return place[-1] if place else None
 
+    def _first(self, heaps: _Heaps, is_open: IsOpen) -> _Place | None:
+        heads = []
+        for (kind, limit), heap in tuple(heaps.items()):
+            if (head := _head(heap)) and is_open(kind, limit):
+                # Only a full limit gets a heap of its own: there may be one for each customer.
+                while head and (own := head[-1].limit) != limit and not is_open(kind, own):
+                    heappush(heaps[kind, own], heappop(heap))
+                    head = _head(heap)
+                heads += [head] if head else []
+            elif not head:
+                del heaps[kind, limit]
+            elif limit and (until := self.shut_until(limit)):
+                self._shut.add((kind, limit))
+                for *_, number, candidate in heaps.pop((kind, limit)):
+                    heappush(self._shelved, (until, number, candidate))
+        return min(heads, default=None)
+
+    def wake(self, now: float) -> None:
+        """Line up the candidates again whose limit may have room by now."""
+        while self._shelved and self._shelved[0][0] <= now:
+            candidate = heappop(self._shelved)[-1]
+            self._shut.discard((candidate.kind, candidate.limit))
+            if candidate.in_line:
+                self.join(candidate, now)
+
     def advance(self, candidate: Candidate, tasks: int, is_open: IsOpen) -> None:
         """Note that tasks of the first candidate are about to start."""
-        oldest = _first(self._by_age, is_open)
+        oldest = self._first(self._by_age, is_open)
         if oldest and oldest[-1] is not candidate:
             self._jumps += tasks
         elif oldest:
@@ -129,25 +159,11 @@ class Line:
 
     def gates(self) -> list[Gate]:
         """Return the gates at which candidates wait. A limit has one once it was found full."""
-        return [gate for gate, heap in self._by_age.items() if _head(heap)]
+        return [*self._shut, *(gate for gate, heap in self._by_age.items() if _head(heap))]
 
     def note_listing(self) -> None:
         """Note that the front of the line was listed again: what is still there was left behind."""
         self._reached = [dict(self._reached[0]), *self._reached[:-1]]
-
-
-def _first(heaps: _Heaps, is_open: IsOpen) -> _Place | None:
-    heads = []
-    for (kind, limit), heap in tuple(heaps.items()):
-        if not ((head := _head(heap)) and is_open(kind, limit)):
-            continue
-        # Only a full limit gets a heap of its own: there may be one for each of many customers.
-        while head and (own := head[-1].limit) != limit and not is_open(kind, own):
-            heappush(heaps[kind, own], heappop(heap))
-            head = _head(heap)
-        if head:
-            heads.append(head)
-    return min(heads, default=None)
 
 
 def _head(heap: list[_Place]) -> _Place | None:

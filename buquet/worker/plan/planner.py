@@ -13,7 +13,7 @@ from attrs import define, field, frozen
 
 from buquet.core.model import Task
 from buquet.worker.jobs import Candidate, must_be_alone
-from buquet.worker.plan.grant import Grant
+from buquet.worker.plan.grant import BLOCK, Grant
 from buquet.worker.plan.order import MARGIN
 from buquet.worker.plan.scan import Kind, Scans
 from buquet.worker.plan.table import Table
@@ -95,6 +95,12 @@ class State:
         grant = self.grants.get(limit)
         room = grant.room(self.now) + grant.may_ask(self.now) if grant else 1
         return room > 0 and room > sum(each.limit == limit for each in self.reading.values())
+
+    def shut_until(self, limit: str) -> float:
+        """Return when a slow rate lets the next task start; 0 if that may be soon."""
+        grant = self.grants.get(limit)
+        is_shut = grant and grant.starts_at > self.now + BLOCK and grant.lacks_starts(self.now)
+        return grant.starts_at if grant and is_shut else 0.0
 
     def held_back(self) -> set[str]:
         """Return the kinds of tasks that only a limit keeps from a free thread."""

@@ -114,6 +114,7 @@ class Table:
 
     def wake(self, now: float) -> None:
         """Put the candidates in line that have become due."""
+        self.line.wake(now)
         while self.wakes_at <= now:
             each = self.rows.get(heappop(self._asleep)[1])
             if each and each.not_before <= now and not each.in_line and self._classify(each, now):
