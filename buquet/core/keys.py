@@ -214,6 +214,11 @@ def parse_entry(key: str) -> Entry | None:
     return entry if entry.key == key else None  # 007 and -0 are numbers, but not as we write them
 
 
+def only_waits(key: str) -> bool:
+    """Return, without parsing it, whether an entry waits for dependencies and has no deadline."""
+    return key.endswith(WAITING) and key.split("_")[5:6] == ["-"]
+
+
 def parse_ended(key: str) -> EndedKey | None:
     """Read the key of an ended entry; None if it is not one of ours."""
     match = _ENDED.fullmatch(key)

@@ -43,7 +43,9 @@ class Line:
         self.roster = Roster()
         self.shut_until: Callable[[str], float] = lambda _: 0.0
         """Tells until when a shared limit is certain to stay full, if that is a while; else 0."""
-        self._shelved: list[tuple[float, int, Candidate]] = []  # a heap, of those behind such limits
+        self._shelved: list[
+            tuple[float, int, Candidate]
+        ] = []  # a heap, of those behind such limits
         self._shut: set[Gate] = set()
         self._salt = salt
         self._numbers = count()

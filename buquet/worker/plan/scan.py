@@ -170,6 +170,8 @@ class Scans:
         return types
 
     def _admit(self, scan: Scan, listed: Listed, now: float) -> Candidate | None:
+        if not self.rechecks and keys.only_waits(listed.key):
+            return None
         entry = keys.parse_entry(listed.key)
         if entry is None or entry.due > now + self._poll_max:
             return None
