@@ -7,6 +7,7 @@ from buquet.client.handler import HandlerOptions
 from buquet.client.intake import NewTask, Submission
 from buquet.client.limit import Limit
 from buquet.client.prune import PruneReport
+from buquet.client.query.limit_use import LimitUse
 from buquet.client.query.selection import Filters, MoreFilters, StatusName
 from buquet.client.query.stats import Stats
 from buquet.client.query.tally import Counts
@@ -107,6 +108,7 @@ __all__ = [
     "InvalidPayload",
     "InvalidTransition",
     "Limit",
+    "LimitUse",
     "MoreFilters",
     "NewTask",
     "OnConflict",

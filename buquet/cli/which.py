@@ -61,6 +61,9 @@ class Which:
     retrying: Annotated[
         bool, typer.Option("--retrying", help="Only tasks that are pending after a failed attempt.")
     ] = False
+    waiting: Annotated[
+        bool, typer.Option("--waiting", help="Only tasks that wait for dependencies.")
+    ] = False
     limit: Annotated[
         int | None,
         typer.Option(
@@ -80,7 +83,9 @@ class Which:
     def has_filters(self) -> bool:
         """Whether there are any filters. A limit is none."""
         given = (self.task_type, self.since, self.until, self.worker, self.error, self.input)
-        return bool(self.statuses) or self.retrying or any(each is not None for each in given)
+        return bool(self.statuses or self.retrying or self.waiting) or any(
+            each is not None for each in given
+        )
 
     @property
     def only_type(self) -> str | None:
@@ -104,6 +109,7 @@ class Which:
             "error": self.error,
             "input": self.input,
             "retrying": self.retrying or None,
+            "waiting": self.waiting or None,
         }
 
     def find(self, queue: Queue, action: Action) -> list[str]:

@@ -23,7 +23,7 @@ class Backlog:
     ready: int = 0
     """Due now."""
     scheduled: int = 0
-    """Scheduled for later, including those that wait for a retry or for other tasks."""
+    """Scheduled for later, including retries."""
     near_expiration: int = 0
     """With a deadline within the next five minutes; in an estimate, all of a batch with one."""
     oldest_due_at: datetime | None = None
@@ -32,11 +32,13 @@ class Backlog:
     """Running, or claimed. The keys of entries do not tell."""
     retrying: int = 0
     """Those of the scheduled ones that wait after a failed attempt."""
+    waiting: int = 0
+    """Waiting for dependencies, and so neither ready nor scheduled."""
 
     @property
     def pending(self) -> int:
-        """How many are ready or scheduled."""
-        return self.ready + self.scheduled
+        """How many are ready, scheduled or waiting."""
+        return self.ready + self.scheduled + self.waiting
 
     @property
     def postponed(self) -> int:
@@ -46,7 +48,7 @@ class Backlog:
     def add(
         self, number: int, due_at: datetime, now: datetime, *, is_near: bool, is_retry: bool
     ) -> None:
-        """Add waiting tasks that are alike."""
+        """Add ready or scheduled tasks that are alike."""
         self.near_expiration += number * is_near
         if due_at > now:
             self.scheduled += number
@@ -55,12 +57,18 @@ class Backlog:
             self.ready += number
             self._note_due(due_at)
 
+    def add_waiting(self, number: int, *, is_near: bool) -> None:
+        """Add tasks that wait for dependencies."""
+        self.near_expiration += number * is_near
+        self.waiting += number
+
     def merge(self, other: Backlog) -> None:
         """Add the tasks of another backlog."""
         self.ready += other.ready
         self.scheduled += other.scheduled
         self.retrying += other.retrying
         self.near_expiration += other.near_expiration
+        self.waiting += other.waiting
         self.running += other.running
         if other.oldest_due_at:
             self._note_due(other.oldest_due_at)
@@ -71,14 +79,15 @@ class Backlog:
         An entry counts the tasks that were unfinished when it was written. Some may have ended
         since, or be running; `not_pending` says of how many that is known.
         """
+        is_near = entry.has_expired_at(now + NEAR) and not entry.has_expired_at(now)
         if entry.is_waiting:
-            self.scheduled += entry.count
+            self.add_waiting(entry.count, is_near=is_near)
             return
         self.add(
             max(entry.count - not_pending, 0),
             start_of(entry.minute, entry.micros),
             now,
-            is_near=entry.has_expired_at(now + NEAR) and not entry.has_expired_at(now),
+            is_near=is_near,
             is_retry=is_likely_retry(entry),
         )
 
@@ -92,7 +101,10 @@ class Backlog:
             now: the time.
             leases: until when workers are known to be alive, by their records.
         """
-        self.scheduled += len(batch.unfinished) - len(batch.active)
+        self.scheduled += len(batch.unfinished) - len(batch.active) - len(batch.waiting)
+        for task in batch.waiting:
+            if not task.is_expired_at(now):
+                self.add_waiting(1, is_near=task.is_expired_at(now + NEAR))
         for task in batch.active:
             is_claimed = task.status is TaskStatus.RUNNING
             due_at = held_until(task, leases) if is_claimed else task.available_at

@@ -152,7 +152,7 @@ class Entry:
     @property
     def limit(self) -> str:
         """The key of the shared limit of its tasks, if their producer knew it."""
-        return self.labels and self.labels.partition(",l=")[2].partition(",")[0]
+        return self.labels and limit_in(self.labels)
 
     @property
     def is_waiting(self) -> bool:
@@ -187,6 +187,11 @@ def labels(task_type: str, function: str, limit: str) -> str:
     """Return the labels of a new batch. They are hints, so one that does not fit is left out."""
     fits = _TASK_TYPE.fullmatch(function) and len(task_type + function) <= LONGEST_NAMES
     return (f",f={function}" if fits else "") + (f",l={limit}" if limit else "")
+
+
+def limit_in(labels: str) -> str:
+    """Return the key of the shared limit that some labels name, if any."""
+    return labels.partition(",l=")[2].partition(",")[0]
 
 
 def parse_entry(key: str) -> Entry | None:

@@ -82,6 +82,7 @@ def confirmation(view: View) -> Page:
             view.form(
                 wanted.tasks(),
                 deadline_field() if wanted.action.has_deadline else None,
+                dependents_field() if "dependents" in wanted.action.options else None,
                 button(label, name="do", value=wanted.name, class_="sure"),
                 back,
                 to="change",
@@ -105,6 +106,7 @@ class _Wanted:
     asked_at: datetime
     """When people were asked whether to make the change."""
     selection: Selection
+    dependents: bool
 
     @classmethod
     def of(cls, view: View, form: Form) -> _Wanted:
@@ -123,7 +125,16 @@ class _Wanted:
         # What changes while people think is not what they were asked about.
         latest = min(asked_at, now) + CLOCKS_AGREE
         until = min(selection.until or latest, latest)
-        return cls(name, action, span, ids, chosen, asked_at, evolve(selection, until=until))
+        return cls(
+            name,
+            action,
+            span,
+            ids,
+            chosen,
+            asked_at,
+            evolve(selection, until=until),
+            "dependents" in form,
+        )
 
     @property
     def archives(self) -> bool:
@@ -132,7 +143,11 @@ class _Wanted:
 
     def apply(self, view: View, ids: Sequence[str]) -> ChangeReport:
         """Change these tasks."""
-        offered: dict[str, Any] = {"ttl": self.ttl, "archive": self.archives}
+        offered: dict[str, Any] = {
+            "ttl": self.ttl,
+            "archive": self.archives,
+            "dependents": self.dependents,
+        }
         options = {name: value for name, value in offered.items() if name in self.action.options}
         return view.queue.change_many(self.name, ids, by=view.request.viewer.name, **options)
 
@@ -153,11 +168,15 @@ class _Wanted:
         return facts(named | {"Status": ", ".join(sorted(self.selection.statuses))})
 
 
-def _change_one(view: View, wanted: _Wanted) -> Redirect:
+def _change_one(view: View, wanted: _Wanted) -> Page | Redirect:
     report = wanted.apply(view, wanted.ids or ())
+    if report.errors and report.changed:  # some of its dependents were refused
+        return _outcome(view, wanted, _Done(list(report.changed), dict(report.errors)))
     for error in report.errors.values():
         raise error
-    return Redirect(view.link("tasks", report.changed[0].id))
+    return Redirect(
+        view.link("tasks", report.changed[0].id if report.changed else (wanted.ids or ())[0])
+    )
 
 
 def deadline_field() -> Markup:
@@ -165,6 +184,11 @@ def deadline_field() -> Markup:
     return tag.label(
         "New deadline", tag.input(name="ttl", placeholder="e.g. 1h", autocomplete="off")
     )
+
+
+def dependents_field() -> Markup:
+    """Return the box to replay what was cancelled because of a task, too."""
+    return tag.label(tag.input(type="checkbox", name="dependents"), "Replay dependents too")
 
 
 def _count(view: View, wanted: _Wanted) -> str:
@@ -215,6 +239,7 @@ def _outcome(view: View, wanted: _Wanted, done: _Done) -> Page:
         tag.p("There may be more tasks to change."),
         evolve(wanted, ids=done.untried).tasks(),
         None if ttl is None else hidden("ttl", f"{ttl.total_seconds():f}"),
+        hidden("dependents", "on") if wanted.dependents else None,
         button("Continue", name="do", value=wanted.name),
         to="change",
     )

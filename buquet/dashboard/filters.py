@@ -15,10 +15,10 @@ from buquet.core.times import parse_past
 from buquet.dashboard.page import Request, own_name
 from buquet.errors import InvalidOptions
 
-NAMES = ("status", "type", "input", "error", "worker", "since", "until", "waiting")
+NAMES = ("status", "type", "input", "error", "worker", "since", "until", "only")
 """What tasks are chosen by, as it is named in a URL."""
 
-WAITING = ("scheduled", "retrying")
+KINDS = ("scheduled", "retrying", "waiting")
 """The kinds of pending tasks that have a list of their own."""
 
 
@@ -69,17 +69,18 @@ def selection(
 
 
 def _as_filters(chosen: Mapping[str, str], now: datetime) -> Filters:
-    waiting = chosen.get("waiting")
-    if waiting not in (None, *WAITING):
-        raise InvalidOptions(f"waiting must be {' or '.join(WAITING)}, not {waiting!r}.")
+    only = chosen.get("only")
+    if only not in (None, *KINDS):
+        raise InvalidOptions(f"The filter 'only' must be {' or '.join(KINDS)}, not {only!r}.")
     return {
         "status": chosen.get("status"),
         "task_type": chosen.get("type"),
         "input": chosen.get("input"),
         "error": chosen.get("error"),
         "worker": chosen.get("worker"),
-        "retrying": waiting == "retrying" if waiting else None,
-        "due_after": now if waiting == "scheduled" else None,
+        "retrying": only == "retrying" if only else None,
+        "waiting": only == "waiting" if only else None,
+        "due_after": now if only == "scheduled" else None,
         "since": time(chosen.get("since"), now),
         "until": time(chosen.get("until"), now),
     }

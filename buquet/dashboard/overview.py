@@ -7,6 +7,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Any
 
+from buquet.client.query.stats import Stats
 from buquet.client.query.tally import Counts
 from buquet.core import texts
 from buquet.core.backlog import Backlog
@@ -26,12 +27,13 @@ MOST_TASKS = 20
 ESTIMATE = "~ marks estimates: there are too many tasks to read them all."
 CUT = "+ means that there may be more, also of other types. The command buquet stats counts all."
 
-LATELY = "Failed, expired and cancelled: in the last day."
+LATELY = "Waiting: for dependencies. Failed, expired and cancelled: in the last day."
 
 UNFINISHED = {
     "Ready": "ready",
     "Scheduled": "postponed",
     "Retrying": "retrying",
+    "Waiting": "waiting",
     "Deadline near": "near_expiration",
     "Oldest": "oldest_due_at",
     "Running": "running",
@@ -64,6 +66,7 @@ def overview(view: View) -> Page:
             else None,
             tag.p(CUT, class_="note") if found.stats.cut else None,
             None if is_paused else _pause_many(view, found),
+            _limits(view, found.stats) if found.stats.limits else None,
             tag.h2("Workers"),
             _workers(view, found),
         ),
@@ -140,10 +143,11 @@ def _row(view: View, found: Snapshot, counts: Counts) -> Iterator[object]:
         tag.div(counts.task_type, class_="note") if name != counts.task_type else None,
     )
     yield tasks(unfinished.ready)
-    yield tasks(unfinished.postponed, waiting="scheduled")
-    yield tasks(unfinished.retrying, waiting="retrying")
+    yield tasks(unfinished.postponed, only="scheduled")
+    yield tasks(unfinished.retrying, only="retrying")
+    yield tasks(unfinished.waiting, only="waiting")
     yield tasks(unfinished.near_expiration, sort="Deadline")
-    yield ago(unfinished.oldest_due_at, found.now)
+    yield ago(unfinished.oldest_due_at, found.now, units=1)
     yield tasks(unfinished.running, TaskStatus.RUNNING)
     for status in ENDED.values():
         yield tasks(counts.ended[status], status)
@@ -158,6 +162,32 @@ def _pause(view: View, task_type: str, *, is_paused: bool) -> Markup | None:
         hidden("do", do),
         button(do.capitalize(), aria_label=label),
         to="pause",
+    )
+
+
+def _limits(view: View, stats: Stats) -> Markup:
+    rows = [
+        (
+            wrappable(each.label),
+            each.terms,
+            stats.marked(each.ready, TaskStatus.PENDING),
+            tag.ul(
+                tag.li(
+                    tag.a(name, href=view.link("tasks", status="running", worker=name)),
+                    f" ({slots})",
+                )
+                for name, slots in each.holders.items()
+            ),
+        )
+        for each in stats.limits
+    ]
+    more = f"And {texts.count(stats.other_limits, 'more limit')}."
+    return markup(
+        tag.h2("Limits"),
+        table(
+            ("Limit", "Use", "Ready", "Held by"), rows, empty="", label="Limits", numbers=("Ready",)
+        ),
+        tag.p(more, class_="note") if stats.other_limits else None,
     )
 
 

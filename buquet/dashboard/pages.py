@@ -33,7 +33,7 @@ from buquet.errors import (
 
 logger = logging.getLogger(__name__)
 
-LOGGED = ("do", "id", "which", "status", "type", "waiting", "name")
+LOGGED = ("do", "id", "which", "status", "type", "only", "name")
 """What of a form is logged. Texts to search for may be confidential, as inputs are."""
 
 _NAME = re.compile(r"[A-Za-z0-9._-]*[A-Za-z0-9_-][A-Za-z0-9._-]*")

@@ -12,7 +12,8 @@ from attrs import frozen
 
 from buquet.client.queue import Queue
 from buquet.core import texts
-from buquet.core.model import Progress, TaskStatus
+from buquet.core.backlog import is_retrying
+from buquet.core.model import Progress, Task, TaskStatus
 from buquet.dashboard.markup import Markup, lines, markup, tag
 from buquet.dashboard.order import Order
 from buquet.dashboard.page import Request
@@ -73,12 +74,18 @@ def badge(status: TaskStatus) -> Markup:
     return tag.span(status, class_=f"badge {status}")
 
 
-def ago(moment: datetime | None, now: datetime) -> Markup | None:
+def state(task: Task) -> Markup:
+    """Return the status of a task, or what it is pending for."""
+    kind = "waiting" if task.is_waiting else "retrying" if is_retrying(task) else task.status
+    return tag.span(kind, class_=f"badge {task.status}")
+
+
+def ago(moment: datetime | None, now: datetime, *, units: int = 2) -> Markup | None:
     """Return how far away a time is; the time itself shows under the pointer."""
     if moment is None:
         return None
     full = texts.absolute(moment)
-    return tag.time(texts.relative(moment, now), datetime=full, title=full)
+    return tag.time(texts.relative(moment, now, units=units), datetime=full, title=full)
 
 
 def when(moment: datetime, now: datetime) -> Markup:

@@ -15,7 +15,7 @@ from buquet.core.model import (
     TaskStatus,
     without_unread,
 )
-from buquet.dashboard.changes import deadline_field
+from buquet.dashboard.changes import deadline_field, dependents_field
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page
 from buquet.dashboard.parts import (
@@ -32,6 +32,7 @@ from buquet.dashboard.parts import (
     short,
     when,
 )
+from buquet.dashboard.related import dependencies, dependents
 from buquet.dashboard.snapshot import LOOK_EVERY
 
 LONGEST_DETAIL = 500
@@ -45,13 +46,19 @@ def task(view: View, task_id: str) -> Page:
         TaskNotFound: if there is none with this id.
     """
     is_whole = "whole" in view.request.query
-    found, now = _read(view, task_id, is_whole=is_whole), view.queue.now()
+    batch = view.queue.inspector.batch(keys.batch_id_of_task(keys.check_task_id(task_id)))
+    stored, now = task_in(batch, task_id), view.queue.now()
+    # What is stored apart is large, and read only if people ask for it.
+    found = view.queue.get(task_id) if is_whole else without_unread(stored)
+    needed_by = dependents(view, stored) if batch and batch.marks else None
     return Page(
         title=f"{view.request.name_of(found)} {short(found.id)}",
         body=markup(
-            _changes(view, found, now),
+            _changes(view, found, now, is_needed=needed_by is not None),
             facts(_facts(view, found, now)),
             _error(found),
+            dependencies(view, stored),
+            needed_by,
             tag.h2("Input"),
             _payload(view, found, "input"),
             [tag.h2("Output"), _payload(view, found, "output")]
@@ -87,14 +94,6 @@ def _facts(view: View, found: Task, now: datetime) -> dict[str, object]:
     }
 
 
-def _read(view: View, task_id: str, *, is_whole: bool) -> Task:
-    """Read a task; what is stored apart, since it is large, only if people ask for it."""
-    if is_whole:
-        return view.queue.get(task_id)
-    batch = view.queue.inspector.batch(keys.batch_id_of_task(keys.check_task_id(task_id)))
-    return without_unread(task_in(batch, task_id))
-
-
 def _payload(view: View, found: Task, name: str) -> Markup:
     """Return the input or the output of a task."""
     value = getattr(found, name)
@@ -103,7 +102,7 @@ def _payload(view: View, found: Task, name: str) -> Markup:
     return tag.p("This value is large. ", tag.a("Show it", href=view.request.again(whole="yes")))
 
 
-def _changes(view: View, found: Task, now: datetime) -> Markup | None:
+def _changes(view: View, found: Task, now: datetime, *, is_needed: bool) -> Markup | None:
     possible = {name: each for name, each in ACTIONS.items() if found.status in each.statuses}
     if found.available_at <= now:
         possible.pop("run_now", None)
@@ -116,6 +115,7 @@ def _changes(view: View, found: Task, now: datetime) -> Markup | None:
             for name, change in possible.items()
         ],
         deadline_field() if any(each.has_deadline for each in possible.values()) else None,
+        dependents_field() if is_needed and "replay" in possible else None,
         to="change",
     )
 

@@ -16,7 +16,6 @@ from buquet.client.change.actions import ACTIONS
 from buquet.client.query.ids import whole_id
 from buquet.client.query.listing import PAGE_REQUESTS, REPORTED
 from buquet.core import texts, timing
-from buquet.core.backlog import is_retrying
 from buquet.core.durations import format_duration
 from buquet.core.model import (
     Task,
@@ -30,11 +29,11 @@ from buquet.dashboard.page import Page, Redirect
 from buquet.dashboard.parts import (
     View,
     ago,
-    badge,
     button,
     hidden,
     label_of,
     short,
+    state,
     table,
     wrappable,
 )
@@ -139,7 +138,7 @@ def _number(view: View, name: str, least: int, most: int) -> int:
 def _find(view: View, chosen: Mapping[str, str], order: Order, number: int) -> ResultPage:
     wanted = filters.selection(view.request, chosen, view.queue.now())
     further = _number(view, "further", 0, FURTHEST)
-    is_plain = chosen.keys() <= {"status", "waiting"} and order.chosen == order.default
+    is_plain = chosen.keys() <= {"status", "only"} and order.chosen == order.default
     requests = (PAGE_REQUESTS if is_plain and number == 1 else MOST_REQUESTS) * FURTHER**further
     search = view.queue.inspector.tasks(wanted, requests)
     start = (number - 1) * PER_PAGE
@@ -173,15 +172,15 @@ def _cut(view: View, examined: int, further: int, *, has_found: bool) -> Markup:
 
 def _statuses(view: View, chosen: Mapping[str, str]) -> Markup:
     """Return a link for each status, which keeps the other filters."""
-    current = chosen.get("waiting") or chosen.get("status", "all")
+    current = chosen.get("only") or chosen.get("status", "all")
 
-    def link(status: str | None, waiting: str | None = None) -> Markup:
-        label = waiting or status or "all"
-        href = view.request.again(status=status, waiting=waiting, page=None, further=None)
+    def link(status: str | None, only: str | None = None) -> Markup:
+        label = only or status or "all"
+        href = view.request.again(status=status, only=only, page=None, further=None)
         return tag.a(label, href=href, aria_current="true" if label == current else None)
 
     pending, *others = map(link, TaskStatus)
-    kinds = [link(TaskStatus.PENDING, each) for each in filters.WAITING]
+    kinds = [link(TaskStatus.PENDING, each) for each in filters.KINDS]
     return tag.nav(link(None), pending, kinds, others, aria_label="Status")
 
 
@@ -199,7 +198,7 @@ def _filters(view: View, chosen: Mapping[str, str], found: Iterable[Task]) -> Ma
         )
         for name, (label, hint) in _LABELS.items()
     ]
-    kept = {name: view.request.query.get(name, [""])[0] for name in ("status", "waiting", "sort")}
+    kept = {name: view.request.query.get(name, [""])[0] for name in ("status", "only", "sort")}
     types = sorted({view.request.name_of(task) for task in found})
     form = tag.form(
         [hidden(name, value) for name, value in kept.items() if value],
@@ -223,9 +222,7 @@ def _list(view: View, found: Sequence[Task], chosen: Mapping[str, str], order: O
     rows = [
         (
             *([_checkbox(task, view.request.name_of(task))] if may_change else []),
-            tag.span("retrying", class_="badge pending")
-            if is_retrying(task)
-            else badge(task.status),
+            state(task),
             tag.a(wrappable(view.request.name_of(task)), href=view.link("tasks", task.id)),
             tag.code(short(task.id)),
             ago(task.updated_at, now),

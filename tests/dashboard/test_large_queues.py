@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from buquet import PermanentError, Queue, TaskStatus, Worker, connect
+from buquet import Limit, PermanentError, Queue, TaskStatus, Worker, connect
 from buquet.client.query import candidates, listing, sql, stats
 from buquet.client.query.selection import Selection
 from buquet.dashboard import Dashboard
@@ -54,7 +54,7 @@ def ids_on(page: Answer) -> list[str]:
 
 def list_of(kind: str) -> str:
     is_waiting = kind in ("scheduled", "retrying")
-    return f"/tasks?status=pending&waiting={kind}" if is_waiting else f"/tasks?status={kind}"
+    return f"/tasks?status=pending&only={kind}" if is_waiting else f"/tasks?status={kind}"
 
 
 @pytest.mark.parametrize("cost", [0, 1000], ids=["lookups", "scan"])
@@ -173,7 +173,7 @@ def test_sql_counts_what_reading_every_batch_counts(
 
     with connect(path=tmp_path / "queue.db", clock=clock) as queue:
         worker = Worker(queue, check=False)
-        worker.task("flaky")(fail)
+        worker.task("flaky", limit=Limit("api", concurrency=9, per=lambda each: each % 2))(fail)
         for number in range(40):
             kind, priority = chance.choice(["flaky", "mail"]), chance.choice([-100, 0, 1])
             given = [(kind, each, options()) for each in range(chance.choice([1, 1, 2, 11]))]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from urllib.parse import quote
 
-from buquet import Queue, Worker
+from buquet import Limit, Queue, Worker
 from buquet.dashboard.parts import short
 from buquet.testing import FakeClock
 from tests.cli.commands.test_workers import record
@@ -100,3 +100,35 @@ def test_a_schedule_shows_its_zone_and_last_run(
     clock.advance(10)
 
     assert "completed 10s ago" in browser.open("/queue/schedules").text
+
+
+def test_dependencies_link_both_ways_and_are_replayed_together(
+    browser: Browser, queue: Queue
+) -> None:
+    part = queue.submit("resize")
+    album = queue.submit("publish", depends_on=part)
+
+    assert (
+        f"0 of 1 completed pending resize {short(part.id)}"
+        in browser.open(f"/queue/tasks/{album.id}").text
+    )
+    assert (
+        f"Needed by waiting publish {short(album.id)}"
+        in browser.open(f"/queue/tasks/{part.id}").text
+    )
+    listed = browser.open("/queue/tasks?only=waiting").html
+    assert (album.id in listed, part.id in listed) == (True, False)
+    queue.cancel(part.id)
+    assert "Replay dependents too" in browser.open(f"/queue/tasks/{part.id}").text
+    browser.post("/queue/change", [("do", "replay"), ("id", part.id), ("dependents", "on")])
+    assert queue.get(album.id).is_waiting
+
+
+def test_the_overview_shows_who_holds_a_limit(browser: Browser, queue: Queue) -> None:
+    worker, pages = Worker(queue, check=False), []
+    limit = Limit("sync", concurrency=1, per="customer")
+    worker.task("sync", limit=limit)(lambda _: pages.append(browser.open("/queue").text))
+    queue.submit_many([("sync", {"customer": "<b>"})] * 3)
+    worker.drain()
+
+    assert f"sync <b> 1 of 1 held 2 {worker.id} (1)" in pages[0]

@@ -164,6 +164,9 @@ def replay(
     dry_run: DryRun = False,
     ttl: NewTtl = None,
     expires_at: ExpiresAt = None,
+    dependents: Annotated[
+        bool, typer.Option("--dependents", help="Also replay what was cancelled because of them.")
+    ] = False,
 ) -> None:
     """Make failed or cancelled tasks pending again.
 
@@ -172,8 +175,8 @@ def replay(
 
     Example: buquet replay --status failed --since 2h
     """
-    deadline = {"ttl": ttl, "expires_at": expires_at}
-    _run(session, which, BulkCommand(action="replay", options=deadline, is_dry=dry_run))
+    options = {"ttl": ttl, "expires_at": expires_at, "dependents": dependents}
+    _run(session, which, BulkCommand(action="replay", options=options, is_dry=dry_run))
 
 
 def archive(session: Session, *, which: Which, dry_run: DryRun = False) -> None:

@@ -17,6 +17,7 @@ from buquet.process.exits import FAILED
 _WHY_KEPT = {
     "kept": "a batch is deleted as a whole, and other tasks in it are unfinished or do not match",
     "reserved": "the unique or idempotency key is still reserved",
+    "needed": "an unfinished task depends on the batch",
 }
 
 

@@ -10,7 +10,7 @@ from rich.cells import cell_len
 from rich.text import Text
 
 from buquet.cli.output import show
-from buquet.cli.output.tables import cell, squeezed
+from buquet.cli.output.tables import cell, fitting, squeezed
 from buquet.cli.session import Session
 from buquet.client.query.stats import Stats
 from buquet.client.query.tally import Counts
@@ -20,9 +20,9 @@ from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import EVERYTHING, TaskStatus, json_values
 
 _ENDED = sorted(INDEXED_STATUSES)
-_UNFINISHED = ("READY", "SCHEDULED", "RETRY", "NEAR", "OLDEST", "RUN")
+_UNFINISHED = ("READY", "SCHEDULED", "RETRY", "WAIT", "NEAR", "OLDEST", "RUN")
 _HEADER = ("TYPE", *_UNFINISHED, *(each.upper() for each in _ENDED))
-_NUMBER_STYLES = (*[""] * 5, *(show.STYLES[each] for each in (TaskStatus.RUNNING, *_ENDED)))
+_NUMBER_STYLES = (*[""] * 6, *(show.STYLES[each] for each in (TaskStatus.RUNNING, *_ENDED)))
 _LEGEND = "NEAR: deadline within 5 minutes. CANCELLED, EXPIRED, FAILED: in the last day."
 
 
@@ -60,6 +60,8 @@ def stats_as_json(found: Stats) -> dict[str, Any]:
             for each in found.by_name
         ],
         "unserved": list(found.unserved),
+        "limits": [json_values(each) for each in found.limits],
+        "other_limits": found.other_limits,
     }
 
 
@@ -77,6 +79,8 @@ def show_stats(found: Stats, now: datetime) -> None:
     if lines := list(table_lines(found, now, console.width)):
         console.print(*lines, sep="\n")
         console.print(Text(_LEGEND, "dim"))
+        for line in limit_lines(found, console.width):
+            console.print(line)
         if found.unserved:
             show.note(unserved(found))
     else:
@@ -114,11 +118,15 @@ def _numbers(found: Stats) -> Iterator[tuple[str, str, int]]:
         yield "ready", name, each.ready
         yield "scheduled", name, each.scheduled
         yield "retrying", name, each.retrying
+        yield "waiting", name, each.waiting
         yield "near_expiration", name, each.near_expiration
         yield "running", name, each.running
     for status in _ENDED:
         for task_type, number in sorted(found.ended.get(status, {}).items()):
             yield str(status), texts.clean(task_type), number
+    for limit in found.limits:
+        yield "limit_held", texts.clean(limit.label), sum(limit.holders.values())
+        yield "limit_ready", texts.clean(limit.label), limit.ready
 
 
 def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
@@ -151,10 +159,25 @@ def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
 
 
 def _marks(found: Stats) -> Iterator[Text]:
+    if any(each.unfinished.waiting for each in found.by_name):
+        yield Text("WAIT: for dependencies.", "dim")
     if found.is_estimate or found.sampled:
         yield Text("~ is an estimate.", "dim")
     if found.cut:
         yield Text("+ means that there may be more: `buquet stats` counts all.", "dim")
+
+
+def limit_lines(found: Stats, width: int) -> Iterator[Text]:
+    """Return a line for each shared limit in use, and one with its holders."""
+    for each in found.limits:
+        ready = f"{found.marked(each.ready, TaskStatus.PENDING)} ready"
+        state = texts.clean(", ".join(filter(None, (each.terms, ready))))
+        label = squeezed(texts.clean(f"Limit {each.label}"), width - len(state) - 2)
+        yield Text.assemble((f"{label}: ", "bold"), state)
+        if holders := ", ".join(f"{name} ({slots})" for name, slots in each.holders.items()):
+            yield Text(fitting(f"  held by {texts.clean(holders)}", width), "dim")
+    if found.other_limits:
+        yield Text(f"and {texts.count(found.other_limits, 'more limit')}", "dim")
 
 
 def _row(found: Stats, counts: Counts, now: datetime) -> tuple[str, ...]:
@@ -165,7 +188,9 @@ def _row(found: Stats, counts: Counts, now: datetime) -> tuple[str, ...]:
     oldest = each.oldest_due_at
     return (
         texts.clean(counts.name),
-        *map(shown, (each.ready, each.postponed, each.retrying, each.near_expiration)),
+        *map(
+            shown, (each.ready, each.postponed, each.retrying, each.waiting, each.near_expiration)
+        ),
         texts.relative(oldest, now, units=1).removesuffix(" ago") if oldest else "",
         shown(each.running, TaskStatus.RUNNING),
         *(shown(counts.ended[status], status) for status in _ENDED),

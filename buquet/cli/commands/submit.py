@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any, cast
 
 import typer
 
+from buquet.cli.id_lists import read_ids
 from buquet.cli.options import (
     Delay,
     ExpiresAt,
@@ -21,7 +22,9 @@ from buquet.cli.output import show
 from buquet.cli.output.report import named_if_output_is_lost, report_new
 from buquet.cli.reading import read_input
 from buquet.cli.session import Session
+from buquet.client.query.ids import whole_id
 from buquet.client.submit.options import SubmitOptions
+from buquet.errors import InvalidOptions
 
 
 def submit(  # noqa: PLR0913 -- each is an option of the command
@@ -42,6 +45,14 @@ def submit(  # noqa: PLR0913 -- each is an option of the command
             metavar="KEY", help="Submit nothing if a task of this type with this key is unfinished."
         ),
     ] = None,
+    depends_on: Annotated[
+        list[str] | None,
+        typer.Option(metavar="ID", help="Wait for this task. Repeatable; - reads ids from stdin."),
+    ] = None,
+    on_dependency_failure: Annotated[
+        str,
+        typer.Option(metavar="cancel|run", help="What to do if a dependency does not complete."),
+    ] = "cancel",
 ) -> None:
     """Submit a task and print its id.
 
@@ -58,9 +69,18 @@ def submit(  # noqa: PLR0913 -- each is an option of the command
         "max_retries": max_retries,
         "timeout_seconds": None if timeout is None else timeout.total_seconds(),
         "unique": unique,
+        "on_dependency_failure": cast(Any, on_dependency_failure),  # the submit checks it
     }
+    if given_input == "-" and "-" in (depends_on or ()):
+        raise InvalidOptions("Only one of --input and --depends-on can read stdin.")
     value = read_input(given_input)
     with session.queue(is_new=True) as queue:
+        if depends_on:
+            options["depends_on"] = [
+                whole_id(queue.inspector, each) for each in read_ids(depends_on)
+            ]
+            if not options["depends_on"]:  # the command before the pipe may have failed
+                raise InvalidOptions("--depends-on found no ids on stdin. Nothing was submitted.")
         task = queue.submit(task_type, value, **options)
         if task.is_duplicate:
             show.note(f"Nothing was stored: this task has the key {unique!r} and is unfinished.")

@@ -12,11 +12,12 @@ from attrs import define, field
 
 from buquet.cli import reading
 from buquet.cli.parsers import parse_moment, parse_span, whole
+from buquet.client.query.ids import whole_id
 from buquet.client.queue import Queue
 from buquet.client.submit.grouping import OPEN_BYTES
 from buquet.client.submit.options import SubmitOptions
 from buquet.core import payload
-from buquet.errors import BuquetError, InvalidOptions, shortened
+from buquet.errors import BuquetError, InvalidOptions, StoreError, shortened
 
 FAULTS_SHOWN = 10
 
@@ -29,10 +30,11 @@ _OPTIONS: dict[str, tuple[str, Callable[[str], Any]]] = {
     "priority": ("priority", whole(-100, 100)),
     "max_retries": ("max_retries", whole(0, 1_000_000)),
     "timeout": ("timeout_seconds", lambda text: parse_span(text).total_seconds()),
+    "on_dependency_failure": ("on_dependency_failure", str),
 }
 """The other fields that a line may have: the option of `submit` and the parser of each."""
 
-_FIELDS = ("type", "input", *_OPTIONS)
+_FIELDS = ("type", "input", "depends_on", *_OPTIONS)
 
 _OF_TASK = re.compile(r"^tasks\[0\](\.|: )")
 """The start of an error that says which of many tasks is wrong."""
@@ -53,6 +55,8 @@ class TaskFile:
     is_partly_submitted: bool = False
     _keys: dict[tuple[str, str], tuple[int, int]] = field(factory=dict, init=False)
     """For each type and key, its first line and the hash of that line's input."""
+    _ids: dict[str, str] = field(factory=dict, init=False)
+    """The dependencies that have been looked up, as they were typed and in full."""
 
     def portions(self, most: int) -> Iterator[Portion]:
         """Yield checked tasks, up to `most` at a time.
@@ -90,9 +94,11 @@ class TaskFile:
         now = self.queue.now()
         for number, line in lines.items():
             try:
-                tasks[number] = task = _parse(reading.parse_json(line, "it"))
+                tasks[number] = task = _parse(reading.parse_json(line, "it"), self._whole_id)
                 next(self.queue.intake.items([task], {}, now))
                 self._check_key(number, task)
+            except StoreError:
+                raise
             except (BuquetError, typer.BadParameter) as error:
                 text = _OF_TASK.sub("", shortened(str(error))).rstrip(".")
                 faults.append(f"{self.unit} {number:,}: {text}")
@@ -105,6 +111,11 @@ class TaskFile:
             )
         return tasks
 
+    def _whole_id(self, typed: str) -> str:
+        if typed not in self._ids:
+            self._ids[typed] = whole_id(self.queue.inspector, typed)
+        return self._ids[typed]
+
     def _check_key(self, number: int, task: Parsed) -> None:
         task_type, input, options = task
         if (key := options.get("idempotency_key")) is not None:
@@ -116,7 +127,7 @@ class TaskFile:
                 )
 
 
-def _parse(given: Any) -> Parsed:
+def _parse(given: Any, find: Callable[[str], str]) -> Parsed:
     if not isinstance(given, dict) or "type" not in given:
         raise InvalidOptions('not an object with a "type"')
     options: dict[str, Any] = {}
@@ -126,4 +137,8 @@ def _parse(given: Any) -> Parsed:
             options[option] = parse(str(value))
         elif name not in _FIELDS:
             raise InvalidOptions(f"unknown field {name!r}; valid fields: {', '.join(_FIELDS)}")
+    if (ids := given.get("depends_on")) is not None:
+        options["depends_on"] = [
+            find(str(each)) for each in (ids if isinstance(ids, list) else [ids])
+        ]
     return given["type"], given.get("input"), cast(SubmitOptions, options)

@@ -19,6 +19,7 @@ from buquet.cli.options import TaskId, TaskIds, duration
 from buquet.cli.output import lists, show, tables
 from buquet.cli.output.lists import Layout, parse_fields
 from buquet.cli.output.report import code_of_many
+from buquet.cli.output.tree import show_tree, tree_as_json
 from buquet.cli.parsers import one_of
 from buquet.cli.session import Session
 from buquet.cli.which import Which
@@ -64,13 +65,17 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
 def _as_json(queue: Queue, task: Task) -> dict[str, object]:
     progress = queue.inspector.progress(task)
     told = _with_lease_of_worker(queue, task).to_dict()
-    return told | {"progress": json_values(progress) if progress else None}
+    return told | {
+        "progress": json_values(progress) if progress else None,
+        "dependencies": tree_as_json(queue.inspector.tree(task)),
+    }
 
 
 def _show(queue: Queue, task: Task) -> None:
     now, progress = queue.now(), queue.inspector.progress(task)
     task = _with_lease_of_worker(queue, task)
     tables.show_task(task, now, progress)
+    show_tree(queue.inspector.tree(task))
     if task.is_lease_expired_at(now):
         show.note("Its worker's lease expired. Another worker will take over the task.")
 

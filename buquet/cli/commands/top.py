@@ -13,7 +13,14 @@ from rich.console import Console, Group
 from rich.live import Live
 from rich.text import Text
 
-from buquet.cli.commands.stats import headline, show_stats, stats_as_json, table_lines, unserved
+from buquet.cli.commands.stats import (
+    headline,
+    limit_lines,
+    show_stats,
+    stats_as_json,
+    table_lines,
+    unserved,
+)
 from buquet.cli.commands.tail import Budget
 from buquet.cli.output import show
 from buquet.cli.output.tables import fitting, percent
@@ -85,6 +92,7 @@ def _screen(queue: Queue, width: int) -> list[Text]:
         *(Text(fitting(texts.clean(text), width), style) for text, style in head),
         Text(),
         *table_lines(found, now, width),
+        *limit_lines(found, width),
         Text(),
         *_running(workers, now, width),
     ]

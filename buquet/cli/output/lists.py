@@ -50,11 +50,15 @@ PLAIN = (
 )
 """The fields in a pipe."""
 
+_INTERNAL = ("extra", "function", "needs", "cursor")
+
 FIELDS = (
-    *(each.name for each in fields(Task) if each.init and each.name not in ("extra", "function")),
+    *(each.name for each in fields(Task) if each.init and each.name not in _INTERNAL),
     "ended_at",
     "name",
     "expiry_reason",
+    "depends_on",
+    "is_waiting",
 )
 """What `--fields` may name."""
 
@@ -123,7 +127,8 @@ def show_tasks(tasks: Iterable[Task], now: datetime) -> None:
 
 def as_json(task: Task, names: Sequence[str] = ()) -> dict[str, Any]:
     """Return the named fields of a task as JSON values, or all that hold no secrets."""
-    told = changed(task, **{name: None for name in unread(task) if name not in names}).to_dict()
+    to_read = {*names, "needs"} if "depends_on" in names or not names else names
+    told = changed(task, **{name: None for name in unread(task) if name not in to_read}).to_dict()
     if not names:
         return {name: value for name, value in told.items() if name not in _SECRET}
     told["ended_at"] = rfc3339(task.ended_at) if task.ended_at else None
@@ -185,8 +190,8 @@ def _when_in_short(task: Task, now: datetime) -> str:
         return "cancelling"
     if task.status is TaskStatus.RUNNING:
         return relative(task.started_at or now, now, units=1)
-    if task.is_expired_at(now):
-        return "too late"
+    if task.is_expired_at(now) or task.is_waiting:
+        return "too late" if task.is_expired_at(now) else "waiting"
     if task.available_at > now:
         return (
             f"{'retry' if is_retrying(task) else 'due'} {relative(task.available_at, now, units=1)}"

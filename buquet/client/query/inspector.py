@@ -13,10 +13,12 @@ from attrs import frozen
 from buquet.client.query import listing, stats
 from buquet.client.query.selection import Selection
 from buquet.client.query.stats import Stats
+from buquet.client.query.tree import Node, TreeReader
 from buquet.core import index, keys
 from buquet.core.index import Standing
 from buquet.core.model import Batch, Progress, Task, WorkerRecord
 from buquet.core.schedule import Schedule
+from buquet.errors import DamagedObject
 from buquet.ledger.ledger import Ledger
 from buquet.store import walk
 
@@ -62,6 +64,17 @@ class Inspector:
     def tasks(self, wanted: Selection, most_requests: float = math.inf) -> listing.Search:
         """Search for the selected tasks, last changed first."""
         return listing.Search(self._ledger, wanted, most_requests)
+
+    def tree(self, task: Task) -> Node:
+        """Read some of the dependencies of a task, and theirs."""
+        return TreeReader(self._ledger).node(task)
+
+    def dependents(self, task_id: str) -> Iterator[Task]:
+        """Iterate over the tasks that depend on one, up to a batch that can't be read."""
+        try:
+            yield from self._ledger.dependencies.on([task_id])
+        except DamagedObject as error:
+            self._ledger.pass_over(keys.batch_id_of_task(task_id), error)
 
     def last_run(self, schedule: Schedule, now: datetime) -> Task | None:
         """Read the last run that was due since a schedule changed; None if it is not stored."""

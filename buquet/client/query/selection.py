@@ -39,6 +39,8 @@ class MoreFilters(TypedDict, total=False):
     """Text in the input as JSON, in upper or lower case."""
     retrying: bool | None
     """True for only the tasks that are pending after a failed attempt, False for the others."""
+    waiting: bool | None
+    """True for only the tasks that wait for dependencies, False for the others."""
     due_after: datetime | None
     """Due after this time."""
 
@@ -66,6 +68,7 @@ class Selection:
     error: str | None = None
     input: str | None = None
     retrying: bool | None = None
+    waiting: bool | None = None
     due_after: datetime | None = None
     limit: int | None = None
 
@@ -97,13 +100,12 @@ class Selection:
             raise InvalidOptions(
                 f"since ({rfc3339(since)}) is after until ({rfc3339(until)}). Swap them."
             )
-        retrying = given.get("retrying")
-        if not isinstance(retrying, bool | None):
-            raise InvalidOptions(f"retrying must be True or False, not {retrying!r}.")
+        retrying, waiting = _flag(given, "retrying"), _flag(given, "waiting")
         statuses = frozenset(default if status is None else _statuses(status))
         return cls(
-            statuses=statuses & {TaskStatus.PENDING} if retrying else statuses,
+            statuses=statuses & {TaskStatus.PENDING} if retrying or waiting else statuses,
             retrying=retrying,
+            waiting=waiting,
             due_after=_time(given, "due_after"),
             task_type=_text(given, "task_type"),
             since=since,
@@ -121,6 +123,8 @@ class Selection:
 
     def may_have(self, entry: Entry) -> bool:
         """Return whether tasks of an entry can match. An old entry does not name its function."""
+        if self.waiting and entry.count == 1 and not entry.is_waiting:
+            return False
         # A single task is due within the minute of its entry, or earlier.
         if self.due_after and entry.count == 1 and entry.minute < minute_of(self.due_after):
             return False
@@ -140,6 +144,7 @@ class Selection:
             task.status in self.statuses
             and self._is_named(task)
             and (self.retrying is None or self.retrying == is_retrying(task))
+            and (self.waiting is None or self.waiting == task.is_waiting)
             and (self.due_after is None or task.available_at > self.due_after)
             and (self.since is None or task.updated_at >= self.since)
             and (self.until is None or task.updated_at < self.until)
@@ -185,6 +190,13 @@ def _text(given: Any, name: str) -> str | None:
         raise InvalidOptions(f"{name} is empty. Omit it, or pass a value.")
     if value is not None and not isinstance(value, str):
         raise InvalidOptions(f"{name} must be a string, not {value!r}.")
+    return value
+
+
+def _flag(given: Any, name: str) -> bool | None:
+    value = given.get(name)
+    if not isinstance(value, bool | None):
+        raise InvalidOptions(f"{name} must be True or False, not {value!r}.")
     return value
 
 

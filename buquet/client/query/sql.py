@@ -23,10 +23,10 @@ from buquet.client.query.selection import Selection
 from buquet.client.query.tally import Tally
 from buquet.clock import EPOCH
 from buquet.core import keys
-from buquet.core.backlog import NEAR
+from buquet.core.backlog import NEAR, Backlog
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import EndedKey, Entry
-from buquet.core.model import DJANGO, FLAT_KEYS, TaskStatus, function_of, rfc3339
+from buquet.core.model import DEPENDENCIES, DJANGO, FLAT_KEYS, TaskStatus, function_of, rfc3339
 from buquet.store import Listed
 from buquet.store.base import SqlStore
 
@@ -46,8 +46,10 @@ _IS_FLAT = "substr(key, 19, 1) = '/'"
 _BATCH_OF_ENTRY = f"substr(key, CASE WHEN {_IS_FLAT} THEN 29 ELSE 18 END, 36)"
 _CHOSEN = "key IN (SELECT value FROM json_each(:chosen))"
 _NO_FEATURES = f"""{_TEXT} LIKE '%"requires":["{FLAT_KEYS}"]%'"""
-_IS_PLAIN = f"{_NO_FEATURES} AND {_TEXT} NOT LIKE '%lease_id%'"
-_EACH_TASK = f"json_each(CASE WHEN json_valid({_TEXT}) THEN {_TEXT} ELSE '{{}}' END, '$.tasks')"
+_ONLY_DEPENDENCIES = f"""{_TEXT} LIKE '%"requires":["{FLAT_KEYS}","{DEPENDENCIES}"]%'"""
+_IS_PLAIN = f"({_NO_FEATURES} OR {_ONLY_DEPENDENCIES}) AND {_TEXT} NOT LIKE '%lease_id%'"
+_DOCUMENT = f"CASE WHEN json_valid({_TEXT}) THEN {_TEXT} ELSE '{{}}' END"
+_EACH_TASK = f"json_each({_DOCUMENT}, '$.tasks')"
 _NAMES = "json_extract(value, '$.task_type', '$.function', '$.input.task')"
 
 
@@ -110,6 +112,8 @@ def _filters(wanted: Selection) -> Iterator[str]:
             f" OR EXISTS (SELECT 1 FROM {_EACH_TASK} WHERE type = 'object'"
             f" AND json_extract(value, '$.updated_at') < '{rfc3339(wanted.until)}'))"
         )
+    if wanted.waiting:
+        yield _contains("cursor")
     if wanted.retrying:
         yield _contains("retry_count")
     for text in ((wanted.task_type or "").partition("[")[0], wanted.worker, wanted.error):
@@ -165,9 +169,9 @@ def count_ended(store: SqlStore, tally: Tally, status: TaskStatus, since: int) -
 
 
 def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
-    """Count the tasks that only wait for their time. Return the ids of the other batches.
+    """Count the tasks of plain batches. Return the ids of the other batches.
 
-    Those have running tasks, or use a feature that decides which tasks may start.
+    Those have running tasks, or use another feature that decides which tasks may start.
     """
     is_plain = dict(
         store.select(f"SELECT key, {_IS_PLAIN} FROM buquet_objects WHERE {_started(store)}")
@@ -178,7 +182,7 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
     unclear = _unclear(store, [key for entry, alike in groups if entry.count > 1 for key in alike])
     for entry, alike in groups:
         if entry.micros is None or entry.name.startswith(DJANGO):  # older keys tell less
-            can_parse = entry.micros is not None and not entry.is_waiting
+            can_parse = entry.micros is not None
             unclear.update({key: unclear.get(key, can_parse) for key in alike})
     is_plain |= unclear
     for entry, alike in groups:
@@ -186,8 +190,9 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
         if clear and not entry.has_expired_at(now):
             same_minute = takewhile(methodcaller("startswith", clear[0][_MINUTE]), clear)
             oldest = keys.parse_entry(min(same_minute, key=itemgetter(_MICROS))) or entry
-            backlog = tally.of(entry.task_type, entry.name).unfinished
+            backlog = Backlog(entry.task_type)
             backlog.count(evolve(oldest, count=entry.count * len(clear)), now)
+            tally.add(backlog, entry.name, entry.limit)
     _count_pending(store, tally, now, [key for key, plain in is_plain.items() if plain])
     others = (Listed(key, now) for key, plain in is_plain.items() if not plain)
     return {each.batch_id for each in candidates_of(others, Selection.of({}))}
@@ -229,27 +234,36 @@ def _count_pending(store: SqlStore, tally: Tally, now: datetime, batch_keys: lis
     rows = store.select(
         f"""
         SELECT {_NAMES}, {deadline} <= :near, json_extract(value, '$.retry_count') > 0,
-            min({due}), count(*)
+            json_extract(value, '$.cursor') NOT NULL, labels, min({due}), count(*)
         FROM {_tasks(_CHOSEN)}
         AND json_extract(value, '$.status') IS NULL AND ifnull({deadline} > :now, 1)
-        GROUP BY 1, 2, 3, {due} > :now
+        GROUP BY 1, 2, 3, 4, 5, {due} > :now
         """,
         chosen=json.dumps(batch_keys),
         now=rfc3339(now),
         near=rfc3339(now + NEAR),
     )
-    for names, is_near, is_retry, oldest, number in rows:
+    for names, is_near, is_retry, is_waiting, labels, oldest, number in rows:
         try:
             due_at = datetime.fromisoformat(oldest).astimezone(now.tzinfo)
         except (TypeError, ValueError, OverflowError):  # a damaged batch
             continue
-        backlog = tally.of(*_type_and_name(names)).unfinished
-        backlog.add(number, due_at, now, is_near=bool(is_near), is_retry=bool(is_retry))
+        task_type, name = _type_and_name(names)
+        backlog = Backlog(task_type)
+        if is_waiting:
+            backlog.add_waiting(number, is_near=bool(is_near))
+        else:
+            backlog.add(number, due_at, now, is_near=bool(is_near), is_retry=bool(is_retry))
+        tally.add(backlog, name, keys.limit_in(str(labels)))
 
 
 def _tasks(where: str) -> str:
     """Return a FROM and a WHERE clause that have each task of some batches as `value`."""
-    return f"(SELECT body FROM buquet_objects WHERE {where}), {_EACH_TASK} WHERE type = 'object'"
+    # The LIMIT keeps SQLite from merging the two, and parsing the batch again for each task.
+    return (
+        f"(SELECT body, json_extract({_DOCUMENT}, '$.labels') AS labels FROM buquet_objects"
+        f" WHERE {where} LIMIT -1) CROSS JOIN {_EACH_TASK} WHERE type = 'object'"
+    )
 
 
 def _type_and_name(names: str) -> tuple[str, str]:

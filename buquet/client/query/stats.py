@@ -12,11 +12,12 @@ from attrs import define, evolve, field, frozen
 
 from buquet.client.query import listing, sql
 from buquet.client.query.ended import EndedIndex
+from buquet.client.query.limit_use import LimitUse, busiest
 from buquet.client.query.tally import Counts, Tally
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys
 from buquet.core.backlog import Backlog
-from buquet.core.index import INDEXED_STATUSES
+from buquet.core.index import INDEXED_STATUSES, entry_of
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import Ended, TaskStatus, WorkerRecord
 from buquet.ledger.ledger import Ledger
@@ -55,7 +56,11 @@ class Stats:
     by_name: tuple[Counts, ...] = ()
     """The same counts for each `Task.name`, which tells the functions of a Django queue apart."""
     unserved: tuple[str, ...] = ()
-    """The types of waiting tasks for which no live worker has a handler."""
+    """The types of pending tasks for which no live worker has a handler."""
+    limits: tuple[LimitUse, ...] = ()
+    """The shared limits that are held or needed: the twenty with the most ready tasks."""
+    other_limits: int = 0
+    """How many more there are."""
     sampled: Collection[TaskStatus] = ()
     """The final statuses whose counts a live view has estimated from a sample."""
     cut: Collection[TaskStatus] = ()
@@ -99,7 +104,8 @@ def count(ledger: Ledger, workers: Collection[WorkerRecord], *, is_quick: bool =
     served = {task_type for record in alive for task_type in record.task_types}
     census.count_unfinished(workers)
     unfinished = census.tally.unfinished_by_type()
-    census.count_ended()
+    limits, other_limits = busiest(ledger, census.tally.ready_by_limit, alive, census.now)
+    census.count_ended(listing.PAGE_REQUESTS - len(limits))
     return Stats(
         unfinished=unfinished,
         running=sum(backlog.running for backlog in unfinished.values()) + census.running_elsewhere,
@@ -111,6 +117,8 @@ def count(ledger: Ledger, workers: Collection[WorkerRecord], *, is_quick: bool =
         unserved=tuple(
             sorted({name for name, each in unfinished.items() if each.pending} - served)
         ),
+        limits=limits,
+        other_limits=other_limits,
         sampled=tuple(census.sampled),
         cut=tuple(census.cut),
     )
@@ -149,8 +157,9 @@ class _Census:
         read = partial(listing.read_batch, self.ledger)
         for batch in act_on_each(read, sorted(batch_ids), name="stats"):
             if batch is not None and batch.unfinished:
-                backlog = self.tally.of(batch.task_type, batch.name).unfinished
+                backlog = Backlog(batch.task_type)
                 backlog.count_batch(batch, self.now, leases)
+                self.tally.add(backlog, batch.name, entry_of(batch).limit)
 
     def _some(self, entries: Iterator[Entry]) -> list[Entry]:
         """Return the oldest entries, and also the next to come due, however many lie between."""
@@ -172,17 +181,18 @@ class _Census:
             not_pending = running[entry.batch_id]
             is_parked = not_pending > 0 and entry.due > now.timestamp()
             counted = evolve(entry, minute=minute_of(now), micros=None) if is_parked else entry
-            backlog = self.tally.of(entry.task_type, entry.name).unfinished
+            backlog = Backlog(entry.task_type)
             backlog.count(counted, now, not_pending=not_pending)
+            self.tally.add(backlog, entry.name, entry.limit)
             if not_pending:
-                backlogs[entry.batch_id] = backlog
+                backlogs[entry.batch_id] = self.tally.of(entry.task_type, entry.name).unfinished
         for batch_id, backlog in backlogs.items():
             backlog.running += running[batch_id]
         if self.cut and (others := running.keys() - backlogs.keys()):
             self.running_elsewhere = sum(running[each] for each in others)
             self.cut.append(TaskStatus.RUNNING)
 
-    def count_ended(self) -> None:
+    def count_ended(self, requests: int) -> None:
         store, index = self.ledger.store, EndedIndex(self.ledger)
         since, found = minute_of(self.now - WINDOW), {}
         for status in INDEXED_STATUSES:
@@ -193,7 +203,7 @@ class _Census:
                 most = QUICK_ENDED if self.is_quick else None
                 found[status] = list(islice(index.walk(status, since), most))
                 self.cut += [status] if len(found[status]) == most else []
-        reads = listing.PAGE_REQUESTS - (self.listed + sum(map(len, found.values()))) // PAGE
+        reads = requests - (self.listed + sum(map(len, found.values()))) // PAGE
         # The rarest status first: what it does not need of its share is left for the others.
         for number, status in enumerate(sorted(found, key=lambda each: len(found[each]))):
             listed = found[status]

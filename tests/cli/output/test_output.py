@@ -256,7 +256,7 @@ def test_stats_leave_out_empty_columns_to_make_room_for_types(
 
     lines = without_colours(on_terminal(environment, "stats")).splitlines()
 
-    assert lines[1].split() == ["TYPE", "READY", "SCHEDULED", "RETRY", "NEAR", "OLDEST"]
+    assert lines[1].split() == ["TYPE", "READY", "SCHEDULED", "RETRY", "WAIT", "OLDEST"]
     assert lines[2].startswith("billing.invoices.create_monthly_invoice ")
 
 

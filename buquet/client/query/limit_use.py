@@ -1,0 +1,82 @@
+"""Who holds the shared limits, and how many tasks wait for them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+
+from attrs import frozen
+
+from buquet.core import slots
+from buquet.core.model import WorkerRecord
+from buquet.ledger.ledger import Ledger
+
+MOST_LIMITS = 20
+"""How many limits are read: those with the most waiting tasks."""
+
+
+@frozen(kw_only=True)
+class LimitUse:
+    """A shared limit, for one value of its `per`."""
+
+    key: str
+    name: str
+    """Empty, like the next three, until a worker has used the limit with this value."""
+    value: str
+    concurrency: int | None
+    rate: str | None
+    holders: dict[str, int]
+    """How many slots each worker holds, by its id."""
+    ready: int
+    """How many tasks are due and need it."""
+
+    @property
+    def label(self) -> str:
+        """What views call it."""
+        return f"{self.name} {self.value}".strip() or f"{self.key} (not used yet)"
+
+    @property
+    def terms(self) -> str:
+        """What it allows, and how many slots are held, in words."""
+        held = (
+            f"{sum(self.holders.values())} of {self.concurrency} held" if self.concurrency else ""
+        )
+        return ", ".join(filter(None, (held, self.rate)))
+
+
+def busiest(
+    ledger: Ledger, ready: Mapping[str, int], alive: Iterable[WorkerRecord], now: datetime
+) -> tuple[tuple[LimitUse, ...], int]:
+    """Read the busiest limits. Return them, and how many others are in use.
+
+    Args:
+        ledger: the ledger.
+        ready: the number of due tasks for each limit that has due or running ones.
+        alive: the records of live workers.
+        now: the time.
+    """
+    workers = {each.id: each for each in alive}
+    held = {key for each in workers.values() for key in each.limits}
+    in_use = sorted(
+        (key for key in held.union(ready) if key.isascii() and key.isalnum()),
+        key=lambda key: (-ready.get(key, 0), key not in held, key),
+    )
+
+    def read(key: str) -> LimitUse:
+        record = ledger.limits.read(key).record
+        valid = (
+            each
+            for each in record.holders
+            if now < each.until or slots.is_renewed(key, workers.get(each.worker_id), now)
+        )
+        return LimitUse(
+            key=key,
+            name=record.name,
+            value=record.value,
+            concurrency=record.concurrency,
+            rate=record.rate,
+            holders={each.worker_id: each.slots for each in valid if each.slots},
+            ready=ready.get(key, 0),
+        )
+
+    return tuple(map(read, in_use[:MOST_LIMITS])), len(in_use[MOST_LIMITS:])

@@ -1,0 +1,88 @@
+"""The dependencies of a task as a tree with progress, for a bounded number of reads."""
+
+from __future__ import annotations
+
+from functools import cache, partial
+from itertools import islice
+
+from attrs import frozen
+
+from buquet.client.query.listing import read_batch
+from buquet.core import id_runs
+from buquet.core.dependencies import has_failed, tasks_in
+from buquet.core.model import Task, TaskStatus
+from buquet.ledger.ledger import Ledger
+
+MOST_BATCHES = 40
+"""How many batches are read for a tree."""
+
+MOST_BRANCHES, MOST_NODES, DEEPEST = 10, 50, 5
+"""How many dependencies are shown for one task and in all, and how many levels."""
+
+
+@frozen
+class Node:
+    """A task, and some of its dependencies: first the failed ones, then the unfinished."""
+
+    id: str
+    task: Task | None
+    """None if it was pruned, or can't be read."""
+    total: int = 0
+    """How many dependencies it has; 0 also where they no longer matter."""
+    completed: int = 0
+    is_exact: bool = True
+    """Whether the state of each dependency is known. If not, more may have completed."""
+    children: tuple[Node, ...] = ()
+
+    @property
+    def hidden(self) -> int:
+        """How many dependencies are not among the children."""
+        return self.total - len(self.children)
+
+    @property
+    def progress(self) -> str:
+        """How many dependencies have completed, in words."""
+        return (
+            f"{'' if self.is_exact else 'at least '}{self.completed:,} of {self.total:,} completed"
+        )
+
+
+class TreeReader:
+    """Reads one tree."""
+
+    def __init__(self, ledger: Ledger) -> None:
+        self._needs = ledger.dependencies.needs
+        self._read = cache(partial(read_batch, ledger))
+        self._nodes_left = MOST_NODES
+
+    def node(self, task: Task, depth: int = 0) -> Node:
+        """Read the dependencies of a task, and theirs unless they have completed."""
+        runs = list(id_runs.by_batch(self._needs(task)).items())
+        sizes = [sum(1 for _ in id_runs.unpack(own)) for _, own in runs]
+        # The batches before the cursor have completed, or the task would not be waiting.
+        is_strict = task.on_dependency_failure != "run"
+        start = max(task.cursor or 0, 0) if is_strict and task.is_waiting else 0
+        are_done = is_strict and task.started_at is not None
+        reads = MOST_BATCHES - self._read.cache_info().currsize if depth < DEEPEST else 0
+        found: dict[str, Task | None] = {}
+        for batch_id, own in runs[start : start + reads]:
+            found |= tasks_in(self._read(batch_id), own)
+        order = sorted(found, key=lambda each: (not has_failed(found[each]), _is_done(found[each])))
+        shown = list(islice(order, min(MOST_BRANCHES, self._nodes_left)))
+        self._nodes_left -= len(shown)
+        completed = sum(sizes[:start]) + sum(map(_is_done, found.values()))
+        return Node(
+            task.id,
+            task,
+            total=sum(sizes),
+            completed=sum(sizes) if are_done else completed,
+            is_exact=are_done or start + reads >= len(runs),
+            children=tuple(self._child(each, found[each], depth + 1) for each in shown),
+        )
+
+    def _child(self, task_id: str, task: Task | None, depth: int) -> Node:
+        return Node(task_id, task) if task is None or _is_done(task) else self.node(task, depth)
+
+
+def _is_done(task: Task | None) -> bool:
+    return task is not None and task.outcome is TaskStatus.COMPLETED
