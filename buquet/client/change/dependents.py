@@ -41,9 +41,13 @@ def replay_with_dependents(change: BulkChange, task_ids: Iterable[str]) -> Chang
             for task in report.changed
             if task.history[-1].event == "replayed" and task.version > found[task.id].version
         }
-        level = [key for key in found if key not in passed or (key in new and key not in revived)]
+        # A cascade that is still spreading may cancel a task again, so its last result counts.
+        again = new.keys() - (revived.keys() if change.is_dry else ())
+        level = [key for key in found if key not in passed or key in again]
         passed |= found.keys()
         revived |= new
+        for key in report.errors:
+            revived.pop(key, None)
         errors |= report.errors
     resumed = {
         key
