@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
-from types import SimpleNamespace
 from unittest import mock
 
 from attrs import define, evolve, field, frozen
@@ -153,8 +152,8 @@ class _World:
         def as_it_believes(records, now, *, but):
             found = live(records, now, but=but)
             if actor().roster == "ghosts":
-                ghost = {"task_types": ("job", "mail"), "takes_turns": True}
-                return found + [SimpleNamespace(id=name, **ghost) for name in "abcdefxyz"]
+                own = self.server.records[but]
+                return found + [evolve(own, id=name) for name in "abcdefxyz"]
             return found if actor().roster == "true" else []
 
         def as_it_tells(own):

@@ -144,6 +144,8 @@ class Witness(MemoryStore):
     """When somebody paused or resumed something."""
     calm_since: datetime = START
     """When the last fault so far is over."""
+    records: dict[str, WorkerRecord] = field(factory=dict)
+    """The last record of each worker."""
     kept: int = KEPT
     rules: list[Rules] = field(factory=list)
     counts: Counter[str] = field(factory=Counter)
@@ -183,6 +185,7 @@ class Witness(MemoryStore):
                 self.switched_at = self.now()
             elif key.startswith(keys.WORKERS):
                 record = decode_worker(body, key)
+                self.records[record.id] = record
                 self._signs[record.id].append(Sign(self.now(), record.lease_expires_at))
                 for rules in self.rules:
                     rules.see_heartbeat(record)
