@@ -73,6 +73,7 @@ def test_json_tells_all_of_a_task(cli: Cli, queue: Queue) -> None:
     told = json.loads(cli("status", task.id, "--json").stdout)
 
     assert told.pop("progress") is None
+    assert told.pop("dependencies") is None
     assert told == json.loads(json.dumps(queue.get(task.id).to_dict()))
 
 
