@@ -151,8 +151,7 @@ class _World:
 
         def as_it_believes(records, now, *, but):
             found = live(records, now, but=but)
-            if actor().roster == "ghosts":
-                own = self.server.records[but]
+            if actor().roster == "ghosts" and (own := self.server.records.get(but)):
                 return found + [evolve(own, id=name) for name in "abcdefxyz"]
             return found if actor().roster == "true" else []
 
