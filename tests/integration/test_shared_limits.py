@@ -66,4 +66,4 @@ def test_no_limit_is_exceeded_and_the_slots_of_the_dead_come_free(tmp_path, requ
     starts = sorted(r.at.timestamp() for each in histories for r in each if r.event == "claimed")
     for seconds in (1, 5):
         most = max(bisect_right(starts, at + seconds) - n for n, at in enumerate(starts))
-        assert most <= 20 * (seconds + 0.5) + 1
+        assert most <= 20 * (seconds + 1) + 1

@@ -20,7 +20,7 @@ from tests.simulation.engine import START
 from tests.simulation.plan import Plan
 from tests.simulation.witness import Rules, Violation, Witness, report
 
-BURST = 0.5
+BURST = 1.0
 """How many seconds' worth of starts may come at once, beside one."""
 
 STALLED = timedelta(seconds=60)

@@ -27,6 +27,9 @@ logger = logging.getLogger(__name__)
 TRIES = 5
 """How many races a write of a limit may lose in a row."""
 
+FRESH_FOR = 0.1
+"""For how many seconds a limit is written without another read. A refused write costs more."""
+
 KEPT_REMOTE, KEPT_LOCAL = 1.0, 0.1
 """For how many seconds an unused slot is kept for the next task, on S3 and on SQLite."""
 
@@ -107,8 +110,8 @@ class SharedLimits:
         with self._asking(wanted.key, wanted.limit) as account:
             if account is None:
                 return False
-            demand = self._dispatcher.demand(wanted.key, kind, tasks, 3 * self._write_takes)
-            saved = account.saved if self._now() < account.seen_at + BLOCK else None
+            demand = self._dispatcher.demand(wanted.key, kind, tasks, 4 * self._write_takes)
+            saved = account.saved if self._now() < account.seen_at + FRESH_FOR else None
             for _ in self._ledger.tries(TRIES):
                 saved = saved or self._ledger.limits.read(wanted.key)
                 if self._try_to_take(account, saved, wanted, demand):

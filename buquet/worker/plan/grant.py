@@ -10,7 +10,7 @@ from attrs import define, field, frozen
 BLOCK = 1.0
 """How many seconds' worth of starts one write reserves at most, and how far ahead they begin."""
 
-START_WITHIN = 0.5
+START_WITHIN = 1.0
 """How many seconds after its time a reserved start may still be used. This bounds a burst."""
 
 CONFIRM_EVERY = 10.0
