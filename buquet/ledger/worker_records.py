@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from datetime import datetime, timedelta
+from operator import itemgetter
+
+from attrs import evolve
 
 from buquet.clock import EPOCH
 from buquet.concurrency.shield import shielded
@@ -82,6 +86,30 @@ class WorkerRecords:
     def forget(self, worker_id: str) -> None:
         """Delete a worker's record."""
         self._store.delete([keys.worker_key(worker_id)])
+
+    def leave_recent(self, record: WorkerRecord, most: int) -> None:
+        """Add the recent batches of a stopping worker to those of the workers before it."""
+        for _ in self._tries(2 * TRIES, within=2.0):
+            earlier, etag = self._stopped()
+            both = [each for one in (*earlier, record) for each in one.recent.items()]
+            latest = sorted((each for each in both if isinstance(each[1], int)), key=itemgetter(1))
+            body = codec.encode_record(evolve(record, recent=dict(latest[-most:]), running=()))
+            result = self._store.put(keys.STOPPED, body, if_match=etag, if_absent=etag is None)
+            if isinstance(result, str):
+                return
+
+    def stopped(self) -> list[WorkerRecord]:
+        """Read the record that stands for all stopped workers in lists, if there is one."""
+        return self._stopped()[0]
+
+    def _stopped(self) -> tuple[list[WorkerRecord], str | None]:
+        with shielded():
+            stored = self._store.get(keys.STOPPED)
+        if stored is None:
+            return [], None
+        with suppress(DamagedObject):  # it is only a hint
+            return [codec.decode_worker(stored.body, keys.STOPPED)], stored.etag
+        return [], stored.etag
 
     def progress(self, task: Task) -> Progress | None:
         """Read the progress of the running attempt of a task; None if it has reported none."""

@@ -97,9 +97,7 @@ class Heartbeat:
             held_back=self._registry.lately_held_back(now.timestamp()),
             counters=dict(self.counters),
             ended=self._lately_ended(now),
-            recent={
-                batch_id_of_task(each): int(at.timestamp()) for each, at in self._recent.copy()
-            },
+            recent=self._recent_batches(),
         )
         self._etag = self._ledger.workers.write(self._record, self._etag)
         # With a margin, since the clocks of others may be a little ahead.
@@ -108,6 +106,14 @@ class Heartbeat:
         self._lease.expires_at = until
         self._has_lapsed = False
         self._read_control()
+
+    def _recent_batches(self) -> dict[str, int]:
+        return {batch_id_of_task(each): int(at.timestamp()) for each, at in self._recent.copy()}
+
+    def leave_recent(self) -> None:
+        """Keep lists able to find its last tasks once its record is gone, as after a deploy."""
+        if recent := self._recent_batches():
+            self._ledger.workers.leave_recent(evolve(self._record, recent=recent), RECENT)
 
     def why_late(self, task: Task) -> str:
         """Return why a task has missed its deadline, as far as is known without a request."""

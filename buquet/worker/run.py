@@ -308,6 +308,8 @@ class Run(Forkable):
         try:
             self._ledger.workers.forget(self._settings.id)
             self._ledger.store.flush()
+            if self.dispatcher.state.saves_writes:
+                self.heartbeat.leave_recent()
         except StoreError as error:
             logger.warning("Worker %s could not unregister: %s", self._settings.id, error)
         self._call_hooks(self._queue.hooks.guarded, self._hooks.shutdown)

@@ -21,6 +21,7 @@ from buquet.core.backlog import is_likely_retry
 from buquet.core.index import PARKED_FOR
 from buquet.core.keys import Entry
 from buquet.core.model import TaskStatus, WorkerRecord
+from buquet.ledger.worker_records import WorkerRecords
 from buquet.store import PAGE, Listed, Store, walk
 
 CLOCKS_AGREE = timedelta(minutes=1)
@@ -64,7 +65,7 @@ class ListedCandidates:
 
     _store: Store
     _wanted: Selection
-    _workers: Callable[[], Iterable[WorkerRecord]]
+    _workers: WorkerRecords
     _pages_left: Callable[[], float]
     """Returns how many more pages of keys may be listed."""
     is_partial: bool = field(default=False, init=False)
@@ -130,7 +131,8 @@ class ListedCandidates:
         last_of_few = f"{keys.BATCHES}{0x10000 * PAGE // FEW_OBJECTS:04x}"
         are_many = len(first) == PAGE and first[-1].key < last_of_few
         if are_many and TaskStatus.COMPLETED in self._wanted.statuses:
-            reported = _newest_first(chain.from_iterable(map(self._reported, self._workers())))
+            records = (*self._workers.all(), *self._workers.stopped())
+            reported = _newest_first(chain.from_iterable(map(self._reported, records)))
             # What an idle worker did long ago is not recent if others, now gone, have worked since.
             floor = sorted(each.modified for each in first)[-FEW_READS]
             if recent := [each for each in reported[:RECENT] if each.modified >= floor]:
@@ -171,7 +173,7 @@ class ListedCandidates:
 
     def _likely_running(self, front: list[Candidate]) -> Iterator[Candidate]:
         """Guess. These have no time, so that their tasks are not held back to be sorted."""
-        for record in self._workers():
+        for record in self._workers.all():
             for task_id in record.running:
                 yield Candidate(keys.batch_id_of_task(task_id), EPOCH)
         # Since their heartbeats, workers have claimed from the front of the queue.

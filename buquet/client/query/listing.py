@@ -48,7 +48,7 @@ class Search:
 
     def __init__(self, ledger: Ledger, wanted: Selection, most_requests: float = math.inf) -> None:
         self._wanted = wanted
-        self._workers = ledger.workers.all
+        self._workers = ledger.workers
         self._most = math.inf if isinstance(ledger.store, SqlStore) else most_requests
         self._meter = Metered(ledger.store, self._most)
         self._ledger = ledger if math.isinf(self._most) else Ledger(cast(Store, self._meter))
