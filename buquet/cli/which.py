@@ -122,7 +122,7 @@ class Which:
             raise InvalidOptions("Specify the tasks: pass their ids, or filters such as --status.")
         filters = self.filters(queue.now(), action.default_statuses) | {"limit": self.limit}
         filters["due_after"] = queue.now() if action.is_for_later else None
-        return [task.id for task in queue.list(**filters)]
+        return list(action.ids_in_order(queue.list(**filters)))
 
 
 def _moment(given: datetime | timedelta | None, now: datetime) -> datetime | None:

@@ -13,10 +13,10 @@ from typing import Any, Self, Unpack, cast, overload
 from attrs import evolve
 
 from buquet.client import metrics
-from buquet.client.change import cancel, update
+from buquet.client.change import cancel, resubmit, update
 from buquet.client.change.actions import ACTIONS, action_named
 from buquet.client.change.cancel import CancelReport
-from buquet.client.change.dependents import replay_with_dependents
+from buquet.client.change.dependents import replay_in_order, replay_with_dependents
 from buquet.client.change.update import BulkChange, ChangeReport
 from buquet.client.hooks import Hook, Hooks, register, register_middleware
 from buquet.client.immediate import Immediate
@@ -605,7 +605,7 @@ class Queue:
         ids = self._chosen(task_ids, filters, "resubmit")
         of_each = cast(SubmitOptions, own)
         with self._submitting(of_each) as submission:
-            report = update.resubmit_many(
+            report = resubmit.resubmit_many(
                 self.ledger,
                 ids,
                 partial(self._options_like, of_each),
@@ -675,7 +675,8 @@ class Queue:
             TypeError: if the action has no such option.
         """
         chosen = action_named(action, options)
-        apply = replay_with_dependents if options.pop("dependents", False) else update.change_many
+        replay = replay_with_dependents if options.pop("dependents", False) else replay_in_order
+        apply = replay if action == "replay" else update.change_many
         if chosen.makes_copies and not dry_run:
             return self.resubmit_many(task_ids, by=by, **options)
         if chosen.has_deadline and not chosen.makes_copies:

@@ -214,8 +214,8 @@ class _Done:
 def _change_many(view: View, wanted: _Wanted) -> _Done:
     clock, done = view.queue.store.clock, _Done()
     end = clock.monotonic() + LONGEST
-    found: Iterable[str] = wanted.ids or (
-        task.id for task in view.queue.inspector.tasks(wanted.selection)
+    found: Iterable[str] = wanted.ids or wanted.action.ids_in_order(
+        view.queue.inspector.tasks(wanted.selection)
     )
     ids = iter(found)
     while some := list(islice(ids, AT_A_TIME)):

@@ -261,12 +261,14 @@ def _change_found(session: Session, queue: Queue, ids: Sequence[str], change: Bu
     outcome = change.outcome(ChangeReport())
     errors: list[BuquetError] = []
     left = len(ids)
+    # A preview stores nothing, so a later portion would not know what an earlier one replays.
+    size = max(left, 1) if change.is_dry and change.action == "replay" else PORTION
     with (
         until_told_to_stop(queue.store.clock, INTERRUPTED) as stop,
         show.progress(len(ids)) as advance,
     ):
-        for start in range(0, len(ids), PORTION):
-            portion = ids[start : start + PORTION]
+        for start in range(0, len(ids), size):
+            portion = ids[start : start + size]
             report = change.act(queue, portion)
             for name, more in change.outcome(report).items():
                 if name == "errors":

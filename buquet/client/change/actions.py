@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Unpack
 
 from attrs import Factory, frozen
 
+from buquet.client.change.order import dependencies_first
 from buquet.client.change.update import require_ended
 from buquet.client.submit import resolve
 from buquet.client.submit.options import Deadline, SubmitOptions
@@ -37,6 +38,8 @@ class Action:
     """Whether filters select only the tasks that are not due yet."""
     wakes: bool = False
     """Whether workers must look at the tasks at once."""
+    runs_again: bool = False
+    """Whether ended tasks run again, so that their dependencies must be changed first."""
     makes_copies: bool = False
     """Whether it submits new tasks. Then its transition only checks the old ones."""
 
@@ -44,6 +47,10 @@ class Action:
     def has_deadline(self) -> bool:
         """Whether the tasks can be given a new deadline."""
         return "ttl" in self.options
+
+    def ids_in_order(self, tasks: Iterable[Task]) -> Iterator[str]:
+        """Return the ids of tasks, in an order in which they can be changed a few at a time."""
+        return dependencies_first(tasks) if self.runs_again else (task.id for task in tasks)
 
 
 def _replay(task: Task, facts: Facts, **deadline: Unpack[Deadline]) -> Task:
@@ -80,6 +87,7 @@ ACTIONS: Mapping[str, Action] = {
         transition=_replay,
         options=(*Deadline.__annotations__, "dependents"),
         statuses=transitions.ALLOWED["replay"],
+        runs_again=True,
         wakes=True,
     ),
     "resubmit": Action(
@@ -89,6 +97,7 @@ ACTIONS: Mapping[str, Action] = {
         options=(*SubmitOptions.__annotations__, "archive"),
         statuses=_ENDED,
         default_statuses=INDEXED_STATUSES,
+        runs_again=True,
         makes_copies=True,
     ),
     "archive": Action(

@@ -1,4 +1,4 @@
-"""Replays tasks together with those that were cancelled because of them."""
+"""Replays tasks together with those that depend on them."""
 
 from __future__ import annotations
 
@@ -6,12 +6,37 @@ from collections.abc import Iterable
 
 from attrs import evolve
 
-from buquet.client.change import update
+from buquet.client.change import order, update
 from buquet.client.change.update import BulkChange, ChangeReport
 from buquet.core import keys, transitions
 from buquet.core.model import Task, TaskStatus, changed
 from buquet.core.transitions import Facts
-from buquet.errors import BuquetError, CannotReplay
+from buquet.errors import BuquetError, CannotReplay, StoreError
+
+
+def replay_in_order(change: BulkChange, task_ids: Iterable[str]) -> ChangeReport:
+    """Replay tasks. Those that were refused get a second try, after their dependencies."""
+    ids = update.normalized(task_ids)
+    needs: dict[str, str] = {}
+
+    def replay(task: Task, facts: Facts) -> Task:
+        new = change.transition(task, facts)
+        if task.has_dependencies:
+            needs[task.id] = order.needs_of(task)
+        return new
+
+    results = last = update.results_of(evolve(change, transition=replay), ids)
+    refused = {
+        key: needs[key] for key in ids if key in needs and isinstance(results[key], CannotReplay)
+    }
+    revived: set[str] = set()
+    for level in order.levels(refused):
+        revived.update(key for key, each in last.items() if isinstance(each, Task))
+        if not revived or any(isinstance(each, StoreError) for each in last.values()):
+            break
+        last = update.results_of(evolve(change, revived=revived), level)
+        results |= last
+    return update.report_of(ids, results)
 
 
 def replay_with_dependents(change: BulkChange, task_ids: Iterable[str]) -> ChangeReport:
@@ -21,7 +46,7 @@ def replay_with_dependents(change: BulkChange, task_ids: Iterable[str]) -> Chang
     errors include dependents that stay cancelled.
     """
     ids = update.normalized(task_ids)
-    first = update.change_many(change, ids)
+    first = replay_in_order(change, ids)
     revived = {task.id: task for task in first.changed}
     errors: dict[str, BuquetError] = dict(first.errors)
 

@@ -2,31 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 
 from attrs import define, evolve, field, frozen
 
 from buquet.client.change.revive import secure_dependencies
-from buquet.client.submit import build, grouping, insert
-from buquet.client.submit.options import SubmitOptions
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys, transitions
-from buquet.core.model import Batch, Task, TaskStatus
+from buquet.core.model import Batch, Task
 from buquet.core.texts import count
 from buquet.core.transitions import Facts, Transition
 from buquet.errors import (
     BuquetError,
-    CannotCancel,
     CannotReplay,
     CannotResubmit,
     Contention,
-    DamagedObject,
-    InvalidOptions,
     InvalidTransition,
     StoreError,
-    SubmitUnclear,
     TaskNotFound,
-    UniqueConflict,
 )
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import OF_ONE_BATCH
@@ -177,111 +170,7 @@ def change_one(
 def change_many(change: BulkChange, task_ids: Iterable[str]) -> ChangeReport:
     """Make the same change to many tasks."""
     ids = normalized(task_ids)
-    return _report(ids, _results(change, ids))
-
-
-def resubmit_many(
-    ledger: Ledger,
-    task_ids: Iterable[str],
-    options_of: Callable[[Task], SubmitOptions],
-    *,
-    batch_size: int,
-    archive: bool,
-    by: str | None,
-) -> ChangeReport:
-    """Submit copies of tasks that have ended, with options derived from the old task.
-
-    With `archive`, each old task is archived as soon as its copy is stored. If somebody else has
-    resubmitted it by then, the copy is withdrawn.
-    """
-    ids = normalized(task_ids)
-    results = _results(BulkChange(ledger, require_ended, is_dry=True), ids)
-    old = [task for task in map(results.__getitem__, ids) if isinstance(task, Task)]
-    new: Results = {}
-    not_archived: dict[str, BuquetError] = {}
-
-    def store(group: list[build.Item]) -> None:
-        originals = [old[item.number] for item in group]
-        old_ids = [task.id for task in originals]
-        try:
-            copies = insert.store(ledger, group)
-        except (InvalidOptions, SubmitUnclear, TaskNotFound, UniqueConflict) as error:
-            new.update(dict.fromkeys(old_ids, error))
-            return
-        new.update(zip(old_ids, copies, strict=True))
-        if archive:
-            errors = _archive_copied(ledger, originals, copies, by)
-            not_archived.update(errors)
-            new.update(
-                {each: error for each, error in errors.items() if isinstance(error, CannotResubmit)}
-            )
-
-    groups = grouping.groups(_copies(ledger, old, options_of, errors=new), batch_size)
-    try:
-        for _ in act_on_each(store, groups, name="submit"):
-            pass
-    except StoreError as error:
-        results |= {task.id: error for task in old}
-    report = _report(ids, results | new)
-    return evolve(report, errors={**report.errors, **not_archived})
-
-
-def _archive_copied(
-    ledger: Ledger, originals: Sequence[Task], copies: Sequence[Task], by: str | None
-) -> Mapping[str, BuquetError]:
-    """Archive originals. If somebody else has just resubmitted one, withdraw our copy.
-
-    Returns:
-        Why originals were not archived, by id: `CannotResubmit` if the copy was withdrawn.
-    """
-    versions = {task.id: task.version for task in originals}
-    copy_of = {task.id: copy for task, copy in zip(originals, copies, strict=True)}
-
-    def archive(task: Task, facts: Facts) -> Task:
-        own = copy_of[task.id].id
-        if task.version != versions[task.id]:
-            known = task.history[-1].details.get(transitions.RESUBMITTED_AS, own)
-            if known != own:
-                raise CannotResubmit(task.id, task.status, "Somebody else has just resubmitted it.")
-        return transitions.archive(task, facts, copy_id=own)
-
-    errors = dict(change_many(BulkChange(ledger, archive, by), copy_of).errors)
-    second = {
-        copy_of[task_id].id: task_id
-        for task_id, error in errors.items()
-        if isinstance(error, CannotResubmit)
-    }
-    for copy_id, error in change_many(BulkChange(ledger, _withdraw, by), second).errors.items():
-        errors[second[copy_id]] = error
-    return {
-        task_id: error for task_id, error in errors.items() if not isinstance(error, CannotCancel)
-    }
-
-
-def _withdraw(copy: Task, facts: Facts) -> Task:
-    """Cancel a task that has not started, and archive it: nobody must resubmit it.
-
-    Raises:
-        CannotCancel: if it has started, or if its key leads to a task of somebody else.
-    """
-    if copy.status is TaskStatus.RUNNING or keys.is_named(copy.batch_id):
-        raise CannotCancel(copy.id, copy.status)
-    return transitions.archive(transitions.cancel(copy, facts, reason="a second copy"), facts)
-
-
-def _copies(
-    ledger: Ledger,
-    tasks: Sequence[Task],
-    options_of: Callable[[Task], SubmitOptions],
-    errors: Results,
-) -> Iterator[build.Item]:
-    for number, task in enumerate(tasks):
-        try:
-            input = ledger.fill(task).input
-        except (DamagedObject, TaskNotFound) as error:
-            errors[task.id] = error
-        else:
-            yield build.item(number, task.task_type, input, options_of(task))
+    return report_of(ids, results_of(change, ids))
 
 
 def normalized(task_ids: Iterable[str]) -> list[str]:
@@ -307,7 +196,7 @@ def _require_alone(old: Task, new: Task, batch: Batch, results: Results) -> None
         raise CannotReplay(old.id, old.status, "Another task with its key is unfinished.")
 
 
-def _results(change: BulkChange, ids: Sequence[str]) -> Results:
+def results_of(change: BulkChange, ids: Sequence[str]) -> Results:
     """Make a change. If the store can't be used, record that error for all the others."""
     try:
         change.apply(ids)
@@ -316,7 +205,8 @@ def _results(change: BulkChange, ids: Sequence[str]) -> Results:
     return change.results
 
 
-def _report(ids: Sequence[str], results: Results) -> ChangeReport:
+def report_of(ids: Sequence[str], results: Results) -> ChangeReport:
+    """Return the results for these ids, in their order."""
     found = [(task_id, results[task_id]) for task_id in ids]
     return ChangeReport(
         changed=tuple(each for _, each in found if isinstance(each, Task)),

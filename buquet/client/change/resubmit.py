@@ -1,0 +1,169 @@
+"""Submits copies of many tasks, and archives the originals."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache, lru_cache
+
+from attrs import evolve
+
+from buquet.client.change import order
+from buquet.client.change.update import (
+    BulkChange,
+    ChangeReport,
+    Results,
+    change_many,
+    normalized,
+    report_of,
+    require_ended,
+    results_of,
+)
+from buquet.client.submit import build, grouping, insert
+from buquet.client.submit.options import SubmitOptions
+from buquet.concurrency.fan_out import act_on_each
+from buquet.core import dependencies, id_runs, keys, transitions
+from buquet.core.model import Batch, Task, TaskStatus, changed
+from buquet.core.transitions import Facts
+from buquet.errors import (
+    BuquetError,
+    CannotCancel,
+    CannotResubmit,
+    DamagedObject,
+    InvalidOptions,
+    StoreError,
+    SubmitUnclear,
+    TaskNotFound,
+    UniqueConflict,
+)
+from buquet.ledger.ledger import Ledger
+
+
+def resubmit_many(
+    ledger: Ledger,
+    task_ids: Iterable[str],
+    options_of: Callable[[Task], SubmitOptions],
+    *,
+    batch_size: int,
+    archive: bool,
+    by: str | None,
+) -> ChangeReport:
+    """Submit copies of tasks that have ended, with options derived from the old task.
+
+    With `archive`, each old task is archived as soon as its copy is stored. If somebody else has
+    resubmitted it by then, the copy is withdrawn. A copy depends on the copies of its
+    dependencies, if this call makes them or their originals were archived for them.
+    """
+    ids = normalized(task_ids)
+    results = results_of(BulkChange(ledger, require_ended, is_dry=True), ids)
+    old = [task for task in map(results.__getitem__, ids) if isinstance(task, Task)]
+    new: Results = {}
+    not_archived: dict[str, BuquetError] = {}
+
+    def store(group: list[build.Item]) -> None:
+        originals = [old[item.number] for item in group]
+        old_ids = [task.id for task in originals]
+        try:
+            copies = insert.store(ledger, group)
+        except (InvalidOptions, SubmitUnclear, TaskNotFound, UniqueConflict) as error:
+            new.update(dict.fromkeys(old_ids, error))
+            return
+        new.update(zip(old_ids, copies, strict=True))
+        if archive:
+            errors = _archive_copied(ledger, originals, copies, by)
+            not_archived.update(errors)
+            new.update(
+                {each: error for each, error in errors.items() if isinstance(error, CannotResubmit)}
+            )
+
+    numbers = {task.id: number for number, task in enumerate(old)}
+    try:
+        for level in order.levels({task.id: order.needs_of(task) for task in old}):
+            tasks = {numbers[each]: old[numbers[each]] for each in level}
+            groups = grouping.groups(_copies(ledger, tasks, options_of, new), batch_size)
+            for _ in act_on_each(store, groups, name="submit"):
+                pass
+    except StoreError as error:
+        results |= {task.id: error for task in old}
+    report = report_of(ids, results | new)
+    return evolve(report, errors={**report.errors, **not_archived})
+
+
+def _archive_copied(
+    ledger: Ledger, originals: Sequence[Task], copies: Sequence[Task], by: str | None
+) -> Mapping[str, BuquetError]:
+    """Archive originals. If somebody else has just resubmitted one, withdraw our copy.
+
+    Returns:
+        Why originals were not archived, by id: `CannotResubmit` if the copy was withdrawn.
+    """
+    versions = {task.id: task.version for task in originals}
+    copy_of = {task.id: copy for task, copy in zip(originals, copies, strict=True)}
+
+    def archive(task: Task, facts: Facts) -> Task:
+        own = copy_of[task.id].id
+        if task.version != versions[task.id]:
+            known = task.history[-1].details.get(transitions.RESUBMITTED_AS, own)
+            if known != own:
+                raise CannotResubmit(task.id, task.status, "Somebody else has just resubmitted it.")
+        return transitions.archive(task, facts, copy_id=own)
+
+    errors = dict(change_many(BulkChange(ledger, archive, by), copy_of).errors)
+    second = {
+        copy_of[task_id].id: task_id
+        for task_id, error in errors.items()
+        if isinstance(error, CannotResubmit)
+    }
+    for copy_id, error in change_many(BulkChange(ledger, _withdraw, by), second).errors.items():
+        errors[second[copy_id]] = error
+    return {
+        task_id: error for task_id, error in errors.items() if not isinstance(error, CannotCancel)
+    }
+
+
+def _withdraw(copy: Task, facts: Facts) -> Task:
+    """Cancel a task that has not started, and archive it: nobody must resubmit it.
+
+    Raises:
+        CannotCancel: if it has started, or if its key leads to a task of somebody else.
+    """
+    if copy.status is TaskStatus.RUNNING or keys.is_named(copy.batch_id):
+        raise CannotCancel(copy.id, copy.status)
+    return transitions.archive(transitions.cancel(copy, facts, reason="a second copy"), facts)
+
+
+def _copies(
+    ledger: Ledger,
+    tasks: Mapping[int, Task],
+    options_of: Callable[[Task], SubmitOptions],
+    new: Results,
+) -> Iterator[build.Item]:
+    """Yield the copies of tasks, by number. `new` has the earlier copies, and gets the errors."""
+    read = lru_cache(maxsize=8)(ledger.dependencies.batch)
+
+    @cache
+    def renewed(needs: str) -> str:
+        return id_runs.pack(_latest_copy(each, new, read) for each in id_runs.unpack(needs))
+
+    for number, task in tasks.items():
+        try:
+            input = ledger.fill(task).input
+            options = options_of(changed(task, needs=renewed(task.needs)) if task.needs else task)
+        except (DamagedObject, TaskNotFound) as error:
+            new[task.id] = error
+        else:
+            yield build.item(number, task.task_type, input, options)
+
+
+def _latest_copy(task_id: str, new: Results, read: Callable[[str], Batch | None]) -> str:
+    """Return the id of the task that has taken this one's place, or else its own."""
+    passed = set()
+    while task_id not in passed:
+        passed.add(task_id)
+        if isinstance(copy := new.get(task_id), Task):
+            return copy.id
+        batch = read(keys.batch_id_of_task(task_id))
+        task = dependencies.tasks_in(batch, task_id)[task_id]
+        details = task.history[-1].details if task and task.history else {}
+        if keys.is_task_id(copy_id := str(details.get(transitions.RESUBMITTED_AS))):
+            task_id = copy_id
+    return task_id
