@@ -18,6 +18,7 @@ from buquet.cli.output import show
 from buquet.cli.settings import is_typed, overridden
 from buquet.cli.url_checks import check_url, warn_if_missing
 from buquet.client.queue import Queue, connect
+from buquet.client.submit.options import SubmitOptions
 from buquet.errors import ConfigurationError
 from buquet.process.loading import EXAMPLE
 from buquet.store.location import url_of
@@ -43,6 +44,9 @@ Debug = Annotated[
 
 _P = ParamSpec("_P")
 
+Call = tuple[str, Any, SubmitOptions]
+"""A task to submit: its type, input and options."""
+
 
 @frozen
 class Site:
@@ -54,6 +58,8 @@ class Site:
     """Imports the modules that declare its tasks' defaults and hooks."""
     export: Callable[[], object] = lambda: None
     """Tells the processes of a worker how to find the site."""
+    stored_call: Callable[[Call], Call] = lambda call: call
+    """Translates a call of a function whose tasks are not stored under its own name."""
 
 
 _site: ContextVar[Site | None] = ContextVar("site", default=None)
@@ -110,6 +116,10 @@ class Session:
         _refuse_memory(self.url)
         check_url(self.url)
         return connect(self.url, **options)
+
+    def stored_call(self, call: Call) -> Call:
+        """Return what to store for a task as it was typed."""
+        return self.site.stored_call(call) if self.site else call
 
     def export(self) -> None:
         """Make `connect()` in the user's code open the selected queue."""

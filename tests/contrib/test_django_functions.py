@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 from textwrap import dedent
 from types import ModuleType
 from typing import Any
@@ -15,6 +16,7 @@ from uuid import UUID
 import pytest
 from django.core.checks import run_checks
 from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError, call_command
 from django.db import transaction
 from django.test import override_settings
 
@@ -404,3 +406,35 @@ def test_each_package_gets_its_signals_and_errors(deploy: Deploy, package: str) 
             send.get_result(add.enqueue(1, 2).id)
         with pytest.raises(errors.TaskException, match="priority"):
             send.using(priority=101)
+
+
+# --- commands
+
+
+def test_commands_submit_a_function_by_its_path(
+    deploy: Deploy, buquet_queue: Queue, tmp_path: Path
+) -> None:
+    jobs = deploy("@task\ndef double(n): return 2 * n")
+    file = tmp_path / "jobs.jsonl"
+    file.write_text('{"type": "jobs.double", "input": {"n": 2}}\n{"type": "jobs.other"}')
+    named = ("--type", "jobs.double", "--input")
+
+    call_command("buquet", "submit", *named, '{"n": 1}', "--unique", "key")
+    jobs.double.using(unique="key").enqueue(n=1)
+    call_command("buquet", "submit-many", str(file))
+    call_command("buquet", "schedule", "add", "daily", "--cron", "@daily", *named, '{"n": 3}')
+    buquet_queue.schedules.trigger("daily")
+    make_worker().drain()
+
+    assert sorted(each.output for each in buquet_queue.list("completed")) == [2, 4, 6]
+    assert [each.task_type for each in buquet_queue.list("pending")] == ["jobs.other"]
+
+
+@pytest.mark.parametrize("given", ["null", "[1]", '{"n": 1, "m": 2}'])
+def test_a_command_refuses_wrong_arguments(deploy: Deploy, buquet_queue: Queue, given: str) -> None:
+    deploy("@task\ndef double(n): ...")
+
+    with pytest.raises(CommandError, match="exit code 2"):
+        call_command("buquet", "submit", "--type", "jobs.double", "--input", given)
+
+    assert list(buquet_queue.list()) == []

@@ -133,10 +133,11 @@ def add(  # noqa: PLR0913 -- each is an option of the command
     Example: buquet schedule add report -t report --cron '0 6 * * 1'
     """
     with session.queue(is_new=True) as queue:
+        task_type, value, _ = session.stored_call((task_type, read_input(given_input), {}))
         schedule = queue.schedules.save(
             name,
             task_type,
-            read_input(given_input),
+            value,
             cron=cron,
             every=every,
             timezone=timezone,

@@ -81,6 +81,7 @@ def submit(  # noqa: PLR0913 -- each is an option of the command
             ]
             if not options["depends_on"]:  # the command before the pipe may have failed
                 raise InvalidOptions("--depends-on found no ids on stdin. Nothing was submitted.")
+        task_type, value, options = session.stored_call((task_type, value, options))
         task = queue.submit(task_type, value, **options)
         if task.is_duplicate:
             show.note(f"Nothing was stored: this task has the key {unique!r} and is unfinished.")

@@ -41,8 +41,8 @@ def submit_many(
     Example: buquet submit-many jobs.jsonl
     """
     with session.queue(is_new=True) as queue:
-        total = _check_all(queue, source) if source.seekable() else None
-        file, submission = TaskFile(queue, source), Submission(session, queue)
+        total = _check_all(session, queue, source) if source.seekable() else None
+        file, submission = TaskFile(queue, source, session.stored_call), Submission(session, queue)
         try:
             with show.progress(total) as advance:
                 for lines in file.portions(PORTION):
@@ -116,9 +116,9 @@ def _conflict(error: UniqueConflict, tasks: Portion, unit: str) -> str:
     )
 
 
-def _check_all(queue: Queue, source: BinaryIO) -> int:
+def _check_all(session: Session, queue: Queue, source: BinaryIO) -> int:
     """Check all lines before any is submitted; return how many there are."""
     begin = source.tell()
-    total = sum(map(len, TaskFile(queue, source).portions(PORTION)))
+    total = sum(map(len, TaskFile(queue, source, session.stored_call).portions(PORTION)))
     source.seek(begin)
     return total

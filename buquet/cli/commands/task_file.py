@@ -12,6 +12,7 @@ from attrs import define, field
 
 from buquet.cli import reading
 from buquet.cli.parsers import parse_moment, parse_span, whole
+from buquet.cli.session import Call
 from buquet.client.query.ids import whole_id
 from buquet.client.queue import Queue
 from buquet.client.submit.grouping import OPEN_BYTES
@@ -39,8 +40,7 @@ _FIELDS = ("type", "input", "depends_on", *_OPTIONS)
 _OF_TASK = re.compile(r"^tasks\[0\](\.|: )")
 """The start of an error that says which of many tasks is wrong."""
 
-Parsed = tuple[str, Any, SubmitOptions]
-Portion = dict[int, Parsed]
+Portion = dict[int, Call]
 """Tasks by the numbers of their lines or items."""
 
 
@@ -50,6 +50,7 @@ class TaskFile:
 
     queue: Queue
     source: BinaryIO
+    stored_call: Callable[[Call], Call]
     unit: str = "line"
     """What the numbers count, for messages."""
     is_partly_submitted: bool = False
@@ -94,8 +95,9 @@ class TaskFile:
         now = self.queue.now()
         for number, line in lines.items():
             try:
-                tasks[number] = task = _parse(reading.parse_json(line, "it"), self._whole_id)
-                next(self.queue.intake.items([task], {}, now))
+                task = _parse(reading.parse_json(line, "it"), self._whole_id)
+                tasks[number] = self.stored_call(task)
+                next(self.queue.intake.items([tasks[number]], {}, now))
                 self._check_key(number, task)
             except StoreError:
                 raise
@@ -116,7 +118,7 @@ class TaskFile:
             self._ids[typed] = whole_id(self.queue.inspector, typed)
         return self._ids[typed]
 
-    def _check_key(self, number: int, task: Parsed) -> None:
+    def _check_key(self, number: int, task: Call) -> None:
         task_type, input, options = task
         if (key := options.get("idempotency_key")) is not None:
             digest = hash(payload.canonical(input))
@@ -127,7 +129,7 @@ class TaskFile:
                 )
 
 
-def _parse(given: Any, find: Callable[[str], str]) -> Parsed:
+def _parse(given: Any, find: Callable[[str], str]) -> Call:
     if not isinstance(given, dict) or "type" not in given:
         raise InvalidOptions('not an object with a "type"')
     options: dict[str, Any] = {}

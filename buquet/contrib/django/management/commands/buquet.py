@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from contextlib import redirect_stderr, redirect_stdout
 from typing import Any
 
+from attrs import evolve
 from django.core.management.base import CommandError, CommandParser
 from django.utils.module_loading import autodiscover_modules
 
@@ -19,7 +20,7 @@ from buquet.contrib.django.management.base import (
     add_queue_name,
     export_worker,
 )
-from buquet.contrib.django.site import get_queue
+from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue
 
 _OPTIONS = ("--backend", "--queue-name", "--settings", "--pythonpath")
 _FLAGS = ("--traceback", "--skip-checks", "--no-color")
@@ -65,6 +66,10 @@ class Command(QueueCommand):
             import_tasks=lambda: autodiscover_modules("tasks"),
             export=lambda: export_worker(given),
         )
+        if HAS_DJANGO_TASKS:
+            from buquet.contrib.django.management.calls import translator  # noqa: PLC0415
+
+            site = evolve(site, stored_call=translator(given["backend"]))
         with within(site):
             if self._called_from_command_line:
                 main(["--debug", *arguments] if given["traceback"] else arguments)
