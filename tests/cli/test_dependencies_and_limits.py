@@ -107,3 +107,12 @@ def test_stats_show_the_busiest_limits(cli: Cli, queue: Queue) -> None:
     assert lines[-1] == "and 6 more limits"
     assert seen[1]["limits"][0]["holders"] == {worker.id: 1}
     assert queue.stats().limits == ()
+
+
+def test_a_limit_that_no_worker_has_used_is_shown_with_its_task(queue: Queue) -> None:
+    Worker(queue).task("sync", limit=Limit("crm", concurrency=1))(lambda _: None)
+    queue.submit("sync")
+
+    (line,) = limit_lines(queue.stats(), 80)
+
+    assert line.plain.endswith(" for sync: 1 ready")

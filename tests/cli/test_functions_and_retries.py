@@ -8,10 +8,12 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from attrs import evolve
 from prometheus_client import REGISTRY
 
-from buquet import InvalidOptions, Queue, RetryPolicy, Worker
+from buquet import InvalidOptions, Queue, RetryPolicy, Worker, connect
 from buquet.errors import CannotRunNow
+from buquet.testing import FakeClock
 
 Cli = Callable[..., Any]
 
@@ -62,3 +64,24 @@ def test_retries_run_now_and_scheduled_tasks_stay(cli: Cli, queue: Queue) -> Non
         queue.run_now(retry.id)
     with pytest.raises(InvalidOptions, match="True or False"):
         queue.list(retrying="no")
+
+
+def test_a_piped_list_ends_with_the_function_if_there_is_one(cli: Cli, queue: Queue) -> None:
+    queue.submit_many([("django:default", {"task": "club.mail"}), ("plain", None)])
+
+    rows = [line.split("\t") for line in cli("list").stdout.splitlines()]
+
+    assert {row[2]: row[7:] for row in rows} == {"django:default": ["club.mail"], "plain": []}
+
+
+def test_an_estimate_counts_a_run_once_if_two_workers_planned_it() -> None:
+    queue = connect("memory:", clock=FakeClock())
+    queue.schedules.save("tick", "tick", every=timedelta(seconds=1))
+    queue.schedules.plan()
+    entries = [each.entry for each in queue.ledger.entries()]
+    for each in entries:
+        queue.store.put(evolve(each, tail="0" * 8).key, b"")
+
+    stats = queue.stats()
+
+    assert (stats.is_estimate, stats.unfinished["tick"].pending) == (True, len(entries))

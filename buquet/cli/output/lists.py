@@ -48,7 +48,7 @@ PLAIN = (
     "expires_at",
     "ended_at",
 )
-"""The fields in a pipe."""
+"""The fields in a pipe. A Django task adds its function at the end, so no field moves."""
 
 _INTERNAL = ("extra", "function", "needs", "cursor")
 
@@ -116,7 +116,8 @@ def show_list(
         if layout is Layout.JSONL:
             show.say_json(as_json(task, names), on_one_line=True)
         else:
-            show.say_fields(*(_plain(task, name) for name in names or PLAIN))
+            usual = PLAIN if task.name == task.task_type else (*PLAIN, "name")
+            show.say_fields(*(_plain(task, name) for name in names or usual))
     return number
 
 

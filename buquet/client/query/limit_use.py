@@ -29,11 +29,16 @@ class LimitUse:
     """How many slots each worker holds, by its id."""
     ready: int
     """How many tasks are due and need it."""
+    task_name: str = ""
+    """The name of a due or running task that needs it, if there is one."""
 
     @property
     def label(self) -> str:
         """What views call it."""
-        return f"{self.name} {self.value}".strip() or f"{self.key} (not used yet)"
+        return (
+            f"{self.name} {self.value}".strip()
+            or f"{self.key[:8]} for {self.task_name or 'no task'}"
+        )
 
     @property
     def terms(self) -> str:
@@ -45,13 +50,18 @@ class LimitUse:
 
 
 def busiest(
-    ledger: Ledger, ready: Mapping[str, int], alive: Iterable[WorkerRecord], now: datetime
+    ledger: Ledger,
+    ready: Mapping[str, int],
+    names: Mapping[str, str],
+    alive: Iterable[WorkerRecord],
+    now: datetime,
 ) -> tuple[tuple[LimitUse, ...], int]:
     """Read the busiest limits. Return them, and how many others are in use.
 
     Args:
         ledger: the ledger.
         ready: the number of due tasks for each limit that has due or running ones.
+        names: the name of one of those tasks, for each limit.
         alive: the records of live workers.
         now: the time.
     """
@@ -77,6 +87,7 @@ def busiest(
             rate=record.rate,
             holders={each.worker_id: each.slots for each in valid if each.slots},
             ready=ready.get(key, 0),
+            task_name=names.get(key, ""),
         )
 
     return tuple(map(read, in_use[:MOST_LIMITS])), len(in_use[MOST_LIMITS:])

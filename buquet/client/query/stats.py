@@ -104,7 +104,9 @@ def count(ledger: Ledger, workers: Collection[WorkerRecord], *, is_quick: bool =
     served = {task_type for record in alive for task_type in record.task_types}
     census.count_unfinished(workers)
     unfinished = census.tally.unfinished_by_type()
-    limits, other_limits = busiest(ledger, census.tally.ready_by_limit, alive, census.now)
+    limits, other_limits = busiest(
+        ledger, census.tally.ready_by_limit, census.tally.name_by_limit, alive, census.now
+    )
     census.count_ended(listing.PAGE_REQUESTS - len(limits))
     return Stats(
         unfinished=unfinished,
@@ -177,7 +179,12 @@ class _Census:
         ids = chain.from_iterable(each.running for each in workers if not each.is_lapsed_at(now))
         running = Counter(map(keys.batch_id_of_task, ids))
         backlogs: dict[str, Backlog] = {}  # by batch, which may have an old entry beside its own
+        named: set[tuple[str, int]] = set()
         for entry in entries:
+            if keys.is_named(entry.batch_id):  # each planner that raced for a run left an entry
+                if (entry.batch_id, entry.generation) in named:
+                    continue
+                named.add((entry.batch_id, entry.generation))
             not_pending = running[entry.batch_id]
             is_parked = not_pending > 0 and entry.due > now.timestamp()
             counted = evolve(entry, minute=minute_of(now), micros=None) if is_parked else entry

@@ -30,12 +30,15 @@ class Tally:
     _counts: dict[tuple[str, str], Counts] = field(factory=dict)
     ready_by_limit: Counter[str] = field(factory=Counter)
     """The due tasks of each shared limit that has due or running ones, by its key."""
+    name_by_limit: dict[str, str] = field(factory=dict)
+    """The name of one of those tasks."""
 
     def add(self, found: Backlog, name: str, limit: str) -> None:
         """Add unfinished tasks that have one name, and one limit or none."""
         self.of(found.task_type, name).unfinished.merge(found)
         if limit and (found.ready or found.running):
             self.ready_by_limit[limit] += found.ready
+            self.name_by_limit.setdefault(limit, name)
 
     def of(self, task_type: str, name: str) -> Counts:
         """Return the counts to add to."""

@@ -137,7 +137,7 @@ class Runner:
             logger.warning(
                 "Task %s (%s) ended after it had been abandoned: its result is dropped.",
                 task.id,
-                task.task_type,
+                task.name,
             )
             return None
         self._registry.note_duration(task.kind, seconds)
@@ -207,7 +207,7 @@ class Runner:
     def _failed(self, claim: Claim, error: BaseException, *, text: str) -> Transition:
         task = claim.task
         self._queue.hooks.collect(self._on_error, task, error)
-        name, attempt = f"{task.id} ({task.task_type})", f"{task.attempt} of {task.max_retries + 1}"
+        name, attempt = f"{task.id} ({task.name})", f"{task.attempt} of {task.max_retries + 1}"
         is_permanent = not self._registry.handler_of(task).is_worth_a_retry(error)
         if is_permanent or task.attempt > task.max_retries:
             level, fate = logging.ERROR, f"failed permanently on attempt {attempt}"
