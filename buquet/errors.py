@@ -233,8 +233,11 @@ class TaskExpired(TaskNotCompleted):
 class TaskCancelled(TaskNotCompleted):
     """Raised by `Task.result` when the task was cancelled."""
 
+    reason: str = ""
+
     def __str__(self) -> str:
-        return f"Task {self.task_id!r} was cancelled."
+        why = f" Reason: {self.reason}" if self.reason else ""
+        return f"Task {self.task_id!r} was cancelled.{why}"
 
 
 @define(slots=False, repr=False)

@@ -262,6 +262,16 @@ class Task:
         return str(details.get("cause") or details.get("reason") or "")
 
     @property
+    def cancel_reason(self) -> str:
+        """Why it was cancelled; empty if it was not, or no reason was given."""
+        for each in reversed(self.history if self.cancelled_at else ()):
+            if each.event == "replayed":
+                break
+            if each.event in ("cancelled", "cancel requested") and "reason" in each.details:
+                return str(each.details["reason"])
+        return ""
+
+    @property
     def depends_on(self) -> tuple[str, ...]:
         """The ids of its dependencies, in the order given."""
         return tuple(id_runs.unpack(self.needs or ""))
@@ -337,7 +347,7 @@ class Task:
         if self.expired_at:
             raise TaskExpired(self.id, self.expired_at, self.last_error)
         if self.cancelled_at:
-            raise TaskCancelled(self.id)
+            raise TaskCancelled(self.id, self.cancel_reason)
         if self.last_error is not None:
             raise TaskFailed(self.id, self.last_error)
         return self.output

@@ -80,6 +80,7 @@ def _facts(view: View, found: Task, now: datetime) -> dict[str, object]:
     return {
         "Status": badge(found.status),
         "Why it expired": found.expiry_reason or None,
+        "Why it was cancelled": found.cancel_reason or None,
         "Progress": bar(progress) if progress else None,
         "Type": tag.a(found.task_type, href=view.link("tasks", type=found.task_type)),
         "Id": tag.code(found.id),

@@ -269,6 +269,7 @@ def _details(task: Task, now: datetime) -> Markup:
         None if given is None else tag.code(texts.payload(given)[:LONGEST_INPUT]),
         tag.div("due ", ago(task.available_at, now), class_="note") if is_early else None,
         tag.div(f"expired: {task.expiry_reason}", class_="note") if task.expiry_reason else None,
+        tag.div(task.cancel_reason[:LONGEST_ERROR], class_="note") if task.cancel_reason else None,
         tag.div(task.last_error[:LONGEST_ERROR], class_="error") if task.last_error else None,
     )
 

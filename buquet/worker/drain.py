@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from operator import itemgetter
 
 from buquet.worker.events import RunReport
@@ -41,12 +42,18 @@ class Drain(Run):
             return False
         task_id, due = min(self._events.later.items(), key=itemgetter(1))
         wait = (due - self._ledger.now()).total_seconds()
-        if wait > 0:
+        if wait <= 0 and self._has_waiting():  # it is due, and may be held back by a shared rate
+            wait = self.claims.limits.next_start_in() + 0.0001
+        if 0 < wait < math.inf:
             self._ledger.store.clock.sleep(wait)
         else:  # the last poll skipped it, so it is no longer ours; one more poll makes sure
             del self._events.later[task_id]
         self.heartbeat.beat()
         return True
+
+    def _has_waiting(self) -> bool:
+        with self.dispatcher.planning():
+            return self.dispatcher.state.table.count_waiting() > 0
 
     def _do_what_there_is(self) -> bool:
         has_worked = False

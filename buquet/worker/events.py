@@ -86,13 +86,11 @@ class Events:
 def _log_end(task: Task) -> None:
     if task.started_at is not None and task.ended_at is not None:
         seconds = (task.ended_at - task.started_at).total_seconds()
-        told = (task.id, task.task_type, task.status, seconds)
+        told = (task.id, task.name, task.status, seconds)
         logger.info("Task %s (%s) %s after %.3f s.", *told, extra=about(task))
 
 
 def _log_loss(task: Task) -> None:
     """Log the end of a task that another worker had: its duration is unknown."""
     if task.status is TaskStatus.FAILED:
-        logger.error(
-            "Task %s (%s) failed permanently: %s", task.id, task.task_type, task.last_error
-        )
+        logger.error("Task %s (%s) failed permanently: %s", task.id, task.name, task.last_error)

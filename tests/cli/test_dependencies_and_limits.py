@@ -116,3 +116,12 @@ def test_a_limit_that_no_worker_has_used_is_shown_with_its_task(queue: Queue) ->
     (line,) = limit_lines(queue.stats(), 80)
 
     assert line.plain.endswith(" for sync: 1 ready")
+
+
+def test_a_cancelled_dependent_shows_the_cause(cli: Cli, queue: Queue) -> None:
+    first = queue.submit("fetch")
+    second = queue.submit("zip", depends_on=first)
+    queue.cancel(first.id)
+
+    for command in (("status", second.id), ("list", "--format", "table")):
+        assert f"dependency {first.id} was cancelled" in cli(*command).stdout

@@ -438,3 +438,14 @@ def test_a_command_refuses_wrong_arguments(deploy: Deploy, buquet_queue: Queue, 
         call_command("buquet", "submit", "--type", "jobs.double", "--input", given)
 
     assert list(buquet_queue.list()) == []
+
+
+def test_the_log_names_the_function(
+    deploy: Deploy, buquet_queue: Queue, caplog: pytest.LogCaptureFixture
+) -> None:
+    deploy("@task\ndef broken(): 1 / 0").broken.using(max_retries=0).enqueue()
+
+    with caplog.at_level("INFO", "buquet"):
+        make_worker().drain()
+
+    assert caplog.text.count("(jobs.broken) failed") == 2

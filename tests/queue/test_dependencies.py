@@ -3,6 +3,7 @@
 from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
+from uuid import UUID
 
 import pytest
 
@@ -14,6 +15,7 @@ from buquet import (
     PermanentError,
     Queue,
     Registry,
+    TaskCancelled,
     UnknownDependency,
     Worker,
     connect,
@@ -370,3 +372,28 @@ def test_a_crash_at_any_call_only_delays(scene, sweeps):
             assert [each.event for each in task.history].count("completed") <= 1
             assert task.output in (None, ["completed"] * len(task.depends_on))
     assert 10 < call < 999
+
+
+def test_an_id_may_be_a_uuid(queue):
+    first = queue.submit("ok")
+
+    assert queue.submit("ok", depends_on=UUID(first.id)).depends_on == (first.id,)
+
+
+def test_a_cancelled_task_says_why_until_it_is_replayed(queue):
+    first, second = chain(queue, 2)
+    queue.cancel(first.id, reason="wrong price")
+
+    with pytest.raises(TaskCancelled, match=f"dependency {first.id} was cancelled"):
+        queue.archive(second.id).result()
+    assert queue.get(first.id).cancel_reason == "wrong price"
+    assert queue.replay(first.id).cancel_reason == queue.cancel(first.id).cancel_reason == ""
+
+
+def test_drain_waits_for_the_rate_of_a_retry(site, queue):
+    site.errors, site.limit = {0: OSError()}, Limit("api", rate="1/h")
+    tasks = chain(queue, 2)
+
+    site.worker().drain(retries=True)
+
+    assert [queue.get(each.id).status for each in tasks] == ["failed", "cancelled"]

@@ -179,7 +179,9 @@ def _lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
     else:
         row.rstrip()
         yield from (row, Text(f"  {squeezed(name, width - 2)}"))
-    if problem := ": ".join(filter(None, (task.expiry_reason, task.last_error))):
+    if problem := ": ".join(
+        filter(None, (task.expiry_reason, task.cancel_reason, task.last_error))
+    ):
         yield Text(fitting(f"  {clean(problem[:width])}", width), "red")
 
 

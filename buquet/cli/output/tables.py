@@ -84,6 +84,7 @@ def _less_common(task: Task) -> dict[str, Any]:
         "worker": task.worker_id,
         "cancel_requested": "yes" if task.cancel_requested else None,
         "cancelled_by": task.cancelled_by,
+        "cancel_reason": task.cancel_reason,
         "expiry_reason": task.expiry_reason,
     }
     return {name: value for name, value in every.items() if value}

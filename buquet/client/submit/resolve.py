@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 from typing import Any, cast
+from uuid import UUID
 
 from attrs import field, frozen
 
@@ -160,7 +161,7 @@ _NO_NEEDS = Needs()
 
 
 def _dependency_id(given: Any) -> str:
-    text = getattr(given, "id", given)
+    text = str(given) if isinstance(given, UUID) else getattr(given, "id", given)
     if not isinstance(text, str):
         raise InvalidOptions(
             "depends_on takes a submitted task, its id, or a list of either, not a value of type "
