@@ -233,7 +233,8 @@ class TaskExpired(TaskNotCompleted):
 class TaskCancelled(TaskNotCompleted):
     """Raised by `Task.result` when the task was cancelled."""
 
-    reason: str = ""
+    reason = ""
+    """The task's `cancel_reason`."""
 
     def __str__(self) -> str:
         why = f" Reason: {self.reason}" if self.reason else ""
@@ -287,11 +288,14 @@ class UniqueConflict(BuquetError):
     """The type of that task."""
     status: str | None = None
     """Its status, if only the input differs."""
+    has_other_dependencies: bool = False
 
     def __str__(self) -> str:
         start = f"The key {self.key!r} belongs to task {self.task_id!r} ({self.task_type}), which"
         if self.status is None:
             return f"{start} has a different type. Nothing was stored. Use another key."
+        if self.has_other_dependencies:
+            return f"{start} has different dependencies. Nothing was stored. Use another key."
         other = {"pending": " or 'replace'", "running": ", or 'debounce' to run after it"}
         return (
             f"{start} is {self.status} and has a different input. Nothing was stored. Use another "

@@ -259,7 +259,9 @@ class Task:
     def expiry_reason(self) -> str:
         """Why it did not start by its deadline; empty if it has not expired, or nobody knows."""
         details = next((each.details for each in self.history if each.event == "expired"), {})
-        return str(details.get("cause") or details.get("reason") or "")
+        was_late = details and self.expires_at and self.expires_at <= self.created_at
+        evident = "submitted too late" if was_late else ""
+        return str(details.get("cause") or details.get("reason") or evident)
 
     @property
     def cancel_reason(self) -> str:
@@ -347,7 +349,9 @@ class Task:
         if self.expired_at:
             raise TaskExpired(self.id, self.expired_at, self.last_error)
         if self.cancelled_at:
-            raise TaskCancelled(self.id, self.cancel_reason)
+            error = TaskCancelled(self.id)
+            error.reason = self.cancel_reason
+            raise error
         if self.last_error is not None:
             raise TaskFailed(self.id, self.last_error)
         return self.output

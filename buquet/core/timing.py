@@ -24,3 +24,8 @@ def _start(task: Task) -> datetime | None:
     if task.status is TaskStatus.PENDING or task.started_at is None:
         return None
     return task.started_at if task.started_at >= task.available_at else None
+
+
+def last_active(run: Task) -> datetime:
+    """Return when a run last changed. If it has only been planned, return when it is due."""
+    return max(run.updated_at, run.available_at) if run.version == 1 else run.updated_at

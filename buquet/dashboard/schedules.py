@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from buquet.core.schedule import Schedule
+from buquet.core.timing import last_active
 from buquet.dashboard.changes import Form
 from buquet.dashboard.markup import Markup, tag
 from buquet.dashboard.page import Page, Redirect
@@ -35,7 +36,9 @@ def _last_run(view: View, schedule: Schedule, now: datetime) -> Markup | None:
     run = view.queue.inspector.last_run(schedule, now)
     if run is None:
         return None
-    return tag.a(badge(run.status), " ", ago(run.updated_at, now), href=view.link("tasks", run.id))
+    return tag.a(
+        badge(run.status), " ", ago(last_active(run), now), href=view.link("tasks", run.id)
+    )
 
 
 def _changes(view: View, name: str, *, is_enabled: bool) -> Markup | None:

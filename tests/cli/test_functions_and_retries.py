@@ -12,6 +12,7 @@ from attrs import evolve
 from prometheus_client import REGISTRY
 
 from buquet import InvalidOptions, Queue, RetryPolicy, Worker, connect
+from buquet.core.timing import last_active
 from buquet.errors import CannotRunNow
 from buquet.testing import FakeClock
 
@@ -85,3 +86,16 @@ def test_an_estimate_counts_a_run_once_if_two_workers_planned_it() -> None:
     stats = queue.stats()
 
     assert (stats.is_estimate, stats.unfinished["tick"].pending) == (True, len(entries))
+
+
+def test_a_waiting_run_dates_from_when_it_was_due() -> None:
+    clock = FakeClock()
+    queue = connect("memory:", clock=clock)
+    queue.schedules.save("tick", "tick", cron="* * * * *")
+    queue.schedules.plan()
+    clock.advance(125)
+
+    run = queue.inspector.last_run(queue.schedules.get("tick"), queue.now())
+
+    assert run is not None
+    assert queue.now() - last_active(run) == timedelta(seconds=5)

@@ -16,6 +16,7 @@ from buquet import (
     Queue,
     Registry,
     TaskCancelled,
+    UniqueConflict,
     UnknownDependency,
     Worker,
     connect,
@@ -397,3 +398,29 @@ def test_drain_waits_for_the_rate_of_a_retry(site, queue):
     site.worker().drain(retries=True)
 
     assert [queue.get(each.id).status for each in tasks] == ["failed", "cancelled"]
+
+
+def test_a_unique_join_refuses_other_dependencies(queue):
+    parts = queue.submit_many([("ok", 1), ("ok", 2)])
+    for key in ("unique", "idempotency_key"):
+        queue.submit("ok", depends_on=parts, **{key: key})
+
+    with pytest.raises(UniqueConflict, match="different dependencies"):
+        queue.submit("ok", depends_on=parts[0], unique="unique")
+    assert queue.submit("ok", depends_on=parts[::-1], unique="unique").is_duplicate
+    assert queue.submit("ok", unique="unique", on_conflict="return").is_duplicate
+    assert queue.submit("ok", depends_on=parts[0], idempotency_key="idempotency_key").is_duplicate
+
+
+def test_a_prepared_task_is_no_dependency(queue):
+    prepared = Registry().task("part")(lambda: None).prepare()
+
+    with pytest.raises(InvalidOptions, match="Submit it first"):
+        queue.submit("ok", depends_on=prepared)
+
+
+def test_a_dependency_that_expires_at_the_submit_has_a_reason(queue):
+    late = queue.submit("ok", ttl_seconds=0)
+    queue.submit("ok", depends_on=late)
+
+    assert queue.get(late.id).expiry_reason == "submitted too late"

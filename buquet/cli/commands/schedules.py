@@ -33,6 +33,7 @@ from buquet.core import texts
 from buquet.core.model import Task, json_values, rfc3339
 from buquet.core.owners import FILE, Owner
 from buquet.core.schedule import CatchUp, Schedule
+from buquet.core.timing import last_active
 from buquet.process import stdout
 from buquet.process.loading import load_worker
 
@@ -280,7 +281,7 @@ def _last_as_json(run: Task | None) -> dict[str, Any]:
 
 
 def _last_in_short(run: Task | None, now: datetime) -> str:
-    return f"{run.status} {texts.relative(run.updated_at, now, units=1)}" if run else "-"
+    return f"{run.status} {texts.relative(last_active(run), now, units=1)}" if run else "-"
 
 
 def _state(schedule: Schedule) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Literal, Protocol, TypedDict
+from uuid import UUID
 
 from buquet.core.model import RetryPolicy
 
@@ -49,7 +50,7 @@ class SubmitOptions(Deadline, total=False):
     headers: Mapping[str, str] | None
     """A dict of texts that travel with the task, for middleware; up to 16,384 characters."""
 
-    depends_on: HasId | str | Collection[HasId | str] | None
+    depends_on: HasId | UUID | str | Collection[HasId | UUID | str] | None
     """The tasks that must complete before it starts: a task, an id, or a list of either."""
     on_dependency_failure: Literal["cancel", "run"]
     """With `run`, it starts once its dependencies have ended, however they did."""

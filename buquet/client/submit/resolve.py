@@ -148,6 +148,10 @@ def needs(given: Any) -> Needs:
     """
     if given is None or isinstance(given, Needs):
         return given or _NO_NEEDS
+    if isinstance(given, tuple) and given and isinstance(given[-1], Mapping):
+        raise InvalidOptions(
+            "depends_on takes submitted tasks, not prepared ones. Submit it first."
+        )
     is_list = isinstance(given, Collection) and not isinstance(given, str | bytes | Mapping)
     if is_list and len(given) > dependencies.MOST:
         raise InvalidOptions(

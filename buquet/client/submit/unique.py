@@ -96,6 +96,7 @@ def _store_under(ledger: Ledger, key: Key, item: Item, marked: Marked | None) ->
         if _is_in_conflict(old, item, key):
             status = old.status if old.task_type == item.task_type else None
             raise UniqueConflict(key.name, old.id, old.task_type, status)
+        _require_same_dependencies(old, item, key)
         found[:] = [changed(old, is_duplicate=True)]
         return batch
 
@@ -250,6 +251,16 @@ def _is_in_conflict(old: Task, item: Item, key: Key) -> bool:
         return True
     is_same = _call(item.input, item) == _call(old.input, item)
     return not is_same and key.on_conflict is not OnConflict.RETURN
+
+
+def _require_same_dependencies(old: Task, item: Item, key: Key) -> None:
+    # An idempotency key is exempt: a handler that runs again may submit its parts under new ids.
+    if "unique" not in item.keys or key.on_conflict is OnConflict.RETURN:
+        return
+    if set(id_runs.unpack(item.needs)) != set(old.depends_on):
+        raise UniqueConflict(
+            key.name, old.id, old.task_type, old.status, has_other_dependencies=True
+        )
 
 
 def _next_id(batch: Batch) -> str:
