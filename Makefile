@@ -62,6 +62,7 @@ SEEDS ?= 2000
 .PHONY: simulate
 simulate: $(READY) ## Run SEEDS=2000 simulated fleets; no promise may break
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept
+	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --features
 
 .PHONY: soak
 soak: $(READY) ## Kill workers at random for a minute on each store; no task may be lost

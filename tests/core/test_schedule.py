@@ -77,7 +77,7 @@ def test_what_is_due_does_not_depend_on_when_one_looks(cron: str, day: datetime)
         now = day + number * MINUTE
         coming = due_between(berlin, now, day + timedelta(days=1))
         assert coming == [each for each in known if each > now]
-        assert [*berlin._back_from(now)] == [each for each in reversed(known) if each <= now]
+        assert [*berlin.back_from(now)] == [each for each in reversed(known) if each <= now]
 
 
 @pytest.mark.parametrize("when", [{"cron": "* * * * *"}, {"every_seconds": 60.0}])

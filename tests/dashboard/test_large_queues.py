@@ -106,7 +106,7 @@ def test_a_heartbeat_leads_to_recent_tasks_without_a_walk(bucket: Queue) -> None
     bucket.submit("look", priority=-1)
     worker.drain()
 
-    assert found == [task.id, 4]  # a page of keys, the list of workers, the record, the batch
+    assert found == [task.id, 5]  # a page of keys, the list of workers, two records, the batch
 
 
 def test_a_list_that_is_read_to_its_end_has_each_task_once(

@@ -105,6 +105,8 @@ def test_a_process_asks_for_the_time_once_before_its_first_write(moto: S3Server)
 
 WORKER_LIFE = {"put": 1, "get": 1, "list": 2, "delete": 1}
 """A heartbeat, what is paused, the polls that find all and nothing, and the record's end."""
+ON_STOPPING = 1
+"""The GET, and the PUT, with which `run` leaves word of its last tasks for lists."""
 
 
 def test_claiming_and_finishing_a_batch_of_one_takes_two_puts_and_a_get(meter: Meter) -> None:
@@ -131,7 +133,7 @@ def test_claiming_and_finishing_short_tasks_in_batches_takes_a_tenth_of_a_put(
 
     assert not list(meter.queue.list("pending"))
     assert counted["put"] <= 0.1 * total
-    assert counted["get"] - WORKER_LIFE["get"] <= 0.01 * total
+    assert counted["get"] - WORKER_LIFE["get"] - ON_STOPPING <= 0.01 * total
     assert counted["list"] < 0.01 * total
 
 
@@ -181,7 +183,7 @@ def test_a_retry_takes_two_puts_and_a_claim_more(meter: Meter) -> None:
 
     assert len(attempts) == 2
     plain = 2
-    assert counted["put"] - WORKER_LIFE["put"] == plain + 2 + 1
+    assert counted["put"] - WORKER_LIFE["put"] - ON_STOPPING == plain + 2 + 1
 
 
 def test_the_submitter_of_a_task_reads_it_with_two_gets_until_it_has_begun(meter: Meter) -> None:

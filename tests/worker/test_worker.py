@@ -154,14 +154,14 @@ def test_a_reschedule_that_makes_no_sense_fails_the_task_and_says_why(
 @pytest.mark.parametrize(
     ("output", "path"),
     [
-        ({"when": timedelta(1)}, "output.when"),
-        ([1, {"a": {2, 3}}], r"output\[1\].a"),
+        ({"when": b"raw"}, "output.when"),
+        ([1, {"a": 2j}], r"output\[1\].a"),
         (float("nan"), "output"),
-        ({1: 2}, "output"),
+        ({1: 2, "1": 3}, "output"),
         (object(), "output"),
         ("x" * PAYLOAD_LIMIT, "output"),
     ],
-    ids=["timedelta", "set", "nan", "key", "object", "too large"],
+    ids=["bytes", "complex", "nan", "key", "object", "too large"],
 )
 def test_an_output_that_is_not_json_fails_the_task_and_names_the_path(
     world: World, output: Any, path: str
