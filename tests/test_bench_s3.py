@@ -63,7 +63,7 @@ def test_the_floor_makes_the_requests_of_single_tasks_and_no_more(far: Site) -> 
     assert ours.submit.requests == submit.requests == {"put": tasks}
     assert run.requests == {"put": 2 * tasks, "get": tasks}
     assert ours.drain.requests["put"] == 2 * tasks + heartbeat + 1  # its last tasks, for lists
-    assert ours.drain.requests["get"] == tasks + heartbeat
+    assert ours.drain.requests["get"] == tasks + heartbeat + 1
 
 
 def test_a_floor_whose_requests_fail_does_not_count(far: Site) -> None:
