@@ -152,7 +152,7 @@ def test_a_slow_rate_loses_no_turn(fleet, limited):
     assert limited.span() < 5 * 63
 
 
-@pytest.mark.parametrize("limit", [Limit("api", rate="5/s"), ONE_EACH])
+@pytest.mark.parametrize("limit", [Limit("api", rate="5/s"), Limit("api", rate="1/s"), ONE_EACH])
 def test_limits_work_on_a_store_that_takes_a_second(fleet, limited, limit):
     fleet.latency = 1
     limited.declare(limit)
@@ -160,6 +160,11 @@ def test_limits_work_on_a_store_that_takes_a_second(fleet, limited, limit):
     limited.start(2)
 
     fleet.finish(within=120)
+
+    if limit.concurrency:
+        assert limited.most["a"] == limit.concurrency
+    else:
+        assert limited.most_within(1) <= (1 + 2) / limit.spacing + 1  # with its burst
 
 
 @pytest.mark.parametrize(
