@@ -4,7 +4,7 @@ To pin another release, run `python -m tests.released COMMIT` and add it to `REL
 """
 
 RELEASES = (
-    "0edb16a",  # format 1
-    "d3d177b",  # format 2
-    "0.2.0",  # format 3
+    "0edb16a",  # 0.1.0, format 1
+    "d3d177b",  # 0.1.0, format 2
+    "0c7f0d2",  # 0.2.0, format 3
 )

@@ -9,3 +9,8 @@ except ImportError:
 @task
 def divide(dividend, divisor):
     return dividend / divisor
+
+
+@task
+def sync(user, full=False):
+    return [user, full]

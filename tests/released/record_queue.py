@@ -142,6 +142,25 @@ def enqueue_django_tasks():
     ids["django pending"] = divide.enqueue(12, divisor=4).id
 
 
+def use_features_of_format_3():
+    from tests.released import typed_app as app
+
+    worker = Worker(queue, app.tasks)
+    made = {
+        "typed completed": app.bill.submit(app.ANN, app.BILL.lines),
+        "rate used": app.digest.submit("ann"),
+    }
+    worker.drain()
+    made |= app.submit_with_keys(queue)
+    made["rate spent"] = app.digest.submit("ann")
+    made["rate free"] = app.digest.submit("bob")
+    made["typed pending"] = app.bill.submit(app.ANN, app.BILL.lines)
+    parts = [made["typed completed"], made["typed pending"], made["rate spent"]]
+    made["join"] = app.join.using(depends_on=parts).submit()
+    made["chain"] = app.join.using(depends_on=made["join"]).submit()
+    ids.update({name: task.id for name, task in made.items()})
+
+
 def crash_halfway():
     """Leave what only a bucket can hold, since it has no transactions: entries without a use."""
 
@@ -184,6 +203,8 @@ def main():
     submit_waiting_tasks()
     if hasattr(queue, "schedules"):
         use_features_of_format_2()
+    if hasattr(queue, "run_now"):
+        use_features_of_format_3()
     crash_halfway()
     text = dumps(snapshot())
     for folder in sorted(filter(None, sys.path), key=len, reverse=True):

@@ -12,10 +12,11 @@ from django.test import override_settings
 
 from buquet import Queue, Sweeper, TaskStatus, UniqueConflict, Worker
 from buquet.store import walk
-from tests.released import RELEASES, restore
+from tests.released import RELEASES, restore, typed_app
 from tests.released.snapshots import load, plain, without_additions
 
 since_format_2 = pytest.mark.parametrize("release", RELEASES[1:])
+since_format_3 = pytest.mark.parametrize("release", RELEASES[2:])
 # The other tests meet the S3 server only in `make test-long`.
 always_on_s3 = pytest.mark.parametrize("old", ["memory", "sqlite", "seaweed"], indirect=True)
 
@@ -109,9 +110,8 @@ def test_it_is_read_listed_and_counted_as_the_release_left_it(old):
         }
     )
     for name, backlog in stats.unfinished.items():
-        counted.update(
-            {(state, name): getattr(backlog, state) for state in ("ready", "scheduled", "running")}
-        )
+        states = ("ready", "scheduled", "running", "waiting")
+        counted.update({(state, name): getattr(backlog, state) for state in states})
     assert counted == Counter(
         (state_of(task, old.reported["now"]), task["task_type"])
         for task in tasks
@@ -120,6 +120,8 @@ def test_it_is_read_listed_and_counted_as_the_release_left_it(old):
 
 
 def state_of(task, now):
+    if task.get("is_waiting"):
+        return "waiting"
     if task["status"] == "pending":
         return "ready" if task["available_at"] <= now else "scheduled"
     return task["status"]
@@ -224,19 +226,52 @@ def test_a_pause_holds_until_it_is_ended(old):
     old.assert_runs("fax", {"paused"})
 
 
-@since_format_2
-def test_django_reads_its_results_and_runs_its_tasks(old, monkeypatch):
+@pytest.fixture
+def site(old, monkeypatch):
     django.setup()
-    from buquet.contrib.django.worker import make_worker
-    from tests.released.django_app import divide
-
     # No setting can name a store that exists already.
     monkeypatch.setattr("buquet.contrib.django.queues.connect", lambda **_: old.queue)
     backend = {"BACKEND": "buquet.contrib.django.backend.BuquetBackend"}
     with override_settings(TASKS={"default": backend}):
-        make_worker(check=False).drain()
+        yield
 
-        assert divide.get_result(old.id("django completed")).return_value == 2
-        assert divide.get_result(old.id("django pending")).return_value == 3
-        [error] = divide.get_result(old.id("django failed")).errors
-        assert error.exception_class is ZeroDivisionError
+
+@since_format_2
+def test_django_reads_its_results_and_runs_its_tasks(old, site):
+    from buquet.contrib.django.worker import make_worker
+    from tests.released.django_app import divide
+
+    make_worker(check=False).drain()
+
+    assert divide.get_result(old.id("django completed")).return_value == 2
+    assert divide.get_result(old.id("django pending")).return_value == 3
+    [error] = divide.get_result(old.id("django failed")).errors
+    assert error.exception_class is ZeroDivisionError
+
+
+@since_format_3
+def test_keys_of_typed_calls_and_of_django_still_deduplicate(old, site):
+    typed_app.tasks.bind(old.queue)
+
+    again = typed_app.submit_with_keys(old.queue)
+
+    assert {name: each.id for name, each in again.items()} == {name: old.id(name) for name in again}
+    old.assert_unchanged()
+
+
+@since_format_3
+def test_typed_values_arrive_and_limits_and_dependencies_hold(old):
+    worker = Worker(old.queue, typed_app.tasks, check=False)
+
+    worker.drain()
+
+    for name in ("typed completed", "typed pending", "typed unique"):
+        assert typed_app.bill.result(old.get(name)) == typed_app.BILL
+    assert old.get("rate free").result() == "bob"
+    assert [old.get(name).attempt for name in ("rate spent", "join", "chain")] == [0, 0, 0]
+
+    old.clock.advance(hours=1)
+    worker.drain()
+
+    assert old.get("join").result() == ["completed"] * 3
+    assert old.get("chain").result() == ["completed"]

@@ -1,0 +1,75 @@
+"""Task functions with types, limits and dependencies, and the calls in the stored queue of 0.2."""
+
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from uuid import UUID
+
+from pydantic import BaseModel, Field
+
+from buquet import Limit, Registry
+
+tasks = Registry()
+
+
+@dataclass
+class Line:
+    price: Decimal
+    count: int = 1
+
+
+class Customer(BaseModel):
+    id: UUID
+    full_name: str = Field(alias="fullName")
+    active: bool = True
+    note: str | None = None
+
+
+@dataclass
+class Bill:
+    customer: Customer
+    lines: list[Line]
+    due: date
+
+
+ANN = Customer(id=UUID(int=7), fullName="Ann")
+BILL = Bill(ANN, [Line(Decimal("9.90")), Line(Decimal(2), 3)], date(2030, 1, 31))
+
+
+@tasks.task("bill")
+def bill(customer: Customer, lines: list[Line], due: date = BILL.due) -> Bill:
+    return Bill(customer, lines, due)
+
+
+@tasks.task("digest", limit=Limit("digest", rate="1/h", per="user"))
+def digest(user):
+    return user
+
+
+@tasks.task("join")
+def join(context):
+    return [each.status for each in context.dependencies]
+
+
+@tasks.task("refresh", unique=True)
+def refresh(full=False):
+    return full
+
+
+def submit_with_keys(queue):
+    from tests.released.django_app import sync
+
+    once = sync.using(unique=True)
+    return {
+        "typed unique": bill.using(unique=True).submit(ANN, BILL.lines),
+        "typed idempotent": bill.using(idempotency_key="bill-1").submit(ANN, BILL.lines),
+        "unique without input": queue.submit("refresh"),
+        "django unique by position": once.enqueue(1),
+        "django unique by name": once.enqueue(user=2),
+        "django unique with a default": once.enqueue(3, full=False),
+        "django unique all by position": once.enqueue(4, True),
+        "django unique key": sync.using(unique="five").enqueue(5),
+        "django idempotent": sync.using(idempotency_key="six").enqueue(6),
+        "django scoped": sync.using(idempotency_key="seven", idempotency_scope="shop").enqueue(7),
+        "django unique in bulk": queue.submit_many([sync.prepare(8)], unique=True)[0],
+    }
