@@ -6,28 +6,22 @@ from buquet.client.change.update import ChangeReport
 from buquet.client.handler import HandlerOptions
 from buquet.client.intake import NewTask, Submission
 from buquet.client.limit import Limit
+from buquet.client.methods.change import ReplayManyOptions, ResubmitManyOptions
 from buquet.client.prune import PruneReport
 from buquet.client.query.limit_use import LimitUse
 from buquet.client.query.selection import Filters, MoreFilters, StatusName
 from buquet.client.query.stats import Stats
 from buquet.client.query.tally import Counts
-from buquet.client.queue import Queue, ReplayManyOptions, ResubmitManyOptions, connect
+from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry, TaskFunction
 from buquet.client.schedules.schedules import Periodic, PeriodicOptions, ScheduleOptions, Schedules
 from buquet.client.submit.options import Deadline, HasId, OnConflict, SubmitOptions
 from buquet.client.typed.schemas import Validator
 from buquet.clock import Clock, Event
 from buquet.core.backlog import Backlog
-from buquet.core.model import (
-    Ended,
-    Pause,
-    Progress,
-    RetryPolicy,
-    Revision,
-    Task,
-    TaskStatus,
-    WorkerRecord,
-)
+from buquet.core.model import Revision, Task, TaskStatus
+from buquet.core.records import Ended, Pause, Progress, WorkerRecord
+from buquet.core.retry import RetryPolicy
 from buquet.core.schedule import CatchUp, Schedule
 from buquet.errors import (
     BuquetError,

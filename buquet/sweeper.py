@@ -23,7 +23,8 @@ from buquet.core.batch import Commit
 from buquet.core.dependencies import RECHECK_EVERY
 from buquet.core.index import Standing
 from buquet.core.keys import Entry, minute_of
-from buquet.core.model import Batch, Task, TaskStatus, WorkerRecord
+from buquet.core.model import Batch, Task, TaskStatus
+from buquet.core.records import WorkerRecord
 from buquet.errors import BuquetError, DamagedObject, StoreError
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.lock import Lock

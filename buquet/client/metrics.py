@@ -17,7 +17,8 @@ from prometheus_client.metrics import MetricWrapperBase
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core.backlog import Backlog
 from buquet.core.batch import Commit
-from buquet.core.model import Batch, Revision, Task, WorkerRecord
+from buquet.core.model import Batch, Revision, Task
+from buquet.core.records import WorkerRecord
 
 _TTL_BUCKETS = (1, 10, 60, 300, 900, 3600, 6 * 3600, 86400, 7 * 86400, 30 * 86400)
 _DURATION_BUCKETS = (0.01, 0.05, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 900, 3600)

@@ -20,24 +20,12 @@ from cattrs.fns import identity
 from cattrs.gen import make_dict_structure_fn, make_dict_unstructure_fn, override
 
 from buquet.core import keys
-from buquet.core.model import (
-    FEATURES,
-    Batch,
-    Control,
-    Ended,
-    Mark,
-    Pause,
-    Progress,
-    RetryPolicy,
-    Revision,
-    Task,
-    TaskStatus,
-    WorkerRecord,
-    rfc3339,
-    without_unread,
-)
+from buquet.core.model import FEATURES, Batch, Mark, Revision, Task, TaskStatus, without_unread
+from buquet.core.moments import rfc3339
 from buquet.core.owners import Owner, Owners
 from buquet.core.payload import MAX_DEPTH, dumps
+from buquet.core.records import Control, Ended, Pause, Progress, WorkerRecord
+from buquet.core.retry import RetryPolicy
 from buquet.core.schedule import CatchUp, Schedule
 from buquet.core.slots import Holder, LimitRecord
 from buquet.errors import BuquetError, DamagedObject

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from buquet.core.model import EVERYTHING, Task, WorkerRecord
+from buquet.core.model import Task
+from buquet.core.records import EVERYTHING, WorkerRecord
 
 
 def why_late(task: Task, paused: Collection[str], workers: Iterable[WorkerRecord]) -> str:

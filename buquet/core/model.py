@@ -1,34 +1,27 @@
-"""The values: a task, its history, the batch that holds it, and the record of a worker.
+"""A task, its history, and the batch that holds it.
 
 All are frozen. `transitions` says how a task changes, and `codec` how it is stored.
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Mapping
-from datetime import UTC, datetime
+from datetime import datetime
 from enum import StrEnum
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import Any, TypeVar
 
-from attrs import Attribute, asdict, field, frozen
+from attrs import field, frozen
 
 from buquet.core import id_runs
+from buquet.core.moments import aware, json_values, moment
+from buquet.core.retry import RetryPolicy
 from buquet.errors import (
-    ConfigurationError,
-    InvalidOptions,
     TaskCancelled,
     TaskExpired,
     TaskFailed,
     TaskUnfinished,
 )
-
-EVERYTHING = "*"
-"""Stands for all task types."""
-
-LONGEST_WAIT = 366 * 86400
-"""No retry policy waits longer, in seconds."""
 
 TASK_NUMBERS = 0x10000
 """How many tasks a batch can hold: the last 16 bits of an id number them."""
@@ -81,59 +74,8 @@ class TaskStatus(StrEnum):
         self.is_final = value not in ("pending", "running")
 
 
-def _aware(instance: object, attribute: Attribute[Any], value: Any) -> None:
-    if value is not None and value.tzinfo is None:
-        raise ValueError(f"{attribute.name} must be an aware datetime, not {value!r}.")
-
-
 def _when() -> Any:
-    return field(default=None, validator=_aware)
-
-
-def _number(default: float, is_allowed: Callable[[float], bool], allowed: str) -> Any:
-    """Make a field of a `RetryPolicy` that takes only some numbers."""
-
-    def check(instance: object, attribute: Attribute[float], value: Any) -> None:
-        is_number = isinstance(value, int | float) and not isinstance(value, bool)
-        if not is_number or not is_allowed(value):
-            raise ConfigurationError(
-                f"RetryPolicy({attribute.name}=…) must be a number {allowed}, not {value!r}."
-            )
-
-    return field(default=default, validator=check)
-
-
-def _is_wait(seconds: float) -> bool:
-    return 0 < seconds <= LONGEST_WAIT
-
-
-@frozen
-class RetryPolicy:
-    """How long to wait before a retry: exponential backoff, capped, with jitter."""
-
-    initial_seconds: float = _number(1.0, _is_wait, "above 0 and at most a year")
-    """The wait before the first retry."""
-    factor: float = _number(2.0, lambda factor: 1 <= factor <= sys.float_info.max, "of at least 1")
-    """By which factor each wait is longer than the previous one."""
-    max_seconds: float = _number(3600.0, _is_wait, "above 0 and at most a year")
-    """No wait is longer than this."""
-    jitter: float = _number(0.5, lambda part: 0 <= part <= 1, "from 0 to 1")
-    """The fraction of a wait that is random: 0 for none of it, 1 for all."""
-
-    extra: Mapping[str, Any] = field(factory=dict, kw_only=True, repr=False)
-    """Fields of a newer version, kept as they came."""
-
-    def delay_seconds(self, retry: int, chance: float) -> float:
-        """Return the wait before the `retry`-th retry (from 1), with `chance` in [0, 1).
-
-        Far retries would overflow the exponential, long after it has reached the cap.
-        """
-        try:
-            grown = self.initial_seconds * float(self.factor) ** max(retry - 1, 0)
-        except OverflowError:
-            grown = self.max_seconds
-        wait = min(grown, self.max_seconds)
-        return wait * (1 - self.jitter * chance)
+    return field(default=None, validator=aware)
 
 
 @frozen
@@ -142,7 +84,7 @@ class Revision:
 
     version: int
     status: TaskStatus
-    at: datetime = field(validator=_aware)
+    at: datetime = field(validator=aware)
     by: str
     event: str
     """What happened: `created`, `claimed`, `completed`, `retried`, …"""
@@ -185,10 +127,10 @@ class Task:
     on_dependency_failure: str = field(default="cancel", repr=False)
     """`run` if it starts however its dependencies end."""
 
-    created_at: datetime = field(validator=_aware)
-    available_at: datetime = field(validator=_aware)
+    created_at: datetime = field(validator=aware)
+    available_at: datetime = field(validator=aware)
     """When it is due: it does not start earlier."""
-    updated_at: datetime = field(validator=_aware)
+    updated_at: datetime = field(validator=aware)
     started_at: datetime | None = _when()
     """When the latest attempt started."""
     completed_at: datetime | None = _when()
@@ -449,7 +391,7 @@ class Mark:
 
     batch_id: str = field(validator=id_runs.check)
     tasks: str = field(validator=id_runs.check)
-    at: datetime = field(validator=_aware)
+    at: datetime = field(validator=aware)
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
 
@@ -540,131 +482,3 @@ def changed(value: _Value, **changes: Any) -> _Value:
     copy = object.__new__(type(value))
     object.__setattr__(copy, "__dict__", state)
     return copy
-
-
-@frozen
-class Progress:
-    """The progress of an attempt, as its handler has reported it."""
-
-    fraction: float
-    """From 0 to 1."""
-    text: str
-    at: datetime = field(validator=_aware)
-    """When it was reported."""
-    extra: Mapping[str, Any] = field(factory=dict, repr=False)
-
-
-@frozen
-class Ended:
-    """How many tasks ended within a minute, by outcome."""
-
-    minute: int
-    """The minute since the epoch."""
-    completed: int = 0
-    failed: int = 0
-    expired: int = 0
-    extra: Mapping[str, Any] = field(factory=dict, repr=False)
-
-
-@frozen(kw_only=True)
-class WorkerRecord:
-    """What a worker reports with each heartbeat."""
-
-    id: str
-    host: str
-    pid: int
-    threads: int
-    task_types: tuple[str, ...]
-    started_at: datetime = field(validator=_aware)
-    heartbeat_at: datetime = field(validator=_aware)
-    lease_expires_at: datetime = field(validator=_aware)
-    """When its claims end without another heartbeat."""
-    running: tuple[str, ...] = ()
-    """The ids of the tasks that it has claimed."""
-    progress: Mapping[str, Progress] = field(factory=dict)
-    """The progress that their handlers have reported, by task id."""
-    counters: Mapping[str, int] = field(factory=dict)
-    """How many tasks it has completed, failed, …"""
-    ended: tuple[Ended, ...] = ()
-    """How many tasks ended in each minute of the last hour, without empty minutes."""
-    recent: Mapping[str, Any] = field(factory=dict, repr=False)
-    """The batches of the last tasks that it ended, each with the time in epoch seconds."""
-    version: str = "0.1.0"
-    """The version of buquet that it runs. 0.1.0 did not report it."""
-    limits: tuple[str, ...] = field(default=(), repr=False)
-    """The keys of the shared limits whose slots this heartbeat renews."""
-    held_back: tuple[str, ...] = field(default=(), repr=False)
-    """The kinds of tasks that a limit has lately kept from its free threads."""
-    extra: Mapping[str, Any] = field(factory=dict, repr=False)
-
-    @property
-    def takes_turns(self) -> bool:
-        """Whether it polls in turn with others, and reads format 3."""
-        return self.version != "0.1.0"
-
-    def is_lapsed_at(self, now: datetime) -> bool:
-        """Return whether the worker has failed to send a heartbeat in time.
-
-        Raises:
-            InvalidOptions: if `now` is not a datetime.
-        """
-        return moment(now) >= self.lease_expires_at
-
-
-@frozen
-class Pause:
-    """When a task type was paused, and by whom."""
-
-    since: datetime = field(validator=_aware)
-    by: str
-    extra: Mapping[str, Any] = field(factory=dict, repr=False)
-
-
-@frozen
-class Control:
-    """The switches of a queue."""
-
-    paused: Mapping[str, Pause] = field(factory=dict)
-    """The task types that are paused; `*` stands for all."""
-    has_schedules: bool = False
-    """Whether there may be schedules. If not, nobody needs to look for them."""
-    plan_ahead_seconds: float = 0.0
-    """How far a sweeper with a long interval plans. A new schedule must last until it sweeps."""
-    extra: Mapping[str, Any] = field(factory=dict, repr=False)
-
-
-def moment(value: Any, name: str = "now") -> datetime:
-    """Return a datetime in UTC; one without a zone is local time, as Python has it.
-
-    Raises:
-        InvalidOptions: if it is no datetime, or has no counterpart in UTC.
-    """
-    if not isinstance(value, datetime):
-        hint = " Use datetime.fromisoformat()." if isinstance(value, str) else ""
-        raise InvalidOptions(f"{name} must be a datetime, not {value!r}.{hint}")
-    if value.tzinfo is UTC:
-        return value
-    try:
-        if value.tzinfo is not None:
-            return value.astimezone(UTC)
-        # Not by astimezone(): of a time that the clocks skip in spring, that makes one an hour
-        # before it.
-        second = datetime.fromtimestamp(value.replace(microsecond=0).timestamp(), UTC)
-        return second.replace(microsecond=value.microsecond)
-    except (OverflowError, ValueError, OSError) as error:
-        raise InvalidOptions(f"{name}={value!r} can't be converted to UTC.") from error
-
-
-def json_values(value: Any, *but: str) -> dict[str, Any]:
-    """Return the fields of an attrs value as JSON values, without `extra` and those named."""
-    return asdict(
-        value,
-        filter=lambda attribute, _: attribute.name not in ("extra", *but),
-        value_serializer=lambda _, __, each: rfc3339(each) if isinstance(each, datetime) else each,
-    )
-
-
-@lru_cache(maxsize=256)
-def rfc3339(moment: datetime) -> str:
-    """Format a moment as in the store: in UTC, with microseconds."""
-    return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")

@@ -21,7 +21,9 @@ from cronsim import CronSim
 from buquet.core import keys
 from buquet.core.cron import parse_cron, zone
 from buquet.core.durations import format_duration
-from buquet.core.model import RetryPolicy, function_of, rfc3339
+from buquet.core.model import function_of
+from buquet.core.moments import rfc3339
+from buquet.core.retry import RetryPolicy
 from buquet.errors import InvalidOptions
 
 MOST_CAUGHT_UP = 100

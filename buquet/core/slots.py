@@ -9,7 +9,8 @@ from typing import Any
 
 from attrs import evolve, field, frozen
 
-from buquet.core.model import WorkerRecord, moment
+from buquet.core.moments import moment
+from buquet.core.records import WorkerRecord
 
 
 @frozen

@@ -7,7 +7,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 
 from buquet.core.durations import LIKE_A_TIME, parse_duration
-from buquet.core.model import moment
+from buquet.core.moments import moment
 from buquet.errors import InvalidOptions
 
 # Stricter than `fromisoformat`, which takes any character for the T, even a digit or the sign of an

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from buquet.core import texts
 from buquet.core.keys import start_of
-from buquet.core.model import Ended
+from buquet.core.records import Ended
 from buquet.dashboard.markup import Markup, tag
 
 ENDS = ("completed", "failed", "expired")

@@ -11,7 +11,8 @@ from buquet.client.query.stats import Stats
 from buquet.client.query.tally import Counts
 from buquet.core import texts
 from buquet.core.backlog import Backlog
-from buquet.core.model import EVERYTHING, TaskStatus, WorkerRecord
+from buquet.core.model import TaskStatus
+from buquet.core.records import EVERYTHING, WorkerRecord
 from buquet.dashboard import filters
 from buquet.dashboard.chart import chart
 from buquet.dashboard.markup import Markup, markup, tag

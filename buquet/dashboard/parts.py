@@ -13,7 +13,8 @@ from attrs import frozen
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.backlog import is_retrying
-from buquet.core.model import Progress, Task, TaskStatus
+from buquet.core.model import Task, TaskStatus
+from buquet.core.records import Progress
 from buquet.dashboard.markup import Markup, lines, markup, tag
 from buquet.dashboard.order import Order
 from buquet.dashboard.page import Request

@@ -14,7 +14,7 @@ from buquet.client.query.metered import Metered
 from buquet.client.query.stats import Stats
 from buquet.client.queue import Queue
 from buquet.concurrency.fork import renew_lock_after_fork
-from buquet.core.model import Ended, WorkerRecord
+from buquet.core.records import Ended, WorkerRecord
 from buquet.errors import BuquetError
 from buquet.store import Store
 from buquet.store.base import SqlStore

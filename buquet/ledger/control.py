@@ -9,7 +9,7 @@ from attrs import evolve
 
 from buquet.concurrency.shield import shielded
 from buquet.core import codec, keys
-from buquet.core.model import Control
+from buquet.core.records import Control
 from buquet.errors import DamagedObject, StoreUnavailable
 from buquet.ledger.compare_and_set import Lost, Tries, put_if_unchanged
 from buquet.store import Store

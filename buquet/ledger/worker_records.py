@@ -13,7 +13,8 @@ from attrs import evolve
 from buquet.clock import EPOCH
 from buquet.concurrency.shield import shielded
 from buquet.core import codec, keys
-from buquet.core.model import Batch, Progress, Task, TaskStatus, WorkerRecord
+from buquet.core.model import Batch, Task, TaskStatus
+from buquet.core.records import Progress, WorkerRecord
 from buquet.errors import DamagedObject, StoreUnavailable
 from buquet.ledger.compare_and_set import Tries, put_if_unchanged
 from buquet.store import Listed, Store, walk

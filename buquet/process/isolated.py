@@ -13,7 +13,8 @@ from queue import SimpleQueue
 
 from attrs import evolve
 
-from buquet.core.model import Progress, Task
+from buquet.core.model import Task
+from buquet.core.records import Progress
 from buquet.errors import BuquetError, TaskTimeout
 from buquet.process.rebuilding import rebuild
 from buquet.worker.execute.call import call_handler

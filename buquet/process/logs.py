@@ -14,7 +14,7 @@ from enum import StrEnum
 from typing import Any
 
 from buquet.core import texts
-from buquet.core.model import rfc3339
+from buquet.core.moments import rfc3339
 from buquet.core.texts import clean
 from buquet.process import stderr
 from buquet.worker.execute.context import current_task

@@ -12,7 +12,8 @@ from buquet.client.handler import Handler
 from buquet.client.limit import Limit, LimitKey
 from buquet.client.naming import aliases
 from buquet.clock import Clock
-from buquet.core.model import EVERYTHING, Task, WorkerRecord
+from buquet.core.model import Task
+from buquet.core.records import EVERYTHING, WorkerRecord
 from buquet.errors import ConfigurationError, StoreError
 from buquet.worker.jobs import Candidate, Claim
 from buquet.worker.limits import LocalLimit

@@ -13,7 +13,8 @@ from buquet.client.query.candidates import RECENT
 from buquet.clock import Event
 from buquet.core import lateness
 from buquet.core.keys import batch_id_of_task, minute_of
-from buquet.core.model import Control, Ended, Revision, Task, TaskStatus, WorkerRecord
+from buquet.core.model import Revision, Task, TaskStatus
+from buquet.core.records import Control, Ended, WorkerRecord
 from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.worker.claim.claims import Claims

@@ -10,7 +10,8 @@ from attrs import Factory, define, field, frozen
 
 from buquet.core import index, transitions
 from buquet.core.keys import Entry
-from buquet.core.model import Batch, Progress, Task, TaskStatus, kind_of
+from buquet.core.model import Batch, Task, TaskStatus, kind_of
+from buquet.core.records import Progress
 from buquet.core.transitions import Transition
 from buquet.ledger.reader import ListedEntry, Loaded
 

@@ -17,7 +17,7 @@ from buquet.client.hooks import Hook
 from buquet.client.queue import Queue
 from buquet.clock import Clock, Event
 from buquet.concurrency.fork import Forkable, watch_forks
-from buquet.core.model import WorkerRecord
+from buquet.core.records import WorkerRecord
 from buquet.errors import BuquetError, StoreError, StoreUnavailable, TooManyLostThreads
 from buquet.ledger.identity import host_name
 from buquet.ledger.ledger import Ledger

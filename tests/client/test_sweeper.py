@@ -24,7 +24,8 @@ from buquet.core.keys import (
     new_batch_id,
     parse_entry,
 )
-from buquet.core.model import Batch, WorkerRecord
+from buquet.core.model import Batch
+from buquet.core.records import WorkerRecord
 from buquet.core.transitions import Facts
 from buquet.ledger.lock import Lock
 from buquet.store import Store, Stored

@@ -20,8 +20,9 @@ from hypothesis import strategies as st
 
 from buquet import DamagedObject, InvalidPayload, PayloadTooLarge, RetryPolicy, TaskStatus
 from buquet.core import codec, index, keys, payload, transitions
-from buquet.core.model import Batch, Ended, Progress, Revision, Task, WorkerRecord, changed
+from buquet.core.model import Batch, Revision, Task, changed
 from buquet.core.payload import MAX_DEPTH, MAX_DIGITS, PAYLOAD_LIMIT
+from buquet.core.records import Ended, Progress, WorkerRecord
 from buquet.testing.clock import START
 from tests.core.making import (
     BATCH_ID,

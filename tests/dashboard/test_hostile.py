@@ -9,7 +9,7 @@ from hashlib import sha256
 import pytest
 
 from buquet import PermanentError, Queue, Worker
-from buquet.core.model import Ended, Progress
+from buquet.core.records import Ended, Progress
 from tests.cli.commands.test_workers import record
 from tests.dashboard.browser import Answer, Browser
 

@@ -13,7 +13,7 @@ from attrs import frozen
 
 from buquet import Queue, StoreUnavailable
 from buquet.cli.commands.dashboard import _listen
-from buquet.core.model import Progress
+from buquet.core.records import Progress
 from buquet.dashboard import Dashboard
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore

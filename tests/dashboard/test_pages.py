@@ -8,7 +8,7 @@ from urllib.parse import urljoin
 
 from buquet import Queue
 from buquet.core.keys import minute_of
-from buquet.core.model import Ended
+from buquet.core.records import Ended
 from buquet.ledger.payloads import LARGE
 from buquet.testing import FakeClock
 from tests.cli.commands.test_workers import claim, record

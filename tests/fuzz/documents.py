@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from buquet import TaskStatus
 from buquet.core import codec, keys
-from buquet.core.model import Ended, Progress, WorkerRecord
+from buquet.core.records import Ended, Progress, WorkerRecord
 from buquet.testing.clock import START
 from tests.core.making import BATCH_ID, make_any, make_batch
 

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from buquet import DamagedObject
 from buquet.core import codec, index, keys, transitions
-from buquet.core.model import Batch, WorkerRecord
+from buquet.core.model import Batch
+from buquet.core.records import WorkerRecord
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.lock import Lock
 from buquet.store import MemoryStore

@@ -8,7 +8,7 @@ import pytest
 
 from buquet import Queue, StoreUnavailable, StoreUnclear, Worker
 from buquet.core.keys import WORKERS
-from buquet.core.model import WorkerRecord
+from buquet.core.records import WorkerRecord
 from buquet.store import Conflict, MemoryStore
 from buquet.testing import FaultyStore
 from tests.helpers import World

@@ -10,7 +10,8 @@ from attrs import define, field
 
 from buquet import Task, TaskStatus
 from buquet.core import dependencies, keys
-from buquet.core.model import Revision, WorkerRecord
+from buquet.core.model import Revision
+from buquet.core.records import WorkerRecord
 from tests.simulation.engine import START
 from tests.simulation.plan import Plan
 from tests.simulation.witness import Rules, Violation, Witness, report, revisions

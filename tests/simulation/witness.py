@@ -17,7 +17,8 @@ from buquet.core import keys
 from buquet.core.batch import Commit
 from buquet.core.codec import decode_batch, decode_schedule, decode_worker
 from buquet.core.keys import Entry
-from buquet.core.model import EVERYTHING, Batch, Revision, Task, TaskStatus, WorkerRecord
+from buquet.core.model import Batch, Revision, Task, TaskStatus
+from buquet.core.records import EVERYTHING, WorkerRecord
 from buquet.core.schedule import CatchUp, Schedule
 from buquet.core.transitions import ALLOWED
 from buquet.ledger import control

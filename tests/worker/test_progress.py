@@ -10,7 +10,7 @@ import pytest
 
 from buquet import InvalidOptions, PermanentError, Progress, TaskNotFound, Worker
 from buquet.core.keys import minute_of
-from buquet.core.model import Ended
+from buquet.core.records import Ended
 from buquet.testing import FaultyStore
 from buquet.testing.clock import START
 from buquet.worker.execute.context import PROGRESS_TEXT_LIMIT

@@ -17,7 +17,7 @@ from buquet.cli.session import Session
 from buquet.client.queue import Queue
 from buquet.client.schedule_sync import describe_orphans, orphans
 from buquet.core import texts
-from buquet.core.model import EVERYTHING
+from buquet.core.records import EVERYTHING
 from buquet.errors import BuquetError
 from buquet.process.exits import FAILED
 from buquet.version import VERSION

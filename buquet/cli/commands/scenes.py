@@ -9,7 +9,8 @@ from attrs import field, frozen
 
 from buquet.client.queue import Queue
 from buquet.client.submit.options import SubmitOptions
-from buquet.core.model import RetryPolicy, TaskStatus
+from buquet.core.model import TaskStatus
+from buquet.core.retry import RetryPolicy
 from buquet.errors import PermanentError, RetryableError
 from buquet.worker import TaskContext, Worker
 

@@ -30,7 +30,8 @@ from buquet.cli.settings import settings_of
 from buquet.client.queue import Queue
 from buquet.client.schedule_sync import Declaration, sync_schedules
 from buquet.core import texts
-from buquet.core.model import Task, json_values, rfc3339
+from buquet.core.model import Task
+from buquet.core.moments import json_values, rfc3339
 from buquet.core.owners import FILE, Owner
 from buquet.core.schedule import CatchUp, Schedule
 from buquet.core.timing import last_active

@@ -17,7 +17,9 @@ from buquet.client.query.tally import Counts
 from buquet.core import texts
 from buquet.core.backlog import Backlog
 from buquet.core.index import INDEXED_STATUSES
-from buquet.core.model import EVERYTHING, TaskStatus, json_values
+from buquet.core.model import TaskStatus
+from buquet.core.moments import json_values
+from buquet.core.records import EVERYTHING
 
 _ENDED = sorted(INDEXED_STATUSES)
 _UNFINISHED = ("READY", "SCHEDULED", "RETRY", "WAIT", "NEAR", "OLDEST", "RUN")

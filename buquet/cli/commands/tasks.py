@@ -30,7 +30,9 @@ from buquet.client.query.selection import Selection
 from buquet.client.queue import Queue
 from buquet.core import keys, texts
 from buquet.core.batch import task_in
-from buquet.core.model import EVERYTHING, Batch, Task, TaskStatus, json_values
+from buquet.core.model import Batch, Task, TaskStatus
+from buquet.core.moments import json_values
+from buquet.core.records import EVERYTHING
 from buquet.errors import InvalidOptions, TaskNotFound, WaitTimeout
 from buquet.process import stdout
 from buquet.process.exits import DONE, FAILED

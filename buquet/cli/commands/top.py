@@ -29,7 +29,7 @@ from buquet.client.query import stats
 from buquet.client.queue import Queue
 from buquet.clock import Clock, SystemClock
 from buquet.core import texts
-from buquet.core.model import WorkerRecord
+from buquet.core.records import WorkerRecord
 from buquet.store.location import url_of
 
 LOOK_EVERY = 2.0

@@ -14,7 +14,8 @@ from buquet.cli.output.tables import cell, fitting, percent, squeezed
 from buquet.cli.session import Session
 from buquet.client.queue import Queue
 from buquet.core import texts
-from buquet.core.model import Progress, WorkerRecord, json_values
+from buquet.core.moments import json_values
+from buquet.core.records import Progress, WorkerRecord
 
 HEALTHY = "healthy"
 LAPSED = "lapsed"

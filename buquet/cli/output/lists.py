@@ -27,13 +27,8 @@ from buquet.cli.output.tables import (
 from buquet.core import timing
 from buquet.core.backlog import is_retrying
 from buquet.core.durations import format_duration
-from buquet.core.model import (
-    Task,
-    TaskStatus,
-    changed,
-    rfc3339,
-    unread,
-)
+from buquet.core.model import Task, TaskStatus, changed, unread
+from buquet.core.moments import rfc3339
 from buquet.core.texts import absolute, clean, payload, relative
 
 _SECRET = frozenset({"input", "output", "last_error", "last_traceback", "history"})

@@ -16,7 +16,8 @@ from rich.table import Table
 from rich.text import Text
 
 from buquet.cli.output import show
-from buquet.core.model import Progress, Revision, Task, TaskStatus
+from buquet.core.model import Revision, Task, TaskStatus
+from buquet.core.records import Progress
 from buquet.core.texts import absolute, clean, payload, relative, when
 
 _TIMES = (

@@ -20,7 +20,8 @@ from buquet.core import keys
 from buquet.core.backlog import is_likely_retry
 from buquet.core.index import PARKED_FOR
 from buquet.core.keys import Entry
-from buquet.core.model import TaskStatus, WorkerRecord
+from buquet.core.model import TaskStatus
+from buquet.core.records import WorkerRecord
 from buquet.ledger.worker_records import WorkerRecords
 from buquet.store import PAGE, Listed, Store, walk
 

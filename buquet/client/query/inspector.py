@@ -16,7 +16,8 @@ from buquet.client.query.stats import Stats
 from buquet.client.query.tree import Node, TreeReader
 from buquet.core import index, keys
 from buquet.core.index import Standing
-from buquet.core.model import Batch, Progress, Task, WorkerRecord
+from buquet.core.model import Batch, Task
+from buquet.core.records import Progress, WorkerRecord
 from buquet.core.schedule import Schedule
 from buquet.errors import DamagedObject
 from buquet.ledger.ledger import Ledger

@@ -8,7 +8,7 @@ from datetime import datetime
 from attrs import frozen
 
 from buquet.core import slots
-from buquet.core.model import WorkerRecord
+from buquet.core.records import WorkerRecord
 from buquet.ledger.ledger import Ledger
 
 MOST_LIMITS = 20

@@ -26,7 +26,8 @@ from buquet.core import keys
 from buquet.core.backlog import NEAR, Backlog
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import EndedKey, Entry
-from buquet.core.model import DEPENDENCIES, DJANGO, FLAT_KEYS, TaskStatus, function_of, rfc3339
+from buquet.core.model import DEPENDENCIES, DJANGO, FLAT_KEYS, TaskStatus, function_of
+from buquet.core.moments import rfc3339
 from buquet.store import Listed
 from buquet.store.base import SqlStore
 

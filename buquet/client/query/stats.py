@@ -19,7 +19,8 @@ from buquet.core import keys
 from buquet.core.backlog import Backlog
 from buquet.core.index import INDEXED_STATUSES, entry_of
 from buquet.core.keys import Entry, minute_of
-from buquet.core.model import Ended, TaskStatus, WorkerRecord
+from buquet.core.model import TaskStatus
+from buquet.core.records import Ended, WorkerRecord
 from buquet.ledger.ledger import Ledger
 from buquet.store import PAGE
 from buquet.store.base import SqlStore

@@ -12,7 +12,8 @@ from buquet.client.submit import resolve
 from buquet.client.submit.options import CARRIED_OVER
 from buquet.clock import EPOCH
 from buquet.core import cron, keys, payload
-from buquet.core.model import RetryPolicy, moment
+from buquet.core.moments import moment
+from buquet.core.retry import RetryPolicy
 from buquet.core.schedule import CatchUp, Schedule
 from buquet.errors import (
     InvalidOptions,

@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Literal, Protocol, TypedDict
 from uuid import UUID
 
-from buquet.core.model import RetryPolicy
+from buquet.core.retry import RetryPolicy
 
 
 class HasId(Protocol):

@@ -11,7 +11,9 @@ from attrs import field, frozen
 
 from buquet.client.submit.options import CARRIED_OVER, Deadline, SubmitOptions
 from buquet.core import dependencies, durations, id_runs, keys
-from buquet.core.model import TASK_NUMBERS, RetryPolicy, Task, moment, rfc3339
+from buquet.core.model import TASK_NUMBERS, Task
+from buquet.core.moments import moment, rfc3339
+from buquet.core.retry import RetryPolicy
 from buquet.core.schedule import Schedule
 from buquet.errors import InvalidOptions, UnknownDependency
 

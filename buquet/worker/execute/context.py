@@ -10,7 +10,8 @@ from typing import Any
 
 from buquet.client.hooks import own
 from buquet.client.queue import Queue
-from buquet.core.model import Progress, Task, cached
+from buquet.core.model import Task, cached
+from buquet.core.records import Progress
 from buquet.errors import (
     CancelledError,
     InvalidOptions,

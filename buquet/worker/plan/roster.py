@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from attrs import field, frozen
 
 from buquet.core.keys import Entry
-from buquet.core.model import WorkerRecord
+from buquet.core.records import WorkerRecord
 
 TURN = 0.5
 """Seconds between two polls of the whole fleet, while there is work."""

@@ -11,7 +11,7 @@ from rich.cells import cell_len
 from buquet import Queue
 from buquet.cli.commands.top import _screen
 from buquet.core.keys import minute_of
-from buquet.core.model import Ended
+from buquet.core.records import Ended
 from tests.cli.commands.test_workers import claim, record
 from tests.cli.terminal import without_colours
 

@@ -8,7 +8,8 @@ from attrs import evolve
 
 from buquet import Queue
 from buquet.core import transitions
-from buquet.core.model import Batch, Progress, WorkerRecord
+from buquet.core.model import Batch
+from buquet.core.records import Progress, WorkerRecord
 from buquet.core.transitions import Facts
 from tests.cli.terminal import on_terminal, without_colours
 from tests.helpers import change_task

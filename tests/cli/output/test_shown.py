@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from buquet.core.model import Progress
+from buquet.core.records import Progress
 from tests.cli.commands.test_workers import claim, record
 from tests.helpers import World
 

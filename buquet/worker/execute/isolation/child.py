@@ -14,7 +14,7 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 from buquet.clock import SystemClock
-from buquet.core.model import Progress
+from buquet.core.records import Progress
 from buquet.errors import CancelledError, ConfigurationError, RetryableError, TaskTimeout
 from buquet.worker.execute.isolation import guard
 from buquet.worker.execute.isolation.blueprint import Blueprint

@@ -1,0 +1,1 @@
+"""The methods of `Queue`, in three base classes. Each builds on the one before."""

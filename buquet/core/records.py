@@ -1,0 +1,105 @@
+"""What is stored beside tasks: the records of workers, and the switches of the queue."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any
+
+from attrs import field, frozen
+
+from buquet.core.moments import aware, moment
+
+EVERYTHING = "*"
+"""Stands for all task types."""
+
+
+@frozen
+class Progress:
+    """The progress of an attempt, as its handler has reported it."""
+
+    fraction: float
+    """From 0 to 1."""
+    text: str
+    at: datetime = field(validator=aware)
+    """When it was reported."""
+    extra: Mapping[str, Any] = field(factory=dict, repr=False)
+
+
+@frozen
+class Ended:
+    """How many tasks ended within a minute, by outcome."""
+
+    minute: int
+    """The minute since the epoch."""
+    completed: int = 0
+    failed: int = 0
+    expired: int = 0
+    extra: Mapping[str, Any] = field(factory=dict, repr=False)
+
+
+@frozen(kw_only=True)
+class WorkerRecord:
+    """What a worker reports with each heartbeat."""
+
+    id: str
+    host: str
+    pid: int
+    threads: int
+    task_types: tuple[str, ...]
+    started_at: datetime = field(validator=aware)
+    heartbeat_at: datetime = field(validator=aware)
+    lease_expires_at: datetime = field(validator=aware)
+    """When its claims end without another heartbeat."""
+    running: tuple[str, ...] = ()
+    """The ids of the tasks that it has claimed."""
+    progress: Mapping[str, Progress] = field(factory=dict)
+    """The progress that their handlers have reported, by task id."""
+    counters: Mapping[str, int] = field(factory=dict)
+    """How many tasks it has completed, failed, …"""
+    ended: tuple[Ended, ...] = ()
+    """How many tasks ended in each minute of the last hour, without empty minutes."""
+    recent: Mapping[str, Any] = field(factory=dict, repr=False)
+    """The batches of the last tasks that it ended, each with the time in epoch seconds."""
+    version: str = "0.1.0"
+    """The version of buquet that it runs. 0.1.0 did not report it."""
+    limits: tuple[str, ...] = field(default=(), repr=False)
+    """The keys of the shared limits whose slots this heartbeat renews."""
+    held_back: tuple[str, ...] = field(default=(), repr=False)
+    """The kinds of tasks that a limit has lately kept from its free threads."""
+    extra: Mapping[str, Any] = field(factory=dict, repr=False)
+
+    @property
+    def takes_turns(self) -> bool:
+        """Whether it polls in turn with others, and reads format 3."""
+        return self.version != "0.1.0"
+
+    def is_lapsed_at(self, now: datetime) -> bool:
+        """Return whether the worker has failed to send a heartbeat in time.
+
+        Raises:
+            InvalidOptions: if `now` is not a datetime.
+        """
+        return moment(now) >= self.lease_expires_at
+
+
+@frozen
+class Pause:
+    """When a task type was paused, and by whom."""
+
+    since: datetime = field(validator=aware)
+    by: str
+    extra: Mapping[str, Any] = field(factory=dict, repr=False)
+
+
+@frozen
+class Control:
+    """The switches of a queue."""
+
+    paused: Mapping[str, Pause] = field(factory=dict)
+    """The task types that are paused; `*` stands for all."""
+    has_schedules: bool = False
+    """Whether there may be schedules. If not, nobody needs to look for them."""
+    plan_ahead_seconds: float = 0.0
+    """How far a sweeper with a long interval plans. A new schedule must last until it sweeps."""
+    extra: Mapping[str, Any] = field(factory=dict, repr=False)
