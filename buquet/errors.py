@@ -430,13 +430,20 @@ class PermanentError(HandlerSignal):
     """Raise it in a handler to fail the task for good, even if retries are left."""
 
 
+def _in_seconds(span: float | timedelta | None) -> Any:
+    return span.total_seconds() if isinstance(span, timedelta) else span
+
+
 @define(slots=False, repr=False)
 class RescheduleError(HandlerSignal):
-    """Raise it in a handler to run the task again later, without using up an attempt."""
+    """Raise it in a handler to run the task again later, without using up an attempt.
 
-    delay_seconds: float
+    Both arguments take seconds or a timedelta.
+    """
+
+    delay_seconds: float = field(converter=_in_seconds)
     """How much later. Less than a second counts as a second, so that other tasks get their turn."""
-    extend_expiration_seconds: float | None = None
+    extend_expiration_seconds: float | None = field(default=None, converter=_in_seconds)
     """By how much to extend the deadline, if there is one."""
 
     def __str__(self) -> str:

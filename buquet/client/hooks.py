@@ -20,14 +20,13 @@ from typing import Any, TypeVar
 from buquet.client.typed.function import signature_of
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core import payload
-from buquet.core.batch import Commit
 from buquet.core.model import (
     PAYLOADS,
     Task,
     changed,
     unread,
 )
-from buquet.errors import ConfigurationError, TaskExpired, TaskTimeout
+from buquet.errors import ConfigurationError, TaskTimeout
 
 logger = logging.getLogger(__name__)
 
@@ -52,18 +51,10 @@ class Hooks(Forkable):
         self._pending.clear()
         self._hosts.clear()
 
-    def observe_commit(self, commit: Commit) -> None:
-        """Log the tasks that a commit has expired, and queue the calls for them."""
-        for task, revision in commit.revisions:
-            if revision.event == "expired":
-                reason = TaskExpired(task.id, task.expired_at, task.last_error).reason
-                told = (task.id, task.task_type, reason)
-                logger.info("Task %s (%s) expired: %s", *told, extra=about(task))
-                self.collect(self.expired, task)
-
-    def collect(self, hooks: Iterable[Hook], *arguments: Any) -> None:
+    def collect(self, hooks: Sequence[Hook], *arguments: Any) -> None:
         """Queue calls to these hooks."""
-        self.call_later([partial(self.guarded, hook, *arguments) for hook in tuple(hooks)])
+        if hooks:
+            self.call_later([partial(self.guarded, hook, *arguments) for hook in tuple(hooks)])
 
     def call_later(self, calls: Sequence[Callable[[], object]]) -> None:
         """Queue calls of our own, which take their place among those to hooks."""

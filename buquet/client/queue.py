@@ -18,6 +18,7 @@ from buquet.client.methods.change import ChangeMethods
 from buquet.client.prune import ALL_ENDED, Pruner, PruneReport
 from buquet.client.query.inspector import Inspector
 from buquet.client.query.selection import Selection, StatusName
+from buquet.client.reporter import Reporter
 from buquet.client.schedules.schedules import Schedules
 from buquet.client.submit.coalesce import Coalescer
 from buquet.core import keys
@@ -56,7 +57,8 @@ class Queue(ChangeMethods):
         self.ledger = Ledger(
             with_defaults(store), by=by, chance=chance, on_lost_race=metrics.count_lost_race
         )
-        self.ledger.observers += [metrics.observe_commit, self.hooks.observe_commit]
+        self.reporter = Reporter(self.hooks)
+        self.ledger.observers.append(self.reporter.observe_commit)
         self.inspector = Inspector(self.ledger)
         self.intake = Intake()
         self.immediate = Immediate() if immediate else None

@@ -2,14 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from datetime import datetime
+from typing import Any
 
-from attrs import frozen
+from attrs import field, frozen
 
 from buquet.core import index, keys
 from buquet.core.model import Batch, Revision, Task
 from buquet.errors import TaskNotFound
+
+
+@frozen
+class AttemptError:
+    """The exception that ended an attempt. The store keeps only its text."""
+
+    task: Task
+    """As it was claimed."""
+    exception: BaseException
+    exc_info: Any
+    """What the log shows of it."""
+    logger: str
+    is_failure: bool = True
+    """False if it asks to run the task later, which fails only a task that has waited enough."""
+
+
+Errors = Mapping[str, AttemptError]
+"""By task id."""
 
 
 @frozen
@@ -28,12 +47,16 @@ class Commit:
     """The keys of the index that are written before it."""
     dropped: tuple[str, ...]
     """The keys that are deleted after it."""
+    errors: Errors = field(factory=dict)
+    """Those of the attempts whose outcomes it stores."""
 
     @classmethod
-    def of(cls, old: Batch | None, new: Batch, at: datetime) -> Commit:
+    def of(
+        cls, old: Batch | None, new: Batch, at: datetime, errors: Errors | None = None
+    ) -> Commit:
         """Work out what changes between two states of a batch."""
         added, dropped = index.difference(old, new)
-        return cls(old, new, at, tuple(_new_revisions(old, new)), added, dropped)
+        return cls(old, new, at, tuple(_new_revisions(old, new)), added, dropped, errors or {})
 
     @property
     def is_claim(self) -> bool:

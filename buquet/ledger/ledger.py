@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 from buquet.concurrency.backoff import backoff_seconds
 from buquet.concurrency.shield import shielded
 from buquet.core import codec, dependencies, index, keys, transitions
-from buquet.core.batch import Commit
+from buquet.core.batch import Commit, Errors
 from buquet.core.index import Standing
 from buquet.core.model import (
     Batch,
@@ -39,7 +39,7 @@ from buquet.ledger.control import ControlRecord
 from buquet.ledger.dependencies import Dependencies
 from buquet.ledger.identity import default_identity
 from buquet.ledger.limit_records import LimitRecords
-from buquet.ledger.observers import Observer, notify
+from buquet.ledger.observers import Observer, UnclearCommits, notify
 from buquet.ledger.reader import (
     BatchReader,
     Loaded,
@@ -89,6 +89,7 @@ class Ledger(BatchReader):
         self.by = by or default_identity()
         self.observers: list[Observer] = []
         """Are called with each commit that took effect, even if its answer was lost."""
+        self._unclear = UnclearCommits()
         self._on_lost_race = on_lost_race
         self.chance = chance or random.SystemRandom()
         self.workers = WorkerRecords(store, self.tries)
@@ -211,7 +212,7 @@ class Ledger(BatchReader):
         return {}
 
     def commit_many(
-        self, changes: Sequence[tuple[Loaded, Batch, Facts]]
+        self, changes: Sequence[tuple[Loaded, Batch, Facts, Errors]]
     ) -> list[Loaded | Lost[Loaded] | BuquetError]:
         """Make several changes of different batches, each as `commit` does, but wake nobody.
 
@@ -226,14 +227,16 @@ class Ledger(BatchReader):
                 draft
                 if isinstance(draft, BuquetError)
                 else _result_or_error(self._conclude, old, *draft, next(answers))
-                for (old, _, _), draft in zip(changes, drafts, strict=True)
+                for (old, *_), draft in zip(changes, drafts, strict=True)
             ]
 
-    def _draft(self, old: Loaded, new: Batch, facts: Facts) -> tuple[Commit, Change]:
+    def _draft(
+        self, old: Loaded, new: Batch, facts: Facts, errors: Errors | None = None
+    ) -> tuple[Commit, Change]:
         """Prepare a commit, and the change that it makes in the store."""
         new = self.payloads.store(new)
         new = changed(new, writes=(*new.writes, self.digits(12))[-KEPT_WRITES:])
-        commit = Commit.of(old.batch, new, facts.now)
+        commit = Commit.of(old.batch, new, facts.now, errors)
         return commit, Change(
             key=keys.batch_key(new.id),
             body=codec.encode_batch(new),
@@ -263,6 +266,7 @@ class Ledger(BatchReader):
                 answer=answer,
             )
         except StoreUnclear:
+            self._unclear.add(commit, old.etag)
             if not self._is_late(change.begun):
                 raise
             result = Lost(old if old.etag else self.load(new.id))
@@ -270,10 +274,18 @@ class Ledger(BatchReader):
             notify([self._on_lost_race], new)
             self._tidy_first(old, result.current)
             return result
+        notify(self.observers, commit)
         if self._is_late(change.begun):
             self._add_again(change.add)
-        notify(self.observers, commit)
         return result if isinstance(result, Loaded) else Loaded(new, result)
+
+    def _load_object(self, batch_id: str, etag: str | None = None) -> Loaded | None:
+        """Read a batch, and tell the observers of an unclear commit that turns out to be in it."""
+        loaded = super()._load_object(batch_id, etag)
+        if loaded and (commit := self._unclear.resolve(loaded.batch, loaded.etag)):
+            with shielded():
+                notify(self.observers, commit)
+        return loaded
 
     def _tidy_first(self, old: Loaded, current: Loaded | None) -> None:
         """Delete a first entry that was trusted, if the object of its batch has left it behind."""

@@ -7,7 +7,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
+from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core.batch import Commit
+from buquet.core.model import Batch
 
 logger = logging.getLogger(__name__)
 
@@ -17,6 +19,37 @@ _T = TypeVar("_T")
 Observer = Callable[[Commit], None]
 """Called with each commit that took effect, during the write and under its locks. So it must not
 block, and must not call user code."""
+
+MAX_UNCLEAR = 256
+"""How many unclear commits are kept. The batches of some are never read again."""
+
+
+class UnclearCommits(Forkable):
+    """Commits that may have taken effect. The next read of their batch tells."""
+
+    def __init__(self) -> None:
+        self._by_write: dict[str, tuple[Commit, str | None]] = {}
+        watch_forks(self)
+
+    def after_fork_in_child(self) -> None:
+        """Leave them to the parent."""
+        self._by_write.clear()
+
+    def add(self, commit: Commit, etag: str | None) -> None:
+        """Keep a commit, with the etag that it expected."""
+        self._by_write[commit.new.writes[-1]] = commit, etag
+        for write in list(self._by_write)[:-MAX_UNCLEAR]:
+            self._by_write.pop(write, None)
+
+    def resolve(self, batch: Batch, etag: str | None) -> Commit | None:
+        """Forget the commits that a read decides. Return the one that took effect, once."""
+        found = None
+        for write, (commit, expected) in self._by_write.copy().items():
+            is_decided = commit.new.id == batch.id and etag != expected
+            kept = self._by_write.pop(write, None) if is_decided else None
+            if kept and write in batch.writes:
+                found = commit
+        return found
 
 
 def notify(observers: Sequence[Callable[[_T], None]], event: _T) -> None:

@@ -98,6 +98,7 @@ def in_memory(options: Mapping[str, Any]) -> dict[str, Any]:
 def copy_hooks(source: Queue, target: Queue) -> None:
     """Give a queue the hooks and middleware of the one that it replaces."""
     target.hooks.expired += source.hooks.expired
+    target.reporter.standby += source.reporter.standby
     target.intake.middleware += source.intake.middleware
 
 

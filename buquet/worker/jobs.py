@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 from attrs import Factory, define, field, frozen
 
 from buquet.core import index, transitions
+from buquet.core.batch import AttemptError
 from buquet.core.keys import Entry
 from buquet.core.model import Batch, Task, TaskStatus, kind_of
 from buquet.core.records import Progress
@@ -80,6 +81,7 @@ class Outcome:
     """Whether pollers must read the batch at once."""
     is_refused: bool = False
     """Whether it replaces a result that the store has refused."""
+    error: AttemptError | None = None
 
 
 def released(claim: Claim) -> Outcome:

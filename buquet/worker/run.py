@@ -133,13 +133,13 @@ class Run(Forkable):
             registry=registry,
             lease=self.lease,
             watchdog=self.watchdog,
-            on_error=hooks.error,
+            on_start=hooks.start,
             middleware=hooks.middleware,
             defers=self.has_pool,
             children=children,
         )
         self.threads = Threads(clock, self.timer)
-        self._events = Events(settings.id, queue, hooks, self.heartbeat, burst or not self.has_pool)
+        self._events = Events(settings.id, queue, self.heartbeat, burst or not self.has_pool)
         self._observers = (self.claims.observe, self._events.observe)
 
     def work(self, stop: Event) -> RunReport:
@@ -201,13 +201,12 @@ class Run(Forkable):
             self._has_done_enough = True
             self.timer.wake()
         is_one_too_many = most is not None and number > most
-        if not is_one_too_many:
-            self._queue.hooks.collect(self._hooks.start, claim.task)
         outcome = released(claim) if is_one_too_many else self._runner.run(claim)
         if outcome is None:
             self.threads.come_back()
             return False
         self._finish(outcome)
+        del outcome  # its traceback leads back to this frame, and the cycle would keep both
         return True
 
     def _finish(self, outcome: Outcome) -> None:
@@ -223,6 +222,7 @@ class Run(Forkable):
         """Start with a first heartbeat, and unregister at the end."""
         self._begin(first_beat)
         self._ledger.observers.extend(self._observers)
+        self._queue.reporter.running[self._settings.id] = self._hooks
         watch_forks(self)
         try:
             with self._queue.hooks.hosted(self.dispatcher.call_hooks):
@@ -236,6 +236,7 @@ class Run(Forkable):
             self._unregister()
 
     def _stop_observing(self) -> None:
+        self._queue.reporter.running.pop(self._settings.id, None)
         for each in self._observers:
             with suppress(ValueError):  # a process that has forked removes them twice
                 self._ledger.observers.remove(each)
@@ -352,7 +353,7 @@ class Run(Forkable):
     def _abandon(self, attempt: TimedAttempt) -> None:
         """Replace a thread that does not react. The new one writes the result of its attempt."""
         task = attempt.claim.task
-        logger.error(
+        logger.warning(
             "The thread of task %s (%s) is not responding and was abandoned; it may still be "
             "running.",
             task.id,
@@ -362,7 +363,7 @@ class Run(Forkable):
 
         def serve() -> None:
             self.heartbeat.counters["lost_threads"] += 1
-            self._finish(Outcome(attempt.claim, self._runner.timed_out(attempt.claim)))
+            self._finish(self._runner.timed_out(attempt.claim))
             self._serve()
 
         self.threads.replace(attempt.thread, serve)

@@ -105,7 +105,7 @@ class Worker:
         for registry in registries:
             registry.bind(queue, unless_bound=True)
         self._adopt()
-        self._hooks = WorkerHooks()
+        self._hooks = WorkerHooks(self._registry.handlers)
         self._stop = queue.store.clock.event()
         if queue.immediate is not None:
             queue.immediate.workers.append(self.drain)
@@ -186,8 +186,15 @@ class Worker:
         return register(hook, self._hooks.retry, "task")
 
     def on_failed(self, hook: _Function) -> _Function:
-        """Call a function with each task that has failed here for good."""
-        return register(hook, self._hooks.failed, "task")
+        """Call a function with each task that has failed here for good.
+
+        That includes the task of a lost worker that any write through this queue fails, such as a
+        sweep, even if this worker is not running. Of several workers, only one is told.
+        """
+        register(hook, self._hooks.failed, "task")
+        if self._hooks not in self.queue.reporter.standby:
+            self.queue.reporter.standby.append(self._hooks)
+        return hook
 
     def on_success(self, hook: _Function) -> _Function:
         """Call a function with each task that this worker has recorded as completed."""
@@ -199,7 +206,8 @@ class Worker:
 
     def on_expired(self, hook: _Function) -> _Function:
         """Call a function with each task that a write of this process expires."""
-        self.queue.on_expired(hook)
+        if hook not in self.queue.hooks.expired:  # workers on one queue may share it
+            self.queue.on_expired(hook)
         return hook
 
     @property

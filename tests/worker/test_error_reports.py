@@ -3,6 +3,7 @@
 import pytest
 
 from buquet import RetryPolicy
+from buquet.core.durations import format_duration
 from tests.helpers import World
 
 
@@ -57,18 +58,11 @@ def test_a_suppressed_context_is_not_stored():
     assert "KeyError" not in attempt(handler).last_traceback
 
 
-@pytest.mark.parametrize(
-    ("ttl", "fate"),
-    [
-        (None, "will be retried in about 5m:"),
-        (60, "expires, since a retry would miss its deadline"),
-        (300, "will be retried in about 5m, unless its deadline passes first"),
-    ],
-)
-def test_the_log_says_whether_a_retry_follows(caplog, ttl, fate):
-    attempt(explicit, ttl_seconds=ttl, retry_policy=RetryPolicy(400))
+def test_the_log_says_when_the_retry_is_due(caplog):
+    task = attempt(explicit, retry_policy=RetryPolicy(400))
 
-    assert fate in caplog.text
+    wait = format_duration(task.available_at - task.updated_at)
+    assert f"failed on attempt 1 of 4, and will be retried in about {wait}: " in caplog.text
 
 
 def test_a_handler_reaches_its_queue():

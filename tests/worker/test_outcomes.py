@@ -178,7 +178,7 @@ def test_an_attempt_that_cannot_be_logged_has_failed_all_the_same(world: World) 
     task = run_one(world, handler, max_retries=1, retry_policy=SOON)
 
     assert (task.status, task.attempt) == (TaskStatus.PENDING, 1)
-    assert "The log is full" in task.last_error
+    assert "ValueError" in task.last_error
 
 
 def test_context_variables_of_one_task_are_not_seen_by_the_next(world: World) -> None:

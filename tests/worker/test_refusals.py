@@ -146,7 +146,8 @@ def test_results_that_are_too_large_together_cost_only_those_that_do_not_fit(
     assert (len(completed), len(failed)) == (5, 5)
     assert {task.attempt for task in failed} == {2}
     assert all("413: EntityTooLarge" in task.last_error for task in failed)
-    assert sum(each.levelno == logging.ERROR for each in caplog.records) == 10
+    assert sum(each.levelno == logging.ERROR for each in caplog.records) == 5
+    assert caplog.text.count("will be retried") == 5
 
 
 def test_a_drain_whose_results_are_refused_for_long_raises_and_does_not_go_on_for_ever(

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 
 from buquet.client.queue import Queue
 from buquet.contrib.django.compat import send
-from buquet.contrib.django.handlers import UNKNOWN, cancels, handler_named
+from buquet.contrib.django.handlers import UNKNOWN, cancels
 from buquet.contrib.django.queues import PREFIX
 from buquet.contrib.django.results import problem_of, result_of, task_of
 from buquet.core.model import Task
@@ -30,22 +31,9 @@ def cancel_coroutines_on_shutdown(worker: Worker) -> None:
                 cancel()
 
 
-def send_task_finished(worker: Worker) -> None:
-    """Have a worker send Django's signal for each task that it finishes."""
-    errors: dict[str, BaseException] = {}
-    """What the last attempts of tasks have raised, until it is known that they have failed."""
-
-    @worker.on_error
-    def note(task: Task, exception: BaseException) -> None:
-        handler = handler_named(task.name) if task.task_type.startswith(PREFIX) else None
-        if handler and (task.attempt > task.max_retries or not handler.is_worth_a_retry(exception)):
-            errors[task.id] = exception
-
-    @worker.on_success
-    @worker.on_failed
-    def finish(task: Task) -> None:
-        if task.task_type.startswith(PREFIX):
-            _send_finished(worker.queue, task, errors.pop(task.id, None))
+def send_task_finished(queue: Queue) -> None:
+    """Send Django's signal for each task that has run, when a write through a queue ends it."""
+    queue.reporter.finished[PREFIX] = partial(_send_finished, queue)
 
 
 def _send_finished(queue: Queue, stored: Task, error: BaseException | None) -> None:

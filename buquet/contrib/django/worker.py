@@ -73,6 +73,10 @@ def _log_once() -> None:
 def prepare_queue(*, queue: Queue, **_: Any) -> None:
     """Tell a new queue the site's functions. In immediate mode, its first task makes a worker."""
     tasks.bind(queue, unless_bound=True)
+    if HAS_DJANGO_TASKS:
+        from buquet.contrib.django import running  # noqa: PLC0415 -- it needs them
+
+        running.send_task_finished(queue)
     if queue.immediate is not None:
         queue.immediate.fallback = site_drain(queue.immediate, partial(_worker_of, queue))
 
@@ -87,7 +91,7 @@ def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **setti
         from buquet.contrib.django import running  # noqa: PLC0415 -- it needs them
 
         running.cancel_coroutines_on_shutdown(worker)
-        running.send_task_finished(worker)
+        running.send_task_finished(queue)  # the app may not be installed
     if not worker.task_types:
         raise ConfigurationError(
             "This site has no tasks. Configure a BuquetBackend in TASKS, or declare functions "

@@ -21,6 +21,7 @@ from attrs import evolve, frozen
 
 from buquet.clock import EPOCH
 from buquet.core import dependencies, index, transitions
+from buquet.core.batch import AttemptError, Errors
 from buquet.core.keys import Entry
 from buquet.core.model import Batch, TaskStatus, changed
 from buquet.core.transitions import Facts, WhyLate
@@ -51,7 +52,7 @@ TRIES_IN_PASSING = 3
 
 _T = TypeVar("_T")
 
-Edit = tuple[Loaded, Batch, Facts]
+Edit = tuple[Loaded, Batch, Facts, Errors]
 """A change for the ledger to commit."""
 
 Answer = Loaded | Lost[Loaded] | BuquetError
@@ -309,16 +310,12 @@ class ClaimedBatch:
             raise error
         else:
             claim = outcomes[0].claim
-            logger.error(
-                "The store refused the result of task %s (%s), so its attempt has failed: %s",
-                claim.task.id,
-                claim.task.task_type,
-                error,
-            )
+            refusal = AttemptError(claim.task, error, (type(error), error, None), logger.name)
             transition = partial(
                 transitions.retry, error=f"its result could not be stored: {error}"
             )
-            yield from self._write([Outcome(claim, transition, is_refused=True)], may_claim=False)
+            outcome = Outcome(claim, transition, is_refused=True, error=refusal)
+            yield from self._write([outcome], may_claim=False)
 
     def _try_to_write(
         self, outcomes: Sequence[Outcome], *, may_claim: bool, is_next: bool, may_ask: bool = True
@@ -357,7 +354,8 @@ class ClaimedBatch:
             batch = edits.with_claims(batch, chosen, facts, lease_id=lease_id, until=until)
             if batch is not self.batch and (chosen or not batch.unfinished):
                 batch = self._telling(batch)
-            answer = None if batch is self.batch else (yield self.loaded, batch, facts)
+            errors = edits.errors_of(self._unwritten(outcomes))
+            answer = None if batch is self.batch else (yield self.loaded, batch, facts, errors)
             if isinstance(answer, BuquetError):
                 raise answer
             if isinstance(answer, Lost):
@@ -429,6 +427,11 @@ class ClaimedBatch:
                 continue
             claim.lease_lost = True
             self.forget([claim])
+            since = (
+                each for each in (task.history if task else ()) if each.version > claim.task.version
+            )
+            if any(each.by == self._shared.worker_id for each in since):
+                continue  # an unclear write has stored its result
             logger.warning(
                 "This worker has lost task %s (%s): its result will be dropped.",
                 claim.task.id,

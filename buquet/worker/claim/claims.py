@@ -114,6 +114,10 @@ class Claims:
     def observe(self, commit: Commit) -> None:
         """Enter what this process writes into the table: it needs no poll to be found."""
         now = commit.at.timestamp()
+        cancelled = {task.id for task, each in commit.revisions if each.event == "cancel requested"}
+        if cancelled and (held := self._by_batch.get(commit.new.id)):
+            for claim in held.claims():
+                claim.cancel_requested |= claim.task.id in cancelled
         for key in commit.dropped:
             self._dispatcher.drop(key, now)
         if commit.dropped and self._state.saves_writes and self._state.table.line.roster.peers:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 
 from buquet.core import transitions
+from buquet.core.batch import Errors
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.transitions import Facts
 from buquet.worker.jobs import Claim, Outcome
@@ -25,8 +26,7 @@ def with_outcomes(
         known: the lease ids of our claims, by the ids of their tasks.
         facts: the time, and the author.
     """
-    # If there are two for one attempt, the first counts: it ended before it was released.
-    by_task = {outcome.claim.task.id: outcome for outcome in reversed(outcomes)}
+    by_task = _by_task(outcomes)
 
     def ended(task: Task) -> Task:
         outcome = by_task.get(task.id)
@@ -37,6 +37,16 @@ def with_outcomes(
 
     wake = any(outcome.wake for outcome in outcomes)
     return transitions.change_tasks(batch, facts, ended, wake=wake)
+
+
+def errors_of(outcomes: Sequence[Outcome]) -> Errors:
+    """Return the exceptions behind results."""
+    return {task_id: each.error for task_id, each in _by_task(outcomes).items() if each.error}
+
+
+def _by_task(outcomes: Sequence[Outcome]) -> dict[str, Outcome]:
+    # If there are two for one attempt, the first counts: it ended before it was released.
+    return {outcome.claim.task.id: outcome for outcome in reversed(outcomes)}
 
 
 def with_claims(

@@ -10,9 +10,11 @@ from functools import partial
 
 from attrs import define, field
 
-from buquet.client.hooks import Hook, about, is_ctrl_c
+from buquet.client.hooks import Hook, is_ctrl_c
 from buquet.client.queue import Queue
+from buquet.client.reporter import NO_THREAD
 from buquet.core import durations, transitions
+from buquet.core.batch import AttemptError
 from buquet.core.model import Task
 from buquet.core.transitions import Transition
 from buquet.errors import (
@@ -51,8 +53,7 @@ class Runner:
     """No handler begins once it has lapsed."""
     _watchdog: Watchdog
     """Limits the time of attempts."""
-    _on_error: list[Hook]
-    """Called with the error of each failed attempt."""
+    _on_start: list[Hook]
     _middleware: list[Middleware]
     """The middleware around each attempt, outermost first."""
     _defers: bool = True
@@ -79,7 +80,7 @@ class Runner:
             transition = partial(
                 transitions.retry, error=describe(error), trace=traceback_of(error)
             )
-            return Outcome(claim, transition)
+            return _raised(claim, transition, error)
 
     def _run(self, claim: Claim) -> Outcome | None:
         try:  # first, since reading a large input may take beyond the deadline
@@ -88,7 +89,7 @@ class Runner:
             logger.warning("Task %s has to wait for its input: %s", claim.task.id, error)
             return Outcome(claim, partial(transitions.release, delay=INPUT_AGAIN))
         except BuquetError as error:
-            return Outcome(claim, self._transition_after(error, claim))
+            return self._outcome_of(error, claim)
         if self._children is not None and self._registry.handler_of(task).options.get("isolate"):
             return self._attempt_in_child(claim, self._children)
         return self._attempt(claim, self._call_in_time)
@@ -99,8 +100,7 @@ class Runner:
         except ConfigurationError as error:
             if children.is_closed:
                 return released(claim)
-            logger.warning("Task %s (%s) has to wait: %s", claim.task.id, claim.task.name, error)
-            return Outcome(claim, partial(transitions.defer, error=str(error)))
+            return _deferred(claim, error)
         try:
             return self._attempt(claim, partial(self._call_in_child, child))
         finally:
@@ -110,11 +110,17 @@ class Runner:
         self, claim: Claim, call: Callable[[TimedAttempt], Transition | BaseException]
     ) -> Outcome | None:
         task, latest = claim.task, self._queue.ledger.latest()
+        if claim.cancel_requested:  # a release cancels it, and gives back the attempt
+            return Outcome(claim, transitions.release)
         if task.is_expired_at(latest):
-            reason = "its deadline passed while it waited for a thread"
-            return Outcome(claim, partial(transitions.expire, reason=reason, cause="backlog"))
-        if claim.lease_lost or self._lease.has_lapsed(latest):
+            return Outcome(claim, partial(transitions.expire, reason=NO_THREAD, cause="backlog"))
+        if (
+            claim.lease_lost
+            or self._lease.has_lapsed(latest)
+            or self._registry.is_paused(claim.kind)
+        ):
             return released(claim)
+        self._queue.hooks.collect(self._on_start, task)
         clock = self._queue.ledger.store.clock
         begun = clock.monotonic()
         attempt = TimedAttempt(claim)
@@ -142,9 +148,9 @@ class Runner:
             return None
         self._registry.note_duration(task.kind, seconds)
         if attempt.is_interrupted:
-            return Outcome(claim, self.timed_out(claim))
+            return self.timed_out(claim)
         if isinstance(result, BaseException):
-            return Outcome(claim, self._transition_after(result, claim))
+            return self._outcome_of(result, claim)
         return Outcome(claim, result)
 
     def _call_in_time(self, attempt: TimedAttempt) -> Transition | BaseException:
@@ -164,8 +170,8 @@ class Runner:
         """Return how many seconds an attempt may run: as its task says, or else its handler."""
         return task.timeout_seconds or self._registry.handler_of(task).timeout_seconds
 
-    def timed_out(self, claim: Claim) -> Transition:
-        """Return the transition of a task whose attempt ran too long."""
+    def timed_out(self, claim: Claim) -> Outcome:
+        """Return the outcome for a task whose attempt ran too long."""
         error = TimeoutError(
             f"it ran for longer than {durations.count_seconds(self.timeout_of(claim.task))}"
         )
@@ -187,58 +193,36 @@ class Runner:
         finally:
             current_task.reset(token)
 
-    def _transition_after(self, error: BaseException, claim: Claim) -> Transition:
+    def _outcome_of(self, error: BaseException, claim: Claim) -> Outcome:
         if isinstance(error, CancelledError):
-            return transitions.give_in
+            return Outcome(claim, transitions.give_in)
         if isinstance(error, HandlerOutdated):
             if self._defers:
-                told = (claim.task.id, claim.task.name, error)
-                logger.warning("Task %s (%s) needs a worker with newer code: %s", *told)
-                return partial(transitions.defer, error=str(error))
+                return _deferred(claim, error)
             error = PermanentError(str(error))
         if isinstance(error, RescheduleError):
             try:
-                return _reschedule(error)
+                return _raised(claim, _reschedule(error), error, is_failure=False)
             except InvalidOptions as refusal:
                 error = PermanentError(str(refusal))
         handler = self._registry.handler_of(claim.task)
         return self._failed(claim, error, text=describe(error, handler.name))
 
-    def _failed(self, claim: Claim, error: BaseException, *, text: str) -> Transition:
-        task = claim.task
-        self._queue.hooks.collect(self._on_error, task, error)
-        name, attempt = f"{task.id} ({task.name})", f"{task.attempt} of {task.max_retries + 1}"
-        is_permanent = not self._registry.handler_of(task).is_worth_a_retry(error)
-        if is_permanent or task.attempt > task.max_retries:
-            level, fate = logging.ERROR, f"failed permanently on attempt {attempt}"
-        else:
-            level = logging.WARNING
-            fate = f"failed on attempt {attempt}, and {self._next_step(claim)}"
-        logger.log(
-            level,
-            "Task %s %s: %s",
-            name,
-            fate,
-            text,
-            exc_info=exc_info(error),
-            extra=about(task),
-        )
-        transition = transitions.fail if is_permanent else transitions.retry
-        return partial(transition, error=text, trace=traceback_of(error))
+    def _failed(self, claim: Claim, error: BaseException, *, text: str) -> Outcome:
+        may_retry = self._registry.handler_of(claim.task).is_worth_a_retry(error)
+        transition = transitions.retry if may_retry else transitions.fail
+        return _raised(claim, partial(transition, error=text, trace=traceback_of(error)), error)
 
-    def _next_step(self, claim: Claim) -> str:
-        """Say what becomes of a failed task that has attempts left. Its jitter is not drawn yet."""
-        if claim.cancel_requested:
-            return "is cancelled, as requested"
-        task, now = claim.task, self._queue.now()
-        longest, usual, shortest = (
-            timedelta(seconds=task.retry_policy.delay_seconds(task.retry_count + 1, chance))
-            for chance in (0, 0.5, 1)
-        )
-        if task.is_expired_at(now + shortest):
-            return "expires, since a retry would miss its deadline"
-        unless = ", unless its deadline passes first" if task.is_expired_at(now + longest) else ""
-        return f"will be retried in about {durations.format_duration(usual)}{unless}"
+
+def _raised(
+    claim: Claim, transition: Transition, error: BaseException, *, is_failure: bool = True
+) -> Outcome:
+    raised = AttemptError(claim.task, error, exc_info(error), logger.name, is_failure)
+    return Outcome(claim, transition, error=raised)
+
+
+def _deferred(claim: Claim, error: BaseException) -> Outcome:
+    return _raised(claim, partial(transitions.defer, error=str(error)), error, is_failure=False)
 
 
 def _reschedule(error: RescheduleError) -> Transition:

@@ -1,0 +1,161 @@
+"""Reports what a commit did to tasks: metrics, log lines and hooks, whoever in the process made it.
+
+Nothing else reports an outcome, so one that is not stored is not reported either.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Container
+from contextlib import suppress
+from typing import Any
+
+from attrs import define, field
+
+from buquet.client import metrics
+from buquet.client.hooks import Hook, Hooks, about
+from buquet.core.batch import AttemptError, Commit
+from buquet.core.durations import format_duration
+from buquet.core.model import Revision, Task
+from buquet.errors import HandlerOutdated, TaskExpired
+
+# Users filter their logs by these names.
+_worker_log = logging.getLogger("buquet.worker.run")
+_queue_log = logging.getLogger("buquet.client.hooks")
+
+_ENDS = frozenset({"completed", "failed", "expired", "cancelled"})
+
+NO_THREAD = "its deadline passed while it waited for a thread"
+"""Why a claimed task expires. Its last attempt is counted, but has not run."""
+
+
+@define(eq=False)
+class OutcomeHooks:
+    """A worker's hooks for the outcomes of attempts."""
+
+    task_types: Container[str] = ()
+    """The types that the worker has handlers for."""
+    worker: object = field(factory=object)
+    """Stands for the worker, also in copies with more hooks."""
+    success: list[Hook] = field(factory=list)
+    retry: list[Hook] = field(factory=list)
+    failed: list[Hook] = field(factory=list)
+    error: list[Hook] = field(factory=list)
+
+
+_NO_HOOKS = OutcomeHooks()
+
+
+@define(eq=False)
+class Reporter:
+    """Observes the commits of a queue. That happens under locks, so it only queues user code."""
+
+    _hooks: Hooks
+    running: dict[str, OutcomeHooks] = field(factory=dict)
+    """The hooks of the running workers, by worker id."""
+    standby: list[OutcomeHooks] = field(factory=list)
+    """Those of all workers with `on_failed`, running or not, for the tasks of lost workers."""
+    finished: dict[str, Hook] = field(factory=dict)
+    """By prefix of task types: called with each task that ends after it has run, and the exception
+    of the attempt that ended it, or None."""
+
+    def observe_commit(self, commit: Commit) -> None:
+        """Report each change once."""
+        metrics.observe_commit(commit)
+        errors = dict(commit.errors)
+        for task, revision in commit.revisions:
+            if errors or revision.event in _ENDS:
+                # An outcome is its task's first change in a commit. A new claim may follow.
+                self._report(task, revision, errors.pop(task.id, None))
+
+    def _report(self, task: Task, revision: Revision, error: AttemptError | None) -> None:
+        event, collect = revision.event, self._hooks.collect
+        author = self.running.get(revision.by, _NO_HOOKS)
+        if error:
+            self._log_error(task, revision, error)
+            if error.is_failure:
+                collect(author.error, error.task, error.exception)
+        if event == "retried":
+            collect(author.retry, task)
+        elif event in _ENDS:
+            self._report_end(task, revision, author, error)
+
+    def _report_end(
+        self, task: Task, revision: Revision, author: OutcomeHooks, error: AttemptError | None
+    ) -> None:
+        event, collect = revision.event, self._hooks.collect
+        self._log_end(task, revision)
+        for prefix, hook in tuple(self.finished.items()):
+            if task.task_type.startswith(prefix) and _has_run(task, revision):
+                collect([hook], task, error.exception if error and error.is_failure else None)
+        if event == "completed":
+            collect(author.success, task)
+        elif event == "failed":
+            is_own = revision.by == task.worker_id and author is not _NO_HOOKS
+            collect((author if is_own else self._stand_in(task, author)).failed, task)
+        elif event == "expired":
+            collect(self._hooks.expired, task)
+
+    def _stand_in(self, task: Task, author: OutcomeHooks) -> OutcomeHooks:
+        """Choose the one worker that reports a lost worker's task; among equals, the newest."""
+        running = [each.worker for each in tuple(self.running.values())]
+
+        def rank(hooks: OutcomeHooks) -> tuple[bool, ...]:
+            has_handler = task.task_type in hooks.task_types
+            return has_handler, hooks.worker is author.worker, hooks.worker in running
+
+        return max(reversed(self.standby), key=rank, default=_NO_HOOKS)
+
+    def _log_error(self, task: Task, revision: Revision, error: AttemptError) -> None:
+        attempt = f"attempt {error.task.attempt} of {task.max_retries + 1}"
+        if revision.event == "failed":
+            level, fate, text = logging.ERROR, f"failed permanently on {attempt}", task.last_error
+        elif error.is_failure:
+            fate = f"failed on {attempt}, and {_next_step(task, revision)}"
+            level, text = logging.WARNING, task.last_error
+        elif revision.event == "deferred":
+            is_outdated = isinstance(error.exception, HandlerOutdated)
+            fate = "needs a worker with newer code" if is_outdated else "has to wait"
+            level, text = logging.WARNING, revision.details["error"]
+        else:
+            return
+        trace = None if revision.event == "deferred" else error.exc_info
+        logger = logging.getLogger(error.logger)
+        self._log(logger, level, task, "%s: %s", fate, text, exc_info=trace)
+
+    def _log_end(self, task: Task, revision: Revision) -> None:
+        event = revision.event
+        if event == "expired":
+            reason = TaskExpired(task.id, task.expired_at, task.last_error).reason
+            self._log(_queue_log, logging.INFO, task, "expired: %s", reason)
+        elif revision.by == task.worker_id and task.started_at:
+            if _worker_log.isEnabledFor(logging.INFO):
+                seconds = (revision.at - task.started_at).total_seconds()
+                self._log(_worker_log, logging.INFO, task, "%s after %.3f s.", event, seconds)
+        elif event == "failed":  # with its worker, so the duration is unknown
+            self._log(_worker_log, logging.ERROR, task, "failed permanently: %s", task.last_error)
+        else:
+            self._log(_queue_log, logging.INFO, task, "was %s.", event)
+
+    def _log(
+        self, logger: logging.Logger, level: int, task: Task, text: str, *args: object, **more: Any
+    ) -> None:
+        def log() -> None:
+            with suppress(Exception):  # a broken log filter must not stop the worker
+                line = f"Task %s (%s) {text}"
+                logger.log(level, line, task.id, task.name, *args, extra=about(task), **more)
+
+        if logger.isEnabledFor(level):
+            self._hooks.call_later([log])
+
+
+def _has_run(task: Task, end: Revision) -> bool:
+    return task.attempt + task.reschedule_count > (end.details.get("reason") == NO_THREAD)
+
+
+def _next_step(task: Task, revision: Revision) -> str:
+    if revision.event == "cancelled":
+        return "is cancelled, as requested"
+    if revision.event == "expired":
+        return "expires, since a retry would miss its deadline"
+    return f"will be retried in about {format_duration(task.available_at - revision.at)}"
