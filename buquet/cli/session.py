@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import wraps
@@ -89,6 +89,8 @@ class Session:
     program: typer.Context | None = None
     """The context of the whole program."""
     site: Site | None = None
+    omitted: Collection[str] = ()
+    """The options of the command that have their built-in defaults."""
 
     @contextmanager
     def queue(self, *, is_new: bool = False, **options: Any) -> Iterator[Queue]:
@@ -116,6 +118,12 @@ class Session:
         _refuse_memory(self.url)
         check_url(self.url)
         return connect(self.url, **options)
+
+    def given(self, **options: Any) -> Any:
+        """Return the options that the user has set. The rest must not override a function's."""
+        return {
+            key: it for key, it in options.items() if it is not None and key not in self.omitted
+        }
 
     def stored_call(self, call: Call) -> Call:
         """Return what to store for a task as it was typed."""
@@ -206,6 +214,8 @@ def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable
         show.be_quiet(session.quiet)
         for warning in overridden(context):
             show.warn(warning)
+        sources = {name: context.get_parameter_source(name) for name in given}
+        session.omitted = [name for name, it in sources.items() if it and it.name == "DEFAULT"]
         for name, kind in groups.items():
             given[name] = kind(**{each.name: given.pop(each.name) for each in fields(kind)})
         function(session, **given)  # type: ignore[call-arg]  # typer has made what is given

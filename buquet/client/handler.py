@@ -12,14 +12,13 @@ from typing import Any, cast
 
 from attrs import field, frozen
 
-from buquet.client.hooks import require_plain
 from buquet.client.limit import Limit, LimitKey, check_limit, key_for
 from buquet.client.naming import declared_aliases
-from buquet.client.parameters import Parameters, takes_context
+from buquet.client.parameters import Parameters, WholeInput
 from buquet.client.rate import Rate, parse_rate
 from buquet.client.submit import resolve
 from buquet.client.submit.options import SubmitOptions
-from buquet.client.typed import round_trip, schemas
+from buquet.client.typed import schemas
 from buquet.client.typed.encode import encode
 from buquet.client.typed.schemas import Validator
 from buquet.clock import EPOCH
@@ -64,7 +63,8 @@ class HandlerOptions(SubmitOptions, total=False):
     """The schema of an output."""
 
 
-_OWN = HandlerOptions.__annotations__.keys() - SubmitOptions.__annotations__.keys()
+HANDLER_ONLY = HandlerOptions.__annotations__.keys() - SubmitOptions.__annotations__.keys()
+"""The options that workers read from the code, so that one call can't have its own."""
 
 
 @frozen(eq=False)
@@ -77,28 +77,39 @@ class Handler:
         ConfigurationError: if the function can't be a handler.
     """
 
-    task_type: str = field(converter=keys.check_task_type)
+    task_type: str
+    """The `Task.name` of its tasks."""
     function: Callable[..., Any]
     options: Mapping[str, Any] = field(factory=dict, repr=False)
     """See `HandlerOptions`."""
     takes_arguments: bool = False
-    """Whether the input is an object with the function's arguments by name."""
+    """Whether the input holds the function's arguments, and is not itself the argument."""
     functions: Callable[[str], Handler | None] | None = field(default=None, repr=False)
-    """For a Django queue: finds the handler of one of its functions, by `Task.name`."""
-    arguments_of: Callable[[Any], Mapping[str, Any]] | None = field(default=None, repr=False)
-    """For a Django function: returns the arguments that an input stands for, by name."""
+    """If several functions share its type: finds the handler of one, by `Task.name`."""
+    parameters: WholeInput = field(repr=False, kw_only=True)
+    defaults: SubmitOptions = field(repr=False, kw_only=True)
+    """The options with which its tasks are submitted by default."""
+
+    @parameters.default
+    def _parameters(self) -> WholeInput:
+        keys.check_task_type(self.task_type)
+        return (Parameters if self.takes_arguments else WholeInput)(self.function, self.name)
+
+    @defaults.default
+    def _defaults(self) -> SubmitOptions:
+        given = submit_options(self.options)
+        # Workers apply the function's timeout, which one that is stored would override.
+        return given | {"timeout_seconds": None} if "timeout_seconds" in given else given
 
     def __attrs_post_init__(self) -> None:
         """Refuse what would otherwise fail only in a worker."""
-        require_plain(self.function)
         resolve.known(self.options, HandlerOptions)
-        resolve.terms({**self.defaults, "timeout_seconds": self.timeout_seconds}, EPOCH)
+        resolve.terms(submit_options(self.options), EPOCH)
         for name in ("retry_on", "give_up_on"):
             _require_errors(self.options.get(name, ()), name)
         for name in ("input_schema", "output_schema"):
             schemas.require_schema(self.options.get(name), name)
         _ = self.concurrency, self.rate, self.aliases  # which refuse what is not valid
-        _ = self.parameters if self.takes_arguments else self._wants_context  # likewise
         check_limit(self.limit, self.function if self.takes_arguments else None)
         if self.options.get("depends_on") is not None:
             raise InvalidOptions(
@@ -149,60 +160,12 @@ class Handler:
         """
         if limit.per is None:
             return LimitKey(limit)
-        by_name = self.takes_arguments or self.arguments_of is not None
-        given = self.arguments(input) if by_name else payload.copy(input)
-        return key_for(limit, limit.per, given, by_name=by_name)
-
-    @cached_property
-    def defaults(self) -> SubmitOptions:
-        """The options with which its tasks are submitted by default."""
-        left_out = _OWN | {"timeout_seconds"}
-        given = {name: value for name, value in self.options.items() if name not in left_out}
-        return cast(SubmitOptions, given)
-
-    @cached_property
-    def parameters(self) -> Parameters:
-        """Those of a function that `takes_arguments`."""
-        return Parameters(self.function, self.name)
+        given = self.parameters.arguments(payload.copy(input))
+        return key_for(limit, limit.per, given, by_name=self.takes_arguments)
 
     def __call__(self, input: Any, context: Any) -> Any:
         """Run the function."""
-        if self.takes_arguments:
-            return self.parameters.call(input, context)
-        return self.function(input, context) if self._wants_context else self.function(input)
-
-    def bind(self, /, *args: Any, **kwargs: Any) -> dict[str, Any]:
-        """Return the input that stands for a call of the function with these arguments.
-
-        Raises:
-            TypeError: if the function does not take these arguments.
-            InvalidPayload: if one can't be stored.
-        """
-        arguments, types = self.parameters.bind(args, kwargs), self.parameters.types
-        schema = self.options.get("input_schema")
-        if types.are_plain and schema is None:
-            return arguments
-        return types.stored(arguments, "input", schema)
-
-    def arguments(self, input: Any) -> dict[str, Any]:
-        """Return the arguments that a stored input stands for, converted and with their defaults.
-
-        For a handler that takes the whole input, these are its members, if it has any.
-
-        Raises:
-            Exception: what an attempt would raise for this input; see `Parameters.read`.
-        """
-        input = payload.copy(input)
-        if self.arguments_of:
-            return dict(self.arguments_of(input))
-        if self.takes_arguments:
-            return {**self.parameters.defaults, **self.parameters.read(input)}
-        return input if isinstance(input, dict) else {}
-
-    @property
-    def default_arguments(self) -> Mapping[str, Any]:
-        """The arguments that mean the same whether an input has them or not."""
-        return self.parameters.stored_defaults if self.takes_arguments else {}
+        return self.parameters.call(input, context)
 
     def is_worth_a_retry(self, error: BaseException) -> bool:
         """Return whether to retry an attempt that raised this."""
@@ -211,25 +174,6 @@ class Handler:
         if isinstance(error, self.options.get("give_up_on", ())):
             return False
         return isinstance(error, self.options.get("retry_on", BaseException))
-
-    def stored_input(self, value: Any, path: str) -> Any:
-        """Convert the typed values in an input, if annotations or a schema say what they are.
-
-        Raises:
-            InvalidPayload: naming a value that can't be stored.
-        """
-        schema = self.options.get("input_schema")
-        if self.takes_arguments and isinstance(value, dict):
-            return self.parameters.types.stored(value, path, schema)
-        return round_trip.stored(value, schema, path) if isinstance(schema, type) else value
-
-    def check_input(self, value: Any, path: str = "input") -> None:
-        """Check an input by its schema, if there is one.
-
-        Raises:
-            InvalidPayload: saying what is wrong, and where.
-        """
-        schemas.check(value, self.options.get("input_schema"), path)
 
     def stored_output(self, value: Any) -> Any:
         """Return a copy of what the function has returned, as JSON.
@@ -248,9 +192,10 @@ class Handler:
         schemas.check(value, self.options.get("output_schema"), "output")
         return payload.copy(value)
 
-    @cached_property
-    def _wants_context(self) -> bool:
-        return takes_context(self.function, self.name)
+
+def submit_options(options: Mapping[str, Any]) -> SubmitOptions:
+    """Return a function's options without those that only its handler has."""
+    return cast(SubmitOptions, {key: it for key, it in options.items() if key not in HANDLER_ONLY})
 
 
 def _require_errors(given: Any, name: str) -> None:

@@ -1,4 +1,4 @@
-"""Checks submitted tasks, and merges their options: of the call, the task and its type."""
+"""Checks submitted tasks, and merges their options: of the call, the function and the site."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from attrs import define, evolve
 from buquet.client.handler import Handler
 from buquet.client.submit import build, resolve, unique
 from buquet.client.submit.build import Item
-from buquet.client.submit.options import SubmitOptions
-from buquet.core.model import Task, function_of
+from buquet.client.submit.options import SubmitOptions, WithDefaults
+from buquet.client.typed import schemas
+from buquet.core.calls import function_of, is_call
+from buquet.core.model import Task
 from buquet.errors import (
     HandlerOutdated,
     InvalidOptions,
@@ -47,6 +49,16 @@ class Intake:
         """The middleware around each submit, outermost first."""
         self.handlers: ChainMap[str, Handler] = ChainMap()
         """The handlers that this process knows, by task type, for their defaults and schemas."""
+        self.site_defaults: Callable[[str, Any], SubmitOptions] | None = None
+        """Returns the defaults below those of a function, given a task's type and input."""
+
+    def handler(self, task_type: str, input: Any) -> Handler | None:
+        """Return the handler of the function that a task calls, if this process knows it."""
+        # What is no text may not even be hashable; `item` says what is wrong with it.
+        found = self.handlers.get(task_type) if isinstance(task_type, str) else None
+        if found is None or found.functions is None:
+            return found
+        return found.functions(function_of(task_type, input)) if is_call(task_type, input) else None
 
     def submission(
         self, options: SubmitOptions, task_type: str | None = None
@@ -82,21 +94,30 @@ class Intake:
             InvalidPayload: if its input is not JSON, too large, or against its schema.
         """
         path = f"{path}input"
-        handler = self.handlers.get(task_type) if isinstance(task_type, str) else None
+        handler = self.handler(task_type, input)
+        schema = handler.options.get("input_schema") if handler else None
         try:
             new = build.item(number, task_type, input, options, path=path)
         except InvalidPayload as error:
             if handler is None or isinstance(error, PayloadTooLarge):
                 raise
-            input = handler.stored_input(input, path)
+            input = handler.parameters.stored(input, path, schema)
             new = build.item(number, task_type, input, options, path=path)
-        if handler is not None:
-            handler.check_input(input, path)
-            new = _with_limit(new, handler)
-            if new.is_unique:
-                new = evolve(
-                    new, default_arguments=handler.default_arguments, aliases=handler.aliases
-                )
+        if handler is None:
+            return new
+        if schema is not None:
+            schemas.check(handler.parameters.passed(input), schema, path)
+        return _completed(new, handler)
+
+    def copy_of(self, task: Task, given: SubmitOptions, number: int = 0) -> Item:
+        """Return a stored task as a new one. Its input was accepted once, and is not checked."""
+        # The key that its function declares would lead to the old task.
+        own = resolve.merged({"unique": None}, resolve.like(task, given))
+        options = self.options(task.task_type, task.input, own)
+        new = build.item(number, task.task_type, task.input, options)
+        with suppress(InvalidOptions, InvalidPayload):  # then a worker finds the key of its limit
+            if handler := self.handler(task.task_type, task.input):
+                return _completed(new, handler)
         return new
 
     def items(
@@ -108,7 +129,7 @@ class Intake:
             InvalidOptions: if one is no such tuple, or its options are not valid.
             InvalidPayload: as for `item`; the path begins with `tasks[n]`.
         """
-        settled: dict[str, SubmitOptions] = {}
+        settled: dict[str, SubmitOptions] = {}  # by type, unless the input names the function
         for number, given in enumerate(tasks):
             if not _is_new_task(given):
                 raise InvalidOptions(
@@ -116,14 +137,13 @@ class Intake:
                     f"not {_described(given)}."
                 )
             task_type, input, *own = given
-            merged = settled.get(task_type) if isinstance(task_type, str) else options
             try:
-                if merged is None:
-                    merged = settled[task_type] = self.options(task_type, options)
+                merged = settled.get(task_type) if isinstance(task_type, str) else options
+                if merged is None or own:
+                    merged = self.options(task_type, input, _over(options, *own))
                     resolve.terms(merged, now)
-                if own:
-                    merged = resolve.merged(merged, _snapshot(own[0]))
-                    resolve.terms(merged, now)
+                    if not own and not function_of(task_type, input):
+                        settled[task_type] = merged
                 new = self.item(task_type, input, merged, number=number, path=f"tasks[{number}].")
                 if new.is_unique:
                     unique.key_of(new)
@@ -133,18 +153,20 @@ class Intake:
                 raise type(error)(f"tasks[{number}]: {error}") from error
             yield new
 
-    def options(self, task_type: str, given: SubmitOptions) -> SubmitOptions:
-        """Return the options of a submit, with the defaults of its type."""
-        # What is no text may not even be hashable; `item` says what is wrong with it.
-        handler = self.handlers.get(task_type) if isinstance(task_type, str) else None
-        return resolve.merged(handler.defaults, given) if handler else given
+    def options(self, task_type: str, input: Any, given: SubmitOptions) -> SubmitOptions:
+        """Return the options of a call, over those of its function, over those of its site."""
+        if handler := self.handler(task_type, input):
+            given = resolve.merged(handler.defaults, given)
+        if self.site_defaults:
+            given = resolve.merged(self.site_defaults(task_type, input), given)
+        return given
 
 
-def _with_limit(item: Item, handler: Handler) -> Item:
-    """Add the key of a task's shared limit, so that workers need not read it while that is full."""
-    if handler.functions and (function := function_of(item.task_type, item.input)):
-        with suppress(Exception):  # then it is left to a worker that can import it
-            handler = handler.functions(function) or handler
+def _completed(item: Item, handler: Handler) -> Item:
+    """Add what a task's function tells of its key, and the key of its shared limit."""
+    if item.is_unique:
+        names = (handler.task_type, *handler.aliases)
+        item = evolve(item, names=names, spellings=handler.parameters.spellings)
     limit = handler.limit
     try:
         return evolve(item, limit=handler.limit_key(limit, item.input).key) if limit else item
@@ -154,11 +176,17 @@ def _with_limit(item: Item, handler: Handler) -> Item:
         ) from error
 
 
-def _snapshot(options: SubmitOptions) -> SubmitOptions:
-    """Copy options, which a generator may change for its next task."""
-    if options.get("headers") is None:
-        return {**options}
-    return {**options, "headers": resolve.headers(options["headers"])}
+def _over(shared: SubmitOptions, own: SubmitOptions | None = None) -> SubmitOptions:
+    """Return a task's own options over those of `submit_many`."""
+    if own is None:
+        return shared
+    given: Any = own
+    if shared and isinstance(given, WithDefaults):
+        shared, own = resolve.merged(own, shared), given.own
+    copy = SubmitOptions(**own)  # a generator may change them for its next task
+    if own.get("headers") is not None:
+        copy["headers"] = resolve.headers(own["headers"])
+    return resolve.merged(shared, copy)
 
 
 def _is_new_task(given: Any) -> bool:

@@ -1,4 +1,4 @@
-"""The parameters of a task function: from a call to a stored input, and back."""
+"""How a function takes its input: from a call to a stored input, and back."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any, Protocol
 
+from buquet.client.hooks import require_plain
 from buquet.client.submit.options import SubmitOptions
-from buquet.client.typed import hints
+from buquet.client.typed import hints, round_trip
 from buquet.client.typed.function import Annotations, resolve, signature_of
 from buquet.client.typed.misfit import Misfit, Unknown
+from buquet.core import payload
 from buquet.errors import ConfigurationError, HandlerOutdated, InvalidPayload, PermanentError
 
 CONTEXT = "context"
@@ -23,22 +25,75 @@ _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_O
 _NAMELESS = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_POSITIONAL)
 
 
-class Parameters:
+class WholeInput:
+    """The parameters of a handler that takes `(input)` or `(input, context)`.
+
+    Raises:
+        ConfigurationError: if it takes neither.
+    """
+
+    def __init__(self, function: Callable[..., Any], name: str) -> None:
+        require_plain(function)
+        self._function, self._wants_context = function, _takes_context(function, name)
+
+    def passed(self, input: Any) -> Any:
+        """Return what the caller has passed, as JSON. A schema checks this."""
+        return input
+
+    def arguments(self, input: Any) -> Any:
+        """Return what the function receives, defaults included.
+
+        Raises:
+            Exception: what an attempt would raise for this input.
+        """
+        return input
+
+    def spellings(self, input: Any, name: str) -> list[Any]:  # noqa: ARG002 -- for subclasses
+        """Return inputs that stand for the same call, under one of the function's names.
+
+        The first is the same for all equal calls. The others are how a process that lacks the
+        function, or an earlier release, may have made its key. Each costs a unique submit a read.
+        """
+        return [input]
+
+    def stored(self, input: Any, path: str, schema: Any) -> Any:
+        """Convert the typed values in an input, if annotations or a schema say what they are.
+
+        Raises:
+            InvalidPayload: naming a value that can't be stored.
+        """
+        return round_trip.stored(input, schema, path) if isinstance(schema, type) else input
+
+    def call(self, input: Any, context: Any) -> Any:
+        """Run the function with a stored input."""
+        return self._function(input, context) if self._wants_context else self._function(input)
+
+
+class Parameters(WholeInput):
     """Those of a function whose input is an object with its arguments by name.
 
     Raises:
         ConfigurationError: if an argument can't be stored that way.
     """
 
+    _wants_context = False
+    _requires_context = False
+    """Even if it is an ordinary argument: version 0.1 never stored one."""
+
     def __init__(self, function: Callable[..., Any], name: str) -> None:
-        self._function, self._name = function, name
+        require_plain(function)
         signature = signature_of(function)
         _require_names(signature, name)
         context = signature.parameters.get(CONTEXT)
         self._wants_context = context is not None and _accepts_task_context(context, function)
         self._requires_context = context is not None and _is_required(context)
-        """Even if it is an ordinary argument: version 0.1 never stored one."""
-        self._signature = _without_context(signature) if self._wants_context else signature
+        self._take(
+            function, name, _without_context(signature) if self._wants_context else signature
+        )
+
+    def _take(self, function: Callable[..., Any], name: str, signature: inspect.Signature) -> None:
+        """Note the parameters that callers fill."""
+        self._function, self._name, self._signature = function, name, signature
         kinds = {each.kind: each.name for each in signature.parameters.values()}
         self._variadic = kinds.get(inspect.Parameter.VAR_KEYWORD, "")
         self._types: Annotations | None = None
@@ -65,7 +120,40 @@ class Parameters:
                 stored |= self.types.stored({name: value}, "")
         return stored
 
-    def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    def arguments(self, input: Any) -> Any:
+        """Return the arguments by name, converted and with their defaults."""
+        return {**self.defaults, **self.read(input)}
+
+    def spellings(self, input: Any, name: str) -> list[Any]:  # noqa: ARG002 -- it is not in the input
+        """Return a call without defaults, as it was made, and with all defaults."""
+        given, defaults = {} if input is None else input, self.stored_defaults
+        if not isinstance(given, dict):
+            return [input]
+        shortest = {
+            key: each
+            for key, each in given.items()
+            if key not in defaults or payload.canonical(each) != payload.canonical(defaults[key])
+        }
+        return [shortest, input, defaults | given, *([] if shortest else [None])]
+
+    def stored(self, input: Any, path: str, schema: Any) -> Any:
+        """Convert the arguments by their annotations."""
+        convert = self.types.stored if isinstance(input, dict) else super().stored
+        return convert(input, path, schema)
+
+    def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any], schema: Any) -> dict[str, Any]:
+        """Return the input that stands for a call.
+
+        Raises:
+            TypeError: if the function does not take these arguments.
+            InvalidPayload: if one can't be stored.
+        """
+        arguments, types = self.match(args, kwargs), self.types
+        if types.are_plain and schema is None:
+            return arguments
+        return types.stored(arguments, "input", schema)
+
+    def match(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name.
 
         Raises:
@@ -154,7 +242,7 @@ class Parameters:
         return HandlerOutdated(f"input.{name} is not a parameter of {self._name}().")
 
 
-def takes_context(function: Callable[..., Any], name: str) -> bool:
+def _takes_context(function: Callable[..., Any], name: str) -> bool:
     """Return whether a handler takes `(input, context)` rather than `(input)`.
 
     Raises:

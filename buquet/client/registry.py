@@ -11,9 +11,15 @@ from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 
 from buquet.client import naming
 from buquet.client.handler import Handler, HandlerOptions
+from buquet.client.parameters import Parameters
 from buquet.client.queue import Queue
 from buquet.client.schedule_sync import Declaration
-from buquet.client.schedules.periodic import Periodic, PeriodicOptions, ScheduleOptions
+from buquet.client.schedules.periodic import (
+    Periodic,
+    PeriodicOptions,
+    ScheduleOptions,
+    with_defaults,
+)
 from buquet.client.submit import resolve
 from buquet.client.submit.options import CARRIED_OVER, SubmitOptions
 from buquet.core.model import Task
@@ -88,7 +94,9 @@ class Registry:
             known += [self.handlers, self._aliases]
 
     @overload
-    def task(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
+    def task(
+        self, function: Callable[P, R], /, **options: Unpack[HandlerOptions]
+    ) -> TaskFunction[P, R]: ...
 
     @overload
     def task(
@@ -112,7 +120,7 @@ class Registry:
                 task: it is a coroutine, or takes arguments that have no name.
         """
         if callable(given):
-            return self._declare(None, given, {})
+            return self._declare(None, given, options)
         return lambda function: self._declare(given, function, options)
 
     def periodic(
@@ -148,24 +156,28 @@ class Registry:
         resolve.known(settled, ScheduleOptions)
 
         def declare(function: Callable[P, R]) -> TaskFunction[P, R]:
-            task = function if isinstance(function, TaskFunction) else self.task(function)
-            task.handler.parameters.require_object(arguments or {})
-            _require_options_of_runs(task)
-            if name is None and task.handler.aliases:
+            task, handler, prepare = self._to_schedule(function)
+            parameters = cast(Parameters, handler.parameters)
+            parameters.require_object(arguments or {})
+            _require_options_of_runs(handler)
+            if name is None and handler.aliases:
                 raise ConfigurationError(
-                    f"Task {task.task_type!r} has aliases, so its schedule needs a name. Pass the "
-                    f"one that it has had so far, such as name={task.handler.aliases[0]!r}, or the "
+                    f"Task {handler.task_type!r} has aliases, so its schedule needs a name. Pass "
+                    f"the one that it has had so far, such as name={handler.aliases[0]!r}, or the "
                     "old schedule would keep running beside the new one."
                 )
             try:
-                input = task.handler.bind(**(arguments or {}))
+                parameters.match((), dict(arguments or {}))
+                task_type, input, own = prepare(**(arguments or {}))
             except InvalidPayload:
                 raise
             except TypeError as error:
                 raise TypeError(
                     f"{error} Pass it in @tasks.periodic(…, arguments={{…}})."
                 ) from None
-            given = Periodic(name or task.task_type, task.task_type, input, settled)
+            given = Periodic(
+                name or handler.task_type, task_type, input, with_defaults(settled, own)
+            )
             if given.name in self.schedules:
                 raise ConfigurationError(
                     f"Two schedules are named {given.name!r}. Give one a name=."
@@ -174,6 +186,13 @@ class Registry:
             return task
 
         return declare
+
+    def _to_schedule(
+        self, function: Callable[P, R]
+    ) -> tuple[TaskFunction[P, R], Handler, Callable[..., Any]]:
+        """Return a function as a task, its handler, and what prepares a call of it."""
+        task = function if isinstance(function, TaskFunction) else self.task(function)
+        return task, task.handler, task.prepare
 
     def _declare(
         self, task_type: str | None, function: Callable[P, R], options: Mapping[str, Any]
@@ -197,13 +216,13 @@ class Registry:
         return TaskFunction(self, handler)
 
 
-def _require_options_of_runs(task: TaskFunction[Any, Any]) -> None:
+def _require_options_of_runs(handler: Handler) -> None:
     """Refuse options that runs of a schedule would ignore."""
-    for name, value in task.handler.defaults.items():
+    for name, value in handler.defaults.items():
         if value and name not in (*CARRIED_OVER, "ttl", "ttl_seconds"):
             raise ConfigurationError(
-                f"Runs of a schedule can't have {name!r}, which task {task.task_type!r} declares. "
-                "Let the schedule run a task of another type, which submits this one."
+                f"Runs of a schedule can't have {name!r}, which task {handler.task_type!r} "
+                "declares. Let the schedule run a task of another type, which submits this one."
             )
 
 
@@ -215,6 +234,7 @@ class TaskFunction(Generic[P, R]):
     ) -> None:
         self._registry = registry
         self.handler = handler
+        self._parameters = cast(Parameters, handler.parameters)
         self._options: SubmitOptions = options or {}
         update_wrapper(self, handler.function)
 
@@ -255,7 +275,8 @@ class TaskFunction(Generic[P, R]):
         Raises:
             TypeError: if the function does not take these arguments.
         """
-        return self.task_type, self.handler.bind(*args, **kwargs), self._options
+        schema = self.handler.options.get("input_schema")
+        return self.task_type, self._parameters.bind(args, kwargs, schema), self._options
 
     def submit_many(self, calls: Iterable[Mapping[str, Any]]) -> list[Task]:
         """Store many tasks, with one write per batch.
@@ -268,10 +289,10 @@ class TaskFunction(Generic[P, R]):
             BuquetError: as `Queue.submit_many` does.
         """
 
-        def bound(number: int, call: Mapping[str, Any]) -> tuple[str, Any]:
+        def bound(number: int, call: Mapping[str, Any]) -> Any:
             try:
-                self.handler.parameters.require_object(call)
-                return self.task_type, self.handler.bind(**call)
+                self._parameters.require_object(call)
+                return cast(Any, self).prepare(**call)[:2]
             except InvalidPayload as error:
                 error.path = f"tasks[{number}].{error.path}"
                 raise
@@ -299,4 +320,4 @@ class TaskFunction(Generic[P, R]):
             raise InvalidOptions(
                 f"Task {task.id!r} is of type {task.task_type!r}, not {self.task_type!r}."
             )
-        return cast(R, handler.parameters.types.result(task.result()))
+        return cast(R, self._parameters.types.result(task.result()))

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from attrs import field, frozen
 
 from buquet.core import id_runs
+from buquet.core.calls import DJANGO, function_of, kind_of
 from buquet.core.moments import aware, json_values, moment
 from buquet.core.retry import RetryPolicy
 from buquet.errors import (
@@ -25,20 +26,6 @@ from buquet.errors import (
 
 TASK_NUMBERS = 0x10000
 """How many tasks a batch can hold: the last 16 bits of an id number them."""
-
-DJANGO = "django:"
-"""Starts the task types of `django.tasks`. All functions of a Django queue share one type."""
-
-
-def function_of(task_type: str, input: Any) -> str:
-    """Return the path of the Django function that an input calls; empty for other tasks."""
-    path = input.get("task") if task_type.startswith(DJANGO) and isinstance(input, dict) else ""
-    return path if isinstance(path, str) and len(path) <= 500 and path.isprintable() else ""
-
-
-def kind_of(task_type: str, function: str) -> str:
-    """Return what selects a handler: the task type, and the Django function if there is one."""
-    return f"{task_type} {function}" if function else task_type
 
 
 class TaskStatus(StrEnum):

@@ -19,9 +19,9 @@ from attrs import Attribute, evolve, field, frozen
 from cronsim import CronSim
 
 from buquet.core import keys
+from buquet.core.calls import function_of
 from buquet.core.cron import parse_cron, zone
 from buquet.core.durations import format_duration
-from buquet.core.model import function_of
 from buquet.core.moments import rfc3339
 from buquet.core.retry import RetryPolicy
 from buquet.errors import InvalidOptions

@@ -14,7 +14,8 @@ from typing import Any
 from attrs import Attribute, Factory, field, frozen
 
 from buquet.core import durations, index
-from buquet.core.model import Batch, Revision, Task, TaskStatus, changed, function_of
+from buquet.core.calls import function_of
+from buquet.core.model import Batch, Revision, Task, TaskStatus, changed
 from buquet.core.moments import rfc3339
 from buquet.errors import (
     CannotArchive,

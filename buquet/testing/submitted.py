@@ -56,9 +56,9 @@ def assert_submitted(
 
 
 def _arguments(queue: Queue, task: Task) -> Any:
-    of_type = queue.intake.handlers.get(task.task_type)
-    handler = of_type.functions(task.name) if of_type and of_type.functions else None
-    return handler.arguments_of(task.input) if handler and handler.arguments_of else task.input
+    handler = queue.intake.handler(task.task_type, task.input)
+    is_call = task.name != task.task_type
+    return handler.parameters.arguments(task.input) if handler and is_call else task.input
 
 
 def _fits(found: Any, wanted: Any) -> bool:

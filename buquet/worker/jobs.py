@@ -10,8 +10,9 @@ from attrs import Factory, define, field, frozen
 
 from buquet.core import index, transitions
 from buquet.core.batch import AttemptError
+from buquet.core.calls import kind_of
 from buquet.core.keys import Entry
-from buquet.core.model import Batch, Task, TaskStatus, kind_of
+from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import Progress
 from buquet.core.transitions import Transition
 from buquet.ledger.reader import ListedEntry, Loaded

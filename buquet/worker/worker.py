@@ -150,7 +150,7 @@ class Worker:
         def register(function: _Function) -> _Function:
             handler = Handler(task_type, function, options)
             self._registry.add(handler, self.queue.store.clock)
-            self.queue.intake.handlers[task_type] = handler
+            self.queue.intake.handlers.update(dict.fromkeys((task_type, *handler.aliases), handler))
             return function
 
         return register

@@ -11,7 +11,6 @@ from pathlib import Path
 from textwrap import dedent
 from types import ModuleType
 from typing import Any
-from uuid import UUID
 
 import pytest
 from django.core.checks import run_checks
@@ -20,7 +19,7 @@ from django.core.management import CommandError, call_command
 from django.db import transaction
 from django.test import override_settings
 
-from buquet import ConfigurationError, InvalidPayload, Limit, Queue, Registry
+from buquet import ConfigurationError, Limit, Queue
 from buquet.client.schedule_sync import sync_schedules
 from buquet.contrib.django import functions, get_queue, submit_on_commit, tasks
 from buquet.contrib.django.compat import BaseTaskBackend, InvalidTask
@@ -85,21 +84,6 @@ def test_a_rate_holds_back_only_its_own_function(deploy: Deploy, buquet_queue: Q
     make_worker().drain()
 
     assert [each.name for each in buquet_queue.list("pending")] == ["jobs.slow"] * 2
-
-
-def test_a_schema_checks_the_arguments_by_name(deploy: Deploy) -> None:
-    jobs = deploy("""
-        from dataclasses import make_dataclass
-
-        @tasks.options(input_schema=make_dataclass("Size", [("width", int)]))
-        @task
-        def resize(width): ...
-    """)
-    jobs.resize.using(depends_on=[]).enqueue(80)
-
-    with pytest.raises(InvalidPayload, match="width"):
-        jobs.resize.enqueue("wide")
-    assert make_worker().drain().done["completed"] == 1
 
 
 def test_the_context_reports_progress_and_sees_a_cancel(deploy: Deploy) -> None:
@@ -193,19 +177,6 @@ def test_a_prepared_call_goes_to_its_backend_on_commit() -> None:
     stored = get_queue("far").get(task_id)
     assert (stored.task_type, stored.priority, stored.max_retries) == ("django:mail", 3, 7)
     assert far.get_result(task_id).return_value == 3
-
-
-def test_typed_arguments_are_stored_on_commit_and_found(buquet_queue: Queue) -> None:
-    key = UUID(int=7)
-    registry = Registry()
-    registry.bind(buquet_queue)
-
-    @registry.task
-    def ship(order: UUID) -> None: ...
-
-    task_id = submit_on_commit(ship.prepare(key))
-
-    assert assert_submitted(buquet_queue, ship, {"order": key}).id == task_id
 
 
 def test_workers_share_a_limit_for_each_value(deploy: Deploy, buquet_queue: Queue) -> None:

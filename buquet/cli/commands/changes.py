@@ -207,10 +207,7 @@ def resubmit(
     Example: buquet resubmit --status expired --ttl 1h
     """
     options = {
-        "ttl": ttl,
-        "expires_at": expires_at,
-        "delay": delay,
-        "schedule_at": schedule_at,
+        **session.given(ttl=ttl, expires_at=expires_at, delay=delay, schedule_at=schedule_at),
         # So that the same command, given again, goes on with the others.
         "archive": not which.task_ids,
     }

@@ -9,7 +9,7 @@ import typer
 from buquet.cli.commands.workers import served_types
 from buquet.cli.output import show
 from buquet.cli.session import Session
-from buquet.core.model import DJANGO
+from buquet.core.calls import DJANGO
 from buquet.core.records import EVERYTHING
 
 AnyType = Annotated[

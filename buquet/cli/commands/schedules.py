@@ -143,13 +143,15 @@ def add(  # noqa: PLR0913 -- each is an option of the command
             cron=cron,
             every=every,
             timezone=timezone,
-            ttl=ttl,
             starts_at=starts_at,
             ends_at=ends_at,
             catch_up=catch_up,
-            priority=priority,
-            max_retries=max_retries,
-            timeout_seconds=None if timeout is None else timeout.total_seconds(),
+            **session.given(
+                ttl=ttl,
+                priority=priority,
+                max_retries=max_retries,
+                timeout_seconds=None if timeout is None else timeout.total_seconds(),
+            ),
         )
         _report(session, schedule, queue.now())
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, cast
+from typing import Annotated
 
 import typer
 
@@ -60,17 +60,17 @@ def submit(  # noqa: PLR0913 -- each is an option of the command
 
     Example: buquet submit -t send_reminder -i 123 --ttl 1h
     """
-    options: SubmitOptions = {
-        "ttl": ttl,
-        "expires_at": expires_at,
-        "delay": delay,
-        "schedule_at": schedule_at,
-        "priority": priority,
-        "max_retries": max_retries,
-        "timeout_seconds": None if timeout is None else timeout.total_seconds(),
-        "unique": unique,
-        "on_dependency_failure": cast(Any, on_dependency_failure),  # the submit checks it
-    }
+    options: SubmitOptions = session.given(
+        ttl=ttl,
+        expires_at=expires_at,
+        delay=delay,
+        schedule_at=schedule_at,
+        priority=priority,
+        max_retries=max_retries,
+        timeout_seconds=None if timeout is None else timeout.total_seconds(),
+        unique=unique,
+        on_dependency_failure=on_dependency_failure,
+    )
     if given_input == "-" and "-" in (depends_on or ()):
         raise InvalidOptions("Only one of --input and --depends-on can read stdin.")
     value = read_input(given_input)
@@ -84,7 +84,8 @@ def submit(  # noqa: PLR0913 -- each is an option of the command
         task_type, value, options = session.stored_call((task_type, value, options))
         task = queue.submit(task_type, value, **options)
         if task.is_duplicate:
-            show.note(f"Nothing was stored: this task has the key {unique!r} and is unfinished.")
+            key = f"the key {unique!r} and is unfinished" if unique else "the function's key"
+            show.note(f"Nothing was stored: this task has {key}.")
         with named_if_output_is_lost([task.id], "stored"):
             if session.as_json:
                 show.say_json(task.to_dict())

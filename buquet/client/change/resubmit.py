@@ -19,7 +19,6 @@ from buquet.client.change.update import (
     results_of,
 )
 from buquet.client.submit import build, grouping, insert
-from buquet.client.submit.options import SubmitOptions
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import dependencies, id_runs, keys, transitions
 from buquet.core.model import Batch, Task, TaskStatus, changed
@@ -41,7 +40,7 @@ from buquet.ledger.ledger import Ledger
 def resubmit_many(
     ledger: Ledger,
     task_ids: Iterable[str],
-    options_of: Callable[[Task], SubmitOptions],
+    copy_of: Callable[[Task, int], build.Item],
     *,
     batch_size: int,
     archive: bool,
@@ -79,7 +78,7 @@ def resubmit_many(
     try:
         for level in order.levels({task.id: order.needs_of(task) for task in old}):
             tasks = {numbers[each]: old[numbers[each]] for each in level}
-            groups = grouping.groups(_copies(ledger, tasks, options_of, new), batch_size)
+            groups = grouping.groups(_copies(ledger, tasks, copy_of, new), batch_size)
             for _ in act_on_each(store, groups, name="submit"):
                 pass
     except StoreError as error:
@@ -134,7 +133,7 @@ def _withdraw(copy: Task, facts: Facts) -> Task:
 def _copies(
     ledger: Ledger,
     tasks: Mapping[int, Task],
-    options_of: Callable[[Task], SubmitOptions],
+    copy_of: Callable[[Task, int], build.Item],
     new: Results,
 ) -> Iterator[build.Item]:
     """Yield the copies of tasks, by number. `new` has the earlier copies, and gets the errors."""
@@ -146,12 +145,12 @@ def _copies(
 
     for number, task in tasks.items():
         try:
-            input = ledger.fill(task).input
-            options = options_of(changed(task, needs=renewed(task.needs)) if task.needs else task)
+            old = ledger.fill(task)
+            copy = copy_of(changed(old, needs=renewed(old.needs)) if old.needs else old, number)
         except (DamagedObject, TaskNotFound) as error:
             new[task.id] = error
         else:
-            yield build.item(number, task.task_type, input, options)
+            yield copy
 
 
 def _latest_copy(task_id: str, new: Results, read: Callable[[str], Batch | None]) -> str:

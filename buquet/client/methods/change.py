@@ -201,12 +201,7 @@ class ChangeMethods(SubmitMethods):
             BuquetError: as `submit` does.
         """
         task = self.ledger.fill(self._change(task_id, "resubmit", None))
-        return self.submit(task.task_type, task.input, **self._options_like(options, task))
-
-    def _options_like(self, given: SubmitOptions, task: Task) -> SubmitOptions:
-        """Return the options for a copy of a task. A key of its type would lead to the old one."""
-        own: SubmitOptions = {"unique": None, **resolve.like(task, given)}
-        return self.intake.options(task.task_type, own)
+        return self.submit(task.task_type, task.input, **self.intake.copy_of(task, options).options)
 
     def resubmit_many(
         self,
@@ -246,7 +241,7 @@ class ChangeMethods(SubmitMethods):
             report = resubmit.resubmit_many(
                 self.ledger,
                 ids,
-                partial(self._options_like, of_each),
+                lambda task, number: self.intake.copy_of(task, of_each, number),
                 batch_size=batch_size,
                 archive=archive or task_ids is None,
                 by=by,

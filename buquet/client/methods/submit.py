@@ -46,7 +46,9 @@ class SubmitMethods(ReadMethods):
             StoreError: if the task is not stored.
         """
         with self._submitting(options, task_type) as submission:
-            item = self.intake.item(task_type, input, self.intake.options(task_type, options))
+            item = self.intake.item(
+                task_type, input, self.intake.options(task_type, input, options)
+            )
             if self._batching and not (item.is_unique or item.needs):
                 submission.tasks = [self._coalescer.store(item)]
             else:

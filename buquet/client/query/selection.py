@@ -15,8 +15,9 @@ from attrs import frozen
 from buquet.clock import EPOCH
 from buquet.core import texts
 from buquet.core.backlog import is_retrying
+from buquet.core.calls import DJANGO
 from buquet.core.keys import Entry, minute_of
-from buquet.core.model import DJANGO, Task, TaskStatus
+from buquet.core.model import Task, TaskStatus
 from buquet.core.moments import moment, rfc3339
 from buquet.errors import InvalidOptions
 

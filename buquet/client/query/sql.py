@@ -24,9 +24,10 @@ from buquet.client.query.tally import Tally
 from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.backlog import NEAR, Backlog
+from buquet.core.calls import DJANGO, function_of
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import EndedKey, Entry
-from buquet.core.model import DEPENDENCIES, DJANGO, FLAT_KEYS, TaskStatus, function_of
+from buquet.core.model import DEPENDENCIES, FLAT_KEYS, TaskStatus
 from buquet.core.moments import rfc3339
 from buquet.store import Listed
 from buquet.store.base import SqlStore

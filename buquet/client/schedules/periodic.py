@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime, timedelta, tzinfo
-from typing import Any, TypedDict
+from typing import Any, TypedDict, cast
 
 from attrs import field, frozen
 
 from buquet.client.submit import resolve
-from buquet.client.submit.options import CARRIED_OVER
+from buquet.client.submit.options import CARRIED_OVER, SubmitOptions
 from buquet.clock import EPOCH
 from buquet.core import cron, keys, payload
 from buquet.core.moments import moment
@@ -64,6 +64,15 @@ class Periodic:
     def __attrs_post_init__(self) -> None:
         """Refuse what would otherwise keep a worker from starting."""
         make_schedule(self.name, self.task_type, self.input, self.options, None, EPOCH)
+
+
+def with_defaults(given: ScheduleOptions, of_submit: Mapping[str, Any]) -> ScheduleOptions:
+    """Return the options of a schedule, over those of a submit that its runs can have."""
+    defaults: Any = {name: of_submit[name] for name in (*CARRIED_OVER, "ttl") if name in of_submit}
+    if "ttl_seconds" in of_submit and defaults.get("ttl") is None:
+        seconds = of_submit["ttl_seconds"]
+        defaults["ttl"] = None if seconds is None else timedelta(seconds=seconds)
+    return cast(ScheduleOptions, resolve.merged(defaults, cast(SubmitOptions, given)))
 
 
 def make_schedule(

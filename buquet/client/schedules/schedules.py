@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Unpack, cast
+from typing import Any, Unpack
 
 from attrs import evolve
 
@@ -17,10 +17,10 @@ from buquet.client.schedules.periodic import (
     PeriodicOptions,
     ScheduleOptions,
     make_schedule,
+    with_defaults,
 )
 from buquet.client.schedules.planner import AHEAD, Planner
 from buquet.client.submit import build, insert, resolve
-from buquet.client.submit.options import CARRIED_OVER, SubmitOptions
 from buquet.core import cron
 from buquet.core.model import Task
 from buquet.core.schedule import Schedule
@@ -91,7 +91,7 @@ class Schedules:
             InvalidPayload: if the input is not JSON, too large, or against its schema.
         """
         input = self._stored_input(task_type, input)
-        settled = self._settled(task_type, options)
+        settled = with_defaults(options, self._intake.options(task_type, input, {}))
         return _with_warnings(
             self._change(name, partial(make_schedule, name, task_type, input, settled))
         )
@@ -117,7 +117,9 @@ class Schedules:
             return evolve(new, is_declared=True)
 
         self._stored_input(given.task_type, given.input)
-        settled = self._settled(given.task_type, given.options)
+        settled = with_defaults(
+            given.options, self._intake.options(given.task_type, given.input, {})
+        )
         return _with_warnings(self._change(given.name, edit))
 
     def _stored_input(self, task_type: str, input: Any) -> Any:
@@ -169,14 +171,6 @@ class Schedules:
         options = resolve.like(schedule, {"expires_at": deadline})
         item = build.item(0, schedule.task_type, schedule.input, options)
         return insert.store(self._ledger, [item])[0]
-
-    def _settled(self, task_type: str, given: ScheduleOptions) -> ScheduleOptions:
-        """Return the options of a schedule, with the defaults of its task type."""
-        of_type: Mapping[str, Any] = self._intake.options(task_type, {})
-        defaults: Any = {name: of_type[name] for name in (*CARRIED_OVER, "ttl") if name in of_type}
-        if (seconds := of_type.get("ttl_seconds")) is not None:
-            defaults["ttl"] = timedelta(seconds=seconds)
-        return cast(ScheduleOptions, resolve.merged(defaults, cast(SubmitOptions, given)))
 
     def _change(self, name: str, edit: Callable[[Schedule | None, datetime], Schedule]) -> Schedule:
         for _ in self._ledger.tries(TRIES):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -11,7 +11,8 @@ from attrs import field, frozen
 from buquet.client.submit.options import SubmitOptions
 from buquet.client.submit.resolve import KEY_OPTIONS, Terms, needs, terms
 from buquet.core import index, keys, payload, transitions
-from buquet.core.model import Batch, Task, changed, function_of
+from buquet.core.calls import function_of
+from buquet.core.model import Batch, Task, changed
 from buquet.core.transitions import Facts
 from buquet.errors import InvalidOptions
 
@@ -27,14 +28,19 @@ class Item:
     size: int
     """The size of its input as JSON and of its dependencies, in bytes."""
     options: SubmitOptions = field(factory=SubmitOptions)
-    default_arguments: Mapping[str, Any] = field(factory=dict, repr=False)
-    """For a unique task, the defaults of its function, if this process knows them."""
-    aliases: tuple[str, ...] = ()
-    """Likewise, the former names of its type."""
+    names: tuple[str, ...] = ()
+    """For a unique task, the present and former names of its function, if this process knows it."""
+    spellings: Callable[[Any, str], list[Any]] = field(default=lambda input, _: [input], repr=False)
+    """Likewise, see `WholeInput.spellings`."""
     needs: str = field(default="", repr=False)
     """Its dependencies, as they are stored."""
     limit: str = ""
     """The key of its shared limit, if this process knows it."""
+
+    @property
+    def name(self) -> str:
+        """Its `Task.name`."""
+        return function_of(self.task_type, self.input) or self.task_type
 
     @property
     def labels(self) -> str:

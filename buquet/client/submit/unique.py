@@ -17,6 +17,7 @@ from buquet.client.submit.build import Item
 from buquet.client.submit.marks import Marked, mark
 from buquet.client.submit.options import OnConflict
 from buquet.core import id_runs, index, keys, payload, transitions
+from buquet.core.calls import DJANGO, function_of
 from buquet.core.model import (
     DEPENDENCIES,
     FLAT_KEYS,
@@ -44,7 +45,7 @@ class Key:
 
     name: str
     scope: str
-    """Where it is unique: by default, among the tasks of its type."""
+    """Where it is unique: by default, among the tasks of its function."""
     remembered_for: timedelta
     """How long the key stays reserved after the task has ended."""
     on_conflict: OnConflict
@@ -63,22 +64,28 @@ def store(ledger: Ledger, item: Item, marked: Marked | None = None) -> Task:
         SubmitUnclear: if it is unclear whether it is stored.
         StoreError: if it is not stored.
     """
-    given, item = item, _under_name_in_use(ledger, item)
-    key = _key_in_use(ledger, item)
-    if marked and key != key_of(given):  # the marks name another batch
+    key = own = key_of(item)
+    for other in _other_keys(item, own):
+        if (holder := _holder(ledger, other)) and _is_of_function(holder, item):
+            key = other
+            break
+    if marked and key != own:  # the marks name another batch
         marked = mark(ledger, [(key.batch_id, item.needs)])
     return _store_under(ledger, key, item, marked)
 
 
-def _store_under(ledger: Ledger, key: Key, item: Item, marked: Marked | None) -> Task:
+def _store_under(ledger: Ledger, key: Key, given: Item, marked: Marked | None) -> Task:
     found: list[Task] = []
 
     def edit(batch: Batch, facts: Facts) -> Batch:
         found.clear()
         if marked:
             marked.require_fresh(facts)
-        terms = resolve.terms(item.options, facts.now)
+        terms = resolve.terms(given.options, facts.now)
         old = _standing(batch, key, facts.now)
+        # A task keeps its type through a rename, and so does its follow-up.
+        is_own = old is not None and _is_of_function(old, given)
+        item = evolve(given, task_type=old.task_type) if old and is_own else given
         if old is not None and _needs_follow_up(old, item, key):
             batch, old = changed(batch, requires=(*batch.requires, FOLLOW_UP)), None
         if old is None:
@@ -100,7 +107,7 @@ def _store_under(ledger: Ledger, key: Key, item: Item, marked: Marked | None) ->
         found[:] = [changed(old, is_duplicate=True)]
         return batch
 
-    absent = index.new_batch(key.batch_id, item.task_type)
+    absent = index.new_batch(key.batch_id, given.task_type)
     try:
         ledger.change(key.batch_id, edit, absent=absent)
     except StoreUnclear as error:
@@ -128,9 +135,7 @@ def key_of(item: Item) -> Key:
     scope = given.get("idempotency_scope")
     key = Key(
         name=_text(name, _KEY if option == "unique" else "idempotency_key must be a string"),
-        scope=item.task_type
-        if scope is None
-        else _text(scope, "idempotency_scope must be a string"),
+        scope=item.name if scope is None else _text(scope, "idempotency_scope must be a string"),
         remembered_for=_remembered_for(given, REMEMBERED if option != "unique" else timedelta(0)),
         on_conflict=_on_conflict(given.get("on_conflict")),
     )
@@ -143,41 +148,29 @@ def key_of(item: Item) -> Key:
 
 
 def _call(input: Any, item: Item) -> str:
-    """Write an input so that equal calls read the same: without arguments that are defaults."""
-    defaults = {name: payload.canonical(each) for name, each in item.default_arguments.items()}
-    if defaults and isinstance(input, dict):
-        input = {
-            name: each
-            for name, each in input.items()
-            if defaults.get(name) != payload.canonical(each)
-        }
-    return payload.canonical(input)
+    """Write an input of an item's function so that equal calls read the same."""
+    return payload.canonical(item.spellings(input, item.name)[0])
 
 
-def _key_in_use(ledger: Ledger, item: Item) -> Key:
-    """Return the key of an item, or another spelling of it that is reserved.
-
-    Version 0.1, and processes that lack the function, leave default arguments in the key. Each
-    spelling costs a read, so only two are tried: that of this call, and that with all defaults.
-    """
-    key = key_of(item)
-    if item.default_arguments and item.keys.get("unique") is True and isinstance(item.input, dict):
-        spellings = map(payload.canonical, (item.input, {**item.default_arguments, **item.input}))
-        for name in sorted(set(spellings) - {key.name}):
-            other = evolve(key, name=name)
-            if _holder(ledger, other):
-                return other
-    return key
+def _other_keys(item: Item, own: Key) -> list[Key]:
+    """Return the keys that the same call may have under another name, or in another spelling."""
+    found, given = [], item.options.get("idempotency_scope")
+    for name in item.names or (item.name,):
+        scopes = [name if own.scope == item.name else own.scope]
+        if given is None and item.name != item.task_type:  # as `submit_many` of version 0.2 has it
+            scopes.append(item.task_type)
+        texts = [own.name]
+        if item.keys.get("unique") is True:
+            texts = list(map(payload.canonical, item.spellings(item.input, name)))
+        found += [evolve(own, scope=scope, name=text) for scope in scopes for text in texts]
+    return [key for key in dict.fromkeys(found) if key != own]
 
 
-def _under_name_in_use(ledger: Ledger, item: Item) -> Item:
-    """Return an item under a former name of its type, if a task of that name has its key."""
-    for alias in item.aliases:
-        former = evolve(item, task_type=alias)
-        holder = _holder(ledger, _key_in_use(ledger, former))
-        if holder and holder.task_type == alias:
-            return former
-    return item
+def _is_of_function(task: Task, item: Item) -> bool:
+    # Version 0.1 stored a function only in the input, which may take a request to read.
+    is_unnamed = task.task_type.startswith(DJANGO) and task.name == task.task_type
+    name = function_of(task.task_type, task.input) if is_unnamed else task.name
+    return name in (item.name, *item.names)
 
 
 def _holder(ledger: Ledger, key: Key) -> Task | None:
@@ -224,7 +217,13 @@ def _standing(batch: Batch, key: Key, now: datetime) -> Task | None:
 
 def _is_to_be_replaced(old: Task, item: Item, key: Key) -> bool:
     is_pending = old.status is TaskStatus.PENDING and old.task_type == item.task_type
-    return is_pending and key.on_conflict in (OnConflict.REPLACE, OnConflict.DEBOUNCE)
+    is_wanted = is_pending and key.on_conflict in (OnConflict.REPLACE, OnConflict.DEBOUNCE)
+    if is_wanted and old.is_waiting and old.on_dependency_failure == "cancel":
+        # The new input would be cancelled with dependencies that it never had.
+        raise UniqueConflict(
+            key.name, old.id, old.task_type, old.status, has_other_dependencies=True
+        )
+    return is_wanted
 
 
 def _needs_follow_up(old: Task, item: Item, key: Key) -> bool:
@@ -249,7 +248,9 @@ def _trimmed(ledger: Ledger, batch: Batch, now: datetime) -> Batch:
 def _is_in_conflict(old: Task, item: Item, key: Key) -> bool:
     if old.task_type != item.task_type:
         return True
-    is_same = _call(item.input, item) == _call(old.input, item)
+    is_same = old.name in (item.name, *item.names) and _call(item.input, item) == _call(
+        old.input, item
+    )
     return not is_same and key.on_conflict is not OnConflict.RETURN
 
 

@@ -13,8 +13,7 @@ from typing import Any
 from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
 
-from buquet.client.handler import TIMEOUT_SECONDS, Handler
-from buquet.client.limit import check_limit
+from buquet.client.handler import TIMEOUT_SECONDS, Handler, submit_options
 from buquet.client.submit import resolve
 from buquet.contrib.django.compat import (
     InvalidTask,
@@ -23,12 +22,12 @@ from buquet.contrib.django.compat import (
     normalize_json,
     send,
 )
-from buquet.contrib.django.functions import arguments_of, find, signature_of
+from buquet.contrib.django.functions import find
+from buquet.contrib.django.parameters import DjangoParameters, signature_of_task
 from buquet.contrib.django.queues import PREFIX, queue_handlers
 from buquet.contrib.django.results import RETURN_VALUE, is_django_task, result_of, task_of
-from buquet.core.keys import check_task_type, named_batch_id
 from buquet.core.model import Task as StoredTask
-from buquet.errors import HandlerOutdated, InvalidOptions, InvalidPayload
+from buquet.errors import HandlerOutdated, InvalidPayload
 from buquet.worker import TaskContext as Attempt
 
 MOMENT = 0.5
@@ -86,22 +85,22 @@ def make_handler(task: Task) -> Handler:
     Raises:
         InvalidOptions: if one is out of range.
     """
-    defaults: Any = getattr(task.get_backend(), "defaults", {})
-    own: Any = getattr(task, "options", {})
-    options: dict[str, Any] = dict(resolve.merged(defaults, own))
-    for name in ("depends_on", "on_dependency_failure"):  # they belong to one call
-        options.pop(name, None)
-    check_limit(options.get("limit"), task.func)
+    of_call = ("depends_on", "on_dependency_failure")
+    own: Any = {key: it for key, it in getattr(task, "options", {}).items() if key not in of_call}
+    options: dict[str, Any] = dict(resolve.merged(getattr(task.get_backend(), "defaults", {}), own))
     hopeless = options.get("give_up_on", ())
     options["give_up_on"] = (
         *(hopeless if isinstance(hopeless, tuple) else [hopeless]),
         InvalidPayload,
     )
-    try:
-        name = check_task_type(task.module_path)
-    except InvalidOptions:  # Python allows longer names, and more letters
-        name = named_batch_id(task.module_path)
-    return Handler(name, _run, options, arguments_of=partial(arguments_of, task))
+    return Handler(
+        task.module_path,
+        task.func,
+        options,
+        takes_arguments=True,
+        parameters=DjangoParameters(task, _run),
+        defaults=submit_options(own) | {"priority": int(task.priority)},
+    )
 
 
 def _run(input: Any, context: Attempt) -> Any:
@@ -141,7 +140,7 @@ def _task_to_run(stored: StoredTask) -> Task:
 
 
 def _require_parameters(task: Task, input: Mapping[str, Any], *, follow_wrapped: bool) -> None:
-    signature = signature_of(task, follow_wrapped=follow_wrapped)
+    signature = signature_of_task(task, follow_wrapped=follow_wrapped)
     try:
         signature.bind_partial(*input["args"], **input["kwargs"])
     except TypeError as error:

@@ -20,6 +20,7 @@ from django.dispatch import Signal
 from buquet.client.handler import Handler
 from buquet.client.queue import Queue, connect
 from buquet.concurrency.fork import renew_lock_after_fork
+from buquet.core.calls import DJANGO
 from buquet.errors import ConfigurationError
 from buquet.store.location import open_store, url_of
 from buquet.testing import sandbox
@@ -27,7 +28,7 @@ from buquet.testing import sandbox
 DEFAULT_FILE = "queue.db"
 """Where the tasks are unless a setting says otherwise: a file in `BASE_DIR`."""
 
-PREFIX = "django:"
+PREFIX = DJANGO
 """What the type of a task of `django.tasks` begins with; the name of its queue follows."""
 
 queue_opened = Signal()
@@ -44,12 +45,6 @@ _stand_ins: dict[Queue, Queue] = {}
 """What tests use in place of the real queues."""
 _lock = threading.RLock()
 renew_lock_after_fork(sys.modules[__name__], threading.RLock)
-
-
-def is_call(task_type: object, input: object) -> bool:
-    """Return whether a type and an input stand for a call of a function of `django.tasks`."""
-    has_form = isinstance(input, dict) and input.keys() == {"task", "backend", "args", "kwargs"}
-    return has_form and str(task_type).startswith(PREFIX)
 
 
 def open_queue(options: Mapping[str, Any]) -> Queue:

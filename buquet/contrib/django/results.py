@@ -16,7 +16,8 @@ from django.utils import timezone
 
 from buquet.contrib.django.compat import Task, TaskError, TaskResult, TaskResultStatus
 from buquet.contrib.django.functions import find
-from buquet.contrib.django.queues import PREFIX, is_call
+from buquet.contrib.django.queues import PREFIX
+from buquet.core.calls import is_call
 from buquet.core.model import Task as StoredTask
 from buquet.core.model import TaskStatus
 from buquet.errors import TaskCancelled, TaskExpired, TaskFailed, TaskNotCompleted

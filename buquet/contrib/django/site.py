@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import lru_cache
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, Unpack, cast, overload
 from uuid import uuid4
 
 from attrs import evolve
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.core.signals import setting_changed
 from django.db import transaction
 
-from buquet.client.handler import HandlerOptions
+from buquet.client.handler import Handler, HandlerOptions
 from buquet.client.intake import NewTask
 from buquet.client.queue import Queue
 from buquet.client.registry import P, R, Registry, TaskFunction
@@ -22,12 +25,15 @@ from buquet.client.schedules.periodic import PeriodicOptions
 from buquet.client.submit import resolve, unique
 from buquet.client.submit.options import SubmitOptions
 from buquet.clock import EPOCH
-from buquet.contrib.django.queues import PREFIX, is_call, open_queue, redirect, share_store
+from buquet.contrib.django.queues import PREFIX, open_queue, queue_opened, redirect, share_store
 from buquet.core import keys, payload
-from buquet.errors import ConfigurationError, InvalidOptions
+from buquet.core.calls import is_call
+from buquet.errors import ConfigurationError, InvalidOptions, UnknownDependency
 
 if TYPE_CHECKING:
     from buquet.contrib.django.backend import BuquetBackend
+
+logger = logging.getLogger(__name__)
 
 _Task = TypeVar("_Task")
 
@@ -94,6 +100,24 @@ def _backends(needed: str | None = None) -> dict[str, BuquetBackend]:
             if alias == needed:
                 raise
     return {alias: each for alias, each in found.items() if isinstance(each, BuquetBackend)}
+
+
+@lru_cache(maxsize=64)
+def _defaults(queue: Queue, alias: str) -> SubmitOptions:
+    """Return the defaults of a backend, or else of the first one that has this queue."""
+    ours = {key: it for key, it in usable_backends().items() if share_store(it.queue, queue)}
+    backend = ours.get(alias) or next(iter(ours.values()), None)
+    return backend.defaults if backend else {}
+
+
+def _add_defaults(*, queue: Queue, **_: Any) -> None:
+    queue.intake.site_defaults = lambda task_type, input: _defaults(
+        queue, str(input["backend"]) if is_call(task_type, input) else DEFAULT
+    )
+
+
+queue_opened.connect(_add_defaults)
+setting_changed.connect(lambda **_: _defaults.cache_clear(), weak=False)
 
 
 def _is_django_task(function: object) -> bool:
@@ -165,22 +189,15 @@ class SiteRegistry(Registry):
         **options: Unpack[PeriodicOptions],
     ) -> _Periodic:
         """Declare a recurring task, as `Registry.periodic` does. It also takes Django's `@task`."""
-        declare_plain = super().periodic(cron, name=name, arguments=arguments, **options)
+        return cast(_Periodic, super().periodic(cron, name=name, arguments=arguments, **options))
 
-        def declare(task: Any) -> Any:
-            if not _is_django_task(task):
-                return declare_plain(task)
-            from buquet.contrib.django.task import schedule_of  # noqa: PLC0415 -- it needs them
+    def _to_schedule(self, function: Any) -> tuple[Any, Handler, Callable[..., Any]]:
+        if not _is_django_task(function):
+            return super()._to_schedule(function)
+        from buquet.contrib.django import handlers, task  # noqa: PLC0415 -- they need django.tasks
 
-            given = schedule_of(task, name, arguments or {}, {"cron": cron, **options})
-            if self.schedules.setdefault(given.name, given) is not given:
-                raise ConfigurationError(
-                    f"Two schedules are named {given.name!r}. Give one a name=."
-                )
-            self._recurring.add(task.func)
-            return task
-
-        return declare
+        self._recurring.add(function.func)
+        return function, handlers.make_handler(function), task.with_options(function, {}).prepare
 
     def _declare(
         self, task_type: str | None, function: Callable[P, R], options: Mapping[str, Any]
@@ -225,7 +242,8 @@ def submit_on_commit(task: NewTask, *, using: str | None = None) -> str:
     """Submit a task once the transaction is committed, or at once if there is none.
 
     It is checked now, and its delay and deadline count from the commit. If the store can't be
-    reached then, the error is raised where the transaction ends, and its data are saved.
+    reached then, the error is raised where the transaction ends, and its data are saved. A task
+    that has become invalid by then, such as one whose dependency was rolled back, is logged.
 
     Args:
         task: what to submit: `send_welcome.prepare(user_id=12)`, or a task type, an input and
@@ -249,29 +267,39 @@ def submit_on_commit(task: NewTask, *, using: str | None = None) -> str:
     task_type, input, *rest = task
     is_django = is_call(task_type, input)
     queue = get_queue(input["backend"]) if is_django else tasks.queue
-    options = queue.intake.options(task_type, rest[0] if rest else SubmitOptions())
-    item = queue.intake.item(task_type, input, options)
+    own, handler = rest[0] if rest else SubmitOptions(), queue.intake.handler(task_type, input)
+    # Without the site's defaults: a key for all of its tasks gives way to the one below.
+    item = queue.intake.item(
+        task_type, input, resolve.merged(handler.defaults if handler else {}, own)
+    )
+    options = queue.intake.options(task_type, input, own)
     resolve.terms(options, EPOCH)
     if item.is_unique:
         raise InvalidOptions(
             "The id of a task with a unique or idempotency key is not known until it is stored. "
             "Submit this one in transaction.on_commit(…)."
         )
-    # The key decides the id, and no other task has it.
-    options = resolve.merged(options, {"unique": uuid4().hex})
+    # The key decides the id, and no other task has it: not under a former name either.
+    options = resolve.merged(options, {"unique": uuid4().hex, "idempotency_scope": "on commit"})
     if "depends_on" in options:  # the caller may add to its list before the commit
         options["depends_on"] = resolve.needs(options["depends_on"])
-    if is_django:
-        options.setdefault("idempotency_scope", input["task"])
     copy = payload.copy(item.input)
+    task_id = keys.task_id(unique.key_of(evolve(item, options=options)).batch_id, 0)
+    is_later = transaction.get_connection(using).in_atomic_block
 
     def store() -> None:
-        if is_django:
-            from buquet.contrib.django.backend import enqueue_prepared  # noqa: PLC0415 -- it needs them
+        try:
+            if is_django:
+                from buquet.contrib.django.backend import enqueue_prepared  # noqa: PLC0415 -- it needs them
 
-            enqueue_prepared(task_type, copy, options)
-        else:
-            queue.submit(task_type, copy, **options)
+                enqueue_prepared(task_type, copy, options)
+            else:
+                queue.submit(task_type, copy, **options)
+        except (UnknownDependency, InvalidOptions) as error:
+            if not is_later:
+                raise
+            # An exception would make Django skip all later callbacks of this commit.
+            logger.exception("Task %s (%s) was not submitted: %s", task_id, item.name, error)  # noqa: TRY401
 
     transaction.on_commit(store, using=using)
-    return keys.task_id(unique.key_of(evolve(item, options=options)).batch_id, 0)
+    return task_id

@@ -12,7 +12,8 @@ from datetime import datetime
 from attrs import define, field
 
 from buquet.client.limit import LimitKey
-from buquet.core.model import DJANGO, Batch, Task, TaskStatus
+from buquet.core.calls import DJANGO
+from buquet.core.model import Batch, Task, TaskStatus
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.jobs import Candidate, Claim

@@ -9,7 +9,8 @@ from django.core.exceptions import SuspiciousOperation
 
 from buquet.cli.session import Call
 from buquet.contrib.django.compat import Task
-from buquet.contrib.django.functions import find, signature_of
+from buquet.contrib.django.functions import find
+from buquet.contrib.django.parameters import signature_of_task
 from buquet.contrib.django.queues import share_store
 from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.task import prepare
@@ -43,10 +44,8 @@ def _stored_call(call: Call, backend: str, function_at: Callable[[str], Task | N
     if not isinstance(arguments, dict):
         raise InvalidOptions(f"The input of {path} must be a JSON object with its arguments.")
     try:
-        signature_of(task).bind(**arguments)
+        signature_of_task(task).bind(**arguments)
     except TypeError as error:
         raise InvalidOptions(f"The input does not fit {path}: {error}.") from None
     task_type, input, _ = prepare(task, task.get_backend(), (), arguments)
-    if options.get("unique") or options.get("idempotency_key"):
-        options = {**options, "idempotency_scope": task.module_path}
     return task_type, input, options

@@ -1,0 +1,68 @@
+"""Adapts a call of Django's `@task`, which is stored as it was made, to arguments by name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from inspect import Parameter, Signature
+from itertools import starmap, takewhile
+from typing import Any
+
+from buquet.client.parameters import Parameters
+from buquet.client.typed.function import signature_of
+from buquet.contrib.django.compat import Task
+
+
+def signature_of_task(task: Task, *, follow_wrapped: bool = True) -> Signature:
+    """Return the parameters that callers of `enqueue` fill: all but the context."""
+    signature = signature_of(task.func, follow_wrapped=follow_wrapped)
+    parameters = list(signature.parameters.values())
+    if task.takes_context and parameters[0].kind is not Parameter.VAR_POSITIONAL:
+        del parameters[0]
+    return signature.replace(parameters=parameters)
+
+
+class DjangoParameters(Parameters):
+    """Those of a function of `django.tasks`, which takes JSON whatever its annotations say."""
+
+    def __init__(self, task: Task, run: Callable[[Any, Any], Any]) -> None:
+        declared = signature_of_task(task).parameters.values()
+        signature = Signature([each.replace(annotation=Any) for each in declared])
+        self._take(task.func, task.name, signature)
+        self._run = run
+        positional = [each for each in declared if each.kind <= Parameter.POSITIONAL_OR_KEYWORD]
+        self._positional = [each.name for each in positional]
+        self._rest = [each.name for each in declared if each.kind is Parameter.VAR_POSITIONAL]
+
+    def passed(self, input: Any) -> dict[str, Any]:
+        """Return the arguments by name."""
+        named = dict(zip(self._positional, input["args"], strict=False))
+        rest = tuple(input["args"][len(named) :])
+        return {**named, **dict.fromkeys(self._rest if rest else (), rest), **input["kwargs"]}
+
+    def read(self, input: Any) -> Mapping[str, Any]:
+        """Return the arguments by name, with `*args` even if there are none."""
+        return dict.fromkeys(self._rest, ()) | self.passed(input)
+
+    def spellings(self, input: Any, name: str) -> list[Any]:
+        """Return a call with just its required arguments by position, then in other spellings."""
+        as_made, names = {**input, "task": name}, self._positional[: len(input["args"])]
+        if len(names) < len(input["args"]) or input["kwargs"].keys() & names:
+            return [as_made]  # names alone don't tell it from other calls
+
+        def spelled(arguments: dict[str, Any], by_position: Collection[str]) -> Any:
+            kwargs = dict(arguments)
+            args = [kwargs.pop(each) for each in takewhile(arguments.__contains__, by_position)]
+            return as_made | {"args": args, "kwargs": kwargs}
+
+        shortest, _, longest, *_ = super().spellings(self.passed(input), name)
+        required = [each for each in self._positional if each not in self.defaults]
+        usual = [(shortest, self._positional), (shortest, ()), (longest, required)]
+        return [spelled(shortest, required), as_made, *starmap(spelled, usual)]
+
+    def stored(self, input: Any, path: str, schema: Any) -> Any:  # noqa: ARG002 -- as its base
+        """Convert nothing."""
+        return input
+
+    def call(self, input: Any, context: Any) -> Any:
+        """Run the function as Django's own backends do."""
+        return self._run(input, context)
