@@ -87,7 +87,8 @@ def make_handler(task: Task) -> Handler:
     """
     of_call = ("depends_on", "on_dependency_failure")
     own: Any = {key: it for key, it in getattr(task, "options", {}).items() if key not in of_call}
-    options: dict[str, Any] = dict(resolve.merged(getattr(task.get_backend(), "defaults", {}), own))
+    of_site: Any = getattr(task.get_backend(), "defaults", {})
+    options: dict[str, Any] = dict(resolve.merged(of_site, own))
     hopeless = options.get("give_up_on", ())
     options["give_up_on"] = (
         *(hopeless if isinstance(hopeless, tuple) else [hopeless]),
