@@ -54,8 +54,10 @@ class Reference:
 
 def name_of(value: object) -> str:
     """Return the dotted name of a function, or of an object's class, as the worker knows it."""
-    named = value if inspect.isroutine(value) or inspect.isclass(value) else type(value)
-    return f"{named.__module__}.{named.__qualname__}".replace(SCRIPT, "__main__")
+    is_code = inspect.isroutine(value) or inspect.isclass(value)
+    # Any object with `__get__` counts as a routine, as a `partial` does since Python 3.14.
+    named: Any = value if is_code and hasattr(value, "__qualname__") else type(value)
+    return f"{getattr(named, '__module__', '')}.{named.__qualname__}".replace(SCRIPT, "__main__")
 
 
 def _variables_of(value: object) -> tuple[tuple[str, str], ...]:
