@@ -14,8 +14,8 @@ from typing import Any
 from buquet.client.registry import Registry
 from buquet.errors import BuquetError, ConfigurationError
 from buquet.process.ending import Leave
-from buquet.process.reload import is_installed
 from buquet.worker import Worker
+from buquet.worker.execute.tracebacks import is_installed, summary
 from buquet.worker.worker import importing
 
 EXAMPLE = "app.tasks:worker"
@@ -87,7 +87,7 @@ def explained(module_name: str) -> Iterator[None]:
                 "Start buquet in the directory that holds it, or set PYTHONPATH."
             ) from error
         raise ConfigurationError(
-            f"Importing {module_name!r} failed with {type(error).__name__}: {error}"
+            f"Importing {module_name!r} failed with {summary(error)}"
             f"{_place(error)}. Fix that first; --debug shows the traceback."
         ) from error
     finally:

@@ -18,6 +18,7 @@ from buquet.core.moments import rfc3339
 from buquet.core.texts import clean
 from buquet.process import stderr
 from buquet.worker.execute.context import current_task
+from buquet.worker.execute.tracebacks import shortened
 
 _COLOURS = {logging.WARNING: "33", logging.ERROR: "31", logging.CRITICAL: "31;1"}
 
@@ -43,7 +44,14 @@ class TaskFilter(logging.Filter):
         return True
 
 
-class TextFormatter(logging.Formatter):
+class _Formatter(logging.Formatter):
+    def formatException(self, ei: Any) -> str:  # noqa: N802 -- as logging has it
+        """Write a traceback without huge messages, whoever has logged it."""
+        kind, error, trace = ei
+        return super().formatException(ei if error is None else (kind, shortened(error), trace))
+
+
+class TextFormatter(_Formatter):
     """Writes a record on one line, and indents the lines of a traceback below it.
 
     So no logged text can forge a record, or move the reader's cursor.
@@ -71,7 +79,7 @@ class TextFormatter(logging.Formatter):
         return "\n".join([first, *(f"    {clean(line)}" for line in more)])
 
 
-class JsonFormatter(logging.Formatter):
+class JsonFormatter(_Formatter):
     """Writes a record as a JSON object on a line of its own."""
 
     def format(self, record: logging.LogRecord) -> str:
@@ -85,7 +93,7 @@ class JsonFormatter(logging.Formatter):
             "thread": record.threadName,
             "task_id": getattr(record, "task_id", None),
             "task_type": getattr(record, "task_type", None),
-            "exc": self.formatException(record.exc_info) if record.exc_info else None,
+            "exc": self.formatException(record.exc_info) if record.exc_info else record.exc_text,
             "stack": record.stack_info,
         }
         line = {name: value for name, value in told.items() if value is not None}

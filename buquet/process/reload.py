@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import logging
 import sys
-import sysconfig
 import threading
 import traceback
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from buquet.clock import Clock, SystemClock
+from buquet.worker.execute.tracebacks import is_installed
 
 logger = logging.getLogger(__name__)
 
 LOOK_EVERY = 0.5
 """Seconds between two checks of the files: there are a few hundred of them at most."""
-
-_INSTALLED = tuple(
-    f"{Path(sysconfig.get_path(name)).resolve()}/" for name in ("stdlib", "platstdlib", "purelib")
-)
 
 
 class SourceWatcher:
@@ -79,11 +75,6 @@ def sources() -> set[Path]:
     """Return the files of all imported modules that are not installed packages."""
     names = {getattr(module, "__file__", None) for module in list(sys.modules.values())}
     return {Path(name) for name in names if name and not is_installed(name)}
-
-
-def is_installed(filename: str) -> bool:
-    """Return whether a file belongs to Python or to an installed package."""
-    return filename.startswith(("<frozen ", *_INSTALLED))
 
 
 def culprits(error: BaseException) -> set[Path]:

@@ -36,7 +36,7 @@ def write(text: str) -> bool:
     data = text.encode(sys.stderr.encoding or "utf-8", "backslashreplace")
     with _lock:
         patience = 0.0 if _is_stuck else PATIENCE_SECONDS
-        _is_stuck = not _write_all(descriptor, data, patience)
+        _is_stuck = not _write_all(descriptor, memoryview(data), patience)
         return not _is_stuck
 
 
@@ -48,7 +48,7 @@ def _write_to_stream(text: str) -> bool:
     return True
 
 
-def _write_all(descriptor: int, data: bytes, patience: float) -> bool:
+def _write_all(descriptor: int, data: memoryview, patience: float) -> bool:
     try:
         while data:
             if not _has_room(descriptor, patience):

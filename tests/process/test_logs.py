@@ -120,3 +120,14 @@ def test_json_keeps_extra_fields_and_the_stack():
     kept = {"order": {"id": 7}, "none": None, "ratio": "nan", "tags": "{1}", "extra_level": 3}
     assert line.items() >= (kept | {"level": "INFO", "stack": "Stack"}).items()
     assert "lineno" not in line
+
+
+@pytest.mark.parametrize(
+    "formatter", [JsonFormatter(), TextFormatter(in_colour=False, with_pid=False)]
+)
+def test_a_huge_error_is_shortened_whoever_logs_it(formatter: logging.Formatter) -> None:
+    error = ValueError(f"start{'x' * 1_000_000}end")
+    text = formatter.format(logging.makeLogRecord({"exc_info": (ValueError, error, None)}))
+    assert len(text) < 11_000
+    assert "ValueError: start" in text
+    assert "xend" in text

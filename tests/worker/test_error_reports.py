@@ -1,5 +1,9 @@
 """What is stored and logged about a failed attempt."""
 
+import runpy
+import socket
+import threading
+
 import pytest
 
 from buquet import RetryPolicy
@@ -46,6 +50,43 @@ def test_a_stored_traceback_has_the_root_cause(handler):
     assert "KeyError: 'root'" in trace
     assert trace.endswith("\nRuntimeError")
     assert len(trace) <= 3000
+
+
+SHOP = """
+import requests
+
+def fetch(port):
+    with requests.Session() as session:
+        session.trust_env = False
+        session.get(f"http://127.0.0.1:{port}", timeout=30)
+
+def plain(port):
+    fetch(port)
+
+def wrapping(port):
+    try:
+        fetch(port)
+    except OSError as error:
+        raise RuntimeError from error
+"""
+
+
+def hang_up(server):
+    server.accept()[0].close()
+
+
+@pytest.mark.parametrize("folder", ["src", "site-packages"])
+@pytest.mark.parametrize("name", ["plain", "wrapping"])
+def test_library_frames_are_dropped_first(tmp_path, folder, name):
+    (tmp_path / folder).mkdir()
+    (path := tmp_path / folder / "shop.py").write_text(SHOP)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=hang_up, args=[server], daemon=True).start()
+        task = attempt(runpy.run_path(str(path))[name], input=server.getsockname()[1])
+
+    for part in (f"in {name}\n", "in fetch\n", "library frames omitted", "ProtocolError"):
+        assert part in task.last_traceback
+    assert len(task.last_traceback) <= 3000
 
 
 def test_a_suppressed_context_is_not_stored():

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import re
+import sysconfig
 import traceback
-from collections.abc import Iterator
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +30,16 @@ TRACEBACK_LIMIT = 3000
 KEPT_CAUSES = 4
 CAUSE_LIMIT = 300
 """How many causes a stored traceback has, and how many characters of each one's message."""
+
+LOG_LIMIT = 10_000
+"""How many characters a logged traceback has of each message, and of each error's notes."""
+
+_PYTHON = (
+    "<frozen ",
+    f"{Path(sysconfig.get_path('stdlib')).resolve()}/",
+    f"{Path(traceback.__file__).parent}/",
+)
+_INSTALLED = re.compile(r"/(?:site|dist)-packages/([^/]+)")
 
 
 @define(slots=False, repr=False)
@@ -56,18 +70,29 @@ def describe(error: BaseException, handler: str | None = None) -> str:
     ]
     place = f"{Path(frames[-1].filename).name}:{frames[-1].lineno}" if frames else handler
     # A lone surrogate in the text could not be written down.
-    described = summary(error).encode("utf-8", "replace").decode()[:ERROR_LIMIT]
+    described = summary(error)[:ERROR_LIMIT].encode("utf-8", "replace").decode()
     return f"{described} ({place})" if place else described
 
 
 def summary(error: BaseException) -> str:
     """Return the class and the message of an error."""
-    kind = type(error).__name__
-    try:
-        text = str(error)
-    except BaseException:  # noqa: BLE001 -- whatever its __str__ raises is no reason to lose it
-        text = "(its message is not available)"
+    kind, text = type(error).__name__, _cut(_text(error), LOG_LIMIT)
     return f"{kind}: {text}" if text else kind
+
+
+def _text(value: object) -> str:
+    try:
+        return str(value)
+    except BaseException:  # noqa: BLE001 -- whatever its __str__ raises is no reason to lose it
+        return "(its message is not available)"
+
+
+def _cut(text: str, limit: int) -> str:
+    """Shorten a text in the middle."""
+    if len(text) <= limit:
+        return text
+    head = f"{text[: limit // 2]} [... shortened from {len(text):,} characters ...] "
+    return head + text[len(head) - limit :]
 
 
 def exc_info(error: BaseException) -> tuple[type[BaseException], BaseException, Any] | None:
@@ -76,20 +101,58 @@ def exc_info(error: BaseException) -> tuple[type[BaseException], BaseException, 
     An error that buquet raises on purpose, such as for an output that is not JSON, needs none.
     """
     if isinstance(error.__cause__, ChildTraceback):
-        return (type(error), error, None) if error.__cause__.logged else None
+        return (type(error), shortened(error), None) if error.__cause__.logged else None
     trace = error.__traceback__
     while trace is not None and PACKAGE in Path(trace.tb_frame.f_code.co_filename).parents:
         trace = trace.tb_next
     if trace is None and isinstance(error, BuquetError | HandlerSignal | TimeoutError):
         return None
-    return type(error), error, trace or error.__traceback__
+    return type(error), shortened(error), trace or error.__traceback__
+
+
+def shortened(error: BaseException) -> BaseException:
+    """Return an error, or a look-alike for the log if it or a cause has a huge message or notes."""
+    chain = [error, *(each for each, _ in _causes(error) if not isinstance(each, ChildTraceback))]
+    if all(len(text(each)) <= LOG_LIMIT for each in chain for text in (_text, _notes)):
+        return error
+    copies: dict[int, BaseException] = {}
+
+    def copy(of: BaseException) -> BaseException:
+        if id(of) not in copies:
+            names = type(of).__module__, type(of).__qualname__
+            if isinstance(of, BaseExceptionGroup):
+                members = list(map(copy, of.exceptions))
+                made = stand_in(*names, ExceptionGroup)(_cut(of.message, LOG_LIMIT), members)
+            else:
+                made = stand_in(*names, Exception)(_cut(_text(of), LOG_LIMIT))
+            made.__notes__ = _cut(_notes(of), LOG_LIMIT).splitlines()
+            copies[id(of)] = made.with_traceback(of.__traceback__)
+        return copies[id(of)]
+
+    for each, made in [(each, copy(each)) for each in chain]:
+        made.__cause__ = copies.get(id(each.__cause__), each.__cause__)
+        made.__context__ = copies.get(id(each.__context__))
+        made.__suppress_context__ = each.__suppress_context__
+    return copy(error)
+
+
+def _notes(error: BaseException) -> str:
+    notes = vars(error).get("__notes__", [])
+    return "\n".join(map(_text, notes if isinstance(notes, list) else [notes]))
+
+
+def stand_in(module: str, qualname: str, *bases: type) -> Any:
+    """Make a class that tracebacks show under the name of another."""
+    return type(
+        qualname.rpartition(".")[2], bases, {"__module__": module, "__qualname__": qualname}
+    )
 
 
 def traceback_of(error: BaseException) -> str:
     """Return the user's part of a traceback, with the class of the error, fit to be stored.
 
     It has files and lines, but no variables. The errors that led to this one come first, with their
-    messages. If it is long, the end of each part is kept.
+    messages. If it is long, the frames of libraries are dropped first.
     """
     if isinstance(error.__cause__, ChildTraceback):
         return error.__cause__.stored
@@ -98,25 +161,69 @@ def traceback_of(error: BaseException) -> str:
     causes = list(_causes(error)) if frames else []
     del causes[KEPT_CAUSES - 1 : -1]  # the root cause says most
     parts = [
-        f"{_frames(cause)}{summary(cause)[:CAUSE_LIMIT]}\n\n{link}\n\n"
+        (_frames(cause), f"{summary(cause)[:CAUSE_LIMIT]}\n\n{link}\n\n")
         for cause, link in reversed(causes)
-    ] + [f"{frames}{module}{kind.__qualname__}"]
-    if sum(map(len, parts)) > TRACEBACK_LIMIT:
-        parts = [part[-(TRACEBACK_LIMIT // len(parts)) :] for part in parts]
-    return "".join(parts).encode("utf-8", "replace").decode()
+    ] + [(frames, f"{module}{kind.__qualname__}")]
+    spare = _library_frames([each for stack, _ in reversed(parts) for each in stack])
+
+    def without(count: int) -> list[str]:
+        dropped = set(map(id, spare[:count]))
+        return ["".join(_format(stack, dropped)) + end for stack, end in parts]
+
+    def fits(count: int) -> bool:
+        return sum(map(len, without(count))) <= TRACEBACK_LIMIT
+
+    texts, room = without(bisect_left(range(len(spare)), True, key=fits)), TRACEBACK_LIMIT
+    # Short parts come first, and leave the rest of their share to the others.
+    for done, (index, text) in enumerate(sorted(enumerate(texts), key=lambda each: len(each[1]))):
+        texts[index] = _cut(text, room // (len(texts) - done))
+        room -= len(texts[index])
+    return "".join(texts).encode("utf-8", "replace").decode()
 
 
-def _frames(error: BaseException) -> str:
+def _frames(error: BaseException) -> list[traceback.FrameSummary]:
     found = traceback.extract_tb(error.__traceback__)
-    own = [each for each in found if PACKAGE not in Path(each.filename).parents]
-    return "".join(traceback.StackSummary.from_list(own).format())
+    return [each for each in found if PACKAGE not in Path(each.filename).parents]
+
+
+def is_installed(filename: str) -> bool:
+    """Return whether a file belongs to Python or to an installed package."""
+    return filename.startswith(_PYTHON) or bool(_INSTALLED.search(filename))
+
+
+def _library_frames(frames: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:
+    """Return the installed frames, least useful first.
+
+    The application may be installed too, so the packages that were called first are kept longest.
+    """
+    packages: dict[str, list[traceback.FrameSummary]] = {}
+    of_python = []
+    for each in frames:
+        if package := _INSTALLED.search(each.filename):
+            packages.setdefault(package[1], []).append(each)
+        elif is_installed(each.filename):
+            of_python.append(each)
+    return [each for group in (*packages.values(), of_python) for each in group][::-1]
+
+
+def _format(frames: list[traceback.FrameSummary], dropped: set[int]) -> Iterator[str]:
+    for is_dropped, run in groupby(frames, lambda each: id(each) in dropped):
+        if is_dropped:
+            yield f"  [library frames omitted: {len(list(run))}]\n"
+        else:
+            yield from traceback.format_list(list(run))
+
+
+def members_of(error: BaseException) -> Sequence[BaseException]:
+    """Return the errors in a group, and none for any other error."""
+    return error.exceptions if isinstance(error, BaseExceptionGroup) else ()
 
 
 def _causes(error: BaseException) -> Iterator[tuple[BaseException, str]]:
     """Yield the errors that led to one, nearest first, each with a line that says how."""
     found, seen = [error], {id(error)}
     for each in found:
-        members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        members = members_of(each)
         context = None if each.__suppress_context__ else each.__context__
         for cause, link in (
             *((member, "The above exception is part of the group below:") for member in members),
