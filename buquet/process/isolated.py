@@ -18,6 +18,7 @@ from buquet.core.records import Progress
 from buquet.errors import BuquetError, TaskTimeout
 from buquet.process.rebuilding import rebuild
 from buquet.worker.execute.call import call_handler
+from buquet.worker.execute.interpreter import current_folder
 from buquet.worker.execute.isolation.blueprint import Blueprint, Parts
 from buquet.worker.execute.isolation.channel import (
     STOP_SIGNALS,
@@ -75,6 +76,7 @@ class _Server:
         self._parts = parts
         self._idle_group = idle_group
         self._pid = os.getpid()
+        self._folder = current_folder()
         self._claims: SimpleQueue[Claim | None] = SimpleQueue()
         self._claim: Claim | None = None
         self._lock = threading.Lock()
@@ -83,7 +85,7 @@ class _Server:
 
     def serve(self) -> None:
         """Run attempts until the worker hangs up."""
-        signal.signal(TIME_IS_UP, self._interrupt)
+        self._reset()
         threading.Thread(target=self._listen, name="buquet-listener", daemon=True).start()
         self._channel.send(Started())
         while self._run_next():
@@ -95,11 +97,19 @@ class _Server:
         os.setpgid(0, 0)
         finished = self._attempt(claim)
         os.setpgid(0, self._idle_group)
+        self._reset()
         flush_output()
         with self._lock:
             self._claim = None
         self._channel.send(evolve(finished, left_processes=_has_members(self._pid)))
         return True
+
+    def _reset(self) -> None:
+        """Undo what one attempt may have changed, and the next relies on."""
+        signal.signal(TIME_IS_UP, self._interrupt)
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
+        with suppress(OSError):
+            os.chdir(self._folder)
 
     def _attempt(self, claim: Claim) -> Finished:
         parts = self._parts
@@ -112,7 +122,7 @@ class _Server:
                 self._is_interruptible = False
         except BaseException as error:  # noqa: BLE001 -- SystemExit is the handler's failure too
             end_if_forked(self._pid, error)
-            return Finished(failure=Failure.of(error, handler.name))
+            return Finished(failure=Failure.of(error, handler))
         end_if_forked(self._pid)
         return Finished(output)
 

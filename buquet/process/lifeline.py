@@ -13,6 +13,8 @@ import socket
 from collections.abc import Iterator
 from contextlib import suppress
 
+from buquet.worker.execute.isolation.channel import NO_SIGPIPE
+
 VARIABLE = "BUQUET_SUPERVISOR"
 """Tells a process which file descriptor its lifeline is."""
 
@@ -28,6 +30,7 @@ class Lifeline:
     """One end of the pair."""
 
     def __init__(self, end: socket.socket) -> None:
+        end.settimeout(None)  # whatever default the application has set
         self.end = end
         self._heard = b""
         self._pid = os.getpid()
@@ -37,7 +40,8 @@ class Lifeline:
         if os.getpid() != self._pid:
             return  # a handler has forked: what becomes of that process is not what is awaited
         with suppress(OSError):
-            self.end.send(" ".join(map(str, words)).encode() + b"\n", socket.MSG_DONTWAIT)
+            line = " ".join(map(str, words)) + "\n"
+            self.end.send(line.encode(), socket.MSG_DONTWAIT | NO_SIGPIPE)
 
     def heard(self) -> Iterator[list[str]]:
         """Yield the messages that have arrived since the last call, without waiting."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib.util
 import inspect
+import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -36,6 +37,8 @@ def rebuild(blueprint: Blueprint) -> Parts:
     if blueprint.url == "memory:":
         raise ConfigurationError("It can't reach a queue in memory. Use SQLite, or call drain().")
     sys.argv = blueprint.argv
+    with suppress(OSError):  # a handler in a thread may have taken the worker elsewhere
+        os.chdir(blueprint.folder)
     with explained("__main__"):
         if blueprint.script is not None:
             _import_script(blueprint.script)

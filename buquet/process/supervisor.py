@@ -35,9 +35,13 @@ from buquet.process.exits import DONE, FAILED, INTERRUPTED, LEFT, NO_STORE, REPL
 from buquet.process.lifeline import Lifeline
 from buquet.process.stopping import AT_ONCE, GRACEFULLY, HINT, StopRequests, hearing
 from buquet.worker import health
+from buquet.worker.execute.interpreter import python_command
 from buquet.worker.execute.process_exit import ending
 
 logger = logging.getLogger(__name__)
+
+PATH_VARIABLE = "BUQUET_SUPERVISOR_PATH"
+"""Gives a process the supervisor's `sys.path`, which `manage.py` may have extended."""
 
 FIRST_DELAY = 0.5
 LONGEST_DELAY = 30.0
@@ -188,10 +192,10 @@ class Supervisor:
     def _spawn(self, number: int) -> tuple[subprocess.Popen[bytes], Lifeline]:
         ours, theirs = socket.socketpair()
         told = {**self.plan.environment(number), lifeline.VARIABLE: str(theirs.fileno())}
+        told[PATH_VARIABLE] = os.pathsep.join(map(str, sys.path))
         with theirs:
             process = subprocess.Popen(  # noqa: S603 -- this very program, with the options that it was given
-                # -P: a module of the user's that is named like one of Python's is not imported.
-                [sys.executable, "-P", "-m", "buquet.process", *self.plan.command(number)],
+                [*python_command(), "-m", "buquet.process", *self.plan.command(number)],
                 stdin=subprocess.DEVNULL,
                 env=os.environ | told,
                 pass_fds=(theirs.fileno(),),

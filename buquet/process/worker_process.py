@@ -7,6 +7,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 
@@ -26,6 +27,7 @@ from buquet.process.service import Service
 from buquet.process.stopping import AT_ONCE, GRACEFULLY, HINT, WAKE, StopRequests, hearing
 from buquet.store.location import open_store, url_of
 from buquet.worker import RunReport, Worker
+from buquet.worker.execute.interpreter import current_folder
 
 logger = logging.getLogger(__name__)
 
@@ -77,6 +79,7 @@ class WorkerProcess:
 
     def _load(self, *, reload: bool) -> Worker:
         """Import the worker. With `--reload`, wait until a mistake that prevents it is fixed."""
+        folder = str(current_folder())  # the import may leave it
         try:
             worker = load_worker(self.service.target)
         except BuquetError as error:
@@ -94,7 +97,7 @@ class WorkerProcess:
             handles_signals=False,
             on_ending=self._on_ending,
             on_starting=partial(self._say_what_is_served, worker),
-            factory=partial(_load_in_child, self.service, self.supervisor is not None),
+            factory=partial(_load_in_child, self.service, folder, self.supervisor is not None),
         )
         return worker
 
@@ -206,8 +209,10 @@ class WorkerProcess:
             self.supervisor.say(*words)
 
 
-def _load_in_child(service: Service, is_supervised: bool) -> Worker:
+def _load_in_child(service: Service, folder: str, is_supervised: bool) -> Worker:
     """Load the worker again, in a child that runs its isolated handlers."""
+    with suppress(OSError):
+        os.chdir(folder)
     stdout.escape_unencodable()
     if is_supervised:
         exporter.count_alone()

@@ -21,33 +21,33 @@ def answering(numbers: Iterable[int], answer: Callable[[int, Any], None]) -> Ite
         numbers: the signals.
         answer: is called with each.
     """
-    answers = _Answers(numbers, answer)
+    left_alone = (signal.SIG_IGN, None)  # None: not set by Python
+    depth = len(_answers.replaced)
     try:
+        for number in numbers:
+            if signal.getsignal(number) not in left_alone:
+                _answers.replaced.append((number, signal.signal(number, answer)))
         yield
     finally:
-        answers.restore()
+        _answers.restore(depth)
 
 
 class _Answers(Forkable):
-    def __init__(self, numbers: Iterable[int], answer: Callable[[int, Any], None]) -> None:
-        left_alone = (signal.SIG_IGN, None)  # None: not set by Python
-        self._before: dict[int, Any] = {
-            number: signal.signal(number, answer)
-            for number in numbers
-            if signal.getsignal(number) not in left_alone
-        }
+    """One stack for the process, since a fork must undo nested calls in order."""
+
+    def __init__(self) -> None:
+        self.replaced: list[tuple[int, Any]] = []
         self._blocked: Iterable[int] = ()
         watch_forks(self)
 
-    def restore(self) -> None:
-        """Have signals answered as before."""
-        for number, answer in self._before.items():
-            signal.signal(number, answer)
-        self._before.clear()
+    def restore(self, depth: int) -> None:
+        """Have signals answered as when the stack was this deep."""
+        while len(self.replaced) > depth:
+            signal.signal(*self.replaced.pop())
 
     def before_fork(self) -> None:
         """Hold signals back: Python would forget one that reaches the child too early."""
-        self._blocked = signal.pthread_sigmask(signal.SIG_BLOCK, self._before)
+        self._blocked = signal.pthread_sigmask(signal.SIG_BLOCK, dict(self.replaced))
 
     def after_fork_in_parent(self) -> None:
         """Let them come."""
@@ -55,7 +55,10 @@ class _Answers(Forkable):
 
     def after_fork_in_child(self) -> None:
         """Let them come, but not to our answer, nor by our pipe to the parent."""
-        if self._before:
+        if self.replaced:
             signal.set_wakeup_fd(-1)
-        self.restore()
+        self.restore(0)
         signal.pthread_sigmask(signal.SIG_SETMASK, self._blocked)
+
+
+_answers = _Answers()

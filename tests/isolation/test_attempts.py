@@ -51,7 +51,7 @@ def test_errors_end_as_in_a_thread(
             assert getattr(queue.get(other.id), name) == getattr(queue.get(one.id), name)
     assert errors["listed"].filename == "a.png"
     assert (type(errors["unpicklable"]), errors["unpicklable"].code) == (app.Declined, 402)
-    assert type(errors["local"]) is OSError
+    assert (type(errors["local"]).__name__, isinstance(errors["local"], OSError)) == ("Local", True)
     assert "in fail\n" in caplog.text
     assert "ValueError: the cause" in caplog.text
 

@@ -83,6 +83,7 @@ class Blueprint:
     """References to the parts of a worker."""
 
     argv: list[str]
+    folder: Path
     script: Script | None
     worker: Reference | None
     factory: list[Reference]
@@ -97,12 +98,15 @@ class Blueprint:
     loggers: list[LoggerState]
 
     @classmethod
-    def of(cls, parts: Parts, settings: Settings, task_types: Iterable[str]) -> Blueprint:
+    def of(
+        cls, parts: Parts, settings: Settings, task_types: Iterable[str], folder: Path
+    ) -> Blueprint:
         """Describe a worker whose handlers of these types are isolated."""
         factory, handlers = settings.factory, parts.handlers.handlers
         is_loaded = not settings.handles_signals  # by the command line, whose factory does the same
         return cls(
             argv=sys.argv,
+            folder=folder,
             script=None if is_loaded else _script(),
             worker=None if is_loaded else Reference.to(parts.worker),
             factory=list(map(Reference.to, (factory.func, *factory.args))) if factory else [],

@@ -28,6 +28,9 @@ TIME_IS_UP = getattr(signal, "SIGUSR2", signal.SIGTERM)
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, getattr(signal, "SIGHUP", signal.SIGTERM))
 """A platform may send these to every process. Only the worker acts on them."""
 
+NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
+"""A flag for `send`. The application may have given SIGPIPE its fatal default."""
+
 _LENGTH = struct.Struct("!Q")
 
 
@@ -76,7 +79,7 @@ class Channel:
         with self._sending:
             try:
                 while self._unsent:
-                    del self._unsent[: self._end.send(self._unsent)]
+                    del self._unsent[: self._end.send(self._unsent, NO_SIGPIPE)]
             except TimeoutError:
                 return False
             except OSError:  # `receive` reports it, after what the other end has still sent

@@ -16,6 +16,7 @@ from typing import Any
 from buquet.clock import SystemClock
 from buquet.core.records import Progress
 from buquet.errors import CancelledError, ConfigurationError, RetryableError, TaskTimeout
+from buquet.worker.execute.interpreter import python_command
 from buquet.worker.execute.isolation import guard
 from buquet.worker.execute.isolation.blueprint import Blueprint
 from buquet.worker.execute.isolation.channel import (
@@ -29,6 +30,7 @@ from buquet.worker.execute.isolation.channel import (
 from buquet.worker.execute.isolation.logs import Logged
 from buquet.worker.execute.process_exit import ending
 from buquet.worker.execute.watchdog import TimedAttempt
+from buquet.worker.handlers import HandlerRegistry
 
 START_SECONDS = 300.0
 """How long a child may take for its imports and startup hooks."""
@@ -61,7 +63,8 @@ class Child:
         OSError: if the system can't start another process.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, handlers: HandlerRegistry) -> None:
+        self._handlers = handlers
         self._lock = threading.Lock()
         self._is_killed = False
         ours, theirs = socket.socketpair()
@@ -116,7 +119,7 @@ class Child:
         if attempt.is_interrupted or finished.left_processes:
             self.stop(EXIT_SECONDS)
         if finished.failure is not None:
-            raise finished.failure.rebuild()
+            raise finished.failure.rebuild(self._handlers.handler_of(attempt.claim.task))
         return finished.output
 
     def _supervise(self, attempt: TimedAttempt, timeout_at: float) -> Finished:
@@ -196,7 +199,7 @@ def _python(*arguments: object, pass_fds: tuple[int, ...] = ()) -> subprocess.Po
     before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     try:
         return subprocess.Popen(  # noqa: S603 -- our own programs
-            [sys.executable, "-P", *["-O"] * sys.flags.optimize, *map(str, arguments)],
+            [*python_command(), *map(str, arguments)],
             stdin=subprocess.DEVNULL,
             pass_fds=pass_fds,
             process_group=0,

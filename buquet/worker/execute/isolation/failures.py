@@ -6,19 +6,80 @@ whose `__init__` does not take their own `args`. The class must arrive anyway: `
 
 from __future__ import annotations
 
+import inspect
 import traceback
 from contextlib import suppress
+from typing import Any
 
-from attrs import frozen
+from attrs import evolve, fields_dict, frozen
 
-from buquet.worker.execute.isolation.references import SCRIPT, try_dumps, try_loads
+from buquet.client.handler import Handler
+from buquet.errors import RescheduleError
+from buquet.worker.execute.isolation.references import SCRIPT, name_of, try_dumps, try_loads
 from buquet.worker.execute.tracebacks import (
     ChildTraceback,
     describe,
     exc_info,
+    members_of,
+    stand_in,
     summary,
     traceback_of,
 )
+
+
+@frozen(kw_only=True)
+class ErrorClass:
+    """An exception class, which may have been made at run time, as botocore's are."""
+
+    pickled: bytes | None
+    module: str
+    qualname: str
+    bases: list[ErrorClass]
+    is_listed: list[bool]
+    """For each class of this name in the handler's options, whether it is that one."""
+
+    @classmethod
+    def of(cls, kind: type, handler: Handler) -> ErrorClass:
+        """Describe a class of the child."""
+        return cls(
+            pickled=try_dumps(kind),
+            module=str(kind.__module__).replace(SCRIPT, "__main__"),
+            qualname=kind.__qualname__,
+            bases=[cls.of(each, handler) for each in _bases(kind)],
+            is_listed=[each is kind for each in _listed(name_of(kind), handler)],
+        )
+
+    def find(self, handler: Handler) -> Any:
+        """Return the worker's counterpart, or else a class with the same name and bases."""
+        if found := try_loads(self.pickled):
+            return found
+        name = f"{self.module}.{self.qualname}"
+        listed = _listed(name, handler)
+        # A child lacks the options that a main block gives, so then the name has to do.
+        for each, is_it in zip(listed, self.is_listed or [True], strict=False):
+            if is_it:
+                return each
+        bases = [each.find(handler) for each in self.bases]
+        alike = [
+            each
+            for each in bases[0].__subclasses__()
+            if name_of(each) == name and _bases(each) == bases and each not in listed
+        ]
+        if len(alike) == 1:
+            return alike[0]
+        with suppress(Exception):  # a base may refuse subclasses
+            return stand_in(self.module, self.qualname, *(alike or bases))
+        return bases[0]
+
+
+def _bases(kind: type) -> list[type]:
+    return [each for each in kind.__bases__ if issubclass(each, BaseException)]
+
+
+def _listed(name: str, handler: Handler) -> list[type]:
+    options = (handler.options.get(each, ()) for each in ("retry_on", "give_up_on"))
+    kinds = (each for given in options for each in (given if isinstance(given, tuple) else [given]))
+    return [each for each in kinds if name_of(each) == name]
 
 
 @frozen(kw_only=True)
@@ -26,46 +87,65 @@ class Failure:
     """An exception, pickled as a whole and in parts. None stands for what can't be pickled."""
 
     whole: bytes | None
-    classes: list[bytes | None]
-    """Its class, and then the base classes."""
+    kind: ErrorClass
     args: bytes | None
     attributes: dict[str, bytes | None]
+    members: list[Failure]
     summary: str
-    origin: ChildTraceback
+    origin: ChildTraceback | None = None
 
     @classmethod
-    def of(cls, error: BaseException, handler: str) -> Failure:
-        """Take apart what the handler with this name has raised."""
+    def of(cls, error: BaseException, handler: Handler) -> Failure:
+        """Take apart what a handler has raised."""
         info = exc_info(error)
         logged = "".join(traceback.format_exception(*info)) if info else ""
         stored = traceback_of(error).replace(f"{SCRIPT}.", "__main__.")
+        origin = ChildTraceback(describe(error, handler.name), stored, logged)
+        return evolve(cls._parts(error, handler), origin=origin)
+
+    @classmethod
+    def _parts(cls, error: BaseException, handler: Handler) -> Failure:
+        members = [cls._parts(each, handler) for each in members_of(error)]
         return cls(
-            whole=try_dumps(error),
-            classes=[
-                try_dumps(each) for each in type(error).mro() if issubclass(each, BaseException)
-            ],
-            args=try_dumps(error.args),
-            attributes={name: try_dumps(value) for name, value in vars(error).items()},
+            whole=None if members else try_dumps(error),
+            kind=ErrorClass.of(type(error), handler),
+            args=try_dumps(
+                (error.message,) if isinstance(error, BaseExceptionGroup) else error.args
+            ),
+            attributes={name: try_dumps(value) for name, value in _attributes(error).items()},
+            members=members,
             summary=summary(error),
-            origin=ChildTraceback(describe(error, handler), stored, logged),
         )
 
-    def rebuild(self) -> BaseException:
+    def rebuild(self, handler: Handler) -> BaseException:
         """Return the closest possible copy, with the child's traceback as its cause."""
-        error = try_loads(self.whole)
-        if not isinstance(error, BaseException) or summary(error) != self.summary:
-            error = self._assemble()
+        kind = self.kind.find(handler)
+        error: BaseException = try_loads(self.whole)
+        if type(error) is not kind or summary(error) != self.summary:
+            error = self._assemble(kind, handler)
         BaseException.__setattr__(error, "__cause__", self.origin)  # its class may be frozen
         return error
 
-    def _assemble(self) -> BaseException:
+    def _assemble(self, kind: Any, handler: Handler) -> BaseException:
         args = try_loads(self.args) or (self.summary.partition(": ")[2],)
-        for kind in filter(None, map(try_loads, self.classes)):
+        if self.members:
+            args = (*args, [each.rebuild(handler) for each in self.members])
+        for base in kind.__mro__:  # its own `__new__` may want other arguments
             with suppress(Exception):
-                error: BaseException = kind.__new__(kind, *args)
+                error: BaseException = base.__new__(kind, *args)
                 BaseException.__init__(error, *args)
-                vars(error).update(
-                    {name: try_loads(each) for name, each in self.attributes.items()}
-                )
+                for name, each in self.attributes.items():
+                    with suppress(Exception):  # read-only
+                        BaseException.__setattr__(error, name, try_loads(each))
                 return error
         return BaseException(self.summary)
+
+
+def _attributes(error: BaseException) -> dict[str, Any]:
+    """Return its own attributes, those in slots, and the delays that its class may define."""
+    names = [name for name, _ in inspect.getmembers(type(error), inspect.ismemberdescriptor)]
+    names += fields_dict(RescheduleError) if isinstance(error, RescheduleError) else ()
+    held = {name: value for name in names if (value := getattr(error, name, None)) is not None}
+    if isinstance(error, AttributeError):
+        held.pop("obj", None)  # pickling it could run a query, or copy gigabytes
+    return held | vars(error)

@@ -8,6 +8,7 @@ from functools import partial
 
 from buquet.clock import SystemClock
 from buquet.errors import ConfigurationError
+from buquet.worker.execute.interpreter import current_folder
 from buquet.worker.execute.isolation.blueprint import Blueprint, Parts
 from buquet.worker.execute.isolation.child import Child
 from buquet.worker.settings import Settings
@@ -23,9 +24,10 @@ class ChildPool:
         handlers = parts.handlers.handlers
         served = [handlers[name] for name in settings.task_types or handlers if name in handlers]
         isolated = sorted({each.task_type for each in served if each.options.get("isolate")})
-        self._describe = partial(Blueprint.of, parts, settings, isolated)
+        self._describe = partial(Blueprint.of, parts, settings, isolated, current_folder())
         self._blueprint = self._describe() if isolated else None
         """Made on demand for the functions of `django.tasks`, which only their tasks name."""
+        self._handlers = parts.handlers
         self._lock = threading.Lock()
         self._idle: list[Child] = []
         self._busy: set[Child] = set()
@@ -83,7 +85,7 @@ class ChildPool:
                 raise ConfigurationError("The worker is stopping.")
             if self._blueprint is None:
                 self._blueprint = self._describe()
-            child = Child()
+            child = Child(self._handlers)
             self._busy.add(child)
         try:
             child.load(self._blueprint, is_stopped)
