@@ -8,8 +8,9 @@ CPython may deliver an exception long after it was sent: if several threads are 
 time, the first to receive its own clears the flag for all. So if one is still pending when its
 thread enters the shield, it is revoked, and raised when the thread leaves the shield.
 
-The lock used here is a bare one, taken by `with`: CPython checks for exceptions at calls and
-backward jumps, and there is neither between taking such a lock and the body.
+CPython checks for exceptions after calls and at backward jumps. Since 3.14, that includes the call
+by which `with` takes a lock, before its body protects it. So an unshielded thread takes the lock
+used here inside a `try`.
 """
 
 from __future__ import annotations
@@ -30,11 +31,14 @@ class Shield:
         self._on_its_way: type[BaseException] | None = None
 
     def __enter__(self) -> None:
-        with self._lock:
+        try:
+            self._lock.acquire()
             self._depth += 1
             if self._on_its_way is not None:
                 self._waiting = self._on_its_way
                 self._call_back()
+        finally:
+            self._lock.release()
 
     def __exit__(self, *_: object) -> None:
         with self._lock:
@@ -56,12 +60,15 @@ class Shield:
 
     def clear(self) -> None:
         """Revoke a pending interruption. Call this unshielded, in the thread itself."""
-        with self._lock:
+        try:
+            self._lock.acquire()
             self._depth = 0
             self._waiting = None
             # Revoking one that was never sent would hang CPython 3.11 under a profiler or debugger.
             if self._on_its_way is not None:
                 self._call_back()
+        finally:
+            self._lock.release()
 
     def _call_back(self) -> None:
         _raise_in(self._thread, None)

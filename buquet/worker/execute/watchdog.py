@@ -83,7 +83,7 @@ class Watchdog:
         Raises:
             TaskTimeout: if it arrives at the last moment. Then call this again.
         """
-        with self._lock:
+        with attempt.shield, self._lock:
             self._attempts.discard(attempt)
             attempt.is_over = True
         attempt.shield.clear()
