@@ -51,7 +51,7 @@ test-long: $(READY) ## Run the slow tests: more seeds, failing networks, killed 
 	$(PYTEST) -m long
 
 .PHONY: matrix
-matrix: $(READY) ## Test other Pythons, Djangos and the lowest versions; ONLY='3.13-6.1 3.11-lowest'
+matrix: $(READY) ## Test other Pythons, Djangos and the lowest versions; ONLY='3.14-6.1 3.11-lowest'
 	scripts/matrix.sh $(ONLY)
 
 .PHONY: fuzz

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Tests with other versions than those in .venv. Run it through `make matrix`.
-# Each argument names an environment in .matrix: PYTHON-DJANGO, such as 3.13-6.1, or PYTHON-lowest
+# Each argument names an environment in .matrix: PYTHON-DJANGO, such as 3.14-6.1, or PYTHON-lowest
 # for the lowest versions that pyproject.toml allows. A missing Python is a failure.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-(($#)) || set -- 3.11-lowest 3.11-5.2 3.{12,13}-{5.2,6.0,6.1}
+(($#)) || set -- 3.11-lowest 3.11-5.2 3.{12,13,14}-{5.2,6.0,6.1}
 
 if command -v pyenv >/dev/null; then # have it offer all that it has, not only the one in use
     PYENV_VERSION=$(pyenv versions --bare | paste -sd:)
@@ -13,7 +13,11 @@ if command -v pyenv >/dev/null; then # have it offer all that it has, not only t
 fi
 
 # Django and Flask, and the code that depends most on the version of Python.
-django_tests=(tests/{contrib,core,concurrency,client/typed} tests/store/sqlite/test_sqlite.py)
+django_tests=(
+    tests/{contrib,core,concurrency,client/typed,isolation,process}
+    tests/store/sqlite/test_sqlite.py
+    tests/worker/test_{error_reports,timeouts,watchdog}.py
+)
 # Where our code meets a dependency.
 lowest_tests=(
     tests/{contrib,core}
