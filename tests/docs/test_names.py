@@ -37,6 +37,7 @@ from buquet.client.schedules.schedules import ScheduleOptions
 from buquet.client.submit.options import Deadline, SubmitOptions
 from buquet.process.exporter import NUMBER as METRICS
 from buquet.process.lifeline import VARIABLE as LIFELINE
+from buquet.process.supervisor import PATH_VARIABLE
 from buquet.store.location import open_store
 from buquet.store.memory import MemoryStore
 from buquet.store.s3 import S3Store
@@ -236,4 +237,8 @@ def test_environment_variables_that_are_named_are_read() -> None:
     options = {*inspect.signature(connect).parameters, *inspect.signature(open_store).parameters}
     of_flask = {f"BUQUET_{name.upper()}" for name in options}
 
-    assert set(VARIABLE.findall(text)) - read - of_boto3 - of_flask == {LIFELINE, METRICS}
+    assert set(VARIABLE.findall(text)) - read - of_boto3 - of_flask == {
+        LIFELINE,
+        METRICS,
+        PATH_VARIABLE,
+    }

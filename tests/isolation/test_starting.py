@@ -225,3 +225,22 @@ def test_a_django_site(
     python(tmp_path, command)
     (follower,) = queue.list(task_type="django:default")
     assert follower.result() == [queue.get(task.id).result(), "de", True]
+
+
+@pytest.mark.long
+def test_a_django_function_gives_up_on_a_class_made_at_run_time(
+    queue: Queue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "shop").mkdir()
+    for name, text in DJANGO_SITE.items():
+        changed = text.replace("connection.ensure_connection()", "raise GONE").replace(
+            "@tasks.options(",
+            "GONE = type('Gone', (Exception,), {})\n@tasks.options(give_up_on=GONE, ",
+        )
+        (tmp_path / name).write_text(changed)
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+    queue.submit("job")
+    python(tmp_path, "work.py")
+    (follower,) = queue.list(task_type="django:default")
+    assert (follower.status, follower.attempt) == ("failed", 1)
+    assert follower.last_error.startswith("Gone")
