@@ -138,6 +138,7 @@ class Sweeper:
             report = SweepReport()
             self._plan(report, ahead)
             self._sweep(report, ahead, full=full)
+            self._ledger.recheck_unclear()
             return report
 
     def _plan(self, report: SweepReport, ahead: timedelta) -> None:

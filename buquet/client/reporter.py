@@ -140,13 +140,17 @@ class Reporter:
     def _log(
         self, logger: logging.Logger, level: int, task: Task, text: str, *args: object, **more: Any
     ) -> None:
+        if not logger.isEnabledFor(level):
+            return
+        # Without the task itself, since a sweep may queue very many lines.
+        args, extra = (task.id, task.name, *args), about(task)
+
         def log() -> None:
             with suppress(Exception):  # a broken log filter must not stop the worker
                 line = f"Task %s (%s) {text}"
-                logger.log(level, line, task.id, task.name, *args, extra=about(task), **more)
+                logger.log(level, line, *args, extra=extra, **more)
 
-        if logger.isEnabledFor(level):
-            self._hooks.call_later([log])
+        self._hooks.call_later([log])
 
 
 def _has_run(task: Task, end: Revision) -> bool:

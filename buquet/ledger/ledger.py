@@ -13,7 +13,7 @@ import math
 import random
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar
 
 from buquet.concurrency.backoff import backoff_seconds
@@ -278,6 +278,12 @@ class Ledger(BatchReader):
         if self._is_late(change.begun):
             self._add_again(change.add)
         return result if isinstance(result, Loaded) else Loaded(new, result)
+
+    def recheck_unclear(self) -> None:
+        """Find out what became of unclear commits. A batch that one has ended is not read again."""
+        with suppress(BuquetError):  # they are kept for the next time
+            before = self.now() - timedelta(seconds=COMMIT_TIME_LIMIT)
+            self._unclear.recheck(self._load_object, before)
 
     def _load_object(self, batch_id: str, etag: str | None = None) -> Loaded | None:
         """Read a batch, and tell the observers of an unclear commit that turns out to be in it."""

@@ -5,11 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from datetime import datetime
 from typing import TypeVar
 
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core.batch import Commit
 from buquet.core.model import Batch
+from buquet.errors import DamagedObject
 
 logger = logging.getLogger(__name__)
 
@@ -40,6 +42,14 @@ class UnclearCommits(Forkable):
         self._by_write[commit.new.writes[-1]] = commit, etag
         for write in list(self._by_write)[:-MAX_UNCLEAR]:
             self._by_write.pop(write, None)
+
+    def recheck(self, read: Callable[[str], object], before: datetime) -> None:
+        """Read their batches, and forget those made before a time: they had no effect."""
+        for write, (commit, _) in self._by_write.copy().items():
+            with suppress(DamagedObject):
+                read(commit.new.id)
+            if commit.at < before:
+                self._by_write.pop(write, None)
 
     def resolve(self, batch: Batch, etag: str | None) -> Commit | None:
         """Forget the commits that a read decides. Return the one that took effect, once."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -54,20 +53,6 @@ def test_a_hook_runs_outside_of_the_write_and_its_locks() -> None:
     queue.mark_expired(task.id)
 
     assert seen == ["expired", "expired"]
-
-
-def test_hooks_of_what_expired_run_though_the_act_itself_was_refused() -> None:
-    world = World()
-    queue = world.queue()
-    called: list[str] = []
-    queue.on_expired(lambda task: called.append(task.id))
-    task = queue.submit("ok", 1, ttl=timedelta(minutes=1))
-    world.clock.advance(minutes=2)
-
-    with pytest.raises(Exception, match="expired"):
-        queue.cancel(task.id)
-
-    assert called == [task.id]
 
 
 def test_each_hook_is_called_once_for_each_task_that_a_sweep_expires() -> None:

@@ -78,32 +78,6 @@ def test_counters_follow_a_task_through_its_life(world: World) -> None:
     }  # fmt: skip
 
 
-def test_each_task_that_expires_counts_once_whoever_finds_it(world: World) -> None:
-    queue, meter, other = world.queue(), Meter("ok"), Meter("email")
-    queue.submit_many([("ok", number) for number in range(10)], ttl_seconds=1)
-    queue.submit("ok", 1)
-    queue.submit("email", 1)
-    world.clock.advance(seconds=1)
-
-    for _ in range(2):
-        world.sweeper(world.queue(seed=2)).sweep_once()
-
-    assert meter.changes() == {"submitted": 11, "expired": 10}
-    assert other.changes() == {"submitted": 1}
-
-
-def test_cancelling_twice_counts_once_and_a_refusal_not_at_all(world: World) -> None:
-    queue, meter = world.queue(), Meter("ok")
-    task = queue.submit("ok", 1)
-
-    queue.cancel(task.id)
-    queue.cancel(task.id)
-    with pytest.raises(ValueError, match="ttl"):
-        queue.submit("ok", 1, ttl_seconds=-1)
-
-    assert meter.changes() == {"submitted": 1, "cancelled": 1}
-
-
 def test_the_time_to_live_is_measured_from_when_a_task_is_due(world: World) -> None:
     queue = world.queue()
     before = [sample("task_ttl_seconds_sum", "slow"), sample("task_ttl_seconds_count", "slow")]

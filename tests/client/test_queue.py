@@ -624,22 +624,6 @@ def test_the_gauges_of_a_sweep_do_not_count_what_runs_as_ready(world: World) -> 
 # --- being told
 
 
-def test_a_hook_is_called_once_with_each_task_that_expired(world: World, queue: Queue) -> None:
-    told: list[Task] = []
-    queue.on_expired(told.append)
-    tasks = queue.submit_many([("ok", 1), ("ok", 2)], ttl_seconds=1)
-    queue.submit("ok", 3)
-    world.clock.advance(seconds=1)
-
-    for _ in range(3):
-        world.sweeper(queue).sweep_once()
-
-    assert {task.id for task in told} == {task.id for task in tasks}
-    assert len(told) == 2
-    assert {task.status for task in told} == {TaskStatus.EXPIRED}
-    assert {task.expired_at for task in told} == {world.clock.now()}
-
-
 def test_only_the_process_that_expired_a_task_calls_the_hook(world: World) -> None:
     told: list[str] = []
     queues = [world.queue(seed=seed) for seed in (1, 2, 3)]

@@ -19,7 +19,6 @@ import pytest
 
 from buquet import Registry, RescheduleError, RetryPolicy, TaskContext, TaskStatus, Worker
 from buquet.core.model import Batch
-from tests.client.test_sweeper import claim
 from tests.helpers import World
 
 SOON = RetryPolicy(initial_seconds=1, jitter=0)
@@ -392,16 +391,3 @@ def test_an_input_that_holds_no_arguments_says_what_the_function_takes(world: Wo
     assert told is not None
     assert "is of type list" in told
     assert '{"rows": …}' in told
-
-
-def test_a_task_that_failed_with_its_worker_is_logged_as_lost_and_without_a_duration(
-    world: World, caplog: pytest.LogCaptureFixture
-) -> None:
-    task = claim(world.queue(), world.queue().submit("ok", max_retries=0), "w1")
-    world.clock.advance(minutes=30)
-
-    with caplog.at_level(logging.INFO):
-        world.worker().drain()
-
-    assert f"Task {task.id} (ok) failed permanently: worker lost: w1" in caplog.text
-    assert "failed after" not in caplog.text

@@ -354,7 +354,8 @@ class ClaimedBatch:
             batch = edits.with_claims(batch, chosen, facts, lease_id=lease_id, until=until)
             if batch is not self.batch and (chosen or not batch.unfinished):
                 batch = self._telling(batch)
-            errors = edits.errors_of(self._unwritten(outcomes))
+            raised = [each for each in outcomes if each.error]
+            errors = edits.errors_of(self._unwritten(outcomes)) if raised else {}
             answer = None if batch is self.batch else (yield self.loaded, batch, facts, errors)
             if isinstance(answer, BuquetError):
                 raise answer

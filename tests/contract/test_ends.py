@@ -1,0 +1,676 @@
+"""Which hooks, log lines, metrics and signals follow each way in which a task can end."""
+
+from __future__ import annotations
+
+import ast
+import gc
+import inspect
+import logging
+import os
+import re
+import signal
+import sys
+import threading
+import traceback
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import NamedTuple
+
+import django
+import pytest
+from django.test import override_settings
+from prometheus_client import REGISTRY
+
+from buquet import (
+    PermanentError,
+    Registry,
+    RescheduleError,
+    RetryPolicy,
+    Sweeper,
+    Worker,
+    connect,
+)
+from buquet.contrib.django import get_queue, tasks
+from buquet.contrib.django.compat import BaseTaskBackend, task_finished
+from buquet.contrib.django.worker import make_worker
+from buquet.core import transitions
+from buquet.errors import (
+    CancelledError,
+    CannotCancel,
+    HandlerOutdated,
+    StoreRefused,
+    StoreUnavailable,
+    StoreUnclear,
+)
+from buquet.testing import FakeClock
+from buquet.worker.execute import watchdog
+from tests.helpers import World, change_task, wait_until
+
+django.setup()
+
+BACKEND = "buquet.contrib.django.backend.BuquetBackend"
+django_task = import_module(BaseTaskBackend.__module__.removesuffix(".backends.base")).task
+registry, isolated = Registry(), Registry()
+STEPS = []
+"""What the handlers do."""
+
+
+@registry.task
+def plain():
+    return [step() for step in STEPS]
+
+
+@django_task
+def of_django():
+    return [step() for step in STEPS]
+
+
+@isolated.task(isolate=True)
+def plain_killed():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@tasks.options(isolate=True)
+@django_task
+def of_django_killed():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+class Scene:
+    """One task, two workers on its queue, and all that is reported of it. Steps are its methods."""
+
+    def __init__(self, queue, is_django, registry, patch):
+        self.registry = registry
+        self.queue, self.is_django, self.patch = queue, is_django, patch
+        self.calls, self.signals, self.options = [], [], {}
+        self.over = threading.Event()
+        self.worker, _ = self.new_worker(), self.new_worker()
+
+    def new_worker(self):
+        make = make_worker if self.is_django else partial(Worker, self.queue, self.registry)
+        worker = make(check=False, threads=1)
+        for name in ("success", "retry", "failed", "error"):
+            getattr(worker, f"on_{name}")(partial(self.note, f"on_{name}"))
+        worker.on_expired(self.note_expiry)
+        return worker
+
+    def note(self, hook, task, *_):
+        self.calls.append((task.id, hook))
+
+    def note_expiry(self, task):
+        self.note("on_expired", task)
+
+    def note_signal(self, task_result, **_):
+        self.signals.append((task_result.id, sys.exception()))
+
+    def play(self, script):
+        """Take steps. In `drain:cancel,throw`, the handler takes those after the colon."""
+        for step in script.split():
+            name, _, inner = step.partition(":")
+            STEPS[:] = [getattr(self, each) for each in inner.split(",") if each]
+            if name in OPTIONS:
+                self.options |= OPTIONS[name]
+            else:
+                getattr(self, name)()
+
+    def submit(self, functions=(plain, of_django)):
+        function = functions[self.is_django].using(**self.options)
+        result = function.enqueue() if self.is_django else function.submit()
+        self.task = self.queue.get(result.id)
+
+    def submit_killed(self):
+        self.submit((plain_killed, of_django_killed))
+
+    def submit_again(self):
+        first = self.task
+        self.submit()
+        self.task = first
+
+    def parent(self):
+        self.options["depends_on"] = [self.queue.submit("parent").id]
+
+    def cancel_parent(self):
+        self.queue.cancel(*self.options["depends_on"])
+
+    def expire_parent(self):
+        self.queue.mark_expired(*self.options["depends_on"])
+
+    def later(self):
+        self.queue.store.clock.advance(minutes=61)
+
+    def lose(self):
+        def claim(batch, facts):
+            dead = self.queue.ledger.facts("dead")
+            lease = {"lease_id": "1", "lease_expires_at": facts.now + timedelta(seconds=30)}
+            return change_task(
+                batch, self.task.id, dead, lambda task: transitions.claim(task, dead, **lease)
+            )
+
+        self.queue.ledger.change(self.task.batch_id, claim)
+
+    def drain(self):
+        self.worker.drain()
+
+    def run(self):
+        self.worker.run(burst=True)
+
+    def sweep(self):
+        Sweeper(self.queue).sweep_once()
+
+    def cron(self):
+        del self.worker
+        gc.collect()
+        self.sweep()
+
+    def cancel(self):
+        with suppress(CannotCancel):
+            self.queue.cancel(self.task.id)
+
+    def expire(self):
+        self.queue.mark_expired(self.task.id)
+
+    def archive(self):
+        self.queue.archive(self.task.id)
+
+    def interrupt(self):
+        with pytest.raises(KeyboardInterrupt):
+            self.drain()
+
+    def slow_claim(self):
+        def observe(commit):
+            if commit.is_claim:
+                self.later()
+
+        self.queue.ledger.observers.append(observe)
+
+    def refuse(self):
+        self._once("commit", lambda *_: _raise(StoreRefused("too large")))
+
+    def unclear(self):
+        """Store the next commit, but lose its response and fail the read that would tell."""
+
+        def commit(change):
+            self.queue.store.commit(change)
+            self._once("get", lambda *_, **__: _raise(StoreUnavailable("down")))
+            raise StoreUnclear("no response")
+
+        self._once("commit", commit)
+
+    def _once(self, method, instead):
+        def call(*args, **kwargs):
+            delattr(self.queue.store, method)
+            return instead(*args, **kwargs)
+
+        setattr(self.queue.store, method, call)
+
+    def throw(self):
+        raise ValueError("no")
+
+    def give_up(self):
+        raise PermanentError("no")
+
+    def give_in(self):
+        raise CancelledError(self.task.id)
+
+    def postpone(self):
+        raise RescheduleError(timedelta(minutes=5))
+
+    def postpone_for_ever(self):
+        raise RescheduleError(1e12)
+
+    def outdated(self):
+        raise HandlerOutdated("It has a new argument.")
+
+    def ctrl_c(self):
+        raise KeyboardInterrupt
+
+    def not_json(self):
+        return object()
+
+    def spin(self):
+        wait_until(self.over.is_set)
+
+    def hang(self):
+        self.patch.setattr(watchdog, "REACTION_SECONDS", 0.05)
+        self.patch.setattr(watchdog, "AGAIN_SECONDS", 0.05)
+        self.over.wait(30)
+
+
+def _raise(error):
+    raise error
+
+
+OPTIONS = {
+    "last": {"max_retries": 0},
+    "ttl": {"ttl_seconds": 60},
+    "short_ttl": {"ttl_seconds": 1},
+    "long_ttl": {"ttl_seconds": 62 * 60},
+    "backoff": {"retry_policy": RetryPolicy(300)},
+    "timeout": {"timeout_seconds": 0.2},
+    "no_reschedules": {"max_reschedules": 0},
+    "unique": {"unique": "key"},
+    "anyway": {"on_dependency_failure": "run"},
+}
+
+RUNNER, RUN, QUEUE = "worker.execute.runner", "worker.run", "client.hooks"
+
+
+class End(NamedTuple):
+    """A row of the manual's table, and the scripts that lead to it, with their transitions."""
+
+    status: str
+    how: str
+    hooks: str
+    lines: list[str]
+    has_signal: bool
+    scripts: dict[str, str]
+
+
+TABLE = [
+    End(
+        "completed",
+        "the handler returned",
+        "on_success",
+        [f"INFO {RUN}"],
+        True,
+        {
+            "submit drain": "complete",
+            "submit run": "complete",
+            "submit drain:cancel": "complete",
+            "submit drain:unclear": "complete",
+        },
+    ),
+    End(
+        "failed",
+        "an exception, a timeout, an invalid output or a killed child process",
+        "on_error on_failed",
+        [f"ERROR {RUNNER}", f"INFO {RUN}"],
+        True,
+        {
+            "submit drain:give_up": "fail",
+            "submit drain:not_json": "fail",
+            "last submit run:throw": "retry",
+            "last submit drain:unclear,throw": "retry",
+            "last timeout submit run:spin": "retry",
+            "last timeout submit run:hang": "retry",
+            "last submit_killed run": "retry",
+        },
+    ),
+    End(
+        "failed",
+        "the store refused the result",
+        "on_error on_failed",
+        ["ERROR worker.claim.claimed_batch", f"INFO {RUN}"],
+        True,
+        {
+            "last submit drain:refuse": "retry",
+        },
+    ),
+    End(
+        "failed",
+        "too many reschedules, or an hour without newer code",
+        "on_failed",
+        [f"ERROR {RUNNER}", f"INFO {RUN}"],
+        True,
+        {
+            "no_reschedules submit drain:postpone": "reschedule",
+            "submit drain:postpone_for_ever": "reschedule",
+            "submit run:outdated later | run:outdated": "defer",
+        },
+    ),
+    End(
+        "failed",
+        "its worker was lost",
+        "on_failed",
+        [f"ERROR {RUN}"],
+        True,
+        {
+            "last submit lose later drain": "settle recover",
+            "last submit lose later cron": "settle recover",
+            "last submit lose later cancel": "settle recover",
+            "last submit lose later unclear cron": "settle recover",
+            "last unique submit lose later submit_again": "settle recover",
+            "last submit drain:later,sweep": "settle recover",  # these results are dropped
+            "last submit drain:later,sweep,give_up": "settle recover",
+        },
+    ),
+    End(
+        "expired",
+        "it never ran",
+        "on_expired",
+        [f"INFO {QUEUE}"],
+        False,
+        {
+            "ttl submit later drain": "settle",
+            "ttl submit later cron": "settle",
+            "ttl submit later cancel": "settle",
+            "ttl submit slow_claim drain": "expire",
+            "submit expire": "mark_expired",
+            "parent submit expire_parent": "cascade",
+            "parent anyway ttl submit later cancel_parent": "unblock",
+        },
+    ),
+    End(
+        "expired",
+        "an attempt failed, too late for a retry",
+        "on_error on_expired",
+        [f"WARNING {RUNNER}", f"INFO {QUEUE}"],
+        True,
+        {
+            "ttl backoff submit drain:throw": "retry",
+        },
+    ),
+    End(
+        "expired",
+        "in any other way after it ran",
+        "on_expired",
+        [f"INFO {QUEUE}"],
+        True,
+        {
+            "ttl submit drain:postpone": "reschedule",
+            "ttl submit drain:throw | later sweep": "settle",
+            "ttl submit lose later sweep": "settle recover",
+            "long_ttl backoff submit lose later sweep": "settle recover",
+        },
+    ),
+    End(
+        "expired",
+        "its only attempt was released or needed newer code",
+        "on_expired",
+        [f"INFO {QUEUE}"],
+        False,
+        {
+            "ttl submit interrupt:later,ctrl_c": "release",
+            "short_ttl submit run:outdated": "defer",
+        },
+    ),
+    End(
+        "cancelled",
+        "it never ran",
+        "",
+        [f"INFO {QUEUE}"],
+        False,
+        {
+            "submit cancel cancel": "cancel",
+            "parent submit cancel_parent": "cascade",
+        },
+    ),
+    End(
+        "cancelled",
+        "the handler accepted the request, or rescheduled",
+        "",
+        [f"INFO {RUN}"],
+        True,
+        {
+            "submit drain:cancel,give_in": "give_in",
+            "submit drain:cancel,postpone": "reschedule",
+        },
+    ),
+    End(
+        "cancelled",
+        "an attempt failed after the request",
+        "on_error",
+        [f"WARNING {RUNNER}", f"INFO {RUN}"],
+        True,
+        {
+            "submit drain:cancel,throw": "retry",
+        },
+    ),
+    End(
+        "cancelled",
+        "between attempts, or its worker was lost",
+        "",
+        [f"INFO {QUEUE}"],
+        True,
+        {
+            "submit drain:throw | cancel": "cancel",
+            "submit lose cancel later sweep": "settle recover",
+        },
+    ),
+    End(
+        "cancelled",
+        "its only attempt was released or needed newer code",
+        "",
+        [f"INFO {RUN}"],
+        False,
+        {
+            "submit interrupt:cancel,ctrl_c": "release",
+            "submit run:cancel,outdated": "defer",
+        },
+    ),
+    End(
+        "archived",
+        "by an operator",
+        "",
+        [],
+        False,
+        {
+            "submit drain | archive": "archive",
+            "submit drain:give_up | archive": "archive",
+        },
+    ),
+]
+
+ATTACHED = {
+    "throw": ValueError,
+    "give_up": PermanentError,
+    "refuse": StoreRefused,
+    "postpone": RescheduleError,
+    "outdated": HandlerOutdated,
+}
+"""The exception in the log, by the handler's last step."""
+
+
+@pytest.fixture(params=[False, True], ids=["plain", "django"])
+def scene(request, script, monkeypatch, tmp_path):
+    options = {"url": "memory:"}
+    site = {"default": {"BACKEND": BACKEND, "OPTIONS": options}}
+    if "killed" in script:  # a child process must find the store
+        options["url"] = f"sqlite:///{tmp_path}/queue.db"
+        (tmp_path / "child_settings.py").write_text(f"TASKS = {site!r}")
+        monkeypatch.syspath_prepend(tmp_path)
+        monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "child_settings")
+    elif "timeout" not in script:
+        options["clock"] = FakeClock()
+    with (
+        override_settings(TASKS=site),
+        get_queue() if request.param else connect(**options) as queue,
+    ):
+        chosen = isolated if "killed" in script else registry
+        chosen.bind(queue)
+        scene = Scene(queue, request.param, chosen, monkeypatch)
+        task_finished.connect(scene.note_signal)
+        yield scene
+        scene.over.set()
+        task_finished.disconnect(scene.note_signal)
+
+
+def counts():
+    return Counter(
+        {
+            (status, labels["task_type"]): value
+            for status in ("completed", "failed", "expired", "cancelled")
+            for metric in REGISTRY.restricted_registry([f"buquet_tasks_{status}_total"]).collect()
+            for _, labels, value, *_ in metric.samples
+            if labels["task_type"] != "parent"
+        }
+    )
+
+
+@pytest.mark.parametrize(
+    ("end", "script"), [pytest.param(end, each, id=each) for end in TABLE for each in end.scripts]
+)
+def test_an_end_is_reported_once(scene, end, script, caplog):
+    caplog.set_level(logging.INFO, "buquet")
+    setup, _, steps = script.rpartition("|")
+    scene.play(setup)
+    for each in (scene.calls, scene.signals, caplog):
+        each.clear()
+    before, callers, revision = counts(), set(), transitions.Revision
+
+    def noting_callers(version, status, *rest):
+        if status == end.status:
+            callers.update(
+                frame.f_code.co_name
+                for frame, _ in traceback.walk_stack(inspect.currentframe())
+                if frame.f_globals is vars(transitions)
+            )
+        return revision(version, status, *rest)
+
+    scene.patch.setattr(transitions, "Revision", noting_callers)
+
+    scene.play(steps)
+
+    task = scene.queue.get(scene.task.id)
+    assert task.status == end.status
+    assert callers >= set(end.scripts[script].split())
+    assert [hook for task_id, hook in scene.calls if task_id == task.id] == end.hooks.split()
+    assert [each for each, _ in scene.signals] == [task.id] * (end.has_signal and scene.is_django)
+    assert counts() - before == (
+        {} if end.status == "archived" else {(end.status, task.task_type): 1}
+    )
+    records = [
+        each
+        for each in caplog.records
+        if each.name.startswith("buquet")
+        and (getattr(each, "task_id", None) == task.id or each.levelname == "ERROR")
+    ]
+    assert [
+        f"{each.levelname} {each.name.removeprefix('buquet.')}" for each in records
+    ] == end.lines
+    assert ("will be dropped" in caplog.text) == (":later,sweep" in script)
+    if len(records) > 1 and (kind := ATTACHED.get(re.split("[:,]", script)[-1])):
+        assert records[0].exc_info[0] is kind
+        if scene.is_django and "on_error" in end.hooks:
+            assert type(scene.signals[0][1]) is kind
+
+
+def test_the_table_has_a_script_for_each_way_to_end():
+    module = ast.parse(inspect.getsource(transitions))
+    functions = {each.name: each for each in module.body if isinstance(each, ast.FunctionDef)}
+
+    def ends(name):
+        for call in ast.walk(functions[name]):
+            callee = ast.unparse(call.func) if isinstance(call, ast.Call) else None
+            if callee == "_become":
+                given = call.args[3:4] + [
+                    each.value for each in call.keywords if each.arg == "status"
+                ]
+                status = ast.unparse(given[0]) if given else "None"
+                if status not in ("None", "TaskStatus.PENDING", "TaskStatus.RUNNING"):
+                    yield ast.literal_eval(call.args[2])
+            elif callee in functions:
+                yield from ends(callee)
+
+    ways = Counter((name, end) for name in functions if name[0] != "_" for end in ends(name))
+    tried = Counter(
+        (name, end.status)
+        for end in TABLE
+        for names in end.scripts.values()
+        for name in names.split()
+    )
+
+    assert ways.keys() == tried.keys()
+    assert not ways - tried
+    assert ways.total() == 31, "Add a script for the new way to end, and count it here."
+
+
+def manual_table():
+    def row(end):
+        hooks = ", ".join(f"`{each}`" for each in end.hooks.split())
+        levels = ", ".join(each.split()[0] for each in end.lines)
+        signal = "yes" if end.has_signal else "no"
+        return (
+            f"| `{end.status}` | {end.how} | {hooks or 'none'} | {levels or 'none'} | {signal} |\n"
+        )
+
+    return "".join(map(row, TABLE))
+
+
+def test_the_manual_shows_the_table():
+    assert (
+        f"---|\n{manual_table()}\n" in (Path(__file__).parents[2] / "docs/workers.md").read_text()
+    )
+
+
+@pytest.mark.parametrize("script", ["last submit lose"])
+def test_the_sweeper_of_a_busy_worker_reports_a_lost_task_without_info_logs(scene, script, caplog):
+    caplog.set_level(logging.ERROR, "buquet")
+    scene.play(script)
+    other, busy, wrong = Worker(scene.queue, check=False, threads=1), threading.Event(), []
+    other.on_failed(wrong.append)
+    other.task("other")(lambda _: busy.set() or scene.over.wait(30))
+    scene.queue.submit("other", timeout_seconds=86400)
+
+    def has_failed():
+        scene.queue.store.clock.advance(5)
+        return scene.queue.get(scene.task.id).status == "failed"
+
+    with ThreadPoolExecutor() as pool:
+        run = pool.submit(other.run)
+        try:
+            wait_until(busy.is_set)
+            wait_until(has_failed)
+            scene.over.set()
+            wait_until(lambda: scene.calls)
+        finally:
+            scene.over.set()
+            other.stop()
+        run.result()
+
+    assert (scene.calls, wrong) == ([(scene.task.id, "on_failed")], [])
+    assert caplog.text.count("failed permanently: worker lost: dead") == 1
+
+
+def test_a_log_handler_runs_after_the_write(caplog):
+    caplog.set_level(logging.INFO, "buquet")
+    queue, order = World().queue(), []
+    task = queue.submit("ok")
+    queue.ledger.observers.append(lambda _: order.append(len(caplog.records)))
+
+    queue.mark_expired(task.id)
+
+    assert (order, len(caplog.records)) == ([0], 1)
+
+
+@pytest.mark.parametrize("how", ["cancel here", "cancel elsewhere", "pause"])
+def test_no_prefetched_task_starts_once_the_worker_knows_better(how):
+    world, started = World(), []
+    worker = world.worker()
+    worker.on_start(started.append)
+    worker._registry.note_duration("job", 0.0001)
+    ids = [task.id for task in world.queue().submit_many([("job", n) for n in range(50)])]
+
+    @worker.task("job")
+    def job(input):
+        world.runs.append(len(worker.running))
+        if how == "pause":
+            world.queue(seed=2).pause("job")
+            worker._run.heartbeat.beat()
+        elif how == "cancel here":
+            worker.queue.cancel_many(ids)
+        else:
+            world.queue(seed=2).cancel_many(ids)
+            worker._run.claims.refresh()
+
+    worker.drain()
+
+    assert (world.runs, len(started)) == ([50], 1)
+    rest = {(task.status, task.attempt) for task in map(worker.queue.get, ids[1:])}
+    assert rest == {("pending" if how == "pause" else "cancelled", 0)}
+
+
+def test_a_reschedule_takes_timedeltas():
+    worker, delay, more = World().worker(), timedelta(minutes=5), timedelta(hours=1)
+    worker.task("job")(lambda _: _raise(RescheduleError(delay, more)))
+    old = worker.queue.submit("job", ttl_seconds=60)
+
+    worker.drain()
+
+    new = worker.queue.get(old.id)
+    assert (new.available_at, new.expires_at) == (new.updated_at + delay, old.expires_at + more)
