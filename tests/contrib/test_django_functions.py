@@ -267,6 +267,14 @@ def test_a_cron_line_without_a_zone_stays_in_utc_with_a_warning(
         assert make_worker().declare_schedules()[0].timezone == "UTC"
 
 
+@pytest.mark.parametrize("prefix", ["CRON_TZ=Asia/Tokyo", "TZ=Europe/Berlin", "CRON_TZ=UTC"])
+def test_a_cron_line_that_names_its_zone_gets_no_warning(deploy: Deploy, prefix: str) -> None:
+    with override_settings(TIME_ZONE="Asia/Tokyo"):
+        deploy(DIGEST.replace('periodic("', f'periodic("{prefix} '))
+
+        assert run_checks() == []
+
+
 # --- deploys
 
 NEW = "@task\ndef send(to, copy=None, urgent=False): return to"

@@ -23,12 +23,13 @@ def check_time_zones(**_: Any) -> list[checks.CheckMessage]:
         autodiscover_modules("tasks")
     return [
         checks.Warning(
-            f"Schedule {each.name!r} runs at {each.options['cron']!r} in UTC, "
-            f"but TIME_ZONE is {zone!r}.",
+            f"Schedule {each.name!r} runs at {line!r} in UTC, but TIME_ZONE is {zone!r}.",
             hint="Pass timezone=settings.TIME_ZONE to @tasks.periodic, or timezone='UTC' to keep "
             "its times.",
             id="buquet.W002",
         )
         for each in tasks.schedules.values()
-        if each.options.get("cron") and "timezone" not in each.options
+        if (line := each.options.get("cron"))
+        and "TZ=" not in line
+        and "timezone" not in each.options
     ]
