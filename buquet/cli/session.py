@@ -20,7 +20,7 @@ from buquet.cli.url_checks import check_url, warn_if_missing
 from buquet.client.queue import Queue, connect
 from buquet.client.submit.options import SubmitOptions
 from buquet.errors import ConfigurationError
-from buquet.process.loading import EXAMPLE
+from buquet.process.loading import EXAMPLE, load_worker, require_current_folder
 from buquet.store.location import url_of
 from buquet.testing.sandbox import is_test_run
 
@@ -60,6 +60,8 @@ class Site:
     """Tells the processes of a worker how to find the site."""
     stored_call: Callable[[Call], Call] = lambda call: call
     """Translates a call of a function whose tasks are not stored under its own name."""
+    hooks: Callable[[], object] = lambda: None
+    """Sets up the hooks of its workers, which last as long as the result is kept."""
 
 
 _site: ContextVar[Site | None] = ContextVar("site", default=None)
@@ -103,6 +105,25 @@ class Session:
         with self._open(options) as queue:
             if not is_new:
                 warn_if_missing(queue.store)
+            yield queue
+
+    @contextmanager
+    def queue_with_hooks(self, target: str | None) -> Iterator[Queue]:
+        """Open the queue of the named worker, or else the selected one with its site's hooks.
+
+        `app` in the configuration is no default: it may not be importable where cron runs.
+        """
+        if target is None:
+            with self.queue() as queue:
+                _kept = self.site.hooks() if self.site and self.url is None else None
+                yield queue
+            return
+        self.export()
+        require_current_folder()
+        worker = load_worker(target)
+        with worker.queue as queue:
+            _refuse_memory(url_of(queue.store))
+            warn_if_missing(queue.store)
             yield queue
 
     def _open(self, options: Mapping[str, Any]) -> Queue:

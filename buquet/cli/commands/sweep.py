@@ -15,7 +15,7 @@ from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.core import texts
 from buquet.core.durations import format_duration
-from buquet.process import exporter
+from buquet.process import exporter, stdout
 from buquet.process.exits import DONE, FAILED
 from buquet.process.logs import log_to_stderr
 from buquet.process.stopping import until_told_to_stop
@@ -23,25 +23,34 @@ from buquet.sweeper import Sweeper, SweepReport
 
 logger = logging.getLogger(__name__)
 
+Target = Annotated[
+    str | None,
+    typer.Argument(
+        metavar="[MODULE:ATTR]",
+        help="Use the queue of this Worker, and call its hooks. It runs no tasks.",
+    ),
+]
+
 
 def sweep(
     session: Session,
     *,
+    target: Target = None,
     full: Annotated[
         bool, typer.Option("--full", help="Read every batch in the queue, and repair the index.")
     ] = False,
 ) -> None:
     """Expire late tasks and recover those of dead workers, once. For cron.
 
-    Example: buquet sweep --full
+    Example: buquet sweep app.tasks:worker
     """
-    # A line for each task that expired would be a long mail from cron.
-    log_to_stderr(debug=session.debug, level=logging.WARNING)
-    with session.queue() as queue:
+    with stdout.for_json_alone(session.as_json), session.queue_with_hooks(target) as queue:
+        # A line for each task that expired would be a long mail from cron.
+        log_to_stderr(debug=session.debug, level=logging.WARNING)
         report = Sweeper(queue).sweep_once(full=full)
     counts = asdict(report, filter=lambda attribute, _: attribute.name not in ("backlog", "pruned"))
     if session.as_json:
-        show.say_json({**counts, "backlog": backlog_as_json(report.backlog, "running")})
+        show.say_json({**counts, "backlog": backlog_as_json(report.backlog, "running", "late")})
     else:
         for name, number in counts.items():
             show.say(f"{name}: {number}")
@@ -54,6 +63,7 @@ def sweep(
 def sweeper(
     session: Session,
     *,
+    target: Target = None,
     interval: Annotated[
         timedelta | None, duration("Time from one sweep to the next: 60s, 5m.  [default: 60s]")
     ] = None,
@@ -71,12 +81,13 @@ def sweeper(
     if span < timedelta(seconds=1):
         raise typer.BadParameter("--interval must be at least one second")
     level = logging.WARNING if session.quiet else logging.INFO
-    log_to_stderr(debug=session.debug, level=level, log_format=log_format)
-    exporter.serve(metrics_port, metrics_host)
     with (
-        session.queue() as queue,
+        stdout.for_json_alone(session.as_json),
+        session.queue_with_hooks(target) as queue,
         until_told_to_stop(queue.store.clock, DONE) as stop,  # even in the middle of a sweep
     ):
+        log_to_stderr(debug=session.debug, level=level, log_format=log_format)
+        exporter.serve(metrics_port, metrics_host)
         events = queue.inspector.count_events()
         sweeping = Sweeper(queue)
         logger.info("Sweeping every %s.", format_duration(span))

@@ -12,8 +12,10 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from buquet.contrib.django.queues import open_queue
 from buquet.contrib.django.site import DEFAULT
+from buquet.contrib.django.worker import make_worker
 from buquet.errors import BuquetError, ConfigurationError
 from buquet.store.location import url_of
+from buquet.worker import Worker
 
 WORKER = "buquet.contrib.django.worker:worker"
 
@@ -71,6 +73,14 @@ def export_worker(given: Mapping[str, Any]) -> None:
         os.environ["BUQUET_URL"] = url_of(open_queue({}).store)
     os.environ["BUQUET_BACKEND"] = given["backend"]
     os.environ["BUQUET_QUEUE_NAMES"] = ",".join(given["queue_name"] or ())
+
+
+def worker_for_hooks(backend: str) -> Worker | None:
+    """Make the site's worker, whose hooks a sweep calls. A site that has none is still swept."""
+    for queue_names in (None, [DEFAULT]):  # with `QUEUES: []`, a worker needs a name
+        with suppress(ConfigurationError):
+            return make_worker(backend, queue_names)
+    return None
 
 
 def names(text: str) -> list[str]:

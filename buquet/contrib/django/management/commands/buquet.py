@@ -19,6 +19,7 @@ from buquet.contrib.django.management.base import (
     QueueCommand,
     add_queue_name,
     export_worker,
+    worker_for_hooks,
 )
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue
 
@@ -65,6 +66,7 @@ class Command(QueueCommand):
             WORKER,
             import_tasks=lambda: autodiscover_modules("tasks"),
             export=lambda: export_worker(given),
+            hooks=lambda: worker_for_hooks(given["backend"]),
         )
         if HAS_DJANGO_TASKS:
             from buquet.contrib.django.management.calls import translator  # noqa: PLC0415

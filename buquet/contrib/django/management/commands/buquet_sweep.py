@@ -8,7 +8,7 @@ from attrs import asdict
 from django.core.management.base import CommandError, CommandParser
 from django.utils.module_loading import autodiscover_modules
 
-from buquet.contrib.django.management.base import QueueCommand
+from buquet.contrib.django.management.base import QueueCommand, worker_for_hooks
 from buquet.contrib.django.site import get_queue
 from buquet.sweeper import Sweeper
 
@@ -34,6 +34,7 @@ class Command(QueueCommand):
             CommandError: if some batches could not be swept.
         """
         autodiscover_modules("tasks")  # their hooks are called for what has expired
+        _kept = worker_for_hooks(options["backend"])
         report = Sweeper(get_queue(options["backend"])).sweep_once(full=options["full"])
         self.report(
             asdict(report, filter=lambda attribute, _: attribute.name not in ("backlog", "pruned"))
