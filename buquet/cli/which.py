@@ -10,9 +10,10 @@ import typer
 from attrs import frozen
 
 from buquet.cli.options import AnyTaskIds, Statuses
+from buquet.cli.output import show
 from buquet.cli.parsers import parse_past, whole
 from buquet.client.change.actions import Action
-from buquet.client.query.selection import Filters
+from buquet.client.query.selection import Filters, Selection
 from buquet.client.queue import Queue
 from buquet.core.durations import earlier
 from buquet.core.model import TaskStatus
@@ -122,6 +123,7 @@ class Which:
             raise InvalidOptions("Specify the tasks: pass their ids, or filters such as --status.")
         filters = self.filters(queue.now(), action.default_statuses) | {"limit": self.limit}
         filters["due_after"] = queue.now() if action.is_for_later else None
+        show.note_late(queue.inspector.late(Selection.of(filters | {"limit": None})))
         return list(action.ids_in_order(queue.list(**filters)))
 
 

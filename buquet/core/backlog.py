@@ -34,6 +34,8 @@ class Backlog:
     """Those of the scheduled ones that wait after a failed attempt."""
     waiting: int = 0
     """Waiting for dependencies, and so neither ready nor scheduled."""
+    late: int = 0
+    """Past their deadline, and not marked expired yet. They are in none of the other counts."""
 
     @property
     def pending(self) -> int:
@@ -70,21 +72,24 @@ class Backlog:
         self.near_expiration += other.near_expiration
         self.waiting += other.waiting
         self.running += other.running
+        self.late += other.late
         if other.oldest_due_at:
             self._note_due(other.oldest_due_at)
 
-    def count(self, entry: Entry, now: datetime, *, not_pending: int = 0) -> None:
+    def count(self, entry: Entry, now: datetime, *, not_pending: int = 0, late: int = 0) -> None:
         """Add the tasks of one entry: an estimate.
 
         An entry counts the tasks that were unfinished when it was written. Some may have ended
-        since, or be running; `not_pending` says of how many that is known.
+        since, or be running; `not_pending` says of how many that is known. `late` says how many
+        are past their deadline.
         """
+        self.late += late
         is_near = entry.has_expired_at(now + NEAR) and not entry.has_expired_at(now)
         if entry.is_waiting:
-            self.add_waiting(entry.count, is_near=is_near)
+            self.add_waiting(max(entry.count - late, 0), is_near=is_near)
             return
         self.add(
-            max(entry.count - not_pending, 0),
+            max(entry.count - not_pending - late, 0),
             start_of(entry.minute, entry.micros),
             now,
             is_near=is_near,
@@ -101,7 +106,9 @@ class Backlog:
             now: the time.
             leases: until when workers are known to be alive, by their records.
         """
-        self.scheduled += len(batch.unfinished) - len(batch.active) - len(batch.waiting)
+        self.late += sum(is_late(task, now, leases) for task in batch.unfinished)
+        follow_ups = batch.unfinished[len(batch.active) + len(batch.waiting) :]
+        self.scheduled += sum(not task.is_expired_at(now) for task in follow_ups)
         for task in batch.waiting:
             if not task.is_expired_at(now):
                 self.add_waiting(1, is_near=task.is_expired_at(now + NEAR))
@@ -116,6 +123,12 @@ class Backlog:
 
     def _note_due(self, due_at: datetime) -> None:
         self.oldest_due_at = min(self.oldest_due_at or due_at, due_at)
+
+
+def is_late(task: Task, now: datetime, leases: Mapping[str, datetime]) -> bool:
+    """Return whether a sweep would expire a task: its deadline has passed, and no worker has it."""
+    is_lost = task.status is TaskStatus.RUNNING and held_until(task, leases) <= now
+    return (is_lost or task.status is TaskStatus.PENDING) and task.is_expired_at(now)
 
 
 def is_retrying(task: Task) -> bool:

@@ -28,7 +28,10 @@ MOST_TASKS = 20
 ESTIMATE = "~ marks estimates: there are too many tasks to read them all."
 CUT = "+ means that there may be more, also of other types. The command buquet stats counts all."
 
-LATELY = "Waiting: for dependencies. Failed, expired and cancelled: in the last day."
+LATELY = (
+    "Waiting: for dependencies. Late: past the deadline. "
+    "Failed, expired and cancelled: in the last day."
+)
 
 UNFINISHED = {
     "Ready": "ready",
@@ -36,6 +39,7 @@ UNFINISHED = {
     "Retrying": "retrying",
     "Waiting": "waiting",
     "Deadline near": "near_expiration",
+    "Late": "late",
     "Oldest": "oldest_due_at",
     "Running": "running",
 }
@@ -148,6 +152,7 @@ def _row(view: View, found: Snapshot, counts: Counts) -> Iterator[object]:
     yield tasks(unfinished.retrying, only="retrying")
     yield tasks(unfinished.waiting, only="waiting")
     yield tasks(unfinished.near_expiration, sort="Deadline")
+    yield tasks(unfinished.late, sort="Deadline")
     yield ago(unfinished.oldest_due_at, found.now, units=1)
     yield tasks(unfinished.running, TaskStatus.RUNNING)
     for status in ENDED.values():

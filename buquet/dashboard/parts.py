@@ -10,6 +10,7 @@ from typing import Any
 
 from attrs import frozen
 
+from buquet.client.query.late import Late
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.backlog import is_retrying
@@ -63,11 +64,16 @@ def hidden(name: str, value: str) -> Markup:
 def short(task_id: str) -> str:
     """Return as much of an id as tells it from others on a page.
 
-    >>> short("632fbdd8-b66c-8933-972b-1c920da90000"), short("632fbdd8-b66c-8933-972b-1c920da90012")
-    ('632fbdd8', '632fbdd8…0012')
+    >>> short("632fbdd8-b66c-8933-972b-1c920da90012")
+    '632fbdd8…0012'
     """
-    number = task_id[-4:]  # of the task within its batch
-    return task_id[:8] if number == "0000" else f"{task_id[:8]}…{number}"
+    return f"{task_id[:8]}…{task_id[-4:]}"  # its batch, and its number in that
+
+
+def late_warning(late: Late) -> Markup | None:
+    """Say how many tasks wait for a sweep, if any do."""
+    advice = " Run the command buquet sweep, or start a worker."
+    return tag.p(late.notice, advice, class_="warning") if late.notice else None
 
 
 def badge(status: TaskStatus) -> Markup:

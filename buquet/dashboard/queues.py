@@ -11,7 +11,7 @@ from buquet.dashboard.parts import View, ago, number, table
 from buquet.dashboard.snapshot import LOOK_EVERY
 from buquet.errors import BuquetError
 
-COLUMNS = ("Ready", "Oldest", "Running", "Workers", "Completed", "Failed", "Expired")
+COLUMNS = ("Ready", "Late", "Oldest", "Running", "Workers", "Completed", "Failed", "Expired")
 
 
 def queues(views: Iterable[View]) -> Page:
@@ -35,10 +35,12 @@ def _row(view: View) -> tuple[object, ...]:
         return markup(link, tag.div(error, class_="error")), *[""] * len(COLUMNS)
     waiting = found.stats.unfinished.values()
     ready, running = sum(each.ready for each in waiting), found.stats.running
+    late = sum(each.late for each in waiting)
     oldest = min((each.oldest_due_at for each in waiting if each.oldest_due_at), default=None)
     return (
         link,
         found.stats.marked(ready, TaskStatus.PENDING) if ready else "",
+        found.stats.marked(late, TaskStatus.PENDING) if late else "",
         ago(oldest, found.now),
         found.stats.marked(running, TaskStatus.RUNNING) if running else "",
         number(found.stats.workers),

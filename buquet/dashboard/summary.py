@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from buquet.client.query.stats import Stats
+from buquet.client.query.stats import Stats, late_in
 from buquet.core import texts
 from buquet.core.model import TaskStatus
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.parts import View, ago
+from buquet.dashboard.parts import View, ago, late_warning
 from buquet.dashboard.snapshot import Snapshot
 
 NOBODY = "Tasks are ready, but no worker is alive. Start one to run them."
@@ -38,6 +38,7 @@ def summary(view: View, found: Snapshot) -> Markup:
     by = f"on {texts.count(workers, 'worker')}"
     return markup(
         _warning(found.stats),
+        late_warning(late_in(found.stats)),
         tag.dl(
             tile("Ready", ready, since, TaskStatus.PENDING),
             tile("Deadline near", near, "within 5 minutes", TaskStatus.PENDING, sort="Deadline"),

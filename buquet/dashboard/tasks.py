@@ -13,8 +13,9 @@ from typing import Any
 from attrs import frozen
 
 from buquet.client.change.actions import ACTIONS
-from buquet.client.query.ids import whole_id
+from buquet.client.query.ids import or_first, whole_id
 from buquet.client.query.listing import PAGE_REQUESTS, REPORTED
+from buquet.client.query.selection import Selection
 from buquet.core import texts, timing
 from buquet.core.durations import format_duration
 from buquet.core.model import (
@@ -32,6 +33,7 @@ from buquet.dashboard.parts import (
     button,
     hidden,
     label_of,
+    late_warning,
     short,
     state,
     table,
@@ -47,8 +49,6 @@ MOST_REQUESTS = 500
 FURTHER = 10
 FURTHEST = 2
 """By which factor "Search further" raises the requests, and how often."""
-
-SHORT_ID = 8
 
 MOST_SORTED = 10_000
 """How many tasks are sorted by a column: those that changed last."""
@@ -76,12 +76,11 @@ _LABELS = {
 def tasks(view: View) -> Page | Redirect:
     """Return a page of the list of tasks; where an id is given, go to that task."""
     if task_id := view.request.query.get("task", [""])[0].strip():
-        # The list shows the first task of a batch without its number.
-        typed = f"{task_id}…0000" if len(task_id) == SHORT_ID else task_id
-        return Redirect(view.link("tasks", whole_id(view.queue.inspector, typed)))
+        return Redirect(view.link("tasks", whole_id(view.queue.inspector, or_first(task_id))))
     chosen, order = filters.given(view.request.query), _order(view)
     try:
-        found = _find(view, chosen, order, _number(view, "page", 1, 10_000))
+        wanted = filters.selection(view.request, chosen, view.queue.now())
+        found = _find(view, wanted, chosen, order, _number(view, "page", 1, 10_000))
     except InvalidOptions as error:  # it can be mended where it stands
         wrong = tag.p(error, class_="warning")
         body = markup(_statuses(view, chosen), _filters(view, chosen, ()), wrong)
@@ -91,6 +90,7 @@ def tasks(view: View) -> Page | Redirect:
         body=markup(
             _statuses(view, chosen),
             _filters(view, chosen, found.tasks),
+            late_warning(view.queue.inspector.late(wanted)),
             found.note,
             _list(view, found.tasks, chosen, order) if found.tasks or not found.note else None,
             _pages(view, found),
@@ -135,8 +135,9 @@ def _number(view: View, name: str, least: int, most: int) -> int:
     return min(max(int(text), least), most) if text.isdecimal() and len(text) < 9 else least
 
 
-def _find(view: View, chosen: Mapping[str, str], order: Order, number: int) -> ResultPage:
-    wanted = filters.selection(view.request, chosen, view.queue.now())
+def _find(
+    view: View, wanted: Selection, chosen: Mapping[str, str], order: Order, number: int
+) -> ResultPage:
     further = _number(view, "further", 0, FURTHEST)
     is_plain = chosen.keys() <= {"status", "only"} and order.chosen == order.default
     requests = (PAGE_REQUESTS if is_plain and number == 1 else MOST_REQUESTS) * FURTHER**further

@@ -4,6 +4,7 @@ from typing import Any
 import pytest
 
 from buquet import Queue, TaskStatus
+from buquet.dashboard.parts import short
 
 Cli = Callable[..., Any]
 
@@ -26,6 +27,16 @@ def test_digits_that_lead_to_a_batch_of_several_tasks_are_ambiguous(cli: Cli, qu
     assert result.exit_code == 2
     assert "matches 3 tasks that were submitted together" in result.stderr
     assert (whole.exit_code, queue.get(tasks[0].id).status) == (0, TaskStatus.PENDING)
+
+
+def test_every_id_that_the_dashboard_shows_is_accepted(cli: Cli, queue: Queue) -> None:
+    tasks = queue.submit_many([("a", n) for n in range(2)])
+
+    assert cli("status", tasks[0].id[:8]).stdout.startswith(f"id: {tasks[0].id}\n")
+    for task in (*tasks, queue.submit("a", unique=True)):
+        assert cli("status", short(task.id)).stdout.startswith(f"id: {task.id}\n")
+        cli("cancel", short(task.id))
+        assert queue.get(task.id).status is TaskStatus.CANCELLED
 
 
 def test_digits_that_begin_several_ids_are_ambiguous(cli: Cli, queue: Queue) -> None:

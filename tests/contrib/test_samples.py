@@ -20,6 +20,7 @@ import pytest
 
 from buquet import Task, connect
 from tests.docs.reading import ROOT, blocks
+from tests.s3_servers import S3Server
 
 INSTALLS = ("python3 -m venv", ". .venv", "pip install")
 """What the pages begin with, and is there already."""
@@ -98,7 +99,7 @@ def test_the_workers_of_a_site_do_all_that_its_page_says(name: str, tmp_path: Pa
         def announce(title: str, begins_in: timedelta) -> Task:
             begins_at = f"{queue.now() + begins_in:%Y-%m-%dT%H:%M}"
             visitor.post("/meeting", title=title, begins_at=begins_at)
-            return done("remind")
+            return done("*remind")
 
         visitor.post("/", email="ann@example.org")
         assert done("welcome").status == "completed"
@@ -116,5 +117,53 @@ def test_the_workers_of_a_site_do_all_that_its_page_says(name: str, tmp_path: Pa
 
     mails = [path.read_text() for path in (site / "mail").rglob("*") if path.is_file()]
     subjects = [re.findall("^Subject: (.*)$", mail, re.MULTILINE) for mail in mails]
-    assert len(subjects) == 3
+    assert len(subjects) == (4 if name == "django" else 3)  # its hook reports the late reminder
     assert ["Soon: Chess"] in subjects
+
+
+SUBMIT = """
+from club.tasks import remind, report, welcome
+welcome.using(ttl_seconds=3).submit(1)
+remind.using(ttl_seconds=3).enqueue("Chess")
+report.submit()
+"""
+
+
+@pytest.mark.long
+def test_cron_reports_the_deadlines_that_pass_while_no_worker_runs(
+    seaweed: S3Server, tmp_path: Path
+) -> None:
+    site = tmp_path / "site"
+    shutil.copytree(ROOT / "examples/django", site, ignore=shutil.ignore_patterns("*.db*", "mail"))
+    crontab = {"PATH": "/usr/bin:/bin", "HOME": str(tmp_path), "BUQUET_URL": seaweed.url()}
+
+    def manage(*arguments: str) -> subprocess.CompletedProcess[str]:
+        done = subprocess.run(
+            [sys.executable, site / "manage.py", *arguments],
+            cwd=tmp_path,
+            env=crontab | seaweed.env | {"AWS_EC2_METADATA_DISABLED": "true"},
+            stdin=subprocess.DEVNULL,
+            start_new_session=True,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == 0, done.stderr
+        return done
+
+    expired = ("buquet", "list", "--status", "expired", "--fields", "name,expiry_reason")
+    manage("shell", "-c", SUBMIT)
+    assert any("2 tasks are past their deadline" in manage(*expired).stderr for _ in range(50))
+    assert manage(*expired).stdout == ""
+
+    swept = manage("buquet", "sweep")
+
+    assert "expired: 2\n" in swept.stdout
+    mails = "".join(path.read_text() for path in (site / "mail").iterdir())
+    assert sorted(re.findall("Subject: Not done: (.*)", mails)) == ["club.tasks.remind", "welcome"]
+    listed = manage(*expired)
+    assert sorted(listed.stdout.splitlines()) == [
+        "club.tasks.remind\tno worker",
+        "welcome\tno worker",
+    ]
+    assert swept.stderr == listed.stderr == ""

@@ -116,7 +116,7 @@ def test_selected_tasks_and_all_that_fit_are_changed_after_a_question(
 
     site.open("/queue/tasks?status=failed")
     for each in (first, second):
-        site.window.click(f"Select mail {each[:8]}")
+        site.window.click(f"Select mail {each[:8]}…0000")
     site.window.click("Replay")
     assert "Replay 2 tasks?" in site.window.text
     assert queue.get(first).status == "failed"
@@ -176,7 +176,7 @@ def test_the_way_back_ticks_no_other_task(site: Site, queue: Queue, clock: FakeC
     """Browsers fill in forms again by the order of their fields, and tasks move on in a list."""
     ticked, *_ = (queue.submit("old").id for _ in range(3))
     site.open("/queue/tasks")
-    site.window.click(f"Select old {ticked[:8]}")
+    site.window.click(f"Select old {ticked[:8]}…0000")
     site.window.click("old")
     clock.advance(seconds=1)
     queue.submit("new")

@@ -14,6 +14,7 @@ from buquet.cli.commands.store_checks import Finding, Level, check_place, has_fa
 from buquet.cli.commands.workers import served_types
 from buquet.cli.output import show
 from buquet.cli.session import Session
+from buquet.client.query.stats import late_in
 from buquet.client.queue import Queue
 from buquet.client.schedule_sync import describe_orphans, orphans
 from buquet.core import texts
@@ -114,7 +115,8 @@ def _handlers(queue: Queue) -> Iterator[Finding]:
 
 def _due_tasks(queue: Queue) -> Iterator[Finding]:
     now = queue.now()
-    backlogs = queue.stats().unfinished.values()
+    found = queue.inspector.stats(queue.workers())
+    backlogs = found.unfinished.values()
     due = [(each.oldest_due_at, each.task_type) for each in backlogs if each.oldest_due_at]
     oldest, task_type = min(due, default=(now, ""))
     fault = (
@@ -123,6 +125,8 @@ def _due_tasks(queue: Queue) -> Iterator[Finding]:
     )
     is_late = now - oldest > LONG_DUE
     yield judged("due tasks", fault if is_late else "", "No task is long overdue.")
+    if notice := late_in(found).notice:
+        yield judged("deadlines", f"{notice} Run buquet sweep, or start a worker.", "")
 
 
 def _index(queue: Queue) -> Iterator[Finding]:

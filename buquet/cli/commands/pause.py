@@ -9,7 +9,6 @@ import typer
 from buquet.cli.commands.workers import served_types
 from buquet.cli.output import show
 from buquet.cli.session import Session
-from buquet.core.calls import DJANGO
 from buquet.core.records import EVERYTHING
 
 AnyType = Annotated[
@@ -28,15 +27,8 @@ def pause(session: Session, *, task_type: AnyType = None) -> None:
         found = queue.inspector.stats(queue.workers())
         known = {*served_types(queue), *found.unfinished, *(each.name for each in found.by_name)}
     _report(session, "paused", task_type)
-    if task_type is None or task_type in known:
-        return
-    if any(each.startswith(DJANGO) for each in known):  # workers don't list their functions
-        show.note("Check the spelling. No task of this type or function is waiting.")
-    else:
-        show.note(
-            "Check the spelling. No task of this type is waiting, and no running worker has a "
-            "handler for it."
-        )
+    if task_type is not None and task_type not in known:
+        show.note("Check the spelling. No task with this name is waiting.")
 
 
 def resume(session: Session, *, task_type: AnyType = None) -> None:

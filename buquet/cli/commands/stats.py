@@ -12,7 +12,7 @@ from rich.text import Text
 from buquet.cli.output import show
 from buquet.cli.output.tables import cell, fitting, squeezed
 from buquet.cli.session import Session
-from buquet.client.query.stats import Stats
+from buquet.client.query.stats import Stats, late_in
 from buquet.client.query.tally import Counts
 from buquet.core import texts
 from buquet.core.backlog import Backlog
@@ -22,9 +22,9 @@ from buquet.core.moments import json_values
 from buquet.core.records import EVERYTHING
 
 _ENDED = sorted(INDEXED_STATUSES)
-_UNFINISHED = ("READY", "SCHEDULED", "RETRY", "WAIT", "NEAR", "OLDEST", "RUN")
+_UNFINISHED = ("READY", "SCHEDULED", "RETRY", "WAIT", "NEAR", "LATE", "OLDEST", "RUN")
 _HEADER = ("TYPE", *_UNFINISHED, *(each.upper() for each in _ENDED))
-_NUMBER_STYLES = (*[""] * 6, *(show.STYLES[each] for each in (TaskStatus.RUNNING, *_ENDED)))
+_NUMBER_STYLES = (*[""] * 7, *(show.STYLES[each] for each in (TaskStatus.RUNNING, *_ENDED)))
 _LEGEND = "NEAR: deadline within 5 minutes. CANCELLED, EXPIRED, FAILED: in the last day."
 
 
@@ -75,6 +75,7 @@ def show_stats(found: Stats, now: datetime) -> None:
             show.say_fields(*row)
         if found.is_estimate:
             show.note("The counts of unfinished tasks are estimates.")
+        show.note_late(late_in(found))
         return
     console.print(headline(found))
     note_pauses(found.paused)
@@ -85,6 +86,7 @@ def show_stats(found: Stats, now: datetime) -> None:
             console.print(line)
         if found.unserved:
             show.note(unserved(found))
+        show.note_late(late_in(found))
     else:
         show.note(
             "No unfinished tasks, and none that failed, expired or were cancelled in the last day."
@@ -123,6 +125,8 @@ def _numbers(found: Stats) -> Iterator[tuple[str, str, int]]:
         yield "waiting", name, each.waiting
         yield "near_expiration", name, each.near_expiration
         yield "running", name, each.running
+        if each.late:
+            yield "late", name, each.late
     for status in _ENDED:
         for task_type, number in sorted(found.ended.get(status, {}).items()):
             yield str(status), texts.clean(task_type), number
@@ -145,7 +149,8 @@ def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
         return width - sum(2 + each for each in widths if each)
 
     for number in reversed(range(1, len(widths))):
-        if longest > room() and not any(row[number + 1] for row in rows[1:]):
+        is_optional = longest > room() or _HEADER[number + 1] == "LATE"  # a healthy queue has none
+        if is_optional and not any(row[number + 1] for row in rows[1:]):
             widths[number] = 0
     first = max(min(room(), longest), 0)
     for row in rows:
@@ -193,6 +198,7 @@ def _row(found: Stats, counts: Counts, now: datetime) -> tuple[str, ...]:
         *map(
             shown, (each.ready, each.postponed, each.retrying, each.waiting, each.near_expiration)
         ),
+        shown(each.late),
         texts.relative(oldest, now, units=1).removesuffix(" ago") if oldest else "",
         shown(each.running, TaskStatus.RUNNING),
         *(shown(counts.ended[status], status) for status in _ENDED),

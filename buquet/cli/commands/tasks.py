@@ -24,11 +24,13 @@ from buquet.cli.parsers import one_of
 from buquet.cli.session import Session
 from buquet.cli.which import Which
 from buquet.client.query.ended import KEPT_BATCHES
-from buquet.client.query.ids import whole_id
+from buquet.client.query.ids import or_first, whole_id
+from buquet.client.query.late import Late
 from buquet.client.query.listing import PAGE_REQUESTS, REPORTED
 from buquet.client.query.selection import Selection
 from buquet.client.queue import Queue
 from buquet.core import keys, texts
+from buquet.core.backlog import is_late
 from buquet.core.batch import task_in
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.moments import json_values
@@ -46,7 +48,7 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
     Example: buquet status 8f3a
     """
     with session.queue() as queue:
-        tasks, code = _read(queue, task_ids)
+        tasks, code = _read(queue, [or_first(each) for each in task_ids])
         if session.as_json:
             told = [_as_json(queue, task) for task in tasks]
             is_one = len(task_ids) == 1 and task_ids != ["-"]
@@ -78,7 +80,9 @@ def _show(queue: Queue, task: Task) -> None:
     task = _with_lease_of_worker(queue, task)
     tables.show_task(task, now, progress)
     show_tree(queue.inspector.tree(task))
-    if task.is_lease_expired_at(now):
+    if is_late(task, now, {}):
+        show.note_late(Late(1))
+    elif task.is_lease_expired_at(now):
         show.note("Its worker's lease expired. Another worker will take over the task.")
 
 
@@ -114,7 +118,7 @@ def history(session: Session, *, task_id: TaskId) -> None:
     Example: buquet history 8f3a
     """
     with session.queue() as queue:
-        task = queue.get(whole_id(queue.inspector, task_id))
+        task = queue.get(whole_id(queue.inspector, or_first(task_id)))
         if session.as_json:
             show.say_json(task.to_dict()["history"])
         else:
@@ -236,3 +240,5 @@ def list_tasks(
             show.note("Tasks that have just started may be missing. Use --all to search them all.")
         elif number == 0 and most != 0:
             show.note("No tasks match." if which.has_filters else "There are no tasks.")
+        if not session.quiet:
+            show.note_late(queue.inspector.late(wanted))

@@ -88,6 +88,8 @@ def _screen(queue: Queue, width: int) -> list[Text]:
         head.append((f"paused: {', '.join(found.paused)}", "yellow"))
     if found.unserved:
         head.append((unserved(found), "yellow"))
+    if notice := stats.late_in(found).notice:
+        head.append((notice, "yellow"))
     return [
         *(Text(fitting(texts.clean(text), width), style) for text, style in head),
         Text(),

@@ -16,6 +16,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 from rich.text import Text
 
+from buquet.client.query.late import Late
 from buquet.core.model import TaskStatus
 from buquet.core.texts import clean
 from buquet.errors import shortened
@@ -66,6 +67,12 @@ def note(line: str) -> None:
     """Write a note to stderr, unless `--quiet` is set."""
     if not _is_quiet:
         stderr.write(f"{line}\n")
+
+
+def note_late(late: Late) -> None:
+    """Say on stderr how many tasks wait for a sweep, if any do."""
+    if late.notice:
+        note(f"{late.notice}\nStart a worker, or run `buquet sweep [MODULE:ATTR]`.")
 
 
 def warn(line: str) -> None:

@@ -59,6 +59,11 @@ def whole_id(inspector: Inspector, typed: str) -> str:
     )
 
 
+def or_first(typed: str) -> str:
+    """Let the first group of an id name the first task of its batch. Too lax for a change."""
+    return f"{typed}…0000" if re.fullmatch("[0-9a-fA-F]{8}", typed) else typed
+
+
 def _only_task(inspector: Inspector, batch_id: str, pattern: str, typed: str) -> str:
     batch = inspector.batch(batch_id)
     tasks = batch.tasks if batch else ()

@@ -11,6 +11,7 @@ from itertools import islice
 from attrs import frozen
 
 from buquet.client.query import listing, stats
+from buquet.client.query.late import Late
 from buquet.client.query.selection import Selection
 from buquet.client.query.stats import Stats
 from buquet.client.query.tree import Node, TreeReader
@@ -65,6 +66,10 @@ class Inspector:
     def tasks(self, wanted: Selection, most_requests: float = math.inf) -> listing.Search:
         """Search for the selected tasks, last changed first."""
         return listing.Search(self._ledger, wanted, most_requests)
+
+    def late(self, wanted: Selection) -> Late:
+        """Count the tasks that a selection lacks because no sweep has expired them yet."""
+        return stats.count_late(self._ledger, wanted)
 
     def tree(self, task: Task) -> Node:
         """Read some of the dependencies of a task, and theirs."""

@@ -130,21 +130,18 @@ class Selection:
         # A single task is due within the minute of its entry, or earlier.
         if self.due_after and entry.count == 1 and entry.minute < minute_of(self.due_after):
             return False
-        return self._is_named(entry) or entry.name.startswith(DJANGO)
+        return self.has_name(entry.task_type, entry.name) or entry.name.startswith(DJANGO)
 
-    def _is_named(self, found: Task | Entry) -> bool:
+    def has_name(self, task_type: str, name: str) -> bool:
+        """Return whether a type or name matches."""
         pattern = self.task_type
-        return (
-            pattern is None
-            or fnmatchcase(found.task_type, pattern)
-            or fnmatchcase(found.name, pattern)
-        )
+        return pattern is None or fnmatchcase(task_type, pattern) or fnmatchcase(name, pattern)
 
     def has(self, task: Task) -> bool:
         """Return whether a task matches."""
         return (
             task.status in self.statuses
-            and self._is_named(task)
+            and self.has_name(task.task_type, task.name)
             and (self.retrying is None or self.retrying == is_retrying(task))
             and (self.waiting is None or self.waiting == task.is_waiting)
             and (self.due_after is None or task.available_at > self.due_after)

@@ -19,6 +19,7 @@ from operator import itemgetter, methodcaller
 from attrs import evolve
 
 from buquet.client.query.candidates import CLOCKS_AGREE, RECENT, Candidate, candidates_of
+from buquet.client.query.late import may_be_late
 from buquet.client.query.selection import Selection
 from buquet.client.query.tally import Tally
 from buquet.clock import EPOCH
@@ -183,17 +184,20 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
     # The key tells the times of a single task. In a batch, they may differ.
     unclear = _unclear(store, [key for entry, alike in groups if entry.count > 1 for key in alike])
     for entry, alike in groups:
-        if entry.micros is None or entry.name.startswith(DJANGO):  # older keys tell less
+        is_older = entry.micros is None or entry.name.startswith(DJANGO)  # such keys tell less
+        if is_older or may_be_late(entry, now) != entry.has_expired_at(now):
             can_parse = entry.micros is not None
             unclear.update({key: unclear.get(key, can_parse) for key in alike})
     is_plain |= unclear
     for entry, alike in groups:
         clear = [key for key in alike if key not in unclear]
-        if clear and not entry.has_expired_at(now):
+        if clear:
             same_minute = takewhile(methodcaller("startswith", clear[0][_MINUTE]), clear)
             oldest = keys.parse_entry(min(same_minute, key=itemgetter(_MICROS))) or entry
             backlog = Backlog(entry.task_type)
-            backlog.count(evolve(oldest, count=entry.count * len(clear)), now)
+            number = entry.count * len(clear)
+            late = number if entry.has_expired_at(now) else 0
+            backlog.count(evolve(oldest, count=number), now, late=late)
             tally.add(backlog, entry.name, entry.limit)
     _count_pending(store, tally, now, [key for key, plain in is_plain.items() if plain])
     others = (Listed(key, now) for key, plain in is_plain.items() if not plain)
@@ -236,23 +240,26 @@ def _count_pending(store: SqlStore, tally: Tally, now: datetime, batch_keys: lis
     rows = store.select(
         f"""
         SELECT {_NAMES}, {deadline} <= :near, json_extract(value, '$.retry_count') > 0,
-            json_extract(value, '$.cursor') NOT NULL, labels, min({due}), count(*)
+            json_extract(value, '$.cursor') NOT NULL, labels, {deadline} <= :now,
+            min({due}), count(*)
         FROM {_tasks(_CHOSEN)}
-        AND json_extract(value, '$.status') IS NULL AND ifnull({deadline} > :now, 1)
-        GROUP BY 1, 2, 3, 4, 5, {due} > :now
+        AND json_extract(value, '$.status') IS NULL
+        GROUP BY 1, 2, 3, 4, 5, 6, {due} > :now
         """,
         chosen=json.dumps(batch_keys),
         now=rfc3339(now),
         near=rfc3339(now + NEAR),
     )
-    for names, is_near, is_retry, is_waiting, labels, oldest, number in rows:
+    for names, is_near, is_retry, is_waiting, labels, is_late, oldest, number in rows:
         try:
             due_at = datetime.fromisoformat(oldest).astimezone(now.tzinfo)
         except (TypeError, ValueError, OverflowError):  # a damaged batch
             continue
         task_type, name = _type_and_name(names)
         backlog = Backlog(task_type)
-        if is_waiting:
+        if is_late:
+            backlog.late = number
+        elif is_waiting:
             backlog.add_waiting(number, is_near=bool(is_near))
         else:
             backlog.add(number, due_at, now, is_near=bool(is_near), is_retry=bool(is_retry))

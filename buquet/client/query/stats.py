@@ -6,27 +6,33 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from datetime import datetime, timedelta
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 
 from attrs import define, evolve, field, frozen
 
-from buquet.client.query import listing, sql
+from buquet.client.query import late, listing, sql
 from buquet.client.query.ended import EndedIndex
+from buquet.client.query.late import Late
 from buquet.client.query.limit_use import LimitUse, busiest
+from buquet.client.query.selection import Selection
 from buquet.client.query.tally import Counts, Tally
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys
-from buquet.core.backlog import Backlog
-from buquet.core.index import INDEXED_STATUSES, entry_of
+from buquet.core.backlog import Backlog, is_late
+from buquet.core.index import INDEXED_STATUSES, PARKED_FOR, entry_of
 from buquet.core.keys import Entry, minute_of
-from buquet.core.model import TaskStatus
+from buquet.core.model import TaskStatus, changed
 from buquet.core.records import Ended, WorkerRecord
 from buquet.ledger.ledger import Ledger
+from buquet.ledger.reader import OF_ONE_BATCH
 from buquet.store import PAGE
 from buquet.store.base import SqlStore
 
 READ_AT_MOST = 100
 """Up to how many unfinished batches `stats` reads, to count exactly."""
+
+LATE_SAMPLE = 20
+"""Beyond that, how many batches with a past deadline are read in a bucket."""
 
 QUICK_DUE = 52 * PAGE
 QUICK_LATER = 10 * PAGE
@@ -108,7 +114,7 @@ def count(ledger: Ledger, workers: Collection[WorkerRecord], *, is_quick: bool =
     limits, other_limits = busiest(
         ledger, census.tally.ready_by_limit, census.tally.name_by_limit, alive, census.now
     )
-    census.count_ended(listing.PAGE_REQUESTS - len(limits))
+    census.count_ended(listing.PAGE_REQUESTS - len(limits) - census.late_reads)
     return Stats(
         unfinished=unfinished,
         running=sum(backlog.running for backlog in unfinished.values()) + census.running_elsewhere,
@@ -127,6 +133,31 @@ def count(ledger: Ledger, workers: Collection[WorkerRecord], *, is_quick: bool =
     )
 
 
+def late_in(found: Stats) -> Late:
+    """Add up the late tasks of all types."""
+    number = sum(each.late for each in found.unfinished.values())
+    return Late(number, found.is_estimate, TaskStatus.PENDING in found.cut) if number else Late()
+
+
+def count_late(ledger: Ledger, wanted: Selection) -> Late:
+    """Count the tasks that a selection will have only once a sweep has expired them."""
+    if TaskStatus.EXPIRED not in wanted.statuses or TaskStatus.PENDING in wanted.statuses:
+        return Late()
+    census, is_sql = _Census(ledger, ledger.now(), True), isinstance(ledger.store, SqlStore)
+    if is_sql and wanted == Selection(statuses=wanted.statuses, task_type=wanted.task_type):
+        census.count_unfinished(tuple(ledger.workers.all()))
+        counted = (
+            each for each in census.tally.by_name() if wanted.has_name(each.task_type, each.name)
+        )
+        return Late(sum(each.unfinished.late for each in counted))
+    last = minute_of(census.now + PARKED_FOR)
+    due = takewhile(lambda each: each.entry.minute <= last, ledger.entries())
+    entries = [each.entry for each in islice(due, QUICK_DUE)]
+    reads = PAGE if is_sql else READ_AT_MOST if len(entries) <= READ_AT_MOST else LATE_SAMPLE
+    found = census.late_by_batch(entries, wanted, reads)
+    return Late(found.total(), len(found) > reads, len(entries) == QUICK_DUE)
+
+
 @define
 class _Census:
     """One count, and how exact it is."""
@@ -142,6 +173,8 @@ class _Census:
     """Tasks that workers report, and whose entries a quick count has not reached."""
     listed: int = 0
     """How many keys a quick count has listed."""
+    late_reads: int = 0
+    """How many requests the sample of late batches may have taken."""
 
     def count_unfinished(self, workers: Collection[WorkerRecord]) -> None:
         entries = (found.entry for found in self.ledger.entries())
@@ -174,14 +207,47 @@ class _Census:
         self.listed += len(found)
         return found
 
+    def late_by_batch(self, entries: list[Entry], wanted: Selection, reads: int) -> Counter[str]:
+        """Count the late tasks that will match once they are expired, by reading some batches."""
+        ledger, now = self.ledger, self.now
+
+        def count_in(entry: Entry) -> int:
+            batch = listing.read_batch(ledger, entry.batch_id, entry)
+            leases = ledger.workers.leases(batch, now) if batch else {}
+            try:
+                return sum(
+                    wanted.has(changed(task, status=TaskStatus.EXPIRED, updated_at=now))
+                    for task in (batch.tasks if batch else ())
+                    if is_late(task, now, leases)
+                )
+            except OF_ONE_BATCH as error:  # a filter on the input may have to read it
+                ledger.pass_over(entry.batch_id, error)
+                return 0
+
+        past = (each for each in entries if late.may_be_late(each, now) and wanted.may_have(each))
+        found = late.by_batch({each.batch_id: each for each in past}.values(), count_in, reads)
+        self.late_reads = 2 * min(len(found), reads)
+        return found
+
+    def _with_late(self, entries: Iterable[Entry]) -> Iterator[tuple[Entry, int]]:
+        """Yield each entry with the number of its late tasks."""
+        past = []
+        for entry in entries:
+            if late.may_be_late(entry, self.now):
+                past.append(entry)
+            else:
+                yield entry, 0
+        found = self.late_by_batch(past, Selection.of({}), LATE_SAMPLE)
+        yield from ((entry, found.pop(entry.batch_id, 0)) for entry in past)
+
     def _estimate(self, entries: Iterable[Entry], workers: Iterable[WorkerRecord]) -> None:
-        """Count from the index alone, and trust live workers about what is running."""
+        """Count from the index, and trust live workers about what is running."""
         self.is_estimate, now = True, self.now
         ids = chain.from_iterable(each.running for each in workers if not each.is_lapsed_at(now))
         running = Counter(map(keys.batch_id_of_task, ids))
         backlogs: dict[str, Backlog] = {}  # by batch, which may have an old entry beside its own
         named: set[tuple[str, int]] = set()
-        for entry in entries:
+        for entry, late_tasks in self._with_late(entries):
             if keys.is_named(entry.batch_id):  # each planner that raced for a run left an entry
                 if (entry.batch_id, entry.generation) in named:
                     continue
@@ -190,7 +256,7 @@ class _Census:
             is_parked = not_pending > 0 and entry.due > now.timestamp()
             counted = evolve(entry, minute=minute_of(now), micros=None) if is_parked else entry
             backlog = Backlog(entry.task_type)
-            backlog.count(counted, now, not_pending=not_pending)
+            backlog.count(counted, now, not_pending=not_pending, late=late_tasks)
             self.tally.add(backlog, entry.name, entry.limit)
             if not_pending:
                 backlogs[entry.batch_id] = self.tally.of(entry.task_type, entry.name).unfinished

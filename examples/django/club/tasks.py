@@ -7,8 +7,13 @@ from django.core.mail import send_mail
 from django.utils import timezone
 
 from buquet import Limit
-from buquet.contrib.django import tasks
+from buquet.contrib.django import get_queue, tasks
 from club.models import Member
+
+try:
+    from django.tasks import task
+except ImportError:  # Django 5.2
+    from django_tasks import task
 
 MAIL_SERVER = Limit("mail server", concurrency=2)  # across all workers
 
@@ -19,7 +24,7 @@ def welcome(member_id):
     send_mail("Welcome to the club", "Good to have you.", None, [member.email])
 
 
-@tasks.task("remind")
+@task  # Django's own decorator works too
 def remind(meeting):
     for member in Member.objects.all():
         send_mail(f"Soon: {meeting}", "See you there.", None, [member.email])
@@ -47,3 +52,9 @@ def tell_board(new, context):
     providers = context.dependencies[0].result()
     text = f"{new} since yesterday. The club uses {len(providers)} mail providers."
     send_mail("New members", text, None, ["board@example.org"])
+
+
+@get_queue().on_expired
+def report_expiry(expired):
+    text = f"It did not start by its deadline: {expired.expiry_reason}."
+    send_mail(f"Not done: {expired.name}", text, None, ["board@example.org"])

@@ -40,8 +40,8 @@ def announce(request):
         return render(request, "index.html", {"sign_up": SignUp(), "meeting": meeting})
     begins_at = meeting.cleaned_data["begins_at"]
     # An hour before. If no worker is there until it begins, the members get no mail at all.
-    reminder = remind.using(schedule_at=begins_at - timedelta(hours=1), expires_at=begins_at)
-    reminder.submit(meeting.cleaned_data["title"])
+    reminder = remind.using(run_after=begins_at - timedelta(hours=1), expires_at=begins_at)
+    reminder.enqueue(meeting.cleaned_data["title"])
     messages.success(request, "All members will be reminded.")
     return redirect("index")
 
