@@ -37,6 +37,8 @@ HandlerSignal              what a handler raises on purpose
 └── CancelledError         the handler stops because of a cancel request
 
 TaskTimeout                raised in a handler that runs too long
+
+LossyValueWarning          a value is stored, but does not arrive whole (a UserWarning)
 ```
 """
 
@@ -412,6 +414,10 @@ class DamagedObject(BuquetError):
 
     def __str__(self) -> str:
         return f"The object {self.key!r} can't be read: {self.reason}. It was left unchanged."
+
+
+class LossyValueWarning(UserWarning):
+    """Issued for an argument or a result that is stored, but does not arrive whole."""
 
 
 class HandlerOutdated(BuquetError):

@@ -18,15 +18,15 @@ from buquet.client.parameters import Parameters, WholeInput
 from buquet.client.rate import Rate, parse_rate
 from buquet.client.submit import resolve
 from buquet.client.submit.options import SubmitOptions
-from buquet.client.typed import schemas
-from buquet.client.typed.encode import encode
+from buquet.client.typed import round_trip, schemas
+from buquet.client.typed.losses import Output
 from buquet.client.typed.schemas import Validator
 from buquet.clock import EPOCH
 from buquet.core import keys, payload
+from buquet.core.defaults import input_of
+from buquet.core.model import Task
 from buquet.errors import (
     InvalidOptions,
-    InvalidPayload,
-    PayloadTooLarge,
     PermanentError,
     RetryableError,
 )
@@ -160,8 +160,15 @@ class Handler:
         """
         if limit.per is None:
             return LimitKey(limit)
-        given = self.parameters.arguments(payload.copy(input))
+        given = self.parameters.arguments(
+            input if self.parameters.are_typed else payload.copy(input)
+        )
         return key_for(limit, limit.per, given, by_name=self.takes_arguments)
+
+    def input_of(self, task: Task) -> Any:
+        """Return a copy of a task's input, with its flags if annotations will use them."""
+        has_flags = task.input_defaults and self.parameters.are_typed
+        return input_of(task) if has_flags else payload.copy(task.input)
 
     def __call__(self, input: Any, context: Any) -> Any:
         """Run the function."""
@@ -175,22 +182,24 @@ class Handler:
             return False
         return isinstance(error, self.options.get("retry_on", BaseException))
 
-    def stored_output(self, value: Any) -> Any:
+    def stored_output(self, value: Any) -> Output:
         """Return a copy of what the function has returned, as JSON.
 
-        Its annotation plays no part: the work is done, and a wrong one must not fail the task.
+        The work is done, so what would not be read back as it was is only noted as a loss.
 
         Raises:
             InvalidPayload: if it can't be stored, or is against its schema.
         """
-        try:
+        # An adapter that has converted the value itself passes its losses along.
+        value, losses = (value.value, [*value.losses]) if isinstance(value, Output) else (value, [])
+        note = ""
+        if payload.is_plain(value):
             payload.size(value, "output")
-        except PayloadTooLarge:
-            raise
-        except InvalidPayload:
-            value = encode(value, "output")
+        else:
+            value = round_trip.result(value, self.parameters.returns, losses)
+            note = round_trip.note(value, "output", losses)
         schemas.check(value, self.options.get("output_schema"), "output")
-        return payload.copy(value)
+        return Output(payload.copy(value), note, tuple(losses))
 
 
 def submit_options(options: Mapping[str, Any]) -> SubmitOptions:

@@ -14,7 +14,9 @@ from buquet.client.handler import Handler
 from buquet.client.submit import build, resolve, unique
 from buquet.client.submit.build import Item
 from buquet.client.submit.options import SubmitOptions, WithDefaults
-from buquet.client.typed import schemas
+from buquet.client.typed import round_trip, schemas
+from buquet.client.typed.losses import warning
+from buquet.core import defaults, payload
 from buquet.core.calls import function_of, is_call
 from buquet.core.model import Task
 from buquet.errors import (
@@ -96,13 +98,15 @@ class Intake:
         path = f"{path}input"
         handler = self.handler(task_type, input)
         schema = handler.options.get("input_schema") if handler else None
-        try:
+        if payload.is_plain(input):
             new = build.item(number, task_type, input, options, path=path)
-        except InvalidPayload as error:
-            if handler is None or isinstance(error, PayloadTooLarge):
-                raise
-            input = handler.parameters.stored(input, path, schema)
-            new = build.item(number, task_type, input, options, path=path)
+        else:
+            with warning(handler.name if handler else task_type) as losses:
+                if handler and not _is_json(input, path):
+                    input = handler.parameters.stored(input, path, schema)
+                input = round_trip.untyped(input, path, losses)
+                new = build.item(number, task_type, input, options, path=path)
+                new = evolve(new, note=round_trip.note(input, path, losses))
         if handler is None:
             return new
         if schema is not None:
@@ -114,7 +118,8 @@ class Intake:
         # The key that its function declares would lead to the old task.
         own = resolve.merged({"unique": None}, resolve.like(task, given))
         options = self.options(task.task_type, task.input, own)
-        new = build.item(number, task.task_type, task.input, options)
+        note = defaults.input_note(task)
+        new = build.item(number, task.task_type, task.input, options, note=note)
         with suppress(InvalidOptions, InvalidPayload):  # then a worker finds the key of its limit
             if handler := self.handler(task.task_type, task.input):
                 return _completed(new, handler)
@@ -162,14 +167,25 @@ class Intake:
         return given
 
 
+def _is_json(input: Any, path: str) -> bool:
+    try:
+        payload.size(input, path)
+    except InvalidPayload as error:
+        return isinstance(error, PayloadTooLarge)
+    return True
+
+
 def _completed(item: Item, handler: Handler) -> Item:
     """Add what a task's function tells of its key, and the key of its shared limit."""
     if item.is_unique:
         names = (handler.task_type, *handler.aliases)
         item = evolve(item, names=names, spellings=handler.parameters.spellings)
+        if not item.note and handler.parameters.are_typed and isinstance(item.input, dict):
+            # A note without flags tells later submits that all of it was passed.
+            item = evolve(item, note=defaults.note_of(defaults.Flagged(item.input)))
     limit = handler.limit
     try:
-        return evolve(item, limit=handler.limit_key(limit, item.input).key) if limit else item
+        return evolve(item, limit=handler.limit_key(limit, item.flagged).key) if limit else item
     except (PermanentError, HandlerOutdated) as error:
         raise InvalidPayload(
             "input", f"does not fit {handler.name}: {str(error).rstrip('.')}"

@@ -14,6 +14,7 @@ from buquet.client.hooks import require_plain
 from buquet.client.submit.options import SubmitOptions
 from buquet.client.typed import hints, round_trip
 from buquet.client.typed.function import Annotations, resolve, signature_of
+from buquet.client.typed.losses import warning
 from buquet.client.typed.misfit import Misfit, Unknown
 from buquet.core import payload
 from buquet.errors import ConfigurationError, HandlerOutdated, InvalidPayload, PermanentError
@@ -34,7 +35,18 @@ class WholeInput:
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         require_plain(function)
-        self._function, self._wants_context = function, _takes_context(function, name)
+        self._function, self._name = function, name
+        self._wants_context = _takes_context(function, name)
+
+    @property
+    def are_typed(self) -> bool:
+        """Whether annotations convert the input."""
+        return False
+
+    @property
+    def returns(self) -> Any:
+        """The annotation by which a result is read."""
+        return Any
 
     def passed(self, input: Any) -> Any:
         """Return what the caller has passed, as JSON. A schema checks this."""
@@ -62,7 +74,12 @@ class WholeInput:
         Raises:
             InvalidPayload: naming a value that can't be stored.
         """
-        return round_trip.stored(input, schema, path) if isinstance(schema, type) else input
+        with warning(self._name) as losses:
+            return (
+                round_trip.argument(input, schema, path, losses)
+                if isinstance(schema, type)
+                else input
+            )
 
     def call(self, input: Any, context: Any) -> Any:
         """Run the function with a stored input."""
@@ -105,6 +122,16 @@ class Parameters(WholeInput):
             self._types = Annotations(self._function, self._signature)
         return self._types
 
+    @property
+    def are_typed(self) -> bool:
+        """Whether annotations convert some argument."""
+        return not self.types.are_plain
+
+    @property
+    def returns(self) -> Any:
+        """The function's return annotation."""
+        return self.types.returns
+
     @cached_property
     def defaults(self) -> dict[str, Any]:
         """Their default values, by name."""
@@ -117,7 +144,7 @@ class Parameters(WholeInput):
         stored: dict[str, Any] = {}
         for name, value in self.defaults.items():
             with suppress(InvalidPayload):
-                stored |= self.types.stored({name: value}, "")
+                stored |= self.types.stored({name: value}, "", None, [])
         return stored
 
     def arguments(self, input: Any) -> Any:
@@ -129,17 +156,17 @@ class Parameters(WholeInput):
         given, defaults = {} if input is None else input, self.stored_defaults
         if not isinstance(given, dict):
             return [input]
-        shortest = {
-            key: each
-            for key, each in given.items()
-            if key not in defaults or payload.canonical(each) != payload.canonical(defaults[key])
-        }
-        return [shortest, input, defaults | given, *([] if shortest else [None])]
+        shortest = as_stored = _without(given, defaults)
+        if self.are_typed:
+            shortest = _without(self.types.normalized(given), self.types.normalized(defaults))
+        return [shortest, input, defaults | given, as_stored, *([] if shortest else [None])]
 
     def stored(self, input: Any, path: str, schema: Any) -> Any:
         """Convert the arguments by their annotations."""
-        convert = self.types.stored if isinstance(input, dict) else super().stored
-        return convert(input, path, schema)
+        if not isinstance(input, dict):
+            return super().stored(input, path, schema)
+        with warning(self._name) as losses:
+            return self.types.stored(input, path, schema, losses)
 
     def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any], schema: Any) -> dict[str, Any]:
         """Return the input that stands for a call.
@@ -148,10 +175,14 @@ class Parameters(WholeInput):
             TypeError: if the function does not take these arguments.
             InvalidPayload: if one can't be stored.
         """
-        arguments, types = self.match(args, kwargs), self.types
-        if types.are_plain and schema is None:
+        arguments = self.match(args, kwargs)
+        is_untyped = schema is None and self.types.are_plain
+        if is_untyped and payload.is_plain(arguments):
             return arguments
-        return types.stored(arguments, "input", schema)
+        with warning(self._name) as losses:
+            if is_untyped:
+                return dict(round_trip.untyped(arguments, "input", losses))
+            return self.types.stored(arguments, "input", schema, losses)
 
     def match(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name.
@@ -240,6 +271,14 @@ class Parameters(WholeInput):
 
     def _outdated(self, name: str) -> HandlerOutdated:
         return HandlerOutdated(f"input.{name} is not a parameter of {self._name}().")
+
+
+def _without(arguments: dict[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        key: each
+        for key, each in arguments.items()
+        if key not in defaults or payload.canonical(each) != payload.canonical(defaults[key])
+    }
 
 
 def _takes_context(function: Callable[..., Any], name: str) -> bool:

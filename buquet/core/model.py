@@ -96,6 +96,9 @@ class Task:
     status: TaskStatus = TaskStatus.PENDING
     output: Any = field(default=None, repr=False)
     """The handler's output, once `completed`."""
+    input_defaults: str = field(default="", repr=False)
+    """Which fields in the input were left to their defaults: a note of `core.defaults`."""
+    output_defaults: str = field(default="", repr=False)
     apart: Mapping[str, str] = field(factory=dict, repr=False, eq=False)
     """The digest of an `input` or `output` that is stored apart because it is large. It is read
     from the store on first use."""
@@ -287,7 +290,8 @@ class Task:
 
     def to_dict(self) -> dict[str, Any]:
         """Return all fields as JSON values, times as RFC 3339."""
-        return json_values(self, "function", "needs", "cursor") | {
+        internal = ("function", "needs", "cursor", "input_defaults", "output_defaults")
+        return json_values(self, *internal) | {
             "name": self.name,
             "expiry_reason": self.expiry_reason,
             "depends_on": list(self.depends_on),

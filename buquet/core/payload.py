@@ -27,6 +27,8 @@ _SURROGATE = re.compile(r"[\ud800-\udfff]")
 _PLAIN = frozenset({str, int, float, bool, type(None)})
 """Types that come out of the store as they went in. Subclasses of these, such as enums, do not."""
 
+_TEXT = frozenset({str})
+
 _LONG = 1000
 """From how many bytes on a text is measured only once, wherever it stands in a payload."""
 
@@ -71,11 +73,31 @@ def size(value: Any, path: str) -> int:
 
 def copy(value: Any) -> Any:
     """Return a copy of a payload, as it would come out of the store."""
-    if isinstance(value, Mapping):
-        return {copy(key): copy(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
+    if type(value) in _PLAIN:
+        return value
+    if isinstance(value, (list, tuple)):
         return [copy(item) for item in value]
-    return value if type(value) in _PLAIN else json.loads(dumps(value))
+    if isinstance(value, (dict, Mapping)):
+        return {copy(key): copy(item) for key, item in value.items()}
+    return json.loads(dumps(value))
+
+
+def is_plain(value: Any) -> bool:
+    """Return whether a value has only the types of JSON, and no subclass, which may hold more."""
+    parts, seen = [value], set()
+    while parts:
+        part = parts.pop()
+        kind = type(part)
+        if kind in _PLAIN or id(part) in seen:
+            continue
+        seen.add(id(part))
+        if kind is dict and _TEXT.issuperset(map(type, part)):
+            parts += part.values()
+        elif kind is list or kind is tuple:
+            parts += part
+        else:
+            return False
+    return True
 
 
 def canonical(value: Any) -> str:
@@ -98,16 +120,16 @@ def _measure(value: Any, path: str, depth: int, known: _Known) -> tuple[int, int
     """
     size, height = known.get(id(value), (0, 0))
     if depth + height > MAX_DEPTH:
-        raise InvalidPayload(path, f"is nested deeper than {MAX_DEPTH} levels")
+        raise too_deep(path)
     if size:
         return size, height
-    if isinstance(value, dict | list | tuple):
+    if isinstance(value, (dict, list, tuple)):
         size = 2
         for key_size, item, where in _items(value, path):
             item_size, item_height = _measure(item, where, depth + 1, known)
             size, height = size + key_size + item_size, max(height, item_height + 1)
     else:
-        size = _size(value, path)
+        size = scalar_size(value, path)
     if height or size > _LONG:
         known[id(value)] = size, height
     return size, height
@@ -121,11 +143,11 @@ def _items(value: Any, path: str) -> Iterator[tuple[int, Any, str]]:
     for key, item in value.items():
         if not isinstance(key, str):
             raise InvalidPayload(path, f"has the key {key!r}; JSON keys must be strings")
-        yield _size(key, path), item, f"{path}.{key}"
+        yield scalar_size(key, path), item, f"{path}.{key}"
 
 
-def _size(value: Any, path: str) -> int:
-    """Check a value that holds no others."""
+def scalar_size(value: Any, path: str) -> int:
+    """Check a value that holds no others; return how many bytes it takes at least."""
     match value:
         case None | bool():
             return 4
@@ -141,10 +163,16 @@ def _size(value: Any, path: str) -> int:
             if not math.isfinite(value):
                 raise InvalidPayload(path, f"is {value!r}, which JSON does not support")
             return 3
-    raise _unsupported(value, path)
+    raise unsupported(value, path)
 
 
-def _unsupported(value: Any, path: str) -> InvalidPayload:
+def too_deep(path: str) -> InvalidPayload:
+    """Return the error for a value beyond `MAX_DEPTH`."""
+    return InvalidPayload(path, f"is nested deeper than {MAX_DEPTH} levels")
+
+
+def unsupported(value: Any, path: str) -> InvalidPayload:
+    """Return the error for a value of a type that can't be stored."""
     kind = value.__class__  # which, unlike type(), sees through Django's lazy `request.user`
     bases = {each.__name__ for each in kind.__mro__ if each.__module__.startswith("django.db.")}
     if "Model" in bases:

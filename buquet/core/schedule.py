@@ -76,6 +76,8 @@ class Schedule:
     name: str = field(validator=_name)
     task_type: str
     input: Any = field(default=None, repr=False)
+    input_defaults: str = field(default="", repr=False)
+    """As in a task."""
     cron: str | None = None
     """Five fields, or a shorthand such as `@daily`. Days and hours are in the time zone."""
     every_seconds: float | None = None

@@ -116,10 +116,10 @@ def claim(task: Task, facts: Facts, *, lease_id: str, lease_expires_at: datetime
     )
 
 
-def complete(task: Task, facts: Facts, *, output: Any) -> Task:
-    """Complete a task with the output of its handler."""
+def complete(task: Task, facts: Facts, *, output: Any, note: str = "") -> Task:
+    """Complete a task with the output of its handler, and the note on its defaults."""
     _check(task, "complete")
-    ended = {"output": output, "completed_at": facts.now, **_NO_ERROR}
+    ended = {"output": output, "output_defaults": note, "completed_at": facts.now, **_NO_ERROR}
     return _become(task, facts, "completed", TaskStatus.COMPLETED, **ended)
 
 
@@ -256,10 +256,11 @@ def expire(task: Task, facts: Facts, *, reason: str = "", cause: str = "") -> Ta
     return _become(task, facts, "expired", TaskStatus.EXPIRED, details, expired_at=facts.now)
 
 
-def replace(task: Task, facts: Facts, *, input: Any, **terms: Any) -> Task:
+def replace(task: Task, facts: Facts, *, input: Any, note: str = "", **terms: Any) -> Task:
     """Replace a pending task's input and options, such as times, as if it were new."""
     _check(task, "replace")
     details = {"available_at": rfc3339(terms["available_at"])}
+    terms["input_defaults"] = note and f"{note}:{task.version + 1}"  # see `defaults.input_of`
     terms["function"] = function_of(task.task_type, input)
     return _become(task, facts, "replaced", details=details, input=input, **_AS_NEW, **terms)
 

@@ -143,7 +143,8 @@ class HandlerRegistry:
             StoreError: if its large input can't be read.
         """
         try:
-            return self.handler_of(task).limit_key(limit, task.input if limit.per else None)
+            handler = self.handler_of(task)
+            return handler.limit_key(limit, handler.input_of(task) if limit.per else None)
         except StoreError:
             raise
         except (Exception, SystemExit):  # its producer lacked the code, and could not refuse it

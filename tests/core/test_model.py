@@ -199,7 +199,14 @@ def test_a_dict_of_a_task_has_all_its_fields_as_json() -> None:
     shown = make_any(TaskStatus.EXPIRED, ttl=1, input={"a": [1]}).to_dict()
 
     hidden = {"extra"}
-    stored = Task.__annotations__.keys() - {*hidden, "function", "needs", "cursor"}
+    stored = Task.__annotations__.keys() - {
+        *hidden,
+        "function",
+        "needs",
+        "cursor",
+        "input_defaults",
+        "output_defaults",
+    }
     assert set(shown) == stored | {"name", "expiry_reason", "depends_on", "is_waiting"}
     assert shown["status"] == "expired"
     assert shown["expired_at"] == "2026-01-01T12:00:01.000000Z"

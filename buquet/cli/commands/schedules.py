@@ -256,7 +256,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
 def as_json(schedule: Schedule, now: datetime) -> dict[str, Any]:
     """Return a schedule as JSON values, with the time of its next run."""
     following = schedule.next_run(now)
-    return json_values(schedule, "withdrawn") | {
+    return json_values(schedule, "withdrawn", "input_defaults") | {
         "next_run": rfc3339(following) if following else None
     }
 

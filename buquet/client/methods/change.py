@@ -201,7 +201,8 @@ class ChangeMethods(SubmitMethods):
             BuquetError: as `submit` does.
         """
         task = self.ledger.fill(self._change(task_id, "resubmit", None))
-        return self.submit(task.task_type, task.input, **self.intake.copy_of(task, options).options)
+        copy = self.intake.copy_of(task, options)
+        return self.submit(task.task_type, copy.flagged, **copy.options)
 
     def resubmit_many(
         self,

@@ -12,6 +12,7 @@ from buquet.client.submit import resolve
 from buquet.client.submit.options import CARRIED_OVER, SubmitOptions
 from buquet.clock import EPOCH
 from buquet.core import cron, keys, payload
+from buquet.core.defaults import note_of
 from buquet.core.moments import moment
 from buquet.core.retry import RetryPolicy
 from buquet.core.schedule import CatchUp, Schedule
@@ -108,6 +109,7 @@ def make_schedule(
         name=name,
         task_type=keys.check_task_type(task_type),
         input=payload.copy(input),
+        input_defaults=note_of(input),
         every_seconds=None if every is None else resolve.span(every, "every").total_seconds(),
         starts_at=starts_at,
         ends_at=ends_at,

@@ -152,7 +152,7 @@ class Planner:
         facts = self._ledger.facts(f"schedule {schedule.name}")
         if facts.now - read_at > PRUNED_AFTER / 2:  # it may have been stored, run and pruned since
             raise _held_up(schedule)
-        item = build.item(0, schedule.task_type, schedule.input)
+        item = build.item(0, schedule.task_type, schedule.input, note=schedule.input_defaults)
         terms = Terms(
             available_at=due,
             expires_at=schedule.deadline(due),

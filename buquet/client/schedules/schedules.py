@@ -126,7 +126,7 @@ class Schedules:
         item = self._intake.item(task_type, input, {})
         if item.size > LARGE:  # the record is rewritten for each occurrence
             raise PayloadTooLarge("input", item.size, LARGE)
-        return item.input
+        return item.flagged
 
     def enable(self, name: str) -> Schedule:
         """Enable a schedule again, from now on.
@@ -169,7 +169,9 @@ class Schedules:
         schedule = self.get(name)
         deadline = schedule.deadline(self._ledger.now())
         options = resolve.like(schedule, {"expires_at": deadline})
-        item = build.item(0, schedule.task_type, schedule.input, options)
+        item = build.item(
+            0, schedule.task_type, schedule.input, options, note=schedule.input_defaults
+        )
         return insert.store(self._ledger, [item])[0]
 
     def _change(self, name: str, edit: Callable[[Schedule | None, datetime], Schedule]) -> Schedule:

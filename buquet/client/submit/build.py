@@ -10,7 +10,7 @@ from attrs import field, frozen
 
 from buquet.client.submit.options import SubmitOptions
 from buquet.client.submit.resolve import KEY_OPTIONS, Terms, needs, terms
-from buquet.core import index, keys, payload, transitions
+from buquet.core import defaults, index, keys, payload, transitions
 from buquet.core.calls import function_of
 from buquet.core.model import Batch, Task, changed
 from buquet.core.transitions import Facts
@@ -36,6 +36,13 @@ class Item:
     """Its dependencies, as they are stored."""
     limit: str = ""
     """The key of its shared limit, if this process knows it."""
+    note: str = field(default="", repr=False)
+    """Its `Task.input_defaults`."""
+
+    @property
+    def flagged(self) -> Any:
+        """Its input, with the flags of its note."""
+        return defaults.flagged(self.input, self.note) if self.note else self.input
 
     @property
     def name(self) -> str:
@@ -67,6 +74,7 @@ def item(
     options: SubmitOptions | None = None,
     *,
     path: str = "input",
+    note: str = "",
 ) -> Item:
     """Check a task type and an input, and copy the input: its owner may go on to change it.
 
@@ -83,7 +91,9 @@ def item(
     packed = needs(options.get("depends_on")) if options else ""
     size = payload.size(input, path) + len(packed)
     task_type = keys.check_task_type(task_type)
-    return Item(number, task_type, payload.copy(input), size, options or {}, needs=packed)
+    return Item(
+        number, task_type, payload.copy(input), size, options or {}, needs=packed, note=note
+    )
 
 
 def terms_of(group: Sequence[Item], now: datetime) -> list[Terms]:
@@ -119,6 +129,7 @@ def task(task_id: str, each: Item, agreed: Terms, facts: Facts) -> Task:
         task_type=each.task_type,
         function=function_of(each.task_type, each.input),
         input=each.input,
+        input_defaults=each.note,
         created_at=facts.now,
         updated_at=facts.now,
         **vars(agreed),

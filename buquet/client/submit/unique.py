@@ -16,7 +16,7 @@ from buquet.client.submit import build, resolve
 from buquet.client.submit.build import Item
 from buquet.client.submit.marks import Marked, mark
 from buquet.client.submit.options import OnConflict
-from buquet.core import id_runs, index, keys, payload, transitions
+from buquet.core import defaults, id_runs, index, keys, payload, transitions
 from buquet.core.calls import DJANGO, function_of
 from buquet.core.model import (
     DEPENDENCIES,
@@ -67,6 +67,10 @@ def store(ledger: Ledger, item: Item, marked: Marked | None = None) -> Task:
     key = own = key_of(item)
     for other in _other_keys(item, own):
         if (holder := _holder(ledger, other)) and _is_of_function(holder, item):
+            # Equal JSON may be another call: a field that is unset here may be set there.
+            may_differ = item.keys.get("unique") is True and holder.input_defaults
+            if may_differ and not _is_same_call(ledger.payloads.fill(holder), item):
+                continue
             key = other
             break
     if marked and key != own:  # the marks name another batch
@@ -95,7 +99,7 @@ def _store_under(ledger: Ledger, key: Key, given: Item, marked: Marked | None) -
             return _with_tasks(batch, (*batch.tasks, found[0]), item, facts)
         if _is_to_be_replaced(old, item, key):
             own = {**vars(terms), "remembered_seconds": key.remembered_for.total_seconds()}
-            new = transitions.replace(old, facts, input=item.input, **own)
+            new = transitions.replace(old, facts, input=item.input, note=item.note, **own)
             found[:] = [changed(new, is_duplicate=True)]
             tasks = tuple(new if each is old else each for each in batch.tasks)
             return _with_tasks(batch, tasks, item, facts)
@@ -130,7 +134,7 @@ def key_of(item: Item) -> Key:
         raise InvalidOptions("Pass unique or idempotency_key, not both.")
     ((option, name),) = item.keys.items()
     if option == "unique" and name is True:
-        name = _call(item.input, item)
+        name = _call(item.flagged, item)
     given = item.options
     scope = given.get("idempotency_scope")
     key = Key(
@@ -161,7 +165,7 @@ def _other_keys(item: Item, own: Key) -> list[Key]:
             scopes.append(item.task_type)
         texts = [own.name]
         if item.keys.get("unique") is True:
-            texts = list(map(payload.canonical, item.spellings(item.input, name)))
+            texts = list(map(payload.canonical, item.spellings(item.flagged, name)))
         found += [evolve(own, scope=scope, name=text) for scope in scopes for text in texts]
     return [key for key in dict.fromkeys(found) if key != own]
 
@@ -248,10 +252,16 @@ def _trimmed(ledger: Ledger, batch: Batch, now: datetime) -> Batch:
 def _is_in_conflict(old: Task, item: Item, key: Key) -> bool:
     if old.task_type != item.task_type:
         return True
-    is_same = old.name in (item.name, *item.names) and _call(item.input, item) == _call(
-        old.input, item
-    )
+    is_same = old.name in (item.name, *item.names) and _is_same_call(old, item)
     return not is_same and key.on_conflict is not OnConflict.RETURN
+
+
+def _is_same_call(old: Task, item: Item) -> bool:
+    theirs, ours = defaults.input_of(old), item.flagged
+    passed = {payload.canonical(defaults.without(it, defaults.IMPLIED)) for it in (theirs, ours)}
+    # Without a note, as version 0.2 stores it, nobody knows which of its fields were passed.
+    readings = [ours] if defaults.input_note(old) or not item.note else [ours, item.input]
+    return len(passed) == 1 or _call(theirs, item) in (_call(each, item) for each in readings)
 
 
 def _require_same_dependencies(old: Task, item: Item, key: Key) -> None:

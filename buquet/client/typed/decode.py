@@ -1,62 +1,49 @@
-"""Turns JSON into what an annotation asks for, with cattrs.
+"""Turns JSON into what an annotation asks for.
 
-Its default hooks coerce: `str` makes "None" of None, and `list[str]` letters of a text. Ours leave
-None and values of plain JSON types alone, as a Python call does.
+Nothing is coerced: None and values of plain JSON types stay as they are, as in a Python call.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from enum import Enum
-from functools import cache, lru_cache
-from itertools import chain, repeat
-from pathlib import Path, PurePath
-from typing import Any, TypeVar, get_args
-
-from cattrs import ClassValidationError, Converter
-from cattrs.gen import make_dict_structure_fn, override
+from contextvars import ContextVar
+from functools import lru_cache
+from pathlib import PurePath
+from typing import Any, get_args
 
 from buquet.client.typed import hints, models, scalars
 from buquet.client.typed.encode import matches
 from buquet.client.typed.hints import Form
 from buquet.client.typed.misfit import Misfit, Unknown, foremost, invalid, name_of, unknown_field
-from buquet.core import codec
+from buquet.core import codec, defaults, payload
 
 Hook = Callable[[Any, Any], Any]
 
+_tried: ContextVar[dict[Any, Any]] = ContextVar("tried")
+"""What the unions within a union have given. Each of its members would read them again."""
+
 
 def decode(value: Any, hint: Any, path: str = "") -> Any:
-    """Return JSON as the annotated type.
+    """Return JSON as the annotated type. The result shares no list or object with it.
 
     Raises:
         Misfit: naming the part that can't be converted.
     """
     try:
-        return _converter().structure(value, hint)
+        read, hint = _reader(hint)
+        found = value if value is None or read is None else read(value, hint)
+        return payload.copy(value) if found is value else found
     except Misfit as error:
         raise error.under(path) from error.__cause__
     except Exception as error:  # a class may raise anything for a value that it refuses
         raise _refused(error, hint).under(path) from error
 
 
-@cache
-def _converter() -> Converter:
-    converter = Converter()
-    converter.register_structure_hook_factory(lambda _: True, _hook)
-    # cattrs has hooks for these classes and their subclasses, which outrank any factory.
-    for kind in (str, bytes, int, float, Enum, Path, *scalars.TYPES):
-        converter.register_structure_hook(kind, lambda value, hint: _hook(hint)(value, hint))
-    return converter
-
-
 @lru_cache(maxsize=1024)
-def _hook(hint: Any) -> Hook:
+def _reader(hint: Any) -> tuple[Hook | None, Any]:
     hint = hints.bare(hint)
-    if hints.is_plain(hint):
-        return lambda value, _: value
-    read = _READERS[hints.form_of(hint)]
-    return lambda value, _: None if value is None else read(value, hint)
+    return None if hints.is_plain(hint) else _READERS[hints.form_of(hint)], hint
 
 
 def _refused(error: BaseException, hint: Any) -> Misfit:
@@ -74,6 +61,12 @@ def _enum(value: Any, kind: Any) -> Any:
     raise invalid(kind)
 
 
+def _refined(value: Any, kind: Any) -> Any:
+    with suppress(Misfit):
+        return scalars.read(value, kind)
+    return value
+
+
 def _literal(value: Any, hint: Any) -> Any:
     return next((each for each in get_args(hint) if matches(value, each)), value)
 
@@ -83,7 +76,7 @@ def _literal(value: Any, hint: Any) -> Any:
 
 def _misshapen(value: Any, hint: Any) -> Any:
     """Pass on a value of another shape, unless the annotation has a type that JSON lacks."""
-    forms = (Form.COLLECTION, Form.MAPPING, Form.OTHER)
+    forms = (Form.COLLECTION, Form.MAPPING, Form.REFINED, Form.OTHER)
     if all(
         hints.form_of(each) in forms and all(map(hints.is_plain, get_args(each)))
         for each in hints.members(hint)
@@ -99,9 +92,7 @@ def _items(value: list[Any], kinds: Iterator[Any]) -> list[Any]:
 def _collection(value: Any, hint: Any) -> Any:
     if not isinstance(value, list):
         return _misshapen(value, hint)
-    parts = [each for each in get_args(hint) if each is not ...]
-    kinds = repeat(parts[0]) if len(parts) == 1 else chain(parts, repeat(Any))
-    return hints.COLLECTIONS[hints.class_of(hint)](_items(value, kinds))
+    return hints.COLLECTIONS[hints.class_of(hint)](_items(value, hints.item_hints(hint)))
 
 
 def _mapping(value: Any, hint: Any) -> Any:
@@ -156,41 +147,34 @@ def _named_tuple(value: Any, hint: Any) -> Any:
 def _record(value: Any, hint: Any) -> Any:
     if not isinstance(value, dict):
         raise invalid(hint)
-    fields = hints.fields(hints.class_of(hint))
-    if unknown := value.keys() - {each.name for each in fields}:
+    kind, kinds = hints.class_of(hint), hints.field_hints(hint)
+    if unknown := _strays(value, hint) - defaults.members(value, defaults.OPTIONAL):
         raise unknown_field(min(unknown), hint)
-    try:
-        record = _constructor(hint)(value, hint)
-    except ClassValidationError as error:
-        raise foremost(_misfits(error, hint)) from None
-    for name in (each.name for each in fields if not each.init and each.name in value):
-        item = decode(value[name], hints.field_hints(hint).get(name, Any), f".{name}")
-        object.__setattr__(record, name, item)  # cattrs can't, if the class is frozen
+    found, errors = [], []
+    for field in hints.fields(kind):
+        name = field.name
+        try:
+            if name in value:
+                found.append((field, decode(value[name], kinds[name], f".{name}")))
+            elif field.init and hints.is_required(field):
+                errors.append(Misfit(f".{name}", "is missing"))
+        except Misfit as error:
+            errors.append(error)
+    if errors:
+        raise foremost(errors)
+    return _constructed(kind, found)
+
+
+def _constructed(kind: Any, found: list[tuple[Any, Any]]) -> Any:
+    record = kind(**{getattr(it, "alias", it.name): item for it, item in found if it.init})
+    for field, item in found:
+        if not field.init:
+            object.__setattr__(record, field.name, item)  # the class may be frozen
     return record
 
 
-@lru_cache(maxsize=1024)
-def _constructor(hint: Any) -> Hook:
-    if variables := getattr(hint, "__parameters__", ()):
-        hint = hint[(Any,) * len(variables)]
-    # cattrs fills in inherited type variables, but does not resolve the name in `list["Node"]`.
-    resolved: dict[str, Any] = {
-        name: override(struct_hook=_hook(each))
-        for name, each in hints.field_hints(hint).items()
-        if not isinstance(each, TypeVar) and not getattr(each, "__parameters__", ())
-    }
-    return make_dict_structure_fn(hint, _converter(), **resolved)
-
-
-def _misfits(error: ClassValidationError, hint: Any) -> Iterator[Misfit]:
-    in_fields, others = error.group_exceptions()
-    for each, note in in_fields:
-        if isinstance(each, KeyError):
-            yield Misfit(f".{note.name}", "is missing")
-        else:
-            misfit = each if isinstance(each, Misfit) else _refused(each, note.type)
-            yield misfit.under(f".{note.name}")
-    yield from (_refused(each, hint) for each in others)
+def _strays(value: dict[str, Any], hint: Any) -> set[str]:
+    return value.keys() - {each.name for each in hints.fields(hints.class_of(hint))}
 
 
 # --- unions
@@ -202,8 +186,31 @@ def _union(value: Any, hint: Any) -> Any:
         return decode(value, members[0])
     if hints.takes_as_it_is(hint, value):
         return value
-    found, errors = [], []
-    for member in (each for each in members if hints.has_shape(value, each)):
+    members = [it for it in members if not scalars.refined(it) or _refined(value, it) is not value]
+    tried = _tried.get({})
+    token, key = _tried.set(tried), (id(value), hint)
+    try:
+        if key not in tried:  # the value is kept, so that no other gets its id
+            tried[key] = value, _choose(value, hint, members)
+    except Misfit as error:
+        tried[key] = value, error
+    finally:
+        _tried.reset(token)
+    if isinstance(found := tried[key][1], Misfit):
+        raise found
+    return found
+
+
+def _choose(value: Any, hint: Any, members: list[Any]) -> Any:
+    fitting = [each for each in members if hints.has_shape(value, each)]
+    records = {each: _gap(value, each) for each in fitting if hints.form_of(each) is Form.RECORD}
+    nearest = min(records.values(), default=(0, False))
+    found: list[Any] = []
+    errors = []
+    for member in sorted(fitting, key=lambda each: (each not in records, records.get(each))):
+        gap = records.get(member, nearest)
+        if gap[0] > nearest[0] or (gap > nearest and found):
+            continue  # a record with more of the fields is the one meant
         try:
             found.append(decode(value, member))
         except Misfit as error:
@@ -215,6 +222,12 @@ def _union(value: Any, hint: Any) -> Any:
     if isinstance(value, dict) and Form.RECORD in map(hints.form_of, members):
         raise Unknown("", f"has a tag that fits none of {hint}")
     return _misshapen(value, hint)
+
+
+def _gap(value: dict[str, Any], hint: Any) -> tuple[int, bool]:
+    """Return how many members of an object a record lacks, and whether it has other fields."""
+    fields = hints.fields(hints.class_of(hint))
+    return len(_strays(value, hint)), any(each.name not in value for each in fields)
 
 
 def _remoteness(error: Misfit) -> tuple[bool, bool]:
@@ -235,6 +248,7 @@ def _best(value: Any, found: list[Any]) -> Any:
 
 _READERS: dict[Form, Hook] = {
     Form.SCALAR: scalars.read,
+    Form.REFINED: _refined,
     Form.ENUM: _enum,
     Form.MODEL: models.read,
     Form.RECORD: _record,

@@ -1,6 +1,6 @@
 """Turns typed values into JSON.
 
-It goes by the value, where cattrs would go by the annotation and drop the fields of a subclass.
+It goes by the value, since going by the annotation would drop the fields of a subclass.
 """
 
 from __future__ import annotations
@@ -10,81 +10,101 @@ from contextlib import suppress
 from typing import Any
 
 from buquet.client.typed import hints, models, scalars
+from buquet.client.typed.flags import flags_of
 from buquet.client.typed.hints import Form
 from buquet.core import payload
-from buquet.errors import InvalidPayload
+from buquet.core.defaults import Flagged
+from buquet.errors import InvalidPayload, PayloadTooLarge
+
+_LONG = 1000
+"""From how many bytes on a part is converted only once: shared parts could take endless time."""
 
 
 def encode(value: Any, path: str) -> Any:
-    """Return a value as plain JSON. Equal sets give equal lists.
+    """Return a value as JSON. Equal sets give equal lists.
 
     Raises:
         InvalidPayload: naming the first part that can't be stored.
     """
-    document = _Encoder().write(value, path, 0)
-    payload.size(document, path)
-    return payload.copy(document)
+    return Encoder(path).write(value, path)
 
 
 def matches(stored: Any, wanted: Any) -> bool:
     """Return whether JSON equals a value, or is how that value is stored."""
     with suppress(InvalidPayload):
-        return bool(stored == wanted or stored == _Encoder().write(wanted, "", 0))
+        return bool(stored == wanted or stored == encode(wanted, ""))
     return False
 
 
-def attributes(record: Any) -> dict[str, Any]:
-    """Return the fields that are set in an instance of a dataclass or an attrs class."""
-    names = (each.name for each in hints.fields(type(record)))
-    return {name: getattr(record, name) for name in names if hasattr(record, name)}
+class Encoder:
+    """Converts one value, flags its defaults, and stops as soon as it is too large."""
 
+    def __init__(self, path: str, hint: Any = Any) -> None:
+        self._path, self._hint = path, hint
+        self._size = 0
+        """How many bytes it has written, at least."""
+        self._long: dict[int, tuple[Any, Any, int]] = {}
+        """Values with their JSON and its size, by identity."""
+        self._flags: dict[Any, dict[str, int]] = {}
+        """Equal flags share their memory."""
 
-class _Encoder:
-    """Converts what it knows, and leaves the rest for `payload.size` to refuse."""
+    def write(self, value: Any, path: str, depth: int = 0) -> Any:
+        """Return a part of the value as JSON."""
+        if value is None or isinstance(value, (str, int, float)):
+            self._count(payload.scalar_size(value, path))
+            return payload.copy(value)
+        if depth > payload.MAX_DEPTH:
+            raise payload.too_deep(path)
+        if id(value) in self._long:
+            _, document, size = self._long[id(value)]
+            self._count(size)
+            return document
+        start = self._size
+        document = self._convert(value, path, depth)
+        if self._size - start > _LONG:
+            self._long[id(value)] = value, document, self._size - start
+        return document
 
-    def __init__(self) -> None:
-        self._done: dict[int, tuple[Any, Any]] = {}
-        """Values and their JSON, by identity: shared parts could take exponential time."""
-
-    def write(self, value: Any, path: str, depth: int) -> Any:
-        if value is None or isinstance(value, str | int | float) or depth > payload.MAX_DEPTH:
-            return value
-        if id(value) not in self._done:
-            self._done[id(value)] = value, self._convert(value, path, depth + 1)
-        return self._done[id(value)][1]
+    def _count(self, size: int) -> None:
+        self._size += size
+        if self._size > payload.PAYLOAD_LIMIT:
+            raise PayloadTooLarge(self._path, self._size, payload.PAYLOAD_LIMIT)
 
     def _convert(self, value: Any, path: str, depth: int) -> Any:
         if isinstance(value, dict):
-            return self._object(value, path, depth)
-        if isinstance(value, list | tuple | deque | set | frozenset):
-            return self._list(value, path, depth)
-        match hints.form_of(type(value)):
-            case Form.SCALAR:
-                return scalars.write(value)
-            case Form.ENUM:
-                return self.write(value.value, path, depth)
-            case Form.RECORD:
-                return self._object(attributes(value), path, depth)
-            case Form.MODEL:
-                try:
-                    return models.write(value)
-                except (ValueError, TypeError) as error:
-                    raise InvalidPayload(path, f"can't be written as JSON: {error}") from error
-        return value
+            document = self._object(value, path, depth + 1)
+            return Flagged(document, value.flags) if type(value) is Flagged else document
+        if isinstance(value, (list, tuple, deque, set, frozenset)):
+            return self._list(value, path, depth + 1)
+        form = hints.form_of(type(value))
+        if form is Form.RECORD:
+            document = self._object(hints.attributes(value), path, depth + 1)
+            flags = flags_of(value, self._hint)
+            flags = self._flags.setdefault(tuple(flags.items()), flags)
+            return Flagged(document, flags) if flags else document
+        if form is Form.MODEL:
+            written = models.write(value, path)
+            self._count(payload.size(written, path))
+            return models.with_flags(value, written, self._hint)
+        if form is Form.ENUM:
+            return self.write(value.value, path, depth)
+        if form in (Form.SCALAR, Form.REFINED) or scalars.is_lazy_text(value):
+            return self.write(scalars.write(value), path, depth)
+        raise payload.unsupported(value, path)
 
     def _list(self, value: Any, path: str, depth: int) -> list[Any]:
+        self._count(1 + len(value))
         items = [self.write(each, f"{path}[{index}]", depth) for index, each in enumerate(value)]
         if isinstance(value, set | frozenset):
-            payload.size(items, path)
             items.sort(key=payload.order)
         return items
 
     def _object(self, value: dict[Any, Any], path: str, depth: int) -> dict[str, Any]:
+        self._count(1 + 2 * len(value))
         document = {}
         for key, item in value.items():
-            name = self.write(key, path, depth)
+            name = self.write(key, path if isinstance(key, str) else f"{path}.<key>", depth)
             if not isinstance(name, str):
-                payload.size(name, f"{path}.<key>")
                 name = payload.canonical(name)
             if name in document:
                 raise InvalidPayload(path, f"has two keys that would both be stored as {name!r}")

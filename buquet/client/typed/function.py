@@ -13,7 +13,7 @@ from typing import Any, get_args, get_origin, get_type_hints
 from buquet.client.typed import hints, round_trip
 from buquet.client.typed.decode import decode
 from buquet.client.typed.encode import encode
-from buquet.client.typed.misfit import Misfit, foremost
+from buquet.client.typed.misfit import Misfit, NewerResult, Unknown, foremost
 from buquet.errors import InvalidPayload
 
 _RETURN, _OTHERS = "->", "**"
@@ -58,6 +58,10 @@ class Annotations:
         self.are_plain = all(each is Any for each in self._hints.values())
         """Whether the function takes its arguments as they are stored."""
         self._add(_RETURN, signature.return_annotation, function)
+        is_declared = signature.return_annotation not in (signature.empty, Any, "Any")
+        is_json = self._hints[_RETURN] is Any and _RETURN not in self._unresolved
+        self.returns = object if is_declared and is_json else self._hints[_RETURN]
+        """The result's annotation. `Any` promises nothing but its JSON."""
 
     def _add(self, name: str, annotation: Any, function: Callable[..., Any]) -> None:
         try:
@@ -73,13 +77,16 @@ class Annotations:
         """Whether the function's module may since have defined a name that was missing."""
         return bool(self._unresolved) and len(self._globals) != self._names_seen
 
-    def stored(self, arguments: Mapping[str, Any], path: str, schema: Any = None) -> dict[str, Any]:
+    def stored(
+        self, arguments: Mapping[str, Any], path: str, schema: Any, losses: list[str]
+    ) -> dict[str, Any]:
         """Return arguments as JSON.
 
         Args:
             arguments: by name.
             path: what to call them in errors.
             schema: if it is a class, it allows typed values where the function takes plain JSON.
+            losses: gets what does not arrive of a value that is accepted.
 
         Raises:
             InvalidPayload: naming a value that can't be stored, or would not arrive as it is.
@@ -91,7 +98,7 @@ class Annotations:
                 with suppress(NameError):
                     hint = hints.field_hints(schema).get(name, Any)
             try:
-                document[name] = round_trip.stored(value, hint, place)
+                document[name] = round_trip.argument(value, hint, place, losses)
             except InvalidPayload as error:
                 if name not in self._unresolved:
                     raise
@@ -102,6 +109,13 @@ class Annotations:
                     "Define or import the type at the top level of the module",
                 ) from error
         return document
+
+    def normalized(self, input: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a stored input so that equal calls are equal JSON, also once a class has grown."""
+        return {
+            name: each if self._hint(name) is Any else round_trip.normalized(each, self._hint(name))
+            for name, each in input.items()
+        }
 
     def arguments(self, input: Mapping[str, Any]) -> dict[str, Any]:
         """Return a stored input as the function's arguments.
@@ -128,7 +142,8 @@ class Annotations:
         try:
             return decode(output, self._hints[_RETURN], "output")
         except Misfit as error:
-            raise InvalidPayload(error.path, error.reason) from error.__cause__
+            kind = NewerResult if isinstance(error, Unknown) else InvalidPayload
+            raise kind(error.path, error.reason) from error.__cause__
 
     def _hint(self, name: str) -> Any:
         return self._hints.get(name, self._hints.get(_OTHERS, Any))

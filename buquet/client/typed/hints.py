@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import inspect
+import sys
 from collections import Counter, OrderedDict, abc, defaultdict, deque
+from contextlib import suppress
 from enum import Enum, auto
 from functools import lru_cache
+from itertools import chain, repeat
 from types import UnionType
 from typing import (
     Annotated,
@@ -22,7 +26,7 @@ from typing import (
 
 import attrs
 
-from buquet.client.typed import models, scalars
+from buquet.client.typed import scalars
 
 COLLECTIONS: dict[Any, type] = {
     **dict.fromkeys((abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable), list),
@@ -40,6 +44,8 @@ class Form(Enum):
     """The kinds of annotation."""
 
     SCALAR = auto()
+    REFINED = auto()
+    """A URL or date type of pydantic. JSON that is not one arrives as it is."""
     ENUM = auto()
     MODEL = auto()
     RECORD = auto()
@@ -84,7 +90,7 @@ def class_of(hint: Any) -> Any:
 
 def form_of(hint: Any) -> Form:
     """Return the kind of a bare annotation."""
-    kind = class_of(hint)
+    kind = hint if isinstance(hint, type) else class_of(hint)
     if kind in _BY_ORIGIN or not isinstance(kind, type):
         return _BY_ORIGIN.get(kind, Form.OTHER)
     return _form_of_class(kind)
@@ -95,7 +101,8 @@ def _form_of_class(kind: type) -> Form:
     tests = {
         Form.ENUM: issubclass(kind, Enum) and bool(kind.__members__),
         Form.SCALAR: issubclass(kind, scalars.TYPES),
-        Form.MODEL: models.is_model(kind),
+        Form.MODEL: is_model(kind),
+        Form.REFINED: bool(scalars.refined(kind)),
         Form.RECORD: dataclasses.is_dataclass(kind) or attrs.has(kind),
         Form.NAMED_TUPLE: issubclass(kind, tuple) and hasattr(kind, "_fields"),
         Form.TYPED_DICT: issubclass(kind, dict) and hasattr(kind, "__total__"),
@@ -103,6 +110,42 @@ def _form_of_class(kind: type) -> Form:
     return next((form for form, applies in tests.items() if applies), Form.OTHER)
 
 
+def is_model(kind: Any) -> bool:
+    """Return whether a type is a model of pydantic 2."""
+    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
+    return isinstance(kind, type) and base in kind.__mro__[1:] and hasattr(kind, "model_dump")
+
+
+def has_fields(value: Any) -> bool:
+    """Return whether a value is a record or a model."""
+    return form_of(type(value)) in (Form.RECORD, Form.MODEL)
+
+
+def attributes(instance: Any) -> dict[str, Any]:
+    """Return the values of a record's or model's fields."""
+    kind: Any = type(instance)
+    if form_of(kind) is Form.MODEL:
+        own = {name: getattr(instance, name, None) for name in kind.model_fields}
+        return own | dict(instance.model_extra or {})
+    return {
+        it.name: getattr(instance, it.name) for it in fields(kind) if hasattr(instance, it.name)
+    }
+
+
+def are_equal(one: Any, other: Any) -> bool:
+    """Compare values of any class. An array, for one, has no single answer."""
+    with suppress(Exception):
+        return bool(one == other)
+    return False
+
+
+def is_required(field: Any) -> bool:
+    """Return whether a field of a record has no default."""
+    has_none = field.default is attrs.NOTHING or field.default is dataclasses.MISSING
+    return has_none and not callable(getattr(field, "default_factory", None))
+
+
+@lru_cache(maxsize=1024)
 def fields(kind: Any) -> tuple[Any, ...]:
     """Return the fields of a dataclass or an attrs class."""
     return tuple(attrs.fields(kind) if attrs.has(kind) else dataclasses.fields(kind))
@@ -115,7 +158,43 @@ def field_hints(hint: Any) -> dict[str, Any]:
     Raises:
         NameError: if one can't be resolved.
     """
-    return {name: _filled(each, hint) for name, each in get_type_hints(class_of(hint)).items()}
+    kind = class_of(hint)
+    if is_model(kind):
+        return {name: each.annotation for name, each in kind.model_fields.items()}
+    found, own = get_type_hints(kind), inspect.get_annotations(kind)
+    if form_of(kind) is Form.RECORD:
+        found = {each.name: each.type or Any for each in fields(kind)} | found
+        for base in reversed(vars(kind).get("__orig_bases__", kind.__bases__)):
+            for name, each in declared(base).items():  # with the type variables that it fills in
+                variables = getattr(found[name], "__parameters__", ())
+                if name not in own and (variables or isinstance(found[name], TypeVar)):
+                    found[name] = each
+    return {name: _filled(each, hint) for name, each in found.items()}
+
+
+@lru_cache(maxsize=1024)
+def declared(hint: Any) -> dict[str, Any]:
+    """Return the bare annotations of any type's fields, if it has some that can be resolved."""
+    with suppress(NameError):
+        if form_of(hint) in (Form.RECORD, Form.MODEL, Form.NAMED_TUPLE, Form.TYPED_DICT):
+            return {name: bare(each) for name, each in field_hints(hint).items()}
+    return {}
+
+
+def item_hints(hint: Any) -> abc.Iterator[Any]:
+    """Return the annotations of the items of a list or tuple, without end."""
+    parts = [*declared(hint).values()] or [bare(each) for each in get_args(hint) if each is not ...]
+    return repeat(parts[0]) if len(parts) == 1 else chain(parts, repeat(Any))
+
+
+@lru_cache(maxsize=1024)
+def reachable(hint: Any) -> list[Any]:
+    """Return an annotation and all those within it, bare."""
+    found = [bare(hint)]
+    for each in found:
+        parts = () if form_of(each) is Form.LITERAL else map(bare, get_args(each))
+        found.extend({*parts, *declared(each).values()}.difference(found))
+    return found
 
 
 @lru_cache(maxsize=1024)
@@ -172,17 +251,22 @@ def has_shape(value: Any, hint: Any) -> bool:
         case Form.MAPPING:
             return isinstance(value, dict)
         case Form.RECORD | Form.TYPED_DICT:
-            return isinstance(value, dict) and all(
-                has_shape(value[name], each)
-                for name, each in field_hints(hint).items()
-                if name in value and get_origin(each) is Literal
-            )
+            return isinstance(value, dict) and has_tags(value, hint)
         case Form.LITERAL:
             return value in [getattr(each, "value", each) for each in get_args(hint)]
         case Form.OTHER:
             is_number = hint is float and type(value) is int
             return is_number or hint in (*type(value).__mro__, Any)
     return True
+
+
+def has_tags(value: Any, hint: Any) -> bool:
+    """Return whether no member of a JSON value contradicts a `Literal` field of a class."""
+    return not isinstance(value, dict) or all(
+        has_shape(value[name], each)
+        for name, each in declared(hint).items()
+        if name in value and get_origin(each) is Literal
+    )
 
 
 def _filled(hint: Any, generic: Any) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from buquet.errors import InvalidPayload
+from buquet.errors import HandlerOutdated, InvalidPayload
 
 
 class Misfit(InvalidPayload):
@@ -18,6 +18,10 @@ class Misfit(InvalidPayload):
 
 class Unknown(Misfit):
     """Raised for a field or an enum member that a newer version of the class may have."""
+
+
+class NewerResult(InvalidPayload, HandlerOutdated):
+    """Raised for a result with an unknown part. A task that reads it waits for newer code."""
 
 
 def invalid(kind: Any) -> Misfit:

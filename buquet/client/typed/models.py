@@ -3,37 +3,50 @@
 from __future__ import annotations
 
 import sys
+from collections import deque
 from collections.abc import Iterator, Mapping
-from typing import Any
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, get_args
 
+from buquet.client.typed import hints
+from buquet.client.typed.flags import flags_of
+from buquet.client.typed.hints import Form
 from buquet.client.typed.misfit import Misfit, Unknown, foremost, unknown_field
-from buquet.core import payload
+from buquet.core import defaults, payload
+from buquet.core.defaults import OPTIONAL, UNSET, Flagged
+from buquet.errors import InvalidPayload
 
 
-def is_model(kind: Any) -> bool:
-    """Return whether a type is a model of pydantic 2."""
-    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
-    return isinstance(kind, type) and base in kind.__mro__[1:] and hasattr(kind, "model_dump")
-
-
-def write(model: Any) -> Any:
-    """Return a model as JSON.
+def write(model: Any, path: str) -> Any:
+    """Return a model's own JSON.
 
     Raises:
-        ValueError: if pydantic can't.
+        InvalidPayload: if pydantic can't write it.
     """
-    document = model.model_dump(mode="json", by_alias=True, round_trip=True, warnings=False)
-    for value, stored, _ in _pairs(model, document, ""):
-        if isinstance(value, set | frozenset) and isinstance(stored, list):
-            stored.sort(key=payload.order)
-        elif is_model(type(value)) and isinstance(stored, dict):
-            # A model of a partial update tells "not given" from "set to None".
-            for name, field in type(value).model_fields.items():
-                if field.default is None and name not in value.model_fields_set:
-                    key = field.serialization_alias or name
-                    if stored.get(key) is None:
-                        stored.pop(key, None)
-    return document
+    try:
+        return model.model_dump(mode="json", by_alias=True, round_trip=True, warnings=False)
+    except (ValueError, TypeError) as error:
+        raise InvalidPayload(path, f"can't be written as JSON: {error}") from error
+
+
+def with_flags(value: Any, stored: Any, hint: Any) -> Any:
+    """Flag the defaults in the JSON of a model or one of its parts, and sort its sets."""
+    value = _unwrapped(value)
+    for part, key in _parts(value, stored):
+        stored[key] = with_flags(part, stored[key], hint)
+    if isinstance(value, set | frozenset) and isinstance(stored, list):
+        stored.sort(key=payload.order)
+    if not isinstance(stored, dict) or not hints.has_fields(value):
+        return stored
+    fields, flags = getattr(type(value), "model_fields", {}), {}
+    for name, flag in flags_of(value, hint).items():
+        key = (fields and fields[name].serialization_alias) or name
+        if fields and fields[name].default is None and stored.get(key) is None:
+            stored.pop(key, None)  # so that readers without flags tell "not given" from None
+        elif key in stored:
+            flags[key] = flag
+    return Flagged(stored, flags)
 
 
 def validate(document: Any, kind: Any) -> Any:
@@ -42,21 +55,47 @@ def validate(document: Any, kind: Any) -> Any:
     Raises:
         Misfit: if it is not valid.
     """
-    try:
-        return kind.model_validate_json(payload.dumps(document))
-    except sys.modules["pydantic"].ValidationError as error:
-        raise foremost(map(_misfit, error.errors())) from None
+    return _validate(_readable(document, kind), kind)
 
 
 def read(document: Any, kind: Any) -> Any:
-    """Like `validate`, but drop an unknown field only if the model's `extra` setting says so."""
-    model = validate(document, kind)
-    for value, stored, path in _pairs(model, document, ""):
-        if _has_fields(value) and isinstance(stored, dict) and not value.model_config.get("extra"):
-            known = {*_keys(type(value)), *type(value).model_computed_fields}
-            if unknown := stored.keys() - known:
-                raise unknown_field(min(unknown), type(value)).under(path)
+    """Like `validate`, but keep unset fields unset, and ignore no field that was passed."""
+    readable, lean = _readable(document, kind), _readable(document, kind, OPTIONAL)
+    try:
+        model = _validate(readable, kind)
+    except Misfit:
+        if lean == readable:
+            raise
+        model, readable = _validate(lean, kind), lean
+    if lean != readable:  # a validator may have renamed an unset field, and so have set it
+        with suppress(Exception):  # and may raise anything without it
+            _keep_unset(model, _validate(lean, kind), document)
+    used = set()
+    for value, stored, path in _models(model, document, ""):
+        own: Any = type(value)
+        names = _keys(own)
+        unknown = stored.keys() - names.keys() - defaults.members(stored, OPTIONAL)
+        for key in () if own.model_config.get("extra") else sorted(unknown):
+            if key not in own.model_computed_fields and (own, key) not in used:
+                if not _is_used(stored, key, document, kind):
+                    raise unknown_field(key, own).under(path)
+                used.add((own, key))
+        value.model_fields_set.difference_update(map(names.get, defaults.members(stored, UNSET)))
     return model
+
+
+def _keep_unset(model: Any, lean: Any, document: Any) -> None:
+    pairs = zip(_models(model, document, ""), _models(lean, document, ""), strict=False)
+    for (one, *_), (other, *_) in pairs:
+        if type(one) is type(other):
+            one.model_fields_set.intersection_update(other.model_fields_set)
+
+
+def _validate(document: Any, kind: Any, **options: Any) -> Any:
+    try:
+        return kind.model_validate_json(payload.dumps(document), **options)
+    except sys.modules["pydantic"].ValidationError as error:
+        raise foremost(map(_misfit, error.errors())) from None
 
 
 def _misfit(error: Mapping[str, Any]) -> Misfit:
@@ -65,32 +104,137 @@ def _misfit(error: Mapping[str, Any]) -> Misfit:
     return (Unknown if may_be_new else Misfit)(path, f"is not valid: {error['msg']}")
 
 
-def _has_fields(value: Any) -> bool:
-    return is_model(type(value)) and not isinstance(value, sys.modules["pydantic"].RootModel)
+def _is_used(part: dict[str, Any], key: str, document: Any, kind: Any) -> bool:
+    """Return whether a validator takes a member that is no field, such as a former name."""
+
+    def outcome(**options: Any) -> Any:
+        with suppress(Exception):  # a validator may raise anything, and `extra` needs pydantic 2.12
+            model = _validate(_readable(document, kind, OPTIONAL), kind, **options)
+            return model.model_dump(exclude_unset=True, warnings=False)
+        return None
+
+    usual, whole = outcome(), dict(part)
+    if outcome(extra="forbid") == usual:
+        return True
+    is_repeatable = outcome() == usual
+    del part[key]
+    other = outcome()
+    part.clear()
+    dict.update(part, whole)  # in their order, and with their flags
+    return other is None or (is_repeatable and other != usual)
 
 
-def _keys(kind: Any) -> dict[str, str]:
-    """Return the names of a model's fields, by each key under which JSON may have them."""
-    names = {}
-    for name, field in kind.model_fields.items():
-        accepted = getattr(field.validation_alias, "choices", [field.validation_alias])
-        for alias in filter(None, (name, field.serialization_alias, *accepted)):
-            names[alias if isinstance(alias, str) else alias.path[0]] = name
-    return names
+def _readable(value: Any, hint: Any, ignored: int = 0) -> Any:
+    """Move members from where a model writes them to where it reads them.
+
+    Those that are no fields are left out if they have the flag `ignored`.
+    """
+    if not isinstance(value, dict | list):
+        return value
+    hint, *others = hints.members(hint)
+    if others:
+        hint = min(hint, *others, key=lambda each: _distance(value, each))
+    form, kinds = hints.form_of(hint), hints.declared(hint)
+    if _is_root(hint):
+        return _readable(value, kinds["root"], ignored)
+    if isinstance(value, list):
+        items = hints.item_hints(hint)
+        return [_readable(each, next(items), ignored) for each in value]
+    names, rest = (
+        _keys(hint),
+        hints.bare((Any, *get_args(hint))[-1]) if form is Form.MAPPING else Any,
+    )
+    gone = defaults.members(value, ignored) - names.keys() if names else ()
+    found = {
+        key: _readable(each, kinds.get(names.get(key, ""), rest), ignored)
+        for key, each in value.items()
+        if key not in gone
+    }
+    for key, (first, *steps) in _moves(hint).items():
+        if key in found and first not in value:
+            found[first] = _placed(found.pop(key), steps, found.get(first))
+    return found
 
 
-def _pairs(value: Any, stored: Any, path: str) -> Iterator[tuple[Any, Any, str]]:
-    """Yield each part of a model with its JSON and its path, innermost first."""
-    if is_model(type(value)) and not _has_fields(value):
-        value = value.root
-    if isinstance(stored, dict) and _has_fields(value):
-        for key, name in _keys(type(value)).items():
-            if key in stored:
-                yield from _pairs(getattr(value, name), stored[key], f"{path}.{key}")
+def _placed(value: Any, steps: list[Any], into: Any) -> Any:
+    """Put a value at the end of an `AliasPath`."""
+    if not steps:
+        return value
+    step, *rest = steps
+    if isinstance(step, str):
+        into = {step: None, **(into or {})}
+    else:
+        into = [*(into or ()), *[None] * (abs(step) + 1 - len(into or ()))]
+    into[step] = _placed(value, rest, into[step])
+    return into
+
+
+def _distance(value: Any, hint: Any) -> tuple[bool, int, int]:
+    """Rank the members of a union by how well JSON fits them."""
+    is_container = hints.form_of(hint) in (Form.COLLECTION, Form.MAPPING) or hints.declared(hint)
+    if not is_container or not hints.has_tags(value, hint):
+        return True, 0, 0
+    is_list = hints.form_of(hint) in (Form.COLLECTION, Form.NAMED_TUPLE)
+    if isinstance(value, list) or is_list or _is_root(hint):
+        return not _is_root(hint) and isinstance(value, list) != is_list, 0, 0
+    return False, len(value.keys() - (_keys(hint) or value)), len(_moves(hint))
+
+
+def _paths(kind: Any, name: str) -> list[list[Any]]:
+    """Return the places at which a model reads a field."""
+    alias, config = kind.model_fields[name].validation_alias, kind.model_config
+    has_alias = alias and config.get("validate_by_alias", True)
+    aliases = getattr(alias, "choices", [alias]) if has_alias else []
+    by_name = not has_alias or config.get("populate_by_name") or config.get("validate_by_name")
+    return [getattr(each, "path", [each]) for each in aliases] + ([[name]] if by_name else [])
+
+
+@lru_cache(maxsize=1024)
+def _moves(hint: Any) -> dict[str, list[Any]]:
+    """Return where a model reads each key that it writes but does not read."""
+    fields = hint.model_fields if hints.is_model(hint) else {}
+    taken = {path[0] for name in fields for path in _paths(hint, name)}
+    written = {field.serialization_alias or name: name for name, field in fields.items()}
+    return {key: _paths(hint, name)[0] for key, name in written.items() if key not in taken}
+
+
+@lru_cache(maxsize=1024)
+def _keys(hint: Any) -> dict[str, str]:
+    """Return the names of a class's fields, by each key under which JSON may have them."""
+    names = {name: name for name in hints.declared(hint)}
+    fields = hint.model_fields if hints.is_model(hint) else {}
+    names |= {path[0]: name for name in fields for path in _paths(hint, name)}
+    return names | {field.serialization_alias or name: name for name, field in fields.items()}
+
+
+@lru_cache(maxsize=1024)
+def _is_root(kind: Any) -> bool:
+    return hints.form_of(kind) is Form.MODEL and sys.modules["pydantic"].RootModel in kind.__mro__
+
+
+def _unwrapped(value: Any) -> Any:
+    return _unwrapped(value.root) if _is_root(value.__class__) else value
+
+
+def _parts(value: Any, stored: Any) -> list[tuple[Any, Any]]:
+    """Return the parts of a value that are lists or objects in its JSON, with their keys there."""
+    pairs: Any = ()
+    if isinstance(stored, dict) and hints.has_fields(value):
+        names = _keys(value.__class__)
+        pairs = ((getattr(value, names[key], None), key) for key in stored if key in names)
     elif isinstance(stored, dict) and isinstance(value, dict):
-        for item, key in zip(value.values(), stored, strict=False):
-            yield from _pairs(item, stored[key], f"{path}.{key}")
-    elif isinstance(stored, list) and isinstance(value, list | tuple):
-        for index, (item, written) in enumerate(zip(value, stored, strict=False)):
-            yield from _pairs(item, written, f"{path}[{index}]")
-    yield value, stored, path
+        pairs = zip(value.values(), stored, strict=False)
+    elif isinstance(stored, list) and isinstance(value, list | tuple | deque):
+        pairs = zip(value, range(len(stored)), strict=False)
+    return [(part, key) for part, key in pairs if isinstance(stored[key], dict | list)]
+
+
+def _models(value: Any, stored: Any, path: str) -> Iterator[tuple[Any, Any, str]]:
+    """Yield each model within a value with its JSON and its path, innermost first."""
+    value = _unwrapped(value)
+    for part, key in _parts(value, stored):
+        yield from _models(
+            part, stored[key], path + (f"[{key}]" if type(key) is int else f".{key}")
+        )
+    if isinstance(stored, dict) and hints.is_model(type(value)):
+        yield value, stored, path

@@ -1,61 +1,243 @@
-"""Encodes an argument, and checks that its function would receive what was passed."""
+"""Encodes an argument or a result, and checks that it would arrive as it was sent.
+
+An argument whose fields would change is refused. A result never is, since the work is done. That,
+and whatever is lost beside the fields, is a loss: the caller warns of it.
+"""
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Hashable, Iterator
+from contextlib import suppress
+from enum import Enum
 from typing import Any
 
 from buquet.client.typed import hints, scalars
 from buquet.client.typed.decode import decode
-from buquet.client.typed.encode import attributes, encode
-from buquet.client.typed.hints import Form
+from buquet.client.typed.encode import Encoder, encode
+from buquet.client.typed.hints import attributes, has_fields
 from buquet.client.typed.misfit import Misfit
-from buquet.core import payload
+from buquet.core import defaults, payload
 from buquet.errors import InvalidPayload
 
 _SETS = (set, frozenset)
 _SEQUENCES = (list, tuple, deque)
 
 
-def stored(value: Any, hint: Any, path: str) -> Any:
-    """Return a value as JSON from which its annotation restores it.
+class _Loss(InvalidPayload):
+    """A difference for which no value is refused."""
+
+
+def argument(value: Any, hint: Any, path: str, losses: list[str]) -> Any:
+    """Return a value as JSON from which its annotation restores it, and add to the losses.
 
     Raises:
         InvalidPayload: naming the part that can't be stored, or would change.
     """
-    document = encode(value, path)
+    document = _encoded(value, hint, path)
     try:
-        # A copy, since a constructor may change what it is given.
-        received = decode(payload.copy(document), hint, path)
+        received = decode(document, hint, path)
     except Misfit as error:
         raise InvalidPayload(error.path, error.reason) from error.__cause__
-    _compare(value, received, path)
+    for difference in _differences(value, received, path):
+        if not isinstance(difference, _Loss):
+            raise difference
+        losses.append(_told(difference, hint, path))
     return document
 
 
-def _compare(sent: Any, received: Any, path: str, *, is_field: bool = False) -> None:
-    """Refuse a change. JSON may stand for a typed value, such as a string for a UUID."""
-    if sent is None or isinstance(sent, str | int | float):
+def result(value: Any, hint: Any, losses: list[str]) -> Any:
+    """Return a result as JSON, and add to the losses. With `Any`, JSON is what should arrive.
+
+    Raises:
+        InvalidPayload: naming the part that can't be stored.
+    """
+    document = _encoded(value, hint, "output")
+    check = (
+        _omissions(value, document, "output")
+        if hint is Any
+        else _reread(value, document, hint, "output")
+    )
+    losses += (_told(each, hint, "output") for each in check)
+    return document
+
+
+def untyped(value: Any, path: str, losses: list[str]) -> Any:
+    """Return a value that no annotation describes with its lazy strings evaluated.
+
+    What is not JSON is left for the caller to refuse.
+    """
+    if payload.is_plain(value):
+        return value
+    done: dict[int, tuple[Any, Any]] = {}  # shared parts could take endless time
+
+    def visit(part: Any, place: str, depth: int) -> Any:
+        if not isinstance(part, dict | list | tuple) or depth > payload.MAX_DEPTH:
+            return str(part) if scalars.is_lazy_text(part) else part
+        if id(part) not in done and isinstance(part, dict):
+            losses.extend(_told(each, Any, path) for each in _repeats(part, place))
+            found = {
+                str(key) if scalars.is_lazy_text(key) else key: visit(
+                    each, f"{place}.{key}", depth + 1
+                )
+                for key, each in part.items()
+            }
+            done[id(part)] = (
+                part,
+                defaults.Flagged(found, part.flags)
+                if isinstance(part, defaults.Flagged)
+                else found,
+            )
+        elif id(part) not in done:
+            done[id(part)] = part, [visit(each, f"{place}[*]", depth + 1) for each in part]
+        return done[id(part)][1]
+
+    return visit(value, path, 0)
+
+
+def normalized(stored: Any, hint: Any) -> Any:
+    """Return JSON in the one spelling of its value, without what defaults imply.
+
+    It keeps its own if its classes would mask a part, or add one, such as a new id.
+    """
+    with suppress(InvalidPayload):
+        losses: list[str] = []
+        found = _encoded(decode(stored, hint), hint, "")
+        is_exact = found == stored or found == argument(decode(stored, hint), hint, "", losses)
+        shortest = defaults.without(found, defaults.IMPLIED)
+        if is_exact and not losses and not _has_more(shortest, stored):
+            return shortest
+    return defaults.without(stored, defaults.IMPLIED)
+
+
+def _has_more(found: Any, stored: Any) -> bool:
+    if isinstance(found, dict) and isinstance(stored, dict):
+        return any(key not in stored or _has_more(each, stored[key]) for key, each in found.items())
+    if isinstance(found, list) and isinstance(stored, list):
+        return any(map(_has_more, found, stored))
+    return stored is None and found is not None
+
+
+def note(document: Any, path: str, losses: list[str]) -> str:
+    """Return the note on the defaults in JSON. If it would be too long, add to the losses."""
+    found = defaults.note_of(document)
+    if len(found) <= defaults.NOTE_LIMIT:
+        return found
+    if defaults.without(document, defaults.UNSET) != document:
+        losses.append(
+            f"{path} has too many unset fields to record, so they arrive as set: split it"
+        )
+    return ""
+
+
+def _encoded(value: Any, hint: Any, path: str) -> Any:
+    document = Encoder(path, hint).write(value, path)
+    payload.size(document, path)
+    return document
+
+
+def _told(difference: InvalidPayload, hint: Any, path: str) -> str:
+    """Describe a loss. In a typed value, the keys of a dict are data, and so are left out."""
+    place = difference.path.removeprefix(path)
+    if names := {name for each in hints.reachable(hint) for name in hints.declared(each)}:
+        place = re.sub(r"(?<=\.)[^.\[]+", lambda it: it[0] if it[0] in names else "*", place)
+    return f"{path}{place} {difference.reason}"
+
+
+def _reread(value: Any, document: Any, hint: Any, path: str) -> Iterator[InvalidPayload]:
+    try:
+        yield from _differences(value, decode(document, hint, path), path)
+    except Exception as error:  # noqa: BLE001 -- the user's code runs, and may quote the value
+        place = error.path if isinstance(error, InvalidPayload) else path
+        yield _Loss(place, "can't be read back as its annotated type")
+
+
+def _omissions(value: Any, document: Any, path: str) -> Iterator[InvalidPayload]:
+    """Find what JSON leaves out of a value, or masks."""
+    if hints.is_model(type(value)):
+        yield from _reread(value, document, type(value), path)
+    elif isinstance(document, dict) and (isinstance(value, dict) or has_fields(value)):
+        yield from _repeats(value, path)
+        if has_fields(value) and _state(value):
+            with suppress(Misfit):
+                yield from _lost_state(value, decode(document, type(value)), path)
+        parts = value if isinstance(value, dict) else attributes(value)
+        for (_, each), key in zip(parts.items(), document, strict=False):
+            yield from _omissions(each, document[key], f"{path}.{key}")
+    elif isinstance(value, (*_SEQUENCES, *_SETS)):
+        for each, stored in zip(value, document, strict=False):
+            own = encode(each, path) if isinstance(value, _SETS) else stored
+            yield from _omissions(each, own, f"{path}[*]")
+
+
+def _differences(
+    sent: Any, received: Any, path: str, *, is_field: bool = False
+) -> Iterator[InvalidPayload]:
+    """Find what has changed. JSON may stand for a typed value, such as a string for a UUID."""
+    if sent is None or isinstance(sent, str | int | float) or scalars.is_lazy_text(sent):
         is_converted = received is not None and not isinstance(received, str | int | float)
         if is_field and not is_converted and sent != received:
-            raise _changed(sent, received, path)
+            yield _changed(sent, received, path)
         return
     if not _is_alike(sent, received) and (is_field or not isinstance(sent, dict | list | tuple)):
-        raise _changed(sent, received, path)
-    is_field = is_field or _has_fields(sent)
+        yield _changed(sent, received, path)
+        return
+    if has_fields(sent):
+        is_field = True
+        yield from _lost_state(sent, received, path)
+    elif isinstance(received, list) and isinstance(sent, (tuple, deque) if is_field else deque):
+        yield _Loss(path, _changed(sent, received, path).reason)
+    yield from _repeats(sent, path)
     for part, counterpart, place in _parts(sent, received, path):
-        _compare(part, counterpart, place, is_field=is_field)
+        yield from _differences(part, counterpart, place, is_field=is_field)
+
+
+def _repeats(value: Any, path: str) -> Iterator[_Loss]:
+    """Find the repeated fields of a form, as Django and Werkzeug hold it."""
+    if isinstance(value, dict) and hasattr(type(value), "getlist"):
+        form: Any = value
+        for key in (key for key in form if len(form.getlist(key)) > 1):
+            yield _Loss(
+                f"{path}.{key}", "has several values, but only one arrives: pass dict(form.lists())"
+            )
+
+
+def _lost_state(sent: Any, received: Any, path: str) -> Iterator[_Loss]:
+    theirs = _state(received)
+    for name, each in _state(sent).items():
+        # Such as a lock, which the constructor makes anew and which equals no other.
+        kind: Any = type(each)
+        is_remade = kind.__eq__ is object.__eq__ and kind is type(theirs.get(name))
+        is_remade = is_remade and not isinstance(each, Enum) and not callable(each)
+        if name not in theirs or not (is_remade or hints.are_equal(each, theirs[name])):
+            yield _Loss(path, f"loses its attribute {name}: only fields are stored")
+    if hints.is_model(type(sent)):
+        for name in sorted(sent.model_fields_set ^ received.model_fields_set):
+            state = "unset" if name in sent.model_fields_set else "set"
+            yield _Loss(f"{path}.{name}", f"would arrive as {state}")
+
+
+def _state(instance: Any) -> dict[str, Any]:
+    """Return the attributes that are neither fields nor cached properties."""
+    kind, fields = type(instance), attributes(instance)
+    return {
+        name: each
+        for name, each in getattr(instance, "__dict__", {}).items()
+        if name not in fields
+        and not name.startswith("__")
+        and not hasattr(getattr(kind, name, None), "__get__")
+    } | (getattr(instance, "__pydantic_private__", None) or {})
 
 
 def _is_alike(sent: Any, received: Any) -> bool:
     """Compare two values, apart from those that they contain."""
-    if _has_fields(sent):
+    if has_fields(sent):
         # Pydantic makes a subclass for `Page[int]`, which equals a `Page`.
         return type(sent) is type(received) or bool(sent == received)
     if isinstance(sent, (dict, *_SEQUENCES)):
         is_container = isinstance(received, (dict, *_SEQUENCES, *_SETS))
-        return len(sent) == len(received) if is_container else _has_fields(received)
+        return len(sent) == len(received) if is_container else has_fields(received)
     if isinstance(sent, scalars.TYPES):
         is_related = isinstance(sent, type(received)) or isinstance(received, type(sent))
         is_equal = is_related and (str(sent) == str(received) or sent == received)  # NaN is not ==
@@ -64,9 +246,9 @@ def _is_alike(sent: Any, received: Any) -> bool:
 
 
 def _parts(sent: Any, received: Any, path: str) -> Iterator[tuple[Any, Any, str]]:
-    if _has_fields(received) and (isinstance(sent, dict) or _has_fields(sent)):
-        theirs = _fields(received)
-        for name, each in (sent if isinstance(sent, dict) else _fields(sent)).items():
+    if has_fields(received) and (isinstance(sent, dict) or has_fields(sent)):
+        theirs = attributes(received)
+        for name, each in (sent if isinstance(sent, dict) else attributes(sent)).items():
             yield each, theirs.get(name, each), f"{path}.{name}"
     elif isinstance(sent, dict) and isinstance(received, dict):
         yield from _entries(sent, received, path)
@@ -83,22 +265,11 @@ def _entries(sent: Any, received: Any, path: str) -> Iterator[tuple[Any, Any, st
     equals = {key: key for key in received}
     for key, at_its_place in zip(sent, received, strict=False):
         other = equals.get(key, at_its_place)
-        if type(other) is str and not isinstance(key, str):
+        if type(other) is str and not isinstance(key, str) and not scalars.is_lazy_text(key):
             advice = "JSON keys must be strings, unless an annotation gives their type"
             raise InvalidPayload(path, f"has the key {key!r}; {advice}")
         yield key, other, f"{path}.<key>"
         yield sent[key], received[other], f"{path}.{key}"
-
-
-def _has_fields(value: Any) -> bool:
-    return hints.form_of(type(value)) in (Form.RECORD, Form.MODEL)
-
-
-def _fields(value: Any) -> dict[str, Any]:
-    if hints.form_of(type(value)) is Form.RECORD:
-        return attributes(value)
-    declared = {name: getattr(value, name, None) for name in type(value).model_fields}
-    return declared | dict(value.model_extra or {})
 
 
 def _changed(sent: Any, received: Any, path: str) -> InvalidPayload:
@@ -110,5 +281,5 @@ def _changed(sent: Any, received: Any, path: str) -> InvalidPayload:
             "or convert it first",
         )
     if scalars.zone_of(sent) != scalars.zone_of(received):
-        return InvalidPayload(path, f"would lose its time zone, {sent.tzinfo}: convert it to UTC")
+        return InvalidPayload(path, "would lose its time zone: convert it to UTC")
     return InvalidPayload(path, "would arrive with another value: its class does not restore it")

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
+import sys
 from datetime import date, datetime, time, timedelta
 from decimal import Context, Decimal
+from functools import lru_cache
 from pathlib import PurePath
 from typing import Any
 from uuid import UUID
@@ -18,6 +21,23 @@ _EXACT = Context(prec=28)
 """The application's own context may round, or read any text as NaN."""
 
 
+@lru_cache(maxsize=1024)
+def refined(kind: Any) -> Any:
+    """Return the class of the values of a pydantic URL or date type; None for any other type."""
+    if not any(each.__module__.startswith("pydantic") for each in getattr(kind, "__mro__", ())):
+        return None
+    named = re.fullmatch("(?:Aware|Naive|Past|Future)Date(time)?", kind.__name__)
+    if named:
+        return datetime if named[1] else date
+    return kind if hasattr(kind, "unicode_string") else None
+
+
+def is_lazy_text(value: Any) -> bool:
+    """Return whether a value is a lazy string of Django, such as a translation."""
+    promise = getattr(sys.modules.get("django.utils.functional"), "Promise", ())
+    return isinstance(value, promise) and hasattr(value, "casefold")
+
+
 def write(value: Any) -> str | float:
     """Return a value of one of the `TYPES` as JSON."""
     if isinstance(value, timedelta):
@@ -30,12 +50,13 @@ def write(value: Any) -> str | float:
     return str(value)
 
 
-def read(value: Any, kind: type[Any]) -> Any:
+def read(value: Any, kind: Any) -> Any:
     """Return JSON as one of the `TYPES`.
 
     Raises:
         Misfit: if it is not one.
     """
+    kind = refined(kind) or kind
     try:
         if issubclass(kind, timedelta):
             return kind(microseconds=round(_seconds(value).scaleb(6, _EXACT)))

@@ -58,7 +58,7 @@ def check(value: Any, schema: type | Validator | None, path: str) -> None:
         _check_shape(payload.copy(value), schema, path)
         return
     try:
-        is_valid = schema.validate(value)
+        is_valid = schema.validate(value if payload.is_plain(value) else payload.copy(value))
     except Exception as error:
         raise InvalidPayload(path, f"is not valid: {str(error).rstrip('.')}") from error
     if is_valid is False:
@@ -69,7 +69,7 @@ def _check_shape(value: Any, kind: type, path: str) -> None:
     try:
         _converter().structure(value, kind)
     except Exception as error:
-        if isinstance(error, Misfit) and models.is_model(kind):
+        if isinstance(error, Misfit) and hints.is_model(kind):
             raise InvalidPayload(path + error.path, error.reason) from None
         faults = (each.rpartition(" @ $") for each in transform_error(error, "$", _reason))
         reasons = "; ".join(f"{path}{place}: {reason}" for reason, _, place in faults)
@@ -136,7 +136,10 @@ def _converter() -> Converter:
     for scalar in (*scalars.TYPES, datetime, Path):
         converter.register_structure_hook(scalar, scalars.read)
     converter.register_structure_hook(Enum, _converted)
-    converter.register_structure_hook_func(models.is_model, models.validate)
+    converter.register_structure_hook_func(hints.is_model, models.validate)
+    converter.register_structure_hook_func(
+        lambda kind: hints.form_of(kind) is Form.REFINED, scalars.read
+    )
     converter.register_structure_hook_func(_is_typed_union, _converted)
     converter.register_structure_hook_factory(_has_number_keys, _number_keys_hook)
     converter.register_structure_hook_factory(

@@ -15,6 +15,8 @@ from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
 
 from buquet.client.handler import TIMEOUT_SECONDS, Handler, submit_options
 from buquet.client.submit import resolve
+from buquet.client.typed import round_trip
+from buquet.client.typed.losses import Output
 from buquet.contrib.django.compat import (
     InvalidTask,
     Task,
@@ -123,10 +125,12 @@ def _run(input: Any, context: Attempt) -> Any:
         if str(error).startswith(f"{task.func.__qualname__}() "):
             _require_parameters(task, input, follow_wrapped=True)
         raise
+    losses: list[str] = []
     try:
-        return normalize_json(returned)
+        value = normalize_json(round_trip.untyped(returned, "output", losses))
     except (TypeError, ValueError) as error:
         raise InvalidPayload(RETURN_VALUE, f"is not JSON: {error}") from error
+    return Output(value, losses=tuple(losses)) if losses else value
 
 
 def _task_to_run(stored: StoredTask) -> Task:

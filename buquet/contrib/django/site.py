@@ -26,7 +26,7 @@ from buquet.client.submit import resolve, unique
 from buquet.client.submit.options import SubmitOptions
 from buquet.clock import EPOCH
 from buquet.contrib.django.queues import PREFIX, open_queue, queue_opened, redirect, share_store
-from buquet.core import keys, payload
+from buquet.core import keys
 from buquet.core.calls import is_call
 from buquet.errors import ConfigurationError, InvalidOptions, UnknownDependency
 
@@ -283,7 +283,7 @@ def submit_on_commit(task: NewTask, *, using: str | None = None) -> str:
     options = resolve.merged(options, {"unique": uuid4().hex, "idempotency_scope": "on commit"})
     if "depends_on" in options:  # the caller may add to its list before the commit
         options["depends_on"] = resolve.needs(options["depends_on"])
-    copy = payload.copy(item.input)
+    copy = item.flagged
     task_id = keys.task_id(unique.key_of(evolve(item, options=options)).batch_id, 0)
     is_later = transaction.get_connection(using).in_atomic_block
 

@@ -10,6 +10,8 @@ from typing import Any, cast
 from buquet.client.handler import HANDLER_ONLY
 from buquet.client.submit import resolve
 from buquet.client.submit.options import SubmitOptions, WithDefaults
+from buquet.client.typed import round_trip
+from buquet.client.typed.losses import warning
 from buquet.contrib.django.compat import (
     InvalidTask,
     Task,
@@ -21,6 +23,7 @@ from buquet.contrib.django.compat import (
 from buquet.contrib.django.functions import add_aliases
 from buquet.contrib.django.handlers import make_handler
 from buquet.contrib.django.queues import PREFIX
+from buquet.core import payload
 from buquet.errors import InvalidOptions
 
 TASK_OPTIONS = SubmitOptions.__annotations__.keys() - {"priority", "schedule_at"}
@@ -111,6 +114,10 @@ def prepare(
     Raises:
         TypeError: if an argument is not JSON.
     """
+    if not payload.is_plain((args, kwargs)):
+        with warning(task.name) as losses:
+            args = round_trip.untyped(args, "input.args", losses)
+            kwargs = round_trip.untyped(kwargs, "input", losses)
     input = {
         "task": task.module_path,
         "backend": backend.alias,

@@ -9,7 +9,7 @@ from typing import Any
 
 from buquet.client.handler import Handler
 from buquet.client.queue import Queue
-from buquet.core import payload
+from buquet.client.typed.losses import Output
 from buquet.errors import InvalidPayload, PermanentError
 from buquet.worker.execute.context import Middleware, TaskContext, current_task
 from buquet.worker.jobs import Claim
@@ -17,7 +17,7 @@ from buquet.worker.jobs import Claim
 
 def call_handler(
     handler: Handler, claim: Claim, queue: Queue, middleware: Iterable[Middleware]
-) -> Any:
+) -> Output:
     """Return the output of an attempt, as it will be stored.
 
     Raises:
@@ -32,7 +32,7 @@ def call_handler(
             for surround in middleware:
                 stack.enter_context(surround(context))
             # A copy: changes that the handler makes must not reach the store.
-            return handler(payload.copy(claim.task.input), context)
+            return handler(handler.input_of(claim.task), context)
 
     # In its own context: the next task on this thread does not see what this one sets.
     output = copy_context().run(call)

@@ -13,6 +13,7 @@ from attrs import define, field
 from buquet.client.hooks import Hook, is_ctrl_c
 from buquet.client.queue import Queue
 from buquet.client.reporter import NO_THREAD
+from buquet.client.typed.losses import Output, warn
 from buquet.core import durations, transitions
 from buquet.core.batch import AttemptError
 from buquet.core.model import Task
@@ -180,14 +181,19 @@ class Runner:
     def _call(self, claim: Claim) -> Transition:
         handler = self._registry.handler_of(claim.task)
         output = call_handler(handler, claim, self._queue, self._middleware)
-        return partial(transitions.complete, output=output)
+        return self._completed(claim.task, output)
+
+    def _completed(self, task: Task, output: Output) -> Transition:
+        if output.losses:
+            warn(self._registry.handler_of(task).name, output.losses, may_raise=False)
+        return partial(transitions.complete, output=output.value, note=output.note)
 
     def _call_in_child(self, child: Child, attempt: TimedAttempt) -> Transition | BaseException:
         """Do as `_call_in_time` does, in a child process."""
         task = attempt.claim.task
         token = current_task.set(task)  # for the log records that the child forwards
         try:
-            return partial(transitions.complete, output=child.run(attempt, self.timeout_of(task)))
+            return self._completed(task, child.run(attempt, self.timeout_of(task)))
         except BaseException as error:  # noqa: BLE001 -- SystemExit is the handler's failure too
             return error
         finally:

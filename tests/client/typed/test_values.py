@@ -2,19 +2,20 @@
 
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
-from dataclasses import make_dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from decimal import Decimal, localcontext
 from enum import Enum
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal
 from uuid import UUID
 
 import pytest
-from pydantic import BaseModel
+from pydantic import AwareDatetime, BaseModel, HttpUrl
 from typing_extensions import TypeAliasType
 
-from buquet import InvalidPayload, PayloadTooLarge
+from buquet import InvalidPayload, LossyValueWarning, PayloadTooLarge
+from buquet.core import payload
 from tests.client.typed.shop import (
     BERLIN,
     DAY,
@@ -93,6 +94,8 @@ class Seasonal(tzinfo):
         (TypeAliasType("Many", list[T], type_params=(T,))[date], [DAY], ["2030-01-02"]),
         ("list[Line] | None", [Line(PRICE)], [{"price": "1.50", "size": "s"}]),
         (datetime | date, DAY, "2030-01-02"),
+        (HttpUrl | UUID, ID, str(ID)),
+        (AwareDatetime, TWICE, "2030-10-27T02:30:00+02:00[Europe/Berlin]"),
         (Path | UUID, ID, str(ID)),
         (UUID | int, ID, str(ID)),
         (list[UUID] | UUID, ID, str(ID)),
@@ -131,6 +134,7 @@ def test_a_typed_value_is_stored_as_json_and_arrives_as_it_was(tasks, hint, valu
         (Enum, "any"),
         (BaseModel, {"any": 1}),
         (bytes, "text"),
+        (HttpUrl, "no URL"),
         (Exception, 5),
         ("NotImported", {"price": "1"}),
         ("how many, at most", 5),
@@ -178,7 +182,8 @@ def test_the_annotation_decides_what_arrives(tasks, hint, value, received):
         (date, TWICE, " is not a valid"),
         (datetime, DAY, " is of type date, but would arrive as datetime"),
         (datetime, NEVER.replace(tzinfo=Seasonal()), " would lose its time zone"),
-        (list[Line], [GiftLine(PRICE)], "[0].note is not a field of Line"),
+        (list[Line], [GiftLine(PRICE, note="a")], "[0].note is not a field of Line"),
+        (list[Line], [GiftLine(PRICE)], "[0] is of type GiftLine, but would arrive as Line"),
         (Box[date], DayBox([]), " is of type DayBox, but would arrive as Box"),
         (Line, Line(object()), ".price is of type object"),
         (Line | Twin, Line(PRICE), " could be "),
@@ -262,3 +267,49 @@ def test_endless_values_are_refused(tasks):
         function.submit(cycle)
     with pytest.raises(PayloadTooLarge):
         function.submit(wide)
+
+
+@pytest.mark.parametrize("hint", [Any, list[Customer]])
+def test_a_secret_in_a_result_stays_masked_with_a_warning(tasks, hint):
+    def sign_up() -> hint:
+        return [Customer(customerId=ID, password=each) for each in ("hunter2", "hunter3")]
+
+    with pytest.warns(LossyValueWarning, match=r"sign_up: output\[\*\]\.password") as told:
+        task = finished(tasks, tasks.task("a")(sign_up).submit())
+
+    [warning] = told
+    assert "hunter" not in f"{task.result()} {warning.message}"
+
+
+@dataclass
+class Node:
+    next: "Node | Branch | None"
+    made: ClassVar[list] = []
+
+    def __post_init__(self):
+        self.made.append(self)
+
+
+@dataclass
+class Branch(Node):
+    weight: int = 0
+
+
+def test_a_recursive_union_constructs_each_level_once(tasks):
+    chain = None
+    for kind in [Node, Node, Branch] * 5:
+        chain = kind(chain)
+    Node.made.clear()
+
+    echo(tasks, Node | Branch).submit(chain)
+
+    assert len(Node.made) == 15
+
+
+def test_a_value_is_refused_as_soon_as_it_is_too_large(tasks, monkeypatch):
+    monkeypatch.setattr(payload, "PAYLOAD_LIMIT", 1000)
+
+    with pytest.raises(PayloadTooLarge) as refusal:
+        echo(tasks, list[Line]).submit([*(Line(PRICE) for _ in range(40)), object()])
+
+    assert refusal.value.size < 1010

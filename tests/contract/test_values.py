@@ -1,0 +1,61 @@
+"""A value arrives equal or the user is told, however its task is declared, submitted and run."""
+
+import pytest
+from django.http import QueryDict
+from django.utils import translation
+
+from buquet import LossyValueWarning
+from tests.contract.ways import RUN, over
+
+IN_CODE = ("single", "many", "name", "commit", "schedule")
+PATCH = """
+from pydantic import BaseModel, Field
+
+class Patch(BaseModel):
+    total: int = Field(0, serialization_alias="totalCents")
+    active: bool = True
+"""
+FORM = "from django.utils.datastructures import MultiValueDict"
+
+
+def round_trip_a_partial_update(app):
+    app.deploy(above=PATCH, parameters="n: Patch", returns=" -> Patch")
+
+    [task] = app.run(app.submit({"n": app.module.Patch(total=700)}))
+
+    assert task.input["n"] == task.output == {"totalCents": 700, "active": True}
+    assert type(task.input["n"]) is type(task.output) is dict
+    assert app.function.result(task).model_dump(exclude_unset=True) == {"total": 700}
+
+
+@over(("registry", "site", "flask"), IN_CODE)
+def test_unset_fields_stay_unset_however_they_are_submitted(app):
+    round_trip_a_partial_update(app)
+
+
+@over(["registry"], ["single"], RUN)
+def test_unset_fields_stay_unset_however_they_are_run(app):
+    round_trip_a_partial_update(app)
+
+
+@over(submit=IN_CODE)
+def test_a_lazy_string_is_translated_and_a_form_warns_of_its_repeated_values(app):
+    app.deploy()
+    yes = translation.gettext_lazy("Yes")
+
+    with translation.override("de"), pytest.warns(LossyValueWarning) as told:
+        task = app.submit({"n": [{yes: yes}, QueryDict("tags=red&tags=blue&name=A")]})
+
+    assert app.run(task)[0].output == [{"Ja": "Ja"}, {"tags": "blue", "name": "A"}]
+    [warning] = told
+    assert str(warning.message).startswith(("job: ", "handle: "))
+    assert "n[*].tags has several values" in str(warning.message)
+    assert warning.filename.endswith("contract/app.py")
+
+
+@over(("registry", "django"), ["single"], RUN)
+def test_a_loss_in_a_result_is_logged_if_warnings_are_errors(app, caplog):
+    app.deploy("return MultiValueDict({'tags': [1, 2]})", above=FORM)
+
+    assert app.run(app.submit())[0].result() == {"tags": 2}
+    assert caplog.text.count("LossyValueWarning: job: output.tags has several values") == 1
