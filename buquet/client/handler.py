@@ -196,8 +196,7 @@ class Handler:
         if payload.is_plain(value):
             payload.size(value, "output")
         else:
-            value = round_trip.result(value, self.parameters.returns, losses)
-            note = round_trip.note(value, "output", losses)
+            value, note = round_trip.result(value, self.parameters.returns, losses)
         schemas.check(value, self.options.get("output_schema"), "output")
         return Output(payload.copy(value), note, tuple(losses))
 

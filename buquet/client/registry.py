@@ -22,7 +22,6 @@ from buquet.client.schedules.periodic import (
 )
 from buquet.client.submit import resolve
 from buquet.client.submit.options import CARRIED_OVER, SubmitOptions
-from buquet.core.defaults import flagged
 from buquet.core.model import Task
 from buquet.core.owners import Owner
 from buquet.errors import ConfigurationError, InvalidOptions, InvalidPayload
@@ -321,4 +320,4 @@ class TaskFunction(Generic[P, R]):
             raise InvalidOptions(
                 f"Task {task.id!r} is of type {task.task_type!r}, not {self.task_type!r}."
             )
-        return cast(R, self._parameters.types.result(flagged(task.result(), task.output_defaults)))
+        return cast(R, self._parameters.types.result(task.result(), task.output_defaults))

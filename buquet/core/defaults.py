@@ -21,6 +21,8 @@ OPTIONAL = 2
 """Nobody chose the value, so a class without the field may ignore it."""
 IMPLIED = 4
 """The value follows from the rest, so a unique key leaves it out."""
+REFINED = 8
+"""An argument or result has instances of pydantic's URL and date types, not their strings."""
 
 NOTE_LIMIT = 32 * 1024
 """How long a note may be. It is rewritten with each change of its batch."""
@@ -77,7 +79,7 @@ def note_of(value: Any) -> str:
 
 def flagged(value: Any, note: str) -> Any:
     """Return a copy of a payload with the flags of a note, unless that is about another one."""
-    if not note or not note.startswith(f"{_digest(value)}:"):
+    if not 0 < len(note) <= NOTE_LIMIT or not note.startswith(f"{_digest(value)}:"):
         return payload.copy(value)
     try:
         return _with_flags(value, iter(zlib.decompress(b64decode(note.split(":")[1]))))

@@ -23,6 +23,20 @@ Hook = Callable[[Any, Any], Any]
 _tried: ContextVar[dict[Any, Any]] = ContextVar("tried")
 """What the unions within a union have given. Each of its members would read them again."""
 
+_refines = ContextVar("refines", default=True)
+
+
+def decode_as_sent(value: Any, hint: Any, path: str, *, was_refined: bool) -> Any:
+    """Like `decode`, but leave strings that were sent for pydantic's URL and date types.
+
+    Version 0.2 took nothing else for these, so functions rely on getting the string.
+    """
+    token = _refines.set(was_refined)
+    try:
+        return decode(value, hint, path)
+    finally:
+        _refines.reset(token)
+
 
 def decode(value: Any, hint: Any, path: str = "") -> Any:
     """Return JSON as the annotated type. The result shares no list or object with it.
@@ -63,7 +77,7 @@ def _enum(value: Any, kind: Any) -> Any:
 
 def _refined(value: Any, kind: Any) -> Any:
     with suppress(Misfit):
-        return scalars.read(value, kind)
+        return scalars.read(value, kind) if _refines.get() else value
     return value
 
 

@@ -11,9 +11,10 @@ from types import SimpleNamespace
 from typing import Any, get_args, get_origin, get_type_hints
 
 from buquet.client.typed import hints, round_trip
-from buquet.client.typed.decode import decode
+from buquet.client.typed.decode import decode_as_sent
 from buquet.client.typed.encode import encode
 from buquet.client.typed.misfit import Misfit, NewerResult, Unknown, foremost
+from buquet.core.defaults import REFINED, Flagged, flagged, members
 from buquet.errors import InvalidPayload
 
 _RETURN, _OTHERS = "->", "**"
@@ -91,7 +92,7 @@ class Annotations:
         Raises:
             InvalidPayload: naming a value that can't be stored, or would not arrive as it is.
         """
-        document = {}
+        document, flags = {}, {}
         for name, value in arguments.items():
             hint, place = self._hint(name), f"{path}.{name}"
             if hint is Any and isinstance(schema, type):
@@ -99,6 +100,7 @@ class Annotations:
                     hint = hints.field_hints(schema).get(name, Any)
             try:
                 document[name] = round_trip.argument(value, hint, place, losses)
+                flags[name] = round_trip.refined_flag(value, document[name], hint)
             except InvalidPayload as error:
                 if name not in self._unresolved:
                     raise
@@ -108,7 +110,7 @@ class Annotations:
                     f"is not JSON, and its annotation can't be resolved: {self._unresolved[name]}. "
                     "Define or import the type at the top level of the module",
                 ) from error
-        return document
+        return Flagged(document, flags) if any(flags.values()) else document
 
     def normalized(self, input: Mapping[str, Any]) -> dict[str, Any]:
         """Return a stored input so that equal calls are equal JSON, also once a class has grown."""
@@ -123,24 +125,28 @@ class Annotations:
         Raises:
             Misfit: naming a value that can't be converted.
         """
-        arguments, errors = {}, []
+        arguments, errors, refined = {}, [], members(input, REFINED)
         for name, value in input.items():
             try:
-                arguments[name] = decode(value, self._hint(name), f"input.{name}")
+                arguments[name] = decode_as_sent(
+                    value, self._hint(name), f"input.{name}", was_refined=name in refined
+                )
             except Misfit as error:
                 errors.append(error)
         if errors:
             raise foremost(errors)
         return arguments
 
-    def result(self, output: Any) -> Any:
+    def result(self, output: Any, note: str) -> Any:
         """Return a stored output as the function's return type.
 
         Raises:
             InvalidPayload: naming a value that can't be converted.
         """
+        whole, hint = flagged({"output": output}, note), self._hints[_RETURN]
+        was_refined = bool(members(whole, REFINED))
         try:
-            return decode(output, self._hints[_RETURN], "output")
+            return decode_as_sent(whole["output"], hint, "output", was_refined=was_refined)
         except Misfit as error:
             kind = NewerResult if isinstance(error, Unknown) else InvalidPayload
             raise kind(error.path, error.reason) from error.__cause__

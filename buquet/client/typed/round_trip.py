@@ -14,7 +14,7 @@ from enum import Enum
 from typing import Any
 
 from buquet.client.typed import hints, scalars
-from buquet.client.typed.decode import decode
+from buquet.client.typed.decode import decode, decode_as_sent
 from buquet.client.typed.encode import Encoder, encode
 from buquet.client.typed.hints import attributes, has_fields
 from buquet.client.typed.misfit import Misfit
@@ -37,7 +37,8 @@ def argument(value: Any, hint: Any, path: str, losses: list[str]) -> Any:
     """
     document = _encoded(value, hint, path)
     try:
-        received = decode(document, hint, path)
+        was_refined = bool(refined_flag(value, document, hint))
+        received = decode_as_sent(document, hint, path, was_refined=was_refined)
     except Misfit as error:
         raise InvalidPayload(error.path, error.reason) from error.__cause__
     for difference in _differences(value, received, path):
@@ -47,8 +48,8 @@ def argument(value: Any, hint: Any, path: str, losses: list[str]) -> Any:
     return document
 
 
-def result(value: Any, hint: Any, losses: list[str]) -> Any:
-    """Return a result as JSON, and add to the losses. With `Any`, JSON is what should arrive.
+def result(value: Any, hint: Any, losses: list[str]) -> tuple[Any, str]:
+    """Return a result as JSON and its note, and add to the losses. `Any` asks only for JSON.
 
     Raises:
         InvalidPayload: naming the part that can't be stored.
@@ -60,7 +61,21 @@ def result(value: Any, hint: Any, losses: list[str]) -> Any:
         else _reread(value, document, hint, "output")
     )
     losses += (_told(each, hint, "output") for each in check)
-    return document
+    whole = {"output": document}
+    if flag := refined_flag(value, document, hint):
+        whole = defaults.Flagged(whole, {"output": flag})
+    return document, note(whole, "output", losses)
+
+
+def refined_flag(value: Any, document: Any, hint: Any) -> int:
+    """Return `REFINED` if a value arrives equal only with pydantic's URL and date types."""
+    if hints.Form.REFINED not in map(hints.form_of, hints.reachable(hint)):
+        return 0
+    with suppress(Exception):  # the user's constructors run
+        received = decode_as_sent(document, hint, "", was_refined=False)
+        if all(isinstance(each, _Loss) for each in _differences(value, received, "")):
+            return 0
+    return defaults.REFINED
 
 
 def untyped(value: Any, path: str, losses: list[str]) -> Any:

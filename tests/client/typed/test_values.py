@@ -135,6 +135,8 @@ def test_a_typed_value_is_stored_as_json_and_arrives_as_it_was(tasks, hint, valu
         (BaseModel, {"any": 1}),
         (bytes, "text"),
         (HttpUrl, "no URL"),
+        (HttpUrl, "https://example.org"),
+        (list[AwareDatetime] | None, ["2030-01-02T00:00:00Z"]),
         (Exception, 5),
         ("NotImported", {"price": "1"}),
         ("how many, at most", 5),
