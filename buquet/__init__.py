@@ -71,6 +71,7 @@ from buquet.errors import (
 from buquet.store import Store
 from buquet.sweeper import Sweeper, SweepReport
 from buquet.worker import RunReport, TaskContext, Worker
+from buquet.worker.execute.context import current_context
 
 __version__ = version.VERSION
 
@@ -165,4 +166,5 @@ __all__ = [
     "Worker",
     "WorkerRecord",
     "connect",
+    "current_context",
 ]

@@ -429,7 +429,33 @@ class HandlerSignal(Exception):
 
 
 class RetryableError(HandlerSignal):
-    """Raise it in a handler to retry the task, with backoff."""
+    """Raise it in a handler to retry the task. The attempt counts.
+
+    Args:
+        *args: the message.
+        delay: when to retry, in seconds or as a timedelta; by default, as the retry policy says.
+
+    Raises:
+        InvalidOptions: if the delay is not from 0 to a year.
+    """
+
+    def __init__(self, *args: object, delay: float | timedelta | None = None, **more: Any) -> None:
+        super().__init__(*args, **more)
+        if delay is not None:
+            seconds = _in_seconds(delay)
+            if type(seconds) is bool or not (
+                isinstance(seconds, int | float) and 0 <= seconds <= 366 * 86400
+            ):
+                raise InvalidOptions(
+                    "The delay of a RetryableError must be seconds or a timedelta, from 0 to a "
+                    f"year, not {delay!r}."
+                )
+            self._buquet_delay = seconds  # a subclass may mean something else by `delay`
+
+
+def retry_delay(error: BaseException) -> float | None:
+    """Return after how many seconds an error asks to be retried, if it says."""
+    return vars(error).get("_buquet_delay")
 
 
 class PermanentError(HandlerSignal):

@@ -6,6 +6,7 @@ exceptions whether to retry, and checks the output.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, cast
@@ -18,6 +19,7 @@ from buquet.client.parameters import Parameters, WholeInput
 from buquet.client.rate import Rate, parse_rate
 from buquet.client.submit import resolve
 from buquet.client.submit.options import SubmitOptions
+from buquet.client.task_hooks import TaskHooks
 from buquet.client.typed import round_trip, schemas
 from buquet.client.typed.losses import Output
 from buquet.client.typed.schemas import Validator
@@ -34,6 +36,8 @@ from buquet.errors import (
 TIMEOUT_SECONDS = 300.0
 """How long an attempt may run, unless its handler or its task says otherwise."""
 
+DEFAULT_QUEUE = "default"
+
 Errors = type[BaseException] | tuple[type[BaseException], ...]
 
 
@@ -45,10 +49,12 @@ class HandlerOptions(SubmitOptions, total=False):
 
     aliases: Sequence[str]
     """Former names of the task type. Tasks that are stored under these run too."""
+    queue_name: str
+    """Selects it for `buquet worker --queue-name`; `default` unless given. It is not stored."""
     concurrency: int | None
     """How many tasks of the type a process runs at a time."""
     rate: str | None
-    """How many of them a process starts per unit of time: `5/s`, `10/m`, `100/h`, `1000/d`."""
+    """How many of them a process starts per unit of time: `5/s`, `10/m`, `100/15m`, `1000/d`."""
     limit: Limit | None
     """A limit that all workers share."""
     isolate: bool
@@ -86,6 +92,8 @@ class Handler:
     """Whether the input holds the function's arguments, and is not itself the argument."""
     functions: Callable[[str], Handler | None] | None = field(default=None, repr=False)
     """If several functions share its type: finds the handler of one, by `Task.name`."""
+    hooks: TaskHooks = field(factory=TaskHooks, repr=False, kw_only=True)
+    """Those of its registry."""
     parameters: WholeInput = field(repr=False, kw_only=True)
     defaults: SubmitOptions = field(repr=False, kw_only=True)
     """The options with which its tasks are submitted by default."""
@@ -109,7 +117,7 @@ class Handler:
             _require_errors(self.options.get(name, ()), name)
         for name in ("input_schema", "output_schema"):
             schemas.require_schema(self.options.get(name), name)
-        _ = self.concurrency, self.rate, self.aliases  # which refuse what is not valid
+        _ = self.concurrency, self.rate, self.aliases, self.queue_name  # which refuse wrong ones
         check_limit(self.limit, self.function if self.takes_arguments else None)
         if self.options.get("depends_on") is not None:
             raise InvalidOptions(
@@ -126,6 +134,16 @@ class Handler:
     def aliases(self) -> tuple[str, ...]:
         """The former names of its task type."""
         return declared_aliases(self.options.get("aliases", ()), self.task_type)
+
+    @property
+    def queue_name(self) -> str:
+        """The name by which workers select it."""
+        given = self.options.get("queue_name", DEFAULT_QUEUE)
+        if not (isinstance(given, str) and re.fullmatch(r"[\w.:-]*", given)):
+            raise InvalidOptions(
+                f"{given!r} is not a valid queue name. Use letters, digits, '.', '_', ':' or '-'."
+            )
+        return given
 
     @property
     def timeout_seconds(self) -> float:

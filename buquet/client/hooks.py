@@ -14,6 +14,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, TypeVar
 
@@ -31,6 +32,9 @@ from buquet.errors import ConfigurationError, TaskTimeout
 logger = logging.getLogger(__name__)
 
 Hook = Callable[..., object]
+
+current_task: ContextVar[Task | None] = ContextVar("buquet_task", default=None)
+"""The task whose handler is running in this context."""
 
 F = TypeVar("F", bound=Hook)
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import atexit
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
+from buquet.core.model import Task
 from buquet.errors import ConfigurationError
 
 
@@ -19,8 +20,8 @@ class Immediate:
     def __init__(self) -> None:
         self.workers: list[Callable[[], object]] = []
         """One for each worker of this process: runs what is due."""
-        self.fallback: Callable[[], object] | None = None
-        """Runs what they leave."""
+        self.fallbacks: list[Callable[[], object]] = []
+        """Those of sites, which run what the others leave."""
         self._here = _Here()
         self._closing = ExitStack()
 
@@ -44,13 +45,13 @@ class Immediate:
             self._here.is_running = was_running
         self.run()
 
-    def run(self) -> None:
+    def run(self, submitted: Sequence[Task] = ()) -> None:  # noqa: ARG002 -- for eager mode
         """Run what is due. Inside a handler, only note that there is more to run.
 
         Raises:
             ConfigurationError: if there is no worker.
         """
-        if not (self.workers or self.fallback):
+        if not (self.workers or self.fallbacks):
             raise ConfigurationError(
                 "Immediate mode needs a worker in the same process, and there is none. "
                 "Import the module that creates the Worker for this queue."
@@ -60,12 +61,15 @@ class Immediate:
             return
         self._here.is_running = True
         try:
-            while self._here.has_more:
-                self._here.has_more = False
-                for drain in filter(None, (*self.workers, self.fallback)):
-                    drain()
+            self._drain()
         finally:
             self._here.is_running = False
+
+    def _drain(self) -> None:
+        while self._here.has_more:
+            self._here.has_more = False
+            for drain in (*self.workers, *self.fallbacks):
+                drain()
 
 
 class _Here(threading.local):

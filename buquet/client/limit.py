@@ -33,7 +33,7 @@ class Limit:
     concurrency: int | None = field(default=None, kw_only=True)
     """How many tasks run at a time."""
     rate: str | None = field(default=None, kw_only=True)
-    """How many start per unit of time, evenly spaced: `25/s`, `10/m`, `100/h`, `1000/d`."""
+    """How many start per unit of time, evenly spaced: `25/s`, `10/m`, `100/15m`, `1000/d`."""
     per: str | Callable[..., object] | None = field(default=None, kw_only=True)
     """The name of an argument, or a function that takes some of the arguments by name. Each of
     its values has a limit of its own."""
@@ -52,6 +52,8 @@ class Limit:
             )
         if not self.spacing and number is None:
             raise InvalidOptions(f"Limit {name!r} limits nothing. Pass concurrency, rate or both.")
+        if self.spacing > 86400:  # after that, a prune deletes the record of the last start
+            raise InvalidOptions(f"Limit {name!r}: the slowest rate is 1/d, not {self.rate!r}.")
         if not (self.per is None or isinstance(self.per, str) or callable(self.per)):
             raise InvalidOptions(
                 f"Limit {name!r}: per must be the name of an argument, or a function of the "

@@ -6,11 +6,12 @@ import random
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from functools import partial
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 from attrs import evolve
 
 from buquet.client import metrics
+from buquet.client.eager import Eager
 from buquet.client.hooks import Hook, Hooks, register, register_middleware
 from buquet.client.immediate import Immediate
 from buquet.client.intake import Intake
@@ -47,7 +48,7 @@ class Queue(ChangeMethods):
         *,
         by: str | None = None,
         coalesce: bool = False,
-        immediate: bool = False,
+        immediate: bool | Literal["eager"] = False,
         chance: random.Random | None = None,
     ) -> None:
         if isinstance(store, str):
@@ -57,11 +58,14 @@ class Queue(ChangeMethods):
         self.ledger = Ledger(
             with_defaults(store), by=by, chance=chance, on_lost_race=metrics.count_lost_race
         )
-        self.reporter = Reporter(self.hooks)
+        self.intake = Intake()
+        self.reporter = Reporter(self.hooks, self.intake.handlers)
         self.ledger.observers.append(self.reporter.observe_commit)
         self.inspector = Inspector(self.ledger)
-        self.intake = Intake()
         self.immediate = Immediate() if immediate else None
+        if immediate == "eager":
+            self.immediate = Eager(self.change_many)
+            self.ledger.observers.append(self.immediate.observe)
         self.schedules = Schedules(self.ledger, self.intake, self.hooks)
         """Recurring tasks."""
         self.opener: partial[Queue] | None = None
@@ -179,7 +183,7 @@ def connect(
     *,
     by: str | None = None,
     coalesce: bool = False,
-    immediate: bool = False,
+    immediate: bool | Literal["eager"] = False,
     **options: Any,
 ) -> Queue:
     """Open the queue in a store.
@@ -191,15 +195,18 @@ def connect(
         coalesce: whether tasks that threads submit at the same time share writes: see
             `Queue.batching`.
         immediate: whether `submit` runs each task before it returns, with the workers that this
-            process has created for the queue. For tests.
+            process has created for the queue. For tests. `"eager"` also runs delayed tasks and
+            retries at once, and raises the last exception of a task that fails.
         **options: see `open_store`: `bucket=`, `prefix=`, `endpoint_url=`, `client=`, …
 
     Raises:
         ConfigurationError: saying what to set.
     """
     for name, given in {"coalesce": coalesce, "immediate": immediate}.items():
-        if not isinstance(given, bool):  # "False", from the environment, would count as true
-            raise ConfigurationError(f"{name} must be True or False, not {given!r}.")
+        hint = " It may also be 'eager'." if name == "immediate" else ""
+        # "False", from the environment, would count as true.
+        if not isinstance(given, bool) and not (hint and given == "eager"):
+            raise ConfigurationError(f"{name} must be True or False, not {given!r}.{hint}")
     options.setdefault("on_request", metrics.count_request)
     store = open_store(url, **options)
     queue = Queue(store, by=by, coalesce=coalesce, immediate=immediate)

@@ -9,7 +9,7 @@ from attrs import frozen
 
 from buquet.errors import InvalidOptions
 
-_RATE = re.compile(r"(\d{1,9})/([smhd])", re.ASCII)
+_RATE = re.compile(r"(\d{1,9})/([1-9]\d{0,5})?([smhd])", re.ASCII)
 _PERIODS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
@@ -22,12 +22,12 @@ class Rate:
 
 
 def parse_rate(text: Any) -> Rate:
-    """Read a rate such as `10/m`: a whole number for each s, m, h or d.
+    """Read a rate such as `10/m` or `100/15m`: whole numbers, and one of s, m, h and d.
 
     Raises:
         InvalidOptions: if the text is not a rate.
     """
     match = _RATE.fullmatch(text.strip()) if isinstance(text, str) else None
     if match is None or int(match[1]) == 0:
-        raise InvalidOptions(f"{text!r} is not a rate. Write e.g. 5/s, 10/m, 100/h or 1000/d.")
-    return Rate(int(match[1]), _PERIODS[match[2]])
+        raise InvalidOptions(f"{text!r} is not a rate. Write e.g. 5/s, 10/m, 100/15m or 1000/d.")
+    return Rate(int(match[1]), int(match[2] or 1) * _PERIODS[match[3]])

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import update_wrapper
 from itertools import count
 from pathlib import Path
-from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 
 from buquet.client import naming
 from buquet.client.handler import Handler, HandlerOptions
@@ -22,6 +22,7 @@ from buquet.client.schedules.periodic import (
 )
 from buquet.client.submit import resolve
 from buquet.client.submit.options import CARRIED_OVER, SubmitOptions
+from buquet.client.task_hooks import HookDecorators, TaskHooks
 from buquet.core.model import Task
 from buquet.core.owners import Owner
 from buquet.errors import ConfigurationError, InvalidOptions, InvalidPayload
@@ -30,19 +31,29 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class Registry:
+class Registry(HookDecorators):
     """Functions that can be submitted as tasks.
 
     You can declare them without a queue, so web code can import its tasks without opening a
     connection. `bind` sets the queue that they are submitted to. A worker takes the registries that
-    it serves: `Worker(queue, tasks)`.
+    it serves: `Worker(queue, tasks)`. Its hooks and middleware apply to its own functions.
 
     Args:
         name: tells its schedules from those of other apps in the queue. By default, its module and
             variable do.
+        **defaults: for its functions, which override them; see `HandlerOptions`.
+
+    Raises:
+        TypeError: if there is no such option.
+        InvalidOptions: if an option is out of range, or can't be shared.
     """
 
-    def __init__(self, *, name: str | None = None) -> None:
+    def __init__(self, *, name: str | None = None, **defaults: Unpack[HandlerOptions]) -> None:
+        if single := defaults.keys() & {"aliases", "depends_on"}:
+            raise InvalidOptions(f"{min(single)} can't be a default for all functions. Remove it.")
+        # Refuse wrong ones here. A function may bring the key that `unique_for` and others need.
+        Handler("defaults", lambda _: None, {"unique": None, **defaults})
+        self._task_defaults, self._task_hooks = defaults, TaskHooks()
         self.name = name
         frame = inspect.currentframe()
         while frame is not None and frame.f_code.co_name == "__init__":
@@ -203,7 +214,8 @@ class Registry:
                 "write @tasks.periodic(…) above @tasks.task(…)."
             )
         own_type = task_type or naming.type_of(function)
-        handler = Handler(own_type, function, options, takes_arguments=True)
+        options = resolve.merged(self._task_defaults, cast(SubmitOptions, options))
+        handler = Handler(own_type, function, options, takes_arguments=True, hooks=self._task_hooks)
         for name in (handler.task_type, *handler.aliases):
             if other := self.handlers.get(name) or self._aliases.get(name):
                 how = ":" if other.task_type == name else " as an alias of"
@@ -226,6 +238,14 @@ def _require_options_of_runs(handler: Handler) -> None:
             )
 
 
+def no_attribute(function: object, name: str, verb: str) -> AttributeError:
+    """Return the error for a missing attribute, with our spelling for those of other queues."""
+    is_verb = name in ("delay", "apply_async", "send", "schedule", "enqueue", "submit")
+    advice = f". Write .{verb}(…), or .using(…).{verb}(…) with options." if is_verb else ""
+    text = f"{type(function).__name__!r} object has no attribute {name!r}{advice}"
+    return AttributeError(text, name=name, obj=function)
+
+
 class TaskFunction(Generic[P, R]):
     """A function that can be submitted as a task. Calling it runs the plain function."""
 
@@ -240,6 +260,11 @@ class TaskFunction(Generic[P, R]):
 
     def __repr__(self) -> str:
         return f"<task {self.task_type}>"
+
+    if not TYPE_CHECKING:  # which would then accept any attribute
+
+        def __getattr__(self, name: str) -> Any:
+            raise no_attribute(self, name, "submit")
 
     def __reduce__(self) -> str:
         """Pickle it by its name, like the plain function: a handler may use a pool of processes."""

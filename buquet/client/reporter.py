@@ -6,14 +6,16 @@ Nothing else reports an outcome, so one that is not stored is not reported eithe
 from __future__ import annotations
 
 import logging
-from collections.abc import Container
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
 from attrs import define, field
 
 from buquet.client import metrics
+from buquet.client.handler import Handler
 from buquet.client.hooks import Hook, Hooks, about
+from buquet.client.task_hooks import TaskHooks
 from buquet.core.batch import AttemptError, Commit
 from buquet.core.durations import format_duration
 from buquet.core.model import Revision, Task
@@ -30,20 +32,15 @@ NO_THREAD = "its deadline passed while it waited for a thread"
 
 
 @define(eq=False)
-class OutcomeHooks:
-    """A worker's hooks for the outcomes of attempts."""
+class WorkerHooks(TaskHooks):
+    """The hooks of a worker."""
 
-    task_types: Container[str] = ()
-    """The types that the worker has handlers for."""
+    handlers: Mapping[str, Handler] = field(factory=dict)
     worker: object = field(factory=object)
     """Stands for the worker, also in copies with more hooks."""
-    success: list[Hook] = field(factory=list)
-    retry: list[Hook] = field(factory=list)
-    failed: list[Hook] = field(factory=list)
-    error: list[Hook] = field(factory=list)
 
 
-_NO_HOOKS = OutcomeHooks()
+_NO_HOOKS = WorkerHooks()
 
 
 @define(eq=False)
@@ -51,9 +48,11 @@ class Reporter:
     """Observes the commits of a queue. That happens under locks, so it only queues user code."""
 
     _hooks: Hooks
-    running: dict[str, OutcomeHooks] = field(factory=dict)
+    _handlers: Mapping[str, Handler]
+    """Those that this process knows, by task type, for the hooks of their registries."""
+    running: dict[str, WorkerHooks] = field(factory=dict)
     """The hooks of the running workers, by worker id."""
-    standby: list[OutcomeHooks] = field(factory=list)
+    standby: list[WorkerHooks] = field(factory=list)
     """Those of all workers with `on_failed`, running or not, for the tasks of lost workers."""
     finished: dict[str, Hook] = field(factory=dict)
     """By prefix of task types: called with each task that ends after it has run, and the exception
@@ -74,34 +73,43 @@ class Reporter:
         if error:
             self._log_error(task, revision, error)
             if error.is_failure:
-                collect(author.error, error.task, error.exception)
+                collect(
+                    author.error + self._of_registry(task, author).error,
+                    error.task,
+                    error.exception,
+                )
         if event == "retried":
-            collect(author.retry, task)
+            collect(author.retry + self._of_registry(task, author).retry, task)
         elif event in _ENDS:
             self._report_end(task, revision, author, error)
 
     def _report_end(
-        self, task: Task, revision: Revision, author: OutcomeHooks, error: AttemptError | None
+        self, task: Task, revision: Revision, author: WorkerHooks, error: AttemptError | None
     ) -> None:
         event, collect = revision.event, self._hooks.collect
+        own = self._of_registry(task, author)
         self._log_end(task, revision)
         for prefix, hook in tuple(self.finished.items()):
             if task.task_type.startswith(prefix) and _has_run(task, revision):
                 collect([hook], task, error.exception if error and error.is_failure else None)
         if event == "completed":
-            collect(author.success, task)
+            collect(author.success + own.success, task)
         elif event == "failed":
             is_own = revision.by == task.worker_id and author is not _NO_HOOKS
-            collect((author if is_own else self._stand_in(task, author)).failed, task)
+            collect((author if is_own else self._stand_in(task, author)).failed + own.failed, task)
         elif event == "expired":
-            collect(self._hooks.expired, task)
+            collect(self._hooks.expired + own.expired, task)
 
-    def _stand_in(self, task: Task, author: OutcomeHooks) -> OutcomeHooks:
+    def _of_registry(self, task: Task, author: WorkerHooks) -> TaskHooks:
+        handler = author.handlers.get(task.task_type) or self._handlers.get(task.task_type)
+        return handler.hooks if handler else _NO_HOOKS
+
+    def _stand_in(self, task: Task, author: WorkerHooks) -> WorkerHooks:
         """Choose the one worker that reports a lost worker's task; among equals, the newest."""
         running = [each.worker for each in tuple(self.running.values())]
 
-        def rank(hooks: OutcomeHooks) -> tuple[bool, ...]:
-            has_handler = task.task_type in hooks.task_types
+        def rank(hooks: WorkerHooks) -> tuple[bool, ...]:
+            has_handler = task.task_type in hooks.handlers
             return has_handler, hooks.worker is author.worker, hooks.worker in running
 
         return max(reversed(self.standby), key=rank, default=_NO_HOOKS)

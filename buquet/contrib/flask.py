@@ -20,7 +20,7 @@ import os
 import threading
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, Unpack
 from weakref import ReferenceType, WeakKeyDictionary, WeakSet, ref
 
 import click
@@ -28,6 +28,7 @@ from attrs import evolve
 from flask import Flask, current_app, has_app_context
 from flask.cli import ScriptInfo
 
+from buquet.client.handler import HandlerOptions
 from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
 from buquet.concurrency.fork import renew_lock_after_fork
@@ -89,10 +90,11 @@ class Buquet(Registry):
 
     Args:
         app: an app to initialize, if there is no factory.
+        **defaults: for its functions, as in `Registry`.
     """
 
-    def __init__(self, app: Flask | None = None) -> None:
-        super().__init__()
+    def __init__(self, app: Flask | None = None, **defaults: Unpack[HandlerOptions]) -> None:
+        super().__init__(**defaults)
         self._connections: WeakKeyDictionary[Flask, _Connection] = WeakKeyDictionary()
         self._redirect = sandbox.Redirect()
         self._lock = threading.RLock()
@@ -149,7 +151,7 @@ class Buquet(Registry):
                 super().bind(queue)
                 if queue.immediate is not None:
                     make = partial(self._worker_on, queue, app)
-                    queue.immediate.workers.append(site_drain(queue.immediate, make))
+                    queue.immediate.fallbacks.append(site_drain(queue.immediate, make))
         return queue
 
     def worker(self, app: Flask, **settings: Any) -> Worker:

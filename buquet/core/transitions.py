@@ -131,13 +131,20 @@ def fail(task: Task, facts: Facts, *, error: str, trace: str | None = None) -> T
 
 
 def retry(
-    task: Task, facts: Facts, *, error: str, trace: str | None = None, event: str = "retried"
+    task: Task,
+    facts: Facts,
+    *,
+    error: str,
+    trace: str | None = None,
+    event: str = "retried",
+    delay: float | None = None,
 ) -> Task:
-    """Retry a failed attempt later, with backoff, if there are attempts and time left."""
+    """Retry a failed attempt after a delay or with backoff, if there are attempts and time left."""
     _check(task, "retry")
     if task.attempt > task.max_retries:
         return fail(task, facts, error=error, trace=trace)
     wait = task.retry_policy.delay_seconds(task.retry_count + 1, facts.chance)
+    wait = wait if delay is None else delay
     count = task.retry_count + 1
     again = changed(task, retry_count=count, last_error=error, last_traceback=trace)
     due = durations.later(facts.now, timedelta(seconds=wait), what="The wait before the retry")

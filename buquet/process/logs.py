@@ -13,11 +13,11 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any
 
+from buquet.client.hooks import current_task
 from buquet.core import texts
 from buquet.core.moments import rfc3339
 from buquet.core.texts import clean
 from buquet.process import stderr
-from buquet.worker.execute.context import current_task
 from buquet.worker.execute.tracebacks import shortened
 
 _COLOURS = {logging.WARNING: "33", logging.ERROR: "31", logging.CRITICAL: "31;1"}

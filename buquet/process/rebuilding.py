@@ -16,6 +16,8 @@ from importlib.machinery import SourceFileLoader
 from types import ModuleType
 from typing import Any, cast
 
+from attrs import evolve
+
 from buquet.client.handler import Handler
 from buquet.client.hooks import Hook
 from buquet.client.queue import Queue
@@ -91,6 +93,7 @@ def _queue(blueprint: Blueprint) -> Queue:
 def _add_handler(worker: Worker, task_type: str, handler: HandlerReference) -> None:
     with suppress(ImportError):  # a main block may have imported the module that declares it
         importlib.import_module(handler.module)
+    worker.settings = evolve(worker.settings, queue_names=None)  # the parent has chosen
     if task_type not in worker.task_types:
         function = _require(handler.function, f"the handler {handler.function.name}")
         options = {
@@ -99,6 +102,8 @@ def _add_handler(worker: Worker, task_type: str, handler: HandlerReference) -> N
         }
         declared = Handler(task_type, function, options, takes_arguments=handler.takes_arguments)
         parts_of(worker).handlers.add(declared, worker.queue.store.clock)
+    own = parts_of(worker).handlers.handlers[task_type].hooks.middleware
+    own[:] = list(_hooks("middleware", handler.middleware, own))
 
 
 def _hooks(kind: str, wanted: list[Reference], present: list[Hook]) -> Iterator[Hook]:

@@ -28,6 +28,7 @@ class Overrides(TypedDict, total=False):
     poll_min: timedelta
     poll_max: timedelta
     prune_after: timedelta
+    queue_names: tuple[str, ...]
     task_types: tuple[str, ...]
     max_tasks: int
     health_file: Path

@@ -127,7 +127,7 @@ class WorkerProcess:
         store = url_of(worker.queue.store)
         logger.info(
             "Serving %s from %s with %s.",
-            ", ".join(worker.settings.task_types or worker.task_types) or "nothing",
+            ", ".join(worker.task_types) or "nothing",
             store,
             texts.count(worker.settings.threads, "thread"),
         )

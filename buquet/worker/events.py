@@ -7,12 +7,9 @@ from datetime import datetime
 
 from attrs import define, field, frozen
 
-from buquet.client.hooks import Hook
 from buquet.client.queue import Queue
-from buquet.client.reporter import OutcomeHooks
 from buquet.core.batch import Commit
 from buquet.core.model import TaskStatus
-from buquet.worker.execute.context import Middleware
 from buquet.worker.heartbeat import Heartbeat
 
 
@@ -27,16 +24,6 @@ class RunReport:
     """How many tasks it has `completed`, `failed`, `retried` and so on."""
     has_done_enough: bool = field(default=False, repr=False)
     """Whether it ended because it had begun `max_tasks`: more may be due."""
-
-
-@define(eq=False)
-class WorkerHooks(OutcomeHooks):
-    """The hooks of a worker, by event."""
-
-    startup: list[Hook] = field(factory=list)
-    shutdown: list[Hook] = field(factory=list)
-    start: list[Hook] = field(factory=list)
-    middleware: list[Middleware] = field(factory=list)
 
 
 @define(eq=False)

@@ -15,6 +15,7 @@ from attrs import evolve
 from buquet.client import metrics
 from buquet.client.hooks import Hook
 from buquet.client.queue import Queue
+from buquet.client.reporter import WorkerHooks
 from buquet.clock import Clock, Event
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core.records import WorkerRecord
@@ -27,7 +28,7 @@ from buquet.worker.claim.claimed_batch import Shared
 from buquet.worker.claim.claims import Claims
 from buquet.worker.claim.shared_limits import SharedLimits
 from buquet.worker.dispatcher import Dispatcher
-from buquet.worker.events import Events, RunReport, WorkerHooks
+from buquet.worker.events import Events, RunReport
 from buquet.worker.execute.isolation.pool import ChildPool
 from buquet.worker.execute.process_exit import end_if_forked
 from buquet.worker.execute.runner import Runner

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from datetime import timedelta
+from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from attrs import frozen
 
+from buquet.client.handler import DEFAULT_QUEUE, Handler
 from buquet.core.durations import format_duration
 from buquet.core.index import PRUNED_AFTER
 from buquet.errors import ConfigurationError
@@ -31,6 +33,7 @@ class Settings:
     prune_after: timedelta | None = None
     grace: timedelta = timedelta(seconds=30)
     """How long running tasks may take to finish when the worker stops."""
+    queue_names: Collection[str] | None = None
     task_types: tuple[str, ...] | None = None
     """The types that it runs; None for all that have a handler."""
     max_tasks: int | None = None
@@ -90,3 +93,30 @@ def _check_span(name: str, span: timedelta, least: timedelta, most: timedelta = 
 def _check_count(name: str, number: int, most: int) -> None:
     if isinstance(number, bool) or not isinstance(number, int) or not 1 <= number <= most:
         raise ConfigurationError(f"{name} must be from 1 to {most:,}, not {number!r}.")
+
+
+def selected_types(handlers: Mapping[str, Handler], settings: Settings) -> tuple[str, ...]:
+    """Return the types that have one of a worker's queue names, and match one of its patterns.
+
+    Raises:
+        ConfigurationError: if a name or a pattern selects nothing.
+    """
+    if (names := settings.queue_names) is not None:
+        names = {names} if isinstance(names, str) else set(names)
+        known = {each.queue_name for each in handlers.values()}
+        if unknown := names - known - ({DEFAULT_QUEUE} if names & known else set()):
+            there = ", ".join(sorted(known)) or "none"
+            raise ConfigurationError(f"Unknown queue {min(unknown)!r}. Configured queues: {there}.")
+        handlers = {key: each for key, each in handlers.items() if each.queue_name in names}
+    if settings.task_types is None:
+        return tuple(sorted({each.task_type for each in handlers.values()}))
+    found: set[str] = set()
+    for pattern in settings.task_types:
+        matches = {each.task_type for key, each in handlers.items() if fnmatchcase(key, pattern)}
+        if not matches:
+            raise ConfigurationError(
+                f"There is no handler for task type {pattern!r}. "
+                f"Registered types: {', '.join(sorted(handlers))}."
+            )
+        found |= matches
+    return tuple(sorted(found))

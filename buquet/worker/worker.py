@@ -6,7 +6,7 @@ import logging
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import timedelta
@@ -17,22 +17,24 @@ from typing import Any, TypeVar, Unpack
 from attrs import evolve
 
 from buquet.client.handler import Handler, HandlerOptions
-from buquet.client.hooks import register, register_middleware
+from buquet.client.hooks import register
 from buquet.client.immediate import Immediate
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry
+from buquet.client.reporter import WorkerHooks
 from buquet.client.schedule_sync import Declaration, sync_schedules
+from buquet.client.task_hooks import HookDecorators, hooks_of
 from buquet.core.schedule import Schedule
 from buquet.errors import ConfigurationError
 from buquet.ledger.identity import host_name
 from buquet.store.check import check_store
 from buquet.worker.drain import Drain
-from buquet.worker.events import RunReport, WorkerHooks
+from buquet.worker.events import RunReport
 from buquet.worker.execute.isolation.blueprint import Parts
 from buquet.worker.execute.isolation.pool import ChildPool
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.run import Run, once_there
-from buquet.worker.settings import Settings
+from buquet.worker.settings import Settings, selected_types
 from buquet.worker.signals import answering
 
 logger = logging.getLogger(__name__)
@@ -43,7 +45,7 @@ importing: ContextVar[str | None] = ContextVar("importing", default=None)
 """The module that `buquet worker` is importing. A run started by the import would never return."""
 
 
-class Worker:
+class Worker(HookDecorators):
     """Runs the tasks of a queue on threads of this process.
 
     A task may run more than once: when a worker dies, or can't reach the store for longer than
@@ -52,6 +54,7 @@ class Worker:
     Args:
         queue: the queue.
         registries: registries of task functions, for it to run.
+        queue_names: serve only the functions with these queue names; by default, all.
         threads: how many handlers run at a time.
         lease: how long its claims last without a heartbeat (the visibility timeout). It is renewed
             three times per lease.
@@ -73,6 +76,7 @@ class Worker:
         self,
         queue: Queue,
         *registries: Registry,
+        queue_names: Collection[str] | None = None,
         threads: int = 8,
         lease: timedelta = timedelta(seconds=60),
         grace: timedelta = timedelta(seconds=30),
@@ -91,6 +95,7 @@ class Worker:
         self.queue = queue
         self.settings = Settings(
             id=self._new_id(),
+            queue_names=queue_names,
             threads=threads,
             lease=lease,
             grace=grace,
@@ -104,8 +109,8 @@ class Worker:
         self._registries = registries
         for registry in registries:
             registry.bind(queue, unless_bound=True)
+        self._hooks = self._task_hooks = WorkerHooks(self._registry.handlers)
         self._adopt()
-        self._hooks = WorkerHooks(self._registry.handlers)
         self._stop = queue.store.clock.event()
         if queue.immediate is not None:
             queue.immediate.workers.append(self.drain)
@@ -155,36 +160,6 @@ class Worker:
 
         return register
 
-    def on_startup(self, hook: _Function) -> _Function:
-        """Call a function before the worker starts. If it raises, the run ends.
-
-        Raises:
-            ConfigurationError: for this and the other hooks, if it is no plain function, or takes
-                other arguments.
-        """
-        return register(hook, self._hooks.startup)
-
-    def on_shutdown(self, hook: _Function) -> _Function:
-        """Call a function after the worker has stopped."""
-        return register(hook, self._hooks.shutdown)
-
-    def middleware(self, surround: _Function) -> _Function:
-        """Wrap each attempt in a context manager, in the thread of its handler.
-
-        The function gets the `TaskContext` and returns a context manager, or has one `yield`, as
-        with `contextlib.contextmanager`. The first one registered is the outermost. If it raises,
-        the attempt fails.
-        """
-        return register_middleware(surround, self._hooks.middleware)
-
-    def on_start(self, hook: _Function) -> _Function:
-        """Call a function with each task that starts here. The handler does not wait for it."""
-        return register(hook, self._hooks.start, "task")
-
-    def on_retry(self, hook: _Function) -> _Function:
-        """Call a function with each task that has failed here and will be retried."""
-        return register(hook, self._hooks.retry, "task")
-
     def on_failed(self, hook: _Function) -> _Function:
         """Call a function with each task that has failed here for good.
 
@@ -196,14 +171,6 @@ class Worker:
             self.queue.reporter.standby.append(self._hooks)
         return hook
 
-    def on_success(self, hook: _Function) -> _Function:
-        """Call a function with each task that this worker has recorded as completed."""
-        return register(hook, self._hooks.success, "task")
-
-    def on_error(self, hook: _Function) -> _Function:
-        """Call a function with the task and the exception of each failed attempt."""
-        return register(hook, self._hooks.error, "task", "exception")
-
     def on_expired(self, hook: _Function) -> _Function:
         """Call a function with each task that a write of this process expires."""
         if hook not in self.queue.hooks.expired:  # workers on one queue may share it
@@ -212,9 +179,9 @@ class Worker:
 
     @property
     def task_types(self) -> tuple[str, ...]:
-        """The task types that it has handlers for."""
+        """The task types that it serves."""
         self._adopt()
-        return tuple(sorted({each.task_type for each in self._registry.handlers.values()}))
+        return selected_types(self._registry.handlers, self.settings)
 
     @property
     def running(self) -> tuple[str, ...]:
@@ -222,8 +189,11 @@ class Worker:
         return tuple(claim.task.id for claim in self._run.claims.all()) if self._run else ()
 
     def _adopt(self) -> None:
-        """Register the tasks that its registries have declared since the last call."""
+        """Register the tasks and hooks that its registries have declared since the last call."""
         for registry in self._registries:
+            ours, theirs = self._hooks, hooks_of(registry)
+            ours.startup += [each for each in theirs.startup if each not in ours.startup]
+            ours.shutdown += [each for each in theirs.shutdown if each not in ours.shutdown]
             for task_type, handler in tuple(registry.handlers.items()):
                 if self._registry.handlers.get(task_type) is not handler:
                     self._registry.add(handler, self.queue.store.clock)
@@ -387,17 +357,23 @@ class Worker:
             if is_alone:
                 turn.release()
 
+    def _with_types(self, settings: Settings) -> Settings:
+        """Return settings with the types that their patterns and queue names select."""
+        serves_all = settings.task_types is None and settings.queue_names is None
+        return settings if serves_all else evolve(settings, task_types=self.task_types)
+
     def _new_run(self, *, burst: bool = False) -> Run:
-        children = ChildPool(parts_of(self), self.settings)
+        settings = self._with_types(self.settings)
+        children = ChildPool(parts_of(self), settings)
         self._run = Run(
-            self.queue, self.settings, self._registry, self._hooks, burst=burst, children=children
+            self.queue, settings, self._registry, self._hooks, burst=burst, children=children
         )
         return self._run
 
     def _new_drain(self, hooks: WorkerHooks, *, is_alone: bool) -> Drain:
         # Two runs with one id would take back each other's claims.
         settings = self.settings if is_alone else evolve(self.settings, id=self._new_id())
-        run = Drain(self.queue, settings, self._registry, hooks)
+        run = Drain(self.queue, self._with_types(settings), self._registry, hooks)
         if is_alone:
             self._run = run
         return run

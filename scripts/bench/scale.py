@@ -15,10 +15,10 @@ from attrs import frozen
 
 from buquet import Queue, Sweeper
 from buquet.client.handler import Handler
+from buquet.client.reporter import WorkerHooks
 from buquet.store import MemoryStore, Store
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock
-from buquet.worker.events import WorkerHooks
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.jobs import Claim
 from buquet.worker.run import Run

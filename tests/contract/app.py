@@ -12,6 +12,7 @@ from textwrap import dedent, indent
 from unittest.mock import patch
 from uuid import uuid4
 
+from attrs import astuple, evolve
 from django.core.management import CommandError, call_command
 from django.db import transaction
 from django.test import override_settings
@@ -20,6 +21,7 @@ from buquet import BuquetError
 from buquet.cli.app import app as command_line
 from buquet.cli.session import Site, within
 from buquet.contrib.django import submit_on_commit, tasks
+from buquet.contrib.django.queues import site_hooks
 from tests.contract.ways import DIFFERENCES
 
 IMPORTS = """
@@ -38,7 +40,7 @@ from tests.contrib.django_site.shop.tasks import task
 """
 
 PLAIN = """
-tasks = Registry()
+tasks = Registry(**DEFAULTS)
 worker = Worker(connect(**STORE), tasks)
 """
 
@@ -48,7 +50,7 @@ from buquet.contrib.flask import Buquet
 
 site = Flask(__name__)
 site.config.update({f"BUQUET_{name.upper()}": value for name, value in STORE.items()})
-tasks = Buquet(site)
+tasks = Buquet(site, **DEFAULTS)
 """
 
 FUNCTION = "@tasks.task({options})\ndef {name}({parameters}, *, context=None){returns}:\n{body}"
@@ -88,6 +90,7 @@ class App:
             self.ways.add("plain command")
         self._folder, self._patch, self._stack = folder, monkeypatch, stack
         self._store = {"url": f"sqlite:///{folder}/queue.db", "immediate": "immediate" in ways}
+        self._store |= {"immediate": "eager"} if "eager" in ways else {}
         self.module_name = f"jobs_{uuid4().hex}"
         monkeypatch.syspath_prepend(folder)
         monkeypatch.setattr(sys, "dont_write_bytecode", True)  # a deploy may keep size and time
@@ -99,7 +102,7 @@ class App:
 
     # --- declare
 
-    def deploy(self, body="return n", options="", *, site=None, above="", **signature):
+    def deploy(self, body="return n", options="", *, site=None, above="", defaults="", **signature):
         """Replace the code, as a new process would see it. `site` is for Django's OPTIONS."""
         signature = {"name": "job", "parameters": "n=0", "returns": ""} | signature
         setup, template = SOURCES[self.declared]
@@ -108,7 +111,15 @@ class App:
             body=indent(dedent(body), "    "),
             **signature,
         )
-        source = "\n".join([IMPORTS, f"STORE = {self._store!r}", setup, dedent(above), function])
+        source = "\n".join(
+            [
+                IMPORTS,
+                f"STORE, DEFAULTS = {self._store!r}, dict({defaults})",
+                setup,
+                dedent(above),
+                function,
+            ]
+        )
         (self._folder / f"{self.module_name}.py").write_text(source)
         if setup is DJANGO:
             self._configure_django(site or {})
@@ -135,7 +146,16 @@ class App:
         for name in ("handlers", "_aliases", "schedules"):
             self._patch.setattr(tasks, name, {})
         backend = "buquet.contrib.django.backend.BuquetBackend"
-        backends = {"default": {"BACKEND": backend, "OPTIONS": self._store | options}}
+        backends = {
+            "default": {
+                "BACKEND": backend,
+                "QUEUES": ["default", "mail"],
+                "OPTIONS": self._store | options,
+            }
+        }
+        for hooks in astuple(site_hooks, recurse=False):
+            hooks.clear()
+            self._stack.callback(hooks.clear)
         self._stack.enter_context(override_settings(TASKS=backends))
         (self._folder / "child_settings.py").write_text(
             f"import datetime\nINSTALLED_APPS = ['buquet.contrib.django']\nTASKS = {backends!r}"
@@ -172,7 +192,7 @@ class App:
         if self.keeps("its name is its task type"):
             return self.queue.submit(self.name, arguments, **options).id
         input = {"task": self.name, "backend": "default", "args": [], "kwargs": arguments}
-        return self.queue.submit("django:default", input, **options).id
+        return self.queue.submit(f"django:{self.function.queue_name}", input, **options).id
 
     def _submit_commit(self, arguments, options):
         with transaction.atomic():
@@ -216,6 +236,10 @@ class App:
         return out.getvalue()
 
     # --- run
+
+    def serve(self, **settings):
+        """Change the worker's settings, as the options of `buquet worker` do."""
+        self.worker.settings = evolve(self.worker.settings, **settings)
 
     def run(self, *submitted):
         """Run what is due, and return these tasks as they are then."""

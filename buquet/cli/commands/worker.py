@@ -75,7 +75,11 @@ class WorkerOptions:
     ] = None
     types: Annotated[
         str | None,
-        typer.Option(metavar="TYPE,...", help="Serve only these task types.  [default: all]"),
+        typer.Option(metavar="TYPE,...", help="Serve only these types, or patterns: 'shop.*'."),
+    ] = None
+    queue_name: Annotated[
+        str | None,
+        typer.Option(metavar="NAME,...", help="Serve only the functions of these queues."),
     ] = None
     burst: Annotated[bool, typer.Option("--burst", help="Exit when no more tasks are due.")] = False
     max_tasks: Annotated[
@@ -117,7 +121,8 @@ class WorkerOptions:
             "poll_min": self.poll_min,
             "poll_max": self.poll_max,
             "prune_after": self.prune_after,
-            "task_types": None if self.types is None else _names(self.types),
+            "task_types": _names(self.types, "--types needs at least one task type"),
+            "queue_names": _names(self.queue_name, "--queue-name needs at least one name"),
             "max_tasks": self.max_tasks,
             "health_file": self.health_file,
             "check": False if self.no_check else None,
@@ -174,8 +179,10 @@ def _health_file(given: Path) -> Path:
     return path
 
 
-def _names(text: str) -> tuple[str, ...]:
+def _names(text: str | None, demand: str) -> tuple[str, ...] | None:
+    if text is None:
+        return None
     names = tuple(name for each in text.split(",") if (name := each.strip()))
     if not names:
-        raise typer.BadParameter("--types needs at least one task type")
+        raise typer.BadParameter(demand)
     return names

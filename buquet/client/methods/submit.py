@@ -70,7 +70,7 @@ class SubmitMethods(ReadMethods):
         """Run new tasks in immediate mode, and return them with their results."""
         if self.immediate is None:
             return tasks
-        self.immediate.run()
+        self.immediate.run(tasks)
         found = [self.get(task.id) for task in tasks]
         return [
             changed(now, is_duplicate=True) if task.is_duplicate else now

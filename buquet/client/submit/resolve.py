@@ -20,6 +20,19 @@ from buquet.errors import InvalidOptions, UnknownDependency
 HEADERS_LENGTH = 16 * 1024
 """How many characters the headers of a task may have, names included."""
 
+OUR_SPELLING = {
+    "bind": "Give the function a parameter named context, or call current_context().",
+    "name": 'Pass the name first, as in @tasks.task("send_email").',
+    "retries": "Did you mean 'max_retries'?",
+    "autoretry_for": "Write retry_on in the function's decorator.",
+    "queue": "Did you mean 'queue_name', in the function's decorator?",
+    "queue_name": "It belongs to a function, not to a call: write @tasks.task(queue_name=…).",
+    "countdown": "Write delay=timedelta(…).",
+    "eta": "Write schedule_at.",
+    "expires": "Write ttl=timedelta(…), or expires_at.",
+}
+"""What to write for the options that people bring from other queues."""
+
 USUAL_POLICY = RetryPolicy()
 
 
@@ -209,7 +222,8 @@ def known(options: Mapping[str, Any], kind: type) -> Mapping[str, Any]:
     unknown = options.keys() - kind.__annotations__.keys()
     if unknown:
         names = ", ".join(sorted(kind.__annotations__))
-        raise TypeError(f"Unknown option {min(unknown)!r}. Valid options: {names}.")
+        advice = f"{OUR_SPELLING.get(min(unknown), '')} Valid options: {names}.".lstrip()
+        raise TypeError(f"Unknown option {min(unknown)!r}. {advice}")
     return options
 
 

@@ -26,7 +26,7 @@ from buquet.contrib.django.compat import (
 )
 from buquet.contrib.django.functions import find
 from buquet.contrib.django.parameters import DjangoParameters, signature_of_task
-from buquet.contrib.django.queues import PREFIX, queue_handlers
+from buquet.contrib.django.queues import PREFIX, queue_handlers, site_hooks
 from buquet.contrib.django.results import RETURN_VALUE, is_django_task, result_of, task_of
 from buquet.core.model import Task as StoredTask
 from buquet.errors import HandlerOutdated, InvalidPayload
@@ -64,7 +64,8 @@ def handler_of_queue(name: str) -> Handler:
     """
     task_type = PREFIX + name
     if task_type not in queue_handlers:
-        new = Handler(task_type, _run, {"give_up_on": InvalidPayload}, functions=handler_named)
+        options = {"give_up_on": InvalidPayload, "queue_name": name}
+        new = Handler(task_type, _run, options, functions=handler_named, hooks=site_hooks)
         queue_handlers.setdefault(task_type, new)
     return queue_handlers[task_type]
 
@@ -101,6 +102,7 @@ def make_handler(task: Task) -> Handler:
         task.func,
         options,
         takes_arguments=True,
+        hooks=site_hooks,
         parameters=DjangoParameters(task, _run),
         defaults=submit_options(own) | {"priority": int(task.priority)},
     )

@@ -19,6 +19,7 @@ from django.dispatch import Signal
 
 from buquet.client.handler import Handler
 from buquet.client.queue import Queue, connect
+from buquet.client.task_hooks import TaskHooks
 from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.core.calls import DJANGO
 from buquet.errors import ConfigurationError
@@ -36,6 +37,9 @@ queue_opened = Signal()
 
 queue_handlers: dict[str, Handler] = {}
 """The handlers of the queue names that this process has met, by task type."""
+
+site_hooks = TaskHooks()
+"""Those of `tasks`, which cover the functions of `django.tasks` too."""
 
 redirect = sandbox.Redirect()
 
@@ -113,7 +117,9 @@ def _stand_in(real: Queue, options: Mapping[str, Any]) -> Queue:
         queue = connect(**sandbox.in_memory(options))
         for other, known in _stand_ins.items():
             if share_store(real, other):
-                queue = Queue(known.store, by=real.ledger.by, immediate=bool(real.immediate))
+                queue = Queue(
+                    known.store, by=real.ledger.by, immediate=options.get("immediate", False)
+                )
         sandbox.copy_hooks(real, queue)
         _stand_ins[real] = queue
     return _stand_ins[real]

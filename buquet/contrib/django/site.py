@@ -25,7 +25,14 @@ from buquet.client.schedules.periodic import PeriodicOptions
 from buquet.client.submit import resolve, unique
 from buquet.client.submit.options import SubmitOptions
 from buquet.clock import EPOCH
-from buquet.contrib.django.queues import PREFIX, open_queue, queue_opened, redirect, share_store
+from buquet.contrib.django.queues import (
+    PREFIX,
+    open_queue,
+    queue_opened,
+    redirect,
+    share_store,
+    site_hooks,
+)
 from buquet.core import keys
 from buquet.core.calls import is_call
 from buquet.errors import ConfigurationError, InvalidOptions, UnknownDependency
@@ -143,6 +150,7 @@ class SiteRegistry(Registry):
 
     def __init__(self, *, name: str | None = None) -> None:
         super().__init__(name=name)
+        self._task_hooks = site_hooks
         self._recurring: set[Callable[..., Any]] = set()
 
     def declaration(self) -> Declaration:

@@ -8,6 +8,7 @@ from difflib import get_close_matches
 from typing import Any, cast
 
 from buquet.client.handler import HANDLER_ONLY
+from buquet.client.registry import no_attribute
 from buquet.client.submit import resolve
 from buquet.client.submit.options import SubmitOptions, WithDefaults
 from buquet.client.typed import round_trip
@@ -32,6 +33,14 @@ TASK_OPTIONS = SubmitOptions.__annotations__.keys() - {"priority", "schedule_at"
 DJANGO_OPTIONS = {each.name for each in fields(Task)}
 """What Django itself knows of a task."""
 
+FUNCTION_OPTIONS = HANDLER_ONLY - DJANGO_OPTIONS
+
+_OUR_SPELLING = resolve.OUR_SPELLING | {
+    "bind": "Write takes_context=True, or call current_context().",
+    "name": "A task is named by its path. List former ones in aliases.",
+    "eta": "Write run_after.",
+}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
@@ -49,16 +58,19 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
         **given: Any,
     ) -> None:
         object.__setattr__(self, "of_call", of_call or {})
-        require_known(given, DJANGO_OPTIONS | HANDLER_ONLY)
-        own, others = split(given, TASK_OPTIONS | HANDLER_ONLY)
+        require_known(given, DJANGO_OPTIONS | FUNCTION_OPTIONS)
+        own, others = split(given, TASK_OPTIONS | FUNCTION_OPTIONS)
         object.__setattr__(self, "options", resolve.merged(options or SubmitOptions(), own))
         # Not super(): a dataclass with slots is another class than the one that stands here.
         Task.__init__(self, **others)
-        if HANDLER_ONLY & own.keys():
+        if FUNCTION_OPTIONS & own.keys():
             try:
                 add_aliases(self.module_path, make_handler(self).aliases)
             except InvalidOptions as error:
                 raise InvalidTask(str(error)) from error
+
+    def __getattr__(self, name: str) -> Any:
+        raise no_attribute(self, name, "enqueue")
 
     def using(self, **options: Any) -> BuquetTask:
         """Return the same task with other options: those of Django, and those of `submit`.
@@ -69,7 +81,7 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
             TypeError: if there is no such option.
             InvalidTask: if an option is out of range.
         """
-        if misplaced := HANDLER_ONLY & options.keys():
+        if misplaced := FUNCTION_OPTIONS & options.keys():
             raise TypeError(
                 f"{min(misplaced)} applies to all calls of {self.name}. "
                 f"Write @tasks.options({min(misplaced)}=…) above its @task."
@@ -157,4 +169,4 @@ def require_known(given: Iterable[str], others: Collection[str]) -> None:
         meant = "run_after" if name == "schedule_at" else name.lower()
         close = get_close_matches(meant, known, n=1)
         hint = f"Did you mean {close[0]!r}?" if close else f"Valid options: {', '.join(known)}."
-        raise TypeError(f"Unknown option {name!r}. {hint}")
+        raise TypeError(f"Unknown option {name!r}. {_OUR_SPELLING.get(name, hint)}")

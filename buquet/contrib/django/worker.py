@@ -27,7 +27,7 @@ from buquet.client.registry import Registry
 from buquet.client.schedule_sync import Declaration
 from buquet.client.schedules.periodic import Periodic
 from buquet.contrib.django.connections import usable_connections
-from buquet.contrib.django.queues import PREFIX, queue_handlers, share_store
+from buquet.contrib.django.queues import PREFIX, queue_handlers, share_store, site_hooks
 from buquet.contrib.django.site import DEFAULT, HAS_DJANGO_TASKS, get_queue, tasks, usable_backends
 from buquet.contrib.immediate import site_drain
 from buquet.errors import ConfigurationError
@@ -78,12 +78,12 @@ def prepare_queue(*, queue: Queue, **_: Any) -> None:
 
         running.send_task_finished(queue)
     if queue.immediate is not None:
-        queue.immediate.fallback = site_drain(queue.immediate, partial(_worker_of, queue))
+        queue.immediate.fallbacks.append(site_drain(queue.immediate, partial(_worker_of, queue)))
 
 
 def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **settings: Any) -> Worker:
     autodiscover_modules("tasks")
-    worker = Worker(queue, _Served(queue, queue_names), **settings)
+    worker = Worker(queue, _Served(queue, queue_names), queue_names=queue_names, **settings)
     worker.middleware(_surround)
     if usable_connections not in queue.hooks.contexts:
         queue.hooks.contexts.append(usable_connections)
@@ -105,6 +105,7 @@ class _Served(Registry):
 
     def __init__(self, queue: Queue, names: Collection[str] | None) -> None:
         super().__init__()
+        self._task_hooks = site_hooks
         self._is_default = _is_default(queue)
         self._backends = {
             alias: each
@@ -112,7 +113,7 @@ class _Served(Registry):
             if share_store(each.queue, queue)
         }
         parts = [queue_handlers if queue.immediate and names is None else self._of_queues(names)]
-        if self._is_default and (names is None or DEFAULT in names):
+        if self._is_default:
             parts.append(tasks.handlers)
         self.handlers = cast(dict[str, Handler], ChainMap(*parts))  # sees later declarations
 
@@ -125,15 +126,11 @@ class _Served(Registry):
                     "Specify which ones to serve."
                 )
             known.update(wanted)
-        names = known if wanted is None else set(wanted)
-        if unknown := names - known - ({DEFAULT} if self._is_default else set()):
-            there = ", ".join(sorted(known)) or "none"
-            raise ConfigurationError(f"Unknown queue {min(unknown)!r}. Configured queues: {there}.")
         if not known:
             return {}
         from buquet.contrib.django.handlers import handler_of_queue  # noqa: PLC0415 -- it needs django.tasks
 
-        return {PREFIX + name: handler_of_queue(name) for name in names & known}
+        return {PREFIX + name: handler_of_queue(name) for name in known}
 
     def declaration(self) -> Declaration:
         """Return all schedules of its store. Those that it left out would count as orphans."""

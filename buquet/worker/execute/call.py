@@ -8,10 +8,11 @@ from contextvars import copy_context
 from typing import Any
 
 from buquet.client.handler import Handler
+from buquet.client.hooks import current_task
 from buquet.client.queue import Queue
 from buquet.client.typed.losses import Output
 from buquet.errors import InvalidPayload, PermanentError
-from buquet.worker.execute.context import Middleware, TaskContext, current_task
+from buquet.worker.execute.context import Middleware, TaskContext, attempt_context
 from buquet.worker.jobs import Claim
 
 
@@ -28,8 +29,9 @@ def call_handler(
     def call() -> Any:
         current_task.set(claim.task)
         context = TaskContext(claim, queue)
+        attempt_context.set(context)
         with ExitStack() as stack:
-            for surround in middleware:
+            for surround in (*middleware, *handler.hooks.middleware):
                 stack.enter_context(surround(context))
             # A copy: changes that the handler makes must not reach the store.
             return handler(handler.input_of(claim.task), context)

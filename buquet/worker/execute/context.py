@@ -21,11 +21,15 @@ from buquet.worker.jobs import Claim
 Middleware = Callable[["TaskContext"], AbstractContextManager[Any]]
 """Middleware around an attempt."""
 
-current_task: ContextVar[Task | None] = ContextVar("buquet_task", default=None)
-"""The task whose handler is running in this context, for log records."""
+attempt_context: ContextVar[TaskContext | None] = ContextVar("buquet_context", default=None)
 
 PROGRESS_TEXT_LIMIT = 200
 """How much of the text of a progress report is kept, in characters."""
+
+
+def current_context() -> TaskContext | None:
+    """Return the context of the attempt that the caller is part of; None outside a task."""
+    return attempt_context.get()
 
 
 class TaskContext:

@@ -10,7 +10,7 @@ from functools import partial
 
 from attrs import define, field
 
-from buquet.client.hooks import Hook, is_ctrl_c
+from buquet.client.hooks import Hook, current_task, is_ctrl_c
 from buquet.client.queue import Queue
 from buquet.client.reporter import NO_THREAD
 from buquet.client.typed.losses import Output, warn
@@ -27,9 +27,10 @@ from buquet.errors import (
     PermanentError,
     RescheduleError,
     StoreUnavailable,
+    retry_delay,
 )
 from buquet.worker.execute.call import call_handler
-from buquet.worker.execute.context import Middleware, current_task
+from buquet.worker.execute.context import Middleware
 from buquet.worker.execute.isolation.child import Aborted, Child
 from buquet.worker.execute.isolation.pool import ChildPool
 from buquet.worker.execute.process_exit import end_if_forked
@@ -121,7 +122,9 @@ class Runner:
             or self._registry.is_paused(claim.kind)
         ):
             return released(claim)
-        self._queue.hooks.collect(self._on_start, task)
+        self._queue.hooks.collect(
+            self._on_start + self._registry.handler_of(task).hooks.start, task
+        )
         clock = self._queue.ledger.store.clock
         begun = clock.monotonic()
         attempt = TimedAttempt(claim)
@@ -216,7 +219,8 @@ class Runner:
 
     def _failed(self, claim: Claim, error: BaseException, *, text: str) -> Outcome:
         may_retry = self._registry.handler_of(claim.task).is_worth_a_retry(error)
-        transition = transitions.retry if may_retry else transitions.fail
+        delay = retry_delay(error)
+        transition = partial(transitions.retry, delay=delay) if may_retry else transitions.fail
         return _raised(claim, partial(transition, error=text, trace=traceback_of(error)), error)
 
 

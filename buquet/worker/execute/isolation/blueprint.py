@@ -63,6 +63,8 @@ class HandlerReference:
     module: str
     function: Reference
     takes_arguments: bool
+    middleware: list[Reference]
+    """That of its registry."""
     options: dict[str, Reference]
     """Only those that matter in a child. The worker applies the others."""
 
@@ -74,6 +76,7 @@ class HandlerReference:
             module=getattr(handler.function, "__module__", None) or "builtins",
             function=Reference.to(handler.function),
             takes_arguments=handler.takes_arguments,
+            middleware=[Reference.to(_as_declared(each)) for each in handler.hooks.middleware],
             options={name: Reference.to(handler.options[name]) for name in needed},
         )
 

@@ -16,8 +16,8 @@ from buquet.contrib.django.management.arguments import add_options
 from buquet.contrib.django.management.base import (
     WORKER,
     QueueCommand,
-    add_queue_name,
     export_worker,
+    names,
 )
 from buquet.contrib.django.worker import make_worker
 from buquet.errors import ConfigurationError
@@ -33,12 +33,13 @@ class Command(QueueCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options: ours, and those of `buquet worker`."""
         super().add_arguments(parser)
-        add_queue_name(parser)
         add_options(parser, WorkerOptions)
 
     def handle(self, **given: Any) -> None:
         """Run a worker: from the command line as `buquet worker` does, else within this program."""
         own = {each.name: given[each.name] for each in fields(WorkerOptions) if each.name in given}
+        wanted = own.pop("queue_name", None)  # a site makes the handlers of the names that it gets
+        given["queue_name"] = names(wanted) if isinstance(wanted, str) else wanted
         options = WorkerOptions(target=WORKER, **own)
         if self._called_from_command_line or options.is_supervised:
             export_worker(given)
@@ -48,7 +49,7 @@ class Command(QueueCommand):
         exporter.serve(options.metrics_port, options.metrics_host)
         worker = make_worker(given["backend"], given["queue_name"])
         worker.settings = evolve(worker.settings, **options.settings())
-        served = ", ".join(worker.settings.task_types or worker.task_types)
+        served = ", ".join(worker.task_types)
         self.say(f"Serving {served} from {url_of(worker.queue.store)}.")
         report = worker.run(burst=options.burst)
         self.report({**report.done, "left for later": report.left})

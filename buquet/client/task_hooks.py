@@ -1,0 +1,84 @@
+"""The hooks and middleware that a worker has for all its tasks, and a registry for its own."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from attrs import define, field
+
+from buquet.client.hooks import Hook, register, register_middleware
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+@define(eq=False, kw_only=True)
+class TaskHooks:
+    """Hooks by event."""
+
+    startup: list[Hook] = field(factory=list)
+    shutdown: list[Hook] = field(factory=list)
+    middleware: list[Any] = field(factory=list)
+    start: list[Hook] = field(factory=list)
+    success: list[Hook] = field(factory=list)
+    retry: list[Hook] = field(factory=list)
+    failed: list[Hook] = field(factory=list)
+    error: list[Hook] = field(factory=list)
+    expired: list[Hook] = field(factory=list)
+
+
+class HookDecorators:
+    """Registers hooks and middleware."""
+
+    _task_hooks: TaskHooks
+
+    def on_startup(self, hook: Function) -> Function:
+        """Call a function before the worker starts. If it raises, the run ends.
+
+        Raises:
+            ConfigurationError: for this and the other hooks, if it is no plain function, or takes
+                other arguments.
+        """
+        return register(hook, self._task_hooks.startup)
+
+    def on_shutdown(self, hook: Function) -> Function:
+        """Call a function after the worker has stopped."""
+        return register(hook, self._task_hooks.shutdown)
+
+    def middleware(self, surround: Function) -> Function:
+        """Wrap each attempt in a context manager, in the thread of its handler.
+
+        The function gets the `TaskContext` and returns a context manager, or has one `yield`, as
+        with `contextlib.contextmanager`. The first one registered is the outermost, and those of a
+        worker surround those of a registry. If it raises, the attempt fails.
+        """
+        return register_middleware(surround, self._task_hooks.middleware)
+
+    def on_start(self, hook: Function) -> Function:
+        """Call a function with each task that starts here. The handler does not wait for it."""
+        return register(hook, self._task_hooks.start, "task")
+
+    def on_success(self, hook: Function) -> Function:
+        """Call a function with each task that has completed here."""
+        return register(hook, self._task_hooks.success, "task")
+
+    def on_error(self, hook: Function) -> Function:
+        """Call a function with the task and the exception of each failed attempt."""
+        return register(hook, self._task_hooks.error, "task", "exception")
+
+    def on_retry(self, hook: Function) -> Function:
+        """Call a function with each task that has failed here and will be retried."""
+        return register(hook, self._task_hooks.retry, "task")
+
+    def on_failed(self, hook: Function) -> Function:
+        """Call a function with each task that a write of this process fails for good."""
+        return register(hook, self._task_hooks.failed, "task")
+
+    def on_expired(self, hook: Function) -> Function:
+        """Call a function with each task that a write of this process expires."""
+        return register(hook, self._task_hooks.expired, "task")
+
+
+def hooks_of(owner: HookDecorators) -> TaskHooks:
+    """Return what has been registered. Not a method, since it is no public API."""
+    return owner._task_hooks  # noqa: SLF001
