@@ -57,7 +57,8 @@ class Intake:
     def handler(self, task_type: str, input: Any) -> Handler | None:
         """Return the handler of the function that a task calls, if this process knows it."""
         # What is no text may not even be hashable; `item` says what is wrong with it.
-        found = self.handlers.get(task_type) if isinstance(task_type, str) else None
+        known = self.handlers.maps if isinstance(task_type, str) else ()
+        found = next((each[task_type] for each in known if task_type in each), None)
         if found is None or found.functions is None:
             return found
         return found.functions(function_of(task_type, input)) if is_call(task_type, input) else None

@@ -118,6 +118,9 @@ def _measure(value: Any, path: str, depth: int, known: _Known) -> tuple[int, int
     Lists that hold the same list twice, and so on, are small in memory and endless as JSON. So what
     may take long is measured once, and `known` from then on by its identity.
     """
+    kind = type(value)
+    if depth <= MAX_DEPTH and kind in _PLAIN and (kind is not str or value.isascii()):
+        return scalar_size(value, path), 0
     size, height = known.get(id(value), (0, 0))
     if depth + height > MAX_DEPTH:
         raise too_deep(path)

@@ -58,7 +58,7 @@ class Item:
     @property
     def is_unique(self) -> bool:
         """Whether it has a key, which determines its id."""
-        return bool(self.keys)
+        return not KEY_OPTIONS.isdisjoint(self.options) and bool(self.keys)
 
     @property
     def keys(self) -> dict[str, Any]:

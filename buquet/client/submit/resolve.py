@@ -120,6 +120,8 @@ def merged(defaults: SubmitOptions, given: SubmitOptions) -> SubmitOptions:
     """Merge options with defaults. Given options win, even if they are None. Headers add up."""
     if not defaults:
         return given
+    if not given or defaults == given:
+        return defaults | given
     replaced = {name for names in _ALTERNATIVES if names & given.keys() for name in names}
     kept = {name: value for name, value in defaults.items() if name not in replaced}
     if kept.get("headers") and given.get("headers"):

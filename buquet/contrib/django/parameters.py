@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from functools import lru_cache
 from inspect import Parameter, Signature
 from itertools import starmap, takewhile
 from typing import Any
@@ -14,9 +15,16 @@ from buquet.contrib.django.compat import Task
 
 def signature_of_task(task: Task, *, follow_wrapped: bool = True) -> Signature:
     """Return the parameters that callers of `enqueue` fill: all but the context."""
-    signature = signature_of(task.func, follow_wrapped=follow_wrapped)
+    return _signature(task.func, task.takes_context, follow_wrapped)
+
+
+@lru_cache(maxsize=1024)
+def _signature(
+    function: Callable[..., Any], takes_context: bool, follow_wrapped: bool
+) -> Signature:
+    signature = signature_of(function, follow_wrapped=follow_wrapped)
     parameters = list(signature.parameters.values())
-    if task.takes_context and parameters[0].kind is not Parameter.VAR_POSITIONAL:
+    if takes_context and parameters[0].kind is not Parameter.VAR_POSITIONAL:
         del parameters[0]
     return signature.replace(parameters=parameters)
 

@@ -126,16 +126,13 @@ def prepare(
     Raises:
         TypeError: if an argument is not JSON.
     """
-    if not payload.is_plain((args, kwargs)):
+    if payload.is_plain((args, kwargs)):
+        args, kwargs = payload.copy(args), payload.copy(kwargs)
+    else:
         with warning(task.name) as losses:
-            args = round_trip.untyped(args, "input.args", losses)
-            kwargs = round_trip.untyped(kwargs, "input", losses)
-    input = {
-        "task": task.module_path,
-        "backend": backend.alias,
-        "args": normalize_json(args),
-        "kwargs": normalize_json(kwargs),
-    }
+            args = normalize_json(round_trip.untyped(args, "input.args", losses))
+            kwargs = normalize_json(round_trip.untyped(kwargs, "input", losses))
+    input = {"task": task.module_path, "backend": backend.alias, "args": args, "kwargs": kwargs}
     declared = split(getattr(task, "options", {}))[0]
     when: SubmitOptions = {} if task.run_after is None else {"schedule_at": task.run_after}
     # With their defaults, so that they mean the same to a queue that does not know the site.
@@ -162,10 +159,10 @@ def require_known(given: Iterable[str], others: Collection[str]) -> None:
     Raises:
         TypeError: if there is one; says which one may be meant.
     """
-    known = sorted(TASK_OPTIONS | set(others))
     for name in given:
-        if name in known:
+        if name in TASK_OPTIONS or name in others:
             continue
+        known = sorted(TASK_OPTIONS | set(others))
         meant = "run_after" if name == "schedule_at" else name.lower()
         close = get_close_matches(meant, known, n=1)
         hint = f"Did you mean {close[0]!r}?" if close else f"Valid options: {', '.join(known)}."
