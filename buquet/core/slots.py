@@ -12,6 +12,9 @@ from attrs import evolve, field, frozen
 from buquet.core.moments import moment
 from buquet.core.records import WorkerRecord
 
+BLOCK = 1.0
+"""How many seconds' worth of starts one write reserves at most, and how far ahead they begin."""
+
 
 @frozen
 class Holder:

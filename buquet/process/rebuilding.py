@@ -101,7 +101,7 @@ def _add_handler(worker: Worker, task_type: str, handler: HandlerReference) -> N
             for name, each in handler.options.items()
         }
         declared = Handler(task_type, function, options, takes_arguments=handler.takes_arguments)
-        parts_of(worker).handlers.add(declared, worker.queue.store.clock)
+        parts_of(worker).handlers.add(declared)
     own = parts_of(worker).handlers.handlers[task_type].hooks.middleware
     own[:] = list(_hooks("middleware", handler.middleware, own))
 

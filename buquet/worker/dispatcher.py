@@ -1,6 +1,6 @@
 """Hands jobs to pool threads: hooks first, then claimed tasks, chores, and batches to read.
 
-It keeps the planner's state under one lock, and books what the planner decides.
+It also holds the lock of the scheduler, and tells it the time.
 """
 
 from __future__ import annotations
@@ -11,89 +11,93 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from attrs import evolve
-
+from buquet.clock import LARGEST_CORRECTION
 from buquet.core.model import Task
 from buquet.ledger.ledger import Ledger
 from buquet.worker.handlers import HandlerRegistry
-from buquet.worker.jobs import (
-    CallHooks,
-    Candidate,
-    Chore,
-    Claim,
-    Job,
-    Lease,
-    Reservation,
-    Wake,
-    must_be_alone,
-)
-from buquet.worker.plan import planner
-from buquet.worker.plan.grant import Demand
-from buquet.worker.plan.order import Line
-from buquet.worker.plan.scan import Scans
-from buquet.worker.plan.table import Table
+from buquet.worker.jobs import CallHooks, Claim, Lease, must_be_alone
+from buquet.worker.messages import Candidate, LimitRequest, Reservation
+from buquet.worker.scheduler import Scheduler
 from buquet.worker.settings import Settings
 from buquet.worker.timer import Backoff, Timer
-
-CLAIMED_TOGETHER = 100
-"""How many single tasks are claimed with one call, if the store shares commits."""
+from buquet.worker.wakes import Wake, Wakes
 
 CHORE_WITHIN = 0.25
 """How many seconds a chore waits for a pool thread."""
 
-LOOK_AGAIN = 5.0
-"""After how many seconds to read a batch again if a read has come to nothing."""
+Chore = Wake | LimitRequest
+"""A job that others wait for. If no pool thread is free, the poll loop does it."""
+
+Job = Claim | Candidate | Chore | CallHooks
+"""A job for a pool thread."""
 
 
 class Dispatcher:
-    """The jobs waiting for the threads of a worker, and the room for more."""
+    """The jobs waiting for the threads of a worker."""
 
     def __init__(
-        self, ledger: Ledger, settings: Settings, registry: HandlerRegistry, lease: Lease
+        self,
+        ledger: Ledger,
+        settings: Settings,
+        registry: HandlerRegistry,
+        lease: Lease,
+        *,
+        gathers: bool,
+        rechecks: bool,
     ) -> None:
-        self.timer = Timer(ledger.store.clock)
-        self.backoff = Backoff(ledger.store.clock)
+        self._clock, self._now = ledger.store.clock, ledger.now()
+        self.timer = Timer(self._clock)
+        self.backoff = Backoff(self._clock)
         """The pauses after claims that the store did not accept."""
+        self.wakes = Wakes(ledger, self._announce_chore, rechecks=rechecks)
         self.is_closed = False
-        self.state = _new_state(ledger, settings, registry)
-        self.state.table.line.shut_until = self.state.shut_until
+        self.reads = 0
+        """How many reads it has handed out."""
+        scheduler = self._scheduler = Scheduler(
+            settings,
+            registry.usage,
+            self._now.timestamp(),
+            salt=int(ledger.digits(8), 16),
+            is_remote=not ledger.store.shares_commits,
+            gathers=gathers,
+        )
+        # These queries only look up a value, so they need neither the lock nor the time.
+        self.has_peers, self.was_dropped = scheduler.has_peers, scheduler.was_dropped
+        self.is_paused, self.is_limited = scheduler.is_paused, scheduler.is_limited
+        self.prefetch, self.duration = scheduler.prefetch, scheduler.duration
         self._ledger = ledger
-        self._registry = registry
+        self._registry, self._registry_version = registry, object()
         self._lease = lease
-        self._changed = threading.Condition()
+        self._threads = settings.threads
+        self._changed = threading.Condition(registry.usage_lock)
         self._claimed: deque[Claim] = deque()
         self._waiting = 0  # threads
-        self._reading = self.state.reading
-        self._chores: dict[Chore, float] = {}  # with the time at which each is overdue
-        self._rechecks: dict[Wake, None] = {}
-        self._was_recheck = False
         self._writing: list[threading.Thread] = []  # one for each batch; will soon be free
-        self._reserved = 0  # tasks that they are claiming
-        self._alone: str | None = None  # the id of a task beside which no other may start
+        self._give_backs: dict[LimitRequest, float] = {}  # with the time since which each waits
+        self._was_recheck = False
         self._has_hooks = False
 
     @contextmanager
-    def planning(self) -> Iterator[float]:
-        """Lock the state, bring it up to date, and give the time. Threads hear of any change."""
+    def scheduling(self) -> Iterator[Scheduler]:
+        """Lock the scheduler and tell it the time. Afterwards, wake a thread if there is a job."""
         with self._changed:
-            yield self._update()
+            self._update()
+            yield self._scheduler
             self._wake_one()
 
-    def _update(self, ending: Sequence[Claim] = ()) -> float:
-        state, moment, pause = self.state, self._ledger.now(), self.backoff.left()
-        now = state.now = moment.timestamp()
+    def _update(self) -> None:
+        before, now, scheduler = self._now, self._ledger.now(), self._scheduler
+        self._now, may_claim = now, self._lease.allows_claims(now) and not self.is_closed
+        scheduler.time_passed(now.timestamp(), self._clock.monotonic(), may_claim=may_claim)
+        if now < before and before - now > LARGEST_CORRECTION:
+            scheduler.clock_set_back()
+        if self._registry_version != self._registry.version:
+            self._registry_version = self._registry.version
+            scheduler.handlers_changed(self._registry.by_kind())
         self._count_threads()
-        state.opens_at = now + (pause or self._registry.opens_in())
-        state.room = {}
-        if self._lease.allows_claims(moment) and not (self._alone or self.is_closed):
-            state.room = self._registry.room(self._reading.values(), ending)
-        state.table.wake(now)
-        return now
 
     def _count_threads(self) -> None:
-        claims = len(self._claimed) + self._reserved
-        self.state.free = self._waiting + len({*self._writing}) - claims
-        self.state.has_claims_waiting = claims > 0
+        self._scheduler.threads_counted(self._waiting + len({*self._writing}), len(self._claimed))
 
     def _wake_one(self) -> None:
         """Wake one thread, which wakes the next. If all were woken, most would find nothing."""
@@ -101,12 +105,13 @@ class Dispatcher:
             self._changed.notify()
 
     def _has_jobs(self) -> bool:
-        return bool(self._claimed or self._has_hooks or self._chores or self._rechecks)
+        if self._claimed or self._has_hooks or self._give_backs:
+            return True
+        return self.wakes.due_at() <= self._clock.monotonic() or self.wakes.has_rechecks()
 
     def _next_read(self) -> Candidate | None:
         self._count_threads()
-        # Threads that read beside each other on a local disk only wait for Python's lock.
-        return planner.next_read(self.state, ahead=not self._ledger.store.shares_commits)
+        return self._scheduler.next_read()
 
     # --- jobs
 
@@ -120,7 +125,7 @@ class Dispatcher:
                     if (job := self._take()) or not block:
                         self._wake_one()
                         return job
-                    if not self.state.first() or (self.backoff.failures and not has_waited):
+                    if not self._scheduler.first() or (self.backoff.failures and not has_waited):
                         self.timer.wake()
                     has_waited = True
                     self._changed.wait()
@@ -134,69 +139,40 @@ class Dispatcher:
             return CallHooks()
         if self._claimed:
             return self._claimed.popleft()
-        if self._chores:
-            return self.take_chore(math.inf)
+        if chore := self.take_chore(self._clock.monotonic()):
+            return chore
         self._update()
-        first = self._next_read()
-        # Rechecks are many and rarely of use, so they alternate with reads.
-        self._was_recheck = bool(self._rechecks) and not (first and self._was_recheck)
-        if self._was_recheck:
-            del self._rechecks[recheck := next(iter(self._rechecks))]
+        first = self._scheduler.next_read()
+        recheck = None if first and self._was_recheck else self.wakes.take_recheck()
+        self._was_recheck = recheck is not None
+        if recheck or not first or self.backoff.left():
             return recheck
-        return self._begin_read(first) if first and not self.backoff.left() else None
-
-    def _begin_read(self, candidate: Candidate) -> Candidate:
-        state, table = self.state, self.state.table
-        table.line.advance(candidate, min(candidate.count, state.threads), state.is_open)
-        table.take(candidate)
-        if table.lanes[candidate.lane].reads_left == 0:
-            self.timer.wake()
-        self._reading[candidate.entry.key] = candidate
-        state.promised += candidate.count - 1
-        state.reads += 1
-        return candidate
-
-    def take_alike(self, first: Candidate) -> list[Candidate]:
-        """Take more single tasks of the same short type, to be claimed together with one."""
-        kind, found = first.kind, list[Candidate]()
-        if first.count > 1 or self._registry.is_limited(kind):
-            return found
-        with self._changed:
-            most = min(planner.prefetch(self.state, kind), CLAIMED_TOGETHER) - 1
-            while len(found) < most and (best := self.state.first()):
-                if (best.kind, best.count, best.needs_thread) != (kind, 1, False):
-                    break
-                found.append(self._begin_read(best))
-            self.state.promised += len(found)
-        return found
+        self.reads += 1
+        self._scheduler.read_begun(first)
+        return first
 
     def done_reading(self, candidates: Sequence[Candidate]) -> None:
         """Note that the batches of these candidates have been read."""
-        with self._changed:
-            self.state.promised -= sum(each.count for each in candidates) - 1
-            for each in candidates:
-                self._reading.pop(each.entry.key, None)
-            now = self._update()
-            for each in candidates:
-                if self.state.table.rows.get(each.entry.key) is each:
-                    self.offer(evolve(each, not_before=now + LOOK_AGAIN, loaded=None), now)
-            self._wake_one()
+        with self.scheduling() as scheduler:
+            scheduler.reads_ended(candidates)
+            if scheduler.needs_refill():
+                self.timer.wake()
 
     def offer(self, candidate: Candidate, now: float) -> None:
-        """Enter what is known of a batch, unless a poll will find it in time."""
-        if candidate.entry.due > now + self.state.poll_max:
-            return
+        """Report what is known of a batch, and wake whoever has to act on it."""
         with self._changed:
-            self.state.table.offer(candidate, now)
+            if candidate.not_before < math.inf:
+                self._update()
+            self._scheduler.batch_seen(candidate)
             if candidate.not_before <= now:
                 self._changed.notify()
             else:
                 self.timer.wake(candidate.not_before - now)
 
-    def drop(self, key: str, now: float) -> None:
-        """Forget an entry that its batch no longer wants."""
+    def drop(self, key: str) -> None:
+        """Report an entry that its batch no longer wants."""
         with self._changed:
-            self.state.table.drop(key, now)
+            self._scheduler.entry_dropped(key)
 
     def call_hooks(self) -> None:
         """Let one thread call the hooks that are due."""
@@ -204,55 +180,25 @@ class Dispatcher:
             self._has_hooks = True
             self._wake_one()
 
-    def add_chore(self, chore: Chore) -> None:
-        """Let a thread do a chore, unless the same one is waiting."""
+    def release_idle_slots(self, *, at_once: bool = False) -> None:
+        """Have threads give back what the worker does not use of shared limits."""
+        with self.scheduling() as scheduler:
+            requests = scheduler.release_idle_slots(at_once=at_once)
+            self._give_backs |= dict.fromkeys(requests, self._clock.monotonic())
+
+    def _announce_chore(self) -> None:
         with self._changed:
-            if isinstance(chore, Wake) and chore.listed:
-                self._rechecks[chore] = None
-            else:
-                self._chores.setdefault(chore, self._ledger.store.clock.monotonic() + CHORE_WITHIN)
-                self.timer.wake(CHORE_WITHIN)
+            self.timer.wake(CHORE_WITHIN)
             self._changed.notify()
 
-    def take_chore(self, overdue_at: float) -> Chore | None:
-        """Take the oldest chore, if it is overdue at a time in monotonic seconds."""
+    def take_chore(self, due_by: float) -> Chore | None:
+        """Take the oldest chore, if it is due by a time in monotonic seconds."""
         with self._changed:
-            chore = next(iter(self._chores), None)
-            if chore is None or self._chores[chore] > overdue_at:
-                return None
-            del self._chores[chore]
-            return chore
-
-    # --- shared limits
-
-    def has_room(self, key: str) -> bool:
-        """Return whether a task of a shared limit can be claimed without asking the store."""
-        with self._changed:
-            grant = self.state.grants.get(key)
-            return grant is not None and grant.room(self._update()) > 0
-
-    def is_full(self, key: str) -> bool:
-        """Return whether a shared limit has no room, and asking for some is of no use yet."""
-        with self._changed:
-            grant, now = self.state.grants.get(key), self._ledger.now().timestamp()
-            return grant is not None and not (grant.room(now) or grant.may_ask(now))
-
-    def has_starts(self, key: str) -> bool:
-        """Return whether starts of a shared rate are reserved, which must be used in time."""
-        grant = self.state.grants.get(key)
-        return bool(grant and grant.starts and not grant.lacks_starts(self.state.now))
-
-    def demand(self, key: str, kind: str, tasks: int, overhead: float) -> Demand:
-        """Return the demand for a shared limit, for a thread that has found `tasks` in a batch."""
-        with self._changed:
-            state = self.state
-            self._count_threads()
-            rows = state.table.rows.values()
-            tasks += sum(each.count for each in rows if each.limit == key and each.in_line)
-            local = self._registry.limits.get(kind)
-            tasks = min(tasks, local.room() or 1) if local else tasks
-            seconds = state.durations.get(kind, 1.0) + overhead
-            return Demand(tasks, max(state.free, 0) + 1, state.threads, seconds)
+            request, wake_at = next(iter(self._give_backs), None), self.wakes.due_at()
+            if request and self._give_backs[request] <= min(due_by, wake_at):
+                del self._give_backs[request]
+                return request
+            return self.wakes.take(due_by) if wake_at <= due_by else None
 
     # --- claims
 
@@ -260,62 +206,30 @@ class Dispatcher:
         self,
         key: str,
         tasks: Sequence[Task],
+        limit: str = "",
         *,
         is_next: bool,
         ending: Sequence[Claim] = (),
-        shared: str = "",
-        at: float = 0.0,
+        at: float | None = None,
     ) -> Reservation:
-        """Choose tasks to claim, and reserve room for them. `assign` must follow, once.
-
-        Args:
-            key: that of the batch's entry.
-            tasks: those in it that could be claimed.
-            is_next: whether the batch was first in line when it was taken. If not, it must be now.
-            ending: the claims that the same write ends.
-            shared: the key of the tasks' shared limit, if they have one.
-            at: the time of the claim, for that limit.
-        """
+        """Begin a write, with the tasks that `Scheduler.reserve` chooses. `assign` must follow."""
         with self._changed:
             self._writing.append(threading.current_thread())
             if not tasks:
                 return Reservation()
-            self._reading.pop(key, None)
-            now, state = self._update(ending), self.state
-            row, first = state.table.rows.get(key), None if is_next else state.first()
-            if first and first is not row and not first.is_void:
-                return Reservation()
-            chosen = planner.to_claim(state, tasks, now)
-            grant = state.grants.get(shared)
-            if shared:  # never prefetched: that would waste a slot, or delay a start
-                ends = sum(each.limit == shared for each in ending)
-                room = grant.room(at, ending=ends) if grant else 0
-                chosen = chosen[: max(min(room, state.free), 0)]
-            if limit := self._registry.limits.get(tasks[0].kind):
-                ends = sum(each.kind == tasks[0].kind for each in ending)
-                chosen = chosen[: limit.take(len(chosen), ending=ends)]
-            if first:
-                state.table.line.advance(first, len(chosen), state.is_open)
-            if row and len(chosen) == row.entry.count:
-                row.is_taken = True
-            if chosen and must_be_alone(chosen[0]):
-                self._alone = chosen[0].id
-            self._reserved += len(chosen)
-            starts = grant.take(len(chosen), at) if grant and chosen else []
-            return Reservation(chosen, shared, starts, self._lease.lapses)
+            self._update()
+            return self._scheduler.reserve(key, tasks, limit, is_next=is_next, ending=ending, at=at)
 
     def assign(self, reserved: Reservation, claims: Sequence[Claim]) -> Sequence[Claim]:
         """Queue the claims made of the chosen tasks. Return them if the worker is stopping."""
-        chosen = reserved.tasks
-        if chosen and (limit := self._registry.limits.get(chosen[0].kind)):
-            limit.refund(len(chosen) - len(claims))
         with self._changed:
             self._writing.remove(threading.current_thread())
-            self._reserved -= len(chosen)
-            if chosen and reserved.limit:
-                self._book(reserved, claims)
-            if chosen and not claims:
-                self.done(chosen[0])
+            if reserved.limit or (reserved.tasks and self.is_limited(reserved.tasks[0].kind)):
+                self._update()
+                self.timer.wake()
+            if reserved.tasks and not self._scheduler.claimed(reserved, len(claims)):
+                for claim in claims:
+                    claim.lease_lost = True
             if self.is_closed:
                 return claims
             self._claimed.extend(claims)
@@ -324,31 +238,31 @@ class Dispatcher:
             self._wake_one()
             return ()
 
-    def _book(self, reserved: Reservation, claims: Sequence[Claim]) -> None:
-        """Free the room of claims that were not made. Those that lost their slot must not start."""
-        if unused := len(reserved.tasks) - len(claims):
-            grant = self.state.grants[reserved.limit]
-            grant.end(unused, self._update())
-            grant.refund(reserved.starts[len(claims) :])
-        for claim in claims:
-            claim.lease_lost |= reserved.lapses != self._lease.lapses
-        self.timer.wake()
+    def note_win(self, candidate: Candidate) -> None:
+        """Report that a read has led to a claim."""
+        with self._changed:
+            if self._scheduler.batch_won(candidate):
+                self.timer.wake()
+
+    def note_duration(self, kind: str, seconds: float) -> None:
+        """Report how long an attempt took."""
+        with self._changed:
+            self._scheduler.attempt_timed(kind, seconds)
 
     def end_claims(self, claims: Sequence[Claim]) -> None:
-        """Note that claims have ended: their limits may permit more."""
-        for claim in claims:
-            if limit := self._registry.limits.get(claim.kind):
-                limit.end(1)
-                self.timer.wake()
-            if claim.limit:
-                with self._changed:
-                    self.state.grants[claim.limit].end(1, self._update())
-                self.timer.wake()
+        """Report that claims have ended: their limits may permit more."""
+        if limited := [each for each in claims if each.limit or self.is_limited(each.kind)]:
+            with self._changed:
+                self._update()
+                for claim in limited:
+                    self._scheduler.claim_ended(claim)
+            self.timer.wake()
 
     def done(self, task: Task) -> None:
-        """Note that an attempt is over, or will not be made."""
-        if self._alone == task.id:
-            self._alone = None
+        """Report that an attempt is over, or will not be made."""
+        if must_be_alone(task):
+            with self.scheduling() as scheduler:
+                scheduler.attempt_ended(task)
             self.timer.wake()
 
     def next_claim(self) -> Claim | None:
@@ -357,10 +271,12 @@ class Dispatcher:
             return self._claimed[0] if self._claimed else None
 
     def stale_at(self) -> float:
-        """Return when a claim or a chore will have waited too long, in monotonic seconds."""
+        """Return when the poll loop has to see to a claim or a chore, in monotonic seconds."""
         with self._changed:
-            claims = (each.claimed_at + each.patience for each in self._claimed)
-            return min((*claims, next(iter(self._chores.values()), math.inf)))
+            chore_at = min([self.wakes.due_at(), *self._give_backs.values()])
+            if chore_at <= self._clock.monotonic():  # else the loop wakes a thread at that time
+                chore_at += CHORE_WITHIN
+            return min([chore_at, *(each.claimed_at + each.patience for each in self._claimed)])
 
     def withdraw(self, now: float) -> list[Claim]:
         """Take back the claims that have waited too long for a thread."""
@@ -381,34 +297,5 @@ class Dispatcher:
     def is_idle(self) -> bool:
         """Return whether all threads wait, and no job waits for them."""
         with self._changed:
-            return self._waiting == self.state.threads and not self._has_jobs()
-
-
-def _new_state(ledger: Ledger, settings: Settings, registry: HandlerRegistry) -> planner.State:
-    is_remote, poll_max = not ledger.store.shares_commits, settings.poll_max.total_seconds()
-
-    def cost(candidate: Candidate) -> tuple[float, float]:
-        # A second for a type that has not run yet, and something for the requests of a batch.
-        kind = candidate.kind
-        seconds = registry.durations.get(kind, 1.0)
-        seconds += (0.1 if is_remote else 0.01) / candidate.count
-        limit = registry.limits.get(kind)
-        spacing = limit.spacing(seconds) if limit else 0.0
-        if candidate.limit and (shared := registry.shared_limit(kind)):
-            peers = table.line.roster.seat(candidate.entry.task_type).size
-            by_slots = seconds / (shared.concurrency or math.inf)
-            spacing = max(spacing, peers * shared.spacing, peers * by_slots)
-        return seconds / settings.threads, spacing
-
-    table = Table(Line(salt=int(ledger.digits(8), 16)), cost)
-    table.limited = registry.limits
-    return planner.State(
-        threads=settings.threads,
-        poll_min=settings.poll_min.total_seconds() if settings.poll_min else None,
-        poll_max=poll_max,
-        table=table,
-        scans=Scans(table, poll_max, is_thrifty=is_remote),
-        durations=registry.durations,
-        started_at=ledger.now().timestamp(),
-        won=(ledger.now().timestamp(), "", 0),
-    )
+            has_jobs = self._has_jobs() or self.wakes.due_at() < math.inf
+            return self._waiting == self._threads and not has_jobs

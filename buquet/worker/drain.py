@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from operator import itemgetter
 
+from buquet.core.slots import BLOCK
 from buquet.worker.events import RunReport
-from buquet.worker.plan.grant import BLOCK
 from buquet.worker.run import STORE_AGAIN, Run
 
 
@@ -33,8 +33,8 @@ class Drain(Run):
                 self.poller.raise_problem()
             finally:
                 self._end_claims()
-        with self.dispatcher.planning():
-            return self._report(self.dispatcher.state.table.count_waiting())
+        with self.dispatcher.scheduling() as scheduler:
+            return self._report(scheduler.count_due())
 
     def _wait_for_later(self) -> bool:
         """Wait until the first postponed task is due. Return whether there is one."""
@@ -42,18 +42,15 @@ class Drain(Run):
             return False
         task_id, due = min(self._events.later.items(), key=itemgetter(1))
         wait = (due - self._ledger.now()).total_seconds()
-        if wait <= 0 and self._has_waiting():  # it is due, and may be held back by a shared rate
-            wait = self.claims.limits.next_start_in() + 0.0001
+        if wait <= 0:  # it is due, and may be held back by a shared rate
+            with self.dispatcher.scheduling() as scheduler:
+                wait = scheduler.next_start_in() + 0.0001
         if 0 < wait < math.inf:
             self._ledger.store.clock.sleep(wait)
         else:  # the last poll skipped it, so it is no longer ours; one more poll makes sure
             del self._events.later[task_id]
         self.heartbeat.beat()
         return True
-
-    def _has_waiting(self) -> bool:
-        with self.dispatcher.planning():
-            return self.dispatcher.state.table.count_waiting() > 0
 
     def _do_what_there_is(self) -> bool:
         has_worked = False
@@ -62,7 +59,8 @@ class Drain(Run):
                 self.heartbeat.beat()
             if self.dispatcher.next_claim() is None:
                 self.poller.step()
-            if (job := self.dispatcher.next(block=False)) is None:
+            job = self.dispatcher.next(block=False) or self.dispatcher.take_chore(math.inf)
+            if job is None:
                 if self._wait_for_rate():
                     continue
                 return has_worked
@@ -72,13 +70,12 @@ class Drain(Run):
 
     def _wait_for_rate(self) -> bool:
         """Wait if a shared rate is about to let a task start: it spaces even the first few."""
-        seconds = self.claims.limits.next_start_in()
-        with self.dispatcher.planning():
-            state = self.dispatcher.state
-            if not state.grants or self.claims.problem() or not state.table.count_waiting():
-                return False
-            if state.first():  # it just has
+        if self.claims.problem():
+            return False
+        with self.dispatcher.scheduling() as scheduler:
+            if scheduler.first() or scheduler.needs_refill():  # it just has
                 return True
+            seconds = scheduler.next_start_in()
         if seconds <= BLOCK:
             self._ledger.store.clock.sleep(seconds + 0.0001)
         return seconds <= BLOCK

@@ -11,14 +11,13 @@ from attrs import define, evolve, field
 
 from buquet.client.query.candidates import RECENT
 from buquet.clock import Event
-from buquet.core import lateness
 from buquet.core.keys import batch_id_of_task, minute_of
 from buquet.core.model import Revision, Task, TaskStatus
 from buquet.core.records import Control, Ended, WorkerRecord
 from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.worker.claim.claims import Claims
-from buquet.worker.handlers import HandlerRegistry
+from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.jobs import Lease
 
 logger = logging.getLogger(__name__)
@@ -43,8 +42,8 @@ class Heartbeat:
     """Each beat renews it."""
     _claims: Claims
     """The worker's claims. After each beat, they look for cancel requests."""
-    _registry: HandlerRegistry
-    """Each beat updates it with what is paused."""
+    _dispatcher: Dispatcher
+    """Each beat tells its scheduler what is paused."""
     control: Control = field(factory=Control, init=False)
     """The switches of the queue, as the last beat found them."""
     counters: Counter[str] = field(factory=Counter, init=False)
@@ -88,14 +87,16 @@ class Heartbeat:
         now = self._ledger.now()
         until = now + self._lease.span
         claims = self._claims.all()
+        with self._dispatcher.scheduling() as scheduler:
+            limits, held_back = scheduler.held_limits(), scheduler.held_back()
         self._record = evolve(
             self._record,
             heartbeat_at=now,
             lease_expires_at=until,
             running=tuple(claim.task.id for claim in claims),
             progress={claim.task.id: claim.progress for claim in claims if claim.progress},
-            limits=self._claims.limits.held(),
-            held_back=self._registry.lately_held_back(now.timestamp()),
+            limits=limits,
+            held_back=held_back,
             counters=dict(self.counters),
             ended=self._lately_ended(now),
             recent=self._recent_batches(),
@@ -116,18 +117,11 @@ class Heartbeat:
         if recent := self._recent_batches():
             self._ledger.workers.leave_recent(evolve(self._record, recent=recent), RECENT)
 
-    def why_late(self, task: Task) -> str:
-        """Return why a task has missed its deadline, as far as is known without a request."""
-        now, registry = self._ledger.latest(), self._registry
-        own = evolve(self._record, held_back=registry.lately_held_back(now.timestamp()))
-        # The roster reads each record once, so only what never changes counts.
-        peers = [evolve(each, lease_expires_at=now, held_back=()) for each in registry.peers]
-        return lateness.why_late(task, registry.paused, [evolve(own, lease_expires_at=now), *peers])
-
     def _read_control(self) -> None:
         try:
             self.control = self._ledger.control.read()
-            self._registry.paused = self.control.paused
+            with self._dispatcher.scheduling() as scheduler:
+                scheduler.pauses_read(self.control.paused)
         except BuquetError as error:  # the lease is renewed all the same
             logger.warning(
                 "Could not read the pause state; keeping the last known state: %s", error

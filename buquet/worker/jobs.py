@@ -1,27 +1,23 @@
-"""The values that a worker's parts exchange: lease, claim, outcome, candidate."""
+"""The values that a worker's parts exchange: lease, claim, outcome."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
 from datetime import datetime, timedelta
 
-from attrs import Factory, define, field, frozen
+from attrs import Factory, define, frozen
 
-from buquet.core import index, transitions
+from buquet.core import transitions
 from buquet.core.batch import AttemptError
-from buquet.core.calls import kind_of
-from buquet.core.keys import Entry
-from buquet.core.model import Batch, Task, TaskStatus
+from buquet.core.model import Task
 from buquet.core.records import Progress
 from buquet.core.transitions import Transition
-from buquet.ledger.reader import ListedEntry, Loaded
 
 WAITS_AT_MOST = 5.0
 """How many seconds a prefetched task waits for a thread before it is released to other workers."""
 
-LaneKey = tuple[int, int, str] | tuple[()]
-"""The priority, class of time to live and limit of a lane; empty for what can only expire."""
+AHEAD_IN_BATCH = 2.0
+"""From a large batch a worker prefetches a task per thread, if tasks take at most this many
+seconds. So one write carries the results and claims of all threads."""
 
 
 @define
@@ -30,8 +26,6 @@ class Lease:
 
     span: timedelta
     expires_at: datetime
-    lapses: int = 0
-    """How often it was renewed too late."""
 
     def allows_claims(self, now: datetime) -> bool:
         """Return whether enough of it is left for a new claim: at least half."""
@@ -90,108 +84,6 @@ def released(claim: Claim) -> Outcome:
     return Outcome(claim, transitions.release, wake=True)
 
 
-@define(eq=False)
-class Candidate:
-    """What a worker knows of a batch that has something to do. Times are in epoch seconds."""
-
-    entry: Entry
-    modified: datetime
-    """When its entry was written, or its batch was read."""
-    due: float
-    deadline: float
-    count: int
-    not_before: float
-    """When its batch is next worth a read."""
-    kind: str
-    """That of its next task."""
-    limit: str
-    """The key of that task's shared limit, as far as is known."""
-    polled_at: float = 0.0
-    """When a poll found it."""
-    is_unread: bool = True
-    loaded: Loaded | None = None
-    is_own: bool = False
-    """Whether this process has submitted or read it, which puts it into this worker's share."""
-    is_taken: bool = False
-    """Whether all its tasks are claimed."""
-    contended_until: float = 0.0
-    """Until when another worker counts as working through it."""
-    needs_thread: bool = False
-    """Whether its tasks are claimed only for free threads."""
-    lane: LaneKey = field(default=(), init=False)
-    in_line: bool = field(default=False, init=False)
-
-    @classmethod
-    def listed(cls, entry: Entry, modified: datetime) -> Candidate:
-        """Make a candidate of an entry alone."""
-        deadline, due = math.inf if entry.expires is None else entry.expires, entry.due
-        kind = kind_of(entry.task_type, entry.function)
-        return cls(entry, modified, due, deadline, max(entry.count, 1), due, kind, entry.limit)
-
-    @classmethod
-    def of(cls, batch: Batch, now: datetime) -> Candidate:
-        """Make a candidate of the pending tasks of a batch."""
-        entry = index.entry_of(batch)
-        pending = [task for task in batch.active if task.status is TaskStatus.PENDING]
-        dues = [task.available_at for task in pending]
-        deadlines = [task.expires_at for task in pending if task.expires_at]
-        due = max(min(dues).timestamp(), entry.due) if dues else entry.due
-        return cls(
-            entry,
-            now,
-            due,
-            deadline=min(deadlines).timestamp() if deadlines else math.inf,
-            count=max(len(pending), 1),
-            not_before=due if pending else math.inf,
-            kind=pending[0].kind if pending else entry.task_type,
-            limit=entry.limit if pending else "",
-            is_unread=False,
-            is_own=True,
-            is_taken=not pending,
-        )
-
-    @property
-    def is_void(self) -> bool:
-        """Whether it has nothing for this worker but tasks to expire."""
-        return not self.lane
-
-
 @frozen
 class CallHooks:
     """There are hooks to call."""
-
-
-@frozen
-class Wake:
-    """Check the dependencies of a waiting batch."""
-
-    batch_id: str
-    failures: frozenset[str] = frozenset()
-    """The batches in which one has failed."""
-    listed: ListedEntry | None = None
-    """Its entry, if this is a recheck."""
-
-
-@frozen
-class GiveBack:
-    """Give back what this worker does not use of a shared limit."""
-
-    key: str
-
-
-Chore = Wake | GiveBack
-"""A job that others wait for. If no pool thread is free, the poll loop does it."""
-
-
-@define
-class Reservation:
-    """The tasks that a write is about to claim."""
-
-    tasks: Sequence[Task] = ()
-    limit: str = ""
-    starts: list[float] = field(factory=list)
-    lapses: int = 0
-
-
-Job = Claim | Candidate | Chore | CallHooks
-"""A job for a pool thread."""

@@ -27,7 +27,7 @@ from buquet.version import VERSION
 from buquet.worker.claim.claimed_batch import Shared
 from buquet.worker.claim.claims import Claims
 from buquet.worker.claim.shared_limits import SharedLimits
-from buquet.worker.dispatcher import Dispatcher
+from buquet.worker.dispatcher import Chore, Dispatcher, Job
 from buquet.worker.events import Events, RunReport
 from buquet.worker.execute.isolation.pool import ChildPool
 from buquet.worker.execute.process_exit import end_if_forked
@@ -36,7 +36,8 @@ from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.health import HealthFile
 from buquet.worker.heartbeat import Heartbeat
-from buquet.worker.jobs import Candidate, Chore, Claim, Job, Lease, Outcome, released
+from buquet.worker.jobs import Claim, Lease, Outcome, released
+from buquet.worker.messages import Candidate
 from buquet.worker.poller import Poller
 from buquet.worker.settings import Settings
 from buquet.worker.threads import Threads
@@ -102,10 +103,11 @@ class Run(Forkable):
         # This lease has lapsed, so there are no claims before the first heartbeat.
         self.lease = Lease(settings.lease, ledger.now())
         pool = settings if self.has_pool else evolve(settings, threads=1)
-        self.dispatcher = Dispatcher(ledger, pool, registry, self.lease)
-        self.dispatcher.state.saves_writes = self.has_pool and not ledger.store.shares_commits
         sweeps = self.has_pool and not burst and settings.sweep_interval is not None
-        self.dispatcher.state.scans.rechecks = not sweeps
+        self.dispatcher = Dispatcher(
+            ledger, pool, registry, self.lease, gathers=self.has_pool, rechecks=not sweeps
+        )
+        record = _record(settings, registry, ledger)
         self.timer = self.dispatcher.timer
         shared = Shared(
             worker_id=settings.id,
@@ -113,8 +115,8 @@ class Run(Forkable):
             dispatcher=self.dispatcher,
             registry=registry,
             lease=self.lease,
-            limits=SharedLimits(settings.id, ledger, self.dispatcher, self.lease),
-            why_late=lambda task: self.heartbeat.why_late(task),  # noqa: PLW0108 -- it comes below
+            limits=SharedLimits(ledger, self.dispatcher),
+            record=record,
             gathers=self.has_pool,
         )
         self.claims = Claims(shared)
@@ -122,16 +124,15 @@ class Run(Forkable):
             worker_id=settings.id,
             ledger=ledger,
             dispatcher=self.dispatcher,
-            registry=registry,
             claims=self.claims,
             health_file=HealthFile(settings.health_file) if settings.health_file else None,
         )
-        record = _record(settings, registry, ledger)
-        self.heartbeat: Heartbeat = Heartbeat(ledger, record, self.lease, self.claims, registry)
+        self.heartbeat = Heartbeat(ledger, record, self.lease, self.claims, self.dispatcher)
         self.watchdog = Watchdog(clock, self._abandon)
         self._runner = Runner(
             queue=queue,
             registry=registry,
+            dispatcher=self.dispatcher,
             lease=self.lease,
             watchdog=self.watchdog,
             on_start=hooks.start,
@@ -190,7 +191,8 @@ class Run(Forkable):
     def _read(self, candidate: Candidate) -> None:
         together = [candidate]
         if self._ledger.store.shares_commits:
-            together += self.dispatcher.take_alike(candidate)
+            with self.dispatcher.scheduling() as scheduler:
+                together += scheduler.take_alike(candidate)
         try:
             self.claims.read(*together)
         finally:
@@ -310,7 +312,7 @@ class Run(Forkable):
         try:
             self._ledger.workers.forget(self._settings.id)
             self._ledger.store.flush()
-            if self.dispatcher.state.saves_writes:
+            if self.has_pool and not self._ledger.store.shares_commits:
                 self.heartbeat.leave_recent()
         except StoreError as error:
             logger.warning("Worker %s could not unregister: %s", self._settings.id, error)

@@ -154,7 +154,7 @@ class Worker(HookDecorators):
 
         def register(function: _Function) -> _Function:
             handler = Handler(task_type, function, options)
-            self._registry.add(handler, self.queue.store.clock)
+            self._registry.add(handler)
             self.queue.intake.handlers.update(dict.fromkeys((task_type, *handler.aliases), handler))
             return function
 
@@ -196,7 +196,7 @@ class Worker(HookDecorators):
             ours.shutdown += [each for each in theirs.shutdown if each not in ours.shutdown]
             for task_type, handler in tuple(registry.handlers.items()):
                 if self._registry.handlers.get(task_type) is not handler:
-                    self._registry.add(handler, self.queue.store.clock)
+                    self._registry.add(handler)
 
     def declare_schedules(self) -> list[Schedule]:
         """Save the schedules that its registries declare. `run` does so when it starts.

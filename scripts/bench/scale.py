@@ -177,7 +177,7 @@ ACTS = (Act("a poll", poll, 5), Act("a sweep", sweep, 3), Act("a claim and its e
 def new_run(queue: Queue) -> Run:
     """Return the parts of a worker, without its threads."""
     registry = HandlerRegistry()
-    registry.add(Handler("noop", noop), queue.store.clock)
+    registry.add(Handler("noop", noop))
     second = timedelta(seconds=1)
     settings = WorkerSettings(
         id="bench",

@@ -37,7 +37,7 @@ from buquet.core.keys import BATCHES, ENDED, READY, batch_key, new_batch_id, tas
 from buquet.store import Change, Conflict
 from buquet.testing import FaultyStore
 from buquet.testing.clock import START
-from buquet.worker.jobs import Candidate
+from buquet.worker.messages import Candidate
 from tests.helpers import World
 
 

@@ -643,7 +643,7 @@ def test_no_prefetched_task_starts_once_the_worker_knows_better(how):
     world, started = World(), []
     worker = world.worker()
     worker.on_start(started.append)
-    worker._registry.note_duration("job", 0.0001)
+    worker._registry.usage.note_duration("job", 0.0001)
     ids = [task.id for task in world.queue().submit_many([("job", n) for n in range(50)])]
 
     @worker.task("job")

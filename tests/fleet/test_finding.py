@@ -6,7 +6,7 @@ import pytest
 
 from buquet import StoreUnavailable, Sweeper
 from buquet.core import keys
-from buquet.worker.plan.table import Table, _digest
+from buquet.worker.scheduler.table import Table, _digest
 from tests.fleet.test_order import CLAIM, POLL_MAX
 
 
@@ -99,7 +99,7 @@ def test_a_wrong_hint_delays_a_task_by_half_a_lease_at_most(fleet, monkeypatch):
     def everything(table):
         return " ".join(_digest(each.key) for each in fleet.bucket.list(keys.READY))
 
-    monkeypatch.setattr(Table, "taken", everything)
+    monkeypatch.setattr(Table, "claim_hints", everything)
     fleet.start(2, threads=1, lease=timedelta(seconds=20))
     fleet.run(20)
 

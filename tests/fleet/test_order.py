@@ -5,7 +5,7 @@ from itertools import groupby
 
 import pytest
 
-from buquet.worker.plan import table
+from buquet.worker.scheduler import table
 
 POLL_MAX = 5
 CLAIM = 0.2
@@ -61,7 +61,7 @@ def test_what_is_urgent_takes_the_next_free_thread(fleet, workers, backlog):
 
     assert relaxed not in fleet.waits
     for worker in fleet.workers:
-        assert len(worker._run.dispatcher.state.table.rows) < 3 * table.KEPT
+        assert len(worker._run.dispatcher._scheduler._table.rows) < 3 * table.KEPT
 
 
 def test_a_worker_watches_while_all_its_threads_are_busy(fleet):
@@ -146,7 +146,7 @@ def test_a_rare_type_in_the_share_of_a_stuck_worker_is_not_left_behind(fleet):
     fleet.start(threads=1, types=["work", "rare"])
     fleet.submit(10)
     fleet.run(6)
-    seat = fleet.workers[1]._run.dispatcher.state.table.line.roster.seat("rare")
+    seat = fleet.workers[1]._run.dispatcher._scheduler._roster.seat("rare")
     while seat.owns(rare := fleet.submit(0, "rare")):
         pass
     for _ in range(200):

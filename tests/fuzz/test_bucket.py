@@ -21,7 +21,7 @@ from buquet import (
 )
 from buquet.core import keys
 from buquet.store import Store
-from buquet.worker.jobs import Candidate
+from buquet.worker.messages import Candidate
 from tests.core.making import BATCH_ID
 from tests.fuzz.documents import BATCHES, DOCUMENTS, LOCK, ODD_TEXTS, WORKER, damaged
 from tests.fuzz.effort import examples

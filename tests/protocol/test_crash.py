@@ -149,7 +149,7 @@ def beaten(world: World, queue: Queue, tasks: list[Task]) -> None:
 def parked(world: World, queue: Queue, tasks: list[Task]) -> None:
     """Long work is parked, and parked again; then one task is retried and the others end."""
     worker = Worker(queue, check=False, lease=timedelta(minutes=12))
-    worker._registry.note_duration("ok", 0.001)  # so that one thread claims all of a batch
+    worker._registry.usage.note_duration("ok", 0.001)  # so that one thread claims all of a batch
     runs: list[str] = []
 
     @worker.task("ok")

@@ -101,7 +101,7 @@ def test_a_task_whose_claim_is_lost_while_it_waits_for_a_thread_is_not_begun() -
     world = World()
     first, second = world.queue().submit_many([("ok", 1), ("ok", 2)])
     worker = Worker(world.queue(seed=2), check=False)
-    worker._registry.note_duration("ok", 0.001)  # so that one thread claims both
+    worker._registry.usage.note_duration("ok", 0.001)  # so that one thread claims both
     runs: list[int] = []
 
     @worker.task("ok")

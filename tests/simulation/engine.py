@@ -241,7 +241,7 @@ def sleep_until(time: float) -> None:
 class SimCondition:
     """A `threading.Condition` of a process whose threads run one at a time: its lock is free."""
 
-    def __init__(self) -> None:
+    def __init__(self, lock: object = None) -> None:
         self._wakes: list[Callable[[], None]] = []
 
     def __enter__(self) -> SimCondition:

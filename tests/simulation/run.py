@@ -16,7 +16,7 @@ from buquet.core import index, keys
 from buquet.core.keys import READY
 from buquet.ledger.worker_records import WorkerRecords
 from buquet.sweeper import Sweeper
-from buquet.worker.plan import scan, table
+from buquet.worker.scheduler import scans, table
 from tests.simulation import feature_plans
 from tests.simulation.actors import Part
 from tests.simulation.dependency_rules import DependencyRules
@@ -95,7 +95,7 @@ def run_seed(seed: int, *, features: bool = False) -> Outcome:
 @contextmanager
 def _constants(plan: Plan) -> Iterator[None]:
     values: dict[str, object] = {"ledger.payloads.LARGE": plan.large, **plan.constants}
-    for module in ("core.dependencies", "sweeper", "worker.plan.scan"):
+    for module in ("core.dependencies", "sweeper", "worker.wakes"):
         values[f"{module}.RECHECK_EVERY"] = timedelta(seconds=plan.recheck)
     with ExitStack() as stack:
         for name, value in values.items():
@@ -140,7 +140,7 @@ class _World:
     @contextmanager
     def varied(self) -> Iterator[None]:
         """Give each process the format, the roster and the hints that the plan has for it."""
-        new_batch, live, taken = index.new_batch, WorkerRecords.live, table.Table.taken
+        new_batch, live, taken = index.new_batch, WorkerRecords.live, table.Table.claim_hints
 
         def actor() -> Actor:
             return next(part.plan for part in self.parts if part.process is current().process)
@@ -162,9 +162,9 @@ class _World:
         with (
             mock.patch.object(index, "new_batch", in_its_format),
             mock.patch.object(WorkerRecords, "live", as_it_believes),
-            mock.patch.object(table.Table, "taken", as_it_tells),
+            mock.patch.object(table.Table, "claim_hints", as_it_tells),
             mock.patch.object(table, "KEPT", self.plan.kept),
-            mock.patch.multiple(scan, PAGE=self.plan.page, SHORT_PAGE=min(self.plan.page, 100)),
+            mock.patch.multiple(scans, PAGE=self.plan.page, SHORT_PAGE=min(self.plan.page, 100)),
         ):
             yield
 

@@ -51,7 +51,7 @@ def test_a_claimed_task_whose_deadline_passes_before_it_has_a_thread_never_runs(
 
     tasks = world.queue().submit_many([("job", "first"), ("job", "claimed too")], ttl_seconds=2)
     worker = worker_with(world, handler)
-    worker._registry.note_duration("job", 0.001)  # short tasks are claimed ahead
+    worker._registry.usage.note_duration("job", 0.001)  # short tasks are claimed ahead
 
     worker.drain()
 

@@ -46,7 +46,7 @@ def test_a_single_thread_writes_the_results_of_short_tasks_together() -> None:
 def test_without_a_poll_loop_results_wait_for_nothing(world: World) -> None:
     first, _ = world.queue().submit_many([("ok", 1), ("ok", 2)])
     worker = Worker(world.queue(seed=2), threads=1, check=False)
-    worker._registry.note_duration("ok", 0.001)
+    worker._registry.usage.note_duration("ok", 0.001)
     seen: list[TaskStatus] = []
 
     @worker.task("ok")
@@ -77,7 +77,7 @@ def claimed(world: World, count: int) -> tuple[Run, list[Claim]]:
     """A worker that has claimed so many short tasks of a batch; a thread has the first."""
     world.queue().submit_many([("ok", number) for number in range(count)])
     worker = world.worker(world.queue(seed=2), threads=1)
-    worker._registry.note_duration("ok", 0.001)
+    worker._registry.usage.note_duration("ok", 0.001)
     run = worker._new_run()
     run._begin(run.heartbeat.beat)
     run.poller.poll_once()
@@ -171,14 +171,14 @@ def test_a_limit_is_kept_also_when_claims_are_lost(world: World) -> None:
 
     @worker.task("ok", concurrency=1)
     def work(input: int) -> None:
-        running.append(worker._registry.limits["ok"]._running)
+        running.append(worker._run.dispatcher._scheduler._local_limit("ok")._claims)
         if input == 0 and len(running) == 1:
             queue.ledger.change(tasks[0].batch_id, take_back)
 
     def take_back(batch: Any, facts: Any) -> Any:
         return change_task(batch, tasks[0].id, facts, lambda task: transitions.recover(task, facts))
 
-    worker._registry.note_duration("ok", 0.001)
+    worker._registry.usage.note_duration("ok", 0.001)
     worker.drain()
 
     assert len(running) >= 4
@@ -192,7 +192,7 @@ def test_results_of_short_tasks_that_run_side_by_side_share_a_write() -> None:
     worker = Worker(queue, threads=8, check=False)
     together = threading.Barrier(8)
     worker.task("ok")(lambda input: together.wait(30))
-    worker._registry.note_duration("ok", 0.001)
+    worker._registry.usage.note_duration("ok", 0.001)
 
     worker.run(burst=True)
 
@@ -203,7 +203,7 @@ def test_a_result_is_written_in_time_when_the_others_take_long_after_all() -> No
     queue = Queue(MemoryStore())
     short, _ = queue.submit_many([("ok", "short"), ("ok", "long")])
     worker = Worker(queue, threads=2, poll_max=timedelta(hours=1), check=False)
-    worker._registry.note_duration("ok", 0.001)
+    worker._registry.usage.note_duration("ok", 0.001)
 
     @worker.task("ok")
     def work(input: str) -> None:
@@ -221,7 +221,8 @@ def test_results_of_two_batches_that_begin_to_wait_in_turn_are_both_written_in_t
     run, [first] = claimed(world, 2)
     world.queue(seed=7).submit_many([("ok", 0), ("ok", 1)])
     run.poller.poll_once()
-    other = run.dispatcher._begin_read(run.dispatcher.state.first())
+    with run.dispatcher.scheduling() as scheduler:
+        scheduler.read_begun(other := scheduler.first())
     run.do(other)
     second = next(each for each in run.claims.all() if each.task.batch_id == other.entry.batch_id)
     end(run, first)
@@ -274,7 +275,7 @@ def test_a_worker_that_stops_writes_results_beside_a_task_that_goes_on() -> None
         begun.wait(30)
         gates[input].wait(30)
 
-    worker._registry.note_duration("job", 0.001)
+    worker._registry.usage.note_duration("job", 0.001)
     _, second = queue.submit_many([("job", "long"), ("job", "short")])
     run = threading.Thread(target=worker.run)
     run.start()

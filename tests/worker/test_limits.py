@@ -27,45 +27,38 @@ from buquet.core.transitions import Facts, change_tasks
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.jobs import Claim
-from buquet.worker.limits import LocalLimit
+from buquet.worker.scheduler.usage import LocalLimit
 from tests.helpers import World
 
 T = TypeVar("T")
 
 
 def test_a_rate_lets_a_burst_start_at_once_and_then_one_after_another() -> None:
-    clock = FakeClock()
-    limit = LocalLimit(clock, None, parse_rate("10/m"))
+    limit = LocalLimit(None, parse_rate("10/m"))
+    assert limit.room(0) == 10
 
-    assert limit.take(99) == 10
-    assert limit.take(1) == 0
-    assert limit.opens_in() == pytest.approx(6)
-    clock.advance(seconds=6)
-    assert limit.take(99) == 1
-    clock.advance(hours=1)
-    assert limit.take(99) == 10
+    limit.take(10, 0)
+
+    assert [limit.room(at) for at in (0, 6, 3600)] == [0, 1, 10]
+    assert limit.opens_in(0) == pytest.approx(6)
 
 
 def test_leave_that_was_not_made_use_of_is_not_lost() -> None:
-    limit = LocalLimit(FakeClock(), 2, parse_rate("5/h"))
+    limit = LocalLimit(2, parse_rate("2/h"))
 
-    assert limit.take(9) == 2
-    limit.refund(1)
+    limit.take(2, 0)
+    limit.take(-1, 0)
 
-    assert limit.take(9) == 1
-    assert limit.take(9) == 0
+    assert limit.room(0) == 1
 
 
 def test_a_claim_that_ends_makes_room_for_another_in_the_same_write() -> None:
-    limit = LocalLimit(FakeClock(), 2, None)
-    assert limit.take(9) == 2
+    limit = LocalLimit(2, None)
+    limit.take(2, 0)
 
-    assert limit.take(9, ending=1) == 1
-    limit.end(1)
-
-    assert limit.opens_in() == float("inf")
-    limit.end(1)
-    assert limit.opens_in() == 0
+    assert (limit.room(0), limit.room(0, ending=1), limit.opens_in(0)) == (0, 1, float("inf"))
+    limit.end()
+    assert limit.room(0) == 1
 
 
 @pytest.mark.parametrize("text", ["", "10", "10/y", "-1/m", "0/m", "1.5/m", "ten/m", "\u0665/m", 5])
@@ -189,7 +182,7 @@ def claims_while_running(world: World, worker: Worker, task_type: str = "job") -
     def handler(input: Any) -> None:
         seen.append(len(list(world.queue().list("running"))))
 
-    worker._registry.note_duration(task_type, 0.001)  # short tasks are claimed ahead
+    worker._registry.usage.note_duration(task_type, 0.001)  # short tasks are claimed ahead
     return seen
 
 
@@ -218,7 +211,7 @@ def test_what_was_claimed_ahead_for_threads_that_are_stuck_is_given_to_others(
         assert go_on.wait(30)
         return "slowly"
 
-    stuck._registry.note_duration("job", 0.001)  # it takes them for short ones
+    stuck._registry.usage.note_duration("job", 0.001)  # it takes them for short ones
     tasks = queue.submit_many([("job", number) for number in range(10)])
     other = Worker(queue, threads=2, check=False, **quick)
     other.task("job")(lambda input: "quickly")
@@ -255,7 +248,7 @@ def test_what_was_claimed_ahead_is_released_in_time_by_a_worker_that_rarely_poll
         begun.set()
         go_on.wait(30)
 
-    worker._registry.note_duration("job", 0.001)  # it takes them for short ones
+    worker._registry.usage.note_duration("job", 0.001)  # it takes them for short ones
     for seed in range(3):  # one that it claims, and more than enough for its next poll
         world.queue(seed=seed).submit_many([("job", number) for number in range(10)])
     thread = threading.Thread(target=worker.run)

@@ -19,7 +19,6 @@ from buquet.core.model import Batch, Task
 from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.claim.claimed_batch import GATHER_SECONDS
 from buquet.worker.jobs import Claim, Outcome
-from buquet.worker.plan import planner
 from buquet.worker.run import Run
 from tests.helpers import World
 
@@ -130,7 +129,7 @@ def hold(queue: Queue, tasks: int = 1, **settings: Any) -> Run:
     worker = Worker(queue, check=False, **settings)
     worker.task("job")(lambda input: input)
     if tasks > 1:
-        worker._registry.note_duration("job", 0.001)  # or it would claim no more than it can run
+        worker._registry.usage.note_duration("job", 0.001)  # so that it prefetches
     run = worker._new_run()
     run._begin(run.heartbeat.beat)
     look_into_next(run)
@@ -234,10 +233,11 @@ def test_what_is_due_in_a_batch_that_is_held_is_no_reason_to_poll_again_soon(wor
     submit(world, 5)
     run = hold(world.queue(seed=2), threads=1)
 
-    state = run.dispatcher.state
+    world.clock.advance(seconds=4.9)
 
-    assert state.first().count == 4
-    assert planner.plan(state, state.scans.polled_at + 4.9).scans == ()
+    with run.dispatcher.scheduling() as scheduler:
+        assert scheduler.first().tasks == 4
+        assert scheduler.plan().scans == ()
 
 
 def test_long_work_lies_in_nobodys_way_for_as_long_as_it_runs(world: World) -> None:

@@ -17,7 +17,8 @@ from buquet.core.keys import BATCHES, WORKERS, batch_key
 from buquet.core.model import Task
 from buquet.testing import FakeClock, FaultyStore
 from buquet.testing.faults import Call
-from buquet.worker.jobs import Candidate, Claim, Outcome
+from buquet.worker.jobs import Claim, Outcome
+from buquet.worker.messages import Candidate
 from buquet.worker.run import Run
 from tests.helpers import World
 
@@ -72,7 +73,7 @@ def worker_on(world: World, store: AilingStore, threads: int = 1, **settings: An
     """A worker that takes its tasks for short ones, and claims ahead."""
     settings = {"sweep_interval": None} | settings
     worker = Worker(world.queue(store, seed=2), check=False, threads=threads, **settings)
-    worker._registry.note_duration("job", 0.001)
+    worker._registry.usage.note_duration("job", 0.001)
     return worker
 
 

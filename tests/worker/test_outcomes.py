@@ -201,7 +201,7 @@ def test_context_variables_of_one_task_are_not_seen_by_the_next(world: World) ->
 def test_no_handler_begins_under_a_lease_that_has_lapsed(world: World) -> None:
     tasks = world.queue().submit_many([("ok", number) for number in range(2)])
     worker = world.worker(world.queue(seed=2), lease=timedelta(seconds=30), threads=1)
-    worker._registry.note_duration("ok", 0.001)  # so that both are claimed at once
+    worker._registry.usage.note_duration("ok", 0.001)  # so that both are claimed at once
     run = worker._new_run()
     run._begin(run.heartbeat.beat)
     run.poller.poll_once()

@@ -130,7 +130,7 @@ def test_a_backlog_that_a_worker_can_not_run_hides_no_other_tasks_and_costs_one_
         queue.pause("other")
     run.heartbeat.beat()
     if because_of == "limit":
-        assert worker._registry.limits["other"].take(1) == 1
+        run.dispatcher._scheduler._local_limit("other").take(1, world.clock.monotonic())
 
     for _ in range(4):
         run.poller.poll_once()
@@ -139,7 +139,7 @@ def test_a_backlog_that_a_worker_can_not_run_hides_no_other_tasks_and_costs_one_
     world.clock.advance(seconds=5)
     run.poller.step()
 
-    assert run.dispatcher.state.first().entry.batch_id == own.batch_id
+    assert run.dispatcher._scheduler.first().entry.batch_id == own.batch_id
     assert [call.op for call in store.calls[before:]] == ["list"]
     if because_of != "type":
         queue.resume("other")

@@ -9,7 +9,7 @@ import pytest
 from buquet import Queue, Worker, connect
 from buquet.core import keys
 from buquet.store.sqlite import SqliteStore
-from buquet.worker.plan import table
+from buquet.worker.scheduler import table
 from tests.helpers import World, wait_until
 
 

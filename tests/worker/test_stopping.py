@@ -103,7 +103,7 @@ def test_what_runs_while_a_result_of_its_batch_is_written_is_released_by_a_stop_
         if input == "long":
             over.wait(30)
 
-    worker._registry.note_duration("ok", 60)  # so that no result waits for others
+    worker._registry.usage.note_duration("ok", 60)  # so that no result waits for others
     short, long = queue.submit_many([("ok", "short"), ("ok", "long")])
     worker.run()
     statuses = [queue.get(task.id).status for task in (short, long)]

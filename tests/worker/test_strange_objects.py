@@ -10,7 +10,7 @@ import pytest
 from buquet import Queue, Task, TaskStatus
 from buquet.core.keys import READY, batch_key, new_batch_id, worker_key
 from buquet.store import PAGE
-from buquet.worker.jobs import Candidate
+from buquet.worker.messages import Candidate
 from tests.helpers import World
 
 

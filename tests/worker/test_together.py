@@ -10,7 +10,8 @@ from attrs import define, field
 
 from buquet import StoreError, TaskStatus, Worker
 from buquet.store import Change, Conflict, MemoryStore
-from buquet.worker.jobs import Candidate, Claim
+from buquet.worker.jobs import Claim
+from buquet.worker.messages import Candidate
 from buquet.worker.run import Run
 from tests.helpers import World
 
@@ -52,7 +53,7 @@ def running(world: Shop, handler: Callable[[Any], Any], **limits: Any) -> Run:
     worker.task("job", **limits)(handler)
     run = worker._new_run()
     run._begin(run.heartbeat.beat)
-    run._registry.note_duration("job", 0.001)
+    run._registry.usage.note_duration("job", 0.001)
     return run
 
 
@@ -195,7 +196,7 @@ def test_whatever_interrupts_it_each_batch_is_left_as_it_was(world: Shop) -> Non
         read_one(run)
     world.shared.before = len
     assert run.claims.count_unwritten() == 0
-    assert run.dispatcher._reserved == 0
+    assert run.dispatcher._scheduler._reserved == 0
 
     world.clock.advance(seconds=30)
     run.heartbeat.beat()

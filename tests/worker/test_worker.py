@@ -413,7 +413,7 @@ def test_threads_run_tasks_at_the_same_time_and_a_stop_lets_them_finish() -> Non
 def test_a_stop_gives_claimed_tasks_that_have_not_begun_back_at_once(world: World) -> None:
     queue = Queue(MemoryStore())
     worker = Worker(queue, threads=1, check=False)
-    worker._registry.note_duration("job", 0.001)  # short tasks are claimed ahead
+    worker._registry.usage.note_duration("job", 0.001)  # short tasks are claimed ahead
     begun, go_on = threading.Event(), threading.Event()
 
     @worker.task("job")
@@ -749,7 +749,7 @@ def test_a_claim_that_fails_keeps_no_result_of_its_batch_back(world: World) -> N
         run = worker._run
         assert run is not None
         if input == "first":
-            candidate = run.dispatcher.state.first()
+            candidate = run.dispatcher._scheduler.first()
             store.fail_before(len(store.calls) + 1, StoreUnavailable("No route."))
             run.claims.read(candidate)
         return input
@@ -774,7 +774,7 @@ def test_an_entry_written_far_in_the_past_is_found_within_an_hour(world: World) 
     run.heartbeat.beat()
 
     run.poller.poll_once()
-    assert run.dispatcher.state.table.rows == {}
+    assert run.dispatcher._scheduler._table.rows == {}
     world.clock.advance(hours=0.5)
     run.heartbeat.beat()
     run.poller.step()

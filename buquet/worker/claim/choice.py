@@ -6,6 +6,7 @@ tasks with different keys into one batch, and version 0.1 mixed Django functions
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from datetime import datetime
 
@@ -16,10 +17,12 @@ from buquet.core.calls import DJANGO
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.handlers import HandlerRegistry
-from buquet.worker.jobs import Candidate, Claim
+from buquet.worker.jobs import Claim
+from buquet.worker.messages import Candidate
+from buquet.worker.scheduler import Scheduler
 
 MIXED_AGAIN = 1.0
-"""After how many seconds to come back to a batch with several limits, if all are full."""
+"""After how many seconds to come back to a batch with several limits, if this worker fills one."""
 
 
 @define(eq=False)
@@ -43,10 +46,11 @@ class Choice:
         tasks = [task for task in batch.active if task.is_available_at(now)]
         if tasks and batch.task_type.startswith(DJANGO):
             registry.find(tasks[0].kind)  # it may be an alias of a paused function
-            tasks = [task for task in tasks if not registry.is_paused(task.kind)]
+            with self._dispatcher.scheduling() as scheduler:
+                tasks = [task for task in tasks if not scheduler.is_paused(task.kind)]
             tasks = [task for task in tasks if task.kind == tasks[0].kind]
         handler = registry.find(tasks[0].kind) if tasks else None
-        if handler is None or handler.limit is None or registry.is_paused(batch.task_type):
+        if handler is None or handler.limit is None:
             return tasks, None
         for task in batch.active:
             if task.status is TaskStatus.PENDING and (task.id, task.version) not in self._limits:
@@ -54,27 +58,42 @@ class Choice:
         by_key: dict[LimitKey, list[Task]] = {}
         for task in tasks:
             by_key.setdefault(self._limits[task.id, task.version], []).append(task)
-        freed = {claim.limit for claim in ending}
-        best = min(by_key, key=lambda each: (each.key not in freed, self._is_full(each)))
+        freed, kind = {claim.limit for claim in ending}, tasks[0].kind
+        with self._dispatcher.scheduling() as scheduler:
+            full = {each for each in by_key if scheduler.verdict(kind, each.key).reason}
+        best = min(by_key, key=lambda each: (each.key not in freed, each in full))
         return by_key[best], best
 
-    def describe(self, candidate: Candidate, batch: Batch, now: datetime) -> None:
-        """Tell a candidate which limit it waits for, as far as `claimable` has found out."""
-        if not self._limits:
-            return
+    def describe(self, scheduler: Scheduler, candidate: Candidate, batch: Batch) -> Candidate:
+        """Return a candidate with what its tasks wait for, as far as `claimable` has found out."""
+        now = candidate.modified
         pending = [task for task in batch.active if task.status is TaskStatus.PENDING]
-        found = [(task, self._limits.get((task.id, task.version))) for task in pending]
-        limits = {limit for _, limit in found}
+        pending = [task for task in pending if not scheduler.is_paused(task.kind)]
+        if not pending:
+            return candidate
+        due = [task for task in pending if task.is_available_at(now)]
+        is_careful = bool(due) and all(map(scheduler.needs_thread, due))
+        candidate = candidate._replace(kind=pending[0].kind, needs_thread=is_careful)
+        if not self._limits:
+            return candidate
+        limits = {self._limits.get((task.id, task.version)) for task in pending}
         if len(limits) == 1 and (only := limits.pop()):
-            candidate.limit = only.key
-        elif limits:
-            candidate.limit, candidate.needs_thread = "", True
-            due = {limit for task, limit in found if task.is_available_at(now)}
-            if due and all(limit and self._is_full(limit) for limit in due):
-                keys = sorted(limit.key for limit in due if limit)
-                candidate.limit = next(filter(self._dispatcher.has_starts, keys), "")
-                if not candidate.limit:
-                    candidate.not_before = max(candidate.not_before, now.timestamp() + MIXED_AGAIN)
+            return candidate._replace(limit=only.key)
+        if not limits:
+            return candidate
+        candidate = candidate._replace(limit="", needs_thread=True)
+        verdicts = [scheduler.verdict(task.kind, self.key_of(task)) for task in due]
+        if not verdicts or not all(each.reason for each in verdicts):
+            return candidate
+        soonest = min(verdicts, key=lambda each: each.until)
+        until = min(soonest.until, candidate.deadline)
+        if len(due) < len(batch.active) or any(each.until == math.inf for each in verdicts):
+            until = min(until, now.timestamp() + MIXED_AGAIN)
+        return candidate._replace(
+            not_before=max(candidate.not_before, until), waits_for=soonest.reason
+        )
 
-    def _is_full(self, limit: LimitKey) -> bool:
-        return self._dispatcher.is_full(limit.key)
+    def key_of(self, task: Task) -> str:
+        """Return the limit key of a task, if `claimable` has found one."""
+        limit = self._limits.get((task.id, task.version))
+        return limit.key if limit else ""

@@ -23,8 +23,9 @@ from buquet.clock import EPOCH
 from buquet.core import dependencies, index, transitions
 from buquet.core.batch import AttemptError, Errors
 from buquet.core.keys import Entry
-from buquet.core.model import Batch, TaskStatus, changed
-from buquet.core.transitions import Facts, WhyLate
+from buquet.core.model import Batch, Task, TaskStatus, changed
+from buquet.core.records import WorkerRecord
+from buquet.core.transitions import Facts
 from buquet.errors import BuquetError, Contention, StoreRefused
 from buquet.ledger.compare_and_set import Lost
 from buquet.ledger.ledger import Ledger
@@ -34,8 +35,8 @@ from buquet.worker.claim.choice import Choice
 from buquet.worker.claim.shared_limits import SharedLimits
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.handlers import HandlerRegistry
-from buquet.worker.jobs import Claim, Lease, Outcome, Reservation, Wake, released
-from buquet.worker.plan import planner
+from buquet.worker.jobs import AHEAD_IN_BATCH, Claim, Lease, Outcome, released
+from buquet.worker.messages import LimitRequest, Reservation
 from buquet.worker.timer import Backoff
 
 logger = logging.getLogger(__name__)
@@ -75,7 +76,8 @@ class Shared:
     registry: HandlerRegistry
     lease: Lease
     limits: SharedLimits
-    why_late: WhyLate
+    record: WorkerRecord
+    """The worker's own, as at its start."""
     gathers: bool
     """Whether results may wait for others. That needs a poll loop, which writes them in time."""
 
@@ -156,11 +158,11 @@ class ClaimedBatch:
             self._outcomes += added
 
     def _gathers_for(self, outcomes: Sequence[Outcome]) -> float:
-        registry, kind = self._shared.registry, outcomes[0].claim.kind if outcomes else ""
-        if len(self._claims) == 1 or kind in registry.limits:  # it would keep its slot
+        dispatcher, kind = self._shared.dispatcher, outcomes[0].claim.kind if outcomes else ""
+        if len(self._claims) == 1 or dispatcher.is_limited(kind):  # it would keep its slot
             return GATHER_SECONDS
-        seconds = 2 * registry.durations.get(kind, 0.0)
-        return min(max(seconds, GATHER_SECONDS), planner.AHEAD_IN_BATCH)
+        seconds = 2 * dispatcher.duration(kind)
+        return min(max(seconds, GATHER_SECONDS), AHEAD_IN_BATCH)
 
     def may_write(self) -> bool:
         """Return whether results are waiting, no thread is writing them, and no pause is left."""
@@ -182,11 +184,11 @@ class ClaimedBatch:
         """
         if not self.may_write() or not self.flush_in():
             return self.may_write()
-        state, waiting = self._shared.dispatcher.state, self._shared.dispatcher.next_claim()
+        prefetch, waiting = self._shared.dispatcher.prefetch, self._shared.dispatcher.next_claim()
         if self._shared.combines:
-            return not (waiting and planner.prefetch(state, waiting.kind))
+            return not (waiting and prefetch(waiting.kind))
         others_follow = len(self._claims) > len(self._outcomes)
-        is_short = any(planner.prefetch(state, each.claim.kind) for each in self._outcomes[:1])
+        is_short = any(prefetch(each.claim.kind) for each in self._outcomes[:1])
         return not (others_follow and (waiting or is_short))
 
     def _unwritten(self, outcomes: Iterable[Outcome]) -> list[Outcome]:
@@ -326,22 +328,25 @@ class ClaimedBatch:
         batch = edits.with_outcomes(self.batch, outcomes, self._lease_ids(), facts)
         if self._checks:
             batch = shared.ledger.dependencies.check(batch, facts)
-        batch = shared.ledger.settle(batch, facts, but=shared.worker_id, why_late=shared.why_late)
+        batch = shared.ledger.settle(batch, facts, but=shared.worker_id, why_late=self._why_late)
         ending = [each.claim for each in self._unwritten(outcomes)]
         tasks, limit = self.choice.claimable(batch, facts.now, ending) if may_claim else ([], None)
         tasks = tasks[: (len(tasks) + 1) // 2] if self.contended_until else tasks
-        if limit and is_next and may_ask and shared.limits.ask(limit, tasks[0].kind, len(tasks)):
-            again = self._try_to_write(outcomes, may_claim=True, is_next=True, may_ask=False)
-            return (yield from again)  # time has passed
+        key = limit.key if limit else ""
+        if limit and is_next and may_ask:
+            request = LimitRequest(key, limit.limit, tasks[0].kind, len(tasks), limit.value)
+            if shared.limits.ask(request):
+                again = self._try_to_write(outcomes, may_claim=True, is_next=True, may_ask=False)
+                return (yield from again)  # time has passed
         reserved = shared.dispatcher.reserve(
-            self.entry.key,
-            tasks,
-            is_next=is_next,
-            ending=ending,
-            shared=limit.key if limit else "",
-            at=facts.now.timestamp(),
+            self.entry.key, tasks, key, is_next=is_next, ending=ending, at=facts.now.timestamp()
         )
         return (yield from self._commit(batch, outcomes, reserved, facts))
+
+    def _why_late(self, task: Task) -> str:
+        shared, limit = self._shared, self.choice.key_of(task) or self.entry.limit
+        with shared.dispatcher.scheduling() as scheduler:
+            return scheduler.why_late(task, limit, shared.record, shared.ledger.latest())
 
     def _commit(
         self, batch: Batch, outcomes: Sequence[Outcome], reserved: Reservation, facts: Facts
@@ -353,7 +358,7 @@ class ClaimedBatch:
             until = shared.lease.expires_at
             batch = edits.with_claims(batch, chosen, facts, lease_id=lease_id, until=until)
             if batch is not self.batch and (chosen or not batch.unfinished):
-                batch = self._telling(batch)
+                batch = self._with_hints(batch)
             raised = [each for each in outcomes if each.error]
             errors = edits.errors_of(self._unwritten(outcomes)) if raised else {}
             answer = None if batch is self.batch else (yield self.loaded, batch, facts, errors)
@@ -365,7 +370,7 @@ class ClaimedBatch:
             self.forget(outcome.claim for outcome in outcomes)
             if answer is not None:
                 for batch_id, failures in dependencies.woken(self.batch, batch).items():
-                    shared.dispatcher.add_chore(Wake(batch_id, frozenset(failures)))
+                    shared.dispatcher.wakes.add(batch_id, failures)
                 self._take_over(answer)
                 claimed = self._note_claims(lease_id, reserved.limit)
             return True
@@ -373,13 +378,12 @@ class ClaimedBatch:
             if unwanted := shared.dispatcher.assign(reserved, claimed):
                 self.add(released(claim) for claim in unwanted)
 
-    def _telling(self, batch: Batch) -> Batch:
+    def _with_hints(self, batch: Batch) -> Batch:
         """Return the batch with word for peers of the entries that are taken, until it ends."""
         dispatcher, taken = self._shared.dispatcher, ""
-        table = dispatcher.state.table
-        if batch.unfinished and table.line.roster.peers and dispatcher.state.has_changed is None:
-            with dispatcher.planning():
-                taken = table.taken()
+        if batch.unfinished and dispatcher.has_peers():
+            with dispatcher.scheduling() as scheduler:
+                taken = scheduler.claim_hints()
         return batch if taken == batch.taken else changed(batch, taken=taken)
 
     def _parked(self, batch: Batch, facts: Facts) -> Batch:

@@ -9,25 +9,18 @@ from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from datetime import datetime
 
-from attrs import evolve
-
 from buquet.core import index
 from buquet.core.batch import Commit
 from buquet.core.model import Batch, TaskStatus
+from buquet.core.slots import BLOCK
 from buquet.errors import BuquetError
 from buquet.ledger.reader import OF_ONE_BATCH, Loaded
 from buquet.store import COMMIT_TIME_LIMIT
 from buquet.worker.claim.choice import Choice
-from buquet.worker.claim.claimed_batch import (
-    Answer,
-    ClaimedBatch,
-    Edit,
-    Shared,
-    Writing,
-)
-from buquet.worker.dispatcher import LOOK_AGAIN
-from buquet.worker.jobs import Candidate, Chore, Claim, GiveBack, Outcome, Wake, released
-from buquet.worker.plan import planner
+from buquet.worker.claim.claimed_batch import Answer, ClaimedBatch, Edit, Shared, Writing
+from buquet.worker.dispatcher import CHORE_WITHIN, Chore
+from buquet.worker.jobs import Claim, Outcome, released
+from buquet.worker.messages import LOOK_AGAIN, Candidate, LimitRequest, Reason
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +42,7 @@ DAMAGED_AGAIN = 600.0
 LAST_CHORES_WITHIN = 2.0
 """For how many seconds a stopping worker begins chores. Sweeps and leases see to the rest."""
 
-HOPELESS = 8
+MAX_WRITE_FAILURES = 8
 """After this many failures in a row, about a minute, a burst gives up writing results."""
 
 
@@ -57,11 +50,9 @@ class Claims:
     """The claims of a worker by batch."""
 
     def __init__(self, shared: Shared) -> None:
-        self.limits = shared.limits
         self._shared = shared
         self._ledger = shared.ledger
         self._dispatcher = shared.dispatcher
-        self._state = shared.dispatcher.state
         self._backoff = shared.dispatcher.backoff
         self._by_batch: dict[str, ClaimedBatch] = {}
         self._lock = threading.Lock()
@@ -94,7 +85,7 @@ class Claims:
     def problem(self, *, only_hopeless: bool = False) -> BuquetError | None:
         """Return why the store accepts no claims or results; None if it does."""
         backoffs = (held.backoff for held in self._held())
-        hopeless = (each.problem for each in backoffs if each.failures >= HOPELESS)
+        hopeless = (each.problem for each in backoffs if each.failures >= MAX_WRITE_FAILURES)
         given_up = next(hopeless, None)
         return given_up if only_hopeless else given_up or self._backoff.problem
 
@@ -103,13 +94,10 @@ class Claims:
     def read(self, *candidates: Candidate) -> None:
         """Read batches, settle them, and claim as many tasks as there is room for."""
         firsts = {}
-        if len(candidates) > 1 and self._is_alone():
+        if len(candidates) > 1 and not self._dispatcher.has_peers():
             unread = ((each.entry, each.modified) for each in candidates if each.is_unread)
             firsts = self._ledger.read_firsts(unread)
         self._carry_out([self._read(each, firsts.get(each.entry.key)) for each in candidates])
-
-    def _is_alone(self) -> bool:
-        return not (self._state.table.line.roster.peers or self._state.has_met_stranger)
 
     def observe(self, commit: Commit) -> None:
         """Enter what this process writes into the table: it needs no poll to be found."""
@@ -119,31 +107,26 @@ class Claims:
             for claim in held.claims():
                 claim.cancel_requested |= claim.task.id in cancelled
         for key in commit.dropped:
-            self._dispatcher.drop(key, now)
-        if commit.dropped and self._state.saves_writes and self._state.table.line.roster.peers:
+            self._dispatcher.drop(key)
+        deletes_later = self._shared.gathers and not self._ledger.store.shares_commits
+        if commit.dropped and deletes_later and self._dispatcher.has_peers():
             self._tidy_at = min(self._tidy_at, self._ledger.store.clock.monotonic() + TIDY_SECONDS)
             self._dispatcher.timer.wake(TIDY_SECONDS)
         if commit.new.unfinished and not self.is_held(commit.new.id):
             candidate = Candidate.of(commit.new, commit.at)
-            if commit.old is None and len(self._state.table.rows) < 8 * self._state.threads:
-                candidate.loaded = Loaded(commit.new, None, self._ledger.store.clock.monotonic())
+            if commit.old is None:
+                loaded = Loaded(commit.new, None, self._ledger.store.clock.monotonic())
+                candidate = candidate._replace(loaded=loaded)
             if not candidate.is_taken:
                 self._dispatcher.offer(candidate, now)
-
-    def probe(self, candidate: Candidate) -> bool:
-        """Read a batch for what its claims tell. Return False if it has ended."""
-        now = self._ledger.now()
-        with suppress(BuquetError):  # the thread that takes it will report that
-            if (loaded := self._load(candidate, now)) is None:
-                return False
-            self._meet_peers(loaded.batch, now)
-        return True
 
     def _read(self, candidate: Candidate, first: Loaded | None) -> Writing[None]:
         now = self._ledger.now()
         try:
-            if candidate.limit and not self._may_start(candidate, now.timestamp()):
-                self._dispatcher.offer(evolve(candidate, not_before=candidate.due), now.timestamp())
+            if candidate.limit and not self._has_room(candidate, now.timestamp()):
+                self._dispatcher.offer(
+                    candidate._replace(not_before=candidate.due), now.timestamp()
+                )
                 return
             held = self._by_batch.get(candidate.entry.batch_id)
             if held and candidate.entry.generation > held.batch.generation:
@@ -154,29 +137,28 @@ class Claims:
             until = held.contended_until if held else self._meet_peers(loaded.batch, now)
             is_news = not held and until > now.timestamp() >= candidate.contended_until
             if is_news and any(task.is_available_at(now) for task in loaded.batch.active):
-                self._come_back_to(loaded, until)
+                self._come_back_to(loaded, until, Choice(self._shared.registry, self._dispatcher))
             else:
                 yield from self._claim(candidate, loaded, until)
-                if loaded.etag is None:
-                    took = (self._ledger.now() - now).total_seconds()
-                    self._state.claim_takes += (took - self._state.claim_takes) / 2
         except BuquetError as error:
             self._ledger.pass_over(candidate.entry.batch_id, error)
             self._put_off(
                 candidate, DAMAGED_AGAIN if isinstance(error, OF_ONE_BATCH) else LOOK_AGAIN
             )
 
-    def _may_start(self, candidate: Candidate, now: float) -> bool:
+    def _has_room(self, candidate: Candidate, now: float) -> bool:
         """Look at the shared limit of a batch, so that it is not read while it has to wait."""
         handler = self._shared.registry.find(candidate.kind)
-        if not (handler and handler.limit) or candidate.is_void or candidate.deadline <= now:
+        if not (handler and handler.limit) or candidate.deadline <= now:
             return True
-        return self.limits.look(candidate.limit, handler.limit, candidate.entry.task_type)
+        self._shared.limits.ask(LimitRequest(candidate.limit, handler.limit, candidate.kind))
+        with self._dispatcher.scheduling() as scheduler:
+            return not scheduler.verdict(candidate.kind, candidate.limit).reason
 
     def _load(self, candidate: Candidate, now: datetime) -> Loaded | None:
         """Return the batch of a candidate. Return None if its entry leads nowhere, or not yet."""
         # Beside peers a batch may have changed, and a GET costs a twelfth of a refused PUT.
-        is_alone = self._is_alone()
+        is_alone = not self._dispatcher.has_peers()
         age = (now - candidate.modified).total_seconds()
         if candidate.loaded and age < (COMMIT_TIME_LIMIT / 2 if is_alone else MAKING):
             return candidate.loaded
@@ -184,19 +166,19 @@ class Claims:
             candidate.entry,
             candidate.modified,
             optimistic=is_alone and candidate.is_unread,
-            tidy=is_alone or candidate.entry.key in self._state.table.dropped,
+            tidy=is_alone or self._dispatcher.was_dropped(candidate.entry.key),
         )
         if isinstance(found, Loaded):
             return found
         if found is index.Standing.STALE:
-            self._dispatcher.drop(candidate.entry.key, now.timestamp())
+            self._dispatcher.drop(candidate.entry.key)
         else:  # as long again as it has existed: its commit takes a moment more, or was abandoned
             self._put_off(candidate, min(max(age, MAKING), LOOK_AGAIN))
         return None
 
     def _put_off(self, candidate: Candidate, seconds: float) -> None:
         now = self._ledger.now().timestamp()
-        later = evolve(candidate, not_before=now + seconds, loaded=None, is_taken=False)
+        later = candidate._replace(not_before=now + seconds, loaded=None, is_taken=False)
         self._dispatcher.offer(later, now)
 
     def _claim(self, candidate: Candidate, loaded: Loaded, contended_until: float) -> Writing[None]:
@@ -217,14 +199,13 @@ class Claims:
             self._close(held)
             raise
         self._backoff.succeed()
-        state, claimers = self._state, {task.worker_id for task in held.batch.tasks} - {None}
-        if self._shared.worker_id not in claimers:
-            state.has_met_stranger |= not claimers <= state.table.line.roster.peers
-        elif candidate.polled_at >= state.won[0]:
-            wins = state.won[2] + 1 if candidate.polled_at == state.won[0] else 1
-            state.won = (candidate.polled_at, held.batch.task_type, wins)
-            if wins in (1, planner.PAYS_FOR_A_POLL):
-                self._dispatcher.timer.wake()
+        claimers = {task.worker_id for task in held.batch.tasks if task.worker_id}
+        if self._shared.worker_id in claimers:
+            self._dispatcher.note_win(candidate)
+        else:
+            with self._dispatcher.scheduling() as scheduler:
+                for worker_id in claimers:
+                    scheduler.peer_seen(worker_id)
         yield from self._write_more(held)
 
     def _hold(self, loaded: Loaded) -> ClaimedBatch:
@@ -246,51 +227,37 @@ class Claims:
         ]
         if not theirs:
             return 0.0
-        with self._dispatcher.planning() as moment:
-            table, lease = self._state.table, self._shared.lease.span.total_seconds()
-            table.hear(batch.taken, moment, until=moment + lease / 2)
-            self._state.has_met_stranger |= theirs[0].worker_id not in table.line.roster.peers
+        with self._dispatcher.scheduling() as scheduler:
+            scheduler.peer_seen(theirs[0].worker_id or "", batch.taken)
         return max(task.updated_at for task in theirs).timestamp() + LEFT_TO_PEER
 
     # --- chores
 
     def do(self, chore: Chore, *, may_claim: bool = False) -> None:
         """Do a chore. Only a pool thread may claim."""
-        if isinstance(chore, GiveBack):
-            self.limits.give_back(chore.key)
-            return
-        try:
-            self._wake(chore, may_claim=may_claim)
-        except BuquetError as error:  # a sweep makes up for it
-            self._ledger.pass_over(chore.batch_id, error)
-
-    def _wake(self, wake: Wake, *, may_claim: bool) -> None:
-        """Check a waiting batch. If it is next, the write that unblocks its tasks claims them."""
-        if wake.listed:
-            loaded: object = self._ledger.read_entry(wake.listed.entry, wake.listed.modified)
+        if isinstance(chore, LimitRequest):
+            self._shared.limits.ask(chore)
         else:
-            loaded = self._ledger.load(wake.batch_id)
-        if not (isinstance(loaded, Loaded) and loaded.batch.waiting):
-            return
-        with self._dispatcher.planning():
-            is_next = self._state.room_for(loaded.batch.task_type) and not self._state.first()
-        if may_claim and is_next and not wake.failures and not self.is_held(wake.batch_id):
-            held = self._hold(loaded)
-            held.must_check = True
-            candidate = Candidate.of(loaded.batch, self._ledger.now())
-            self._carry_out([self._claim(candidate, loaded, 0.0)])
-            if not held.must_check:
-                return
-        for batch_id, failures in self._ledger.check(loaded, wake.failures).items():
-            self._dispatcher.add_chore(Wake(batch_id, frozenset(failures)))
+            self._dispatcher.wakes.do(chore, self._check_and_claim if may_claim else None)
+
+    def _check_and_claim(self, loaded: Loaded) -> bool:
+        """Unblock and claim the tasks of a batch in one write. Return False if it is not next."""
+        with self._dispatcher.scheduling() as scheduler:
+            is_next = not (scheduler.verdict(loaded.batch.task_type).reason or scheduler.first())
+        if not is_next or self.is_held(loaded.batch.id):
+            return False
+        held = self._hold(loaded)
+        held.must_check = True
+        self._carry_out([self._claim(Candidate.of(loaded.batch, self._ledger.now()), loaded, 0.0)])
+        return not held.must_check
 
     def finish_chores(self) -> None:
         """Do the chores that a stopping worker has left, and give back its slots."""
         clock = self._ledger.store.clock
         end = clock.monotonic() + LAST_CHORES_WITHIN
+        self._dispatcher.release_idle_slots(at_once=True)
         while clock.monotonic() < end and (chore := self._dispatcher.take_chore(math.inf)):
             self.do(chore)
-        self.limits.close(until=end)
 
     def _hand_over(self) -> None:
         """Do chores during the grace period, when neither the pool nor the poll loop takes any."""
@@ -353,9 +320,9 @@ class Claims:
         stale = self._dispatcher.withdraw(now)
         for claim in stale:
             # Its type has become slower: no more are claimed ahead.
-            self._shared.registry.note_duration(claim.kind, now - claim.claimed_at)
+            self._dispatcher.note_duration(claim.kind, now - claim.claimed_at)
         self.release(stale)
-        if self._shared.gathers and (chore := self._dispatcher.take_chore(now)):
+        if self._shared.gathers and (chore := self._dispatcher.take_chore(now - CHORE_WITHIN)):
             self.do(chore)
         if self._tidy_at <= now:
             self._tidy_at = math.inf
@@ -418,7 +385,8 @@ class Claims:
 
     def lose_slots(self) -> None:
         """Tell the handlers under a shared limit that others may have taken their slots."""
-        self.limits.lapse()
+        with self._dispatcher.scheduling() as scheduler:
+            scheduler.lease_lapsed()
         for claim in self.all():
             claim.lease_lost |= bool(claim.limit)
 
@@ -429,52 +397,50 @@ class Claims:
         if self._close(held):
             if held.batch.unfinished:
                 self._come_back_to(held.loaded, held.contended_until, held.choice)
-            elif held.entry.key in self._state.table.rows:  # somebody else has ended it
-                self._dispatcher.drop(held.entry.key, self._ledger.now().timestamp())
+            elif not self._dispatcher.was_dropped(held.entry.key):  # somebody else has ended it
+                self._dispatcher.drop(held.entry.key)
             return
         now = self._ledger.now()
         with self._lock:  # so that no older state of the batch is entered after a newer one
             if self._by_batch.get(held.batch.id) is held and not held.is_writing:
-                candidate = self._candidate(held.batch, held.contended_until, now)
-                held.choice.describe(candidate, held.batch, now)
-                if pause := held.backoff.left():
-                    candidate.not_before = max(candidate.not_before, now.timestamp() + pause)
+                candidate = Candidate.of(held.batch, now)
+                if not candidate.is_taken:
+                    not_before = max(candidate.not_before, now.timestamp() + held.backoff.left())
+                    candidate = candidate._replace(
+                        not_before=not_before, contended_until=held.contended_until
+                    )
+                    with self._dispatcher.scheduling() as scheduler:
+                        candidate = held.choice.describe(scheduler, candidate, held.batch)
                 self._dispatcher.offer(candidate, now.timestamp())
 
-    def _come_back_to(
-        self, loaded: Loaded, contended_until: float, choice: Choice | None = None
-    ) -> None:
+    def _come_back_to(self, loaded: Loaded, contended_until: float, choice: Choice) -> None:
         """Have a batch without claims of ours read again when there is something to do in it."""
         batch, now = loaded.batch, self._ledger.now()
-        candidate = self._candidate(batch, contended_until, now)
+        candidate = Candidate.of(batch, now)
         if candidate.entry.is_waiting and not candidate.entry.has_expired_at(now):
             return  # whoever unblocks it moves its entry
-        candidate.not_before = self._next_read(batch, now)
-        if choice:
-            choice.describe(candidate, batch, now)
-        if candidate.not_before <= now.timestamp():
-            candidate.loaded = loaded
-        self._dispatcher.offer(candidate, now.timestamp())
-
-    def _candidate(self, batch: Batch, contended_until: float, now: datetime) -> Candidate:
-        candidate = Candidate.of(batch, now)
-        due = [task for task in batch.active if task.is_available_at(now)]
-        careful = (planner.needs_thread(self._state, task, now.timestamp()) for task in due)
-        candidate.needs_thread = bool(due) and all(careful)
-        candidate.contended_until = contended_until if candidate.not_before < math.inf else 0.0
-        return candidate
-
-    def _next_read(self, batch: Batch, now: datetime) -> float:
-        """Return when the batch next has something for this worker to do."""
         try:
             leases = self._ledger.workers.leases(batch, now)
         except BuquetError:
-            return now.timestamp() + LOOK_AGAIN
-        if any(self._shared.registry.is_paused(task.kind) for task in batch.active):
-            return now.timestamp() + LOOK_AGAIN
-        has_handler = batch.task_type in self._shared.registry.handlers
-        moment = (index.next_event if has_handler else index.next_settling)(batch, leases)
-        return moment.timestamp() if moment else now.timestamp() + DAMAGED_AGAIN
+            self._put_off(candidate, LOOK_AGAIN)
+            return
+        with self._dispatcher.scheduling() as scheduler:
+            reasons = [
+                scheduler.verdict(kind).reason for kind in {each.kind for each in batch.active}
+            ]
+            served = [each not in (Reason.PAUSED, Reason.NO_HANDLER) for each in reasons]
+            moment = (index.next_event if all(served) else index.next_settling)(batch, leases)
+            not_before = moment.timestamp() if moment else now.timestamp() + DAMAGED_AGAIN
+            if any(served) and not all(served):
+                not_before = now.timestamp() + LOOK_AGAIN
+            contended_until = 0.0 if candidate.is_taken else contended_until
+            candidate = candidate._replace(not_before=not_before, contended_until=contended_until)
+            candidate = choice.describe(scheduler, candidate, batch)
+            if candidate.not_before <= now.timestamp() + (
+                BLOCK if candidate.waits_for is Reason.SHARED_RATE else 0
+            ):
+                candidate = candidate._replace(loaded=loaded)
+            self._dispatcher.offer(candidate, now.timestamp())
 
     def _close(self, held: ClaimedBatch) -> bool:
         """Close a batch, if nothing is claimed in it and nothing is left to write."""

@@ -29,6 +29,7 @@ from buquet.errors import (
     StoreUnavailable,
     retry_delay,
 )
+from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.execute.call import call_handler
 from buquet.worker.execute.context import Middleware
 from buquet.worker.execute.isolation.child import Aborted, Child
@@ -51,6 +52,7 @@ class Runner:
 
     _queue: Queue
     _registry: HandlerRegistry
+    _dispatcher: Dispatcher
     _lease: Lease
     """No handler begins once it has lapsed."""
     _watchdog: Watchdog
@@ -119,7 +121,7 @@ class Runner:
         if (
             claim.lease_lost
             or self._lease.has_lapsed(latest)
-            or self._registry.is_paused(claim.kind)
+            or self._dispatcher.is_paused(claim.kind)
         ):
             return released(claim)
         self._queue.hooks.collect(
@@ -150,7 +152,7 @@ class Runner:
                 task.name,
             )
             return None
-        self._registry.note_duration(task.kind, seconds)
+        self._dispatcher.note_duration(task.kind, seconds)
         if attempt.is_interrupted:
             return self.timed_out(claim)
         if isinstance(result, BaseException):

@@ -1,0 +1,165 @@
+"""The immutable values that go into the scheduler and come out. Times are in epoch seconds."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from datetime import datetime
+from enum import Enum, auto
+from typing import NamedTuple
+
+from buquet.client.limit import Limit
+from buquet.core import index
+from buquet.core.calls import kind_of
+from buquet.core.keys import Entry
+from buquet.core.model import Batch, Task, TaskStatus
+from buquet.core.slots import LimitRecord
+from buquet.ledger.reader import Loaded
+
+LOOK_AGAIN = 5.0
+"""After how many seconds to read an object again if a read has come to nothing."""
+
+
+class Reason(Enum):
+    """Why a task that is due may not start."""
+
+    DEPENDENCIES = auto()
+    PAUSED = auto()
+    NO_HANDLER = auto()
+    SHARED_RATE = auto()
+    SHARED_CONCURRENCY = auto()
+    LOCAL_LIMIT = auto()
+    NOT_CLAIMING = auto()
+    """The worker is stopping, its lease is running out, or a task has to run alone."""
+
+
+class Verdict(NamedTuple):
+    """Whether a task may start. It may if there is no reason against it."""
+
+    reason: Reason | None = None
+    until: float = math.inf
+    """When the reason ends or is checked again. Infinite if that takes an event, not time."""
+    is_lasting: bool = False
+    """Whether the wait is long enough to take the task out of the ready queue."""
+    room: float = 0
+    """How many such tasks may be claimed without asking the store for a slot or a start."""
+
+
+class Candidate(NamedTuple):
+    """What a worker knows of a batch that has something to do."""
+
+    entry: Entry
+    modified: datetime
+    """When its entry was written, or its batch was read."""
+    due: float
+    deadline: float
+    tasks: int
+    not_before: float
+    """When its batch is next worth a read."""
+    kind: str
+    """That of its next task."""
+    limit: str
+    """The key of that task's shared limit, as far as is known."""
+    polled_at: float = 0.0
+    """When a poll found it."""
+    is_unread: bool = True
+    loaded: Loaded | None = None
+    is_own: bool = False
+    """Whether this process has submitted or read it, which puts it into this worker's share."""
+    is_taken: bool = False
+    """Whether all its tasks are claimed."""
+    contended_until: float = 0.0
+    """Until when another worker counts as working through it."""
+    needs_thread: bool = False
+    """Whether its tasks are claimed only for free threads."""
+    waits_for: Reason | None = None
+    """What ends at `not_before`, if its tasks have different limit keys and all are full."""
+
+    @classmethod
+    def listed(cls, entry: Entry, modified: datetime, polled_at: float = 0.0) -> Candidate:
+        """Make a candidate of an entry alone."""
+        deadline, due = math.inf if entry.expires is None else entry.expires, entry.due
+        kind, tasks = kind_of(entry.task_type, entry.function), max(entry.count, 1)
+        return cls(entry, modified, due, deadline, tasks, due, kind, entry.limit, polled_at)
+
+    @classmethod
+    def of(cls, batch: Batch, now: datetime) -> Candidate:
+        """Make a candidate of the pending tasks of a batch."""
+        entry = index.entry_of(batch)
+        pending = [task for task in batch.active if task.status is TaskStatus.PENDING]
+        dues = [task.available_at for task in pending]
+        deadlines = [task.expires_at for task in pending if task.expires_at]
+        due = max(min(dues).timestamp(), entry.due) if dues else entry.due
+        return cls(
+            entry,
+            now,
+            due,
+            deadline=min(deadlines).timestamp() if deadlines else math.inf,
+            tasks=max(len(pending), 1),
+            not_before=due if pending else math.inf,
+            kind=pending[0].kind if pending else entry.task_type,
+            limit=entry.limit if pending else "",
+            is_unread=False,
+            is_own=True,
+            is_taken=not pending,
+        )
+
+
+class Reservation(NamedTuple):
+    """The tasks that a write is about to claim, and what they use of a shared limit."""
+
+    tasks: Sequence[Task] = ()
+    limit: str = ""
+    starts: Sequence[float] = ()
+    lapses: int = 0
+
+
+class ScanKind(Enum):
+    """The ways to list the index. One scan of each kind may be under way."""
+
+    LOOK_BACK = auto()
+    """From the very start, where a suspended process may have written. It may be slow, or fail."""
+    REVIEW = auto()
+    """From the watermark, for entries whose write took longer than polls overlap."""
+    REFILL = auto()
+    """From where a lane was cut off."""
+    POLL = auto()
+
+
+class PageRequest(NamedTuple):
+    """The next page of a scan."""
+
+    after: str
+    limit: int
+
+
+class Plan(NamedTuple):
+    """What the poll loop does now, and when it plans again if nobody wakes it."""
+
+    read_roster: bool
+    scans: tuple[ScanKind, ...]
+    wake_at: float
+    watch_every: float
+    """How often to ask the store until then whether anybody has written."""
+
+
+class LimitRequest(NamedTuple):
+    """Why a thread reads the object of a shared limit."""
+
+    key: str
+    limit: Limit | None = None
+    """None to give back what is unused."""
+    kind: str = ""
+    tasks: int = 0
+    """For how many tasks of a batch to get room; 0 only to look whether there is any."""
+    value: str = ""
+
+
+class LimitWrite(NamedTuple):
+    """What to write to the object of a shared limit, and what the worker then holds."""
+
+    record: LimitRecord
+    slots: int | None
+    starts: Sequence[float]
+    begun: float
+    lapses: int

@@ -1,1 +1,0 @@
-"""Decides what to list and claim, and when. No I/O; start reading in `planner.py`."""

@@ -1,0 +1,367 @@
+"""What a worker holds of shared limits, when it asks for more, and what it writes to get it.
+
+A slot is taken before the claim that uses it, and given back after the result. The worker's
+heartbeat renews it in between. Times are in epoch seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right, insort
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from attrs import define, evolve, field
+
+from buquet.core.slots import BLOCK, LimitRecord
+from buquet.worker.messages import LOOK_AGAIN, LimitRequest, LimitWrite, Reason, Verdict
+from buquet.worker.scheduler.roster import Roster
+from buquet.worker.settings import Settings
+
+START_WITHIN = 1.0
+"""How many seconds after its time a reserved start may still be used. This bounds a burst."""
+
+CONFIRM_EVERY = 10.0
+"""For how many seconds slots are handed from task to task without a look at who is in line."""
+
+KEPT_REMOTE, KEPT_LOCAL = 1.0, 0.1
+"""For how many seconds an unused slot is kept for the next task, on S3 and on SQLite."""
+
+LOOKS_PER_POLL = 100
+"""If more keys than this are full, only so many are read again in each `poll_max`."""
+
+MAX_SPENT = 200_000
+"""How many spent rates a worker remembers although no task may be waiting for them."""
+
+
+class Demand(NamedTuple):
+    """What a worker could do with a limit."""
+
+    tasks: int
+    """How many it knows to be due."""
+    free: int
+    """For how many of them it has a thread."""
+    seconds: float
+    """How long one takes."""
+
+
+@define(eq=False)
+class _Grant:
+    """The slots and start times of one limit key."""
+
+    seen_at: float
+    concurrency: int | None = None
+    spacing: float = 0.0
+    """Neither is set before the first request."""
+    slots: int = 0
+    used: int = 0
+    """How many claims it has, or is making."""
+    stored: int | None = None
+    """How many slots the object gives this worker, or may: 0 for a place in line."""
+    is_certain: bool = True
+    """False after a failed write or a lapsed lease. Only another write makes it certain."""
+    starts: list[float] = field(factory=list)
+    unused_start: float = 0.0
+    """The start of a slow rate that is being given back."""
+    write: str = ""
+    """The id of this worker's last write."""
+    confirmed_at: float = 0.0
+    idle_since: float = 0.0
+    """When all its slots were last in use."""
+    is_busy: bool = False
+    """Whether a thread is reading or writing the object."""
+    refused_at: float = math.inf
+    """Since when it has been refused slots."""
+    slots_at: float = 0.0
+    starts_at: float = 0.0
+    """When to ask again, after slots or starts were refused."""
+
+    def spare(self, now: float, ending: int = 0) -> float:
+        if self.concurrency is None:
+            return math.inf if self.spacing else 0
+        return self.slots - self.used + ending if now < self.confirmed_at + CONFIRM_EVERY else 0
+
+    def lapsed(self, now: float) -> int:
+        return bisect_right(self.starts, now - START_WITHIN)
+
+    def lacks_starts(self, now: float) -> bool:
+        return bool(self.spacing) and self.lapsed(now) == len(self.starts)
+
+    def may_ask(self, now: float) -> bool:
+        if self.is_busy or now < self.starts_at:
+            return False
+        if self.spare(now) > 0:
+            return self.lacks_starts(now)
+        is_all_in_use = self.used >= (self.concurrency or math.inf)
+        return self.used < self.slots or (not is_all_in_use and now >= self.slots_at)
+
+    @property
+    def has_surplus(self) -> bool:
+        has_slots = self.stored == 0 or (self.stored or 0) > self.used
+        return has_slots or (bool(self.starts) and self.spacing > BLOCK)
+
+
+class Grants:
+    """The limit keys that a worker is using, and those that it knows to be closed for a while."""
+
+    def __init__(self, settings: Settings, roster: Roster, *, is_remote: bool) -> None:
+        self.lapses = 0
+        """How often the lease was renewed too late."""
+        self._worker_id, self._threads, self._lease = settings.id, settings.threads, settings.lease
+        self._poll_max = settings.poll_max.total_seconds()
+        self._roster = roster
+        self._is_remote = is_remote
+        self._kept_for = KEPT_REMOTE if is_remote else KEPT_LOCAL
+        self._grants: dict[str, _Grant] = {}
+        self._closed: dict[str, Verdict] = {}
+        self._purge_at = 0.0
+        self._next_looks: list[float] = []  # at full keys, sorted
+        self._write_takes = 0.0
+
+    def __contains__(self, key: str) -> bool:
+        return key in self._grants
+
+    def verdict(self, key: str, now: float, ending: int = 0, reading: int = 0) -> Verdict:
+        """Return whether a key has room for a task, or a request may make some."""
+        closed, grant = self._closed.get(key), self._grants.get(key)
+        if closed and now < closed.until:
+            return closed
+        if grant is None:
+            return Verdict()
+        come = bisect_right(grant.starts, now)
+        starts = come - grant.lapsed(now) if grant.spacing else math.inf
+        room = max(min(grant.spare(now, ending), starts), 0)
+        if room + grant.may_ask(now) > reading:
+            return Verdict(room=max(room - reading, 0))
+        start_at = grant.starts[come] if come < len(grant.starts) else grant.starts_at
+        slot_at = grant.slots_at if grant.slots_at > now else math.inf
+        if start_at > now:
+            return Verdict(Reason.SHARED_RATE, start_at)
+        return Verdict(Reason.SHARED_CONCURRENCY, slot_at)
+
+    def held(self) -> tuple[str, ...]:
+        """Return the keys whose slots the next heartbeat renews."""
+        return tuple(key for key, each in self._grants.items() if each.stored is not None)
+
+    # --- claims
+
+    def track(self, key: str, now: float) -> None:
+        """Start to use a key."""
+        self._grants[key] = _Grant(now, idle_since=now)
+
+    def take(self, key: str, count: int, now: float) -> list[float]:
+        """Use room for some claims. Return their starts."""
+        grant = self._grants[key]
+        valid = grant.starts[grant.lapsed(now) :]
+        grant.used, grant.starts = grant.used + count, valid[count:]
+        return valid[:count]
+
+    def end(self, key: str, count: int, now: float, refund: Sequence[float] = ()) -> None:
+        """Note that claims have ended, or were not made and leave their starts unused."""
+        grant = self._grants[key]
+        if grant.used >= grant.slots:
+            grant.idle_since = now
+        grant.used, grant.starts = grant.used - count, sorted([*refund, *grant.starts])
+        if refund:
+            self._closed.pop(key, None)
+
+    def spend(self, key: str, start: float, now: float) -> None:
+        """Note that a start was used. It takes no read to know that a slow rate is spent."""
+        grant = self._grants[key]
+        if not (grant.starts or grant.is_busy) and len(self._closed) < MAX_SPENT:
+            self._close(key, Reason.SHARED_RATE, start + grant.spacing - BLOCK, now)
+
+    def _close(self, key: str, reason: Reason, until: float, now: float) -> None:
+        if until > now + BLOCK:
+            self._closed[key] = Verdict(reason, until, is_lasting=True)
+
+    def lapse(self) -> None:
+        """Stop using all slots, since others may have taken them while the lease had expired."""
+        self.lapses += 1
+        for grant in self._grants.values():
+            grant.slots, grant.is_certain = 0, False
+
+    # --- requests: `begin`, then `decide` after each read, `written` after a write, and `finish`
+
+    def begin(self, request: LimitRequest, now: float) -> bool:
+        """Let one thread at a time ask for a key. Return False if a request is of no use now."""
+        grant = self._grants[request.key]
+        if request.limit is None:
+            if grant.starts and grant.spacing > BLOCK:
+                grant.unused_start = grant.starts[-1]
+            grant.is_busy = grant.has_surplus  # claims may have used it while the request waited
+            grant.slots, grant.starts = min(grant.slots, grant.used), []
+            return grant.is_busy
+        grant.concurrency, grant.spacing = request.limit.concurrency, request.limit.spacing
+        if not grant.may_ask(now):
+            return False
+        grant.is_busy = True
+        return True
+
+    def is_short(self, key: str, record: LimitRecord, more: int) -> bool:
+        """Return whether a key has too few slots left for some more tasks."""
+        grant = self._grants[key]
+        most = grant.concurrency or 0
+        return record.slots_for(self._worker_id, most) < min(grant.used + more, most)
+
+    def decide(
+        self, request: LimitRequest, record: LimitRecord, demand: Demand, chance: float, now: float
+    ) -> LimitWrite | None:
+        """Return what to write to the object of a key, if anything."""
+        grant, limit = self._grants[request.key], request.limit
+        if limit is None:
+            return self._give_back(grant, record, now)
+        free = record.slots_for(self._worker_id, grant.concurrency or 0)
+        grant.slots = min(grant.slots, free)
+        if grant.concurrency and free <= grant.used:
+            return self._wait_for_slot(request, record, chance, now)
+        grant.refused_at, next_start = math.inf, record.last_start + grant.spacing
+        if grant.lacks_starts(now) and next_start > now + BLOCK:
+            grant.starts_at = next_start - BLOCK * (1 - chance * 0.75)  # spread, so few race
+            if now < record.last_start + LOOK_AGAIN:  # that start may yet be given back
+                grant.starts_at = min(grant.starts_at, now + LOOK_AGAIN)
+            self._close(request.key, Reason.SHARED_RATE, grant.starts_at, now)
+            return None
+        if not request.tasks:
+            return None
+        slots = min(max(grant.used + demand.free, grant.slots), free)
+        starts = self._block(grant, next_start, demand, slots, now)
+        if not starts and slots == grant.stored and grant.is_certain:
+            grant.slots, grant.confirmed_at, grant.idle_since = slots, now, now
+            return None
+        record = evolve(
+            record,
+            name=limit.name,
+            value=request.value[:200],
+            concurrency=limit.concurrency,
+            rate=limit.rate,
+            last_start=starts[-1] if starts else record.last_start,
+        )
+        return self._write(grant, record, slots or None, now, starts)
+
+    def _wait_for_slot(
+        self, request: LimitRequest, record: LimitRecord, chance: float, now: float
+    ) -> LimitWrite | None:
+        """Decide when to look again. Get in line if the holder would never run this type itself."""
+        grant, looks = self._grants[request.key], self._next_looks
+        del looks[: bisect_right(looks, now)]
+        grant.refused_at = min(grant.refused_at, now)
+        if len(looks) >= LOOKS_PER_POLL and grant.stored is None:
+            grant.slots_at = now + len(looks) / LOOKS_PER_POLL * self._poll_max
+            self._close(request.key, Reason.SHARED_CONCURRENCY, grant.slots_at, now)
+            insort(looks, grant.slots_at)
+            return None
+        longest = self._poll_max * (0.8 if self._is_remote and grant.stored != 0 else 0.1)
+        pause = max((now - grant.refused_at) / 2, self._kept_for / 4)
+        grant.slots_at = now + min(pause, longest) * (1 - chance / 4)
+        insort(looks, grant.slots_at)
+        holder = next((each.worker_id for each in record.holders if each.slots), None)
+        is_overdue = grant.stored is None and now > grant.refused_at + CONFIRM_EVERY
+        if is_overdue and holder and not self._roster.serves(holder, request.kind):
+            return self._write(grant, record, 0, now)
+        return None
+
+    def _block(
+        self, grant: _Grant, next_start: float, demand: Demand, slots: int, now: float
+    ) -> list[float]:
+        """Return the starts to reserve: no more than the worker can use, since nobody else will."""
+        if not grant.lacks_starts(now):
+            return []
+        # On a slow store, a start must not lapse before the write returns.
+        soonest = now + max(self._write_takes - START_WITHIN / 4, 0)
+        free, threads = demand.free, self._threads
+        if grant.concurrency is not None:
+            free, threads = min(free, slots - grant.used), min(threads, slots)
+        # Each round of its threads falls this much further behind the reserved times.
+        behind = demand.seconds + 4 * self._write_takes - threads * grant.spacing
+        usable = math.inf if behind <= 0 else free + threads * (START_WITHIN / 2 // behind)
+        count = max(int(min(demand.tasks, usable, BLOCK / grant.spacing, 1000)), 1)
+        return [max(next_start, soonest) + number * grant.spacing for number in range(count)]
+
+    def _give_back(self, grant: _Grant, record: LimitRecord, now: float) -> LimitWrite | None:
+        """Give back the slots that no claim uses, and an unused start of a slow rate."""
+        is_holder = any(each.worker_id == self._worker_id for each in record.holders)
+        kept = min(max(grant.used, grant.slots), grant.stored or 0) if is_holder else 0
+        if grant.unused_start and record.write == grant.write:
+            record = evolve(record, last_start=grant.unused_start - grant.spacing)
+        elif not is_holder:
+            grant.stored = None
+            return None
+        return self._write(grant, record, kept or None, now)
+
+    def _write(
+        self,
+        grant: _Grant,
+        record: LimitRecord,
+        slots: int | None,
+        now: float,
+        starts: Sequence[float] = (),
+    ) -> LimitWrite:
+        # So each heartbeat either names the key, or ends before `until`.
+        grant.stored = grant.stored if slots is None else max(slots, grant.stored or 0)
+        grant.is_certain, until = False, datetime.fromtimestamp(now, UTC) + self._lease
+        record = record.with_holder(self._worker_id, slots, until)
+        return LimitWrite(record, slots, starts, now, self.lapses)
+
+    def written(self, request: LimitRequest, write: LimitWrite, now: float) -> None:
+        """Take over what a write has gained."""
+        grant = self._grants[request.key]
+        grant.stored, grant.write = write.slots, write.record.write
+        grant.is_certain, grant.starts = (
+            write.lapses == self.lapses,
+            [*write.starts] or grant.starts,
+        )
+        if grant.is_certain and request.tasks:
+            grant.slots, grant.confirmed_at, grant.idle_since = write.slots or 0, now, now
+        self._write_takes += (min(now - write.begun, 10) - self._write_takes) / 2
+
+    def finish(self, request: LimitRequest, pause: float, now: float) -> None:
+        """End a request. After a failure, the next one waits for a pause."""
+        grant = self._grants[request.key]
+        grant.is_busy, grant.seen_at = False, now
+        if request.limit is None:
+            grant.idle_since, grant.unused_start = now, 0.0
+            if not (grant.used or grant.slots):
+                grant.stored = None  # no heartbeat names it, so it lapses even if the write failed
+        elif pause:
+            grant.starts_at = now + pause
+
+    # --- give back
+
+    def release_idle_slots(self, now: float, *, at_once: bool) -> list[LimitRequest]:
+        """Return the requests that give back what is unused, and forget the keys without use."""
+        if now >= self._purge_at:
+            self._closed = {key: each for key, each in self._closed.items() if each.until > now}
+            self._purge_at = now + 60
+        requests = []
+        for key, idle_at in self.idle_times(now).items():
+            grant = self._grants[key]
+            if grant.has_surplus and (at_once or idle_at <= now):
+                grant.is_busy = True
+                requests.append(LimitRequest(key))
+            elif idle_at <= now:
+                del self._grants[key]
+        return requests
+
+    def idle_times(self, now: float) -> dict[str, float]:
+        """Return when to give back the surplus of each key, or without one, to forget the key."""
+        # Slots for which it has no thread would keep peers idle.
+        has_too_many = sum(each.slots for each in self._grants.values()) > self._threads
+        kept_for = 0 if has_too_many and self._roster.peers else self._kept_for
+        times = {}
+        for key, grant in self._grants.items():
+            if grant.is_busy:
+                continue
+            is_in_line = grant.stored == 0 and grant.is_certain
+            if grant.has_surplus and not is_in_line:
+                last_start = grant.starts[-1] + START_WITHIN if grant.starts else 0
+                times[key] = max(grant.idle_since + max(kept_for, self._write_takes), last_start)
+            elif grant.used:
+                times[key] = math.inf
+            elif not is_in_line and key in self._closed and now < self._closed[key].until:
+                times[key] = now
+            else:
+                last_need = max(grant.seen_at, grant.slots_at, grant.starts_at, *grant.starts[-1:])
+                times[key] = last_need + (self._poll_max if grant.slots_at else BLOCK)
+        return times

@@ -1,0 +1,178 @@
+"""Which batch is next: by priority, then tasks at risk by deadline, then the oldest."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from heapq import heappop, heappush
+from itertools import count
+from typing import NamedTuple
+from zlib import crc32
+
+from buquet.worker.messages import Candidate
+from buquet.worker.scheduler.roster import Roster
+
+MARGIN = 10.0
+"""A task is at risk if its deadline is nearer than this many seconds plus twice its wait."""
+
+JUMPS = 3
+"""How many tasks at risk may start for each older task of their priority."""
+
+OVERTAKEN, OWN, OTHERS, CONTENDED = range(4)
+"""Beside peers, what comes before age: batches that were left behind, this worker's share,
+the shares of others, and last the batches that a peer is working through."""
+
+
+class LaneKey(NamedTuple):
+    """What the candidates of a lane have in common. If its first may not start, none may."""
+
+    priority: float
+    ttl_class: int = 0
+    kind: str = ""
+    """Set if the kind has a limit of either sort."""
+    limit: str = ""
+    """Set while the worker is using that key of a shared limit, or asking for it."""
+
+
+LATE = LaneKey(-math.inf, kind="(late)")
+"""The lane of the batches that are read only to expire their tasks."""
+
+WAITING = LaneKey(-math.inf, kind="(waiting)")
+"""The lane of the batches whose shared limit is known to stay closed. They are not queued."""
+
+
+class Cost(NamedTuple):
+    """For how many seconds a task keeps all threads of the fleet busy, and its limit."""
+
+    pool: float
+    limit: float
+
+
+class _Place(NamedTuple):
+    negated_priority: int
+    rank: float
+    """The tier; among tasks at risk, the deadline."""
+    age: float
+    ticket: int
+    candidate: Candidate
+
+
+_Heaps = dict[LaneKey, list[_Place]]
+MayStart = Callable[[Candidate], bool]
+
+
+class ReadyQueue:
+    """The candidates that are due, in order within each lane."""
+
+    def __init__(self, roster: Roster, salt: int) -> None:
+        self._roster = roster
+        self._salt = salt
+        self._numbers = count()
+        self._tickets: dict[str, int] = {}  # a place with another ticket has been vacated
+        self._by_age: _Heaps = {}
+        self._at_risk: _Heaps = {}
+        self._risky_until: dict[int, float] = {}  # the latest deadline at risk, by priority
+        self._jumps = 0
+        # How far this worker had come in its share, by priority: now, one listing ago, and two.
+        self._reached: list[dict[int, float]] = [{}, {}, {}]
+
+    def __contains__(self, key: str) -> bool:
+        return key in self._tickets
+
+    def first(self, may_start: MayStart) -> Candidate | None:
+        """Return the next candidate of those that may start."""
+        oldest = _best(self._by_age, may_start)
+        if oldest is None:
+            return None
+        urgent = _best(self._at_risk, may_start) if self._jumps < JUMPS else None
+        if urgent and urgent.negated_priority == oldest.negated_priority:
+            return urgent.candidate
+        return oldest.candidate
+
+    def first_late(self) -> Candidate | None:
+        """Return a candidate with a task to expire."""
+        return self._by_age[LATE][0].candidate if LATE in self._by_age else None
+
+    def heads(self) -> list[Candidate]:
+        """Return the oldest candidate of each lane."""
+        return [heap[0].candidate for lane, heap in self._by_age.items() if lane is not LATE]
+
+    def clear(self) -> None:
+        """Remove all candidates."""
+        self._tickets, self._by_age, self._at_risk, self._risky_until = {}, {}, {}, {}
+
+    def assess(
+        self, backlog: Iterable[Candidate], cost: Callable[[Candidate], Cost], now: float
+    ) -> None:
+        """Find the latest deadline at risk. Earlier ones count too, or it would push them back."""
+        for_pool = 0.0
+        for_limit: defaultdict[str, float] = defaultdict(float)
+        for each in sorted(backlog, key=lambda each: (-each.entry.priority, each.due)):
+            priority, seconds, limit = each.entry.priority, cost(each), each.limit or each.kind
+            for_pool += each.tasks * seconds.pool
+            for_limit[limit] += each.tasks * seconds.limit
+            if each.deadline < now + MARGIN + 2 * max(for_pool, for_limit[limit]):
+                self._risky_until[priority] = max(self._risky_until.get(priority, 0), each.deadline)
+
+    def push(self, candidate: Candidate, lane: LaneKey, now: float) -> None:
+        """Put a candidate in its place."""
+        entry, tier = candidate.entry, self._tier(candidate, now)
+        ticket = self._tickets[entry.key] = next(self._numbers)
+        age, deadline = candidate.due, candidate.deadline
+        if tier != OWN:
+            # Several workers go for these, so each has an order of its own within a minute.
+            chance = crc32(f"{entry.batch_id}{self._salt}".encode()) * (self._salt | 1) % 997 / 997
+            age = age // 60 + chance
+            deadline += chance * MARGIN + (0 if tier == OVERTAKEN else deadline - now + MARGIN)
+        place = _Place(-entry.priority, tier, age, ticket, candidate)
+        if candidate.deadline <= now:
+            heappush(self._by_age.setdefault(LATE, []), place)
+        if lane is LATE:
+            return
+        heappush(self._by_age.setdefault(lane, []), place)
+        if candidate.deadline <= max(self._risky_until.get(entry.priority, 0), now + MARGIN):
+            heappush(self._at_risk.setdefault(lane, []), place._replace(rank=deadline))
+
+    def _tier(self, candidate: Candidate, now: float) -> int:
+        entry = candidate.entry
+        if candidate.contended_until > now:
+            return CONTENDED
+        if candidate.is_own or self._roster.seat(entry.task_type).size == 1:
+            return OWN
+        if candidate.due < self._reached[-1].get(entry.priority, 0):
+            return OVERTAKEN
+        return OWN if self._roster.owns(entry) else OTHERS
+
+    def remove(self, key: str, lane: LaneKey) -> None:
+        """Remove a candidate. Its places stay in the heaps until they come to the top."""
+        if self._tickets.pop(key, None) is None:
+            return
+        for heaps, name in ((self._by_age, lane), (self._at_risk, lane), (self._by_age, LATE)):
+            heap = heaps.get(name)
+            while heap and self._tickets.get(heap[0].candidate.entry.key) != heap[0].ticket:
+                heappop(heap)
+                if not heap:
+                    del heaps[name]
+
+    def note_start(self, candidate: Candidate, tasks: int, may_start: MayStart) -> None:
+        """Note that tasks of the first candidate are about to start."""
+        oldest = _best(self._by_age, may_start)
+        if oldest and oldest.candidate is candidate:
+            self._jumps = max(self._jumps - JUMPS * tasks, 0)
+            if oldest.rank == OWN:
+                self._reached[0][candidate.entry.priority] = candidate.due
+        elif oldest and self._jumps < JUMPS:
+            self._jumps += tasks
+
+    def note_listing(self) -> None:
+        """Note that the oldest entries were listed again: what is still there was left behind."""
+        self._reached = [dict(self._reached[0]), *self._reached[:-1]]
+
+
+def _best(heaps: _Heaps, may_start: MayStart) -> _Place | None:
+    best = None
+    for lane, heap in heaps.items():
+        if lane is not LATE and (best is None or heap[0] < best) and may_start(heap[0].candidate):
+            best = heap[0]
+    return best

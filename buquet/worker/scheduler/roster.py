@@ -1,0 +1,107 @@
+"""Who else serves this worker's types, and so its turn to poll and its share of a backlog.
+
+The roster is only a hint. Conditional writes decide who gets a task, so a wrong roster costs
+requests, never a task.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+
+from attrs import define, field, frozen
+
+from buquet.core.keys import Entry
+from buquet.core.records import WorkerRecord
+
+TURN = 0.5
+"""Seconds between two polls of the whole fleet, while there is work."""
+
+ROSTER_EVERY, SETTLED_AFTER = 60.0, 10.0
+"""Seconds between two reads of the roster while there is work. A worker reads it more often in its
+first seconds, since a deploy starts others at the same time."""
+
+
+@frozen(order=True)
+class Seat:
+    """A worker's place among those that serve a type."""
+
+    size: int = 1
+    rank: int = 0
+
+    def owns(self, batch_id: str) -> bool:
+        """Return whether a batch is in this worker's share."""
+        # Not by the first digits: those order the batches that are due at the same time.
+        return self.size == 1 or int(batch_id[4:8], 16) % self.size == self.rank
+
+    def next_turn(self, polled_at: float, pause: float, poll_max: float) -> float:
+        """Return the last turn within a pause, or else the first one after it.
+
+        Each worker has one turn a round. An idle one takes one turn per `poll_max`, chosen so that
+        the polls of an idle fleet are evenly spaced too.
+        """
+        if self.size == 1:
+            return polled_at + min(max(pause, TURN), poll_max)
+        rounds = max(round(poll_max / (self.size * TURN)), 1)
+        length, part = poll_max / rounds, self.rank / self.size
+        idle = _tick_after(polled_at, poll_max, (part + round(part * (rounds - 1))) * length)
+        busy = _tick_after(polled_at + max(pause - length, 0), length, part * length)
+        return min(idle, busy)
+
+
+def _tick_after(moment: float, period: float, phase: float) -> float:
+    return ((moment + 0.001 - phase) // period + 1) * period + phase
+
+
+@define
+class Roster:
+    """The other live workers, and when to read their records again."""
+
+    _worker_id: str
+    _started_at: float
+    records: Mapping[str, WorkerRecord] = field(factory=dict)
+    peers: frozenset[str] = frozenset()
+    """Those that have a type in common with this one."""
+    _seats: Mapping[str, Seat] = field(factory=dict)
+    read_at: float = 0.0
+    is_needed: bool = False
+    """Whether the worker has read a batch since then."""
+    is_stale: bool = False
+    """Whether it has since seen a claim of a worker that is not on the roster."""
+
+    def due_at(self, poll_max: float) -> float:
+        """Return when to read the roster."""
+        uptime = self.read_at - self._started_at
+        if 0 <= uptime < SETTLED_AFTER:
+            return self.read_at + max(3 * uptime, 1)
+        if self.is_stale:
+            return self.read_at + poll_max
+        return self.read_at + ROSTER_EVERY if self.read_at and self.is_needed else math.inf
+
+    def update(
+        self, types: Collection[str], live: Collection[WorkerRecord] | None, now: float
+    ) -> bool:
+        """Take the records of live workers, if they were read. Return whether seats changed."""
+        self.read_at, self.is_needed, self.is_stale = now, False, False
+        if live is not None:
+            self.records = {each.id: each for each in live if each.id != self._worker_id}
+        peers = [each for each in self.records.values() if {*types} & {*each.task_types}]
+        before, seats = self._seats, {}
+        for name in types:
+            ids = [each.id for each in peers if name in each.task_types and each.takes_turns]
+            seats[name] = Seat(len(ids) + 1, sum(each < self._worker_id for each in ids))
+        self.peers, self._seats = frozenset(each.id for each in peers), seats
+        return seats != before
+
+    def serves(self, worker_id: str, kind: str) -> bool:
+        """Return whether another worker is known to serve the type of a kind."""
+        record = self.records.get(worker_id)
+        return record is not None and kind.partition(" ")[0] in record.task_types
+
+    def owns(self, entry: Entry) -> bool:
+        """Return whether an entry is in this worker's share."""
+        return self.seat(entry.task_type).owns(entry.batch_id)
+
+    def seat(self, task_type: str) -> Seat:
+        """Return the seat for a type; for any other string, the one with the fewest peers."""
+        return self._seats.get(task_type) or min(self._seats.values(), default=Seat())

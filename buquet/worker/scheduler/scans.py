@@ -1,0 +1,236 @@
+"""Which part of the index to list, and what a listing changes in the table.
+
+While the due entries fit into a page, each poll lists them all. Beside a longer backlog, a poll
+lists only the newest keys of each shard, and scans in the background see to the rest.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+
+from attrs import define, field
+
+from buquet.core import index, keys
+from buquet.core.keys import Entry, Position
+from buquet.ledger.watermark import LOOK_BACK_EVERY
+from buquet.store import PAGE, Listed
+from buquet.worker.messages import Candidate, PageRequest, ScanKind
+from buquet.worker.scheduler.ready_queue import WAITING, LaneKey, ReadyQueue
+from buquet.worker.scheduler.roster import Roster
+from buquet.worker.scheduler.table import Lane, Table
+
+OVERLAP = 5.0
+"""Seconds by which polls of the newest keys overlap: an entry is written after its due time."""
+
+SHORT_PAGE = 100
+"""How many keys to ask for where few are of use: parsing the others takes time."""
+
+
+@define(eq=False)
+class _Scan:
+    """A listing under way, of the entries between two positions."""
+
+    since: Position
+    until: Position
+    begun: float
+    limit: int
+    is_whole: bool = True
+    """Whether it covers all that is due and of use."""
+    lanes: dict[LaneKey, Lane] = field(factory=dict)
+    """Those that it refills."""
+    unseen: set[str] = field(factory=set)
+    """The candidates in its range that it has not come across: at its end, they are gone."""
+    after: str | None = None
+    """Where it goes on; None at its end."""
+    resume_at: float = math.inf
+    """When to go on after a failure."""
+    size: int = 0
+    tasks: Counter[LaneKey] = field(factory=Counter)
+
+
+@define(eq=False)
+class Scans:
+    """The scans of one worker, and what they have learned about the index."""
+
+    _table: Table
+    _queue: ReadyQueue
+    _roster: Roster
+    _poll_max: float
+    _is_remote: bool
+    """Whether requests cost money. Then only the owner of a delayed batch wakes for it."""
+    polled_at: float = 0.0
+    look_back_at: float = 0.0
+    poll_size: int = 0
+    """How many keys the last poll has listed."""
+    awaited: float = -math.inf
+    """The priority of a lane that is being refilled. Lower ones wait for that."""
+    _under_way: dict[ScanKind, _Scan] = field(factory=dict)
+    _reviewed_at: float = math.inf
+    _seen_until: float = math.inf
+    _arranged_at: float = math.inf
+    _size: int = 0
+    """How many keys the last whole scan had to pass."""
+
+    @property
+    def is_long(self) -> bool:
+        """Whether more is due than fits into a page."""
+        return self._size >= PAGE
+
+    @property
+    def is_listing(self) -> bool:
+        """Whether a scan is under way, other than one that has failed."""
+        return any(scan.resume_at == math.inf for scan in self._under_way.values())
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether the first look-back is under way, and there has been no poll."""
+        scan = self._under_way.get(ScanKind.LOOK_BACK)
+        return scan is not None and scan.begun == self.polled_at and scan.resume_at == math.inf
+
+    def due_at(self, kind: ScanKind) -> float:
+        """Return when a scan in the background is next due."""
+        lanes = self._table.lanes.values()
+        if kind in self._under_way:
+            return self._under_way[kind].resume_at
+        if kind is ScanKind.LOOK_BACK:
+            return self.look_back_at
+        if kind is ScanKind.REFILL:
+            return min((lane.refill_at for lane in lanes), default=math.inf)
+        if not self.is_long:
+            return math.inf
+        pause = self._size / PAGE * self._poll_max  # so that it costs no more than idle polls
+        is_cut = any(lane.cut or lane.is_refilling for lane in lanes)
+        return self._reviewed_at + (pause if is_cut else min(pause, 60))
+
+    def next_page(self, kind: ScanKind) -> PageRequest | None:
+        """Return what a scan lists next; None at its end."""
+        scan = self._under_way[kind]
+        return None if scan.after is None else PageRequest(scan.after, scan.limit)
+
+    def begin(self, kind: ScanKind, now: float, *, whole: bool) -> None:
+        """Begin a scan, or resume the one that has failed. With `whole`, a poll lists all."""
+        if kind in self._under_way:
+            self._under_way[kind].resume_at = math.inf
+            return
+        self._reviewed_at = min(self._reviewed_at, now)
+        self._seen_until = min(self._seen_until, now)
+        table, watermark = self._table, (self._reviewed_at // 60 - index.WATERMARK_MINUTES) * 60
+        fronts = (each for lane in table.lanes.values() for each in (lane.first, lane.cut) if each)
+        scan = self._under_way[kind] = _Scan(min([(watermark, ""), *fronts]), (now, "z"), now, PAGE)
+        if kind is ScanKind.LOOK_BACK:
+            scan.since, scan.unseen = (0, ""), set(table.unlabelled)
+            self.look_back_at = now + LOOK_BACK_EVERY.total_seconds()
+        elif kind is ScanKind.REFILL:
+            self._lift_cuts(scan)
+        elif kind is ScanKind.POLL and self.is_long and not whole:
+            scan.since, scan.is_whole = (self._seen_until - OVERLAP, ""), False
+        elif kind is ScanKind.POLL:
+            scan.limit = min(2 * self._size + SHORT_PAGE, PAGE)
+        if kind is ScanKind.POLL or not self.polled_at:
+            self.polled_at = self._arranged_at = now
+        entries = (row.candidate.entry for row in table.rows.values())
+        scan.unseen |= {each.key for each in entries if each.position >= scan.since}
+        scan.after = keys.seek("", scan.since, scan.until)
+
+    def _lift_cuts(self, scan: _Scan) -> None:
+        """Make a scan refill the lane that needs it first.
+
+        The lanes of limit keys are refilled together: they may be hundreds, in the same pages.
+        """
+        lanes, end = self._table.lanes, scan.until
+        due = min(lanes, key=lambda name: lanes[name].refill_at, default=WAITING)
+        alike = (name for name in lanes if due.limit and name.limit and lanes[name].cut)
+        scan.lanes = {name: lanes[name] for name in (due, *alike)}
+        scan.since, scan.until, scan.is_whole = end, (0, ""), False
+        for lane in scan.lanes.values():
+            first = lane.first if self._roster.peers else None  # only peers change what is kept
+            scan.since = min(scan.since, lane.cut or end, first or end)
+            scan.until = max(scan.until, end if lane.cut else lane.last or end)
+            lane.cut, lane.needed_at, lane.is_refilling = None, math.inf, True
+
+    def merge(self, kind: ScanKind, page: Sequence[Listed], now: float) -> set[str]:
+        """Enter a page into the table, and find where to go on. Return the types that are due."""
+        scan, table, types = self._under_way[kind], self._table, set()
+        polled_at = scan.begun if kind is ScanKind.POLL else 0.0
+        end = keys.ready_after(int(now + self._poll_max) // 60 + 1)
+        for listed in page:
+            if listed.key >= end:
+                break
+            scan.size += 1
+            scan.unseen.discard(listed.key)
+            row = table.rows.get(listed.key)
+            entry = row.candidate.entry if row else self._parse(listed.key, now)
+            if entry is None:
+                continue
+            row = row or table.add(Candidate.listed(entry, listed.modified, polled_at), now)
+            if entry.due <= scan.begun:
+                types.add(entry.task_type)
+                if row and (scan.is_whole or not polled_at or entry.due > self._seen_until):
+                    scan.tasks[row.lane] += row.candidate.tasks
+        if scan.is_whole:  # so far
+            self._size = max(self._size, scan.size)
+        for name, lane in table.lanes.items() if scan.is_whole or scan.lanes else ():
+            lane.tasks = max(lane.tasks, scan.tasks[name])
+        self._turn_page(scan, page)
+        if polled_at and scan.after and now - self._arranged_at > self._poll_max / 2:
+            self._arranged_at = now
+            table.arrange(now)  # threads don't wait for the end of a long poll
+        return types
+
+    def _parse(self, key: str, now: float) -> Entry | None:
+        """Return the entry of a key, unless a later poll is early enough for it."""
+        entry = None if keys.only_waits(key) else keys.parse_entry(key)
+        if entry is None or entry.due > now + self._poll_max:
+            return None
+        if entry.due <= now:
+            return entry
+        is_for_others = self._is_remote and not self._roster.owns(entry)
+        return None if is_for_others or len(self._table.rows) > 2 * PAGE else entry
+
+    def _turn_page(self, scan: _Scan, page: Sequence[Listed]) -> None:
+        if scan.lanes and WAITING not in scan.lanes:  # its front is anywhere in the index
+            cuts = (lane.cut or scan.until for lane in scan.lanes.values())
+            scan.until = min(scan.until, max(cuts))
+        if len(page) < scan.limit:
+            scan.after = None
+            return
+        first, last = page[0].key, page[-1].key
+        scan.after = keys.seek(last, scan.since, scan.until)
+        is_dense = keys.shard_of(last) - keys.shard_of(first) <= 1
+        scan.limit = SHORT_PAGE if is_dense and scan.after != last else PAGE
+
+    def finish(self, kind: ScanKind, now: float) -> None:
+        """Remove the candidates that are gone, and put the others in order."""
+        scan, table = self._under_way.pop(kind), self._table
+        for key in scan.unseen:
+            if key not in table.rows or table.rows[key].candidate.entry.position < scan.until:
+                table.remove(key)
+                table.unlabelled.pop(key, None)
+        for name, lane in table.lanes.items():
+            if not scan.lanes:
+                lane.tasks = scan.tasks[name] + (0 if scan.is_whole else lane.tasks)
+            if name in scan.lanes or (scan.is_whole and not (lane.cut or lane.is_refilling)):
+                lane.reads_left, lane.is_refilling = math.inf, False
+        self._note_end(kind, scan, now)
+        table.arrange(now)
+
+    def _note_end(self, kind: ScanKind, scan: _Scan, now: float) -> None:
+        if scan.is_whole:
+            self._size, self._reviewed_at = scan.size, max(self._reviewed_at, scan.begun)
+        if scan.is_whole or scan.lanes:
+            self._queue.note_listing()
+        if kind is ScanKind.POLL:
+            self._seen_until, self.poll_size = scan.begun, scan.size
+        refill = self._under_way.get(ScanKind.REFILL)
+        if scan.lanes or (refill and now > refill.begun + self._poll_max):
+            self.awaited = -math.inf
+
+    def fail(self, kind: ScanKind, now: float) -> None:
+        """Note that a listing has failed. Whatever is wrong further back, polls must go on."""
+        self._under_way[kind].resume_at, self.awaited = now + self._poll_max, -math.inf
+        if kind is ScanKind.POLL:
+            del self._under_way[kind]
+            self._size = max(self._size, PAGE)
+        self._table.arrange(now)

@@ -1,0 +1,297 @@
+"""The candidates that a worker knows of, in bounded memory.
+
+Of a long lane only the front is kept, and the rest is listed again when it is needed. So whatever
+should run next is in memory, however much is older or has to wait.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable
+from heapq import heappop, heappush
+from typing import NamedTuple
+from zlib import crc32
+
+from attrs import define
+
+from buquet.core.keys import Position
+from buquet.worker.messages import Candidate
+from buquet.worker.scheduler.ready_queue import LATE, WAITING, Cost, LaneKey, ReadyQueue
+from buquet.worker.scheduler.roster import Roster
+
+KEPT = 5000
+"""How many due candidates are kept, in all lanes together. The waiting lane gets a fifth more."""
+
+WORTH_A_LISTING = 16
+"""About how many reads cost as much as one listing."""
+
+MAX_HINTS = 200
+"""Of how many taken entries a claim tells other workers."""
+
+TIDIED_WITHIN = 60.0
+"""An entry that was to be deleted, and is still listed after this many seconds, is read again."""
+
+
+@define(eq=False)
+class Row:
+    """A candidate, its lane, and when it joins the ready queue."""
+
+    candidate: Candidate
+    lane: LaneKey
+    ready_at: float
+    is_being_read: bool = False
+    is_being_claimed: bool = False
+
+
+@define
+class Lane:
+    """What is known of a lane, beside its candidates."""
+
+    first: Position | None = None
+    last: Position | None = None
+    """The range of its candidates that were due when the table was last arranged."""
+    cut: Position | None = None
+    """From where on its entries may not be in memory."""
+    tasks: int = 0
+    """About how many tasks it has, those beyond the cut included."""
+    reads_left: float = math.inf
+    needed_at: float = math.inf
+    """It is refilled after so many more reads, or at this time."""
+    is_refilling: bool = False
+
+    @property
+    def refill_at(self) -> float:
+        """When to list its front again."""
+        return 0 if self.reads_left <= 0 else self.needed_at
+
+
+class _Alarm(NamedTuple):
+    at: float
+    key: str
+
+
+class Table:
+    """The candidates, by the keys of their entries. It keeps the ready queue in step with them."""
+
+    def __init__(
+        self,
+        queue: ReadyQueue,
+        roster: Roster,
+        classify: Callable[[Candidate], Row | None],
+        cost: Callable[[Candidate], Cost],
+    ) -> None:
+        self.rows: dict[str, Row] = {}
+        self.lanes: defaultdict[LaneKey, Lane] = defaultdict(Lane)
+        self.dropped: OrderedDict[str, float] = OrderedDict()
+        self.unlabelled: dict[str, str] = {}
+        """The limit keys of entries that were cut off, if it took a read to learn them."""
+        self._queue = queue
+        self._roster = roster
+        self._classify = classify
+        self._cost = cost
+        self._by_limit: dict[str, dict[str, Row]] = {}
+        self._alarms: list[_Alarm] = []  # a heap
+        self._trim_at = KEPT
+
+    def add(self, candidate: Candidate, now: float) -> Row | None:
+        """Add or replace a candidate, unless it is beyond a cut. Return None if it is of no use."""
+        entry = candidate.entry
+        if candidate.is_unread and entry.key in self.unlabelled:
+            candidate = candidate._replace(limit=self.unlabelled[entry.key])
+        was_known, row = self.remove(entry.key), self._classify(candidate)
+        if row is None or self.dropped.get(entry.key, 0) > now:
+            return None
+        cut = self.lanes[row.lane].cut
+        if was_known or cut is None or entry.position < cut or row.lane is WAITING:
+            self.rows[entry.key] = row
+            if candidate.limit:
+                self._by_limit.setdefault(candidate.limit, {})[entry.key] = row
+            if len(self.rows) > self._trim_at:
+                self._trim(now)
+        return row
+
+    def offer(self, candidate: Candidate, now: float) -> Row | None:
+        """Add or replace a candidate, and queue it without waiting for `arrange`."""
+        row = self.add(candidate, now)
+        if row and candidate.entry.key in self.rows:
+            self._enqueue(row, now)
+        return row
+
+    def _enqueue(self, row: Row, now: float) -> None:
+        if row.ready_at <= now:
+            self._queue.push(row.candidate, row.lane, now)
+        elif row.ready_at < math.inf:
+            heappush(self._alarms, _Alarm(row.ready_at, row.candidate.entry.key))
+
+    def take(self, key: str) -> LaneKey:
+        """Take a candidate out of the ready queue while its batch is read. Return its lane."""
+        row = self.rows[key]
+        row.is_being_read, row.ready_at = True, math.inf
+        self._queue.remove(key, row.lane)
+        self.lanes[row.lane].reads_left -= 1
+        return row.lane
+
+    def remove(self, key: str) -> bool:
+        """Remove a candidate; return whether there was one."""
+        row = self.rows.pop(key, None)
+        if row is None:
+            return False
+        self._queue.remove(key, row.lane)
+        if limit := row.candidate.limit:
+            del self._by_limit[limit][key]
+            if not self._by_limit[limit]:
+                del self._by_limit[limit]
+        return True
+
+    def drop(self, key: str, now: float) -> None:
+        """Remove a candidate, and ignore its entry: that is deleted later, in bulk."""
+        self.remove(key)
+        self.unlabelled.pop(key, None)
+        self.dropped[key] = now + TIDIED_WITHIN
+        if len(self.dropped) > KEPT:
+            self.dropped.popitem(last=False)
+
+    def reclassify(self, limit: str, now: float) -> None:
+        """Move the candidates of a limit key to the lanes in which they belong now."""
+        for row in tuple(self._by_limit.get(limit, {}).values()):
+            new = row if row.is_being_read else self.offer(row.candidate, now)
+            if new and new.lane != row.lane and self.lanes[row.lane].cut:
+                self.lanes[row.lane].reads_left -= 1
+
+    @property
+    def wakes_at(self) -> float:
+        """When the next candidate is ready."""
+        return self._alarms[0].at if self._alarms else math.inf
+
+    def wake(self, now: float) -> None:
+        """Queue the candidates that have become ready."""
+        while self._alarms and self._alarms[0].at <= now:
+            row = self.rows.get(heappop(self._alarms).key)
+            if row and row.ready_at <= now:
+                self.offer(row.candidate, now)
+
+    def count_queued(self, limit: str) -> int:
+        """Return how many tasks of a limit key are in the ready queue."""
+        rows = self._by_limit.get(limit, {})
+        return sum(row.candidate.tasks for key, row in rows.items() if key in self._queue)
+
+    def count_due(self, now: float) -> int:
+        """Return how many tasks are due; an estimate if they don't all fit into memory."""
+        cut = {name: max(lane.tasks, 1) for name, lane in self.lanes.items() if lane.cut}
+        rest = (row.candidate for row in self.rows.values() if row.lane not in cut)
+        due = (each for each in rest if each.not_before <= now or each.waits_for)
+        return sum(cut.values()) + sum(each.tasks for each in due)
+
+    def arrange(self, now: float) -> None:
+        """Put all due candidates in order, and work out when each lane must be listed again."""
+        self._queue.clear()
+        for key, row in tuple(self.rows.items()):
+            if new := row if row.is_being_read else self._classify(row.candidate):
+                row.lane, row.ready_at = new.lane, new.ready_at
+            else:
+                self.remove(key)
+        due, backlog = self._trim(now), []
+        for name, lane in tuple(self.lanes.items()):
+            kept = [row.candidate for row in due.get(name, ())]
+            self._plan_refill(name, kept)
+            if kept and lane.cut and name is not WAITING:  # the last stands for those behind it
+                hidden = max(lane.tasks - sum(each.tasks for each in kept), 0)
+                kept[-1] = kept[-1]._replace(tasks=kept[-1].tasks + hidden)
+            backlog += [] if name is LATE else kept
+        if any(each.deadline < math.inf for each in backlog):
+            self._queue.assess(backlog, self._cost, now)
+        self._alarms = []
+        for row in sorted(self.rows.values(), key=_position):
+            self._enqueue(row, now)
+
+    def _plan_refill(self, name: LaneKey, kept: list[Candidate]) -> None:
+        lane, own = self.lanes[name], sum(self._roster.owns(each.entry) for each in kept)
+        lane.first = kept[0].entry.position if kept else None
+        lane.last = kept[-1].entry.position if kept else None
+        if not (kept or lane.cut or lane.is_refilling):
+            del self.lanes[name]
+        elif name is not WAITING and (lane.cut or len(kept) - own > 4 * WORTH_A_LISTING):
+            # Before the worker's share runs out: peers have taken much of the rest by then.
+            reads = min(max(own, WORTH_A_LISTING), len(kept))
+            lane.reads_left = min(lane.reads_left, math.ceil(reads * 0.75))
+        else:
+            lane.reads_left = math.inf
+
+    def _trim(self, now: float) -> dict[LaneKey, list[Row]]:
+        """Cut off long lanes. Return the due candidates that are left, oldest first."""
+        due: defaultdict[LaneKey, list[Row]] = defaultdict(list)
+        for row in sorted(self.rows.values(), key=_position):
+            if row.candidate.not_before <= now and not row.is_being_read:
+                due[row.lane].append(row)
+        waiting = self._trim_waiting(due.pop(WAITING, []), now)
+        # The lanes that run first get most of the room, and what a short lane leaves is passed on.
+        top = max((name.priority for name in due), default=0)
+        weights = {name: len(due) if name.priority == top else 1 for name in due}
+        room, parts = KEPT, sum(weights.values())
+        for name in sorted(due, key=lambda name: len(due[name]) / weights[name]):
+            rows, lane, kept = due[name], self.lanes[name], max(room * weights[name] // parts, 1)
+            while len(rows) > kept:
+                self._cut(lane, rows.pop().candidate)
+            room, parts = room - len(rows), parts - weights[name]
+        self._trim_at = len(self.rows) + KEPT
+        return {**due, WAITING: waiting}
+
+    def _trim_waiting(self, rows: list[Row], now: float) -> list[Row]:
+        """Keep the candidates that can start or expire soonest, and note when the next can."""
+        lane, room = self.lanes[WAITING], KEPT // 5
+        if len(rows) <= room:
+            return rows
+        needed_at: dict[Row, float] = {}
+        ahead: defaultdict[str, float] = defaultdict(float)
+        for row in sorted(rows, key=lambda row: -row.candidate.entry.priority):
+            each = row.candidate
+            # An entry that still shows a past deadline would be read again after each listing.
+            if each.is_unread or (each.entry.expires or math.inf) > now:
+                # With a deadline it may be at risk, and go before the older ones of its key.
+                turn = f"{each.limit} {ttl_class(each)}"
+                needed_at[row] = min(row.ready_at + ahead[turn], each.deadline)
+                ahead[turn] += self._cost(each).limit
+        for row in sorted(needed_at, key=needed_at.__getitem__)[room:]:
+            lane.needed_at = min(lane.needed_at, needed_at[row])
+            self._cut(lane, row.candidate)
+        return [row for row in rows if row.candidate.entry.key in self.rows]
+
+    def _cut(self, lane: Lane, candidate: Candidate) -> None:
+        entry = candidate.entry
+        self.remove(entry.key)
+        lane.cut = min(lane.cut or entry.position, entry.position)
+        if candidate.limit != entry.limit:
+            self.unlabelled[entry.key] = candidate.limit
+
+    # --- A listing does not show that an entry is taken. Each claim names those that its worker
+    # knows of, so that one read spares the next worker all the others.
+
+    def claim_hints(self) -> str:
+        """Return the digests of the entries in which nothing is left to claim."""
+        keys = [
+            key for key, row in self.rows.items() if row.candidate.is_taken or row.is_being_claimed
+        ]
+        return " ".join(map(_digest, keys[-MAX_HINTS:]))
+
+    def apply_claim_hints(self, hints: str, now: float, until: float) -> None:
+        """Put off the candidates that another worker calls taken: each once, as it may be wrong."""
+        digests = set(hints.split(" ", MAX_HINTS))
+        for key, row in tuple(self.rows.items()) if hints else ():
+            each = row.candidate
+            if each.is_unread and row.ready_at <= now and _digest(key) in digests:
+                self.offer(each._replace(not_before=until, is_taken=True, is_unread=False), now)
+
+
+def ttl_class(candidate: Candidate) -> int:
+    """Return a number that is the same for times to live within about a fifth of each other."""
+    entry = candidate.entry
+    return 0 if entry.expires is None else int(4 * math.log2(max(entry.expires - entry.due, 4)))
+
+
+def _position(row: Row) -> Position:
+    return row.candidate.entry.position
+
+
+def _digest(key: str) -> str:
+    return f"{crc32(key.encode()):x}"

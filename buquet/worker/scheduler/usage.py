@@ -1,0 +1,68 @@
+"""What outlasts a run: how long tasks take, and what is used of the limits per process."""
+
+from __future__ import annotations
+
+import math
+
+from buquet.client.handler import Handler
+from buquet.client.rate import Rate
+
+
+class LocalLimit:
+    """The limits of one handler within this process. Times are in monotonic seconds.
+
+    Claims count, not only running tasks, so no task is claimed that can't start. The rate is a
+    token bucket: after a quiet period, `count` tasks may start at once.
+    """
+
+    def __init__(self, concurrency: int | None, rate: Rate | None) -> None:
+        self._concurrency = concurrency or math.inf
+        self._spacing = rate.seconds / rate.count if rate else 0.0
+        self._tokens = self._burst = rate.count if rate else math.inf
+        self._counted_at = -math.inf
+        self._claims = 0
+
+    def room(self, now: float, ending: int = 0) -> int:
+        """Return how many tasks may be claimed, in a write that ends some other claims."""
+        return int(min(self._concurrency - self._claims + ending, self._tokens_at(now)))
+
+    def opens_in(self, now: float) -> float:
+        """Return in how many seconds a spent rate allows a claim. Infinite if it is not spent."""
+        tokens = self._tokens_at(now)
+        return (1 - tokens) * self._spacing if tokens < 1 else math.inf
+
+    def spacing(self, duration: float) -> float:
+        """Return how many seconds lie between two starts, for tasks of a duration."""
+        return max(duration / self._concurrency, self._spacing)
+
+    def take(self, count: int, now: float) -> None:
+        """Count claims. A negative count refunds those that were not made after all."""
+        self._claims += count
+        self._tokens, self._counted_at = self._tokens_at(now) - count, now
+
+    def end(self) -> None:
+        """Note that a claim has ended."""
+        self._claims -= 1
+
+    def _tokens_at(self, now: float) -> float:
+        new = (now - self._counted_at) / self._spacing if self._spacing else 0
+        return min(self._tokens + new, self._burst)
+
+
+class Usage:
+    """A worker passes this to the scheduler of each of its runs, and never looks into it."""
+
+    def __init__(self) -> None:
+        self.durations: dict[str, float] = {}
+        self._limits: dict[Handler, LocalLimit] = {}
+
+    def note_duration(self, kind: str, seconds: float) -> None:
+        """Record how long an attempt took. The mean favours recent ones."""
+        mean = self.durations.get(kind, seconds)
+        self.durations[kind] = mean + 0.2 * (seconds - mean)
+
+    def limit_of(self, handler: Handler) -> LocalLimit | None:
+        """Return the limit of a handler, which its aliases share."""
+        if handler.concurrency is None and handler.rate is None:
+            return None
+        return self._limits.setdefault(handler, LocalLimit(handler.concurrency, handler.rate))

@@ -1,0 +1,133 @@
+"""Keeps, times and makes the checks of batches that wait for dependencies."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable, Collection, Sequence
+
+from attrs import frozen
+
+from buquet.core import keys
+from buquet.core.dependencies import RECHECK_EVERY
+from buquet.errors import BuquetError
+from buquet.ledger.ledger import Ledger
+from buquet.ledger.reader import ListedEntry, Loaded
+from buquet.store import Listed
+
+
+@frozen
+class Wake:
+    """A check of one waiting batch."""
+
+    batch_id: str
+    due: float = 0.0
+    """In monotonic seconds."""
+    failures: frozenset[str] = frozenset()
+    """The batches in which a dependency has failed."""
+    listed: ListedEntry | None = None
+    """Its entry, if this is a recheck."""
+
+
+class Wakes:
+    """The checks that a worker owes. Those of one batch are merged, and never run side by side.
+
+    Args:
+        ledger: where the batches are.
+        notify: called without a lock when `due_at` may have changed.
+        rechecks: whether it checks all waiting batches regularly, since it has no sweeper.
+    """
+
+    def __init__(self, ledger: Ledger, notify: Callable[[], None], *, rechecks: bool) -> None:
+        self._ledger = ledger
+        self._notify = notify
+        self._does_rechecks = rechecks
+        self._lock = threading.Lock()
+        self._pending: dict[str, Wake] = {}
+        self._rechecks: dict[str, Wake] = {}
+        self._running: set[str] = set()
+
+    def add(self, batch_id: str, failures: Collection[str] = (), *, delay: float = 0.0) -> None:
+        """Have a batch checked after a delay, or sooner if a check is already due before."""
+        due = self._ledger.store.clock.monotonic() + delay
+        with self._lock:
+            old = self._pending.get(batch_id) or Wake(batch_id, due)
+            self._pending[batch_id] = Wake(
+                batch_id, min(old.due, due), old.failures.union(failures)
+            )
+        self._notify()
+
+    def note_page(self, page: Sequence[Listed], *, is_look_back: bool) -> float:
+        """Find batches to recheck in the index. Return within how many seconds to look back."""
+        within, now = math.inf, self._ledger.now()
+        for listed in page if self._does_rechecks else ():
+            entry = keys.parse_entry(listed.key) if listed.key.endswith(keys.WAITING) else None
+            if entry and entry.due <= now.timestamp():
+                within = RECHECK_EVERY.total_seconds()
+                if is_look_back and now - listed.modified >= RECHECK_EVERY:
+                    wake = Wake(entry.batch_id, listed=ListedEntry(entry, listed.modified))
+                    with self._lock:
+                        self._rechecks[entry.key] = wake
+        return within
+
+    def due_at(self) -> float:
+        """Return when the next check is due, in monotonic seconds. Rechecks don't count."""
+        if not self._pending:
+            return math.inf
+        with self._lock:
+            return wake.due if (wake := self._next()) else math.inf
+
+    def has_rechecks(self) -> bool:
+        """Return whether rechecks wait. They are rarely of use, so they alternate with reads."""
+        with self._lock:
+            return self._next_recheck() is not None
+
+    def take(self, due_by: float) -> Wake | None:
+        """Take the next check if it is due by a time. `do` must follow."""
+        with self._lock:
+            wake = self._next()
+            if wake is None or wake.due > due_by:
+                return None
+            self._running.add(wake.batch_id)
+            return self._pending.pop(wake.batch_id)
+
+    def take_recheck(self) -> Wake | None:
+        """Take a recheck. `do` must follow."""
+        with self._lock:
+            if (key := self._next_recheck()) is None:
+                return None
+            self._running.add(self._rechecks[key].batch_id)
+            return self._rechecks.pop(key)
+
+    def _next(self) -> Wake | None:
+        free = (each for each in self._pending.values() if each.batch_id not in self._running)
+        return min(free, key=lambda each: each.due, default=None)
+
+    def _next_recheck(self) -> str | None:
+        free = (key for key, each in self._rechecks.items() if each.batch_id not in self._running)
+        return next(free, None)
+
+    def do(self, wake: Wake, check_and_claim: Callable[[Loaded], bool] | None = None) -> None:
+        """Check a batch.
+
+        Args:
+            wake: the check.
+            check_and_claim: unblocks tasks and claims them in one write, or returns False.
+        """
+        try:
+            if wake.listed:
+                loaded: object = self._ledger.read_entry(wake.listed.entry, wake.listed.modified)
+            else:
+                loaded = self._ledger.load(wake.batch_id)
+            if not (isinstance(loaded, Loaded) and loaded.batch.waiting):
+                return
+            if wake.failures or not (check_and_claim and check_and_claim(loaded)):
+                for batch_id, failures in self._ledger.check(loaded, wake.failures).items():
+                    self.add(batch_id, failures)
+        except BuquetError as error:  # a sweep makes up for it
+            self._ledger.pass_over(wake.batch_id, error)
+        finally:
+            with self._lock:
+                self._running.remove(wake.batch_id)
+            if wake.batch_id in self._pending:
+                self._notify()
