@@ -6,7 +6,6 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
-from itertools import count
 from typing import NamedTuple
 from zlib import crc32
 
@@ -68,7 +67,7 @@ class ReadyQueue:
     def __init__(self, roster: Roster, salt: int) -> None:
         self._roster = roster
         self._salt = salt
-        self._numbers = count()
+        self._last_ticket = 0
         self._tickets: dict[str, int] = {}  # a place with another ticket has been vacated
         self._by_age: _Heaps = {}
         self._at_risk: _Heaps = {}
@@ -118,7 +117,7 @@ class ReadyQueue:
     def push(self, candidate: Candidate, lane: LaneKey, now: float) -> None:
         """Put a candidate in its place."""
         entry, tier = candidate.entry, self._tier(candidate, now)
-        ticket = self._tickets[entry.key] = next(self._numbers)
+        ticket = self._tickets[entry.key] = self._last_ticket = self._last_ticket + 1
         age, deadline = candidate.due, candidate.deadline
         if tier != OWN:
             # Several workers go for these, so each has an order of its own within a minute.
