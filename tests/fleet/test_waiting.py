@@ -1,0 +1,131 @@
+"""What can't start takes no room and few requests, and starts or expires on time."""
+
+from datetime import timedelta
+
+import pytest
+
+from buquet import Limit
+from buquet.client.limit import LimitKey
+from buquet.core.slots import Holder, LimitRecord
+from buquet.ledger.limit_records import SavedLimit
+from buquet.worker.scheduler import grants, table
+from tests.fleet.test_order import CLAIM, POLL_MAX
+from tests.fleet.test_shared_limits import ONE_EACH, Limited
+
+KEYS = 100
+RATE = Limit("mail", rate="12/h", per="key")
+PLAIN = {"key": "plain", "takes": 0}
+
+
+@pytest.fixture
+def limited(fleet, monkeypatch):
+    monkeypatch.setattr(table, "KEPT", 30)
+    monkeypatch.setattr(grants, "LOOKS_PER_POLL", 10)
+    return Limited(fleet)
+
+
+def start(limited, count=1, **settings):
+    limited.start(count, **settings)
+    for worker in limited.fleet.workers:
+        worker.task("plain")(limited.fleet.handler)
+
+
+def fill(limited, keys, seconds):
+    """Have another worker spend the rate of each key, and hold its slot for a time."""
+    queue = limited.fleet.queue
+    now = queue.ledger.now()
+    holders = (Holder("other", 1, now + timedelta(seconds=seconds)),)
+    for key in range(keys):
+        record = LimitRecord(holders=holders, last_start=now.timestamp() - 10)
+        queue.ledger.limits.write(LimitKey(limited.limit, str(key)).key, SavedLimit(record, None), record)
+
+
+@pytest.mark.parametrize(("workers", "has_labels"), [(1, True), (1, False), (3, True)])
+def test_spent_rates_hold_up_nothing_are_not_read_and_lose_no_turn(fleet, limited, workers, has_labels):
+    limited.limit = RATE
+    if has_labels:
+        limited.declare(RATE)
+    for key in range(KEYS):
+        limited.submit(2, 0, key)
+    start(limited, workers, sweep_interval=None)
+    fleet.run(40)
+
+    others = [fleet.submit(PLAIN, "plain"), *limited.submit(1, 0, "new")]
+    fleet.run(POLL_MAX + CLAIM)
+    assert {*others} <= fleet.waits.keys()
+    fleet.run(2 * POLL_MAX)
+    fleet.calls.clear()
+    fleet.run(100)
+    assert fleet.calls["get"] <= 6 * workers  # the pause state
+    assert fleet.calls["list"] <= 23 * workers
+    assert len(fleet.workers[0]._run.dispatcher._scheduler._table.rows) <= table.KEPT // 5
+
+    fleet.run(170)
+    assert all(299 <= limited.span(key) <= 300 + POLL_MAX for key in range(KEYS))
+
+
+@pytest.mark.parametrize("limit", [RATE, ONE_EACH], ids=["rate", "slots"])
+def test_a_new_worker_runs_other_tasks_while_it_reads_closed_keys(fleet, limited, limit):
+    limited.declare(limit)
+    for key in range(500):
+        limited.submit(1, 0, key)
+    fill(limited, 500, 300)
+    other = fleet.submit(PLAIN, "plain")
+    start(limited, threads=1)
+
+    fleet.run(POLL_MAX)
+
+    assert list(fleet.waits) == [other]
+
+
+def test_many_full_keys_are_read_at_a_bounded_pace_until_they_are_free(fleet, limited):
+    limited.declare(ONE_EACH)
+    for key in range(KEYS):
+        limited.submit(1, 0, key)
+    fill(limited, KEYS, 125)
+    start(limited)
+    fleet.run(20)
+    fleet.calls.clear()
+
+    fleet.run(100)
+
+    assert not fleet.waits
+    assert fleet.calls["get"] <= 1.2 * grants.LOOKS_PER_POLL * 100 / POLL_MAX
+    fleet.finish(within=10 + KEYS / grants.LOOKS_PER_POLL * POLL_MAX)
+
+
+def test_tasks_that_are_not_kept_expire_on_time(fleet, limited):
+    limited.declare(RATE)
+    ids = [limited.submit(1, 0, key, ttl_seconds=30)[0] for key in range(KEYS)]
+    fill(limited, KEYS, 0)
+    start(limited, sweep_interval=None)
+
+    fleet.run(31 + POLL_MAX + 1)
+
+    assert {fleet.queue.get(each).expiry_reason for each in ids} == {"at its limit"}
+
+
+def test_the_backlog_of_one_slow_key_is_not_listed_for_each_start(fleet, limited):
+    limited.declare(Limit("api", rate="6/m", per="key"))
+    ids = limited.submit(200, 0)
+    start(limited, sweep_interval=None)
+    fleet.run(25)
+    fleet.calls.clear()
+
+    fleet.run(200)
+
+    assert list(fleet.waits) == ids[:23]
+    assert fleet.calls["list"] <= 200 / POLL_MAX + 10
+
+
+@pytest.mark.parametrize("terms", [{"concurrency": 1}, {"concurrency": 3}, {"rate": "5/s"}, {"rate": "30/m"}], ids=str)
+def test_a_higher_priority_takes_the_next_slot_from_a_batch(fleet, limited, terms):
+    limited.declare(Limit("db", **terms))
+    limited.submit_batch(100, 0.3)
+    start(limited)
+    fleet.run(1)
+
+    [urgent] = limited.submit(1, priority=100, ttl_seconds=7)
+    fleet.run(POLL_MAX + 0.3 + CLAIM)
+
+    assert urgent in fleet.waits
