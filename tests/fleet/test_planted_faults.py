@@ -1,5 +1,6 @@
 """The rules of cost and order break no guarantee when they fail, so these tests must notice."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -12,21 +13,37 @@ from tests.simulation.mutations import Mutation, plant
 plant(Mutation("", *sys.argv[1:4], breaks=""))
 import pytest
 folders = ["tests/fleet", "tests/worker/test_scans.py"]
-sys.exit(pytest.main([*folders, "-xq", "--assert=plain", "-m", "not long", "-k", sys.argv[4]]))
+options = ["-xq", "--tb=line", "--assert=plain", "-m", "not long"]
+sys.exit(pytest.main([*folders, *options, "-k", sys.argv[4]]))
 """
 
 FAULTS = [
     ("worker.scheduler.roster", "self.rank / self.size", "0", "steady_traffic and 4-5"),
     ("worker.scheduler.roster", "% self.size == self.rank", ">= 0", "divide_a_backlog"),
-    ("worker.scheduler.table", "if each.is_taken]", "if False]", "steady_traffic and 16-5-8"),
-    ("worker.scheduler.scan", "self._is_thrifty and not is_own", "False", "delayed_task"),
-    ("worker.scheduler.order", "place = (-entry.priority,", "place = (0,", "threads_are_busy"),
-    ("worker.scheduler.order", "JUMPS = 3", "JUMPS = 300", "every_fourth_start"),
-    ("worker.scheduler.order", "hidden.get(each, 0)", "0", "next_free_thread"),
-    ("worker.scheduler.order", "return OVERTAKEN", "pass", "rare_type"),
-    ("worker.scheduler.scan", "peers else cut, end", "peers else end, end", "oldest_first"),
-    ("worker.scheduler.table", "self.awaited = name[0]", "pass", "lower_priorities_wait"),
-    ("worker.scheduler.scan", "if not self.is_long:", "if True:", "slow_submit"),
+    ("worker.scheduler.table", "keys[-MAX_HINTS:]", "()", "steady_traffic and 16-5-8"),
+    (
+        "worker.scheduler.scans",
+        "self._is_remote and not self._roster.owns(entry)",
+        "False",
+        "delayed_task",
+    ),
+    (
+        "worker.scheduler.ready_queue",
+        "place = _Place(-entry.priority,",
+        "place = _Place(0,",
+        "threads_are_busy",
+    ),
+    ("worker.scheduler.ready_queue", "JUMPS = 3", "JUMPS = 300", "every_fourth_start"),
+    ("worker.scheduler.table", ".tasks + hidden", ".tasks", "next_free_thread"),
+    ("worker.scheduler.ready_queue", "return OVERTAKEN", "pass", "rare_type"),
+    ("worker.scheduler.scans", "lane.cut or end, ", "", "oldest_first"),
+    (
+        "worker.scheduler.scheduler",
+        "self._scans.awaited = name.priority",
+        "pass",
+        "lower_priorities_wait",
+    ),
+    ("worker.scheduler.scans", "if not self.is_long:", "if True:", "slow_submit"),
     (
         "worker.threads",
         "            thread.start()\n        except RuntimeError:\n            scan()",
@@ -40,6 +57,16 @@ FAULTS = [
         "a_replay",
     ),
     ("core.keys", 'f"{shard}0"', 'f"{shard}g"', "seeking and memory"),
+    ("worker.scheduler.scheduler", "self._now + YIELD_SECONDS", "0", "closed_keys and rate"),
+    ("worker.scheduler.grants", "len(looks) >= LOOKS_PER_POLL", "False", "bounded_pace"),
+    (
+        "worker.scheduler.table",
+        "self.unlabelled[entry.key] = candidate.limit",
+        "pass",
+        "spent_rates and False",
+    ),
+    ("worker.scheduler.table", "self._cost(each).limit", "0", "one_slow_key"),
+    ("client.handler", 'self.options.get("limit")\n', "None\n", "takes_a_second and limit0"),
 ]
 
 
@@ -55,3 +82,5 @@ def test_a_planted_fault_is_found(fault):
     )
 
     assert "1 failed" in ran.stdout, ran.stdout + ran.stderr
+    # A crash or a timeout would fail any test, whatever it checks.
+    assert re.search(r"tests/(fleet|worker)/\w+\.py:\d+: AssertionError", ran.stdout), ran.stdout

@@ -156,8 +156,9 @@ def test_a_slow_rate_loses_no_turn(fleet, limited):
 def test_limits_work_on_a_store_that_takes_a_second(fleet, limited, limit):
     fleet.latency = 1
     limited.declare(limit)
-    limited.submit(10)
-    limited.start(2)
+    count = max(10, round(8 / (limit.spacing or 1)))  # more than a burst, and a thread for each
+    limited.submit(count) if count == 10 else limited.submit_batch(count)
+    limited.start(2, threads=count)
 
     fleet.finish(within=120)
 

@@ -37,11 +37,15 @@ def fill(limited, keys, seconds):
     holders = (Holder("other", 1, now + timedelta(seconds=seconds)),)
     for key in range(keys):
         record = LimitRecord(holders=holders, last_start=now.timestamp() - 10)
-        queue.ledger.limits.write(LimitKey(limited.limit, str(key)).key, SavedLimit(record, None), record)
+        queue.ledger.limits.write(
+            LimitKey(limited.limit, str(key)).key, SavedLimit(record, None), record
+        )
 
 
 @pytest.mark.parametrize(("workers", "has_labels"), [(1, True), (1, False), (3, True)])
-def test_spent_rates_hold_up_nothing_are_not_read_and_lose_no_turn(fleet, limited, workers, has_labels):
+def test_spent_rates_hold_up_nothing_are_not_read_and_lose_no_turn(
+    fleet, limited, workers, has_labels
+):
     limited.limit = RATE
     if has_labels:
         limited.declare(RATE)
@@ -118,7 +122,9 @@ def test_the_backlog_of_one_slow_key_is_not_listed_for_each_start(fleet, limited
     assert fleet.calls["list"] <= 200 / POLL_MAX + 10
 
 
-@pytest.mark.parametrize("terms", [{"concurrency": 1}, {"concurrency": 3}, {"rate": "5/s"}, {"rate": "30/m"}], ids=str)
+@pytest.mark.parametrize(
+    "terms", [{"concurrency": 1}, {"concurrency": 3}, {"rate": "5/s"}, {"rate": "30/m"}], ids=str
+)
 def test_a_higher_priority_takes_the_next_slot_from_a_batch(fleet, limited, terms):
     limited.declare(Limit("db", **terms))
     limited.submit_batch(100, 0.3)

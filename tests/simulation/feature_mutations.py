@@ -25,21 +25,21 @@ _BY_RULE = {
         ),
         (
             "slots are used on after a lapse",
-            "worker.claim.shared_limits",
-            "account.grant.slots, account.is_certain = 0, False",
+            "worker.scheduler.grants",
+            "grant.slots, grant.is_certain = 0, False",
             "pass",
         ),
         (
             "a claim starts on a slot from before a lapse",
-            "worker.dispatcher",
-            "reserved.lapses != self._lease.lapses",
-            "False",
+            "worker.scheduler.scheduler",
+            "reserved.lapses == self._grants.lapses",
+            "True",
         ),
         (
             "slots in use are given back",
-            "worker.claim.shared_limits",
-            "kept = min(grant.used, account.stored or 0)",
-            "kept = 0",
+            "worker.scheduler.grants",
+            "kept or None",
+            "None",
         ),
         (
             "the tasks of a batch are taken to have one key",
@@ -51,19 +51,19 @@ _BY_RULE = {
     "rate": [
         (
             "the starts of others are ignored",
-            "worker.claim.shared_limits",
-            "max(saved.record.last_start + grant.spacing, soonest)",
+            "worker.scheduler.grants",
+            "max(next_start, soonest)",
             "soonest",
         ),
         (
             "only the first start of a block is recorded",
-            "worker.claim.shared_limits",
+            "worker.scheduler.grants",
             "last_start=starts[-1] if",
             "last_start=starts[0] if",
         ),
         (
             "a start never lapses",
-            "worker.plan.grant",
+            "worker.scheduler.grants",
             "bisect_right(self.starts, now - START_WITHIN)",
             "0",
         ),
@@ -71,9 +71,9 @@ _BY_RULE = {
     "leak": [
         (
             "a stopping worker keeps its slots for its grace period",
-            "worker.claim.shared_limits",
-            "if account.grant.is_busy or ",
-            "if True or ",
+            "worker.claim.claims",
+            "self._dispatcher.release_idle_slots(at_once=True)",
+            "pass",
         ),
         ("a dead worker keeps its slots", "core.slots", " and not record.is_lapsed_at(now)", ""),
         (
@@ -84,15 +84,15 @@ _BY_RULE = {
         ),
         (
             "unused slots are kept",
-            "worker.claim.shared_limits",
-            "if not self._accounts:",
-            "if True:",
+            "worker.scheduler.grants",
+            "max(kept_for, self._write_takes)",
+            "math.inf",
         ),
         (
             "a claim that was not made keeps its slot",
-            "worker.dispatcher",
-            "grant.end(unused, self._update())",
-            "pass",
+            "worker.scheduler.scheduler",
+            "self._grants.end(key, unused,",
+            "self._grants.end(key, 0,",
         ),
     ],
     "order": [
@@ -211,8 +211,8 @@ _BY_RULE = {
         (
             "a worker without a sweeper does not recheck",
             "worker.run",
-            "rechecks = not sweeps",
-            "rechecks = False",
+            "rechecks=not sweeps",
+            "rechecks=False",
         ),
     ],
     "replay": [

@@ -99,7 +99,9 @@ def _constants(plan: Plan) -> Iterator[None]:
         values[f"{module}.RECHECK_EVERY"] = timedelta(seconds=plan.recheck)
     with ExitStack() as stack:
         for name, value in values.items():
-            stack.enter_context(mock.patch(f"buquet.{name}", value))
+            path = name.replace("plan.grant", "scheduler.grants")
+            if not path.startswith(("worker.plan", "worker.claim")):  # kept plans name these
+                stack.enter_context(mock.patch(f"buquet.{path}", value))
         yield
 
 

@@ -237,7 +237,7 @@ def test_how_many_tasks_two_free_threads_claim(seconds, fields, claims):
     )
 
 
-def test_what_waits_for_a_rate_is_listed_again_when_the_first_that_was_not_kept_may_start(
+def test_the_waiting_lane_is_refilled_when_an_entry_beyond_its_cut_may_start(
     monkeypatch,
 ):
     monkeypatch.setattr(table, "KEPT", 10)
