@@ -63,6 +63,7 @@ SEEDS ?= 2000
 simulate: $(READY) ## Run SEEDS=2000 simulated fleets; no promise may break
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --features
+	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --progress
 
 .PHONY: soak
 soak: $(READY) ## Kill workers at random for a minute on each store; no task may be lost

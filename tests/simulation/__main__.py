@@ -2,6 +2,7 @@
 
 python -m tests.simulation --seeds 20000
 python -m tests.simulation --seeds 20000 --features
+python -m tests.simulation --seeds 20000 --progress
 python -m tests.simulation --keep tests/simulation/kept --first 1234 --seeds 1
 """
 
@@ -31,24 +32,27 @@ def main() -> int:
     if asked.mutation is not None:
         _plant(asked.mutation)
     begun = time.perf_counter()
-    calls = tasks = count = 0
+    calls = tasks = count = failed = 0
     seen: Counter[str] = Counter()
     seeds = range(asked.first, asked.first + asked.seeds * asked.step, asked.step)
-    for outcome in _outcomes(seeds, asked.processes, features=asked.features):
+    for outcome in _outcomes(seeds, asked.processes, asked.family):
         seen += outcome.counts
         count, calls, tasks = count + 1, calls + outcome.calls, tasks + outcome.tasks
         if outcome.violation is not None:
             print(f"seed {outcome.plan.seed}: {outcome.violation}", flush=True)
+            failed += 1
+            if asked.all:
+                continue
             if not asked.quick:
-                _show(outcome, asked.keep)
+                _show(outcome, asked.keep, asked.family)
             return 1
     seconds = time.perf_counter() - begun
     print(
         f"{count:,} seeds, {tasks:,} tasks, {calls:,} calls to the store in {seconds:.0f} s: "
-        "every guarantee held."
+        + (f"{failed:,} failed." if failed else "every guarantee held.")
     )
     print(", ".join(f"{number:,} {name}" for name, number in seen.most_common()))
-    return 0
+    return int(failed > 0)
 
 
 def _plant(name: str) -> None:
@@ -64,19 +68,25 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--first", type=int, default=0, help="the first of them")
     parser.add_argument("--step", type=int, default=1, help="from one seed to the next")
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1)
-    parser.add_argument(
-        "--features", action="store_true", help="short plans that all use Limit and depends_on"
-    )
+    for family, text in (
+        ("features", "short plans that all use Limit and depends_on"),
+        ("progress", "short plans that check progress and order"),
+    ):
+        parser.add_argument(
+            f"--{family}", action="store_const", dest="family", const=family, help=text
+        )
+    parser.set_defaults(family="seed")
+    parser.add_argument("--all", action="store_true", help="list every failing seed, unshrunk")
     parser.add_argument("--mutation", help="plant this fault first")
     parser.add_argument("--quick", action="store_true", help="do not look for a smaller plan")
     parser.add_argument("--keep", type=Path, help="write the smaller plan into this folder")
     return parser
 
 
-def _outcomes(seeds: range, processes: int, *, features: bool) -> Iterator:
+def _outcomes(seeds: range, processes: int, family: str) -> Iterator:
     from tests.simulation.run import run_seed
 
-    run = partial(run_seed, features=features)
+    run = partial(run_seed, family=family)
     if processes == 1:
         yield from map(run, seeds)
         return
@@ -87,7 +97,7 @@ def _outcomes(seeds: range, processes: int, *, features: bool) -> Iterator:
             pool.shutdown(cancel_futures=True)
 
 
-def _show(outcome, keep: Path | None) -> None:
+def _show(outcome, keep: Path | None, family: str) -> None:
     from tests.simulation.shrink import shrink
 
     print("Looking for a smaller plan …", file=sys.stderr)
@@ -96,7 +106,7 @@ def _show(outcome, keep: Path | None) -> None:
     print(least.plan.to_json())
     if keep is not None:
         keep.mkdir(parents=True, exist_ok=True)
-        path = keep / f"{'features' if least.plan.limited else 'seed'}-{least.plan.seed}.json"
+        path = keep / f"{family}-{least.plan.seed}.json"
         path.write_text(least.plan.to_json())
         print(f"Kept as {path}.", file=sys.stderr)
 

@@ -38,6 +38,7 @@ from tests.simulation.engine import START, Process, sleep_until
 from tests.simulation.limit_rules import LimitRules
 from tests.simulation.network import SimStore
 from tests.simulation.plan import A_DAY, Act, Actor
+from tests.simulation.progress_rules import ProgressRules
 from tests.simulation.witness import Witness, report
 
 QUICK = RetryPolicy(initial_seconds=0.5, factor=2, max_seconds=5, jitter=0.5)
@@ -55,6 +56,7 @@ class Part:
     server: Witness
     limits: LimitRules
     dependencies: DependencyRules
+    progress: ProgressRules
     queue: Queue = field(init=False)
     has_ended: bool = False
     is_at_work: bool = False
@@ -221,7 +223,7 @@ class Part:
     def _switch(self, act: Act) -> None:
         # While everything is paused, a single type can't be resumed.
         with suppress(StoreUnavailable, InvalidOptions):
-            getattr(self.queue, act.what)("job" if act.which else None)
+            getattr(self.queue, act.what)(act.task_type if act.which else None)
 
     def _prune(self) -> None:
         with suppress(StoreUnavailable):
@@ -279,14 +281,18 @@ class Part:
             lease=timedelta(seconds=self.plan.lease),
             grace=timedelta(seconds=self.plan.grace),
             poll_max=timedelta(seconds=self.plan.poll),
-            sweep_interval=timedelta(seconds=max(self.plan.lease, 5)) if self.plan.sweeps else None,
+            sweep_interval=timedelta(seconds=self.plan.sweep_interval)
+            if self.plan.sweeps
+            else None,
             prune_after=timedelta(seconds=A_DAY) if self.plan.prunes else None,
             check=False,
         )
         worker.settings = evolve(worker.settings, id=self.plan.name)
         for task_type in self.plan.types:
             limit = self.limits.limit_of(task_type)
-            worker.task(task_type, timeout_seconds=A_DAY, limit=limit)(self.handle)
+            own = {"concurrency": self.plan.concurrency, "rate": self.plan.rate}
+            options = own if task_type == "render" else {"limit": limit}
+            worker.task(task_type, timeout_seconds=A_DAY, **options)(self.handle)
         return worker
 
     def handle(self, input: Any, context: Any) -> Any:
@@ -302,7 +308,7 @@ class Part:
         ending, seconds = script[min(task.version // 3, len(script) - 1)]
         if task.version >= 3 * len(script):
             ending = "ok"
-        with self.limits.running(task):
+        with self.limits.running(task), self.progress.running(self.plan):
             if seconds:
                 sleep_until(self.process.engine.time + seconds)
         self._end(ending, context)
@@ -336,6 +342,8 @@ class Part:
 
 def _options(act: Act) -> Any:
     options: dict[str, Any] = {"max_retries": act.retries, "retry_policy": QUICK}
+    if act.priority:
+        options["priority"] = act.priority
     if act.ttl is not None:
         options["ttl_seconds"] = act.ttl
     if act.delay is not None:

@@ -19,12 +19,10 @@ def make(seed: int) -> Plan:
     chance = Random(f"features {seed}")
     concurrency, rate = chance.choice([(1, None), (1, None), (2, None), (2, "2/s"), (None, "1/s")])
     constants = {
-        "core.dependencies.SAVED_AFTER": chance.choice([1, 2, 8]),
-        "core.dependencies.MOST_READS": chance.choice([1, 2, 200]),
-        "client.submit.unique.KEPT_TASKS": 2,
-        "worker.plan.table.CROWD": chance.choice([2, 100]),
-        "worker.plan.grant.CONFIRM_EVERY": (confirm := chance.choice([2, 10, 60])),
-        "worker.claim.shared_limits.CONFIRM_EVERY": confirm,
+        "small join": chance.choice([1, 2, 8]),
+        "join reads": chance.choice([1, 2, 200]),
+        "tasks per key": 2,
+        "confirm": chance.choice([2, 10, 60]),
     }
     plan = Plan(
         seed,
@@ -181,7 +179,7 @@ def _stops(plan: Plan, chance: Random) -> Plan:
         _job(0, needs=(1,)),
     ]
     first, second = _workers(chance, 2)
-    if plan.constants["worker.plan.grant.CONFIRM_EVERY"] == 2:  # soon enough to get in line
+    if plan.constants["confirm"] == 2:  # soon enough to get in line
         workers = evolve(first, types=("job",)), evolve(second, types=("mail",), begins=1.5)
         actors = (_client(chance, "producer", submits[1:]), *workers)
         return evolve(plan, actors=actors, limited=("job", "mail"), concurrency=1)

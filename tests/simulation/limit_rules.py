@@ -129,7 +129,8 @@ class LimitRules(Rules):
     def see_heartbeat(self, record: WorkerRecord) -> None:
         if self._plan.limited:
             self._check_renewed(record)
-            self._check_progress(record)
+            if not self._plan.checks_progress:  # those have slow rates, and stricter rules
+                self._check_progress(record)
 
     def _check_renewed(self, record: WorkerRecord) -> None:
         """See that a worker does not go on renewing a slot that it has no claim for."""

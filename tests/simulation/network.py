@@ -50,6 +50,7 @@ class SimStore(Store):
     seed: int
     fates: Mapping[tuple[str, int], Fate]
     trace: Callable[[Process, str, str, str], None]
+    shares_commits: bool = False
     calls: int = 0
     gets: int = 0
     """Without those of what is paused: each heartbeat and each sweep has one."""
@@ -118,11 +119,6 @@ class SimStore(Store):
             del self._changes[current()]
         self._drops.flush_if_due()
         return answer
-
-    @property
-    def shares_commits(self) -> bool:
-        """Whether workers make writes together, as they do on SQLite: with every other seed."""
-        return self.seed % 2 == 1
 
     def _is_late(self, begun: float | None) -> bool:
         return begun is not None and self.clock.monotonic() - begun > COMMIT_TIME_LIMIT
@@ -231,3 +227,34 @@ class SimStore(Store):
     def _latency(self) -> tuple[float, float]:
         draw = zlib.crc32(f"{self.seed}/{self.process.name}/{self.calls}".encode())
         return 0.002 + (draw & 0xFFFF) / 0xFFFF * 0.04, 0.002 + (draw >> 16) / 0xFFFF * 0.04
+
+
+@define(eq=False)
+class LocalStore(SimStore):
+    """A store like SQLite: quick, with atomic commits, an exact clock and a revision to watch."""
+
+    def commit(self, change: Change) -> str | Conflict:
+        def act() -> str | Conflict:
+            self.server.caller, self.server.is_late = self.process.name, False
+            stored = self.server.get(change.key)
+            if change.is_conditional and (stored and stored.etag) != change.if_match:
+                return Conflict()
+            for key in change.add:
+                self.server.put(key, b"")
+            etag = self.server.put(change.key, change.body)
+            self.server.delete(change.drop)
+            return etag
+
+        return self._call("put", change.key, act, is_write=True)
+
+    def now(self) -> datetime:
+        return self.server.now()
+
+    latest = now
+
+    def revision(self) -> object:
+        return self.server.writes
+
+    def _latency(self) -> tuple[float, float]:
+        there, back = super()._latency()
+        return there / 25, back / 25

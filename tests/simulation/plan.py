@@ -83,6 +83,7 @@ class Act:
     """Which of the tasks known by then they depend on."""
     policy: str = "cancel"
     """Their `on_dependency_failure`."""
+    priority: int = 0
 
 
 @frozen
@@ -114,6 +115,14 @@ class Actor:
     types: tuple[str, ...] = ("job", "mail")
     sweeps: bool = True
     grace: float = 5.0
+    concurrency: int | None = None
+    rate: str | None = None
+    """With `concurrency`, its own limit for the type `render`."""
+
+    @property
+    def sweep_interval(self) -> float:
+        """Seconds between the sweeps of a worker."""
+        return max(self.lease, 5)
 
 
 CLOSER = Actor("closer", "worker", lease=60.0)
@@ -144,6 +153,14 @@ class Plan:
     """Seconds between two checks of a waiting task."""
     constants: dict[str, int] = field(factory=dict)
     """Other values for constants of buquet, so that a few tasks reach the paths of many."""
+    store: str = ""
+    """`s3` or `sqlite`. By default S3, whose commits are shared with every other seed."""
+    checks_progress: bool = False
+
+    @property
+    def workers(self) -> list[Actor]:
+        """The actors that are workers."""
+        return [each for each in self.actors if each.kind == "worker"]
 
     def actor(self, name: str | None) -> Actor:
         """Return the actor with a name."""

@@ -16,9 +16,10 @@ from buquet.core import index, keys
 from buquet.core.keys import READY
 from buquet.ledger.worker_records import WorkerRecords
 from buquet.sweeper import Sweeper
-from buquet.worker.scheduler import scans, table
-from tests.simulation import feature_plans
+from buquet.worker.scheduler import table
+from tests.simulation import feature_plans, progress_plans
 from tests.simulation.actors import Part
+from tests.simulation.constants import shrunk
 from tests.simulation.dependency_rules import DependencyRules
 from tests.simulation.engine import (
     Engine,
@@ -30,9 +31,15 @@ from tests.simulation.engine import (
     sleep_until,
 )
 from tests.simulation.limit_rules import LimitRules
-from tests.simulation.network import SimStore
+from tests.simulation.network import LocalStore, SimStore
 from tests.simulation.plan import A_DAY, CLOSER, Actor, Plan, make
+from tests.simulation.progress_rules import TICK, ProgressRules
 from tests.simulation.witness import KEPT, Violation, Witness
+
+FAMILIES = {"seed": make, "features": feature_plans.make, "progress": progress_plans.make}
+
+SETTLES_WITHIN = 300.0
+"""Seconds within which a plan of progress must have come to rest."""
 
 PATIENCE = 5000.0
 """Seconds of calm in which workers that live must have ended all there is: once an hour they look
@@ -67,12 +74,15 @@ class Outcome:
 
 def run(plan: Plan) -> Outcome:
     """Run a plan to its end, or to the first thing that is wrong."""
-    with simulated(), _constants(plan):
+    with simulated(), shrunk(plan):
         world = _World(plan)
         violation = None
         try:
-            with world.varied():
-                world.play()
+            if plan.checks_progress:
+                world.play_until_settled()
+            else:
+                with world.varied():
+                    world.play()
         except (Violation, Stuck) as error:
             violation = str(error)
         finally:
@@ -87,22 +97,9 @@ def run(plan: Plan) -> Outcome:
     )
 
 
-def run_seed(seed: int, *, features: bool = False) -> Outcome:
-    """Run the plan of a seed; with `features`, its plan for limits and dependencies."""
-    return run(feature_plans.make(seed) if features else make(seed))
-
-
-@contextmanager
-def _constants(plan: Plan) -> Iterator[None]:
-    values: dict[str, object] = {"ledger.payloads.LARGE": plan.large, **plan.constants}
-    for module in ("core.dependencies", "sweeper", "worker.wakes"):
-        values[f"{module}.RECHECK_EVERY"] = timedelta(seconds=plan.recheck)
-    with ExitStack() as stack:
-        for name, value in values.items():
-            path = name.replace("plan.grant", "scheduler.grants")
-            if not path.startswith(("worker.plan", "worker.claim")):  # kept plans name these
-                stack.enter_context(mock.patch(f"buquet.{path}", value))
-        yield
+def run_seed(seed: int, family: str = "seed") -> Outcome:
+    """Run the plan that a family draws for a seed."""
+    return run(FAMILIES[family](seed))
 
 
 @contextmanager
@@ -128,16 +125,18 @@ class _World:
     server: Witness = field(init=False)
     limits: LimitRules = field(init=False)
     dependencies: DependencyRules = field(init=False)
+    progress: ProgressRules = field(init=False)
     parts: list[Part] = field(factory=list)
     trace: list[str] = field(factory=list)
 
     def __attrs_post_init__(self) -> None:
         self.server = Witness(self.engine.now)
         self.server.tell = lambda what: self._tell("", "", what)
-        self.server.kept = self.plan.constants.get("client.submit.unique.KEPT_TASKS", KEPT)
+        self.server.kept = self.plan.constants.get("tasks per key", KEPT)
         self.limits = LimitRules(self.server, self.plan)
         self.dependencies = DependencyRules(self.server, self.plan)
         self.server.rules += [self.limits, self.dependencies]
+        self.progress = ProgressRules(self.server, self.plan)
 
     @contextmanager
     def varied(self) -> Iterator[None]:
@@ -165,15 +164,28 @@ class _World:
             mock.patch.object(index, "new_batch", in_its_format),
             mock.patch.object(WorkerRecords, "live", as_it_believes),
             mock.patch.object(table.Table, "claim_hints", as_it_tells),
-            mock.patch.object(table, "KEPT", self.plan.kept),
-            mock.patch.multiple(scans, PAGE=self.plan.page, SHORT_PAGE=min(self.plan.page, 100)),
         ):
             yield
 
-    def play(self) -> None:
+    def _start(self) -> None:
         for actor in self.plan.actors:
             part = self._part(actor)
             self.engine.start(part.process, "main", part.live)
+
+    def play_until_settled(self) -> None:
+        """Check progress and order until all that is left has to wait for long."""
+        self.server.rules.append(self.progress)
+        self._start()
+        workers = [part for part in self.parts if part.plan.kind == "worker"]
+        clients = [part for part in self.parts if part.plan.acts]
+        while any(map(self._may_work, clients)) or not self.progress.is_settled():
+            self._go(self.engine.time + TICK)
+            self.progress.tick([part.plan for part in workers if self._may_work(part)])
+            if self.engine.time > SETTLES_WITHIN:
+                raise Violation(f"G2: the fleet never comes to rest: {self._unfinished()}")
+
+    def play(self) -> None:
+        self._start()
         if self.plan.limited:
             self._go_while_busy()
         else:
@@ -187,8 +199,12 @@ class _World:
         fates = {
             (fate.among, fate.call): fate for fate in self.plan.fates if fate.process == actor.name
         }
-        store = SimStore(process, self.server, self.plan.seed, fates, self._note)
-        part = Part(actor, process, store, self.server, self.limits, self.dependencies)
+        kind = LocalStore if self.plan.store == "sqlite" else SimStore
+        shares_commits = kind is LocalStore if self.plan.store else self.plan.seed % 2 == 1
+        store = kind(process, self.server, self.plan.seed, fates, self._note, shares_commits)
+        part = Part(
+            actor, process, store, self.server, self.limits, self.dependencies, self.progress
+        )
         self.parts.append(part)
         return part
 

@@ -51,11 +51,24 @@ def test_every_guarantee_holds(first: int) -> None:
 def test_limits_and_dependencies_are_exercised_and_hold(seeds: range) -> None:
     seen: Counter[str] = Counter()
     for seed in seeds:
-        outcome = run_seed(seed, features=True)
+        outcome = run_seed(seed, "features")
         assert outcome.violation is None, f"python -m tests.simulation --features --first {seed}"
         seen += outcome.counts
 
     assert seen.keys() >= {"limited starts", "evictions", "unblocks", "cascades", "replayed"}
+
+
+@pytest.mark.parametrize(
+    "seeds", [range(20), pytest.param(range(20, 120), marks=pytest.mark.long)], ids=str
+)
+def test_tasks_start_when_they_can_and_by_priority(seeds: range) -> None:
+    seen: Counter[str] = Counter()
+    for seed in seeds:
+        outcome = run_seed(seed, "progress")
+        assert outcome.violation is None, f"python -m tests.simulation --progress --first {seed}"
+        seen += outcome.counts
+
+    assert seen.keys() >= {"limited starts", "expiries", "unblocks", "starts after a pause"}
 
 
 @pytest.mark.parametrize("path", KEPT, ids=lambda path: path.stem)

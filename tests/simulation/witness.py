@@ -148,6 +148,7 @@ class Witness(MemoryStore):
     records: dict[str, WorkerRecord] = field(factory=dict)
     """The last record of each worker."""
     kept: int = KEPT
+    writes: int = 0
     rules: list[Rules] = field(factory=list)
     counts: Counter[str] = field(factory=Counter)
     """How often each thing of interest has happened."""
@@ -178,6 +179,7 @@ class Witness(MemoryStore):
     ) -> str | Conflict:
         answer = super().put(key, body, if_match=if_match, if_absent=if_absent)
         if isinstance(answer, str):
+            self.writes += 1
             if key.startswith(keys.BATCHES):
                 self._see_batch(decode_batch(body, key))
             elif key.startswith(keys.SCHEDULES):
@@ -202,6 +204,7 @@ class Witness(MemoryStore):
             if batch_id := keys.batch_id_of(key):
                 self._see_pruned(batch_id)
         super().delete(gone)
+        self.writes += len(gone)
         for key in gone:
             for batch_id in self.batches.keys() & set(re.split("[/_]", key)):
                 self._check_index(self.batches[batch_id])

@@ -1,0 +1,47 @@
+"""The constants of buquet that plans shrink, so that a few tasks reach the code for many."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from datetime import timedelta
+from unittest import mock
+
+from tests.simulation.plan import Plan
+
+CONSTANTS = {
+    "table": ["worker.scheduler.table.KEPT"],
+    "page": ["worker.scheduler.scans.PAGE"],
+    "short page": ["worker.scheduler.scans.SHORT_PAGE"],
+    "watch": ["worker.scheduler.scheduler.WATCH_EVERY"],
+    "confirm": ["worker.scheduler.grants.CONFIRM_EVERY"],
+    "recheck": [
+        "core.dependencies.RECHECK_EVERY",
+        "sweeper.RECHECK_EVERY",
+        "worker.wakes.RECHECK_EVERY",
+    ],
+    "large payload": ["ledger.payloads.LARGE"],
+    "small join": ["core.dependencies.SAVED_AFTER"],
+    "join reads": ["core.dependencies.MOST_READS"],
+    "tasks per key": ["client.submit.unique.KEPT_TASKS"],
+}
+"""Where each is defined or imported. Plans use only the names, so they survive a move."""
+
+
+@contextmanager
+def shrunk(plan: Plan) -> Iterator[None]:
+    """Give the constants the values of a plan."""
+    values = {
+        "table": plan.kept,
+        "page": plan.page,
+        "short page": min(plan.page, 100),
+        "watch": 0.2,  # each look costs a thread switch
+        "recheck": timedelta(seconds=plan.recheck),
+        "large payload": plan.large,
+        **plan.constants,
+    }
+    with ExitStack() as stack:
+        for name, value in values.items():
+            for path in CONSTANTS[name]:
+                stack.enter_context(mock.patch(f"buquet.{path}", value))
+        yield
