@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import random
 import re
 import sys
@@ -149,11 +150,13 @@ def at_call(number: int, act: Callable[[], object]) -> Iterator[list[str]]:
                 reached.append(f"{frame.f_code.co_qualname}, line {frame.f_lineno}")
                 act()
 
+    gc.disable()  # or the finalizer of some other test's garbage may be that place
     sys.setprofile(look)
     try:
         yield reached
     finally:
         sys.setprofile(None)
+        gc.enable()
 
 
 def wait_until(holds: Callable[[], bool], seconds: float = 30.0) -> None:
