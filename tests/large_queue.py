@@ -111,6 +111,7 @@ class LargeQueue:
             heartbeat_at=self.now,
             lease_expires_at=self.now + DAY,
             running=tuple(self.ids["running"]),
+            names=dict.fromkeys(self.ids["running"], "django:default"),
             recent={each: at for at, each in times[-RECENT:]},
         )
 

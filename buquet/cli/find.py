@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from buquet.cli.id_lists import read_ids
 from buquet.client.query.ids import whole_id
 from buquet.client.queue import Queue
-from buquet.errors import BuquetError, StoreError
+from buquet.errors import BuquetError, InvalidOptions, StoreError
 
 
 def find_ids(queue: Queue, typed: Iterable[str]) -> tuple[list[str], list[BuquetError]]:
@@ -28,3 +28,14 @@ def find_ids(queue: Queue, typed: Iterable[str]) -> tuple[list[str], list[Buquet
         except BuquetError as error:
             errors.append(error)
     return found, errors
+
+
+def find_dependencies(queue: Queue, typed: Iterable[str]) -> list[str]:
+    """Return the whole ids of `--depends-on`.
+
+    Raises:
+        InvalidOptions: if there are none: the command before the pipe may have failed.
+    """
+    if found := [whole_id(queue.inspector, each) for each in read_ids(typed)]:
+        return found
+    raise InvalidOptions("--depends-on found no ids on stdin. Nothing was submitted.")

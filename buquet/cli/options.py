@@ -104,3 +104,7 @@ MetricsHost = Annotated[
     str,
     typer.Option(metavar="ADDRESS", help="Where to serve them; 0.0.0.0 for other machines."),
 ]
+DependsOn = Annotated[
+    list[str] | None,
+    typer.Option(metavar="ID", help="Wait for this task. Repeatable; - reads ids from stdin."),
+]

@@ -118,7 +118,7 @@ def _found_by_sweeps(name: str, text: str, label: str = "task_type") -> Gauge:
 _READY = _found_by_sweeps("tasks_ready", "Tasks due now, at the last sweep.")
 _NEAR_EXPIRATION = _found_by_sweeps(
     "tasks_near_expiration",
-    "Unfinished tasks in batches with a deadline within five minutes, at the last sweep.",
+    "Ready, retrying and waiting tasks with a deadline within five minutes, at the last sweep.",
 )
 _OLDEST = _found_by_sweeps(
     "oldest_ready_task_seconds",

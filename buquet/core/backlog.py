@@ -25,7 +25,8 @@ class Backlog:
     scheduled: int = 0
     """Scheduled for later, including retries."""
     near_expiration: int = 0
-    """With a deadline within the next five minutes; in an estimate, all of a batch with one."""
+    """With a deadline within the next five minutes, unless they are postponed. In an estimate, all
+    of a batch with such a deadline."""
     oldest_due_at: datetime | None = None
     """When the oldest of the ready ones was due."""
     running: int = 0
@@ -51,7 +52,7 @@ class Backlog:
         self, number: int, due_at: datetime, now: datetime, *, is_near: bool, is_retry: bool
     ) -> None:
         """Add ready or scheduled tasks that are alike."""
-        self.near_expiration += number * is_near
+        self.near_expiration += number * (is_near and (is_retry or due_at <= now))
         if due_at > now:
             self.scheduled += number
             self.retrying += number * is_retry

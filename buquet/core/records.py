@@ -23,6 +23,8 @@ class Progress:
     text: str
     at: datetime = field(validator=aware)
     """When it was reported."""
+    data: Any = field(default=None, kw_only=True)
+    """JSON for programs, as the text is for people."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
 
@@ -53,6 +55,8 @@ class WorkerRecord:
     """When its claims end without another heartbeat."""
     running: tuple[str, ...] = ()
     """The ids of the tasks that it has claimed."""
+    names: Mapping[str, str] = field(factory=dict, repr=False)
+    """Their names, by task id. Workers of 0.2 and earlier report none."""
     progress: Mapping[str, Progress] = field(factory=dict)
     """The progress that their handlers have reported, by task id."""
     counters: Mapping[str, int] = field(factory=dict)

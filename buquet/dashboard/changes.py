@@ -98,8 +98,8 @@ class _Wanted:
 
     name: str
     action: Action
-    ttl: timedelta | None
-    """The new deadline of what is to run again."""
+    ttl: str
+    """The new deadline of what is to run again, as it was typed."""
     ids: tuple[str, ...] | None
     """The tasks that were selected; None for all that match the filters."""
     chosen: Mapping[str, str]
@@ -116,7 +116,7 @@ class _Wanted:
         asked_at = filters.time(form.get("asked_at", [""])[0], now) or now
         ttl = form.get("ttl", [""])[0].strip()
         is_all = form.get("which") == ["all"]
-        span = parse_duration(ttl) if ttl.lower() not in ("", "none") else None
+        _deadline(ttl)  # refuse a wrong one even if no task matches
         ids = None if is_all else tuple(dict.fromkeys(form.get("id", ())))
         if ids == ():
             raise InvalidOptions("No tasks are selected. Go back, and select some.")
@@ -129,7 +129,7 @@ class _Wanted:
         return cls(
             name,
             action,
-            span,
+            ttl,
             ids,
             chosen,
             asked_at,
@@ -145,7 +145,7 @@ class _Wanted:
     def apply(self, view: View, ids: Sequence[str]) -> ChangeReport:
         """Change these tasks."""
         offered: dict[str, Any] = {
-            "ttl": self.ttl,
+            **_deadline(self.ttl),
             "archive": self.archives,
             "dependents": self.dependents,
         }
@@ -169,6 +169,11 @@ class _Wanted:
         return facts(named | {"Status": ", ".join(sorted(self.selection.statuses))})
 
 
+def _deadline(ttl: str) -> dict[str, timedelta | None]:
+    """Return the option for a deadline field. An empty one leaves the function's own in force."""
+    return {"ttl": None if ttl.lower() == "none" else parse_duration(ttl)} if ttl else {}
+
+
 def _change_one(view: View, wanted: _Wanted) -> Page | Redirect:
     report = wanted.apply(view, wanted.ids or ())
     if report.errors and report.changed:  # some of its dependents were refused
@@ -183,7 +188,7 @@ def _change_one(view: View, wanted: _Wanted) -> Page | Redirect:
 def deadline_field() -> Markup:
     """Return the field for a new deadline."""
     return tag.label(
-        "New deadline", tag.input(name="ttl", placeholder="e.g. 1h", autocomplete="off")
+        "New deadline", tag.input(name="ttl", placeholder="e.g. 1h, or none", autocomplete="off")
     )
 
 
@@ -235,11 +240,10 @@ def _outcome(view: View, wanted: _Wanted, done: _Done) -> Page:
     errors = [tag.li(each) for each in list(done.errors.values())[:MOST_ERRORS]]
     left = len(done.errors) - len(errors)
     asked = sum(task.status is TaskStatus.RUNNING for task in done.changed)
-    ttl = wanted.ttl
     again = view.form(
         tag.p("There may be more tasks to change."),
         evolve(wanted, ids=done.untried).tasks(),
-        None if ttl is None else hidden("ttl", f"{ttl.total_seconds():f}"),
+        hidden("ttl", wanted.ttl) if wanted.ttl else None,
         hidden("dependents", "on") if wanted.dependents else None,
         button("Continue", name="do", value=wanted.name),
         to="change",

@@ -227,7 +227,7 @@ def _running(view: View, record: WorkerRecord) -> Markup | None:
     shown = [
         tag.li(
             tag.a(short(task_id), href=view.link("tasks", task_id)),
-            " ",
+            f" {record.names.get(task_id, '')} ",
             bar(record.progress[task_id]) if task_id in record.progress else None,
         )
         for task_id in record.running[:MOST_TASKS]

@@ -92,7 +92,7 @@ class Latest:
         if not isinstance(queue.store, SqlStore):  # whose reads are free
             queue = Queue(cast(Store, store))
         try:
-            workers = queue.workers()
+            workers = queue.inspector.named(queue.workers())
             found = queue.inspector.stats(workers)
             now = queue.now()
             ended = stats.ended_lately(self._remembered(workers, now), now, minutes=MINUTES)

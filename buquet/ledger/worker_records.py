@@ -94,7 +94,8 @@ class WorkerRecords:
             earlier, etag = self._stopped()
             both = [each for one in (*earlier, record) for each in one.recent.items()]
             latest = sorted((each for each in both if isinstance(each[1], int)), key=itemgetter(1))
-            body = codec.encode_record(evolve(record, recent=dict(latest[-most:]), running=()))
+            left = evolve(record, recent=dict(latest[-most:]), running=(), names={}, progress={})
+            body = codec.encode_record(left)
             result = self._store.put(keys.STOPPED, body, if_match=etag, if_absent=etag is None)
             if isinstance(result, str):
                 return

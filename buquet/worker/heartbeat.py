@@ -28,12 +28,16 @@ REMEMBERED_MINUTES = 60
 BEATS_PER_LEASE = 3
 """One or two missed heartbeats are harmless."""
 
+PROGRESS_GAP_LOCAL = 0.25
+PROGRESS_GAP_REMOTE = 2.0
+"""How many seconds after a beat new progress may cause the next. Remote writes cost money."""
+
 _ENDS = (TaskStatus.COMPLETED, TaskStatus.FAILED, TaskStatus.EXPIRED)
 
 
 @define(eq=False)
 class Heartbeat:
-    """Writes the worker's record every third of the lease."""
+    """Writes the worker's record every third of the lease, and sooner for new progress."""
 
     _ledger: Ledger
     _record: WorkerRecord
@@ -41,9 +45,9 @@ class Heartbeat:
     _lease: Lease
     """Each beat renews it."""
     _claims: Claims
-    """The worker's claims. After each beat, they look for cancel requests."""
+    """The worker's claims. Every third of the lease, they look for cancel requests."""
     _dispatcher: Dispatcher
-    """Each beat tells its scheduler what is paused."""
+    """Its scheduler is told as often what is paused."""
     control: Control = field(factory=Control, init=False)
     """The switches of the queue, as the last beat found them."""
     counters: Counter[str] = field(factory=Counter, init=False)
@@ -54,6 +58,11 @@ class Heartbeat:
     """The last tasks that have ended. No index leads to completed ones, so lists start here."""
     _etag: str | None = field(default=None, init=False)
     _has_lapsed: bool = field(default=False, init=False)
+    _is_stopped: bool = field(default=False, init=False)
+    _woken: Event = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._woken = self._ledger.store.clock.event()
 
     @property
     def interval(self) -> timedelta:
@@ -84,9 +93,15 @@ class Heartbeat:
         Raises:
             StoreError: if the record could not be written. The lease is unchanged.
         """
+        self._write()
+        self._read_control()
+
+    def _write(self) -> None:
         now = self._ledger.now()
         until = now + self._lease.span
         claims = self._claims.all()
+        for claim in claims:  # before their progress is read, so that no report is missed
+            claim.has_new_progress = False
         with self._dispatcher.scheduling() as scheduler:
             limits, held_back = scheduler.held_limits(), scheduler.held_back()
         self._record = evolve(
@@ -94,6 +109,7 @@ class Heartbeat:
             heartbeat_at=now,
             lease_expires_at=until,
             running=tuple(claim.task.id for claim in claims),
+            names={claim.task.id: claim.task.name for claim in claims},
             progress={claim.task.id: claim.progress for claim in claims if claim.progress},
             limits=limits,
             held_back=held_back,
@@ -107,7 +123,6 @@ class Heartbeat:
             self._claims.lose_slots()
         self._lease.expires_at = until
         self._has_lapsed = False
-        self._read_control()
 
     def _recent_batches(self) -> dict[str, int]:
         return {batch_id_of_task(each): int(at.timestamp()) for each, at in self._recent.copy()}
@@ -127,23 +142,49 @@ class Heartbeat:
                 "Could not read the pause state; keeping the last known state: %s", error
             )
 
-    def run(self, stop: Event) -> None:
-        """Beat until `stop` is set."""
-        clock = self._ledger.store.clock
-        interval = self.interval.total_seconds()
-        pause = interval
-        while not stop.wait(pause):
-            begun = clock.monotonic()
+    def wake(self) -> None:
+        """Have `run` look for new progress."""
+        self._woken.set()
+
+    def stop(self) -> None:
+        """Have `run` return."""
+        self._is_stopped = True
+        self._woken.set()
+
+    def run(self) -> None:
+        """Beat until `stop` is called. Progress brings writes forward; reads keep their pace."""
+        store = self._ledger.store
+        clock, interval = store.clock, self.interval.total_seconds()
+        gap = PROGRESS_GAP_LOCAL if store.shares_commits else PROGRESS_GAP_REMOTE
+        begun = clock.monotonic()
+        write_at = read_at = begun + interval
+        earliest = begun + gap
+        while not self._is_stopped:
+            due = min(write_at, read_at, earliest if self._has_new_progress() else write_at)
+            if self._woken.wait(max(due - clock.monotonic(), 0)):
+                self._woken.clear()
+                # A stream of reports must not put off what is due.
+                if self._is_stopped or clock.monotonic() < due:
+                    continue
+            begun = max(clock.monotonic(), due)
             self._check_lapse()  # a thread may be suspended for longer than a lease
             try:
-                self.beat()
-                self._claims.refresh()
-                pause = max(interval - (clock.monotonic() - begun), 0)
+                if begun >= write_at or (begun >= earliest and self._has_new_progress()):
+                    self._write()
+                    write_at, earliest = begun + interval, begun + gap
+                if begun >= read_at:
+                    self._read_control()
+                    self._claims.refresh()
+                    read_at = begun + interval
             except BuquetError as error:
                 # Sooner than usual, to have several tries before the lease lapses.
-                pause = interval / 4
+                write_at = earliest = clock.monotonic() + interval / 4
+                read_at = max(read_at, write_at)
                 logger.warning("A heartbeat of worker %s failed: %s", self._record.id, error)
                 self._check_lapse()
+
+    def _has_new_progress(self) -> bool:
+        return any(claim.has_new_progress for claim in self._claims.all())
 
     def _check_lapse(self) -> None:
         if self._lease.has_lapsed(self._ledger.now()) and not self._has_lapsed:

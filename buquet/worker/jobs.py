@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import datetime, timedelta
 
 from attrs import Factory, define, frozen
@@ -51,6 +52,17 @@ class Claim:
     """As at the claim. A task of version 0.1 shows its function only once its input is read."""
     limit: str = ""
     """The key of the shared limit that it counts against."""
+    has_new_progress: bool = False
+    """Whether the progress has changed since the last heartbeat."""
+    on_new_progress: Callable[[], None] | None = None
+
+    def report(self, new: Progress) -> None:
+        """Keep a progress report, and ask for a heartbeat if it differs from the last one."""
+        old, self.progress = self.progress, new
+        is_same = old and (old.fraction, old.text, old.data) == (new.fraction, new.text, new.data)
+        if not is_same and not self.has_new_progress and self.on_new_progress:
+            self.has_new_progress = True
+            self.on_new_progress()
 
     @property
     def patience(self) -> float:

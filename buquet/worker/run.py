@@ -203,6 +203,7 @@ class Run(Forkable):
         if number == most:
             self._has_done_enough = True
             self.timer.wake()
+        claim.on_new_progress = self.heartbeat.wake
         is_one_too_many = most is not None and number > most
         outcome = released(claim) if is_one_too_many else self._runner.run(claim)
         if outcome is None:
@@ -264,7 +265,7 @@ class Run(Forkable):
         for _ in range(self._settings.threads):
             self.threads.start_in_pool(self._serve)
         start, over = self.threads.start_service, self._ledger.store.clock.event()
-        start("heartbeat", partial(self.heartbeat.run, over), over.set)
+        start("heartbeat", self.heartbeat.run, self.heartbeat.stop)
         start("watchdog", self.watchdog.run, self.watchdog.stop)
         interval = self._settings.sweep_interval
         if interval is not None and not self._burst:

@@ -125,3 +125,14 @@ def test_a_cancelled_dependent_shows_the_cause(cli: Cli, queue: Queue) -> None:
 
     for command in (("status", second.id), ("list", "--format", "table")):
         assert f"dependency {first.id} was cancelled" in cli(*command).stdout
+
+
+def test_resubmit_replaces_dependencies(cli: Cli, queue: Queue) -> None:
+    old, new = queue.submit("fetch"), queue.submit("fetch")
+    join = queue.cancel(queue.submit("zip", depends_on=old).id)
+
+    assert cli("resubmit", join.id, "--depends-on", "-", input="").exit_code == 2
+    assert cli("resubmit", "-", "--depends-on", "-", input=join.id).exit_code == 2
+    copy = cli("resubmit", join.id, "--depends-on", new.id[:8]).stdout.strip()
+
+    assert list(queue.get(copy).depends_on) == [new.id]

@@ -151,3 +151,18 @@ def test_the_spelling_of_another_queue_gets_ours(app, option, ours):
     app.deploy()
     with pytest.raises(AttributeError, match=r"Write \.(submit|enqueue)"):
         app.function.delay()
+
+
+@over(submit=["single"], run=["thread", "isolated"])
+def test_progress_is_stored_with_its_data_ahead_of_the_regular_heartbeat(app):
+    app.deploy("""
+        context.report_progress(0.5, "half", data={"sent": [30]})
+        own = current_context()
+        while not (seen := own.queue.progress(own.task.id)):
+            time.sleep(0.02)
+        return [seen.text, seen.data, *own.queue.workers()[0].names.values()]
+    """)
+
+    (task,) = app.run(app.submit(timeout_seconds=15, max_retries=0))
+
+    assert task.result() == ["half", {"sent": [30]}, task.name]

@@ -14,7 +14,7 @@ from buquet.dashboard.snapshot import LOOK_EVERY
 from buquet.dashboard.tasks import MOST_REQUESTS
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
-from tests.cli.commands.test_workers import claim, record
+from tests.cli.commands.test_workers import TASK, claim, record
 from tests.dashboard.browser import Browser
 from tests.dashboard.conftest import TOKEN
 
@@ -52,8 +52,8 @@ def open_at_once(browser: Browser, pages: int) -> set[int]:
 def test_fifty_open_pages_cost_as_much_as_one(
     browser: Browser, queue: Queue, store: FaultyStore, clock: FakeClock
 ) -> None:
-    record(queue)
-    record(queue, id="web-2-1-aaaaaa")
+    record(queue, names={TASK: "email"})
+    record(queue, id="web-2-1-aaaaaa", names={TASK: "email"})
     spent(store)
 
     for _ in range(6):  # a minute

@@ -5,9 +5,13 @@ from __future__ import annotations
 from datetime import timedelta
 from urllib.parse import quote
 
-from buquet import Limit, Queue, Worker
+import pytest
+from attrs import evolve
+
+from buquet import Limit, Queue, Registry, Worker
+from buquet.cli.commands import top
 from buquet.dashboard.parts import short
-from buquet.testing import FakeClock
+from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import record
 from tests.dashboard.browser import Browser
 
@@ -132,3 +136,35 @@ def test_the_overview_shows_who_holds_a_limit(browser: Browser, queue: Queue) ->
     worker.drain()
 
     assert f"sync <b> 1 of 1 held 2 {worker.id} (1)" in pages[0]
+
+
+@pytest.mark.parametrize(("typed", "ttl"), [("", HOUR), ("none", None), ("2h", 2 * HOUR)])
+def test_only_none_removes_the_deadline_of_a_function(browser, queue, typed, ttl):
+    tasks = Registry(ttl=HOUR)
+    tasks.bind(queue)
+    old = queue.cancel(tasks.task("mail")(lambda: None).submit().id)
+
+    browser.post("/queue/change", [("do", "resubmit"), ("id", old.id), ("ttl", typed)])
+
+    (copy,) = queue.list("pending")
+    assert copy.expires_at == (ttl and queue.now() + ttl)
+
+
+def test_a_deadline_is_near_only_once_its_task_is_due(browser, queue, clock):
+    queue.submit("mail", delay=HOUR / 60, ttl_seconds=120)
+    assert "Deadline near 0" in browser.open("/queue").text
+    clock.advance(60)
+    assert "Deadline near 1" in browser.open("/queue").text
+
+
+def test_running_tasks_have_names_also_if_their_worker_reports_none(browser, queue):
+    ids = tuple(queue.submit(f"job{number}").id for number in range(30))
+    old = record(queue, id="old", running=ids)
+    store = FaultyStore(queue.store)
+    inspector = Queue(store).inspector
+
+    assert f"{short(ids[0])} job0" in browser.open("/queue").text
+    assert f"{ids[0]}  job0  old" in map(str, top._screen(queue, 100))
+    inspector.named([evolve(old, names=dict.fromkeys(ids, "job"))])
+    assert not store.calls
+    assert list(inspector.named([old])[0].names.values()) == [f"job{n}" for n in range(20)]

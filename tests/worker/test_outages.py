@@ -329,7 +329,7 @@ class Countdown:
 
 
 class Beats:
-    """The stop of a heartbeat, for so many beats: whoever waits for it has the clock move."""
+    """The event of a heartbeat, for so many beats: whoever waits for it has the clock move."""
 
     def __init__(self, run: Run, clock: FakeClock, count: int) -> None:
         self.was_lapsed: list[bool] = []
@@ -342,7 +342,15 @@ class Beats:
         """Let the time until the next beat pass."""
         self._clock.advance(seconds=timeout or 0)
         self.was_lapsed.append(self._run.lease.has_lapsed(self._clock.now()))
-        return len(self.was_lapsed) > self._count
+        self._run.heartbeat._is_stopped = is_over = len(self.was_lapsed) > self._count
+        return is_over
+
+    def clear(self) -> None:
+        pass
+
+    def run(self) -> None:
+        self._run.heartbeat._woken = self
+        self._run.heartbeat.run()
 
 
 def test_after_a_heartbeat_that_took_long_the_next_comes_in_time_for_the_lease(
@@ -357,7 +365,7 @@ def test_after_a_heartbeat_that_took_long_the_next_comes_in_time_for_the_lease(
 
     store.before = take_long_once
     beats = Beats(run, world.clock, 3)
-    run.heartbeat.run(beats)  # type: ignore[arg-type]  # it uses nothing else of an event
+    beats.run()
 
     assert beats.was_lapsed == [False] * 4
 
@@ -414,7 +422,7 @@ def test_a_redirect_by_a_proxy_ends_neither_the_heartbeat_nor_the_polls(
         raise StoreMisconfigured("The bucket is in another region.")
 
     store.before = redirect_once
-    run.heartbeat.run(Beats(run, world.clock, 3))  # type: ignore[arg-type]
+    Beats(run, world.clock, 3).run()
     assert run.lease.expires_at > was
 
     def redirect(call: Call) -> None:

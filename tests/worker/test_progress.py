@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import threading
+from collections import Counter
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
 import pytest
 
-from buquet import InvalidOptions, PermanentError, Progress, TaskNotFound, Worker
+from buquet import InvalidOptions, InvalidPayload, PermanentError, Progress, TaskNotFound, Worker
 from buquet.core.keys import minute_of
 from buquet.core.records import Ended
 from buquet.testing import FaultyStore
 from buquet.testing.clock import START
 from buquet.worker.execute.context import PROGRESS_TEXT_LIMIT
-from tests.helpers import World
+from tests.helpers import World, wait_until
 
 
 @pytest.fixture
@@ -190,3 +192,67 @@ def test_a_worker_reports_how_many_tasks_it_has_ended_in_each_minute(world: Worl
 
     begun = minute_of(START)
     assert reported[-1] == (Ended(begun, completed=1), Ended(begun + 1, failed=1))
+
+
+def a_minute_of(report, *, is_local=False):
+    """Report eight times a second. Return the heartbeat's requests, and what others saw."""
+    world = World()
+    store, seen, calls = FaultyStore(world.store), [], Counter()
+    store.shares_commits = is_local
+    reader, worker = world.queue(), Worker(world.queue(store, seed=2), check=False)
+
+    @worker.task("job")
+    def handler(input, context):
+        heartbeat, before = worker._run.heartbeat, len(store.calls)
+        thread = threading.Thread(target=heartbeat.run, daemon=True)
+        thread.start()
+        world.clock.await_waiters(1)
+        for step in range(480):
+            report(context, step)
+            wait_until(lambda: not heartbeat._woken.is_set())
+            world.clock.await_waiters(1)
+            world.clock.advance(0.125)
+            world.clock.await_waiters(1)
+            seen.append(reader.progress(context.task.id))
+            (record,) = reader.workers()
+            assert record.lease_expires_at - reader.now() >= timedelta(seconds=40)
+        heartbeat.stop()
+        thread.join()
+        calls.update(call.op for call in store.calls[before:])
+
+    task = reader.submit("job")
+    worker.drain()
+    assert reader.get(task.id).last_error is None
+    return calls, seen
+
+
+@pytest.mark.parametrize(("is_local", "seconds", "puts"), [(False, 2, 30), (True, 0.25, 240)])
+def test_changing_progress_is_fresh_and_adds_only_writes(is_local, seconds, puts):
+    data = {}
+
+    def report(context, step):
+        data["step"] = step  # the same object each time
+        context.report_progress(0.5, data=data)
+
+    calls, seen = a_minute_of(report, is_local=is_local)
+
+    behind = [step - (each.data["step"] if each else -1) for step, each in enumerate(seen)]
+    assert max(behind) / 8 <= seconds
+    assert calls == {"put": puts, "get": 6}
+
+
+@pytest.mark.parametrize(
+    "report", [lambda *_: None, lambda context, _: context.report_progress(0.5, data=[1])]
+)
+def test_progress_that_does_not_change_adds_no_requests(report):
+    assert a_minute_of(report)[0] == {"put": 3, "get": 6}
+
+
+def test_data_is_small_json(world: World) -> None:
+    def handler(context: Any, worker: Worker) -> None:
+        context.report_progress(0, data="x" * 1022)
+        for data in ("x" * 1023, "é" * 512, {"a": {1}}, float("nan")):
+            with pytest.raises(InvalidPayload, match="data"):
+                context.report_progress(0, data=data)
+
+    assert world.queue().get(run(world, handler)).status == "completed"

@@ -580,17 +580,16 @@ def test_when_all_heartbeats_fail_the_handler_sees_it_and_others_take_over(
     def handler(input: int, context: Any) -> str:
         run = worker._run
         assert run is not None
-        stop = world.clock.event()
         for number in range(1, 60):
             store.fail_before(len(store.calls) + number, StoreUnavailable("No route."))
-        beating = threading.Thread(target=run.heartbeat.run, args=(stop,))
+        beating = threading.Thread(target=run.heartbeat.run)
         beating.start()
         for _ in range(35):
             world.clock.await_waiters(1)
             world.clock.advance(seconds=1)
         world.clock.await_waiters(1)
         told.append(context.lease_lost)
-        stop.set()
+        run.heartbeat.stop()
         beating.join(10)
         store._faults.clear()
         world.sweeper().sweep_once()

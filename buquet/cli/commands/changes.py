@@ -8,8 +8,8 @@ from typing import Annotated, Any
 import typer
 from attrs import asdict, field, frozen
 
-from buquet.cli.find import find_ids
-from buquet.cli.options import Delay, DryRun, ExpiresAt, NewTtl, ScheduleAt, TaskIds, Ttl
+from buquet.cli.find import find_dependencies, find_ids
+from buquet.cli.options import Delay, DependsOn, DryRun, ExpiresAt, NewTtl, ScheduleAt, TaskIds, Ttl
 from buquet.cli.output import lists, show
 from buquet.cli.output.report import (
     code_of_many,
@@ -198,6 +198,7 @@ def resubmit(
     expires_at: ExpiresAt = None,
     delay: Delay = None,
     schedule_at: ScheduleAt = None,
+    depends_on: DependsOn = None,
 ) -> None:
     """Submit copies of tasks that have ended; print the new ids.
 
@@ -211,6 +212,11 @@ def resubmit(
         # So that the same command, given again, goes on with the others.
         "archive": not which.task_ids,
     }
+    if depends_on:
+        if "-" in depends_on and "-" in (which.task_ids or ()):
+            raise InvalidOptions("Only one of the task ids and --depends-on can read stdin.")
+        with session.queue() as queue:
+            options["depends_on"] = find_dependencies(queue, depends_on)
 
     def tell(session: Session, queue: Queue, tasks: Sequence[Task]) -> None:
         if session.as_json:

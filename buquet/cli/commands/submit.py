@@ -6,9 +6,10 @@ from typing import Annotated
 
 import typer
 
-from buquet.cli.id_lists import read_ids
+from buquet.cli.find import find_dependencies
 from buquet.cli.options import (
     Delay,
+    DependsOn,
     ExpiresAt,
     Input,
     MaxRetries,
@@ -22,7 +23,6 @@ from buquet.cli.output import show
 from buquet.cli.output.report import named_if_output_is_lost, report_new
 from buquet.cli.reading import read_input
 from buquet.cli.session import Session
-from buquet.client.query.ids import whole_id
 from buquet.client.submit.options import SubmitOptions
 from buquet.errors import InvalidOptions
 
@@ -45,10 +45,7 @@ def submit(  # noqa: PLR0913 -- each is an option of the command
             metavar="KEY", help="Submit nothing if a task of this type with this key is unfinished."
         ),
     ] = None,
-    depends_on: Annotated[
-        list[str] | None,
-        typer.Option(metavar="ID", help="Wait for this task. Repeatable; - reads ids from stdin."),
-    ] = None,
+    depends_on: DependsOn = None,
     on_dependency_failure: Annotated[
         str,
         typer.Option(metavar="cancel|run", help="What to do if a dependency does not complete."),
@@ -76,11 +73,7 @@ def submit(  # noqa: PLR0913 -- each is an option of the command
     value = read_input(given_input)
     with session.queue(is_new=True) as queue:
         if depends_on:
-            options["depends_on"] = [
-                whole_id(queue.inspector, each) for each in read_ids(depends_on)
-            ]
-            if not options["depends_on"]:  # the command before the pipe may have failed
-                raise InvalidOptions("--depends-on found no ids on stdin. Nothing was submitted.")
+            options["depends_on"] = find_dependencies(queue, depends_on)
         task_type, value, options = session.stored_call((task_type, value, options))
         task = queue.submit(task_type, value, **options)
         if task.is_duplicate:

@@ -22,6 +22,7 @@ from buquet.cli.commands.stats import (
     unserved,
 )
 from buquet.cli.commands.tail import Budget
+from buquet.cli.commands.workers import id_and_name
 from buquet.cli.output import show
 from buquet.cli.output.tables import fitting, percent
 from buquet.cli.session import Session
@@ -75,7 +76,7 @@ def _run(queue: Queue, budget: Budget, console: Console) -> None:
 
 
 def _screen(queue: Queue, width: int) -> list[Text]:
-    workers, now = queue.workers(), queue.now()
+    workers, now = queue.inspector.named(queue.workers()), queue.now()
     found = queue.inspector.stats(workers)
     lately = stats.ended_lately(workers, now, minutes=MINUTES)
     ended = ", ".join(f"{sum(getattr(each, name) for each in lately):,} {name}" for name in _ENDS)
@@ -103,14 +104,15 @@ def _screen(queue: Queue, width: int) -> list[Text]:
 def _running(workers: Iterable[WorkerRecord], now: datetime, width: int) -> Iterator[Text]:
     """Show the running tasks, starting with those that report progress."""
     tasks = [
-        (record.progress.get(task_id), task_id, record.id)
+        (record.progress.get(task_id), task_id, record)
         for record in workers
         if not record.is_lapsed_at(now)
         for task_id in record.running
     ]
-    for progress, task_id, worker_id in sorted(tasks, key=lambda each: each[0] is None):
+    for progress, task_id, record in sorted(tasks, key=lambda each: each[0] is None):
         told = "" if progress is None else f"{percent(progress):>3}%  {progress.text}  "
-        yield Text(fitting(texts.clean(f"{task_id}  {told}{worker_id}"), width), "cyan")
+        line = f"{id_and_name(record, task_id)}  {told}{record.id}"
+        yield Text(fitting(texts.clean(line), width), "cyan")
 
 
 # --- keys

@@ -36,6 +36,8 @@ def workers(session: Session) -> None:
     """
     with session.queue() as queue:
         found = sorted(queue.workers(), key=lambda record: (record.host, record.started_at))
+        if session.as_json or show.terminal():
+            found = list(queue.inspector.named(found))
         now, paused = queue.now(), queue.paused()
     note_pauses(paused)
     if session.as_json:
@@ -61,7 +63,7 @@ def as_json(record: WorkerRecord, now: datetime) -> dict[str, Any]:
     """
     if state(record, now) == LAPSED:
         last = record.running
-        record = evolve(record, running=(), progress={})
+        record = evolve(record, running=(), names={}, progress={})
     else:
         last = ()
     return json_values(record, "recent") | {"state": state(record, now), "last_running": last}
@@ -112,7 +114,7 @@ def _show_table(found: list[WorkerRecord], now: datetime) -> None:
             _show_what_it_had(record)
         else:
             _show_lost_threads(record)
-            _show_tasks(_tasks(record, now))
+            _show_tasks(record, _tasks(record, now))
 
 
 def _row(record: WorkerRecord, now: datetime) -> Text:
@@ -140,11 +142,16 @@ def _show_lost_threads(record: WorkerRecord) -> None:
         show.say(Text(f"  stuck in handlers past their timeouts: {threads}", "yellow"))
 
 
-def _show_tasks(tasks: list[tuple[str, Progress | None]]) -> None:
+def id_and_name(record: WorkerRecord, task_id: str) -> str:
+    """Return the id of one of a worker's tasks, and its name if that is known."""
+    return f"{task_id}  {record.names.get(task_id, '')}".rstrip()
+
+
+def _show_tasks(record: WorkerRecord, tasks: list[tuple[str, Progress | None]]) -> None:
     console = show.terminal()
     width = console.width if console else 80
     for task_id, progress in tasks[:_MOST_TASKS]:
-        line = f"  {texts.clean(task_id)}"
+        line = f"  {texts.clean(id_and_name(record, task_id))}"
         if progress is not None:
             line += f"  {percent(progress):>3}%  {texts.clean(progress.text)}"
         show.say(Text(fitting(line.rstrip(), width), "dim"))

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator
 from datetime import datetime
 from itertools import islice
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from buquet.client.query import listing, stats
 from buquet.client.query.late import Late
@@ -23,6 +23,9 @@ from buquet.core.schedule import Schedule
 from buquet.errors import DamagedObject
 from buquet.ledger.ledger import Ledger
 from buquet.store import walk
+
+MOST_READS_FOR_NAMES = 20
+"""How many batches one view reads for the names that older workers do not report."""
 
 
 @frozen
@@ -99,6 +102,20 @@ class Inspector:
     def worker(self, worker_id: str) -> WorkerRecord | None:
         """Read a worker's last heartbeat."""
         return self._ledger.workers.read(worker_id)
+
+    def named(self, workers: Collection[WorkerRecord]) -> tuple[WorkerRecord, ...]:
+        """Fill in the names of running tasks where records lack them, with a few reads."""
+        now = self._ledger.now()
+        live = (each for each in workers if not each.is_lapsed_at(now))
+        unnamed = (one for each in live for one in each.running if one not in each.names)
+        batch_ids = dict.fromkeys(map(keys.batch_id_of_task, unnamed))
+        batches = map(self.readable_batch, islice(batch_ids, MOST_READS_FOR_NAMES))
+        names = {task.id: task.name for batch in batches if batch for task in batch.tasks}
+        names |= {one: str(name) for each in workers for one, name in each.names.items()}
+        return tuple(
+            evolve(each, names={one: names[one] for one in each.running if one in names})
+            for each in workers
+        )
 
     def stats(self, workers: Collection[WorkerRecord]) -> Stats:
         """Count tasks for a live view: with few requests, and heartbeats that have been read."""

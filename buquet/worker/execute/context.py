@@ -10,11 +10,13 @@ from typing import Any
 
 from buquet.client.hooks import own
 from buquet.client.queue import Queue
+from buquet.core import payload
 from buquet.core.model import Task, cached
 from buquet.core.records import Progress
 from buquet.errors import (
     CancelledError,
     InvalidOptions,
+    InvalidPayload,
 )
 from buquet.worker.jobs import Claim
 
@@ -25,6 +27,9 @@ attempt_context: ContextVar[TaskContext | None] = ContextVar("buquet_context", d
 
 PROGRESS_TEXT_LIMIT = 200
 """How much of the text of a progress report is kept, in characters."""
+
+PROGRESS_DATA_LIMIT = 1024
+"""How large its data may be, in bytes of JSON. A heartbeat carries that of all running tasks."""
 
 
 def current_context() -> TaskContext | None:
@@ -97,23 +102,31 @@ class TaskContext:
         if self.is_cancellation_requested():
             raise CancelledError(self._claim.task.id)
 
-    def report_progress(self, fraction: float, text: str = "") -> None:
-        """Report progress. Others see it with the worker's next heartbeat.
+    def report_progress(self, fraction: float, text: str = "", *, data: Any = None) -> None:
+        """Report progress. Others see it within a second on SQLite, and within three on S3.
 
-        It costs no request, so call it as often as you like.
+        It does not wait for the store, so call it as often as you like.
 
         Args:
             fraction: from 0 to 1.
             text: a message for people, cut off after 200 characters.
+            data: JSON for programs, up to 1,024 bytes.
 
         Raises:
             InvalidOptions: if the fraction is out of range, or the text is not a string.
+            InvalidPayload: if the data is not JSON, or too large.
         """
         is_number = isinstance(fraction, int | float) and not isinstance(fraction, bool)
         if not is_number or not 0 <= fraction <= 1:
             raise InvalidOptions(f"fraction must be a number from 0 to 1, not {fraction!r}.")
         if not isinstance(text, str):
             raise InvalidOptions(f"text must be a string, not {text!r}.")
+        if (size := payload.size(data, "data")) > PROGRESS_DATA_LIMIT:
+            raise InvalidPayload(
+                "data",
+                f"takes {size:,} bytes, but a progress report has room for "
+                f"{PROGRESS_DATA_LIMIT:,}: store it elsewhere, and report its key",
+            )
         # A lone surrogate in the text could not be written down.
         shown = text[:PROGRESS_TEXT_LIMIT].encode("utf-8", "replace").decode()
-        self._claim.progress = Progress(float(fraction), shown, self.now())
+        self._claim.report(Progress(float(fraction), shown, self.now(), data=payload.copy(data)))

@@ -132,7 +132,7 @@ class Child:
             if isinstance(message, Finished):
                 return message
             if isinstance(message, Progress):
-                claim.progress = message
+                claim.report(message)
             if _now() >= timeout_at and not attempt.is_interrupted:
                 attempt.is_interrupted = True
                 self._process.send_signal(TIME_IS_UP)
