@@ -1,5 +1,6 @@
 import mailbox
 import sqlite3
+import time
 from collections import Counter
 from contextlib import closing, contextmanager
 from datetime import datetime, timedelta
@@ -35,6 +36,7 @@ def report(context):
     for number, email in enumerate(emails, start=1):
         providers[email.partition("@")[2]] += 1
         context.report_progress(number / len(emails), f"{number} of {len(emails)} members")
+        time.sleep(1)  # noqa: TID251 -- stands for slow work, so that you can watch the bar
     return dict(providers.most_common())
 
 
@@ -49,6 +51,12 @@ def tell_board(context):
     providers = context.dependencies[0].result()
     text = "\n".join(f"{name}: {count}" for name, count in providers.items())
     send_mail("board@example.org", "The club", text)
+
+
+@buquet.on_expired
+def report_expiry(expired):
+    text = f"It did not start by its deadline: {expired.expiry_reason}."
+    send_mail("board@example.org", f"Not done: {expired.name}", text)
 
 
 # --- the site

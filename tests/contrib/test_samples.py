@@ -19,6 +19,7 @@ from urllib.request import HTTPCookieProcessor, build_opener
 import pytest
 
 from buquet import Task, connect
+from tests.dashboard.chromium import chromium
 from tests.docs.reading import ROOT, blocks
 from tests.s3_servers import S3Server
 
@@ -117,8 +118,32 @@ def test_the_workers_of_a_site_do_all_that_its_page_says(name: str, tmp_path: Pa
 
     mails = [path.read_text() for path in (site / "mail").rglob("*") if path.is_file()]
     subjects = [re.findall("^Subject: (.*)$", mail, re.MULTILINE) for mail in mails]
-    assert len(subjects) == (4 if name == "django" else 3)  # its hook reports the late reminder
+    assert len(subjects) == 4  # a hook reports the late reminder
     assert ["Soon: Chess"] in subjects
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("name", "tasks"), [("django", "club/tasks.py"), ("flask", "club.py")])
+def test_a_site_shows_a_progress_bar_in_chromium(name: str, tasks: str, tmp_path: Path) -> None:
+    site = tmp_path / name
+    shutil.copytree(ROOT / "examples" / name, site, ignore=shutil.ignore_patterns("*.db*"))
+    # Each step lasts until the browser has seen it.
+    gate = "while not os.path.exists(f'seen{number}'): time.sleep(0.02)"
+    (site / tasks).write_text(
+        "import os\n" + (site / tasks).read_text().replace("time.sleep(1)", gate)
+    )
+    serve, work = blocks(site / "README.md", "sh")
+
+    with chromium() as window, running(serve, site) as server, running(work, site):
+        listening = (re.search(r"Listening at: (\S+)", line) for line in server.stderr)
+        visitor = Visitor(next(found[1] for found in listening if found))
+        for member in ("ann", "bob"):
+            visitor.post("/", email=f"{member}@example.org")
+        window.open(visitor.url + visitor.post("/report"))
+        for step in (1, 2):
+            window.wait_until(f"document.querySelector('progress')?.position == {step / 2}")
+            (site / f"seen{step}").touch()
+        window.wait_until("document.body?.innerText.includes('example.org: 2')")
 
 
 SUBMIT = """

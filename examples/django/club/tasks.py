@@ -1,5 +1,6 @@
 """What the site leaves to its workers. They look for this module in each app."""
 
+import time
 from collections import Counter
 from datetime import timedelta
 
@@ -7,7 +8,7 @@ from django.core.mail import send_mail
 from django.utils import timezone
 
 from buquet import Limit
-from buquet.contrib.django import get_queue, tasks
+from buquet.contrib.django import tasks
 from club.models import Member
 
 try:
@@ -37,6 +38,7 @@ def report(context):
     for number, member in enumerate(members, start=1):
         providers[member.email.partition("@")[2]] += 1
         context.report_progress(number / len(members), f"{number} of {len(members)} members")
+        time.sleep(1)  # noqa: TID251 -- stands for slow work, so that you can watch the bar
     return dict(providers.most_common())
 
 
@@ -54,7 +56,7 @@ def tell_board(new, context):
     send_mail("New members", text, None, ["board@example.org"])
 
 
-@get_queue().on_expired
+@tasks.on_expired
 def report_expiry(expired):
     text = f"It did not start by its deadline: {expired.expiry_reason}."
     send_mail(f"Not done: {expired.name}", text, None, ["board@example.org"])
