@@ -7,12 +7,14 @@ from collections.abc import Iterator
 from types import ModuleType
 
 import pytest
+from django.contrib import admin
 from django.contrib.auth.models import Permission, User
 from django.core.management import call_command
 from django.db import transaction
 from django.test import Client, override_settings
+from django.urls import path
 
-from buquet import Queue, TaskStatus
+from buquet import Queue, TaskStatus, Worker
 from buquet.contrib.django import get_queue
 from tests.contrib.django_site.settings import BACKEND
 from tests.contrib.django_site.shop.tasks import add, note
@@ -162,3 +164,44 @@ def test_the_dashboard_is_mounted_elsewhere_as_its_page_says(queue: Queue) -> No
         )
 
     assert queue.history(task.id)[-1].by == "ann"
+
+
+@pytest.fixture
+def _migration_guide():
+    urls = ModuleType("urls")
+    exec("\n".join(blocks(ROOT / "docs/migrating.md", "python")[1:]), vars(urls))
+    urls.urlpatterns = [
+        path("admin/", admin.site.urls),
+        path("staff/", urls.site.urls),
+        path("state/<task_id>", urls.task_state),
+    ]
+    with override_settings(ROOT_URLCONF=urls):
+        yield
+
+
+@pytest.mark.usefixtures("_migration_guide")
+def test_the_pages_of_a_custom_admin_site_stay_on_it(queue: Queue) -> None:
+    queue.submit("send_email")
+
+    page = client("view_task").get("/staff/buquet/task/", follow=True).content.decode()
+
+    assert "send_email" in page
+    assert re.findall('"/admin/[^"]*', page) == []
+
+
+@pytest.mark.usefixtures("_migration_guide")
+def test_a_view_polls_progress_and_result(queue: Queue) -> None:
+    url, worker = f"/state/{queue.submit('job').id}", Worker(queue, check=False)
+
+    @worker.task("job")
+    def job(input, context):
+        context.report_progress(0.5, data=[30])
+        worker._run.heartbeat.beat()
+        return Client().get(url).json()
+
+    assert Client().get(url).json() == {"status": "pending", "done": False}
+    worker.drain()
+
+    running = {"status": "running", "done": False, "fraction": 0.5, "data": [30]}
+    assert Client().get(url).json() == {"status": "completed", "done": True, "result": running}
+    assert Client().get("/state/nonsense").status_code == 404

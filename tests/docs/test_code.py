@@ -248,6 +248,7 @@ def test_the_tests_in_the_page_on_testing_pass(tmp_path: Path) -> None:
 
 ELSEWHERE = (
     README,
+    ROOT / "docs" / "migrating.md",
     *(ROOT / "docs" / name for name in ("dashboard.md", "django.md", "observability.md")),
 )
 """Their code is run in files and processes of its own."""
