@@ -110,7 +110,7 @@ def selected_types(handlers: Mapping[str, Handler], settings: Settings) -> tuple
         handlers = {key: each for key, each in handlers.items() if each.queue_name in names}
     if settings.task_types is None:
         return tuple(sorted({each.task_type for each in handlers.values()}))
-    found: set[str] = set()
+    found: list[str] = []
     for pattern in settings.task_types:
         matches = {each.task_type for key, each in handlers.items() if fnmatchcase(key, pattern)}
         if not matches:
@@ -118,5 +118,5 @@ def selected_types(handlers: Mapping[str, Handler], settings: Settings) -> tuple
                 f"There is no handler for task type {pattern!r}. "
                 f"Registered types: {', '.join(sorted(handlers))}."
             )
-        found |= matches
-    return tuple(sorted(found))
+        found += sorted(matches)
+    return tuple(dict.fromkeys(found))
