@@ -186,3 +186,67 @@ print(queue.submit("echo", {given}).id)
         Sweeper(queue).sweep_once(full=True)
         worker.drain()
         assert [queue.get(each.id).result() for each in (waiting, limited)] == ["new", "new"]
+
+
+LIMITED_APP = """
+import os, time
+from datetime import timedelta
+from buquet import Limit, Worker, connect
+
+queue = connect()
+worker = Worker(queue, threads=2, poll_max=timedelta(seconds=1), lease=timedelta(seconds=6))
+
+def work(input):
+    begun = time.time()
+    time.sleep(0.1)
+    return {"begun": begun, "ended": time.time(), "by": os.environ["WHO"]}
+
+worker.task("plain")(work)
+worker.task("slots", limit=Limit("slots", concurrency=3))(work)
+worker.task("keyed", limit=Limit("keyed", concurrency=1, per="key"))(work)
+worker.task("rated", limit=Limit("rated", rate="15/m", per="key"))(work)
+
+def submit():
+    tasks = [queue.submit("rated", {"key": n}) for n in range(8)]
+    for name in ("slots", "keyed"):
+        tasks += [queue.submit(name, {"key": n // 5}) for n in range(15)]
+        tasks += queue.submit_many([(name, {"key": n % 3}) for n in range(15)])
+    tasks.append(queue.submit("plain", {"key": 0}, depends_on=[task.id for task in tasks]))
+    print(*(task.id for task in tasks))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("on", ["sqlite", "seaweed"])
+def test_workers_of_0_2_and_new_ones_share_limits(python, tmp_path, request, on):
+    (tmp_path / "app.py").write_text(LIMITED_APP)
+    place, options = {"BUQUET_URL": f"sqlite:///{tmp_path}/queue.db"}, {}
+    if on == "seaweed":
+        server = request.getfixturevalue(on)
+        place = {"BUQUET_URL": server.url(), "BUQUET_ENDPOINT_URL": server.endpoint}
+        options = {"endpoint_url": server.endpoint}
+    packages = {"old": released_package("0c7f0d2", tmp_path / "old"), "new": ROOT}
+    both = [os.environ | place | {"PYTHONPATH": str(at), "WHO": who} for who, at in packages.items()]
+
+    with ExitStack() as stack:
+        queue = stack.enter_context(connect(place["BUQUET_URL"], **options))
+        queue.pause()
+        ids = [python(each, "-c", "import app; app.submit()").stdout for each in both]
+        for each in 2 * both:
+            stack.enter_context(worker_process(each, "app:worker", folder=tmp_path))
+        await_true(lambda: len(queue.workers()) == 4, 60)
+        queue.resume()
+        tasks = queue.wait("".join(ids).split(), timeout=90)
+
+    def runs(name, key=None):
+        return [t.result() for t in tasks if t.task_type == name and key in (None, t.input["key"])]
+
+    def most_at_once(some):
+        return max(sum(b["begun"] <= a["begun"] < b["ended"] for b in some) for a in some)
+
+    assert [(task.status, task.attempt) for task in tasks] == [("completed", 1)] * 138
+    assert {each["by"] for each in runs("slots") + runs("keyed")} == {"old", "new"}
+    assert most_at_once(runs("slots")) <= 3
+    assert [most_at_once(runs("keyed", key)) for key in range(3)] == [1, 1, 1]
+    for first, second in (runs("rated", key) for key in range(8)):
+        assert abs(first["begun"] - second["begun"]) >= 4 - 2  # less the burst
