@@ -226,7 +226,9 @@ def test_workers_of_0_2_and_new_ones_share_limits(python, tmp_path, request, on)
         place = {"BUQUET_URL": server.url(), "BUQUET_ENDPOINT_URL": server.endpoint}
         options = {"endpoint_url": server.endpoint}
     packages = {"old": released_package("0c7f0d2", tmp_path / "old"), "new": ROOT}
-    both = [os.environ | place | {"PYTHONPATH": str(at), "WHO": who} for who, at in packages.items()]
+    both = [
+        os.environ | place | {"PYTHONPATH": str(at), "WHO": who} for who, at in packages.items()
+    ]
 
     with ExitStack() as stack:
         queue = stack.enter_context(connect(place["BUQUET_URL"], **options))

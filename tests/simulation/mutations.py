@@ -307,14 +307,14 @@ MUTATIONS = (
     Mutation(
         "a batch is let go of while its tasks run",
         "worker.claim.claimed_batch",
-        "if self._is_closed or self.is_writing or self._claims or self._outcomes:",
+        "if self._is_closed or self.is_writing or self._claims or self.outcomes:",
         "if self._is_closed or self.is_writing:",
         breaks="G2",
     ),
     Mutation(
         "a result that could not be written is dropped",
         "worker.claim.claimed_batch",
-        "            self._outcomes[:0] = self._unwritten(outcomes)\n",
+        "            self.outcomes[:0] = self._unwritten(outcomes)\n",
         "",
         breaks="G2",
     ),

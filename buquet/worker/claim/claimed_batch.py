@@ -93,6 +93,7 @@ class ClaimedBatch:
     def __init__(self, shared: Shared, loaded: Loaded) -> None:
         self.loaded = loaded
         """The batch as it was last seen, with its etag."""
+        self.batch = loaded.batch
         self.backoff = Backoff(shared.ledger.store.clock)
         """The pauses between failed writes."""
         self.refreshed_at = EPOCH
@@ -105,15 +106,11 @@ class ClaimedBatch:
         self._shared = shared
         self._lock = threading.Lock()
         self._claims: dict[str, Claim] = {}
-        self._outcomes: list[Outcome] = []
+        self.outcomes: list[Outcome] = []
+        """The results that wait to be written."""
         self._gather_until = 0.0
         self.is_writing = False
         self._is_closed = False
-
-    @property
-    def batch(self) -> Batch:
-        """The batch as it was last seen."""
-        return self.loaded.batch
 
     @property
     def entry(self) -> Entry:
@@ -124,7 +121,7 @@ class ClaimedBatch:
     def is_unwritten(self) -> bool:
         """Whether results are waiting to be written, or being written."""
         with self._lock:
-            return self.is_writing or bool(self._outcomes)
+            return self.is_writing or bool(self.outcomes)
 
     def claims(self) -> list[Claim]:
         """Return the claims whose results have not been written."""
@@ -140,7 +137,7 @@ class ClaimedBatch:
             Whether this call has closed it.
         """
         with self._lock:
-            if self._is_closed or self.is_writing or self._claims or self._outcomes:
+            if self._is_closed or self.is_writing or self._claims or self.outcomes:
                 return False
             self._is_closed = True
             return True
@@ -153,9 +150,9 @@ class ClaimedBatch:
             added = self._unwritten(outcomes)
             if any(each.wake or each.claim.limit for each in added):  # others wait for these
                 self._gather_until = 0.0
-            elif not self._outcomes:
+            elif not self.outcomes:
                 self._gather_until = self._monotonic() + self._gathers_for(added)
-            self._outcomes += added
+            self.outcomes += added
 
     def _gathers_for(self, outcomes: Sequence[Outcome]) -> float:
         dispatcher, kind = self._shared.dispatcher, outcomes[0].claim.kind if outcomes else ""
@@ -166,11 +163,11 @@ class ClaimedBatch:
 
     def may_write(self) -> bool:
         """Return whether results are waiting, no thread is writing them, and no pause is left."""
-        return bool(self._outcomes) and not self.is_writing and not self.backoff.left()
+        return bool(self.outcomes) and not self.is_writing and not self.backoff.left()
 
     def flush_in(self) -> float:
         """Return in how many seconds the waiting results must be written, at the latest."""
-        if not self._outcomes or self.is_writing:
+        if not self.outcomes or self.is_writing:
             return math.inf
         if self.backoff.failures or self._shared.dispatcher.is_closed or not self._shared.gathers:
             return self.backoff.left()
@@ -187,8 +184,8 @@ class ClaimedBatch:
         prefetch, waiting = self._shared.dispatcher.prefetch, self._shared.dispatcher.next_claim()
         if self._shared.combines:
             return not (waiting and prefetch(waiting.kind))
-        others_follow = len(self._claims) > len(self._outcomes)
-        is_short = any(prefetch(each.claim.kind) for each in self._outcomes[:1])
+        others_follow = len(self._claims) > len(self.outcomes)
+        is_short = any(prefetch(each.claim.kind) for each in self.outcomes[:1])
         return not (others_follow and (waiting or is_short))
 
     def _unwritten(self, outcomes: Iterable[Outcome]) -> list[Outcome]:
@@ -212,12 +209,12 @@ class ClaimedBatch:
         Raises:
             BuquetError: if a write without results fails. Results are kept for another try.
         """
-        if not (is_next or self._outcomes) or not self._begin_write():
+        if not (is_next or self.outcomes) or not self._begin_write():
             return not self._is_closed
         outcomes: list[Outcome] = []
         try:
             with self._lock:
-                outcomes, self._outcomes = self._outcomes, []
+                outcomes, self.outcomes = self.outcomes, []
                 self._checks = is_next and self.must_check
                 if self._checks:
                     self.must_check = False
@@ -276,7 +273,7 @@ class ClaimedBatch:
     def _end_write(self, outcomes: Sequence[Outcome]) -> None:
         """Let others write. Results that were not written are pending again."""
         with self._lock:
-            self._outcomes[:0] = self._unwritten(outcomes)
+            self.outcomes[:0] = self._unwritten(outcomes)
             self.is_writing = False
 
     def _write(
@@ -390,7 +387,7 @@ class ClaimedBatch:
         """Return the batch with its entry moved ahead, if no other worker has claims in it."""
         with self._lock:
             is_mine = all(task.id in self._claims for task in batch.active)
-            if not is_mine or self._outcomes:
+            if not is_mine or self.outcomes:
                 return batch
         return index.parked(batch, facts.now, facts.tail) or batch
 
@@ -419,11 +416,13 @@ class ClaimedBatch:
                 for each in claims
                 if self._claims.get(each.task.id) is each
             ]
-        self._shared.dispatcher.end_claims(ended)
+        if ended:
+            self._shared.dispatcher.end_claims(ended)
 
     def _take_over(self, current: Loaded | None) -> None:
         """Continue with the batch in the store, or without tasks if somebody has deleted it."""
         self.loaded = current or evolve(self.loaded, batch=changed(self.batch, tasks=()))
+        self.batch = self.loaded.batch
         tasks = {task.id: task for task in self.batch.tasks}
         for claim in self.claims():
             task = tasks.get(claim.task.id)

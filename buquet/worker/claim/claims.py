@@ -74,7 +74,7 @@ class Claims:
         return min(
             [
                 due - self._ledger.store.clock.monotonic(),
-                *(held.flush_in() for held in self._held()),
+                *(held.flush_in() for held in self._held() if held.outcomes),
             ]
         )
 
@@ -283,7 +283,9 @@ class Claims:
 
     def write_all(self) -> None:
         """Write the pending results of all batches, with one call."""
-        self._carry_out(self._write(held) for held in self._held() if held.may_write())
+        self._carry_out(
+            self._write(held) for held in self._held() if held.outcomes and held.may_write()
+        )
 
     def write_ready(self, *, at_once: bool = False) -> None:
         """Write the results that have waited for others long enough, from outside the pool.

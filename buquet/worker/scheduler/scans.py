@@ -135,14 +135,15 @@ class Scans:
         scan.after = keys.seek("", scan.since, scan.until)
 
     def _lift_cuts(self, scan: _Scan) -> None:
-        """Make a scan refill the lane that needs it first.
+        """Make a scan refill the lanes that need it.
 
         The lanes of limit keys are refilled together: they may be hundreds, in the same pages.
         """
         lanes, end = self._table.lanes, scan.until
-        due = min(lanes, key=lambda name: lanes[name].refill_at, default=WAITING)
-        alike = (name for name in lanes if due.limit and name.limit and lanes[name].cut)
-        scan.lanes = {name: lanes[name] for name in (due, *alike)}
+        due = [name for name in lanes if lanes[name].refill_at <= scan.begun]
+        if any(name.limit for name in due):
+            due += [name for name in lanes if name.limit and lanes[name].cut]
+        scan.lanes = {name: lanes[name] for name in due}
         scan.since, scan.until, scan.is_whole = end, (0, ""), False
         for lane in scan.lanes.values():
             first = lane.first if self._roster.peers else None  # only peers change what is kept
@@ -209,7 +210,7 @@ class Scans:
                 table.remove(key)
                 table.unlabelled.pop(key, None)
         for name, lane in table.lanes.items():
-            if not scan.lanes:
+            if kind is not ScanKind.REFILL:
                 lane.tasks = scan.tasks[name] + (0 if scan.is_whole else lane.tasks)
             if name in scan.lanes or (scan.is_whole and not (lane.cut or lane.is_refilling)):
                 lane.reads_left, lane.is_refilling = math.inf, False
@@ -224,7 +225,10 @@ class Scans:
         if kind is ScanKind.POLL:
             self._seen_until, self.poll_size = scan.begun, scan.size
         refill = self._under_way.get(ScanKind.REFILL)
-        if scan.lanes or (refill and now > refill.begun + self._poll_max):
+        is_over = (
+            now > refill.begun + self._poll_max if refill else self.due_at(ScanKind.REFILL) > now
+        )
+        if kind is ScanKind.REFILL or is_over:
             self.awaited = -math.inf
 
     def fail(self, kind: ScanKind, now: float) -> None:

@@ -103,6 +103,7 @@ class Scheduler:
         self._held_back_at: dict[str, float] = {}
         self._misses: Counter[str] = Counter()
         self._yields_until: dict[str, float] = {}
+        self._limited: set[str] = set()
         self._paused: frozenset[str] = frozenset()
         self._now, self._monotonic, self._may_claim = now, 0.0, False
         self._alone: str | None = None  # the id of a task beside which no other may start
@@ -138,7 +139,7 @@ class Scheduler:
         """
         if is_waiting:
             return Verdict(Reason.DEPENDENCIES, is_lasting=True)
-        if self.is_paused(kind):
+        if self._paused and self.is_paused(kind):
             return Verdict(Reason.PAUSED, is_lasting=True)
         if kind not in self._handlers and kind.partition(" ")[0] not in self._handlers:
             return Verdict(Reason.NO_HANDLER, is_lasting=True)
@@ -149,7 +150,7 @@ class Scheduler:
             verdict = self._grants.verdict(limit, at or self._now, freed, needed)
             if verdict.reason:
                 return verdict
-        if local := self._local_limit(kind):
+        if self._local_limits and (local := self._local_limit(kind)):
             freed = sum(self._local_limit(each.kind) is local for each in ending)
             needed = sum(self._local_limit(each.kind) is local for each in reading)
             room = local.room(self._monotonic, freed) - needed
@@ -258,8 +259,7 @@ class Scheduler:
 
     def is_limited(self, kind: str) -> bool:
         """Return whether a kind has a limit of either sort."""
-        handler = self._handlers.get(kind)
-        return bool(self._local_limit(kind) or (handler and handler.limit))
+        return kind in self._limited or (" " in kind and self._local_limit(kind) is not None)
 
     def _local_limit(self, kind: str) -> LocalLimit | None:
         limits = self._local_limits
@@ -329,20 +329,14 @@ class Scheduler:
 
     def next_start_in(self) -> float:
         """Return in how many seconds a shared rate may let a due task start."""
-        times = [each.until for _, each in self._waits() if each.reason is Reason.SHARED_RATE]
-        return min(times, default=math.inf) - self._now
-
-    def _waits(self) -> list[tuple[str, Verdict]]:
-        """Return the kind of each candidate that is due, and the verdict on it."""
-        return [
-            (
-                each.kind,
-                Verdict(each.waits_for, each.not_before)
-                if each.not_before > self._now
-                else self.verdict(each.kind, each.limit),
-            )
+        verdicts = (
+            Verdict(each.waits_for, each.not_before)
+            if each.not_before > self._now
+            else self.verdict(each.kind, each.limit)
             for each in (row.candidate for row in self._table.rows.values())
-        ]
+        )
+        times = (each.until for each in verdicts if each.reason is Reason.SHARED_RATE)
+        return min(times, default=math.inf) - self._now
 
     def why_late(self, task: Task, limit: str, own: WorkerRecord, latest: datetime) -> str:
         """Return why a task has missed its deadline, given this worker's own record."""
@@ -400,6 +394,7 @@ class Scheduler:
         self._handlers = dict(handlers)
         limits = {kind: self._usage.limit_of(handler) for kind, handler in handlers.items()}
         self._local_limits = {kind: limit for kind, limit in limits.items() if limit}
+        self._limited = {kind for kind, each in handlers.items() if each.limit or limits[kind]}
         self._reconsider(serves_more=has_new_type)
 
     def pauses_read(self, paused: Collection[str]) -> None:
@@ -431,10 +426,6 @@ class Scheduler:
     def store_watched(self, *, has_changed: bool | None) -> None:
         """Take whether anybody has written since the last poll; None if the store does not tell."""
         self._has_changed = has_changed
-        if self._free > 0:
-            for each in self._queue.heads():
-                if self.verdict(each.kind, each.limit).reason in _LIMITS:
-                    self._held_back_at[each.kind] = self._now
 
     def look_back_within(self, seconds: float) -> None:
         """Bring the next look-back forward."""
@@ -449,11 +440,14 @@ class Scheduler:
         return self._scans.merge(kind, page, self._now) - self._handlers.keys()
 
     def scan_ended(self, kind: ScanKind, *, has_failed: bool = False) -> None:
-        """Put what a scan has found in order."""
+        """Put what a scan has found in order, and note which kinds wait for a limit."""
         (self._scans.fail if has_failed else self._scans.finish)(kind, self._now)
         for row in self._table.rows.values():
             if row.lane is WAITING or row.candidate.waits_for:
                 self._held_back_at[row.candidate.kind] = self._now
+        for each in self._queue.heads() if self._free > 0 else ():
+            if self.verdict(each.kind, each.limit).reason in _LIMITS:
+                self._held_back_at[each.kind] = self._now
 
     # --- Events of reads and claims
 

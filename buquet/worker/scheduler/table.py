@@ -10,6 +10,7 @@ import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable
 from heapq import heappop, heappush
+from operator import attrgetter
 from typing import NamedTuple
 from zlib import crc32
 
@@ -31,6 +32,8 @@ MAX_HINTS = 200
 
 TIDIED_WITHIN = 60.0
 """An entry that was to be deleted, and is still listed after this many seconds, is read again."""
+
+_position = attrgetter("candidate.entry.position")
 
 
 @define(eq=False)
@@ -99,7 +102,10 @@ class Table:
         entry = candidate.entry
         if candidate.is_unread and entry.key in self.unlabelled:
             candidate = candidate._replace(limit=self.unlabelled[entry.key])
-        was_known, row = self.remove(entry.key), self._classify(candidate)
+        was_known, row = (
+            entry.key in self.rows and self.remove(entry.key),
+            self._classify(candidate),
+        )
         if row is None or self.dropped.get(entry.key, 0) > now:
             return None
         cut = self.lanes[row.lane].cut
@@ -206,7 +212,8 @@ class Table:
             self._enqueue(row, now)
 
     def _plan_refill(self, name: LaneKey, kept: list[Candidate]) -> None:
-        lane, own = self.lanes[name], sum(self._roster.owns(each.entry) for each in kept)
+        lane, roster = self.lanes[name], self._roster
+        own = sum(roster.owns(each.entry) for each in kept) if roster.peers else len(kept)
         lane.first = kept[0].entry.position if kept else None
         lane.last = kept[-1].entry.position if kept else None
         if not (kept or lane.cut or lane.is_refilling):
@@ -239,7 +246,7 @@ class Table:
 
     def _trim_waiting(self, rows: list[Row], now: float) -> list[Row]:
         """Keep the candidates that can start or expire soonest, and note when the next can."""
-        lane, room = self.lanes[WAITING], KEPT // 5
+        lane, room = self.lanes[WAITING], math.ceil(KEPT / 5)
         if len(rows) <= room:
             return rows
         needed_at: dict[Row, float] = {}
@@ -287,10 +294,6 @@ def ttl_class(candidate: Candidate) -> int:
     """Return a number that is the same for times to live within about a fifth of each other."""
     entry = candidate.entry
     return 0 if entry.expires is None else int(4 * math.log2(max(entry.expires - entry.due, 4)))
-
-
-def _position(row: Row) -> Position:
-    return row.candidate.entry.position
 
 
 def _digest(key: str) -> str:
