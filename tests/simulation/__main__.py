@@ -20,6 +20,7 @@ from pathlib import Path
 
 from tests.simulation.feature_mutations import FEATURE_MUTATIONS
 from tests.simulation.mutations import MUTATIONS, plant
+from tests.simulation.progress_mutations import PROGRESS_MUTATIONS
 
 STUCK_AFTER = 4.0
 """Real seconds after which a thread is reported that goes round without end, as some faults have
@@ -56,7 +57,13 @@ def main() -> int:
 
 
 def _plant(name: str) -> None:
-    plant(next(each for each in (*MUTATIONS, *FEATURE_MUTATIONS) if each.name == name))
+    plant(
+        next(
+            each
+            for each in (*MUTATIONS, *FEATURE_MUTATIONS, *PROGRESS_MUTATIONS)
+            if each.name == name
+        )
+    )
     from tests.simulation import engine  # which imports what the fault is in
 
     engine.STUCK_AFTER = STUCK_AFTER

@@ -14,6 +14,9 @@ CONSTANTS = {
     "page": ["worker.scheduler.scans.PAGE"],
     "short page": ["worker.scheduler.scans.SHORT_PAGE"],
     "watch": ["worker.scheduler.scheduler.WATCH_EVERY"],
+    "full keys": ["worker.scheduler.grants.LOOKS_PER_POLL"],
+    "spent keys": ["worker.scheduler.grants.MAX_SPENT"],
+    "misses": ["worker.scheduler.scheduler.MAX_MISSES"],
     "confirm": ["worker.scheduler.grants.CONFIRM_EVERY"],
     "recheck": [
         "core.dependencies.RECHECK_EVERY",
@@ -35,6 +38,9 @@ def shrunk(plan: Plan) -> Iterator[None]:
         "table": plan.kept,
         "page": plan.page,
         "short page": min(plan.page, 100),
+        "full keys": min(2 * plan.kept, 100),
+        "spent keys": 4 * plan.kept,
+        "misses": 50 if plan.checks_progress else 2,  # from then on, priorities may be passed
         "watch": 0.2,  # each look costs a thread switch
         "recheck": timedelta(seconds=plan.recheck),
         "large payload": plan.large,

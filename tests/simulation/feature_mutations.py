@@ -232,7 +232,7 @@ _BY_RULE = {
 }
 
 FEATURE_MUTATIONS = tuple(
-    Mutation(*fault, breaks=rule, features=True)
+    Mutation(*fault, breaks=rule, family="features")
     for rule, faults in _BY_RULE.items()
     for fault in faults
 )

@@ -30,8 +30,8 @@ class Mutation:
     """What the witness must say of it: the guarantee, and more where that is not enough."""
     within: int = 300
     """In how many seeds, from 0, it must be found."""
-    features: bool = False
-    """Whether it takes the plans for limits and dependencies."""
+    family: str = "seed"
+    """The family of plans that finds it."""
 
 
 def plant(mutation: Mutation) -> None:

@@ -124,6 +124,10 @@ class ProgressRules(Rules):
             requests += self._backlog
         return SLACK[plan.store] + requests * REQUEST[plan.store]
 
+    def _refills(self) -> float:
+        """Return the time to pass a backlog through a tiny table, while threads wait for pages."""
+        return 4 * (self._backlog // self._plan.kept) * REQUEST[self._plan.store]
+
     # --- events
 
     @contextmanager
@@ -199,7 +203,7 @@ class ProgressRules(Rules):
 
     def _check_idle(self, worker: Actor) -> None:
         """A task that can start takes a free thread within twice `poll_max`."""
-        bound = 2 * worker.poll + self._slack()
+        bound = 2 * worker.poll + self._slack() + self._refills()
         if self._now - self._busy_until[worker.name] <= bound:
             return
         for task in self._pending.values():
@@ -209,7 +213,9 @@ class ProgressRules(Rules):
     def _check_missed(self, task: Task) -> None:
         """A task does not expire if it could have had a free thread for `poll_max`."""
         for worker in self._workers:
-            if (idle := self._idle_for(task, worker)) > worker.poll + self._slack():
+            if (
+                idle := self._idle_for(task, worker)
+            ) > worker.poll + self._slack() + self._refills():
                 raise Violation(
                     f"missed: {_name(task)} expired after {worker.name} was free for {idle:.1f} s"
                 )

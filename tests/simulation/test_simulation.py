@@ -17,6 +17,7 @@ from tests.simulation import feature_plans
 from tests.simulation.feature_mutations import FEATURE_MUTATIONS
 from tests.simulation.mutations import MUTATIONS, Mutation, mutated
 from tests.simulation.plan import SPANS, Plan, make
+from tests.simulation.progress_mutations import PROGRESS_MUTATIONS
 from tests.simulation.run import Outcome, run, run_seed
 from tests.simulation.shrink import shrink
 
@@ -122,7 +123,9 @@ def test_what_breaks_a_guarantee_is_shown_with_as_little_as_it_takes() -> None:
 def look_for(mutation: Mutation, first: int, seeds: int) -> int | None:
     """Return the first seed that finds a planted fault; None if none does."""
     which = ["--first", str(first), "--seeds", str(seeds)]
-    if mutation.features:  # stay in the scene of the first seed
+    if mutation.family == "progress":
+        which += ["--progress", "--processes", "1"]
+    if mutation.family == "features":  # stay in the scene of the first seed
         which += ["--features", "--step", str(len(feature_plans.SCENES)), "--processes", "1"]
     ran = _run("-m", "tests.simulation", "--mutation", mutation.name, *which, "--quick")
     assert ran.returncode in (0, 1), ran.stderr
@@ -150,13 +153,15 @@ def test_a_planted_fault_is_found_by_who_knows_only_about_where(mutation: Mutati
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mutation", FEATURE_MUTATIONS, ids=lambda mutation: mutation.name)
-def test_a_planted_fault_of_limits_or_dependencies_is_found(mutation: Mutation) -> None:
+@pytest.mark.parametrize(
+    "mutation", FEATURE_MUTATIONS + PROGRESS_MUTATIONS, ids=lambda mutation: mutation.name
+)
+def test_a_planted_fault_of_limits_dependencies_or_progress_is_found(mutation: Mutation) -> None:
     assert look_for(mutation, FOUND_AT[mutation.name], mutation.within) is not None
 
 
 def test_every_fault_can_be_planted() -> None:
-    for mutation in (*MUTATIONS, *FEATURE_MUTATIONS):
+    for mutation in (*MUTATIONS, *FEATURE_MUTATIONS, *PROGRESS_MUTATIONS):
         path = REPO / "buquet" / f"{mutation.module.replace('.', '/')}.py"
         assert mutated(path, mutation) != path.read_text()
 

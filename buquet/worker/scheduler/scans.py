@@ -101,8 +101,10 @@ class Scans:
         if not self.is_long:
             return math.inf
         pause = self._size / PAGE * self._poll_max  # so that it costs no more than idle polls
-        is_cut = any(lane.cut or lane.is_refilling for lane in lanes)
-        return self._reviewed_at + (pause if is_cut else min(pause, 60))
+        stays_long = WAITING in self._table.lanes or any(
+            lane.cut or lane.is_refilling for lane in lanes
+        )
+        return self._reviewed_at + (pause if stays_long else min(pause, 60))
 
     def next_page(self, kind: ScanKind) -> PageRequest | None:
         """Return what a scan lists next; None at its end."""
