@@ -39,8 +39,8 @@ FAULTS = [
     ("worker.scheduler.scans", "lane.cut or end, ", "", "oldest_first"),
     (
         "worker.scheduler.scheduler",
-        "self._scans.awaited = name.priority",
-        "pass",
+        "self._is_worth_waiting_for(name)",
+        "False",
         "lower_priorities_wait",
     ),
     ("worker.scheduler.scans", "if not self.is_long:", "if True:", "slow_submit"),

@@ -64,8 +64,6 @@ class Scans:
     look_back_at: float = 0.0
     poll_size: int = 0
     """How many keys the last poll has listed."""
-    awaited: float = -math.inf
-    """The priority of a lane that is being refilled. Lower ones wait for that."""
     _under_way: dict[ScanKind, _Scan] = field(factory=dict)
     _reviewed_at: float = math.inf
     _seen_until: float = math.inf
@@ -105,6 +103,11 @@ class Scans:
             lane.cut or lane.is_refilling for lane in lanes
         )
         return self._reviewed_at + (pause if stays_long else min(pause, 60))
+
+    def is_refill_stuck(self, now: float) -> bool:
+        """Return whether a refill has failed, or is too slow to wait for."""
+        scan = self._under_way.get(ScanKind.REFILL)
+        return scan is not None and (scan.resume_at < math.inf or now > scan.begun + self._poll_max)
 
     def next_page(self, kind: ScanKind) -> PageRequest | None:
         """Return what a scan lists next; None at its end."""
@@ -216,26 +219,20 @@ class Scans:
                 lane.tasks = scan.tasks[name] + (0 if scan.is_whole else lane.tasks)
             if name in scan.lanes or (scan.is_whole and not (lane.cut or lane.is_refilling)):
                 lane.reads_left, lane.is_refilling = math.inf, False
-        self._note_end(kind, scan, now)
+        self._note_end(kind, scan)
         table.arrange(now)
 
-    def _note_end(self, kind: ScanKind, scan: _Scan, now: float) -> None:
+    def _note_end(self, kind: ScanKind, scan: _Scan) -> None:
         if scan.is_whole:
             self._size, self._reviewed_at = scan.size, max(self._reviewed_at, scan.begun)
         if scan.is_whole or scan.lanes:
             self._queue.note_listing()
         if kind is ScanKind.POLL:
             self._seen_until, self.poll_size = scan.begun, scan.size
-        refill = self._under_way.get(ScanKind.REFILL)
-        is_over = (
-            now > refill.begun + self._poll_max if refill else self.due_at(ScanKind.REFILL) > now
-        )
-        if kind is ScanKind.REFILL or is_over:
-            self.awaited = -math.inf
 
     def fail(self, kind: ScanKind, now: float) -> None:
         """Note that a listing has failed. Whatever is wrong further back, polls must go on."""
-        self._under_way[kind].resume_at, self.awaited = now + self._poll_max, -math.inf
+        self._under_way[kind].resume_at = now + self._poll_max
         if kind is ScanKind.POLL:
             del self._under_way[kind]
             self._size = max(self._size, PAGE)

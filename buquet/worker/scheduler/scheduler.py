@@ -175,15 +175,30 @@ class Scheduler:
             if other:
                 return other
         first = first or self._queue.first_late()
-        return first if first and first.entry.priority >= self._scans.awaited else None
+        for name, lane in self._table.lanes.items():
+            is_running_out = lane.reads_left <= 0 and (lane.cut or lane.is_refilling)
+            if (
+                first
+                and is_running_out
+                and name.priority > first.entry.priority
+                and self._is_worth_waiting_for(name)
+            ):
+                return None
+        return first
+
+    def _is_worth_waiting_for(self, lane: LaneKey) -> bool:
+        """Return whether the refill of a lane will soon bring tasks that may start."""
+        verdict = self.verdict(lane.kind, lane.limit, reading=self._reading.values())
+        is_held_back = lane.kind and (verdict.reason or self._is_yielding(lane))
+        return not (is_held_back or self._scans.is_refill_stuck(self._now))
 
     def _may_start(self, each: Candidate, ending: Collection[Claim] = ()) -> bool:
         reading = self._reading.values()
         return not self.verdict(each.kind, each.limit, ending=ending, reading=reading).reason
 
-    def _is_yielding(self, candidate: Candidate) -> bool:
+    def _is_yielding(self, each: Candidate | LaneKey) -> bool:
         """A new worker has to read each limit key once. Thousands must not hold up the rest."""
-        return self._now < self._yields_until.get(candidate.kind, 0)
+        return self._now < self._yields_until.get(each.kind, 0)
 
     def next_read(self) -> Candidate | None:
         """Return the batch for a free thread to read, if there is demand for its tasks."""
@@ -476,9 +491,6 @@ class Scheduler:
         """Note that a thread reads the batch that `next_read` has named. `reads_ended` follows."""
         self._queue.note_start(candidate, min(candidate.tasks, self._threads), self._may_start)
         name = self._table.take(candidate.entry.key)
-        lane = self._table.lanes[name]
-        if lane.cut and lane.reads_left <= 0 and not name.kind:  # a limit would leave threads idle
-            self._scans.awaited = name.priority
         self._reading[candidate.entry.key] = candidate
         self._promised += candidate.tasks - 1
         self._roster.is_needed = True
