@@ -9,6 +9,7 @@ import typer
 from attrs import fields_dict
 
 from buquet.cli.commands import changes, config, pause, prune, schedules, stats, sweep, tasks
+from buquet.cli.commands.compact import compact
 from buquet.cli.commands.dashboard import dashboard
 from buquet.cli.commands.demo import demo
 from buquet.cli.commands.doctor import doctor
@@ -50,6 +51,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
     "pause": pause.pause,
     "resume": pause.resume,
     "prune": prune.prune,
+    "compact": compact,
     "worker": worker,
     "sweep": sweep.sweep,
     "sweeper": sweep.sweeper,

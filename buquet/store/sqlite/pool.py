@@ -33,13 +33,13 @@ and the operating system caches the file anyway."""
 
 TABLE = """
 CREATE TABLE IF NOT EXISTS buquet_objects (
-    key TEXT PRIMARY KEY,
+    key TEXT NOT NULL PRIMARY KEY,
     etag TEXT NOT NULL,
     modified INTEGER NOT NULL, -- microseconds since the epoch
     body BLOB NOT NULL
-) WITHOUT ROWID -- by key, so that a LIST of small entries does not walk over large bodies
+)
 """
-
+"""Files of 0.2 and earlier have it WITHOUT ROWID, where a row above 1 kB takes a 4 kB page more."""
 
 TABLES = "SELECT name FROM sqlite_master WHERE type = 'table' ORDER BY name"
 

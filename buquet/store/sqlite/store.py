@@ -112,7 +112,7 @@ class SqliteStore(Store, SqlStore):
     def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
         """Return the keys that start with `prefix` and sort after `after`, in order."""
         # One bound: SQLite would seek by the first of two, and step over all keys up to the second.
-        # No upper one: to compare it with a key, SQLite reads the whole row, with its body.
+        # No upper one: in a table without a rowid, SQLite reads the whole row to compare its key.
         query = LIST.format(">" if after >= prefix else ">=")
         bounds = (max(prefix, after), min(limit, PAGE))
         rows = self._read(query, bounds, lambda row: row[0].startswith(prefix))

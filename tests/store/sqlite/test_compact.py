@@ -1,0 +1,131 @@
+"""The size of a file, and the conversion of the older layout."""
+
+import json
+import os
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+from buquet import Worker, connect
+from buquet.errors import StoreNotFound
+from buquet.store.sqlite.compact import compact
+from buquet.store.sqlite.pool import TABLE
+from tests.released import RELEASES
+from tests.released.code import released_package
+
+KILLED = """
+import os, sqlite3, sys
+from pathlib import Path
+from buquet.store.sqlite.compact import compact
+
+def connect(*arguments, real=sqlite3.connect, **options):
+    connection = real(*arguments, **options)
+    connection.execute("PRAGMA cache_size = 1")  # so that unfinished work reaches the disk
+    def trace(statement):
+        if sys.argv[2] in statement:
+            connection.set_progress_handler(lambda: os._exit(9), int(sys.argv[3]))
+    connection.set_trace_callback(trace)
+    return connection
+
+sqlite3.connect = connect
+compact(Path(sys.argv[1]))
+"""
+
+RELEASED = """
+from buquet import Worker, connect
+queue = connect("sqlite:///queue.db")
+worker = Worker(queue)
+worker.task("mail")(lambda input, context: 7)
+print(queue.submit("mail", 1).id)
+worker.drain()
+"""
+
+
+def query(path, text):
+    with closing(sqlite3.connect(path)) as connection:
+        return connection.execute(text).fetchall()
+
+
+def rows(path):
+    return query(path, "SELECT * FROM buquet_objects ORDER BY key")
+
+
+def overhead(path):
+    return path.stat().st_size / sum(len(body) for *_, body in rows(path))
+
+
+def fill(path):
+    with connect(f"sqlite:///{path}") as queue:
+        worker = Worker(queue)
+        worker.task("mail")(lambda input, context: None)
+        for _ in range(100):
+            queue.submit("mail", "x" * 200)
+        worker.drain()
+    return path
+
+
+def python(*arguments, **options):
+    command = [sys.executable, *map(str, arguments)]
+    return subprocess.run(command, capture_output=True, text=True, check=False, **options)
+
+
+@pytest.fixture
+def old(tmp_path):
+    query(tmp_path / "queue.db", f"{TABLE} WITHOUT ROWID")
+    return fill(tmp_path / "queue.db")
+
+
+def test_a_new_file_is_compact(tmp_path):
+    assert overhead(fill(tmp_path / "queue.db")) < 2
+
+
+def test_an_old_file_is_converted_only_on_request_and_while_nobody_uses_it(old):
+    query(old, "CREATE VIEW own AS SELECT * FROM buquet_objects ORDER BY key")
+    before, url = rows(old), f"sqlite:///{old}"
+    with connect(url) as queue:
+        queue.stats()
+        refused = python("-m", "buquet", "compact", "--url", url)
+    assert refused.returncode
+    assert "in use" in refused.stderr
+    assert overhead(old) > 3.5
+
+    done = python("-m", "buquet", "compact", "--url", url, "--json")
+
+    assert json.loads(done.stdout) == {"bytes": old.stat().st_size}
+    assert overhead(old) < 1.7
+    assert query(old, "SELECT * FROM own") == before
+    assert query(old, "PRAGMA journal_mode") == [("wal",)]
+
+
+def test_a_killed_conversion_loses_nothing_and_can_be_repeated(old):
+    before = rows(old)
+    for statement, steps in (("RENAME", 1), ("DROP", 1), ("VACUUM", 200)):
+        assert python("-c", KILLED, old, statement, steps).returncode == 9
+        assert query(old, "PRAGMA integrity_check") == [("ok",)]
+        assert rows(old) == before
+
+    compact(old)
+
+    assert rows(old) == before
+    assert overhead(old) < 1.7
+
+
+def test_the_file_of_another_program_is_refused(tmp_path):
+    query(tmp_path / "app.db", "CREATE TABLE users (name)")
+
+    with pytest.raises(StoreNotFound, match="no queue"):
+        compact(tmp_path / "app.db")
+
+
+@pytest.mark.parametrize("commit", RELEASES)
+def test_a_release_can_use_a_new_file(tmp_path, commit):
+    path, package = fill(tmp_path / "queue.db"), released_package(commit, tmp_path / "code")
+
+    ran = python("-c", RELEASED, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(package)})
+
+    assert not ran.returncode, ran.stderr
+    with connect(f"sqlite:///{path}") as queue:
+        assert queue.get(ran.stdout.strip()).output == 7
