@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 from datetime import datetime
+from functools import lru_cache
 
 from attrs import frozen
 
@@ -13,6 +15,11 @@ from buquet.core.model import Batch, Mark, Task
 from buquet.core.transitions import Facts
 from buquet.errors import StoreUnavailable, StoreUnclear, UnknownDependency
 from buquet.ledger.ledger import Ledger
+
+logger = logging.getLogger(__name__)
+
+MANY_DEPENDENTS = 100
+"""How many single submits may depend on the same task without a warning."""
 
 
 @frozen
@@ -53,10 +60,23 @@ def mark(ledger: Ledger, dependents: Iterable[tuple[str, str]]) -> Marked:
         batch = _write(ledger, batch_id, marks[batch_id])
         if any(map(dependencies.has_failed, _tasks(batch, marks[batch_id]).values())):
             done.failures.add(batch_id)
+        own, *more = marks[batch_id]
+        if not more and sum(each.tasks == own.tasks for each in batch.marks) > MANY_DEPENDENTS:
+            _warn_once(next(iter(id_runs.unpack(own.tasks))))
 
     for _ in act_on_each(write, marks, name="submit"):
         pass
     return done
+
+
+@lru_cache(maxsize=1000)
+def _warn_once(task_id: str) -> None:
+    logger.warning(
+        "Over %d separate submits depend on task %s, and each rewrites a note for all the earlier "
+        "ones. Submit its dependents together with submit_many.",
+        MANY_DEPENDENTS,
+        task_id,
+    )
 
 
 def _write(ledger: Ledger, batch_id: str, marks: list[Mark]) -> Batch:

@@ -8,6 +8,7 @@ from typer.testing import CliRunner
 from buquet import CannotReplay, Worker, connect
 from buquet.cli.app import app
 from buquet.cli.commands import changes
+from tests.helpers import World
 
 
 @pytest.fixture
@@ -88,3 +89,13 @@ def test_given_dependencies_replace_those_of_the_originals(queue, ids):
     copies = queue.resubmit_many(ids, depends_on=ids[0]).changed
 
     assert {task.depends_on for task in copies} == {(ids[0],)}
+
+
+def test_many_single_dependents_of_one_task_get_one_warning(caplog):
+    queue = World().queue()
+    parent = queue.submit("part", 0)
+
+    for count, warnings in ((100, 0), (3, 1)):
+        for number in range(count):
+            queue.submit("next", number, depends_on=parent)
+        assert caplog.text.count("submit_many") == warnings
