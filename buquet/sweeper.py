@@ -5,11 +5,12 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import closing
 from datetime import datetime, timedelta
 from itertools import takewhile
 from typing import TypeVar
 
-from attrs import define, field, fields
+from attrs import define, evolve, field, fields
 
 from buquet.client import metrics
 from buquet.client.prune import Pruner
@@ -24,8 +25,10 @@ from buquet.core.dependencies import RECHECK_EVERY
 from buquet.core.index import Standing
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import Batch, Task, TaskStatus
-from buquet.core.records import WorkerRecord
+from buquet.core.records import EVERYTHING, WorkerRecord
 from buquet.errors import BuquetError, DamagedObject, StoreError
+from buquet.ledger.blocked import BlockedBatches
+from buquet.ledger.dependencies import Reads
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.lock import Lock
 from buquet.ledger.reader import ListedEntry, Loaded
@@ -104,11 +107,14 @@ class Sweeper:
         that the entry counts are not pending. By the key of the entry."""
         self._recovered: dict[str, datetime] = {}
         """The dead workers whose batches have been visited, by id, with the end of their lease."""
+        self._blocked = BlockedBatches(queue.ledger, self._is_unserved, threads)
         self._watermark = Watermark()
         self._pruner = Pruner(queue.ledger, prune_after) if prune_after else None
-        self._plan_again_at = EPOCH
+        self._begun = self._plan_again_at = EPOCH
         self._regular_ahead: timedelta | None = None
         self._has_lost_a_race = False
+        self._moved: set[str] = set()
+        """The keys of the entries that the visits of this sweep have written."""
         self._listed: list[Listed] = []
         self._fleet: Collection[WorkerRecord] | None = None
 
@@ -147,36 +153,50 @@ class Sweeper:
 
     def _sweep(self, report: SweepReport, ahead: timedelta, *, full: bool) -> None:
         now, self._has_lost_a_race, self._fleet = self._ledger.now(), False, None
+        self._begun = now
         self._listed = list(walk(self._ledger.store, keys.WORKERS))
         silent = self._ledger.workers.all(silent_at=now, listing=self._listed)
         lapsed = [each for each in silent if each.is_lapsed_at(now)]
         self._recover_lost(lapsed, report)
-
-        def count(entry: Entry) -> None:
-            _, not_pending = self._seen.get(entry.key, (now, 0))
-            backlog = backlog_of(report.backlog, entry.task_type)
-            backlog.count(entry, now, not_pending=not_pending)
-
-        def worth_a_visit() -> Iterator[ListedEntry]:
-            place = 0
-            for found in self._due(now, report, everything=full):
-                place += not (found.entry.is_waiting or self._is_left_to_workers(found.entry, now))
-                if full or self._is_worth_a_visit(found, place, now):
-                    yield found
-                else:
-                    count(found.entry)
-
-        for entry, done in self._on_each(self._visit, worth_a_visit()):
-            report.add(done)
-            count(entry)
-            if self._ledger.now() >= self._plan_again_at:  # a sweep with much to expire takes long
-                self._plan(report, ahead)
+        try:
+            self._blocked.review(now)
+        except StoreError as error:
+            logger.warning("Could not list what has changed; reading each batch instead: %s", error)
+        self._visit_due(report, ahead, full=full)
         if full:
             self._reindex(report)
             self._tidy_checks(now, report)
         self._forget(lapsed, now, report)
         self._seen = {key: seen for key, seen in self._seen.items() if seen[0] > now}
         metrics.observe_sweep(report.backlog, lapsed, now)
+
+    def _visit_due(self, report: SweepReport, ahead: timedelta, *, full: bool) -> None:
+        now, self._moved = self._begun, set()
+
+        def count(entry: Entry, pending: int | None) -> None:
+            _, not_pending = self._seen.get(entry.key, (now, 0))
+            backlog_of(report.backlog, entry.task_type).count(
+                entry, now, not_pending=not_pending if pending is None else entry.count - pending
+            )
+
+        def worth_a_visit() -> Iterator[ListedEntry]:
+            place = 0
+            for found in self._due(now, report, everything=full):
+                if found.entry.key in self._moved:  # counted under its old key
+                    continue
+                place += not (found.entry.is_waiting or self._is_left_to_workers(found.entry, now))
+                pending = self._blocked.pending_in(found.entry, now)
+                if full or (pending is None and self._is_worth_a_visit(found, place, now)):
+                    yield found
+                else:
+                    count(found.entry, pending)
+
+        for left, done in self._on_each(self._visit, worth_a_visit()):
+            report.add(done)
+            if left:
+                count(*left)
+            if self._ledger.now() >= self._plan_again_at:  # a sweep with much to expire takes long
+                self._plan(report, ahead)
 
     def run(self, stop: Event, *, interval: timedelta = timedelta(seconds=60)) -> None:
         """Sweep repeatedly until `stop` is set, taking turns with other sweepers."""
@@ -247,70 +267,97 @@ class Sweeper:
 
     def _recover_lost(self, lapsed: list[WorkerRecord], report: SweepReport) -> None:
         """Visit the batches of dead workers, since the entry of a parked one is not due."""
-        lost = {
-            keys.batch_id_of_task(task_id)
-            for record in lapsed
-            if self._recovered.get(record.id) != record.lease_expires_at
-            for task_id in record.running
-        }
+        dead = [each for each in lapsed if self._recovered.get(each.id) != each.lease_expires_at]
+        if dead:  # they may have claimed or ended tasks since their last heartbeat
+            self._blocked.forget()
+        lost = {keys.batch_id_of_task(task_id) for record in dead for task_id in record.running}
         for done in self._on_each(self._visit_lost, sorted(lost)):
             report.add(done)
         if not report.errors:
             self._recovered = {record.id: record.lease_expires_at for record in lapsed}
 
     def _on_each(self, visit: Callable[[_T], _R], chosen: Iterable[_T]) -> Iterator[_R]:
-        return act_on_each(visit, chosen, threads=self._threads, name="sweep")
+        """Visit batches, and call their hooks as it goes: a sweep that is killed loses few."""
+        with closing(act_on_each(visit, chosen, threads=self._threads, name="sweep")) as results:
+            for result in results:
+                with self._hooks.called_after():
+                    yield result
 
-    def _visit(self, found: ListedEntry) -> tuple[Entry, Counter[str]]:
+    def _visit(self, found: ListedEntry) -> tuple[tuple[Entry, int | None] | None, Counter[str]]:
+        """Settle a batch. Return its entry and ready tasks if any are left, and what was done."""
+
         def read() -> Loaded | Standing:
             # Late tasks are expired by a commit, which is lost if there is an object after all.
             is_late = found.entry.has_expired_at(self._ledger.now())
             optimistic = is_late and not self._has_lost_a_race
             return self._ledger.read_entry(found.entry, found.modified, optimistic=optimistic)
 
-        return found.entry, self._settled(found.entry.batch_id, read)
+        batch, done = self._settled(found.entry.batch_id, read)
+        if batch is None:
+            return None if done["tidied"] else (found.entry, None), done
+        entry = index.entry_of(batch)
+        if entry.key != found.entry.key and entry.due <= self._ledger.now().timestamp():
+            entry = evolve(found.entry, labels=entry.labels)  # it was due when the sweep began
+        pending = sum(task.status is TaskStatus.PENDING for task in batch.active)
+        left = evolve(entry, count=len(batch.unfinished)), pending
+        return left if batch.unfinished else None, done
 
     def _visit_lost(self, batch_id: str) -> Counter[str]:
-        return self._settled(batch_id, lambda: self._ledger.load(batch_id))
+        return self._settled(batch_id, lambda: self._ledger.load(batch_id))[1]
 
-    def _settled(self, batch_id: str, read: Callable[[], Loaded | Standing | None]) -> Counter[str]:
-        """Read a batch and settle it. Return what was done, by the names of a `SweepReport`.
+    def _settled(
+        self, batch_id: str, read: Callable[[], Loaded | Standing | None]
+    ) -> tuple[Batch | None, Counter[str]]:
+        """Read a batch and settle it. Return it, and what was done by the names of a report.
 
         A batch that can't be read or written is logged and counted.
         """
         try:
             found = read()
-            events = self._settle(found) if isinstance(found, Loaded) else ()
+            batch, events = self._settle(found) if isinstance(found, Loaded) else (None, [])
         except (StoreError, DamagedObject) as error:
             self._ledger.pass_over(batch_id, error)
-            return Counter(visited=1, errors=1)
-        return Counter(events) + Counter(visited=1, tidied=int(found is Standing.STALE))
+            return None, Counter(visited=1, errors=1)
+        return batch, Counter(events) + Counter(visited=1, tidied=int(found is Standing.STALE))
 
-    def _settle(self, current: Loaded) -> list[str]:
-        """Write what `settle` finds to do, retrying after lost races. Return the events."""
+    def _settle(self, current: Loaded) -> tuple[Batch, list[str]]:
+        """Write what `settle` finds to do, retrying lost races. Return the batch and events."""
         for _ in self._ledger.tries(10):
             facts = self._ledger.facts()
-            checked = self._ledger.dependencies.check(current.batch, facts)
+            awaited: Reads = {}
+            checked = self._ledger.dependencies.check(current.batch, facts, read=awaited)
             settled = self._ledger.settle(checked, facts, why_late=self._why_late)
             self._remember(settled, facts.now)
             if settled is current.batch:
+                self._blocked.note(settled, awaited.values(), facts.now)
                 break
+            if (key := index.ready_key(settled)) and key != index.ready_key(current.batch):
+                self._moved.add(key)
             result = self._ledger.commit(current, settled, facts)
             if isinstance(result, Loaded):
                 changes = Commit.of(current.batch, settled, facts.now).revisions
-                return [revision.event for _, revision in changes]
+                return settled, [revision.event for _, revision in changes]
             self._has_lost_a_race = True
             if result.current is None:
                 break
             current = result.current
-        return []
+        return current.batch, []
 
     def _why_late(self, task: Task) -> str:
         return lateness.why_late(task, self._ledger.control.last.paused, self._read_fleet())
 
     def _is_left_to_workers(self, entry: Entry, now: datetime) -> bool:
         """Return whether a batch may be waiting for a limit. Workers settle it in its turn."""
-        workers = self._read_fleet() if entry.limit else ()
+        return bool(entry.limit) and self._has_worker(entry, now)
+
+    def _is_unserved(self, entry: Entry) -> bool:
+        """Return whether the tasks of an entry are paused, or no live worker has their type."""
+        paused = self._ledger.control.last.paused
+        is_paused = any(name in paused for name in (entry.task_type, entry.name, EVERYTHING))
+        return is_paused or not self._has_worker(entry, self._begun)
+
+    def _has_worker(self, entry: Entry, now: datetime) -> bool:
+        workers = self._read_fleet()
         return any(entry.task_type in w.task_types and not w.is_lapsed_at(now) for w in workers)
 
     def _read_fleet(self) -> Collection[WorkerRecord]:

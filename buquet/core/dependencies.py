@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import timedelta
 
 from buquet.core import id_runs, transitions
@@ -21,10 +21,13 @@ MARK_HOLDS_FOR = timedelta(hours=1)
 SAVED_AFTER, MOST_READS = 8, 200
 """How many ended batches are worth a write of the cursor, and how many one check passes at most."""
 
+READ_AHEAD = 15
+"""How many more batches a check reads in parallel, once it has passed twice as many."""
+
 Wakes = dict[str, set[str]]
 """The batches to check, each with the batches in which a dependency of it has not completed."""
 
-Read = Callable[[str], Batch | None]
+Read = Callable[[str, Sequence[str]], Batch | None]
 
 
 def tasks_in(batch: Batch | None, runs: str) -> dict[str, Task | None]:
@@ -45,7 +48,7 @@ def checked(task: Task, needs: str, facts: Facts, read: Read, failures: Collecti
         task: the task.
         needs: its dependencies.
         facts: the time, and who checks.
-        read: gives a batch as it is stored.
+        read: gives a batch as it is stored, and is told which are likely to follow.
         failures: batches to read out of turn, since a dependency has failed in them.
     """
     runs, is_strict = id_runs.by_batch(needs), task.on_dependency_failure != "run"
@@ -54,7 +57,8 @@ def checked(task: Task, needs: str, facts: Facts, read: Read, failures: Collecti
     end = len(order) * (1 if is_strict else 2)
 
     def failure(batch_id: str) -> Task | None:
-        for task_id, each in tasks_in(read(batch_id), runs[batch_id]).items() if is_strict else ():
+        awaited = tasks_in(read(batch_id, ()), runs[batch_id]) if is_strict else {}
+        for task_id, each in awaited.items():
             if has_failed(each):
                 return transitions.cascade(task, facts, dependency_id=task_id, dependency=each)
         return None
@@ -62,11 +66,12 @@ def checked(task: Task, needs: str, facts: Facts, read: Read, failures: Collecti
     if ended := next(filter(None, map(failure, sorted(runs.keys() & failures))), None):
         return ended
     for place in range(cursor, min(end, cursor + MOST_READS)):
-        batch_id = order[place % len(order)]
+        reached = place % len(order)
+        batch_id, *ahead = order[reached : reached + 1 + min((place - cursor) // 2, READ_AHEAD)]
+        batch = read(batch_id, ahead)
         if ended := failure(batch_id):
             return ended
-        if not _have_ended(tasks_in(read(batch_id), runs[batch_id]).values()):
-            reached = place % len(order)
+        if not _have_ended(tasks_in(batch, runs[batch_id]).values()):
             # Word of a failure can be lost, or come before the task is stored. A large join finds
             # that failure in its turn, since reading all the rest each time would be quadratic.
             rest = order[reached + 1 :] if len(order) - reached <= SAVED_AFTER else ()

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from datetime import datetime
-from functools import cache
+from functools import cache, partial
 
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import dependencies, id_runs, keys, transitions
@@ -15,6 +16,8 @@ from buquet.ledger.reader import BatchReader
 
 KEPT_LISTS = 8
 """How many long lists of dependencies a process keeps. A join is checked many times."""
+
+Reads = dict[str, Batch | None]
 
 
 class Dependencies:
@@ -38,22 +41,41 @@ class Dependencies:
             self._lists.clear()
         return self._lists.get(digest) or self._lists.setdefault(digest, task.needs or "")
 
-    def check(self, batch: Batch, facts: Facts, failures: Collection[str] = ()) -> Batch:
-        """Unblock or end the waiting tasks of a batch, in memory, as their dependencies say."""
+    def check(
+        self, batch: Batch, facts: Facts, failures: Collection[str] = (), read: Reads | None = None
+    ) -> Batch:
+        """Unblock or end the waiting tasks of a batch, in memory, as their dependencies say.
+
+        An empty `read` is filled with the batches that the result rests on.
+        """
         if not batch.waiting:
             return batch
-        read = cache(self.batch)
+        found = {} if read is None else read
 
         def checked(task: Task) -> Task:
             if not task.is_waiting:
                 return task
-            return dependencies.checked(task, self.needs(task), facts, read, failures)
+            return dependencies.checked(
+                task, self.needs(task), facts, partial(self._read, found), failures
+            )
 
         try:
             return transitions.change_tasks(batch, facts, checked)
         except DamagedObject as error:  # its tasks can still expire, or be cancelled
             self._reader.pass_over(batch.id, error)
+            found.clear()
             return batch
+
+    def _read(self, found: Reads, batch_id: str, ahead: Sequence[str]) -> Batch | None:
+        """Read a batch once. On a remote store, read those that are likely to follow with it."""
+        if batch_id not in found and ahead and not self._reader.store.shares_commits:
+            ids = [each for each in (batch_id, *ahead) if each not in found]
+            with suppress(DamagedObject):  # it counts only when its turn comes
+                batches = act_on_each(self.batch, ids, threads=len(ids), name="dependencies")
+                found.update(zip(ids, batches, strict=True))
+        if batch_id not in found:
+            found[batch_id] = self.batch(batch_id)
+        return found[batch_id]
 
     def of(self, task: Task) -> dict[str, Task | None]:
         """Read the dependencies of a task by id, with None for those that are gone."""

@@ -182,7 +182,12 @@ class Ledger(BatchReader):
 
     def _commit(self, old: Loaded, new: Batch, facts: Facts) -> Loaded | Lost[Loaded]:
         with shielded():  # observers take locks of the whole process as well
-            return self._conclude(old, *self._draft(old, new, facts))
+            result = self._conclude(old, *self._draft(old, new, facts))
+            if new.marks and new.generation != old.batch.generation:
+                # Sweeps watch the old entry, and an idle process would put off its delete.
+                with suppress(BuquetError):
+                    self.store.flush()
+            return result
 
     def wake(self, wakes: dependencies.Wakes) -> None:
         """Check waiting batches, and then those that wait for what this ends.
@@ -297,6 +302,7 @@ class Ledger(BatchReader):
         """Delete a first entry that was trusted, if the object of its batch has left it behind."""
         entry = index.entry_of(old.batch)
         was_trusted = old.etag is None and bool(old.batch.tasks)
+        self._expects_marks |= bool(was_trusted and current and current.batch.marks)
         if was_trusted and current and index.standing(entry, current.batch) is Standing.STALE:
             with suppress(BuquetError):  # the next reader will
                 self.store.delete([entry.key])

@@ -71,6 +71,8 @@ class BatchReader:
         self._passed_over: set[str] = set()
         self._first_keys: OrderedDict[str, str] = OrderedDict()
         """The keys of first entries that were written or found lately, by batch id."""
+        self._expects_marks = False
+        """Whether the last first entry had an object with marks, as all parts of a join do."""
 
     def now(self) -> datetime:
         """Return the store's time."""
@@ -193,7 +195,10 @@ class BatchReader:
         loaded = None
         # An old one may be a late copy, beside an object that is being pruned.
         is_safe = age < PRUNED_AFTER / 2
-        if optimistic and entry.is_first and is_safe:
+        if self._expects_marks:
+            loaded = self.load(entry.batch_id)
+            self._expects_marks = bool(loaded and loaded.batch.marks)
+        elif optimistic and entry.is_first and is_safe:
             with shielded():
                 loaded = self._load_first(entry.batch_id)
         loaded = loaded or self.load(entry.batch_id)

@@ -8,12 +8,17 @@ from collections.abc import Callable, Collection, Sequence
 
 from attrs import frozen
 
-from buquet.core import keys
+from buquet.core import id_runs, keys
 from buquet.core.dependencies import RECHECK_EVERY
+from buquet.core.model import Batch
 from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import ListedEntry, Loaded
 from buquet.store import Listed
+
+LARGE_JOIN, PAUSE = 8, 1.0
+"""A join over more batches than this is checked about once in so many seconds by a worker.
+Where reads are free, it is checked ten times as often."""
 
 
 @frozen
@@ -46,11 +51,13 @@ class Wakes:
         self._pending: dict[str, Wake] = {}
         self._rechecks: dict[str, Wake] = {}
         self._running: set[str] = set()
+        self._paused_until: dict[str, float] = {}
 
-    def add(self, batch_id: str, failures: Collection[str] = (), *, delay: float = 0.0) -> None:
-        """Have a batch checked after a delay, or sooner if a check is already due before."""
-        due = self._ledger.store.clock.monotonic() + delay
+    def add(self, batch_id: str, failures: Collection[str] = (), *, at_once: bool = False) -> None:
+        """Have a batch checked: at once, unless it is a large join that was just checked."""
+        now = self._ledger.store.clock.monotonic()
         with self._lock:
+            due = now if failures or at_once else max(now, self._paused_until.get(batch_id, now))
             old = self._pending.get(batch_id) or Wake(batch_id, due)
             self._pending[batch_id] = Wake(
                 batch_id, min(old.due, due), old.failures.union(failures)
@@ -107,6 +114,19 @@ class Wakes:
         free = (key for key, each in self._rechecks.items() if each.batch_id not in self._running)
         return next(free, None)
 
+    def _pace(self, batch: Batch) -> bool:
+        """Put off the next check of a large join, and return whether it is one."""
+        task, now = batch.waiting[0], self._ledger.store.clock.monotonic()
+        parts = len(id_runs.by_batch(self._ledger.dependencies.needs(task)))
+        if parts > LARGE_JOIN:
+            # At random, so that one worker moves the cursor before the next reads the same parts.
+            pause = PAUSE / 10 if self._ledger.store.shares_commits else PAUSE
+            until = now + pause * self._ledger.chance.uniform(0.5, 1.5)
+            with self._lock:
+                self._paused_until = {k: at for k, at in self._paused_until.items() if at > now}
+                self._paused_until[batch.id] = until
+        return parts > LARGE_JOIN
+
     def do(self, wake: Wake, check_and_claim: Callable[[Loaded], bool] | None = None) -> None:
         """Check a batch.
 
@@ -121,9 +141,10 @@ class Wakes:
                 loaded = self._ledger.load(wake.batch_id)
             if not (isinstance(loaded, Loaded) and loaded.batch.waiting):
                 return
-            if wake.failures or not (check_and_claim and check_and_claim(loaded)):
+            is_large = self._pace(loaded.batch)
+            if is_large or wake.failures or not (check_and_claim and check_and_claim(loaded)):
                 for batch_id, failures in self._ledger.check(loaded, wake.failures).items():
-                    self.add(batch_id, failures)
+                    self.add(batch_id, failures, at_once=batch_id == wake.batch_id)
         except BuquetError as error:  # a sweep makes up for it
             self._ledger.pass_over(wake.batch_id, error)
         finally:

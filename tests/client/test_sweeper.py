@@ -806,3 +806,41 @@ def test_a_full_sweep_deletes_what_a_worker_left_that_died_while_it_tried_the_st
     assert report.tidied == 1
     assert world.store.get(old) is None
     assert world.store.get(young) is not None
+
+
+def test_the_backlog_is_what_a_sweep_has_left(world: World, queue: Queue) -> None:
+    queue.submit("mail", 1)
+    queue.submit("mail", 2, ttl_seconds=5)
+    queue.submit("mail", 3, ttl_seconds=5, depends_on=queue.submit("other", 1))
+    world.clock.advance(60)
+
+    report = Sweeper(queue).sweep_once()
+
+    assert (report.expired, report.backlog["mail"].pending) == (2, 1)
+
+
+def test_a_sweep_calls_hooks_as_it_goes(world: World, queue: Queue) -> None:
+    left: list[int] = []
+    queue.on_expired(lambda task: left.append(len(queue.store.list(READY))))
+    for number in range(3):
+        queue.submit("mail", number, ttl_seconds=5)
+    world.clock.advance(60)
+
+    Sweeper(queue, threads=1).sweep_once()
+
+    assert left == [2, 1, 0]
+
+
+def test_a_sweep_counts_blocked_tasks_without_reading_them(world: World, queue: Queue) -> None:
+    sweeper, parents = Sweeper(queue), [queue.submit("mail", n) for n in range(30)]
+    for parent in parents:
+        queue.submit("mail", 0, depends_on=parent)
+    for _ in range(2):
+        world.clock.advance(200)
+        report = sweeper.sweep_once()
+
+    assert (report.visited, report.backlog["mail"].ready, report.backlog["mail"].waiting) == (
+        0,
+        30,
+        30,
+    )

@@ -171,6 +171,12 @@ _BY_RULE = {
     ],
     "wake": [
         (
+            "the check of a join is dropped during its pause",
+            "worker.wakes",
+            "max(now, self._paused_until.get(batch_id, now))",
+            "now + 99 * (batch_id in self._paused_until)",
+        ),
+        (
             "a small join misses a failure during its submit",
             "core.dependencies",
             "len(order) - reached <= SAVED_AFTER",
@@ -202,6 +208,15 @@ _BY_RULE = {
         ),
     ],
     "recheck": [
+        ("an awaited entry is deleted late", "ledger.ledger", "self.store.flush()", "pass"),
+        ("a sweep overlooks ended keys", "ledger.blocked", "self._ended_since(since)", "set()"),
+        ("a sweep trusts the index after a crash", "sweeper", "self._blocked.forget()", "pass"),
+        (
+            "a sweep overlooks that an awaited entry is gone",
+            "ledger.blocked",
+            "set(page).intersection(wanted[place:end])",
+            "wanted[place:end]",
+        ),
         (
             "sweeps skip waiting tasks",
             "sweeper",

@@ -21,6 +21,8 @@ def make(seed: int) -> Plan:
     constants = {
         "small join": chance.choice([1, 2, 8]),
         "join reads": chance.choice([1, 2, 200]),
+        "few blocked": 0 if seed % 4 < 2 else 20,
+        "paced join": 2 if seed % 7 == 0 else 8,
         "tasks per key": 2,
         "confirm": chance.choice([2, 10, 60]),
     }
@@ -36,6 +38,8 @@ def make(seed: int) -> Plan:
         constants=constants,
         **chance.choice([{}, {}, {}, {"page": 3, "kept": 4}]),
     )
+    if seed % (4 * len(SCENES)) == 28:  # rarely, since it takes long
+        return _long_waits(plan, chance)
     return SCENES[seed % len(SCENES)](plan, chance)
 
 
@@ -202,6 +206,30 @@ def _lost_answers(plan: Plan, chance: Random) -> Plan:
         workers = [evolve(workers[0], types=("job",)), evolve(workers[1], begins=2.0)]
         plan = evolve(plan, limited=("job", "mail"), concurrency=1)
     return evolve(plan, actors=(_client(chance, "producer", submits), *workers), fates=tuple(fates))
+
+
+def _long_waits(plan: Plan, chance: Random) -> Plan:
+    """A sweeper watches a delayed dependency by the index, and the word of its end is lost."""
+    at = round(chance.uniform(22, 38), 3)
+    dies = Fate("operator", 1, "die_after", among="put tasks")
+    what, *fates = chance.choice(
+        [
+            (chance.choice(["cancel", "mark_expired"]), dies),
+            ("run_now", dies, Fate("worker-1", 2, "die_after", among="put tasks")),
+            ("run_now", Fate("worker-1", 2, "refused", among="get tasks")),
+        ]
+    )
+    chain = [_job(0, delay=200.0), _job(0, needs=(0,)), _job(0, needs=(1,), policy="run")]
+    first, second = _workers(chance, 2)
+    actors = (
+        _client(chance, "producer", chain),
+        _client(chance, "operator", [Act(at, what)]),
+        evolve(first, sweeps=True, poll=5.0),
+    )
+    if what == "run_now":
+        actors += (evolve(second, sweeps=True, begins=at + 0.5, stops=at + 8),)
+    constants = {**plan.constants, "few blocked": 0, "gets per list": 1}
+    return evolve(plan, actors=actors, fates=tuple(fates), calm_at=at + 10, constants=constants)
 
 
 SCENES = (_anything, _lapses, _rates, _joins, _replays, _keys, _prunes, _stops, _lost_answers)

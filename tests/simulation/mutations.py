@@ -443,7 +443,7 @@ MUTATIONS = (
     Mutation(
         "a sweep looks into nothing",
         "sweeper",
-        "if full or self._is_worth_a_visit(found, place, now):",
+        "if full or (pending is None and self._is_worth_a_visit(found, place, now)):",
         "if full:",
         breaks="G6",
     ),

@@ -1,0 +1,167 @@
+"""Tells a sweeper which blocked batches it need not read again.
+
+A batch is blocked if it waits for dependencies, is paused, or has no worker. The index shows a
+thousand of them in one request: a task can't end without a new ended key, or without running first.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Iterable
+from datetime import datetime, timedelta
+from itertools import takewhile
+
+from attrs import frozen
+
+from buquet.clock import EPOCH
+from buquet.concurrency.fan_out import act_on_each
+from buquet.core import index, keys
+from buquet.core.dependencies import RECHECK_EVERY
+from buquet.core.keys import EndedKey, Entry
+from buquet.core.model import Batch, TaskStatus
+from buquet.errors import BuquetError
+from buquet.ledger.ledger import Ledger
+from buquet.store import PAGE, walk
+
+FEW = 20
+"""Up to so many blocked batches are cheaper to read than to watch."""
+
+GETS_PER_LIST = 12
+"""How many reads cost as much as one listing."""
+
+TRUSTED_FOR = timedelta(hours=1)
+"""How long the index stands in for a read. An entry whose delete was lost can hide a change."""
+
+
+@frozen
+class _Seen:
+    """A batch as it was last read."""
+
+    entry: Entry
+    at: datetime
+    unfinished: int
+    """A hash of the ids of its unfinished tasks."""
+    pending: int
+    is_running: bool
+
+    @classmethod
+    def of(cls, batch: Batch, now: datetime) -> _Seen:
+        ids = tuple(task.id for task in batch.unfinished)
+        pending = sum(task.status is TaskStatus.PENDING for task in batch.active)
+        return cls(index.entry_of(batch), now, hash(ids), pending, pending < len(batch.active))
+
+    def is_trusted_at(self, now: datetime) -> bool:
+        return not self.is_running and self.at <= now < self.at + TRUSTED_FOR
+
+
+class BlockedBatches:
+    """The batches in which a sweep had nothing to do, and the batches that they wait for.
+
+    Args:
+        ledger: where they are.
+        is_unserved: whether the tasks of an entry are paused, or have no live worker.
+        threads: how many batches are read at a time.
+    """
+
+    def __init__(self, ledger: Ledger, is_unserved: Callable[[Entry], bool], threads: int) -> None:
+        self._ledger = ledger
+        self._is_unserved = is_unserved
+        self._threads = threads
+        self._by_key: dict[str, tuple[_Seen, dict[str, int]]] = {}
+        """Each batch, and what was unfinished in those that it waits for."""
+        self._awaited: dict[str, _Seen] = {}
+        self._listed: set[str] = set()
+        self._reviewed_at = EPOCH
+
+    def note(self, batch: Batch, awaited: Iterable[Batch | None], now: datetime) -> None:
+        """Remember a batch with nothing to do, and the batches that its check has read."""
+        own = _Seen.of(batch, now)
+        others = {each.id: _Seen.of(each, now) for each in awaited if each and each.unfinished}
+        if others or not batch.waiting:
+            self._awaited.update(others)
+            self._by_key[own.entry.key] = own, {k: each.unfinished for k, each in others.items()}
+            self._listed.add(own.entry.key)
+
+    def pending_in(self, entry: Entry, now: datetime) -> int | None:
+        """Return how many tasks of a blocked batch could start; None if it needs a read."""
+        if entry.key not in self._by_key or len(self._by_key) <= FEW:
+            return None
+        own, _ = self._by_key[entry.key]
+        self._listed.add(entry.key)
+        is_blocked = entry.is_waiting or (own.is_trusted_at(now) and self._is_unserved(entry))
+        return own.pending if is_blocked and not entry.has_expired_at(now) else None
+
+    def forget(self) -> None:
+        """Have all batches read again."""
+        self._by_key, self._awaited = {}, {}
+
+    def review(self, now: datetime) -> None:
+        """Forget the batches that may have changed, or whose dependencies have. Before a sweep."""
+        self._by_key = {key: each for key, each in self._by_key.items() if key in self._listed}
+        self._listed = set()
+        if self._reviewed_at <= now < self._reviewed_at + RECHECK_EVERY:
+            return
+        since, self._reviewed_at = min(self._reviewed_at, now), now
+        before, awaited = self._by_key, self._awaited
+        self.forget()  # which is what remains if a request fails
+        blocked = [
+            (own, others)
+            for own, others in (before.values() if len(before) > FEW else ())
+            if own.entry.is_waiting or self._is_unserved(own.entry)
+        ]
+        if not blocked:
+            return
+        ended = self._ended_since(since)
+        ids = sorted({batch_id for _, others in blocked for batch_id in others} - ended)
+        self._awaited = self._refreshed([awaited[each] for each in ids], now)
+        current = {(batch_id, each.unfinished) for batch_id, each in self._awaited.items()}
+        self._by_key = {
+            own.entry.key: (own, others)
+            for own, others in blocked
+            if own.entry.batch_id not in ended and current.issuperset(others.items())
+        }
+
+    def _ended_since(self, since: datetime) -> set[str]:
+        """Return the batches in which a task may have failed, expired or been cancelled."""
+        minute = keys.minute_of(since) - index.WATERMARK_MINUTES  # a key precedes its commit
+        found: set[str] = set()
+        for status in index.INDEXED_STATUSES:
+            listed = (each.key for each in walk(self._ledger.store, keys.ended_prefix(status)))
+            recent = takewhile(EndedKey(status, minute, "~").key.__gt__, listed)
+            found.update(each.batch_id for each in map(keys.parse_ended, recent) if each)
+        return found
+
+    def _refreshed(self, awaited: Collection[_Seen], now: datetime) -> dict[str, _Seen]:
+        """Read batches again, except those that can't have run while their entry is in place."""
+
+        def read(old: _Seen) -> _Seen | None:
+            try:
+                loaded = self._ledger.load(old.entry.batch_id)
+            except BuquetError:  # the checks of its dependents report it
+                return None
+            return _Seen.of(loaded.batch, now) if loaded else None
+
+        there = self._find(sorted(each.entry.key for each in awaited if self._is_held(each, now)))
+        same = [each for each in awaited if each.entry.key in there]
+        others = [each for each in awaited if each.entry.key not in there]
+        fresh = act_on_each(read, others, threads=self._threads, name="sweep")
+        return {each.entry.batch_id: each for each in (*same, *fresh) if each}
+
+    def _is_held(self, seen: _Seen, now: datetime) -> bool:
+        """Return whether a batch would lose its entry if one of its tasks completed."""
+        entry = seen.entry
+        must_move = entry.is_waiting or entry.due > now.timestamp()
+        is_stuck = not must_move and entry.count == 1 and self._is_unserved(entry)
+        return seen.is_trusted_at(now) and (must_move or is_stuck)
+
+    def _find(self, wanted: list[str]) -> set[str]:
+        """Find sorted keys in the index, for as long as that is cheaper than reading them."""
+        found: set[str] = set()
+        place = pages = 0
+        while len(wanted) - place >= GETS_PER_LIST and place >= (pages - 1) * GETS_PER_LIST:
+            listed = self._ledger.store.list(keys.READY, after=wanted[place][:-1], limit=PAGE)
+            page = [each.key for each in listed]
+            end = bisect_right(wanted, page[-1]) if len(page) >= PAGE else len(wanted)
+            found.update(set(page).intersection(wanted[place:end]))
+            place, pages = end, pages + 1
+        return found
