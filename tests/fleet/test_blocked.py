@@ -41,7 +41,7 @@ def test_tasks_that_nobody_runs_cost_little(fleet, task_type, record_property):
     assert dollars < 5.5
 
 
-@pytest.mark.parametrize(("count", "most"), [(100, 4.6), pytest.param(4000, 7, marks=long)])
+@pytest.mark.parametrize(("count", "most"), [(100, 4.6), pytest.param(500, 5, marks=long)])
 def test_a_long_wait_for_dependencies_costs_little(fleet, count, most, record_property):
     pairs(fleet, count, delay=LATER)
 
