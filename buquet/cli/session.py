@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import wraps
 from pathlib import Path
@@ -62,6 +62,12 @@ class Site:
     """Translates a call of a function whose tasks are not stored under its own name."""
     hooks: Callable[[], object] = lambda: None
     """Sets up the hooks of its workers, which last as long as the result is kept."""
+    relay: Callable[[], object] = lambda: None
+    """Submits what is left in its outbox."""
+    relaying: Callable[[], AbstractContextManager[object]] = nullcontext
+    """Does so repeatedly while a block runs."""
+    checks: Callable[[], Iterable[tuple[str, str, str]]] = tuple
+    """Its own checks for `doctor`: a name, a fault if there is one, and what to say otherwise."""
 
 
 _site: ContextVar[Site | None] = ContextVar("site", default=None)

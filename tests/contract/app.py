@@ -23,6 +23,7 @@ from buquet.cli.session import Site, within
 from buquet.contrib.django import submit_on_commit, tasks
 from buquet.contrib.django.queues import site_hooks
 from tests.contract.ways import DIFFERENCES
+from tests.contrib.django_site.outbox import outbox_installed
 
 IMPORTS = """
 import time
@@ -95,6 +96,9 @@ class App:
         monkeypatch.syspath_prepend(folder)
         monkeypatch.setattr(sys, "dont_write_bytecode", True)  # a deploy may keep size and time
         stack.enter_context(patch.dict(os.environ))
+        if self.submitted == "outbox":
+            self.ways.add("commit")
+            stack.enter_context(outbox_installed())
 
     def keeps(self, promise):
         """Whether the manual names none of its ways as an exception to a promise."""
@@ -196,7 +200,10 @@ class App:
 
     def _submit_commit(self, arguments, options):
         with transaction.atomic():
-            return submit_on_commit(self.prepare(arguments, **options))
+            task_id = submit_on_commit(self.prepare(arguments, **options))
+        return task_id or max(self.queue.list(), key=lambda task: task.updated_at).id
+
+    _submit_outbox = _submit_commit
 
     def _submit_schedule(self, arguments, options):
         before = {task.id for task in self.queue.list()}

@@ -130,7 +130,7 @@ def test_a_retry_with_a_delay_waits_for_a_rate_with_a_period(app):
     assert (task.status, task.attempt) == ("pending", 1)
 
 
-@over(submit=("single", "many", "name", "commit"), run=["eager"])
+@over(submit=("single", "many", "name", "commit", "outbox"), run=["eager"])
 def test_eager_mode_waits_for_nothing_and_raises_the_last_exception(app):
     app.deploy("if context.attempt <= n: raise KeyError(context.attempt)\nreturn context.attempt")
 

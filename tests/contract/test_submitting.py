@@ -58,7 +58,7 @@ def test_a_function_overrides_its_site(app):
     assert app.submit(max_retries=1).max_retries == 1
 
 
-@over(submit=(*DIRECT, "commit", "schedule"))
+@over(submit=(*DIRECT, "commit", "outbox", "schedule"))
 def test_none_removes_a_default(app):
     app.deploy(options=OPTIONS, site={"ttl_seconds": 60})
 
@@ -174,18 +174,22 @@ def test_the_index_names_the_limit_so_that_workers_need_not_read_the_task(app):
 
 
 @over()
-def test_a_key_prevents_a_duplicate(app):
+def test_a_key_prevents_a_duplicate(app, caplog):
     app.deploy()
     first = app.submit({"n": 1}, way="single", unique="key")
 
     if app.keeps("it takes a key"):
         assert app.submit({"n": 1}, unique="key").id == first.id
-    with pytest.raises((BuquetError, TypeError), match=r"key|unique"):
+    if app.keeps("a conflict is raised"):
+        with pytest.raises((BuquetError, TypeError), match=r"key|unique"):
+            app.submit({"n": 2}, unique="key")
+    else:
         app.submit({"n": 2}, unique="key")
+        assert "was not submitted" in caplog.text
     assert len(list(app.queue.list())) == 1
 
 
-@over(FUNCTIONS, (*DIRECT, "command"))
+@over(FUNCTIONS, (*DIRECT, "command", "commit", "outbox"))
 @pytest.mark.parametrize("key", ["unique=True", "idempotency_key='key'"])
 def test_every_spelling_of_a_call_is_one_task(app, key):
     app.deploy("return user", key, parameters="user, full=False")

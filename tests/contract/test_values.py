@@ -7,7 +7,7 @@ from django.utils import translation
 from buquet import LossyValueWarning
 from tests.contract.ways import RUN, over
 
-IN_CODE = ("single", "many", "name", "commit", "schedule")
+IN_CODE = ("single", "many", "name", "commit", "outbox", "schedule")
 PATCH = """
 from pydantic import BaseModel, Field
 

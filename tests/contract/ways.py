@@ -8,7 +8,7 @@ import pytest
 
 DECLARE = ("worker", "registry", "site", "django", "flask")
 """`site` is `@tasks.task` in a Django site, and `django` is Django's own `@task`."""
-SUBMIT = ("single", "many", "name", "commit", "schedule", "command")
+SUBMIT = ("single", "many", "name", "commit", "outbox", "schedule", "command")
 RUN = ("drain", "immediate", "thread", "isolated")
 
 IN_THE_MANUAL = {
@@ -16,6 +16,7 @@ IN_THE_MANUAL = {
     "Django's `@task`": "django",
     "a submit by name": "name",
     "`submit_on_commit`": "commit",
+    "the outbox": "outbox",
     "a schedule": "schedule",
     "any command": "command",
     "plain `buquet submit`": "plain command",
@@ -38,7 +39,9 @@ DIFFERENCES = _differences()
 def _exists(declare, submit, run):
     is_in_django = declare in ("site", "django")
     is_elsewhere = submit == "schedule" or (submit == "command" and declare in DECLARE[:2])
-    return (submit != "commit" or is_in_django) and not (run == "immediate" and is_elsewhere)
+    return (submit not in ("commit", "outbox") or is_in_django) and not (
+        run == "immediate" and is_elsewhere
+    )
 
 
 def over(declare=DECLARE, submit=SUBMIT, run=("drain",)):

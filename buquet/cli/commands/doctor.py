@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from itertools import chain, starmap
 
 import typer
 from attrs import asdict
@@ -42,7 +43,8 @@ def doctor(session: Session) -> None:
     """
     found = []
     with session.queue(is_new=True) as queue:
-        for finding in examine(queue):
+        of_site = session.site.checks() if session.site and session.site.queue is queue else ()
+        for finding in chain(examine(queue), starmap(judged, of_site)):
             found.append(finding)
             if not session.as_json:
                 _show(finding)

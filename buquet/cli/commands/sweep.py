@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Annotated
 
@@ -47,6 +48,8 @@ def sweep(
     with stdout.for_json_alone(session.as_json), session.queue_with_hooks(target) as queue:
         # A line for each task that expired would be a long mail from cron.
         log_to_stderr(debug=session.debug, level=logging.WARNING)
+        if session.site and session.site.queue is queue:
+            session.site.relay()
         report = Sweeper(queue).sweep_once(full=full)
     counts = asdict(report, filter=lambda attribute, _: attribute.name not in ("backlog", "pruned"))
     if session.as_json:
@@ -91,8 +94,10 @@ def sweeper(
         events = queue.inspector.count_events()
         sweeping = Sweeper(queue)
         logger.info("Sweeping every %s.", format_duration(span))
-        _log_backlog(sweeping.sweep_once(ahead=3 * span))
-        sweeping.run(stop, interval=span)
+        site = session.site
+        with site.relaying() if site and site.queue is queue else nullcontext():
+            _log_backlog(sweeping.sweep_once(ahead=3 * span))
+            sweeping.run(stop, interval=span)
     logger.info("The sweeper has stopped.")
     if session.as_json:
         show.say_json(dict(events))

@@ -27,6 +27,7 @@ from buquet.client.registry import Registry
 from buquet.client.schedule_sync import Declaration
 from buquet.client.schedules.periodic import Periodic
 from buquet.contrib.django.connections import usable_connections
+from buquet.contrib.django.outbox.backlog import SiteWorker
 from buquet.contrib.django.queues import PREFIX, queue_handlers, share_store, site_hooks
 from buquet.contrib.django.site import DEFAULT, HAS_DJANGO_TASKS, get_queue, tasks, usable_backends
 from buquet.contrib.immediate import site_drain
@@ -83,7 +84,7 @@ def prepare_queue(*, queue: Queue, **_: Any) -> None:
 
 def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **settings: Any) -> Worker:
     autodiscover_modules("tasks")
-    worker = Worker(queue, _Served(queue, queue_names), queue_names=queue_names, **settings)
+    worker = SiteWorker(queue, _Served(queue, queue_names), queue_names=queue_names, **settings)
     worker.middleware(_surround)
     if usable_connections not in queue.hooks.contexts:
         queue.hooks.contexts.append(usable_connections)

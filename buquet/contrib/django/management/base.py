@@ -9,7 +9,11 @@ from contextlib import suppress
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.utils.module_loading import autodiscover_modules
 
+from buquet.client.queue import Queue
+from buquet.contrib.django.outbox import table
+from buquet.contrib.django.outbox.backlog import Backlog
 from buquet.contrib.django.queues import open_queue
 from buquet.contrib.django.site import DEFAULT
 from buquet.contrib.django.worker import make_worker
@@ -81,6 +85,13 @@ def worker_for_hooks(backend: str) -> Worker | None:
         with suppress(ConfigurationError):
             return make_worker(backend, queue_names)
     return None
+
+
+def relay_before_prune(queue: Queue) -> None:
+    """Empty the outbox: a row that outlived its task would be submitted again."""
+    if table.databases():
+        autodiscover_modules("tasks")
+        Backlog(queue).relay()
 
 
 def names(text: str) -> list[str]:

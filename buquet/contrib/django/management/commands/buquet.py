@@ -19,8 +19,10 @@ from buquet.contrib.django.management.base import (
     QueueCommand,
     add_queue_name,
     export_worker,
+    relay_before_prune,
     worker_for_hooks,
 )
+from buquet.contrib.django.outbox.backlog import Backlog, examine
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue
 
 _OPTIONS = ("--backend", "--queue-name", "--settings", "--pythonpath")
@@ -61,12 +63,18 @@ class Command(QueueCommand):
             raise CommandError(
                 "--queue-name is an option of worker. To select tasks, use --type django:NAME."
             )
+        queue = get_queue(given["backend"])
+        if "prune" in arguments and {"--dry-run", "--help"}.isdisjoint(arguments):
+            relay_before_prune(queue)
         site = Site(
-            get_queue(given["backend"]),
+            queue,
             WORKER,
             import_tasks=lambda: autodiscover_modules("tasks"),
             export=lambda: export_worker(given),
             hooks=lambda: worker_for_hooks(given["backend"]),
+            relay=lambda: Backlog(queue).relay(retry_now=True),
+            relaying=lambda: Backlog(queue).relaying(),
+            checks=examine,
         )
         if HAS_DJANGO_TASKS:
             from buquet.contrib.django.management.calls import translator  # noqa: PLC0415

@@ -9,7 +9,7 @@ from django.core.management.base import CommandError, CommandParser
 
 from buquet.cli.parsers import parse_span
 from buquet.contrib.django.management.arguments import for_argparse
-from buquet.contrib.django.management.base import QueueCommand, names
+from buquet.contrib.django.management.base import QueueCommand, names, relay_before_prune
 from buquet.contrib.django.site import get_queue
 
 
@@ -44,7 +44,10 @@ class Command(QueueCommand):
         Raises:
             CommandError: if some batches could not be read.
         """
-        report = get_queue(options["backend"]).prune(
+        queue = get_queue(options["backend"])
+        if not options["dry_run"]:
+            relay_before_prune(queue)
+        report = queue.prune(
             older_than=options["older_than"],
             status=options["status"],
             dry_run=options["dry_run"],

@@ -9,6 +9,7 @@ from django.core.management.base import CommandError, CommandParser
 from django.utils.module_loading import autodiscover_modules
 
 from buquet.contrib.django.management.base import QueueCommand, worker_for_hooks
+from buquet.contrib.django.outbox.backlog import Backlog
 from buquet.contrib.django.site import get_queue
 from buquet.sweeper import Sweeper
 
@@ -35,7 +36,9 @@ class Command(QueueCommand):
         """
         autodiscover_modules("tasks")  # their hooks are called for what has expired
         _kept = worker_for_hooks(options["backend"])
-        report = Sweeper(get_queue(options["backend"])).sweep_once(full=options["full"])
+        queue = get_queue(options["backend"])
+        Backlog(queue).relay(retry_now=True)
+        report = Sweeper(queue).sweep_once(full=options["full"])
         self.report(
             asdict(report, filter=lambda attribute, _: attribute.name not in ("backlog", "pruned"))
         )

@@ -1,0 +1,158 @@
+"""The rows that commits have left behind: workers and sweeps submit them, `doctor` names them."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db import Error as DatabaseError
+from django.db import connections
+from django.db.models import Count, Q
+from django.utils import timezone
+
+from buquet.client.queue import Queue
+from buquet.contrib.django.connections import usable_connections
+from buquet.contrib.django.outbox import table
+from buquet.contrib.django.outbox.relay import Relay, describe_refusal, each_row
+from buquet.contrib.django.queues import share_store
+from buquet.contrib.django.site import DEFAULT, get_queue, usable_backends
+from buquet.core import texts
+from buquet.errors import ConfigurationError
+from buquet.store.location import url_of
+from buquet.worker import RunReport, Worker
+
+logger = logging.getLogger(__name__)
+
+POLL_SECONDS = 5.0
+OVERDUE = timedelta(minutes=1)
+MOST_NAMED = 20
+"""How many refused rows of a database `doctor` names."""
+
+
+class Backlog:
+    """The rows for one queue, in all databases."""
+
+    def __init__(self, queue: Queue) -> None:
+        self.stopping = threading.Event()
+        self._queue = queue
+        # A queue in memory would take the rows of other processes, and lose them.
+        self._databases = [] if url_of(queue.store) == "memory:" else table.databases()
+        self._failing: set[str] = set()
+
+    def relay(self, *, retry_now: bool = False) -> None:
+        """Submit the rows. With `retry_now`, refused ones do not wait for their next try."""
+        retried = Q(retry_at__isnull=False) if retry_now else Q(retry_at__lte=timezone.now())
+        wanted = Q(error="") | retried
+        # A row may depend on one in a later database.
+        while sum(self._relay(each, wanted) for each in self._databases) and self._databases[1:]:
+            wanted = Q(error="")
+
+    def _relay(self, database: str, wanted: Q) -> int:
+        submitted = 0
+        try:
+            # A transaction would show its own rows, which may yet be rolled back.
+            if connections[database].in_atomic_block or not table.exists(database):
+                return 0
+            rows = table.rows(database).filter(wanted).exclude(backend__in=self._other_backends())
+            for row in each_row(rows):
+                if self.stopping.is_set():
+                    break
+                submitted += Relay(database).submit(row) is not None
+        except Exception as error:  # noqa: BLE001 -- it must stop no worker, and no other database
+            if database not in self._failing:
+                logger.warning(
+                    "Tasks may be left in the outbox of database %r: %s", database, error
+                )
+            self._failing.add(database)
+        else:
+            self._failing.discard(database)
+        if submitted:
+            logger.info("Submitted %s from the outbox.", texts.count(submitted, "task"))
+        return submitted
+
+    def _other_backends(self) -> list[str]:
+        others = []
+        for alias in {DEFAULT, *usable_backends()}:
+            with suppress(ConfigurationError, ImproperlyConfigured):  # its rows get this error
+                if not share_store(get_queue(alias), self._queue):
+                    others.append(alias)
+        return others
+
+    @contextmanager
+    def relaying(self) -> Iterator[None]:
+        """Relay in a thread while the block runs."""
+        thread = threading.Thread(target=self._poll, name="buquet-outbox", daemon=True)
+        if self._databases:
+            thread.start()
+        try:
+            yield
+        finally:
+            self.stopping.set()
+            if self._databases:
+                thread.join(1)  # a relay is safe to abandon at any point
+
+    def _poll(self) -> None:
+        while not self.stopping.is_set():
+            with suppress(DatabaseError), usable_connections():
+                self.relay()
+            self.stopping.wait(POLL_SECONDS)
+        connections.close_all()
+
+
+class SiteWorker(Worker):
+    """A worker that relays the outbox. Startup hooks would do so in isolated children, too."""
+
+    _backlog: Backlog | None = None
+
+    def run(self, *, burst: bool = False) -> RunReport:
+        """Run tasks as `Worker.run` does, and relay meanwhile."""
+        self._backlog = backlog = Backlog(self.queue)
+        if burst:
+            backlog.relay()
+        with backlog.relaying():
+            return super().run(burst=burst)
+
+    def drain(self, **options: Any) -> RunReport:
+        """Relay, and then run what is due as `Worker.drain` does."""
+        if self.queue.immediate is None:
+            Backlog(self.queue).relay()
+        return super().drain(**options)
+
+    def stop(self, *, at_once: bool = False) -> None:
+        """Relay and claim nothing more: see `Worker.stop`."""
+        if self._backlog:
+            self._backlog.stopping.set()
+        super().stop(at_once=at_once)
+
+
+def examine() -> Iterator[tuple[str, str, str]]:
+    """Yield the findings for `doctor`: see `Site.checks`."""
+    for database in table.databases():
+        try:
+            faults = (
+                list(_faults(database)) if table.exists(database) else [table.missing(database)]
+            )
+        except DatabaseError as error:
+            faults = [f"Could not read database {database!r}: {error}"]
+        for fault in faults or [""]:
+            yield "outbox", fault, f"No refused or overdue rows in database {database!r}."
+
+
+def _faults(database: str) -> Iterator[str]:
+    rows = table.rows(database).defer("call")
+    refused = rows.exclude(error="")
+    for row in refused[:MOST_NAMED]:
+        yield describe_refusal(database, row)
+    if (count := refused.count()) > MOST_NAMED:
+        yield f"In all, {count:,} rows of {table.NAME} in database {database!r} have an error."
+    overdue = rows.filter(error="", created_at__lt=timezone.now() - OVERDUE)
+    for backend, count in overdue.order_by("backend").values_list("backend").annotate(Count("pk")):
+        yield (
+            f"Database {database!r} has had {texts.count(count, 'row')} waiting for over a minute. "
+            f"Start a worker, or run manage.py buquet sweep --backend {backend}."
+        )

@@ -1,0 +1,25 @@
+"""The table of the outbox."""
+
+from django.db import models
+
+
+class Row(models.Model):  # type: ignore[misc]  # Django has no types
+    """A call of `submit_on_commit` whose task may not be stored yet."""
+
+    id = models.BigAutoField(primary_key=True)
+    created_at = models.DateTimeField()
+    backend = models.CharField(max_length=255)
+    name = models.TextField()
+    batch_id = models.CharField(max_length=36, db_index=True)
+    """Follows from the task's key. Rows that share it are submitted in order."""
+    call = models.TextField()
+    """JSON as text: PostgreSQL's jsonb reorders keys, rewrites numbers and refuses NUL."""
+    error = models.TextField(default="")
+    retry_at = models.DateTimeField(null=True)
+    """When a row with an error is tried again; None for never."""
+
+    class Meta:
+        """Settings of the model."""
+
+        db_table = "buquet_outbox"
+        default_permissions = ()

@@ -1,0 +1,514 @@
+"""The outbox, on SQLite and on PostgreSQL."""
+
+import gc
+import io
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from contextlib import contextmanager
+from datetime import timedelta
+from itertools import count
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+from django.core.management import call_command
+from django.db import connections, transaction
+from django.db.models import F
+from django.test import TestCase, override_settings
+
+from buquet import RetryPolicy, StoreUnavailable, UnknownDependency, Worker
+from buquet.contrib.django import compat, get_queue, submit_on_commit
+from buquet.contrib.django.outbox import backlog, commit, receipts, table
+from buquet.contrib.django.outbox.relay import Relay
+from buquet.contrib.django.worker import make_worker
+from buquet.contrib.otel import instrument
+from tests.contrib.django_site.outbox import outbox_installed
+from tests.contrib.django_site.settings import BACKEND
+from tests.contrib.django_site.shop.tasks import add, thumbnail
+from tests.contrib.postgres import running_postgres
+
+HOUR = timedelta(hours=1)
+DEBOUNCE = {"unique": "key", "on_conflict": "debounce"}
+KEYS = pytest.mark.parametrize("key", [{}, {"unique": "key"}, DEBOUNCE], ids=["no", "own", "last"])
+
+
+@pytest.fixture(scope="module", params=["sqlite", pytest.param("postgres", marks=pytest.mark.long)])
+def database(request, tmp_path_factory):
+    if request.param == "postgres":
+        with running_postgres():
+            yield "postgres"
+        return
+    name = str(tmp_path_factory.mktemp("site") / "site.db")
+    connections.settings["sqlite"] = connections.settings["default"] | {"NAME": name}
+    yield "sqlite"
+    connections["sqlite"].close()
+    del connections["sqlite"], connections.settings["sqlite"]
+
+
+def backends(**options):
+    tasks = {name: {"BACKEND": BACKEND, "OPTIONS": each} for name, each in options.items()}
+    return override_settings(TASKS=tasks)
+
+
+class Site:
+    def __init__(self, database, folder):
+        self.database, self.folder = database, folder
+        self.url = f"sqlite:///{folder}/queue.db"
+
+    @property
+    def rows(self):
+        return table.rows(self.database)
+
+    def atomic(self):
+        return transaction.atomic(self.database)
+
+    def submit(self, input, **options):
+        call = input if isinstance(input, tuple) else ("job", input, options)
+        with self.atomic():
+            return submit_on_commit(call, using=self.database)
+
+    def start(self, code):
+        """Run code in another process of this site."""
+        settings = {
+            "INSTALLED_APPS": ["buquet.contrib.django", "buquet.contrib.django.outbox"],
+            "DATABASES": {"default": connections.settings[self.database]},
+        }
+        setup = f"import django.conf; django.conf.settings.configure(**{settings}); django.setup()"
+        return subprocess.Popen(
+            [sys.executable, "-c", f"{setup}\n{code}"],
+            cwd=Path(__file__).parents[2],
+            env=os.environ | {"BUQUET_URL": self.url},
+        )
+
+
+@pytest.fixture
+def site(database, tmp_path, monkeypatch):
+    monkeypatch.setattr(commit, "WAIT_SECONDS", 60)  # a busy machine is no outage
+    site = Site(database, tmp_path)
+    with (
+        outbox_installed(["default", "other", database]),
+        backends(default={"url": site.url}, far={"url": f"{site.url}2"}),
+    ):
+        yield site
+
+
+@contextmanager
+def store_down(alias="default"):
+    with patch.object(get_queue(alias).store, "get", side_effect=StoreUnavailable("down")) as get:
+        yield get
+
+
+def inputs():
+    return sorted(task.input for task in get_queue().list())
+
+
+def finish_tasks():
+    worker = Worker(get_queue(), check=False)
+    worker.task("job")(lambda _: None)
+    worker.drain()
+
+
+def command(*arguments):
+    call_command(*arguments, stdout=(out := io.StringIO()))
+    return out.getvalue()
+
+
+def sweep():
+    command("buquet_sweep")
+
+
+def logged(caplog, level):
+    return [each.getMessage() for each in caplog.records if each.levelname == level]
+
+
+def wait_until(is_true):
+    for _ in range(3000):
+        if is_true():
+            return
+        time.sleep(0.02)
+    pytest.fail("It did not happen.")
+
+
+# --- transactions
+
+
+def test_only_committed_calls_become_tasks(site):
+    with site.atomic():
+        first = site.submit(1)
+        with site.atomic():
+            site.submit(2)
+            transaction.set_rollback(True, site.database)
+        last = site.submit(3, depends_on=first)
+        sweep()
+        assert (site.rows.count(), inputs()) == (2, [])
+    with site.atomic():
+        site.submit(4)
+        submit_on_commit(("job", 5), using="other")
+        transaction.set_rollback(True, site.database)
+
+    assert (site.rows.count(), inputs()) == (0, [1, 3, 5])
+    assert list(get_queue().get(last).depends_on) == [first]
+
+
+def test_a_task_waits_for_the_row_of_its_dependency_in_any_database(site, caplog):
+    with store_down():
+        first = site.submit(1)
+    second = submit_on_commit(("job", 2, {"depends_on": first}), using="default")
+    site.submit(3, depends_on=second)
+    assert inputs() == []
+
+    sweep()
+    finish_tasks()
+
+    assert [task.status for task in get_queue().list()] == ["completed"] * 3
+    assert logged(caplog, "ERROR") == []
+
+
+def test_a_database_without_the_table_submits_directly(site, caplog):
+    command("makemigrations", "buquet_outbox", "--check", "--dry-run")
+    command("migrate", "buquet_outbox", "zero", f"--database={site.database}")
+    commit._warn_of_missing_table.cache_clear()
+    table._migrated.clear()
+    try:
+        site.submit(1)
+        site.submit(2)
+        sweep()
+        [warning] = logged(caplog, "WARNING")
+        assert f"migrate --database {site.database}" in warning
+        assert warning in command("buquet", "doctor")
+    finally:
+        command("migrate", "buquet_outbox", f"--database={site.database}")
+    assert inputs() == [1, 2]
+
+
+def test_without_the_app_an_outage_is_raised_and_a_key_is_taken(site):
+    with override_settings(INSTALLED_APPS=["buquet.contrib.django"]):
+        with store_down(), pytest.raises(StoreUnavailable):
+            site.submit(1)
+        assert [site.submit(2, unique=True), site.submit(2, unique=True)] == [None, None]
+
+    assert (site.rows.count(), inputs()) == (0, [2])
+
+
+@pytest.mark.parametrize("immediate", [False, True])
+def test_in_a_test_case_only_captured_callbacks_submit(site, immediate):
+    with backends(default={"url": "memory:", "immediate": immediate}), site.atomic():
+        site.submit(add.using(unique="key").prepare(0, 0))
+        with TestCase.captureOnCommitCallbacks(using=site.database, execute=True):
+            site.submit(add.using(unique="key").prepare(1, 2))
+        if not immediate:
+            make_worker().drain()
+
+        assert [task.output for task in get_queue().list()] == [3]
+        transaction.set_rollback(True, site.database)
+
+
+# --- outages
+
+
+@pytest.mark.parametrize("hangs", [False, True], ids=["refuses", "hangs"])
+def test_a_transaction_waits_once_for_a_store_that_is_down(site, hangs, monkeypatch, caplog):
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_EC2_METADATA_DISABLED"):
+        monkeypatch.setenv(name, "true")
+    with socket.socket() as server:
+        server.bind(("127.0.0.1", 0))
+        if hangs:
+            server.listen()
+        endpoint = f"http://127.0.0.1:{server.getsockname()[1]}"
+        with (
+            backends(default={"url": "s3://bucket", "endpoint_url": endpoint, "give_up_after": 1}),
+            patch.object(commit, "WAIT_SECONDS", 0.1),
+            patch.object(commit, "wait", wraps=commit.wait) as wait,
+        ):
+            with site.atomic():
+                for number in range(20):
+                    site.submit(number)
+            for thread in threading.enumerate():
+                if thread.name == "buquet-submit":
+                    thread.join()
+
+    assert [each.args[1] for each in wait.call_args_list] == [0.1]
+    [warning] = logged(caplog, "WARNING")
+    assert "over 0.1 seconds" in warning
+    site.submit(20)
+    assert inputs() == [20]
+    sweep()
+    assert inputs() == list(range(21))
+
+
+def test_a_slow_store_has_one_deadline_for_all_tasks(site, clock, monkeypatch):
+    monkeypatch.setattr(commit, "_clock", clock)
+    get_queue().ledger.observers.append(lambda _: clock.advance(seconds=35))
+    with site.atomic():
+        for number in range(5):
+            site.submit(number)
+
+    assert (site.rows.count(), inputs()) == (3, [0, 1])
+
+
+def test_a_row_keeps_times_options_and_headers(site, clock):
+    input, policy = {"z": "\0é", "a": 1e22}, RetryPolicy(initial_seconds=7)
+    with backends(default={"url": site.url, "clock": clock}):
+        queue, called_at, users = get_queue(), clock.now(), ["relay", "Bo", "Al"]
+        instrument(queue)
+
+        @queue.middleware
+        def add_user(submission):
+            submission.headers["user"] = users.pop()
+            yield
+
+        with store_down():
+            kept = site.submit(input, delay=HOUR, ttl=2 * HOUR, retry_policy=policy)
+            late = site.submit(0, ttl=HOUR)
+        clock.advance(hours=2)
+        sweep()
+
+        task = queue.get(kept)
+        assert (task.available_at, task.expires_at) == (called_at + HOUR, called_at + 3 * HOUR)
+        assert repr(task.input) == repr(input)
+        assert (task.retry_policy, task.headers["user"]) == (policy, "Al")
+        assert queue.get(late).status == "expired"
+
+
+@pytest.mark.parametrize(
+    "relay",
+    [
+        "buquet sweep",
+        "buquet_sweep",
+        "buquet_worker --burst",
+        "buquet prune --older-than=1d",
+        "buquet_prune --older-than=1d",
+    ],
+)
+def test_commands_relay_the_rows_of_their_queue(site, relay):
+    site.submit(0)  # doctor fails for a file that does not exist
+    with store_down(), store_down("far"):
+        ids = [site.submit(add.prepare(1, 2)), site.submit(thumbnail.prepare(7))]
+        far = site.submit(add.using(backend="far").prepare(1, 2))
+    site.rows.update(created_at=F("created_at") - HOUR)
+    assert "sweep --backend far" in command("buquet", "doctor")
+    told = []
+
+    def receive(task_result, **_):
+        told.append(task_result.id)
+
+    compat._SIGNALS["task_enqueued"][0].connect(receive)
+    command(*relay.split())
+
+    status = "completed" if "worker" in relay else "pending"
+    assert [get_queue().get(each).status for each in ids] == [status] * 2
+    assert told == ids[:1]
+    make_worker("far").drain()
+    assert get_queue("far").get(far).output == 3
+
+
+def test_a_running_worker_relays(site, monkeypatch):
+    monkeypatch.setattr(backlog, "POLL_SECONDS", 0.02)
+    monkeypatch.setattr(commit, "WAIT_SECONDS", 0)
+    worker = make_worker()
+    thread = threading.Thread(target=worker.run)
+    thread.start()
+    try:
+        for number in range(2):
+            site.submit(number)
+            wait_until(lambda: not site.rows.exists())
+    finally:
+        worker.stop()
+        thread.join()
+
+    assert inputs() == [0, 1]
+
+
+def test_a_relay_logs_an_outage_once(site, caplog):
+    relay = backlog.Backlog(get_queue())
+    with store_down():
+        site.submit(1)
+        caplog.clear()
+        relay.relay()
+        relay.relay()
+
+    assert len(logged(caplog, "WARNING")) == 1
+    assert site.rows.get().error == ""
+
+
+# --- repeats
+
+
+@KEYS
+def test_a_row_that_outlasts_its_task_makes_no_other(site, clock, key):
+    with backends(default={"url": site.url, "clock": clock}):
+        with site.atomic():
+            site.submit(1, **key)
+            row = site.rows.get()
+        finish_tasks()
+        row.save()
+        clock.advance(days=400)
+
+        command("buquet_prune", "--older-than=1d")
+
+        assert (site.rows.count(), inputs()) == (0, [])
+
+
+@pytest.mark.parametrize("later", [1, receipts.KEPT + 2])
+def test_a_debounce_ends_with_the_last_input(site, later):
+    with store_down():
+        site.submit(0, **DEBOUNCE)
+    of_stalled_relay = site.rows.get()
+    for number in range(later):
+        site.submit(number + 1, **DEBOUNCE)
+
+    Relay(site.database).submit(of_stalled_relay)
+
+    assert (site.rows.count(), inputs()) == (0, [later])
+
+
+KILLED = """
+import os
+from django.core.management import call_command
+from django.db import connection, transaction
+from buquet.contrib.django import submit_on_commit
+
+def at(step):
+    if step == STEP:
+        os.kill(os.getpid(), 9)
+
+def watch(execute, sql, *rest):
+    at(f"before {sql.split()[0]}")
+    result = execute(sql, *rest)
+    at(f"after {sql.split()[0]}")
+    return result
+
+with connection.execute_wrapper(watch):
+    call_command("buquet_sweep")
+    with transaction.atomic():
+        transaction.on_commit(lambda: at("after COMMIT"))
+        submit_on_commit(("job", 1, {"unique": True}))
+        submit_on_commit(("job", 3, {"depends_on": submit_on_commit(("job", 2))}))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("steps", "stored"),
+    [
+        (["after INSERT"], []),
+        (["after COMMIT"], [1, 2, 3]),
+        (["after DELETE"], [1, 2, 3]),
+        (["before DELETE", "after DELETE"] * 2 + ["before DELETE"], [1, 2, 3]),
+    ],
+)
+def test_a_kill_neither_loses_nor_repeats_a_task(site, steps, stored):
+    for step in steps:  # the first strikes the caller, and the others a relay
+        assert site.start(f"STEP = {step!r}{KILLED}").wait(120) == -signal.SIGKILL
+        finish_tasks()
+
+    sweep()
+
+    assert (site.rows.count(), inputs()) == (0, stored)
+
+
+SWEEPER = """
+import pathlib, time
+from django.core.management import execute_from_command_line
+from buquet.contrib.django import get_queue
+
+def meet(commit):
+    (pathlib.Path(FOLDER) / f"{ME}.here").touch()
+    while len(list(pathlib.Path(FOLDER).glob("*.here"))) < 2:
+        time.sleep(0.01)
+
+get_queue().ledger.observers.append(meet)
+execute_from_command_line(["manage.py", "buquet", "sweeper"])
+"""
+
+
+@pytest.mark.long
+def test_two_relays_at_once_submit_each_row_once(site):
+    with store_down(), site.atomic():
+        for number in range(100):
+            site.submit(number, unique=bool(number % 2))
+            site.submit(1000 + number, delay=HOUR, **DEBOUNCE)
+    relays = [site.start(f"ME, FOLDER = {me}, '{site.folder}'{SWEEPER}") for me in (1, 2)]
+    try:
+        wait_until(lambda: finish_tasks() or not site.rows.exists())
+    finally:
+        for each in relays:
+            each.terminate()
+        codes = [each.wait(60) for each in relays]
+
+    assert (codes, inputs()) == ([0, 0], [*range(100), 1099])
+
+
+@pytest.mark.long
+def test_ten_thousand_rows_drain_in_bounded_memory(site):
+    if site.database == "sqlite":
+        connections["sqlite"].cursor().execute("PRAGMA synchronous = OFF")
+    with store_down(), site.atomic():
+        for number in range(10_000):
+            submit_on_commit(("job", number), using=site.database)
+    numbers, blocks = count(), []
+
+    def measure(_):
+        if next(numbers) % 2000 == 0:
+            gc.collect()
+            blocks.append(sys.getallocatedblocks())
+
+    measure(None)
+    get_queue().ledger.observers.append(measure)
+    backlog.Backlog(get_queue()).relay()
+
+    assert (site.rows.count(), next(numbers)) == (0, 10_001)
+    assert max(blocks) - blocks[0] < 10_000  # less than one object for each row
+
+
+# --- refusals
+
+
+def test_a_hopeless_row_is_kept_logged_once_and_named(site, caplog):
+    with store_down(), site.atomic():
+        with site.atomic():
+            gone = site.submit(1)
+            transaction.set_rollback(True, site.database)
+        site.submit(2, depends_on=gone)
+        for damage in ({"call": "{"}, {"backend": "removed"}):
+            site.submit(3)
+            site.rows.filter(pk=site.rows.last().pk).update(**damage)
+        site.submit(4)
+    sweep()
+    sweep()
+    with pytest.raises(UnknownDependency):  # without a transaction, the caller can be told
+        submit_on_commit(("job", 5, {"depends_on": gone}), using=site.database)
+
+    errors, report = logged(caplog, "ERROR"), command("buquet", "doctor")
+    assert (inputs(), site.rows.count(), len(errors)) == ([4], 3, 3)
+    assert gone in errors[0]
+    for error in errors:
+        assert error in report
+        connections[site.database].cursor().execute(error.rpartition(": ")[2])
+    assert not site.rows.exists()
+
+
+@pytest.mark.parametrize(("key", "stored"), [("unique", [1, 2]), ("idempotency_key", [1])])
+def test_a_conflict_waits_for_its_key_unless_that_is_remembered(site, clock, key, stored):
+    with backends(default={"url": site.url, "clock": clock}):
+        site.submit(1, **{key: "key"})
+        site.submit(2, **{key: "key"})
+        finish_tasks()
+        clock.advance(days=2)
+        backlog.Backlog(get_queue()).relay()
+        sweep()
+
+        assert (inputs(), site.rows.count()) == (stored, 2 - len(stored))
+
+
+def test_a_later_input_replaces_a_refused_row(site):
+    site.submit(1, unique="key")
+    site.submit(2, unique="key")
+    site.submit(3, unique="key", on_conflict="replace")
+
+    assert (site.rows.count(), inputs()) == (0, [3])
