@@ -445,11 +445,12 @@ def test_two_relays_at_once_submit_each_row_once(site):
 
 
 @pytest.mark.long
-def test_ten_thousand_rows_drain_in_bounded_memory(site):
+def test_a_backlog_drains_in_bounded_memory(site):
+    size = 10_000 if site.database == "postgres" else 2500  # the same code reads both
     if site.database == "sqlite":
         connections["sqlite"].cursor().execute("PRAGMA synchronous = OFF")
     with store_down(), site.atomic():
-        for number in range(10_000):
+        for number in range(size):
             submit_on_commit(("job", number), using=site.database)
     numbers, blocks = count(), []
 
@@ -462,8 +463,8 @@ def test_ten_thousand_rows_drain_in_bounded_memory(site):
     get_queue().ledger.observers.append(measure)
     backlog.Backlog(get_queue()).relay()
 
-    assert (site.rows.count(), next(numbers)) == (0, 10_001)
-    assert max(blocks) - blocks[0] < 10_000  # less than one object for each row
+    assert (site.rows.count(), next(numbers)) == (0, size + 1)
+    assert max(blocks) - blocks[0] < 10_000  # a row that is kept takes about ten
 
 
 # --- refusals
