@@ -57,7 +57,8 @@ class Connection(sqlite3.Connection):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         name = secrets.token_hex(8)  # once: each call lets other threads have Python's lock
-        self.etags = (f'"{name}-{number}"' for number in count())
+        # Not a generator, which an interruption would end for all later writes.
+        self.etags = map(f'"{name}-{{}}"'.format, count())
         self._waits_for_disk: bool | None = None
 
     def wait_for_disk(self, waits: bool) -> None:
