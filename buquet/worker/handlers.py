@@ -76,17 +76,7 @@ class HandlerRegistry(Forkable):
             del self.handlers[name]
 
     def only(self, task_types: Collection[str]) -> HandlerRegistry:
-        """Return a registry of some of the handlers.
-
-        Raises:
-            ConfigurationError: if there is none for one of the types.
-        """
-        for task_type in task_types:
-            if task_type not in self.handlers:
-                known = ", ".join(sorted(self.handlers))
-                raise ConfigurationError(
-                    f"There is no handler for task type {task_type!r}. Registered types: {known}."
-                )
+        """Return a registry of some of the handlers."""
         chosen = {self.handlers[name] for name in task_types}
         return HandlerRegistry(
             {name: each for name, each in self.handlers.items() if each in chosen},

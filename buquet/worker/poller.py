@@ -38,7 +38,8 @@ class Poller:
     _should_stop: Callable[[], bool] = field(default=bool, init=False)
     _revision: object = field(default=None, init=False)
     _has_changed: bool | None = field(default=None, init=False)
-    _unknown_types: set[str] = field(factory=set, init=False)
+    _known_types: set[str] = field(factory=set)
+    """Those that need no warning: it was given, or the worker was told not to serve them."""
 
     def run(self, should_stop: Callable[[], bool], spawn: Spawn, *, burst: bool = False) -> None:
         """Follow the plan until told to stop or, in a burst, until nothing is left to do.
@@ -166,8 +167,8 @@ class Poller:
             scheduler.roster_read(live)
 
     def _warn_of_unknown(self, types: set[str]) -> None:
-        for task_type in sorted(types - self._unknown_types):
-            self._unknown_types.add(task_type)
+        for task_type in sorted(types - self._known_types):
+            self._known_types.add(task_type)
             logger.warning(
                 "Found tasks of type %r, for which this worker has no handler. Leaving them to "
                 "other workers. To run them here, import the module that defines their handler.",

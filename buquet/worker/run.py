@@ -85,6 +85,7 @@ class Run(Forkable):
         burst: bool = False,
         children: ChildPool | None = None,
     ) -> None:
+        known_types = set(registry.handlers)
         if settings.task_types is not None:
             registry = registry.only(settings.task_types)
         self._queue = queue
@@ -125,6 +126,7 @@ class Run(Forkable):
             ledger=ledger,
             dispatcher=self.dispatcher,
             claims=self.claims,
+            known_types=known_types,
             health_file=HealthFile(settings.health_file) if settings.health_file else None,
         )
         self.heartbeat = Heartbeat(ledger, record, self.lease, self.claims, self.dispatcher)

@@ -77,13 +77,14 @@ def test_a_function_overrides_its_registry(app):
 
 
 @over(run=("drain", "thread"))
-def test_a_worker_serves_the_queues_that_it_names(app):
+def test_a_worker_serves_the_queues_that_it_names(app, caplog):
     app.deploy(options="queue_name='mail'")
     app.worker.task("other")(lambda input: None)
     tasks = app.submit(), app.queue.submit("other")
 
     app.serve(queue_names=["default"])
     assert [task.status for task in app.run(*tasks)] == ["pending", "completed"]
+    assert "no handler" not in caplog.text
     app.serve(queue_names=["mail"])
     assert app.run(*tasks)[0].status == "completed"
     app.serve(queue_names=["mial"])
