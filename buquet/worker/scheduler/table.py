@@ -108,7 +108,9 @@ class Table:
         )
         if row is None or self.dropped.get(entry.key, 0) > now:
             return None
-        cut = self.lanes[row.lane].cut
+        # Most lanes of a limit key last for one read, so they get a record only when arranged.
+        lane = self.lanes.get(row.lane) if row.lane.limit else self.lanes[row.lane]
+        cut = lane.cut if lane else None
         if was_known or cut is None or entry.position < cut or row.lane is WAITING:
             self.rows[entry.key] = row
             if candidate.limit:
@@ -135,7 +137,8 @@ class Table:
         row = self.rows[key]
         row.is_being_read, row.ready_at = True, math.inf
         self._queue.remove(key, row.lane)
-        self.lanes[row.lane].reads_left -= 1
+        if lane := self.lanes.get(row.lane):
+            lane.reads_left -= 1
         return row.lane
 
     def remove(self, key: str) -> bool:
@@ -162,8 +165,8 @@ class Table:
         """Move the candidates of a limit key to the lanes in which they belong now."""
         for row in tuple(self._by_limit.get(limit, {}).values()):
             new = row if row.is_being_read else self.offer(row.candidate, now)
-            if new and new.lane != row.lane and self.lanes[row.lane].cut:
-                self.lanes[row.lane].reads_left -= 1
+            if new and new.lane != row.lane and (lane := self.lanes.get(row.lane)) and lane.cut:
+                lane.reads_left -= 1
 
     @property
     def wakes_at(self) -> float:
@@ -238,6 +241,7 @@ class Table:
         room, parts = KEPT, sum(weights.values())
         for name in sorted(due, key=lambda name: len(due[name]) / weights[name]):
             rows, lane, kept = due[name], self.lanes[name], max(room * weights[name] // parts, 1)
+            lane.tasks = max(lane.tasks, len(rows))
             while len(rows) > kept:
                 self._cut(lane, rows.pop().candidate)
             room, parts = room - len(rows), parts - weights[name]
@@ -249,6 +253,7 @@ class Table:
         lane, room = self.lanes[WAITING], math.ceil(KEPT / 5)
         if len(rows) <= room:
             return rows
+        lane.tasks = max(lane.tasks, len(rows))
         needed_at: dict[Row, float] = {}
         ahead: defaultdict[str, float] = defaultdict(float)
         for row in sorted(rows, key=lambda row: -row.candidate.entry.priority):
