@@ -39,7 +39,7 @@ def make(seed: int) -> Plan:
     return Plan(
         seed,
         (evolve(producer, types=TYPES), *_operators(chance), *workers),
-        tuple(fates),
+        () if rate == "1/h" else tuple(fates),  # a write without an answer may spend the one start
         page=page,
         kept=kept,
         limited=chance.choice([("job",), ("job", "mail")]),
