@@ -58,7 +58,7 @@ FAULTS = [
     ),
     ("core.keys", 'f"{shard}0"', 'f"{shard}g"', "seeking and memory"),
     ("worker.scheduler.scheduler", "self._now + YIELD_SECONDS", "0", "closed_keys and rate"),
-    ("worker.scheduler.grants", "len(looks) >= LOOKS_PER_POLL", "False", "bounded_pace"),
+    ("worker.scheduler.grants", "/ LOOKS_PER_POLL", "/ LOOKS_PER_POLL / 2", "bounded_pace"),
     (
         "worker.scheduler.table",
         "self.unlabelled[entry.key] = candidate.limit",

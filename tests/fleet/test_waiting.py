@@ -86,15 +86,16 @@ def test_many_full_keys_are_read_at_a_bounded_pace_until_they_are_free(fleet, li
     limited.declare(ONE_EACH)
     for key in range(KEYS):
         limited.submit(1, 0, key)
-    fill(limited, KEYS, 125)
+    fill(limited, KEYS, 32)
     start(limited)
-    fleet.run(20)
+    fleet.run(10)
     fleet.calls.clear()
 
-    fleet.run(100)
+    fleet.run(20)
 
     assert not fleet.waits
-    assert fleet.calls["get"] <= 1.2 * grants.LOOKS_PER_POLL * 100 / POLL_MAX
+    assert limited.limit_writes == KEYS  # those of the holder
+    assert fleet.calls["get"] <= 1.2 * grants.LOOKS_PER_POLL * 20 / POLL_MAX
     fleet.finish(within=10 + KEYS / grants.LOOKS_PER_POLL * POLL_MAX)
 
 

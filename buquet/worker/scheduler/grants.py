@@ -258,8 +258,11 @@ class Grants:
         insort(looks, grant.slots_at)
         holder = next((each.worker_id for each in record.holders if each.slots), None)
         is_overdue = grant.stored is None and now > grant.refused_at + CONFIRM_EVERY
-        if is_overdue and holder and not self._roster.serves(holder, request.kind):
-            return self._write(grant, record, 0, now)
+        if is_overdue and holder:
+            known = self._roster.records.get(holder)
+            self._roster.is_stale |= known is None
+            if known and request.kind.partition(" ")[0] not in known.task_types:
+                return self._write(grant, record, 0, now)
         return None
 
     def _block(

@@ -93,11 +93,6 @@ class Roster:
         self.peers, self._seats = frozenset(each.id for each in peers), seats
         return seats != before
 
-    def serves(self, worker_id: str, kind: str) -> bool:
-        """Return whether another worker is known to serve the type of a kind."""
-        record = self.records.get(worker_id)
-        return record is not None and kind.partition(" ")[0] in record.task_types
-
     def owns(self, entry: Entry) -> bool:
         """Return whether an entry is in this worker's share."""
         return self.seat(entry.task_type).owns(entry.batch_id)
