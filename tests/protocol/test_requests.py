@@ -16,7 +16,7 @@ from buquet.cli.commands.top import _screen
 from buquet.core.batch import Commit
 from buquet.ledger import reader
 from buquet.testing import FaultyStore
-from tests.cli.commands.test_workers import record
+from tests.cli.commands.test_workers import TASK, record
 from tests.helpers import World
 from tests.s3_servers import S3Server
 
@@ -342,7 +342,7 @@ def test_filters_cost_a_list_no_request_more(meter: Meter) -> None:
 
 def test_a_look_of_top_takes_five_lists_and_few_gets(meter: Meter) -> None:
     meter.queue.submit("job")
-    record(meter.queue)
+    record(meter.queue, names={TASK: "job"})
 
     with meter.counting() as counted:
         _screen(meter.queue, 80)
