@@ -175,16 +175,15 @@ class Scheduler:
             if other:
                 return other
         first = first or self._queue.first_late()
+        return None if first and self._awaits_refill(first.entry.priority) else first
+
+    def _awaits_refill(self, priority: int) -> bool:
+        """Return whether a higher priority has run out in memory, and is being listed."""
         for name, lane in self._table.lanes.items():
             is_running_out = lane.reads_left <= 0 and (lane.cut or lane.is_refilling)
-            if (
-                first
-                and is_running_out
-                and name.priority > first.entry.priority
-                and self._is_worth_waiting_for(name)
-            ):
-                return None
-        return first
+            if is_running_out and name.priority > priority and self._is_worth_waiting_for(name):
+                return True
+        return False
 
     def _is_worth_waiting_for(self, lane: LaneKey) -> bool:
         """Return whether the refill of a lane will soon bring tasks that may start."""
@@ -543,7 +542,8 @@ class Scheduler:
         """
         self._reading.pop(key, None)
         first = None if is_next else self.first(ending)
-        if first and first.entry.key != key and self._may_pass(first, ending):
+        is_passed = first and first.entry.key != key and self._may_pass(first, ending)
+        if is_passed or self._is_outranked(tasks[0].priority, limit, ending):
             return Reservation()
         kind, reading = tasks[0].kind, () if is_next and limit else self._reading.values()
         room = self.verdict(kind, limit, ending=ending, reading=reading, at=at).room
@@ -562,6 +562,13 @@ class Scheduler:
         self._reserved += len(chosen)
         starts = self._grants.take(limit, len(chosen), at or self._now) if limit else ()
         return Reservation(chosen, limit, starts, self._grants.lapses)
+
+    def _is_outranked(self, priority: int, limit: str, ending: Collection[Claim]) -> bool:
+        """A batch may not have been in line, or not under its limit key, when its read began."""
+        rival = limit and self._queue.first(
+            lambda each: each.limit == limit and self._may_start(each, ending)
+        )
+        return bool(rival and rival.entry.priority > priority) or self._awaits_refill(priority)
 
     def _may_pass(self, first: Candidate, ending: Collection[Claim]) -> bool:
         """A batch that is first only to be expired interrupts no other."""
