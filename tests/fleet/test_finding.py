@@ -107,6 +107,7 @@ def test_a_wrong_hint_delays_a_task_by_half_a_lease_at_most(fleet, monkeypatch):
     task = fleet.submit(0)
     fleet.run(30)
 
+    assert task in fleet.waits
     assert 10 < fleet.waits[task] <= 10 + POLL_MAX + CLAIM
 
 

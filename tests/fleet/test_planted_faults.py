@@ -57,6 +57,7 @@ FAULTS = [
         "a_replay",
     ),
     ("core.keys", 'f"{shard}0"', 'f"{shard}g"', "seeking and memory"),
+    ("worker.scheduler.table", "not_before=until,", "not_before=math.inf,", "wrong_hint"),
     ("worker.scheduler.scheduler", "self._now + YIELD_SECONDS", "0", "closed_keys and rate"),
     ("worker.scheduler.grants", "/ LOOKS_PER_POLL", "/ LOOKS_PER_POLL / 2", "bounded_pace"),
     (

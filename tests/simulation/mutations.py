@@ -639,13 +639,6 @@ MUTATIONS = (
         breaks="G2",
     ),
     Mutation(
-        "a hint that an entry is taken is believed for ever",
-        "worker.scheduler.table",
-        "not_before=until,",
-        "not_before=math.inf,",
-        breaks="G2",
-    ),
-    Mutation(
         "what was cut off a lane is not listed again",
         "worker.scheduler.table",
         "0 if self.reads_left <= 0 else ",
