@@ -213,6 +213,23 @@ def test_a_function_waits_for_results_and_for_ids_from_before_the_commit(
         assert jobs.total.get_result(last.id).return_value == 20
 
 
+def test_backends_on_one_store_share_the_keys_of_a_function() -> None:
+    with override_settings(TASKS={"default": MEMORY, "other": MEMORY}):
+        for key in ({"unique": True}, {"idempotency_key": "key"}):
+            first = add.using(backend="other", **key).enqueue(1, 2)
+
+            assert add.using(**key).enqueue(1, 2).id == first.id
+
+
+def test_a_call_in_the_store_of_another_backend_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    near = MEMORY | {"OPTIONS": {"url": "memory:", "by": "near", "max_retries": 9}}
+    with override_settings(TASKS={"default": near, "far": MEMORY}):
+        [stored] = get_queue().submit_many([add.using(backend="far").prepare(1, 2)])
+
+    assert stored.max_retries == 3
+    assert "get_queue('far')" in caplog.text
+
+
 # --- schedules
 
 DIGEST = """

@@ -508,6 +508,16 @@ def test_a_conflict_waits_for_its_key_unless_that_is_remembered(site, clock, key
         assert (inputs(), site.rows.count()) == (stored, 2 - len(stored))
 
 
+def test_a_refused_row_does_not_run_after_a_later_call_with_its_key(site):
+    for numbers in ([1, 2], [3]):
+        for number in numbers:
+            site.submit(number, unique="key")
+        finish_tasks()
+    sweep()
+
+    assert (site.rows.count(), inputs()) == (1, [1, 3])
+
+
 def test_a_later_input_replaces_a_refused_row(site):
     site.submit(1, unique="key")
     site.submit(2, unique="key")

@@ -252,7 +252,10 @@ def _trimmed(ledger: Ledger, batch: Batch, now: datetime) -> Batch:
 def _is_in_conflict(old: Task, item: Item, key: Key) -> bool:
     if old.task_type != item.task_type:
         return True
-    is_same = old.name in (item.name, *item.names) and _is_same_call(old, item)
+    # Under one key, equal JSON is a repeat, even if it tells less about which fields were set.
+    is_same = payload.canonical(old.input) == payload.canonical(item.input) or (
+        old.name in (item.name, *item.names) and _is_same_call(old, item)
+    )
     return not is_same and key.on_conflict is not OnConflict.RETURN
 
 

@@ -12,7 +12,7 @@ from buquet.client.intake import NewTask
 from buquet.client.submit import resolve, unique
 from buquet.client.submit.options import SubmitOptions
 from buquet.clock import EPOCH
-from buquet.contrib.django.outbox import commit
+from buquet.contrib.django.outbox import commit, table
 from buquet.contrib.django.site import DEFAULT, get_queue, tasks, usable_backends
 from buquet.core import keys
 from buquet.core.calls import is_call
@@ -64,7 +64,9 @@ def submit_on_commit(task: NewTask, *, using: str | None = None) -> str | None:
         options = options | {"depends_on": resolve.needs(options["depends_on"])}
     if not (has_own_key := item.is_unique):
         # The key decides the id, and no other task has it: not under a former name either.
-        options = resolve.merged(options, {"unique": uuid4().hex, "idempotency_scope": "on commit"})
+        options = resolve.merged(
+            options, {"unique": uuid4().hex, "idempotency_scope": table.OWN_SCOPE}
+        )
     item = evolve(item, options=options.copy())
     key = unique.key_of(item)
     task_id = None if has_own_key else keys.task_id(key.batch_id, 0)

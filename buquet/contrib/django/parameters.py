@@ -36,7 +36,7 @@ class DjangoParameters(Parameters):
         declared = signature_of_task(task).parameters.values()
         signature = Signature([each.replace(annotation=Any) for each in declared])
         self._take(task.func, task.name, signature)
-        self._run = run
+        self._run, self._backend = run, task.backend
         positional = [each for each in declared if each.kind <= Parameter.POSITIONAL_OR_KEYWORD]
         self._positional = [each.name for each in positional]
         self._rest = [each.name for each in declared if each.kind is Parameter.VAR_POSITIONAL]
@@ -54,13 +54,14 @@ class DjangoParameters(Parameters):
     def spellings(self, input: Any, name: str) -> list[Any]:
         """Return a call with just its required arguments by position, then in other spellings."""
         as_made, names = {**input, "task": name}, self._positional[: len(input["args"])]
+        declared = as_made | {"backend": self._backend}  # backends may share a store
         if len(names) < len(input["args"]) or input["kwargs"].keys() & names:
-            return [as_made]  # names alone don't tell it from other calls
+            return [declared, as_made]  # names alone don't tell it from other calls
 
         def spelled(arguments: dict[str, Any], by_position: Collection[str]) -> Any:
             kwargs = dict(arguments)
             args = [kwargs.pop(each) for each in takewhile(arguments.__contains__, by_position)]
-            return as_made | {"args": args, "kwargs": kwargs}
+            return declared | {"args": args, "kwargs": kwargs}
 
         shortest, _, longest, *_ = super().spellings(self.passed(input), name)
         required = [each for each in self._positional if each not in self.defaults]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import lru_cache
@@ -32,6 +33,8 @@ from buquet.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from buquet.contrib.django.backend import BuquetBackend
+
+logger = logging.getLogger(__name__)
 
 _Task = TypeVar("_Task")
 
@@ -101,16 +104,25 @@ def _backends(needed: str | None = None) -> dict[str, BuquetBackend]:
 
 
 @lru_cache(maxsize=64)
-def _defaults(queue: Queue, alias: str) -> SubmitOptions:
-    """Return the defaults of a backend, or else of the first one that has this queue."""
-    ours = {key: it for key, it in usable_backends().items() if share_store(it.queue, queue)}
-    backend = ours.get(alias) or next(iter(ours.values()), None)
-    return backend.defaults if backend else {}
+def _defaults(queue: Queue, alias: str | None) -> SubmitOptions:
+    """Return the defaults of a backend. Without one, those of the first that has this queue."""
+    backends = usable_backends()
+    ours = [key for key, each in backends.items() if share_store(each.queue, queue)]
+    if alias is None:
+        alias = DEFAULT if DEFAULT in ours else next(iter(ours), "")
+    elif alias in backends and alias not in ours:
+        logger.warning(
+            "A task of the backend %r goes to another store, where get_result won't find it. "
+            "Submit it through get_queue(%r).",
+            alias,
+            alias,
+        )
+    return backends[alias].defaults if alias in backends else {}
 
 
 def _add_defaults(*, queue: Queue, **_: Any) -> None:
     queue.intake.site_defaults = lambda task_type, input: _defaults(
-        queue, str(input["backend"]) if is_call(task_type, input) else DEFAULT
+        queue, str(input["backend"]) if is_call(task_type, input) else None
     )
 
 

@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 import pytest
 from pydantic import BaseModel, Field, SecretStr, create_model, model_validator
 
-from buquet import LossyValueWarning, Registry, UniqueConflict, Worker
+from buquet import LossyValueWarning, Registry, Worker
 from buquet.core import codec, defaults, transitions
 from buquet.core.model import changed
 from tests.client.typed.shop import DAY, PRICE, GiftLine, Line, Paid, Sent, echo, finished
@@ -86,12 +86,11 @@ def test_the_stored_form_of_a_record_is_the_same_call(tasks):
         assert tasks.queue.submit("echo", input).id == task.id
 
 
-def test_setting_a_field_to_its_default_is_another_input(tasks):
+def test_equal_json_under_a_named_key_is_a_repeat(tasks):
     function = echo(tasks, Patch, unique="a")
-    function.submit(UNSET)
+    first = function.submit(UNSET)
 
-    with pytest.raises(UniqueConflict):
-        function.submit(SET)
+    assert function.submit(SET).id == tasks.queue.submit("echo", first.input).id == first.id
 
 
 @pytest.mark.parametrize(("first", "last"), [(SET, UNSET), (UNSET, SET)])

@@ -88,10 +88,12 @@ class Relay:
             is_final = isinstance(error, UniqueConflict) and bool(key and key.remembered_for)
             self._keep(row, error, is_final=is_final)
             return None
-        if key.on_conflict in ("replace", "debounce"):  # a retry would bring back an old input
-            rows.filter(backend=row.backend, batch_id=row.batch_id, pk__lt=row.pk).exclude(
-                error=""
-            ).delete()
+        # A retry of an earlier call with this key would bring back an old input.
+        passed = rows.filter(backend=row.backend, batch_id=row.batch_id, pk__lt=row.pk)
+        if key.on_conflict in ("replace", "debounce"):
+            passed.exclude(error="").delete()
+        elif key.scope != table.OWN_SCOPE:
+            passed.update(retry_at=None)
         if this.delete()[0] and is_call(item.task_type, item.input):
             _announce(task)
         return task

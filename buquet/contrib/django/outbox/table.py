@@ -23,6 +23,9 @@ from buquet.core.retry import RetryPolicy
 NAME = "buquet_outbox"
 """The label of the app, and the name of its table."""
 
+OWN_SCOPE = "on commit"
+"""The scope of the random key that gives a task without a key its id."""
+
 _MOMENT = (datetime.isoformat, datetime.fromisoformat)
 _SPAN = (lambda span: span and span.total_seconds(), lambda seconds: timedelta(seconds=seconds))
 _CONVERTERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
