@@ -88,15 +88,19 @@ class Relay:
             is_final = isinstance(error, UniqueConflict) and bool(key and key.remembered_for)
             self._keep(row, error, is_final=is_final)
             return None
-        # A retry of an earlier call with this key would bring back an old input.
+        self._supersede(row, key)
+        if this.delete()[0] and is_call(item.task_type, item.input):
+            _announce(task)
+        return task
+
+    def _supersede(self, row: Any, key: unique.Key) -> None:
+        """Stop retrying earlier calls with a key: they would bring back an old input."""
+        rows = table.rows(self.database)
         passed = rows.filter(backend=row.backend, batch_id=row.batch_id, pk__lt=row.pk)
         if key.on_conflict in ("replace", "debounce"):
             passed.exclude(error="").delete()
         elif key.scope != table.OWN_SCOPE:
             passed.update(retry_at=None)
-        if this.delete()[0] and is_call(item.task_type, item.input):
-            _announce(task)
-        return task
 
     def _keep(self, row: Any, error: Exception, *, is_final: bool) -> None:
         now, text = timezone.now(), texts.clean(f"{type(error).__name__}: {error}")
