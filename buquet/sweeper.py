@@ -184,7 +184,7 @@ class Sweeper:
             for found in self._due(now, report, everything=full):
                 if found.entry.key in self._moved:  # counted under its old key
                     continue
-                place += not (found.entry.is_waiting or self._is_left_to_workers(found.entry, now))
+                place += not (found.entry.is_waiting or self._is_left_to_workers(found.entry))
                 pending = self._blocked.pending_in(found.entry, now)
                 if full or (pending is None and self._is_worth_a_visit(found, place, now)):
                     yield found
@@ -261,7 +261,7 @@ class Sweeper:
         if entry.is_waiting:
             return now - found.modified >= RECHECK_EVERY
         is_due = place <= OLDEST and entry.due <= now.timestamp()
-        return is_due and not self._is_left_to_workers(entry, now)
+        return is_due and not self._is_left_to_workers(entry)
 
     # --- visits
 
@@ -346,19 +346,18 @@ class Sweeper:
     def _why_late(self, task: Task) -> str:
         return lateness.why_late(task, self._ledger.control.last.paused, self._read_fleet())
 
-    def _is_left_to_workers(self, entry: Entry, now: datetime) -> bool:
+    def _is_left_to_workers(self, entry: Entry) -> bool:
         """Return whether a batch may be waiting for a limit. Workers settle it in its turn."""
-        return bool(entry.limit) and self._has_worker(entry, now)
+        return bool(entry.limit) and not self._is_unserved(entry)
 
     def _is_unserved(self, entry: Entry) -> bool:
         """Return whether the tasks of an entry are paused, or no live worker has their type."""
         paused = self._ledger.control.last.paused
         is_paused = any(name in paused for name in (entry.task_type, entry.name, EVERYTHING))
-        return is_paused or not self._has_worker(entry, self._begun)
-
-    def _has_worker(self, entry: Entry, now: datetime) -> bool:
-        workers = self._read_fleet()
-        return any(entry.task_type in w.task_types and not w.is_lapsed_at(now) for w in workers)
+        return is_paused or not any(
+            entry.task_type in worker.task_types and not worker.is_lapsed_at(self._begun)
+            for worker in self._read_fleet()
+        )
 
     def _read_fleet(self) -> Collection[WorkerRecord]:
         """Read the records of all workers, once in a sweep that needs them."""
