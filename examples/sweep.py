@@ -19,7 +19,6 @@ print([task.task_type for task in queue.list(status=TaskStatus.PENDING)], "pendi
 
 # Output:
 # expired: 20
-# seen: 20 fax
 # seen: 1 letter
 # expired by the next: 0
 # 20 expired

@@ -1,6 +1,7 @@
 """What a call stores, however it is declared and submitted."""
 
 import re
+import time
 from datetime import timedelta
 from pathlib import Path
 
@@ -63,6 +64,20 @@ def test_none_removes_a_default(app):
     app.deploy(options=OPTIONS, site={"ttl_seconds": 60})
 
     assert app.submit(ttl=None).expires_at is None
+
+
+@over(submit=["commit", "outbox"])
+def test_a_deadline_counts_from_when_the_task_is_stored(app):
+    app.deploy()
+    with transaction.atomic():
+        submit_on_commit(app.prepare({}, ttl=HOUR))
+        time.sleep(0.01)
+        committed_after = app.queue.now()
+        time.sleep(0.01)
+
+    [task] = app.queue.list()
+    counts_from_commit = task.expires_at - HOUR > committed_after
+    assert counts_from_commit == app.keeps("times count from when it is stored")
 
 
 @over(submit=["many"])
