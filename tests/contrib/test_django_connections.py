@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 import threading
 from collections.abc import Iterator
 from datetime import timedelta
@@ -34,15 +35,21 @@ def worker(queue: Queue) -> Worker:
     return worker
 
 
+@pytest.fixture
+def database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """The settings of another database, called `file`."""
+    in_file = connections.settings["default"] | {"NAME": tmp_path / "site.db"}
+    monkeypatch.setitem(connections.settings, "file", in_file)
+    return in_file
+
+
 def test_a_restarted_database_costs_only_the_tasks_that_run_at_that_moment(
     queue: Queue, worker: Worker, postgres: Postgres
 ) -> None:
     has_begun = threading.Event()
-    used: set[Any] = set()
 
     @worker.task("ask", max_retries=0)
     def ask(seconds: float) -> Any:
-        used.add(connections["postgres"])
         with connections["postgres"].cursor() as cursor:
             cursor.execute("SELECT pg_backend_pid()")
             (backend,) = cursor.fetchone()
@@ -62,9 +69,6 @@ def test_a_restarted_database_costs_only_the_tasks_that_run_at_that_moment(
     finally:
         worker.stop()
         run.join()
-        for connection in used:  # of threads that are gone
-            connection.inc_thread_sharing()
-            connection.close()
 
     assert queue.get(struck.id).status is TaskStatus.FAILED
     assert {task.status for task in (*before, *after)} == {TaskStatus.COMPLETED}
@@ -72,12 +76,28 @@ def test_a_restarted_database_costs_only_the_tasks_that_run_at_that_moment(
     assert len({task.output for task in after}) <= 2  # connections are kept from task to task
 
 
-def test_a_transaction_that_a_task_leaves_open_does_not_swallow_the_next(
-    queue: Queue, worker: Worker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    in_file = connections.settings["default"] | {"NAME": tmp_path / "site.db"}
-    monkeypatch.setitem(connections.settings, "file", in_file)
+@pytest.mark.parametrize("in_memory", [False, True], ids=["persistent", "in memory"])
+def test_a_thread_that_ends_closes_the_connection_that_it_kept(queue, worker, database, in_memory):
+    database |= {"NAME": ":memory:"} if in_memory else {"CONN_MAX_AGE": None}
+    used = {}
 
+    @worker.task("connect")
+    def connect(input):
+        connections["file"].ensure_connection()
+        used[threading.current_thread()] = connections["file"].connection
+
+    queue.submit("connect")
+    worker.run(burst=True)
+
+    [(thread, connection)] = used.items()
+    thread.join(30)
+    with pytest.raises(sqlite3.ProgrammingError, match="closed database"):
+        connection.execute("SELECT 1")
+
+
+def test_a_transaction_that_a_task_leaves_open_does_not_swallow_the_next(
+    queue: Queue, worker: Worker, database: dict[str, Any]
+) -> None:
     @worker.task("enter")
     def enter(input: Any) -> bool:
         was_inside: bool = connections["file"].in_atomic_block

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
+from weakref import finalize
 
 from django.db import connections
+
+_thread = threading.local()
 
 
 @contextmanager
@@ -27,6 +32,7 @@ def usable_connections() -> Iterator[None]:
         for each in _opened():
             if each.alias not in in_use:
                 _leave(each)
+                _kept()[each.alias] = each
 
 
 def _opened() -> list[Any]:
@@ -47,3 +53,25 @@ def _leave(connection: Any) -> None:
         del connections[connection.alias]
     else:
         connection.close_if_unusable_or_obsolete()
+
+
+def _kept() -> dict[str, Any]:
+    """Return the connections to close when this thread ends, by alias."""
+    if not hasattr(_thread, "kept"):
+        _thread.kept, _thread.life = {}, _Life()
+        finalize(_thread.life, _close, _thread.kept, os.getpid()).atexit = False
+    kept: dict[str, Any] = _thread.kept
+    return kept
+
+
+class _Life:
+    """Is freed when its thread ends."""
+
+
+def _close(kept: dict[str, Any], pid: int) -> None:
+    if os.getpid() != pid:  # a fork ends the other threads, whose connections the parent still uses
+        return
+    for each in kept.values():
+        if each.connection is not None and not each.allow_thread_sharing:
+            with suppress(each.Database.Error):
+                each.connection.close()  # Django's own `close` skips a SQLite database in memory

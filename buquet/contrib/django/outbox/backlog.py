@@ -101,7 +101,6 @@ class Backlog:
             with suppress(DatabaseError), usable_connections():
                 self.relay()
             self.stopping.wait(POLL_SECONDS)
-        connections.close_all()
 
 
 class SiteWorker(Worker):
