@@ -36,7 +36,7 @@ from buquet import (  # noqa: E402 -- of this very tree, and not another that is
     WaitTimeout,
     connect,
 )
-from tests.s3_servers import ACCESS_KEY, REGION, SECRET_KEY, run_seaweedfs  # noqa: E402
+from tests.s3_servers import ACCESS_KEY, REGION, SECRET_KEY, missing, run_seaweedfs  # noqa: E402
 
 ENDINGS = [*16 * ["complete"], "retry", "reschedule", "fail"]
 SECONDS = [0.0, 0.0, 0.01, 0.05, 0.1, 0.5]
@@ -324,6 +324,9 @@ def arguments() -> argparse.Namespace:
 def main() -> int:
     """Soak as the command line says; return the exit code."""
     given = arguments()
+    if given.store == "seaweedfs" and (reason := missing("weed")):
+        print(f"Skipped the soak on seaweedfs. {reason}")
+        return 0
     settings = Settings(
         seconds=given.seconds, store=given.store, seed=given.seed, lease=given.lease
     )

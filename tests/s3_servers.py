@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import io
+import logging
 import os
 import secrets
 import shutil
 import socket
 import subprocess
-import sys
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -26,6 +28,9 @@ REGION = "us-east-1"
 
 GRPC_OFFSET = 10_000
 """SeaweedFS opens a second port this far above each that it is told to use."""
+
+PACKAGES = {"weed": "seaweedfs", "minio": "minio-server"}
+"""The programs of the real servers, and their packages on conda-forge."""
 
 
 @frozen
@@ -78,43 +83,115 @@ def new_prefix() -> str:
     return f"test-{secrets.token_hex(6)}"
 
 
+def missing(program: str) -> str:
+    """Say that a server is not installed; return "" if it is."""
+    if shutil.which(program):
+        return ""
+    return f"There is no `{program}` on the path. conda-forge has it in {PACKAGES[program]}."
+
+
+@contextmanager
+def run_moto() -> Iterator[S3Server]:
+    """Run moto in a thread. It checks no signatures, and keeps no connection open."""
+    from moto.server import DomainDispatcherApplication, create_backend_app
+    from werkzeug.serving import make_server
+    from werkzeug.wsgi import get_input_stream
+
+    moto, lock = DomainDispatcherApplication(create_backend_app), threading.Lock()
+
+    def one_at_a_time(environ: dict[str, Any], respond: Any) -> list[bytes]:
+        """Moto checks a condition and writes a moment later, and lists what is being changed."""
+        environ["wsgi.input"] = io.BytesIO(get_input_stream(environ).read())  # a sender may stall
+        with lock:
+            return list(moto(environ, respond))
+
+    logging.getLogger("werkzeug").setLevel(logging.ERROR)
+    with make_server("127.0.0.1", 0, one_at_a_time, threaded=True) as http:
+        threading.Thread(target=http.serve_forever, name="moto", daemon=True).start()
+        try:
+            server = S3Server(f"http://127.0.0.1:{http.port}")
+            server.client().create_bucket(Bucket=server.bucket)
+            yield server
+        finally:
+            http.shutdown()
+
+
 @contextmanager
 def run_seaweedfs(folder: Path) -> Iterator[S3Server]:
     """Run SeaweedFS, a real S3 server that keeps to conditions under contention."""
-    with run_mortal_seaweedfs(folder) as seaweedfs:
-        yield seaweedfs.server
+    with run_mortal_seaweedfs(folder) as process:
+        yield process.server
 
 
 @contextmanager
-def run_mortal_seaweedfs(folder: Path) -> Iterator[SeaweedFS]:
+def run_mortal_seaweedfs(folder: Path) -> Iterator[ServerProcess]:
     """Run SeaweedFS, to be killed and started again."""
+    with _running(folder, _seaweedfs) as process:
+        yield process
+
+
+@contextmanager
+def run_minio(folder: Path) -> Iterator[S3Server]:
+    """Run MinIO, a real S3 server that enforces policies."""
+    with _running(folder, _minio) as process:
+        yield process.server
+
+
+def _seaweedfs(port: int, master: int, volume: int, filer: int) -> list[str]:
+    return [
+        *("weed", "server", "-s3", "-dir=."),  # `weed mini` opens ports on all interfaces
+        *("-ip=127.0.0.1", "-ip.bind=127.0.0.1", f"-s3.port={port}", "-s3.port.iceberg=0"),
+        *(f"-master.port={master}", f"-volume.port={volume}", f"-filer.port={filer}"),
+        *("-master.telemetry=false", "-master.peers=none"),
+        *("-volume.max=100", "-master.volumeSizeLimitMB=64"),
+    ]
+
+
+def _minio(port: int, *_: int) -> list[str]:
+    return ["minio", "server", f"--address=127.0.0.1:{port}", "--certs-dir=certs", "data"]
+
+
+SETTINGS = {
+    "AWS_ACCESS_KEY_ID": ACCESS_KEY,
+    "AWS_SECRET_ACCESS_KEY": SECRET_KEY,
+    "MINIO_ROOT_USER": ACCESS_KEY,
+    "MINIO_ROOT_PASSWORD": SECRET_KEY,
+    "MINIO_BROWSER": "off",  # its console listens on all interfaces
+    "MINIO_UPDATE": "off",  # it would ask its makers for a newer version
+}
+
+
+@contextmanager
+def _running(folder: Path, command: Callable[..., list[str]]) -> Iterator[ServerProcess]:
     for _ in range(3):  # another process may take a port between our looking and its opening
-        seaweedfs = SeaweedFS(folder)
-        if seaweedfs.start():
-            break
-        seaweedfs.kill()
-    else:
-        raise RuntimeError(f"SeaweedFS did not start: see {folder / 'weed.log'}.")
-    try:
-        yield seaweedfs
-    finally:
-        seaweedfs.kill()
+        ports = free_ports(4)
+        process = ServerProcess(folder, command(*ports), ports[0])
+        try:
+            if process.start():
+                yield process
+                return
+        finally:
+            process.kill()
+    raise RuntimeError(f"The server did not start: see {process.log}.")
 
 
-class SeaweedFS:
-    """A process of SeaweedFS, always with the same data and ports."""
+class ServerProcess:
+    """The process of a server, always with the same data and ports."""
 
-    def __init__(self, folder: Path) -> None:
-        self._log = folder / "weed.log"
+    def __init__(self, folder: Path, command: list[str], port: int) -> None:
+        self.server = S3Server(f"http://127.0.0.1:{port}")
+        self.log = folder / f"{command[0]}.log"
         self._data = folder / secrets.token_hex(4)
         self._data.mkdir()
-        self._ports = free_ports(4)
+        self._command = command
         self._process: subprocess.Popen[bytes] | None = None
-        self.server = S3Server(f"http://127.0.0.1:{self._ports[-1]}")
 
     def start(self) -> bool:
         """Start it, and wait until it can be written to; tell whether it came to that."""
-        self._process = self._spawn()
+        with self.log.open("ab") as log:
+            self._process = subprocess.Popen(
+                self._command, cwd=self._data, env=os.environ | SETTINGS, stdout=log, stderr=log
+            )
         for _ in range(150):
             try:
                 self._process.wait(timeout=0.2)
@@ -139,41 +216,6 @@ class SeaweedFS:
             yield
         finally:
             assert self.start()
-
-    def _spawn(self) -> subprocess.Popen[bytes]:
-        weed = find_seaweedfs()
-        assert weed is not None
-        master, volume, filer, s3 = self._ports
-        with self._log.open("ab") as log:
-            return subprocess.Popen(
-                [
-                    weed,
-                    "mini",
-                    f"-dir={self._data}",
-                    "-ip=127.0.0.1",
-                    "-ip.bind=127.0.0.1",
-                    f"-master.port={master}",
-                    f"-volume.port={volume}",
-                    f"-filer.port={filer}",
-                    f"-s3.port={s3}",
-                    "-s3.port.iceberg=0",
-                    "-s3.port.lance=0",
-                    "-master.telemetry=false",
-                    "-webdav=false",
-                    "-admin.ui=false",
-                ],
-                cwd=self._data,
-                env=os.environ
-                | {"AWS_ACCESS_KEY_ID": ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": SECRET_KEY},
-                stdout=log,
-                stderr=log,
-            )
-
-
-def find_seaweedfs() -> str | None:
-    return shutil.which(
-        "weed", path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    )
 
 
 def free_ports(count: int) -> list[int]:

@@ -12,10 +12,11 @@ REPO = Path(__file__).resolve().parents[2]
 sys.path[0] = str(REPO)  # not this folder: its modules would pass for others of the same name
 
 from scripts.bench.figures import Figure  # noqa: E402 -- of this very tree
-from scripts.bench.groups import GROUPS  # noqa: E402
+from scripts.bench.groups import GROUPS, ON_SEAWEEDFS  # noqa: E402
 from scripts.bench.machine import machine  # noqa: E402
 from scripts.bench.report import as_json, console, show, worth  # noqa: E402
 from scripts.bench.settings import Settings  # noqa: E402
+from tests.s3_servers import missing  # noqa: E402
 
 
 def arguments() -> argparse.Namespace:
@@ -57,6 +58,9 @@ def measure(names: Sequence[str], settings: Settings, measured: dict[str, list[F
     """Measure groups, and tell of each figure while the others are under way."""
     stderr = console(stderr=True)
     for name in names:
+        if name in ON_SEAWEEDFS and (reason := missing("weed")):
+            stderr.print(f"{name}: skipped. {reason}")
+            continue
         measured[name] = []
         for figure in GROUPS[name](settings):
             stderr.print(f"{name}: {figure.what}: {worth(figure)}")

@@ -21,3 +21,4 @@ GROUPS: dict[str, Measure] = {
     "limits": limits.measure,
     "workflows": workflows.measure,
 }
+ON_SEAWEEDFS = {"fleet", "s3", "limits"}

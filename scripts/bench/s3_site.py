@@ -18,7 +18,7 @@ from buquet import Queue
 from buquet.store.s3.client import CONNECT_TIMEOUT, READ_TIMEOUT
 from scripts.bench.s3_proxy import Wire, wire_to
 from scripts.bench.settings import folder
-from tests.s3_servers import S3Server, find_seaweedfs, run_seaweedfs
+from tests.s3_servers import S3Server, run_seaweedfs
 
 DOLLARS = {"put": 0.005 / 1000, "list": 0.005 / 1000, "get": 0.0004 / 1000, "delete": 0.0}
 """What AWS takes for a request, by its list prices."""
@@ -77,10 +77,8 @@ def site(latency_ms: float) -> Iterator[Site]:
 @cache
 def server_version() -> str:
     """Return the version of the server."""
-    weed = find_seaweedfs()
-    assert weed is not None
-    told = subprocess.run([weed, "version"], capture_output=True, text=True, check=True).stdout
-    return told.split()[2]  # version 8000GB 4.48 …
+    told = subprocess.run(["weed", "version"], capture_output=True, text=True, check=True).stdout
+    return told.split()[2]  # version 30GB 4.18 …
 
 
 def put_class(requests: Counter[str]) -> int:

@@ -10,15 +10,15 @@ Cli = Callable[..., Any]
 
 
 def test_the_commands_do_the_same_on_s3(
-    cli: Cli, process: Cli, worker_module: str, seaweed: S3Server, monkeypatch: pytest.MonkeyPatch
+    cli: Cli, process: Cli, worker_module: str, moto: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    url = seaweed.url()
-    for name, value in seaweed.env.items():
+    url = moto.url()
+    for name, value in moto.env.items():
         monkeypatch.setenv(name, value)
     task_id = cli("submit", "-t", "good", "-i", "1", "--url", url).stdout.strip()
     late = cli("submit", "-t", "fax", "--ttl", "0", "--url", url).stdout.strip()
 
-    worked = process("worker", worker_module, "--burst", "--json", "--url", url, env=seaweed.env)
+    worked = process("worker", worker_module, "--burst", "--json", "--url", url, env=moto.env)
     cli("sweep", "--url", url)
 
     assert json.loads(worked.stdout)["completed"] == 1
@@ -27,9 +27,9 @@ def test_the_commands_do_the_same_on_s3(
 
 
 def test_a_worker_does_not_wait_for_a_bucket_that_is_not_there(
-    process: Cli, worker_module: str, seaweed: S3Server
+    process: Cli, worker_module: str, moto: S3Server
 ) -> None:
-    result = process("worker", worker_module, "--url", "s3://no-such-bucket-here", env=seaweed.env)
+    result = process("worker", worker_module, "--url", "s3://no-such-bucket-here", env=moto.env)
 
     assert result.returncode == 5
     assert "The bucket 'no-such-bucket-here'" in result.stderr
@@ -38,16 +38,17 @@ def test_a_worker_does_not_wait_for_a_bucket_that_is_not_there(
 
 
 @pytest.mark.parametrize(
-    ("change", "told"),
+    ("on", "change", "told"),
     [
-        ({"url": "s3://no-such-bucket-here"}, "no-such-bucket-here"),
-        ({"AWS_SECRET_ACCESS_KEY": "wrong"}, "buquet: "),
+        ("moto", {"url": "s3://no-such-bucket-here"}, "no-such-bucket-here"),
+        ("seaweed", {"AWS_SECRET_ACCESS_KEY": "wrong"}, "buquet: "),
     ],
 )
 def test_a_bucket_that_can_not_be_used_is_reported_in_one_line(
-    process: Cli, seaweed: S3Server, change: dict[str, str], told: str
+    process: Cli, request: pytest.FixtureRequest, on: str, change: dict[str, str], told: str
 ) -> None:
-    env = {"BUQUET_URL": seaweed.url()} | seaweed.env | change
+    server: S3Server = request.getfixturevalue(on)
+    env = {"BUQUET_URL": server.url()} | server.env | change
 
     result = process("list", "--url", env.pop("url", env["BUQUET_URL"]), env=env)
 

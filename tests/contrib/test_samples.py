@@ -156,17 +156,17 @@ report.submit()
 
 @pytest.mark.long
 def test_cron_reports_the_deadlines_that_pass_while_no_worker_runs(
-    seaweed: S3Server, tmp_path: Path
+    moto: S3Server, tmp_path: Path
 ) -> None:
     site = tmp_path / "site"
     shutil.copytree(ROOT / "examples/django", site, ignore=shutil.ignore_patterns("*.db*", "mail"))
-    crontab = {"PATH": "/usr/bin:/bin", "HOME": str(tmp_path), "BUQUET_URL": seaweed.url()}
+    crontab = {"PATH": "/usr/bin:/bin", "HOME": str(tmp_path), "BUQUET_URL": moto.url()}
 
     def manage(*arguments: str) -> subprocess.CompletedProcess[str]:
         done = subprocess.run(
             [sys.executable, site / "manage.py", *arguments],
             cwd=tmp_path,
-            env=crontab | seaweed.env | {"AWS_EC2_METADATA_DISABLED": "true"},
+            env=crontab | moto.env | {"AWS_EC2_METADATA_DISABLED": "true"},
             stdin=subprocess.DEVNULL,
             start_new_session=True,
             capture_output=True,

@@ -12,7 +12,7 @@ from tests.proxy import Proxy
 from tests.s3_servers import S3Server
 
 
-@pytest.fixture(params=["moto", "seaweed"])
+@pytest.fixture(params=["moto", pytest.param("seaweed", marks=pytest.mark.long)])
 def proxy(
     request: pytest.FixtureRequest, proxy_for: Callable[[S3Server], Proxy]
 ) -> Iterator[Proxy]:

@@ -18,7 +18,7 @@ from tests.released.snapshots import load, plain, without_additions
 since_format_2 = pytest.mark.parametrize("release", RELEASES[1:])
 since_format_3 = pytest.mark.parametrize("release", RELEASES[2:])
 # The other tests meet the S3 server only in `make test-long`.
-always_on_s3 = pytest.mark.parametrize("old", ["memory", "sqlite", "seaweed"], indirect=True)
+always_on_s3 = pytest.mark.parametrize("old", ["memory", "sqlite", "moto"], indirect=True)
 
 DUE = {"pending", "urgent", "unhurried", "deadline", "large pending", "batch 1", "batch 2"}
 DUE |= {"failed and replayed", "unique", "unique by input"}
@@ -83,7 +83,7 @@ def old(request, release, tmp_path):
     elif request.param == "sqlite":
         store = restore.in_sqlite(recorded, clock, tmp_path / "queue.db")
     else:
-        store = restore.in_bucket(recorded, clock, request.getfixturevalue("seaweed"))
+        store = restore.in_bucket(recorded, clock, request.getfixturevalue(request.param))
     yield OldQueue(recorded, store)
     store.close()
 

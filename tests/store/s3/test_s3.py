@@ -161,7 +161,7 @@ def test_threads_that_look_in_the_wrong_region_at_once_all_find_the_right_one() 
 # Answers that do not come
 
 
-@pytest.mark.parametrize("server", ["moto", "seaweed"])
+@pytest.mark.parametrize("server", ["moto", pytest.param("seaweed", marks=pytest.mark.long)])
 def test_a_write_whose_answer_is_dropped_is_unclear_and_stored(
     server: str, request: pytest.FixtureRequest, proxy_for: Callable[[S3Server], Proxy]
 ) -> None:
