@@ -21,7 +21,6 @@ from buquet import (
     Worker,
 )
 from buquet.core.keys import EndedKey, new_batch_id
-from buquet.store import check_deleting
 from buquet.store.s3 import S3Store
 from tests.docs.reading import ROOT, blocks
 from tests.helpers import World, place_of
@@ -125,7 +124,8 @@ def operate(queue):
     queue.schedules.delete("nightly")
     queue.cancel_by_type("operated")
     queue.prune(older_than=timedelta(days=1))
-    check_deleting(queue.store)  # the requests of a prune that finds something old enough
+    # The request of a prune that finds something old enough. On MinIO, a prune stops before it.
+    assert queue.store.delete_if("tasks/old.json", queue.store.put("tasks/old.json", b""))
     queue.store.put("workers/other.json", b"")
     assert all(queue.store.get(each.key) for each in queue.store.list("workers/"))
     queue.store.delete(["workers/other.json"])
