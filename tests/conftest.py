@@ -31,6 +31,14 @@ pytest_plugins = ["tests.plugins.processes", "tests.plugins.skips"]
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.contrib.django_site.settings")
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Mark the tests on SeaweedFS as long: it takes 15 seconds to start."""
+    for item in items:
+        if "seaweed" in item.fixturenames:
+            item.add_marker(pytest.mark.long)
+
+
 def pytest_terminal_summary(terminalreporter: Any) -> None:
     """List at how many points each act was broken, if that was tested."""
     properties = [each.user_properties for each in terminalreporter.getreports("passed")]

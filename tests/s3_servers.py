@@ -71,7 +71,8 @@ class S3Server:
         try:
             with suppress(client.exceptions.BucketAlreadyOwnedByYou):
                 client.create_bucket(Bucket=self.bucket)
-            client.put_object(Bucket=self.bucket, Key="ready", Body=b"")
+            for _ in range(2):  # a new SeaweedFS takes one body, and then warms up for 15 seconds
+                client.put_object(Bucket=self.bucket, Key="ready", Body=b"yes")
         except (BotoCoreError, ClientError):
             return False
         finally:
@@ -172,6 +173,10 @@ def _running(folder: Path, command: Callable[..., list[str]]) -> Iterator[Server
                 return
         finally:
             process.kill()
+            for port in (*ports, *(each + GRPC_OFFSET for each in ports)):
+                for left in Path("/tmp").glob(f"seaweedfs-*-{port}.sock"):
+                    with suppress(OSError):  # it may be another user's
+                        left.unlink()
     raise RuntimeError(f"The server did not start: see {process.log}.")
 
 
