@@ -69,7 +69,7 @@ class S3Server:
         quick = Config(retries={"total_max_attempts": 1}, connect_timeout=1, read_timeout=5)
         client = self.client(config=quick)
         try:
-            with suppress(client.exceptions.BucketAlreadyOwnedByYou):
+            with suppress(ClientError):  # it may be there; if not, the write fails
                 client.create_bucket(Bucket=self.bucket)
             for _ in range(2):  # a new SeaweedFS takes one body, and then warms up for 15 seconds
                 client.put_object(Bucket=self.bucket, Key="ready", Body=b"yes")
