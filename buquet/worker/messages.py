@@ -109,6 +109,7 @@ class Reservation(NamedTuple):
     """The tasks that a write is about to claim, and what they use of a shared limit."""
 
     tasks: Sequence[Task] = ()
+    entry_key: str = ""
     limit: str = ""
     starts: Sequence[float] = ()
     lapses: int = 0

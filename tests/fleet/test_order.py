@@ -166,3 +166,14 @@ def test_lower_priorities_wait_while_more_of_a_higher_one_is_listed(fleet):
     fleet.finish()
 
     assert [priorities[each] for each in fleet.waits] == sorted(priorities.values(), reverse=True)
+
+
+@pytest.mark.parametrize("takes", [0.02, 0.25])
+def test_a_batch_that_is_being_written_keeps_its_priority(fleet, takes):
+    slow = {fleet.submit(60) for _ in range(8)}
+    fleet.submit_batch([fleet.vary(takes) for _ in range(100)], priority=100)
+
+    fleet.start()
+    fleet.run(10)
+
+    assert set(list(fleet.waits)[-8:]) == slow

@@ -26,6 +26,24 @@ _BY_RULE = {
             "else self.first(ending)",
             "else self.first()",
         ),
+        (
+            "a batch that has lost a race is passed",
+            SCHEDULER,
+            "self._await_write(reserved.entry_key)",
+            "pass",
+        ),
+        (
+            "a batch that another thread is writing is passed",
+            SCHEDULER,
+            "loaded=None))\n                self._await_write(each.entry.key)",
+            "loaded=None))",
+        ),
+        (
+            "a batch that is being read is passed under its limit",
+            SCHEDULER,
+            "for each in self._reading.values() if limit else ():",
+            "for each in ():",
+        ),
     ],
     "missed": [
         (

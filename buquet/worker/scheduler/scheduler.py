@@ -58,6 +58,9 @@ CLAIMED_TOGETHER = 100
 MAX_MISSES, YIELD_SECONDS = 50, 1.0
 """After so many reads in a row have found closed limit keys, other kinds go first for this long."""
 
+WRITE_SECONDS = 1.0
+"""For how long lower priorities wait for a batch that is out of the queue during a write."""
+
 HELD_BACK_FOR = 90.0
 """For how many seconds a limit counts as the cause of an expiry: beyond the next sweep."""
 
@@ -112,6 +115,7 @@ class Scheduler:
         self._reserved = 0  # tasks that are being claimed
         self._promised = 0  # tasks for other threads, in the batches that are being read
         self._reading: dict[str, Candidate] = {}
+        self._in_write: dict[Row, float] = {}  # each with the time until which it is waited for
         self._won_at, self._won_type = now, ""  # the last poll that led to a claim
         self._has_changed: bool | None = None
 
@@ -175,10 +179,15 @@ class Scheduler:
             if other:
                 return other
         first = first or self._queue.first_late()
-        return None if first and self._awaits_refill(first.entry.priority) else first
+        return None if first and self._awaits_higher(first.entry.priority) else first
 
-    def _awaits_refill(self, priority: int) -> bool:
-        """Return whether a higher priority has run out in memory, and is being listed."""
+    def _awaits_higher(self, priority: int) -> bool:
+        """Return whether a write or a refill is about to bring back a higher priority."""
+        for row, until in self._in_write.items():
+            each = row.candidate
+            is_out = each.entry.priority > priority and self._now < until and self._table.has(row)
+            if is_out and not self.verdict(each.kind, each.limit).reason:
+                return True
         for name, lane in self._table.lanes.items():
             is_running_out = lane.reads_left <= 0 and (lane.cut or lane.is_refilling)
             if is_running_out and name.priority > priority and self._is_worth_waiting_for(name):
@@ -296,11 +305,12 @@ class Scheduler:
             self.verdict(each.kind, each.limit, reading=reading) for each in self._queue.heads()
         )
         limits = [*(each.until for each in verdicts), *self._grants.idle_times(self._now).values()]
+        writes = (until for until in self._in_write.values() if until > self._now)
         watches = self._has_changed is False and self._free > 0
         return Plan(
             read_roster=roster_at <= self._now,
             scans=tuple(kind for kind, due in times.items() if due <= self._now),
-            wake_at=min(*times.values(), roster_at, self._table.wakes_at, *limits),
+            wake_at=min(*times.values(), roster_at, self._table.wakes_at, *limits, *writes),
             watch_every=(self._poll_min or WATCH_EVERY) if watches else math.inf,
         )
 
@@ -517,8 +527,14 @@ class Scheduler:
             if self._reading.get(each.entry.key) is each:
                 del self._reading[each.entry.key]
             row = self._table.rows.get(each.entry.key)
-            if row and row.candidate is each:
+            if row and row.candidate is each:  # another thread is writing it, and will report it
                 self.batch_seen(each._replace(not_before=self._now + LOOK_AGAIN, loaded=None))
+                self._await_write(each.entry.key)
+
+    def _await_write(self, key: str) -> None:
+        self._in_write = {row: at for row, at in self._in_write.items() if self._now < at}
+        if row := self._table.rows.get(key):
+            self._in_write[row] = self._now + WRITE_SECONDS
 
     def reserve(
         self,
@@ -541,6 +557,10 @@ class Scheduler:
             at: the time that the claims will carry.
         """
         self._reading.pop(key, None)
+        # If it took the read to learn its limit key, it may have caught up with a rival.
+        for each in self._reading.values() if limit else ():
+            if each.limit == limit and each.entry.priority > tasks[0].priority:
+                self._await_write(each.entry.key)
         first = None if is_next else self.first(ending)
         is_passed = first and first.entry.key != key and self._may_pass(first, ending)
         if is_passed or self._is_outranked(tasks[0].priority, limit, ending):
@@ -561,14 +581,14 @@ class Scheduler:
         self._alone = chosen[0].id if must_be_alone(chosen[0]) else None
         self._reserved += len(chosen)
         starts = self._grants.take(limit, len(chosen), at or self._now) if limit else ()
-        return Reservation(chosen, limit, starts, self._grants.lapses)
+        return Reservation(chosen, key, limit, starts, self._grants.lapses)
 
     def _is_outranked(self, priority: int, limit: str, ending: Collection[Claim]) -> bool:
         """A batch may not have been in line, or not under its limit key, when its read began."""
         rival = limit and self._queue.first(
             lambda each: each.limit == limit and self._may_start(each, ending)
         )
-        return bool(rival and rival.entry.priority > priority) or self._awaits_refill(priority)
+        return bool(rival and rival.entry.priority > priority) or self._awaits_higher(priority)
 
     def _may_pass(self, first: Candidate, ending: Collection[Claim]) -> bool:
         """A batch that is first only to be expired interrupts no other."""
@@ -578,8 +598,9 @@ class Scheduler:
         """Take how many reserved tasks were claimed. Return False if they have lost their slots."""
         task, key, unused = reserved.tasks[0], reserved.limit, len(reserved.tasks) - count
         self._reserved -= len(reserved.tasks)
-        if not count:
+        if not count:  # it has lost a race, and tries again
             self.attempt_ended(task)
+            self._await_write(reserved.entry_key)
         if unused and (local := self._local_limit(task.kind)):
             local.take(-unused, self._monotonic)
         if not key:

@@ -141,6 +141,10 @@ class Table:
             lane.reads_left -= 1
         return row.lane
 
+    def has(self, row: Row) -> bool:
+        """Return whether a row is still the latest of its entry."""
+        return self.rows.get(row.candidate.entry.key) is row
+
     def remove(self, key: str) -> bool:
         """Remove a candidate; return whether there was one."""
         row = self.rows.pop(key, None)
