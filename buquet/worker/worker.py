@@ -270,8 +270,12 @@ class Worker(HookDecorators):
     def drain(self, *, retries: bool = False, raise_errors: bool = False) -> RunReport:
         """Run everything that is due in the calling thread, then return. For tests and scripts.
 
-        It waits neither for limits nor for tasks that are due later, and enforces no timeouts.
-        Handlers with `isolate=True` run in the calling thread too.
+        Without `retries`, it does not wait for tasks that are due later. It waits for a shared rate
+        if the next start is within a second. Other tasks that a limit holds back stay pending.
+
+        It enforces no timeouts, and runs handlers with `isolate=True` in the calling thread too.
+        It sends heartbeats only between tasks, so another worker may rerun one that takes over
+        half the lease.
 
         Args:
             retries: wait for tasks that are retried or rescheduled meanwhile. With a

@@ -26,7 +26,12 @@ def name_of(path: Path) -> str:
 
 def blocks(path: Path, language: str) -> list[str]:
     """The fenced blocks of a language in a document, in order."""
-    return [body for kind, body in _FENCED.findall(path.read_text("utf-8")) if kind == language]
+    return blocks_in(path.read_text("utf-8"), language)
+
+
+def blocks_in(text: str, language: str) -> list[str]:
+    """The fenced blocks of a language in a part of a document, in order."""
+    return [body for kind, body in _FENCED.findall(text) if kind == language]
 
 
 def languages(path: Path) -> set[str]:

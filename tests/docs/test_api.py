@@ -13,6 +13,7 @@ import buquet
 import buquet.testing
 from buquet import Queue, Task, TaskContext, Worker, errors
 from buquet.client.submit.options import SubmitOptions
+from buquet.store.s3 import S3Store
 from tests.docs.reading import ROOT
 
 API = (ROOT / "docs" / "api.md").read_text("utf-8")
@@ -60,6 +61,19 @@ def test_every_option_and_every_field_is_documented() -> None:
 
     assert set(SubmitOptions.__annotations__) <= WORDS
     assert {each.name for each in fields(Task)} - internal <= WORDS
+
+
+@pytest.mark.parametrize("name", ["CancelReport", "ChangeReport", "PruneReport", "SweepReport"])
+def test_the_row_of_a_report_has_all_its_fields(name: str) -> None:
+    (row,) = re.findall(rf"^\| `{name}` \| (.*)", API, re.MULTILINE)
+
+    assert set(re.findall(r"`(\w+)`", row)) == {each.name for each in fields(getattr(buquet, name))}
+
+
+def test_the_default_size_of_the_connection_pool_is_that_of_the_code() -> None:
+    default = inspect.signature(S3Store).parameters["threads"].default
+
+    assert f"connection pool. The default, {default:,}," in API
 
 
 def test_the_tree_of_errors_matches_the_code() -> None:

@@ -19,6 +19,7 @@ from attrs import define, field
 
 from buquet import Queue, Task, TaskStatus, WaitTimeout, Worker, connect
 from tests.docs.reading import DOCUMENTS, README, ROOT, blocks, name_of, shown
+from tests.docs.terminals import Terminals
 from tests.s3_servers import S3Server
 
 BUCKET = "my-queue"
@@ -232,6 +233,9 @@ def test_the_program_and_the_commands_of_the_readme_run_as_they_stand(tmp_path: 
         ("send_email", "completed"): 2,
         ("send_email", "expired"): 1,
     }
+    (first_screen,) = blocks(README, "console")
+    with Terminals(tmp_path) as terminals:
+        terminals.play(f"$ export BUQUET_URL=sqlite:///queue.db\n{first_screen}")
 
 
 def test_the_tests_in_the_page_on_testing_pass(tmp_path: Path) -> None:
@@ -249,6 +253,7 @@ def test_the_tests_in_the_page_on_testing_pass(tmp_path: Path) -> None:
 ELSEWHERE = (
     README,
     ROOT / "docs" / "migrating.md",
+    ROOT / "docs" / "tutorial.md",
     *(ROOT / "docs" / name for name in ("dashboard.md", "django.md", "observability.md")),
 )
 """Their code is run in files and processes of its own."""

@@ -42,7 +42,7 @@ from buquet.store.location import open_store
 from buquet.store.memory import MemoryStore
 from buquet.store.s3 import S3Store
 from tests.cli.command_tree import commands_of
-from tests.docs.reading import DOCUMENTS, ROOT, blocks, languages, name_of
+from tests.docs.reading import DOCUMENTS, README, ROOT, blocks, languages, name_of
 
 
 def keywords(function: Callable[..., object]) -> set[str]:
@@ -212,8 +212,9 @@ def test_configuration_files_that_are_shown_can_be_used(
 def test_no_block_is_in_a_language_that_no_test_reads(path: Path) -> None:
     shown = {"", "sh", "text", "mermaid"}
     read = {"python", "ini", "json", "yaml", "toml", "dockerfile", "layers", "worker"}
+    played = {"console"} if path.name == "tutorial.md" or path == README else set()
 
-    assert languages(path) <= shown | read
+    assert languages(path) <= shown | read | played
 
 
 def variables_of_options() -> Iterator[str]:

@@ -1,0 +1,56 @@
+"""The tutorial works as it is written, with real processes."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.docs.reading import ROOT, blocks, blocks_in
+from tests.docs.terminals import Terminals
+from tests.s3_servers import free_ports
+
+PAGE = ROOT / "docs" / "tutorial.md"
+FOLDER = "/tmp/tutorial"
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """A folder with the files that the page says to save."""
+    for code in blocks(PAGE, "python"):
+        (tmp_path / code.partition("\n")[0].removeprefix("# ")).write_text(code)
+    return tmp_path.resolve()
+
+
+def parts() -> list[str]:
+    """The setup for SQLite, the steps for either store, and the setup for moto."""
+    return re.split(r"\n## (?:Run a task|Move to S3)\n", PAGE.read_text("utf-8"))
+
+
+def follow(text: str, folder: Path) -> None:
+    consoles = blocks_in(text.replace(FOLDER, str(folder)), "console")
+    assert any("buquet list --status expired" in each for each in consoles)
+    with Terminals(folder) as terminals:
+        for block in consoles:
+            terminals.play(block)
+
+
+def test_on_sqlite_each_command_shows_what_the_page_does(folder: Path) -> None:
+    on_sqlite, steps, _ = parts()
+
+    follow(on_sqlite + steps, folder)
+
+    assert (folder / "queue.db").exists()
+
+
+@pytest.mark.long
+def test_on_moto_the_same_commands_show_the_same(folder: Path) -> None:
+    on_sqlite, steps, on_moto = parts()
+    (port,) = free_ports(1)
+    on_moto = on_moto.replace("9000", str(port))
+    steps = steps.replace(f"sqlite:///{FOLDER}/queue.db", "s3://tutorial")
+
+    follow(on_sqlite + on_moto + steps, folder)
+
+    assert not (folder / "queue.db").exists()
