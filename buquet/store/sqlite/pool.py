@@ -297,7 +297,7 @@ def _parts_of(path: Path) -> list[Path]:
 
 def _identity(path: Path) -> Identity:
     try:
-        found = path.stat()
+        found = os.stat(str(path))  # noqa: PTH116 -- thrice in each request, and `Path.stat` is slow
     except OSError:
         return None
     return found.st_dev, found.st_ino

@@ -165,6 +165,8 @@ class Scans:
             if listed.key >= end:
                 break
             scan.size += 1
+            if keys.only_waits(listed.key):
+                continue
             scan.unseen.discard(listed.key)
             row = table.rows.get(listed.key)
             entry = row.candidate.entry if row else self._parse(listed.key, now)
@@ -187,7 +189,7 @@ class Scans:
 
     def _parse(self, key: str, now: float) -> Entry | None:
         """Return the entry of a key, unless a later poll is early enough for it."""
-        entry = None if keys.only_waits(key) else keys.parse_entry(key)
+        entry = keys.parse_entry(key)
         if entry is None or entry.due > now + self._poll_max:
             return None
         if entry.due <= now:
