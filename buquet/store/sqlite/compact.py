@@ -8,6 +8,7 @@ from pathlib import Path
 
 from buquet.errors import StoreNotFound, StoreUnavailable
 from buquet.store.sqlite.errors import is_busy, translated
+from buquet.store.sqlite.library import require_version
 from buquet.store.sqlite.pool import TABLE, is_missing
 
 _LAYOUT = "SELECT sql FROM sqlite_master WHERE name = 'buquet_objects'"
@@ -30,6 +31,7 @@ def compact(path: Path) -> None:
         StoreUnavailable: if the file is in use. Workers would lose their leases while they wait.
         StoreNotFound: if it holds no queue.
     """
+    require_version()
     if is_missing(path):
         raise StoreNotFound(f"{str(path)!r} does not exist. Check the URL.")
     with translated(path), closing(sqlite3.connect(path, timeout=1)) as connection:

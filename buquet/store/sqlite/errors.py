@@ -16,6 +16,7 @@ from buquet.errors import (
     StoreUnavailable,
     StoreUnsuitable,
 )
+from buquet.store.sqlite.library import ADVICE
 
 _BUSY = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL)
 """The last is said when too many open a write-ahead log at the same time."""
@@ -85,6 +86,9 @@ def explain(error: sqlite3.Error, path: Path) -> StoreError:
     if _is_folder(path):
         return StoreNotFound(f"{str(path)!r} is a directory. Specify a file in it.")
     code = _code(error)
+    if code == sqlite3.SQLITE_ERROR and ": json_" in str(error):  # optional before 3.38
+        detail = f"Python's SQLite was built without them ({error}). {ADVICE}"
+        return StoreUnsuitable("SQLite's JSON functions", detail)
     if code in _NOT_OURS:
         detail = f"SQLite can't use {str(path)!r}: {error}. Give buquet another file."
         return StoreUnsuitable(_NOT_OURS[code], detail)

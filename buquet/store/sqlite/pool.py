@@ -21,6 +21,7 @@ from buquet.store.patience import STEPS, Patience
 from buquet.store.sqlite.checkpoint import checkpoint_if_due, take_over_checkpoints
 from buquet.store.sqlite.errors import is_busy
 from buquet.store.sqlite.filesystem import NETWORK, filesystem_of
+from buquet.store.sqlite.library import require_version
 
 logger = logging.getLogger(__name__)
 
@@ -211,6 +212,7 @@ class SqlitePool(Forkable):
         self._is_forking = False
 
     def _open(self, *, to_read: bool) -> Connection:
+        require_version()
         if to_read and is_missing(self._path):
             raise NoQueue
         kind = filesystem_of(self._path)
