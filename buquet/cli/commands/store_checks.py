@@ -8,12 +8,11 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from enum import StrEnum
-from typing import Any
 
 from attrs import frozen
 from rich.filesize import decimal
 
-from buquet.core import keys
+from buquet.cli.commands.lifecycle_rules import Rules
 from buquet.errors import StoreError, StoreUnsuitable
 from buquet.store import Store
 from buquet.store.check import PREFIX, check_conditional_deletes, check_missing_objects, check_store
@@ -22,6 +21,7 @@ from buquet.store.s3.bucket import read_settings
 from buquet.store.sqlite import SqliteStore
 from buquet.store.sqlite.checkpoint import has_wal_reset_bug
 from buquet.store.sqlite.filesystem import NETWORK, filesystem_of
+from buquet.store.sqlite.library import require_version
 
 CLOCK_OFFSET = timedelta(seconds=5)
 """`doctor` warns of a clock that is further off."""
@@ -113,6 +113,14 @@ def _check_file(store: SqliteStore) -> Iterator[Finding]:
     yield judged("disk", fault if kind in NETWORK else "", fine, Level.FAIL)
     fault = "Not enabled, so readers and writers block each other. Move the file to another disk."
     yield judged("write-ahead log", "" if has_log else fault, "Enabled.")
+    yield _check_library()
+
+
+def _check_library() -> Finding:
+    try:
+        require_version()
+    except StoreUnsuitable as error:
+        return Finding(Level.FAIL, "SQLite version", error.detail)
     text = f"Python uses SQLite {sqlite3.sqlite_version}."
     if has_wal_reset_bug():
         text += (
@@ -120,7 +128,7 @@ def _check_file(store: SqliteStore) -> Iterator[Finding]:
             "bug, but buquet 0.1 and other programs don't. If they write to this file, upgrade "
             "SQLite to 3.51.3 or later."
         )
-    yield Finding(Level.OK, "SQLite version", text)
+    return Finding(Level.OK, "SQLite version", text)
 
 
 def _check_clock(store: S3Store) -> Iterator[Finding]:
@@ -151,36 +159,38 @@ def _check_rights(store: S3Store) -> Iterator[Finding]:
 def _check_settings(store: S3Store) -> Iterator[Finding]:
     found = read_settings(store)
     yield Finding(Level.OK, "region", f"{found.region or 'none'}, at {found.endpoint}")
-    rules = [rule for rule in found.rules or () if _is_for(rule, store.prefix)]
-    if found.has_versions and not any("NoncurrentVersionExpiration" in rule for rule in rules):
-        text = "The bucket keeps old versions forever. Add a lifecycle rule that removes them."
-        yield Finding(Level.WARN, "versions", text)
-    elif found.has_versions is not None:
-        yield Finding(Level.OK, "versions", "No old versions pile up.")
-    ready = store.prefix + keys.READY
-    harmful = [rule for rule in rules if _expires_objects(rule) and _is_for(rule, ready)]
-    if harmful:
-        names = ", ".join(str(rule.get("ID", "unnamed")) for rule in harmful)
-        text = f"A rule deletes tasks that have not started: {names}. Limit it to other keys."
-        yield Finding(Level.FAIL, "lifecycle", text)
-    elif found.rules is not None:
-        yield Finding(Level.OK, "lifecycle", "No rule deletes tasks that have not started.")
+    if found.failure:
+        text = f"They could not be read: {found.failure}. Run buquet doctor again."
+        yield Finding(Level.WARN, "bucket settings", text)
+    rules = None if found.rules is None else Rules(found.rules, store.prefix)
+    if found.versioning is not None:
+        fault = " ".join(_piling_up(found.versioning, rules))
+        yield judged("versions", fault, "No old versions or delete markers pile up.")
+    if rules is not None:
+        losses = " ".join(rules.losses())
+        fault, level = losses or " ".join(rules.risks()), Level.FAIL if losses else Level.WARN
+        yield judged("lifecycle", fault, "No rule harms this queue.", level)
 
 
-def _expires_objects(rule: dict[str, Any]) -> bool:
-    """Return whether a lifecycle rule expires current objects, and not just delete markers."""
-    expiration = rule.get("Expiration", {})
-    return bool(expiration.get("Days") or expiration.get("Date"))
-
-
-def _is_for(rule: dict[str, Any], prefix: str) -> bool:
-    """Return whether a lifecycle rule may act on keys with this prefix."""
-    terms = rule.get("Filter") or {}
-    terms = terms.get("And", terms)
-    if terms.get("Tag") or terms.get("Tags"):  # buquet tags nothing
-        return False
-    own = terms.get("Prefix", rule.get("Prefix", ""))
-    return bool(prefix.startswith(own) or own.startswith(prefix))
+def _piling_up(versioning: str, rules: Rules | None) -> Iterator[str]:
+    if versioning not in ("Enabled", "Suspended"):
+        return
+    if rules is None:
+        yield (
+            "The bucket has versions, and its lifecycle rules could not be read. Check that they "
+            "remove noncurrent versions and expired delete markers."
+        )
+        return
+    if versioning == "Enabled" and (folders := rules.without_version_rule()):
+        yield (
+            f"The bucket keeps old versions forever under {folders}. Add a lifecycle rule with "
+            "NoncurrentVersionExpiration."
+        )
+    if folders := rules.without_marker_rule():
+        yield (
+            f"The bucket keeps delete markers forever under {folders}, and they slow down "
+            "listings. Add a lifecycle rule with ExpiredObjectDeleteMarker."
+        )
 
 
 def _check_conditional_deletes(store: Store) -> Iterator[Finding]:

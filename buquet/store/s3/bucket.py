@@ -7,6 +7,7 @@ from typing import Any
 
 from attrs import frozen
 
+from buquet.store.s3.errors import BOTO_RETRIES, TRIES, judge
 from buquet.store.s3.store import S3Store
 
 
@@ -16,34 +17,34 @@ class BucketSettings:
 
     region: str | None
     endpoint: str
-    has_versions: bool | None
-    """Whether overwritten and deleted objects are kept."""
+    versioning: str | None
+    """`Enabled`, `Suspended`, or empty if it was never enabled."""
     rules: tuple[dict[str, Any], ...] | None
     """The lifecycle rules that are enabled, as S3 gives them."""
+    failure: str
+    """Why a setting is None, if the store or the network failed; otherwise empty."""
 
 
 def read_settings(store: S3Store) -> BucketSettings:
     """Look up the settings of a bucket."""
-    client, bucket = store.client, store.bucket
-    versions = _asked(lambda: client.get_bucket_versioning(Bucket=bucket).get("Status"))
-    rules = _asked(lambda: client.get_bucket_lifecycle_configuration(Bucket=bucket)["Rules"])
+    client, failures = store.client, [""]
+
+    def ask(operation: Callable[..., Any]) -> Any:
+        try:
+            return operation(Bucket=store.bucket)
+        except Exception as error:  # noqa: BLE001 -- whatever it is, nothing rests on it
+            if judge(error, is_sent=True) in TRIES:
+                failures.append(str(error).replace(BOTO_RETRIES, "").rstrip(".: "))
+            return {} if "NoSuchLifecycleConfiguration" in str(error) else None
+
+    versions = ask(client.get_bucket_versioning)
+    lifecycle = ask(client.get_bucket_lifecycle_configuration)
     return BucketSettings(
         region=client.meta.region_name,
         endpoint=client.meta.endpoint_url,
-        has_versions=None if versions is _UNKNOWN else versions == "Enabled",
+        versioning=None if versions is None else versions.get("Status", ""),
         rules=None
-        if rules is _UNKNOWN
-        else tuple(rule for rule in rules or () if rule.get("Status") == "Enabled"),
+        if lifecycle is None
+        else tuple(rule for rule in lifecycle.get("Rules", ()) if rule.get("Status") == "Enabled"),
+        failure=failures[-1],
     )
-
-
-_UNKNOWN = object()
-
-
-def _asked(ask: Callable[[], Any]) -> Any:
-    """Return an answer; None if there is no such setting, `_UNKNOWN` if the store does not say."""
-    try:
-        return ask()
-    except Exception as error:  # noqa: BLE001 -- whatever it is, nothing rests on it
-        code = getattr(error, "response", {}).get("Error", {}).get("Code")
-        return None if code == "NoSuchLifecycleConfiguration" else _UNKNOWN

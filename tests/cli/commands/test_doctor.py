@@ -1,4 +1,5 @@
 import json
+import re
 import sqlite3
 from collections.abc import Callable
 from datetime import timedelta
@@ -6,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from botocore.exceptions import ConnectionClosedError, ReadTimeoutError
 from rich.cells import cell_len
 
 from buquet import Queue, connect
@@ -17,7 +19,7 @@ from tests.cli.commands.test_workers import record
 from tests.cli.terminal import on_terminal, without_colours
 from tests.client.test_prune import CarelessStore
 from tests.s3_servers import S3Server
-from tests.store.stub import Answer, Stub
+from tests.store.stub import ENDPOINT, Answer, Stub, error
 from tests.store.test_check import RevivesWhatWasDeleted
 
 Cli = Callable[..., Any]
@@ -123,7 +125,7 @@ TAG = "<Tag><Key>kind</Key><Value>log</Value></Tag>"
 @pytest.mark.parametrize(
     ("rule", "check", "level"),
     [
-        (f"<Filter><Prefix>shop/tasks/</Prefix></Filter>{DAYS}", "lifecycle", "ok"),
+        (f"<Filter><Prefix>shop/tasks/</Prefix></Filter>{DAYS}", "lifecycle", "warn"),
         (f"<Filter><Prefix>shop/ready/2</Prefix></Filter>{DAYS}", "lifecycle", "fail"),
         (f"<Filter><And><Prefix>shop/</Prefix></And></Filter>{DAYS}", "lifecycle", "fail"),
         (f"<Prefix></Prefix>{DAYS}", "lifecycle", "fail"),
@@ -145,6 +147,102 @@ def test_a_lifecycle_rule_counts_for_what_it_does_to_this_queue(rule, check, lev
     found = {each.check: each.level for each in _check_settings(stub.store(prefix="shop"))}
 
     assert found[check] == level
+
+
+def on(prefix, action):
+    return f"<Filter><Prefix>shop/{prefix}</Prefix></Filter>{action}"
+
+
+def move(storage_class):
+    return f"<Transition><Days>30</Days><StorageClass>{storage_class}</StorageClass></Transition>"
+
+
+def findings(rules, versioning="Enabled"):
+    """Check a bucket with these rules, or with this response in their place."""
+    status = f"<VersioningConfiguration><Status>{versioning}</Status></VersioningConfiguration>"
+    if isinstance(rules, list):
+        body = "".join(f"<Rule><Status>Enabled</Status>{rule}</Rule>" for rule in rules)
+        rules = Answer(200, f"<LifecycleConfiguration>{body}</LifecycleConfiguration>".encode())
+    store = Stub(Answer(200, status.encode()), rules).store(prefix="shop")
+    return list(_check_settings(store))
+
+
+def said(found, check):
+    return "\n".join(f"{each.level} {each.text}" for each in found if each.check == check)
+
+
+ENDED_ONES = [on(folder, DAYS) for folder in ("tasks/", "payloads/", "ended/")]
+KEEPS_FIVE = VERSIONS.replace(
+    "</NoncurrentDays>", "</NoncurrentDays><NewerNoncurrentVersions>5</NewerNoncurrentVersions>"
+)
+ONLY_LARGE = "<Filter><ObjectSizeGreaterThan>1000</ObjectSizeGreaterThan></Filter>"
+
+
+@pytest.mark.parametrize(
+    ("rules", "check", "words"),
+    [
+        ([VERSIONS], "versions", "warn .*delete markers"),
+        ([VERSIONS, on("tasks/", MARKERS)], "versions", "warn .*delete markers.*ready/"),
+        ([VERSIONS, MARKERS.replace("true", "false")], "versions", "warn .*delete markers"),
+        ([MARKERS, on("tasks/", VERSIONS)], "versions", "warn .*old versions.*ready/"),
+        ([MARKERS, on("ready/2", VERSIONS)], "versions", "warn .*old versions.*ready/"),
+        ([MARKERS, KEEPS_FIVE], "versions", "warn .*old versions"),
+        ([MARKERS, ONLY_LARGE + VERSIONS], "versions", "warn .*old versions"),
+        ([on("", MARKERS), on("", VERSIONS), *ENDED_ONES], "versions", "ok"),
+        (ENDED_ONES, "lifecycle", "ok"),
+        (ENDED_ONES[:1], "lifecycle", "warn .*payloads/, ended/"),
+        (ENDED_ONES[:2], "lifecycle", "warn .*ended/"),
+        (ENDED_ONES[1:], "lifecycle", "warn .*tasks/"),
+        ([*ENDED_ONES, on("payloads/", DAYS.replace("7", "1"))], "lifecycle", "warn .*same"),
+        ([on("schedules/", DAYS)], "lifecycle", "warn .*schedules/"),
+        ([on("control", DAYS)], "lifecycle", "warn .*control.json"),
+        ([move("DEEP_ARCHIVE")], "lifecycle", "fail .*DEEP_ARCHIVE"),
+        ([on("tasks/", move("GLACIER"))], "lifecycle", "warn .*GLACIER"),
+        ([on("payloads/", move("DEEP_ARCHIVE"))], "lifecycle", "warn .*DEEP_ARCHIVE"),
+        ([move("GLACIER_IR"), move("STANDARD_IA")], "lifecycle", "ok"),
+        ([on("reports/", move("DEEP_ARCHIVE") + DAYS)], "lifecycle", "ok"),
+    ],
+)
+def test_what_lifecycle_rules_lack_or_harm_is_named(rules, check, words):
+    assert re.fullmatch(f"{words}.*", said(findings(rules), check))
+
+
+def test_a_bucket_with_suspended_versioning_still_collects_delete_markers():
+    found = findings(error(404, "NoSuchLifecycleConfiguration"), "Suspended")
+
+    assert re.fullmatch("warn .*delete markers.*", said(found, "versions"))
+
+
+def test_rules_that_this_user_may_not_read_are_not_taken_for_missing():
+    found = findings(error(403, "AccessDenied"))
+
+    assert re.fullmatch("warn .*could not be read.*", said(found, "versions"))
+    assert said(found, "lifecycle") == ""
+
+
+@pytest.mark.parametrize(
+    "failure",
+    [
+        ConnectionClosedError(endpoint_url=ENDPOINT),
+        ReadTimeoutError(endpoint_url=ENDPOINT),
+        error(503, "SlowDown"),
+        Answer(200, b"<LifecycleConfiguration><Ru"),
+    ],
+)
+def test_settings_that_the_store_fails_to_send_are_named(failure):
+    found = list(_check_settings(Stub(failure).store()))
+
+    assert re.fullmatch("warn .*could not be read.*", said(found, "bucket settings"))
+
+
+def test_a_sqlite_that_is_too_old_fails(cli, queue, monkeypatch):
+    queue.submit("email")
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 19, 3))
+
+    result = cli("doctor")
+
+    assert (result.exit_code, levels(result)["SQLite version"]) == (1, "fail")
+    assert "3.24" in result.stdout
 
 
 @pytest.mark.parametrize(("version", "is_named"), [((3, 51, 2), True), ((3, 51, 3), False)])

@@ -1,0 +1,137 @@
+"""What the lifecycle rules of a bucket do to a queue, and what they leave undone."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from attrs import frozen
+
+from buquet.core import keys
+from buquet.store.s3.store import NO_KEY
+
+Rule = dict[str, Any]
+
+FINISHED = (keys.BATCHES, keys.PAYLOADS, keys.ENDED)
+"""Where finished tasks are. A rule may delete them, from all of these alike."""
+
+KEPT = (keys.SCHEDULES, keys.CONTROL, NO_KEY)
+"""What is needed however long ago it was written."""
+
+DELETED = (keys.READY, *FINISHED)
+WRITTEN = (*DELETED, keys.WORKERS, keys.SCHEDULES, keys.LIMITS, "locks/")
+
+ARCHIVES = ("GLACIER", "DEEP_ARCHIVE")
+"""The storage classes whose objects can't be read until they are restored."""
+
+
+@frozen
+class Rules:
+    """The enabled rules of a bucket, as S3 gives them, and the prefix of a queue."""
+
+    rules: tuple[Rule, ...]
+    prefix: str
+
+    def losses(self) -> Iterator[str]:
+        """Say how the rules keep tasks from ever starting."""
+        if names := _names(self._touching([keys.READY], _expires)):
+            yield f"A rule deletes tasks that have not started: {names}. Limit it to other keys."
+        yield from self._archiving([keys.READY])
+
+    def risks(self) -> Iterator[str]:
+        """Say what else the rules damage."""
+        yield from self._archiving([*WRITTEN, *KEPT])
+        for place in KEPT:
+            if names := _names(self._touching([place], _expires)):
+                yield f"A rule deletes {place}, which must stay: {names}. Limit it to other keys."
+        ages = {
+            place: min(map(_age, self._touching([place], _expires)), default=math.inf)
+            for place in FINISHED
+        }
+        first = min(ages, key=ages.__getitem__)
+        if longer := ", ".join(place for place in FINISHED if ages[place] > ages[first]):
+            yield (
+                f"A rule deletes objects under {first} and leaves those under {longer}, which "
+                "belong to the same tasks. Put the same rule on all three, or use buquet prune."
+            )
+
+    def without_version_rule(self) -> str:
+        """Name the folders in which no rule removes all old versions."""
+        return self._uncovered(WRITTEN, _removes_versions)
+
+    def without_marker_rule(self) -> str:
+        """Name the folders in which no rule removes delete markers."""
+        return self._uncovered(DELETED, _removes_markers)
+
+    def _archiving(self, places: Iterable[str]) -> Iterator[str]:
+        for rule in self._touching(places, _archive):
+            yield (
+                f"A rule moves objects of this queue to {_archive(rule)}, where they can't be "
+                f"read: {_names([rule])}. Limit it to other keys."
+            )
+
+    def _touching(self, places: Iterable[str], does: Callable[[Rule], object]) -> list[Rule]:
+        """Return the rules that do something to any object in these places."""
+        starts = [self.prefix + place for place in places]
+        return [
+            rule
+            for rule in self.rules
+            if does(rule)
+            and (own := _prefix(rule)) is not None
+            and any(start.startswith(own) or own.startswith(start) for start in starts)
+        ]
+
+    def _uncovered(self, places: Iterable[str], does: Callable[[Rule], object]) -> str:
+        """Name the places in which no rule does something to every object."""
+        whole = [rule for rule in self.rules if does(rule) and not _is_by_size(rule)]
+        covered = tuple(own for own in map(_prefix, whole) if own is not None)
+        return ", ".join(each for each in places if not (self.prefix + each).startswith(covered))
+
+
+def _names(rules: Iterable[Rule]) -> str:
+    return ", ".join(str(rule.get("ID", "unnamed")) for rule in rules)
+
+
+def _terms(rule: Rule) -> Any:
+    terms = rule.get("Filter") or {}
+    return terms.get("And", terms)
+
+
+def _prefix(rule: Rule) -> str | None:
+    """Return the prefix of a rule; None if it needs a tag, since buquet tags nothing."""
+    terms = _terms(rule)
+    if terms.get("Tag") or terms.get("Tags"):
+        return None
+    return str(terms.get("Prefix", rule.get("Prefix", "")))
+
+
+def _is_by_size(rule: Rule) -> bool:
+    return any(map(_terms(rule).get, ("ObjectSizeGreaterThan", "ObjectSizeLessThan")))
+
+
+def _expires(rule: Rule) -> bool:
+    """Return whether a rule expires current objects, and not just delete markers."""
+    expiration = rule.get("Expiration", {})
+    return bool(expiration.get("Days") or expiration.get("Date"))
+
+
+def _age(rule: Rule) -> float:
+    """Return after how many days a rule expires objects. From a date on, it spares none."""
+    return float(rule["Expiration"].get("Days") or 0)
+
+
+def _archive(rule: Rule) -> str | None:
+    classes = (each.get("StorageClass") for each in rule.get("Transitions", ()))
+    return next((str(each) for each in classes if each in ARCHIVES), None)
+
+
+def _removes_versions(rule: Rule) -> bool:
+    """A rule that keeps some versions of each key keeps nearly all: most keys are written once."""
+    action = rule.get("NoncurrentVersionExpiration")
+    return bool(action and not action.get("NewerNoncurrentVersions"))
+
+
+def _removes_markers(rule: Rule) -> bool:
+    """S3 removes delete markers under a rule that expires objects by age, too."""
+    return any(map(rule.get("Expiration", {}).get, ("ExpiredObjectDeleteMarker", "Days")))
