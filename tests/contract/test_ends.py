@@ -189,7 +189,14 @@ class Scene:
         self.queue.ledger.observers.append(observe)
 
     def refuse(self):
-        self._once("commit", lambda *_: _raise(StoreRefused("too large")))
+        commit = self.queue.store.commit
+
+        def refuse_results(change):
+            return (
+                _raise(StoreRefused("too large")) if b"completed" in change.body else commit(change)
+            )
+
+        self.queue.store.commit = refuse_results
 
     def unclear(self):
         """Store the next commit, but lose its response and fail the read that would tell."""

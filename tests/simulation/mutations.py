@@ -688,4 +688,18 @@ MUTATIONS = (
         "    micros = 59_999_999 if batch.due else micros\n",
         breaks="index",
     ),
+    Mutation(
+        "a result that is refused once fails its attempt",
+        "worker.claim.claimed_batch",
+        "self._write_apart(outcomes, error, refusals + 1)",
+        "self._write_apart(outcomes, error, 3)",
+        breaks="result",
+    ),
+    Mutation(
+        "a result is blamed although the store refuses its batch without it, too",
+        "worker.claim.claimed_batch",
+        "answer = yield self.loaded, self.batch, facts, {}",
+        "answer = self.loaded",
+        breaks="result",
+    ),
 )

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from attrs import define, field
 
 from buquet.clock import StoreClock
-from buquet.errors import StoreUnavailable, StoreUnclear
+from buquet.errors import StoreRefused, StoreUnavailable, StoreUnclear
 from buquet.ledger import control
 from buquet.store import Change, Conflict, Listed, Store, Stored
 from buquet.store.base import COMMIT_TIME_LIMIT, PAGE, commit_in_steps
@@ -185,7 +185,7 @@ class SimStore(Store):
         if kind == "pause_before":
             self.process.pause(fate.seconds)
             sleep_until(self.process.engine.time)
-        if kind in ("refused", "cut", "late", "full"):
+        if kind in ("refused", "cut", "late", "full", "rejected"):
             return self._failed(call, fate, there)
         if kind == "slow":
             there += fate.seconds
@@ -219,6 +219,8 @@ class SimStore(Store):
             if fate.kind == "cut":
                 engine.at(engine.time + there, call.take_effect)
             sleep_until(engine.time + there + fate.seconds)
+        if fate.kind == "rejected":
+            raise StoreRefused("the write was rejected")
         is_clear = fate.kind == "full" or (fate.kind == "refused" and int(fate.seconds * 1000) % 2)
         if call.is_write and not is_clear:
             raise StoreUnclear(f"the write was {fate.kind}")

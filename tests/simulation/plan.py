@@ -49,7 +49,7 @@ class Fate:
     kind: str
     """One of `SPANS`: slow; refused, with no effect; cut off behind the effect; late, when the
     sender has given up; doubled, with the second answer; or the process dies or is paused. Or
-    `full`: refused if it is a write."""
+    `full`: refused if it is a write. Or `rejected`, as if for good, with `StoreRefused`."""
     seconds: float = 0.0
     among: str = ""
     """Which calls count, as in `put limits`: an operation and a folder. By default, all."""
@@ -228,6 +228,8 @@ def _scene(seed: int) -> Plan:
     rarest = {2: _full_disk, 6: _long_waits, 10: _lost_answers, 14: _broken_submits, 17: _crowds}
     rarest |= {9: _stops, 11: _keys, 25: _schedules, 21: _pauses, 27: _prunes, 31: _prunes}
     rarest |= {22: _late_plans, 29: _deploys if seed % 128 < 96 else _slow_sweeps, 30: _mixed}
+    if seed % 128 == 66:  # a quarter of the seeds of `_full_disk`
+        return _rejections(seed, chance)
     rare = {4: _old_words, 8: _drifting, 12: _listings}
     corners = {0: _deadlines, 1: _lapses, 3: _strays, 5: _held, 7: _long_work}
     if seed % 128 in (75, 107):  # half of the seeds of `_keys`
@@ -721,6 +723,19 @@ def _full_disk(seed: int, chance: random.Random) -> Plan:
         calls = range(first, first + chance.choice([0, 5, 30, 60]))
         fates += [Fate(actor.name, call, "full", 0.01) for call in calls]
     return Plan(seed, actors, tuple(fates))
+
+
+def _rejections(seed: int, chance: random.Random) -> Plan:
+    """Draw a plan in which the store rejects a few writes of batches in a row, for no reason."""
+    plan = _full_disk(seed, chance)
+    fates = [
+        Fate(actor.name, first + more, "rejected", 0.01, "put tasks")
+        for actor in plan.actors
+        if actor.kind == "worker"
+        for first in range(chance.randint(2, 4), 60, 9)
+        for more in range(chance.choice([1, 3, 3, 4]))
+    ]
+    return evolve(plan, fates=tuple(fates))
 
 
 def _stops(seed: int, chance: random.Random) -> Plan:

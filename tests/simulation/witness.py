@@ -474,6 +474,8 @@ class Witness(MemoryStore):
             raise Violation(
                 f"G3: {new.id} was with {was.worker_id}, and {revision.by} says {event}"
             )
+        if "its result could not be stored" in (new.last_error or ""):
+            raise Violation(f"result: {new.id} has lost an attempt to a refusal that passed")
         if event == "completed" and new.output["attempt"] != was.attempt:
             raise Violation(f"G3: {new.id} was completed by attempt {new.output['attempt']}")
         if event == "recovered" and not self._has_lapsed(was, revision.at):

@@ -167,3 +167,31 @@ def test_a_drain_whose_results_are_refused_for_long_raises_and_does_not_go_on_fo
         worker.drain()
 
     assert 30 < world.clock.monotonic() - begun < 120
+
+
+@pytest.mark.parametrize("output", ["small", "x" * 70_000], ids=["small", "large"])
+@pytest.mark.parametrize("tasks", [1, 3])
+@pytest.mark.parametrize("refusals", [1, 2, 3, 4, 7])
+def test_a_passing_refusal_neither_fails_nor_repeats_a_task(world, refusals, tasks, output):
+    left, calls = [], []
+
+    class Moody(FaultyStore):
+        def put(self, key, body, **conditions):
+            if left and body and not key.startswith("workers/"):
+                raise left.pop()
+            return super().put(key, body, **conditions)
+
+    submitted = world.queue().submit_many([("job", n) for n in range(tasks)], max_retries=0)
+    worker = Worker(world.queue(Moody(world.store), seed=2), check=False)
+
+    @worker.task("job")
+    def handler(input):
+        if not calls:
+            left.extend([StoreRefused("The store answered 400")] * refusals)
+        calls.append(input)
+        return output
+
+    worker.drain()
+
+    assert [world.queue().get(task.id).output for task in submitted] == [output] * tasks
+    assert (sorted(calls), left) == (list(range(tasks)), [])

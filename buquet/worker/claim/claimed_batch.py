@@ -277,7 +277,12 @@ class ClaimedBatch:
             self.is_writing = False
 
     def _write(
-        self, outcomes: Sequence[Outcome], *, may_claim: bool, is_next: bool = False
+        self,
+        outcomes: Sequence[Outcome],
+        *,
+        may_claim: bool,
+        is_next: bool = False,
+        refusals: int = 0,
     ) -> Writing[None]:
         """Write results, settle the batch and claim more tasks, in one commit.
 
@@ -291,15 +296,19 @@ class ClaimedBatch:
                 if (yield from self._try_to_write(outcomes, may_claim=may_claim, is_next=is_next)):
                     return
             except StoreRefused as error:
-                yield from self._write_apart(outcomes, error)
+                yield from self._write_apart(outcomes, error, refusals + 1)
                 return
         if outcomes:
             raise Contention(self.batch.id, tries)
 
-    def _write_apart(self, outcomes: Sequence[Outcome], error: StoreRefused) -> Writing[None]:
+    def _write_apart(
+        self, outcomes: Sequence[Outcome], error: StoreRefused, refusals: int
+    ) -> Writing[None]:
         """Write results that the store refuses together in halves, down to the one at fault.
 
-        That attempt counts as failed, with the store's message.
+        A refusal may pass, so a single result is sent again. It is at fault only if the store takes
+        the batch without it, and then refuses it once more. That attempt counts as failed, with the
+        store's message.
         """
         if len(outcomes) > 1:
             middle = len(outcomes) // 2
@@ -307,6 +316,15 @@ class ClaimedBatch:
             yield from self._write(outcomes[middle:], may_claim=False)
         elif not outcomes or outcomes[0].is_refused:
             raise error
+        elif refusals == 1:
+            yield from self._write(outcomes, may_claim=False, refusals=refusals)
+        elif refusals == 2:
+            facts = self._shared.ledger.facts(self._shared.worker_id)
+            answer = yield self.loaded, self.batch, facts, {}
+            if isinstance(answer, BuquetError):
+                raise answer
+            self._take_over(answer.current if isinstance(answer, Lost) else answer)
+            yield from self._write(outcomes, may_claim=False, refusals=refusals)
         else:
             claim = outcomes[0].claim
             refusal = AttemptError(claim.task, error, (type(error), error, None), logger.name)
