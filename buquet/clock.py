@@ -7,6 +7,7 @@ fake. A `StoreClock` follows the clock of a store, using the dates of its respon
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 import time
 from datetime import UTC, datetime, timedelta
@@ -33,6 +34,10 @@ the process was suspended in between."""
 
 DRIFT = 0.001
 """By how many seconds two clocks may drift apart per second; each is slewed by up to half of it."""
+
+JUMP = 1.0
+"""If the wall clock moves by more seconds against the monotonic one, it was set, or the
+monotonic one stood still while the machine slept."""
 
 
 class Event(Protocol):
@@ -67,7 +72,10 @@ class Clock(Protocol):
         """Sleep."""
 
 
-_BOOT_TIME: int | None = getattr(time, "CLOCK_BOOTTIME", None)
+_SLEEPLESS: int | None = getattr(
+    time, "CLOCK_MONOTONIC_RAW" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None
+)
+"""A monotonic clock that goes on while the machine sleeps."""
 
 
 class SystemClock:
@@ -78,11 +86,11 @@ class SystemClock:
         return datetime.now(UTC)
 
     def monotonic(self) -> float:
-        """Return the machine's monotonic time, in seconds. On Linux, it includes suspended time.
+        """Return the machine's monotonic time, in seconds.
 
-        Otherwise the store's time would lag by as long as the machine was suspended.
+        On Linux and macOS it includes suspended time, so a commit knows that it took too long.
         """
-        return time.monotonic() if _BOOT_TIME is None else time.clock_gettime(_BOOT_TIME)
+        return time.monotonic() if _SLEEPLESS is None else time.clock_gettime(_SLEEPLESS)
 
     def event(self) -> Event:
         """Make an event."""
@@ -107,7 +115,7 @@ class StoreClock:
     bounds the offset between the two clocks: in between, the store read its clock, which showed a
     time from `d` to one second later. Successive bounds are intersected, after widening the older
     ones by the possible drift since. If they contradict each other, because servers disagree, only
-    the latest counts.
+    the latest counts. After a jump of the wall clock, the time has to be learned again.
     """
 
     def __init__(self, local: Clock) -> None:
@@ -119,10 +127,14 @@ class StoreClock:
         self._is_known = False
         self._latest = EPOCH
         self._warned = False
+        self._wall_lead = 0.0
+        self.jumped_at: float | None = None
+        """When a jump of the wall clock was noticed, until the time is known again."""
 
     @property
     def has_answer(self) -> bool:
         """Whether the time is known, or no response will ever tell it."""
+        self._notice_jump()
         return self._is_known or self._undated >= ENOUGH_ANSWERS
 
     def observe(self, date: datetime | None, sent: float, received: float) -> None:
@@ -138,13 +150,19 @@ class StoreClock:
         shown = (date - EPOCH).total_seconds()
         low, high = shown - received, shown + 1 - sent
         with self._lock:
-            if self._bounds is not None:
+            self._notice_jump()
+            if self.jumped_at is not None and sent < self.jumped_at:
+                return  # it may have been dated before the sleep
+            if self._bounds is not None and self.jumped_at is None:
                 drift = self._drift()
                 both = max(low, self._bounds[0] - drift), min(high, self._bounds[1] + drift)
                 if both[0] <= both[1]:
                     low, high = both
             self._bounds, self._bounds_at = (low, high), self._local.monotonic()
+            self._wall_lead = self._read_wall_lead()
             self._is_known = self._is_known or high - low <= LONGEST_ANSWER
+            if self._is_known:
+                self.jumped_at = None
             if high - low <= WELL_KNOWN:
                 self._warn_once()
 
@@ -172,6 +190,17 @@ class StoreClock:
         with self._lock:
             upper = self._local.monotonic() + self._bounds[1] + self._drift()
         return max(EPOCH + timedelta(seconds=upper), self.now())
+
+    def _read_wall_lead(self) -> float:
+        """Return by how much the wall clock is ahead of the monotonic one."""
+        return self._local.now().timestamp() - self._local.monotonic()
+
+    def _notice_jump(self) -> None:
+        with self._lock:
+            lead = self._read_wall_lead()
+            if self._bounds is not None and abs(lead - self._wall_lead) > JUMP:
+                self._wall_lead, self.jumped_at = lead, self._local.monotonic()
+                self._is_known, self._undated = False, 0
 
     def _drift(self) -> float:
         """Return by how much the clocks may have drifted apart since the bounds were taken."""

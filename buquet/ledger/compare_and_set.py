@@ -82,7 +82,7 @@ def compare_and_set(
             return answer
         refusal = _unclear(answer, refusal, change.key)
         answer = None
-        current = _current(read)
+        current = _current(read, refusal)
         if current is not None and is_mine(current):
             return current
         if (current and current.etag) != change.if_match:
@@ -109,7 +109,7 @@ def _unclear(answer: Conflict | Exception, before: StoreUnclear | None, key: str
         return answer
     if before is None:
         raise answer
-    raise StoreUnclear(f"{before} Then: {answer}") from answer
+    raise type(before)(f"{before} Then: {answer}") from answer
 
 
 def put_if_unchanged(
@@ -134,10 +134,10 @@ def put_if_unchanged(
     return result.etag if isinstance(result, Stored) else result
 
 
-def _current(read: Callable[[], T | None]) -> T | None:
+def _current(read: Callable[[], T | None], unclear: StoreUnclear) -> T | None:
     try:
         return read()
     except DamagedObject:
         raise
     except BuquetError as error:  # a producer may have no right to read, for example
-        raise StoreUnclear(f"A write got no clear response, and then: {error}") from error
+        raise type(unclear)(f"A write got no clear response, and then: {error}") from error

@@ -31,7 +31,6 @@ from buquet.errors import (
     Contention,
     StoreUnavailable,
     StoreUnclear,
-    SubmitUnclear,
     TaskNotFound,
 )
 from buquet.ledger.compare_and_set import Lost, compare_and_set
@@ -46,6 +45,8 @@ from buquet.ledger.reader import (
 )
 from buquet.ledger.worker_records import WorkerRecords
 from buquet.store import COMMIT_TIME_LIMIT, Change, Conflict, Store
+from buquet.store.patience import in_operation
+from buquet.store.unclear import unclear_submit
 
 logger = logging.getLogger(__name__)
 
@@ -100,8 +101,8 @@ class Ledger(BatchReader):
     def facts(self, by: str | None = None) -> Facts:
         """Gather what a transition must know. `begun` comes first, so that slow answers count."""
         begun = self.store.clock.monotonic()
-        with shielded():
-            now, latest = self.store.now(), self.store.latest()
+        with shielded():  # nothing may be decided by a time that is in doubt
+            now, latest = in_operation(self.store.now), self.store.latest()
         chance, tail = divmod(self.chance.getrandbits(64), 1 << 32)
         return Facts(
             now=now,
@@ -133,7 +134,7 @@ class Ledger(BatchReader):
             try:
                 answer = self.store.commit(change)
             except StoreUnclear as error:
-                raise SubmitUnclear([task.id for task in batch.tasks], str(error)) from error
+                raise unclear_submit([task.id for task in batch.tasks], error) from error
             if isinstance(answer, Conflict):
                 raise StoreUnavailable(
                     "This process was suspended during a submit for longer than a commit "

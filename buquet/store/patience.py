@@ -21,6 +21,10 @@ a call takes under 30 seconds."""
 STEPS = 10
 """A deadline is kept to within one of so many equal parts of `give_up_after`."""
 
+TIMEOUTS = (10, 7, 4, 1)
+"""How many of those parts a try may wait. They are few, since each takes a boto3 client with
+connections of its own."""
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -46,6 +50,16 @@ def one_operation(function: Callable[P, T], begun: float | None = None) -> Calla
         return context.run(function, *args, **kwargs)
 
     return run
+
+
+def is_in_operation() -> bool:
+    """Return whether this thread is inside `one_operation`."""
+    return _begun.get(math.inf) != math.inf
+
+
+def in_operation(function: Callable[[], T]) -> T:
+    """Call a function as part of the current operation, or else as one of its own."""
+    return function() if is_in_operation() else one_operation(function)()
 
 
 def begin_operation(clock: Clock) -> float:
@@ -80,11 +94,11 @@ class Patience:
         return self._limit is not None and self._clock.monotonic() >= self._end
 
     def timeout(self) -> float | None:
-        """Return the seconds until the deadline, rounded up to a step; None if there is none."""
+        """Return the longest timeout that keeps the deadline; None if there is no deadline."""
         if self._limit is None:
             return None
         steps = math.ceil((self._end - self._clock.monotonic()) / self._limit * STEPS)
-        return self._limit * (min(max(steps, 1), STEPS) / STEPS)
+        return self._limit * (next((each for each in TIMEOUTS if each <= steps), 1) / STEPS)
 
     def wait(self, tries: int = 7, *, at_least: float = 0.0) -> bool:
         """Wait for the next try, and return whether there is one.

@@ -1,6 +1,9 @@
 from __future__ import annotations
 
+import inspect
 import logging
+import subprocess
+import sys
 import threading
 import time
 from datetime import datetime, timedelta
@@ -40,6 +43,18 @@ def test_monotonic_time_goes_on_while_the_machine_sleeps(monkeypatch: pytest.Mon
     monkeypatch.setattr(time, "clock_gettime", shown.__getitem__)
 
     assert SystemClock().monotonic() == 7200
+
+
+def test_on_macos_the_clock_is_read_that_goes_on_during_sleep() -> None:
+    code = (
+        "import runpy, sys, time; sys.platform = 'darwin'; time.CLOCK_MONOTONIC_RAW = 4\n"
+        "time.clock_gettime = {4: 7200}.get\n"
+        "print(runpy.run_path(sys.argv[1])['SystemClock']().monotonic())"
+    )
+
+    shown = subprocess.check_output([sys.executable, "-c", code, inspect.getfile(SystemClock)])
+
+    assert shown.strip() == b"7200"
 
 
 def test_before_any_answer_the_local_time_serves() -> None:

@@ -199,7 +199,7 @@ def test_with_one_right_less_it_does_not_and_the_error_names_the_operation(
 ) -> None:
     queue_of(guarded.ROOT).submit("anything")
     role, _, right = name.partition("-")
-    operation = {"deleteobject": "DeleteObjects", "listbucket": "ListObjectsV2"}.get(right, right)
+    operation = {"listbucket": "ListObjectsV2"}.get(right, right)
 
     with pytest.raises(StoreAccessDenied) as denied:
         ACTS[role](queue_of(name))

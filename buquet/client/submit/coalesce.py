@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 from attrs import evolve, frozen
 
 from buquet.client.submit import build, grouping, resolve
@@ -10,9 +12,10 @@ from buquet.client.submit.resolve import Terms
 from buquet.concurrency.group_commit import GroupCommit, PendingWrite
 from buquet.concurrency.shield import shielded
 from buquet.core.model import Task
-from buquet.errors import StoreError, StoreUnavailable, SubmitUnclear
+from buquet.errors import StoreError, StoreUnavailable, StoreUnclear, SubmitUnclear
 from buquet.ledger.ledger import Ledger
 from buquet.store.patience import begin_operation, one_operation
+from buquet.store.unclear import unclear_submit
 
 MOST_TOGETHER = 100
 """How many submits share a write at most."""
@@ -98,20 +101,20 @@ class _Alike(GroupCommit[Submit]):
         agreed = [write.what.terms for write in writes]
         batch = build.batch(items, agreed, facts, self._ledger.chance.getrandbits(128))
         # Ctrl-C and the like are meant for this thread. The others can't know what it has done.
-        cause = "the thread that was writing it was interrupted."
+        cause = StoreUnclear("the thread that was writing it was interrupted.")
         try:
             stored = self._ledger.create(batch, facts).batch
             for write, task in zip(writes, stored.tasks, strict=True):
                 write.succeed(task)
+        except SubmitUnclear as error:
+            cause = cast(StoreUnclear, error.__cause__)
+            return StoreUnavailable(f"The store failed during the previous submit: {cause}")
         except StoreError as error:
             for write in writes:
                 write.fail(error)
             return error if isinstance(error, StoreUnavailable) else None
-        except SubmitUnclear as error:
-            cause = error.cause
-            return StoreUnavailable(f"The store failed during the previous submit: {cause}")
         finally:  # if it may have been sent, another thread must not send it again
             for write, task in zip(writes, batch.tasks, strict=True):
                 if not write.is_done:
-                    write.fail(SubmitUnclear([task.id], cause))
+                    write.fail(unclear_submit([task.id], cause))
         return None

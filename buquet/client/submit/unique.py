@@ -29,8 +29,9 @@ from buquet.core.model import (
     changed,
 )
 from buquet.core.transitions import Facts
-from buquet.errors import InvalidOptions, StoreUnclear, SubmitUnclear, UniqueConflict
+from buquet.errors import InvalidOptions, StoreUnclear, UniqueConflict
 from buquet.ledger.ledger import Ledger
+from buquet.store.unclear import unclear_submit
 
 KEPT_TASKS = 10
 """How many of the latest tasks with a key are kept."""
@@ -117,7 +118,7 @@ def _store_under(ledger: Ledger, key: Key, given: Item, marked: Marked | None) -
     except StoreUnclear as error:
         if not found:  # the submit was refused; unclear is what `change` repaired on the way
             raise
-        raise SubmitUnclear([task.id for task in found], str(error)) from error
+        raise unclear_submit([task.id for task in found], error) from error
     return found[0]
 
 

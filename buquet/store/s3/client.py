@@ -5,6 +5,7 @@ boto3 is imported here and in the modules that this one uses on first use: that 
 
 from __future__ import annotations
 
+import math
 import threading
 from typing import Any
 from weakref import finalize
@@ -12,6 +13,7 @@ from weakref import finalize
 from attrs import define, field, frozen
 
 from buquet.errors import ConfigurationError, StoreMisconfigured
+from buquet.store.s3.stalls import Stalls, first_timeout
 from buquet.store.s3.wire import Wire
 
 CONNECT_TIMEOUT = 5
@@ -38,16 +40,25 @@ class ClientSettings:
     threads: int
     give_up_after: float | None
 
+    @property
+    def longest_timeout(self) -> float:
+        """The number of seconds from which a limit on the timeouts changes nothing."""
+        if self.config is None:
+            return READ_TIMEOUT
+        given = (self.config.connect_timeout, self.config.read_timeout)
+        return float(max(READ_TIMEOUT, *(each or math.inf for each in given)))
+
 
 @define(eq=False)
 class S3Client:
     """The boto3 client of a process: made on first use, or passed in by the user.
 
-    boto3 sets timeouts per client, not per request. So a request that is close to its deadline goes
-    through another client of the same session, with shorter ones.
+    boto3 sets timeouts per client, not per request. So a request that may take long, or is close to
+    its deadline, goes through another client of the same session.
     """
 
     wire: Wire
+    _stalls: Stalls
     _given: Any
     _settings: ClientSettings
     lock: Any = field(factory=threading.RLock, init=False)  # a signal handler may use the store
@@ -56,6 +67,7 @@ class S3Client:
     _session: Any = field(default=None, init=False)
     _clients: dict[float | None, Any] = field(factory=dict, init=False)
     """By the limit on their timeouts."""
+    _is_handed_out: bool = field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
         if self._given is not None:
@@ -66,19 +78,31 @@ class S3Client:
             # It outlives the store, even if nobody closes that.
             finalize(self, self.wire.detach, self._given).atexit = False
 
-    def __call__(self, operation: str, timeout: float | None, **params: Any) -> Any:
-        """Make one call, for example `client("get_object", 2.0, Bucket=…, Key=…)`."""
+    def __call__(
+        self, operation: str, params: dict[str, Any], timeout: float | None, *, may_cut: bool
+    ) -> Any:
+        """Make one call. With `may_cut`, it times out early if it stalls."""
+        is_hasty = may_cut and self._stalls.expects_quick(operation, params)
         with self.wire.watching():
-            client = self._here.client = self.current(timeout)
-            answer = getattr(client, operation)(**params)
+            client = self._here.client = self.current(timeout, is_hasty=is_hasty)
+            with self._stalls.timing(operation, params):
+                answer = getattr(client, operation)(**params)
             if "Body" in answer:
                 answer["Body"] = answer["Body"].read()
             return answer
 
-    def current(self, timeout: float | None = None) -> Any:
-        """Return the client of this process; ours waits for at most `timeout` seconds."""
-        if timeout is None or self._given:
-            timeout = self._settings.give_up_after
+    def hand_out(self) -> Any:
+        """Return the client with the full timeouts, and prefer it from now on: it may get hooks."""
+        self._is_handed_out = True
+        return self.current()
+
+    def current(self, timeout: float | None = None, *, is_hasty: bool = False) -> Any:
+        """Return a client of this process; ours waits for at most `timeout` seconds."""
+        timeout = timeout or self._settings.give_up_after
+        if is_hasty and not self._is_handed_out:
+            timeout = first_timeout(timeout)
+        if self._given or (timeout and timeout >= self._settings.longest_timeout):
+            timeout = None
         with self.lock:  # sessions are not thread-safe
             client = self._clients.get(timeout)
             if client is None:

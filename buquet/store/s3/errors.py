@@ -40,6 +40,8 @@ class Verdict(Enum):
     """Another write is under way. Nothing was written, and the winner is not known yet."""
     BUSY = auto()
     """Rejected before anything was done."""
+    OVERLOADED = auto()
+    """Too busy, as a server error. It asks for another try, but may have taken effect."""
     GARBLED = auto()
     """The request was damaged on its way, and nothing was written."""
     UNREACHED = auto()
@@ -68,6 +70,7 @@ class Verdict(Enum):
 
 TRIES = {
     Verdict.BUSY: 7,
+    Verdict.OVERLOADED: 7,
     Verdict.GARBLED: 7,
     Verdict.RACING: 7,
     Verdict.UNREACHED: 4,
@@ -146,7 +149,8 @@ def judge(error: Exception, *, is_sent: bool = False) -> Verdict:
             return Verdict.FULL
         is_broken = status >= 500 or status < 300
         unknown = Verdict.BROKEN if is_broken else Verdict.REFUSED
-        return _BY_SIGN.get(code) or _BY_SIGN.get(str(status), unknown)
+        verdict = _BY_SIGN.get(code) or _BY_SIGN.get(str(status), unknown)
+        return Verdict.OVERLOADED if verdict is Verdict.BUSY and is_broken else verdict
     if _OF_SETTINGS.search(str(getattr(error, "kwargs", {}).get("error"))):
         return Verdict.SETTINGS
     names = (each.__name__ for each in type(error).__mro__)
@@ -164,7 +168,12 @@ def retry_after(error: Exception) -> float:
 
 
 def explain(
-    error: Exception, verdict: Verdict, bucket: str, feature: str, *, is_unclear: bool = False
+    error: Exception,
+    verdict: Verdict,
+    bucket: str,
+    feature: str,
+    *,
+    unclear: type[StoreUnclear] | None = None,
 ) -> StoreError:
     """Make the error that the caller sees.
 
@@ -173,18 +182,18 @@ def explain(
         verdict: what that means.
         bucket: names the bucket, and where it is.
         feature: what the store must have for the call.
-        is_unclear: whether it was a write that may have taken effect.
+        unclear: the kind of error, if it was a write that may have taken effect.
     """
     detail = (str(error) or repr(error)).replace(BOTO_RETRIES, "").rstrip(".: ")
     kind, text = _WORDS.get(verdict, (StoreRefused, "refused a request: {}."))
     explained = kind(f"The {bucket} {text.format(detail)}")
-    if verdict is Verdict.LACKING:
-        explained = StoreUnsuitable(feature, f"The {bucket} responded: {detail}.")
-    elif is_unclear:
-        explained = StoreUnclear(
+    if unclear:
+        explained = unclear(
             f"The {bucket} gave no clear response to a write, which may or may not have taken "
             f"effect: {detail}."
         )
+    elif verdict is Verdict.LACKING:
+        explained = StoreUnsuitable(feature, f"The {bucket} responded: {detail}.")
     explained.code = _code_of(error)
     return explained
 
@@ -202,7 +211,10 @@ def _code_of(error: Exception) -> str | None:
 _TEXTS: dict[type[StoreError], dict[Verdict, str]] = {
     StoreUnavailable: {
         Verdict.RACING: "is busy with other writes to the same object: {}. Try again later.",
-        Verdict.BUSY: "is too busy: {}. Try again later, and with fewer requests at a time.",
+        **dict.fromkeys(
+            (Verdict.BUSY, Verdict.OVERLOADED),
+            "is too busy: {}. Try again later, and with fewer requests at a time.",
+        ),
         Verdict.GARBLED: (
             "received a corrupted request, and did nothing: {}. Try again later. "
             "If this persists, look for a proxy that changes requests."

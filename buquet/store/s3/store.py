@@ -15,13 +15,16 @@ from buquet.errors import (
     ConfigurationError,
     StoreError,
     StoreUnavailable,
+    StoreUnclear,
     StoreUnsuitable,
 )
 from buquet.store.base import PAGE, Change, Conflict, Listed, Store, Stored, commit_in_steps
-from buquet.store.patience import Patience
+from buquet.store.patience import Patience, is_in_operation
 from buquet.store.s3.client import ClientSettings, S3Client
 from buquet.store.s3.errors import OF_CREDENTIALS, TRIES, Verdict, explain, judge, retry_after
+from buquet.store.s3.stalls import Stalls
 from buquet.store.s3.wire import Wire, content_md5
+from buquet.store.unclear import BusyStoreUnclear
 
 logger = logging.getLogger(__name__)
 
@@ -34,6 +37,10 @@ opened as needed, so a high limit costs nothing; with a low one, some are discar
 
 BULK = 1000
 """How many keys one DeleteObjects takes."""
+
+FEW = 3
+"""So many keys are deleted one by one. AWS closes the connection after a DeleteObjects, and a new
+one costs three round trips."""
 
 NO_KEY = "locks/none"
 """A key that does not exist. Reading it tells the time, and needs only the right to read."""
@@ -102,10 +109,12 @@ class S3Store(Store, Forkable):
     def _begin(self) -> None:
         """Set up what a process must not share with a forked child: client, locks and drops."""
         self._wire = Wire(self.clock, self._on_request, stops_retries=self._given is not None)
-        self._client = S3Client(self._wire, self._given, self._settings)
+        self._client = S3Client(self._wire, Stalls(self.clock), self._given, self._settings)
+        self._here = threading.local()
         self._drops = Drops(self.delete, self.clock)
         self._asking_time = threading.Lock()
         self._time_problem: StoreError | None = None
+        self._unresolved_jump: float | None = None
 
     def __repr__(self) -> str:
         return f"<S3Store s3://{self.bucket}/{self.prefix}>"
@@ -113,7 +122,7 @@ class S3Store(Store, Forkable):
     @property
     def client(self) -> Any:
         """The boto3 client of this process; made on first use."""
-        return self._client.current()
+        return self._client.hand_out()
 
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
         """Read an object; None if there is none, or if its etag is `unless`."""
@@ -131,7 +140,8 @@ class S3Store(Store, Forkable):
     ) -> str | Conflict:
         """Write an object, on a condition if one is given; return its new etag.
 
-        A conditional write is sent once, unless the store says that it did nothing.
+        A conditional write is sent once, unless the store asks for another try. Then a `Conflict`
+        may be with its own first copy.
         """
         # With the digest, the store refuses a body that was cut short. Without it, SeaweedFS 4.48
         # stores an empty object if the sender dies after the head, and the old object is gone.
@@ -146,13 +156,21 @@ class S3Store(Store, Forkable):
 
     def commit(self, change: Change) -> str | Conflict:
         """Add the entries, put the object on its condition, and drop the entries soon."""
-        etag = commit_in_steps(self, change, self._drops.add)
+        self._here.is_committing = True
+        try:
+            etag = commit_in_steps(self, change, self._drops.add)
+        finally:
+            self._here.is_committing = False
         self._drops.flush_if_due()
         return etag
 
     def delete(self, keys: Iterable[str]) -> None:
         """Delete objects in bulk; missing ones are fine."""
         objects = [{"Key": self.prefix + key} for key in keys]
+        if len(objects) <= FEW:
+            for each in objects:
+                self._ask("delete_object", each, answers=[Verdict.MISSING])
+            return
         for begin in range(0, len(objects), BULK):
             bulk = {"Objects": objects[begin : begin + BULK], "Quiet": True}
             answer = self._ask("delete_objects", {"Delete": bulk})
@@ -202,10 +220,23 @@ class S3Store(Store, Forkable):
         return found
 
     def now(self) -> datetime:
-        """Return the store's time. Only the first call may send a request."""
-        if not self._wire.store_clock.has_answer:
+        """Return the store's time. It asks at first, and after a jump of the wall clock.
+
+        If that fails after a jump, an operation fails with it. Other callers, such as the loops of
+        a worker, get the time as it was known before, until any request has a response.
+        """
+        clock = self._wire.store_clock
+        if clock.has_answer:
+            return clock.now()
+        jump = clock.jumped_at
+        if jump is None or is_in_operation():
             self._learn_time()
-        return self._wire.store_clock.now()
+        elif jump != self._unresolved_jump:
+            try:
+                self._learn_time()
+            except StoreError:
+                self._unresolved_jump = jump
+        return clock.now()
 
     def latest(self) -> datetime:
         """Return the latest time that the store's clock may show."""
@@ -277,7 +308,7 @@ class S3Store(Store, Forkable):
     def _patience(self) -> Patience:
         """Start to wait for the store. Loading boto3 comes first: it is not the store's fault."""
         try:
-            self._client.current()
+            self._client.current(is_hasty=True)
         except StoreError:
             raise
         except Exception as error:
@@ -299,28 +330,36 @@ class S3Store(Store, Forkable):
         """
         is_write = operation == "put_object"
         is_conditional = is_write and bool(answers)
+        # Whoever commits finds out what became of an unclear write, and sends it again.
+        is_repeatable = not is_conditional or getattr(self._here, "is_committing", False)
+        params = {"Bucket": self.bucket, **params}
         patience = self._patience()
-        is_renewed = is_unclear = False
+        is_renewed = False
+        unclear: type[StoreUnclear] | None = None
         while True:
             try:
-                return self._client(operation, patience.timeout(), Bucket=self.bucket, **params)
-            except StoreError:  # malformed credentials, which may be corrected by the next call
+                return self._client(operation, params, patience.timeout(), may_cut=is_repeatable)
+            except StoreError as error:  # malformed credentials: the next call may find others
                 self._client.renew()
+                if unclear:
+                    raise unclear(f"A write got no clear response, and then: {error}") from error
                 raise
             except Exception as error:
                 verdict = judge(error, is_sent=self._wire.is_sent)
                 if verdict in answers:
                     return verdict
-                is_unclear |= is_write and verdict is Verdict.BROKEN
-                tries = None if is_conditional and is_unclear else TRIES.get(verdict)
+                unclear = _unclear_after(verdict, unclear) if is_write else None
+                tries = None if is_conditional and unclear is StoreUnclear else TRIES.get(verdict)
                 if verdict in OF_CREDENTIALS and not is_renewed:
                     self._client.renew()
                     is_renewed = True
                 elif not (tries and patience.wait(tries, at_least=retry_after(error))):
-                    is_unclear |= is_conditional and verdict is Verdict.RACING
+                    unclear = (
+                        StoreUnclear if is_conditional and verdict is Verdict.RACING else unclear
+                    )
                     feature = "conditional writes" if is_conditional else operation
                     place = self._place()
-                    raise explain(error, verdict, place, feature, is_unclear=is_unclear) from error
+                    raise explain(error, verdict, place, feature, unclear=unclear) from error
 
     def _check_deleted(self, undeleted: Sequence[Any]) -> None:
         """Raise the error of the first key that a bulk delete has not deleted."""
@@ -334,6 +373,15 @@ class S3Store(Store, Forkable):
 
     def _place(self) -> str:
         return f"bucket {self.bucket!r} ({self._client.where()})"
+
+
+def _unclear_after(
+    verdict: Verdict, before: type[StoreUnclear] | None
+) -> type[StoreUnclear] | None:
+    """Return the kind of error of a write, if this try or an earlier one may have taken effect."""
+    if verdict is Verdict.BROKEN:
+        return StoreUnclear
+    return before or (BusyStoreUnclear if verdict is Verdict.OVERLOADED else None)
 
 
 def _in_utc(moment: datetime) -> datetime:

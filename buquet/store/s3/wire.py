@@ -187,6 +187,8 @@ def _is_of_s3(answer: dict[str, Any], operation: str) -> bool:
     if operation in WITH_ETAG:
         is_packed = answer["headers"].get("Content-Encoding") in PACKED
         return bool(answer["headers"].get("ETag")) and status != PARTIAL and not is_packed
+    if operation == "DeleteObject":
+        return status in (200, 204) and (not begin.strip() or b"<Delete" in begin)
     return ROOTS.get(operation, b"") in begin
 
 

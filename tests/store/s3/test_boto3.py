@@ -33,7 +33,7 @@ def test_the_hooks_of_a_session_see_each_request_and_no_other(moto, event):
     store.delete(["key"])
     store.close()
 
-    operations = ["GetObject", "PutObject", "PutObject", "ListObjectsV2", "DeleteObjects"]
+    operations = ["GetObject", "PutObject", "PutObject", "ListObjectsV2", "DeleteObject"]
     assert seen == [f"{event}.s3.{operation}" for operation in operations]
 
 

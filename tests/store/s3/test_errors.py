@@ -35,6 +35,7 @@ ACTS: dict[str, Callable[[S3Store], Any]] = {
     "get": lambda store: store.get("key"),
     "list": lambda store: store.list("prefix"),
     "delete": lambda store: store.delete(["key"]),
+    "bulk": lambda store: store.delete("abcd"),
     "put": lambda store: store.put("key", b""),
     "create": lambda store: store.put("key", b"", if_absent=True),
     "update": lambda store: store.put("key", b"", if_match='"1"'),
@@ -44,7 +45,8 @@ ACTS: dict[str, Callable[[S3Store], Any]] = {
 GOOD = {
     "get": Answer(200, b"body", {"ETag": '"1"', "Content-Length": "4"}),
     "list": listing("prefix/key"),
-    "delete": Answer(200, b"<DeleteResult></DeleteResult>"),
+    "delete": Answer(204),
+    "bulk": Answer(200, b"<DeleteResult></DeleteResult>"),
     "put": written(),
     "create": written(),
     "update": written(),
@@ -52,7 +54,7 @@ GOOD = {
 }
 
 CONDITIONAL = ["create", "update"]
-UNCONDITIONAL = ["get", "list", "delete", "put", "now"]
+UNCONDITIONAL = ["get", "list", "delete", "bulk", "put", "now"]
 EVERY = [*UNCONDITIONAL, *CONDITIONAL]
 
 
@@ -241,7 +243,7 @@ def test_a_store_that_stays_busy_is_unavailable(act: str) -> None:
     with pytest.raises(StoreUnavailable) as caught:
         ACTS[act](stub.store())
 
-    assert type(caught.value) is StoreUnavailable
+    assert isinstance(caught.value, StoreUnclear) == (act in ("put", *CONDITIONAL))
     assert len(stub.requests) == 7
     assert sum(stub.clock.slept) < 30
 
@@ -414,7 +416,7 @@ def test_a_key_that_could_not_be_deleted_is_reported() -> None:
     )
 
     with pytest.raises(StoreAccessDenied):
-        ACTS["delete"](Stub(Answer(200, undeleted)).store())
+        ACTS["bulk"](Stub(Answer(200, undeleted)).store())
 
 
 def test_a_listing_that_says_there_is_more_and_gives_nothing_is_an_error() -> None:

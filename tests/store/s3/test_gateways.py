@@ -32,7 +32,7 @@ ACTS: dict[str, Act] = {
     "list": lambda store: store.list("ready/"),
     "put": lambda store: store.put("key", b"body"),
     "create": lambda store: store.put("key", b"body", if_absent=True),
-    "delete": lambda store: store.delete(["key"]),
+    "delete": lambda store: store.delete("abcd"),
     "commit": lambda store: store.commit(Change("key", b"", None, ("entry",), begun=0.0)),
 }
 READS = ["get", "list", "delete", "put"]
@@ -56,6 +56,12 @@ def test_a_page_in_the_place_of_an_answer_is_an_error_that_says_what_came(
         ACTS[act](stub.store())
 
     assert page.headers.get("Content-Type", "no Content-Type") in str(caught.value)
+
+
+@pytest.mark.parametrize("page", [PAGE, UNTIDY, OTHER_XML, Answer(202)])
+def test_a_page_does_not_pass_for_the_delete_of_one_key(page: Answer) -> None:
+    with pytest.raises(StoreUnavailable, match="is not from S3: got"):
+        Stub(page).store().delete(["key"])
 
 
 def test_a_part_of_an_object_does_not_pass_for_the_object() -> None:
@@ -198,7 +204,7 @@ def test_nobody_waits_for_a_store_that_asks_to_be_left_alone_for_an_hour() -> No
 def test_a_bulk_delete_has_a_checksum_that_every_store_knows() -> None:
     stub = Stub(Answer(200, b"<DeleteResult></DeleteResult>"))
 
-    stub.store().delete(["one", "two"])
+    stub.store().delete("abcd")
 
     (digest,) = stub.sent("Content-MD5")
     assert digest is not None

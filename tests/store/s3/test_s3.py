@@ -240,10 +240,10 @@ def test_what_commits_drop_is_deleted_in_bulk_within_a_second() -> None:
     assert stub.operations == ["PutObject"] * 2
 
     stub.clock.advance(0.1)
-    store.commit(change(store, drop=("entry/3",)))
+    store.commit(change(store, drop=("entry/3", "entry/4")))
 
     assert stub.operations == ["PutObject"] * 3 + ["DeleteObjects"]
-    assert stub.requests[-1].body.count(b"<Key>") == 3
+    assert stub.requests[-1].body.count(b"<Key>") == 4
 
 
 def test_a_listing_has_what_is_due_deleted_first() -> None:
@@ -254,7 +254,7 @@ def test_a_listing_has_what_is_due_deleted_first() -> None:
     stub.clock.advance(1)
     store.list("")
 
-    assert stub.operations == ["PutObject", "DeleteObjects", "ListObjectsV2"]
+    assert stub.operations == ["PutObject", "DeleteObject", "ListObjectsV2"]
 
 
 def test_a_thousand_dropped_entries_are_deleted_without_waiting() -> None:
@@ -283,7 +283,7 @@ def test_flush_and_close_delete_what_was_dropped(act: str) -> None:
     getattr(store, act)()
     getattr(store, act)()
 
-    assert stub.operations == ["PutObject", "DeleteObjects"]
+    assert stub.operations == ["PutObject", "DeleteObject"]
 
 
 def test_entries_that_can_not_be_deleted_are_forgotten_with_a_warning(
@@ -312,7 +312,7 @@ def test_a_commit_does_not_fail_because_its_drops_can_not_be_deleted() -> None:
     outcome = store.commit(change(store, drop=("entry/2",)))
 
     assert outcome == '"1"'
-    assert stub.operations[-1] == "DeleteObjects"
+    assert stub.operations[-1] == "DeleteObject"
 
 
 def test_a_commit_that_is_lost_drops_nothing() -> None:

@@ -1,13 +1,15 @@
 """Ways in which S3 services differ from each other."""
 
+from contextlib import nullcontext
 from urllib.parse import parse_qs, urlsplit
 
 import boto3
 import pytest
+from botocore.config import Config
 
-from buquet import ConfigurationError, StoreUnsuitable, connect
+from buquet import ConfigurationError, StoreAccessDenied, StoreUnsuitable, connect
 from buquet.store import Conflict, check_deleting, check_store
-from tests.store.stub import Answer, Stub, error, listing, written
+from tests.store.stub import ENDPOINT, Answer, Stub, error, listing, written
 
 
 def page(token, *keys):
@@ -85,3 +87,43 @@ def test_a_lost_race_is_never_run_again_with_an_etag_that_a_store_might_ignore()
 
 def test_an_object_is_unchanged_even_if_the_store_sends_it_again():
     assert Stub(Answer(200, b"", {"ETag": '"1"'})).store().get("key", unless='"1"') is None
+
+
+@pytest.mark.parametrize(("setting", "checksums"), [("when_supported", 2), ("when_required", 1)])
+def test_the_setting_that_is_documented_for_r2_leaves_one_checksum(setting, checksums):
+    stub, config = Stub(written()), Config(request_checksum_calculation=setting)
+    client = stub.session.client("s3", endpoint_url=ENDPOINT, config=config)
+
+    stub.store(client=client).put("key", b"body")
+
+    sent = stub.sent("Content-MD5") + stub.sent("X-Amz-Checksum-CRC32")
+    assert len(list(filter(None, sent))) == checksums
+
+
+@pytest.mark.parametrize("has_session", [False, True])
+def test_a_rotated_credentials_file_is_read_again_only_without_a_session(
+    tmp_path, monkeypatch, has_session
+):
+    file, stub, make = tmp_path / "credentials", Stub(), boto3.Session
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file))
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+
+    def rotate(key):
+        file.write_text(f"[default]\naws_access_key_id={key}\naws_secret_access_key=secret\n")
+        stub.choose = lambda request: (
+            written() if key in str(request.headers) else error(403, "InvalidAccessKeyId")
+        )
+
+    def session():
+        made = make()
+        made.events.register("before-send.s3", stub.answer)
+        return made
+
+    monkeypatch.setattr(boto3, "Session", session)
+    store = stub.store(session=session() if has_session else None)
+    rotate("FIRSTKEY")
+    store.put("key", b"")
+    rotate("SECONDKEY")
+
+    with pytest.raises(StoreAccessDenied) if has_session else nullcontext():
+        assert store.put("key", b"") == '"1"'
