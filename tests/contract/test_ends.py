@@ -39,6 +39,7 @@ from buquet.contrib.django import get_queue, tasks
 from buquet.contrib.django.compat import BaseTaskBackend, task_finished
 from buquet.contrib.django.worker import make_worker
 from buquet.core import transitions
+from buquet.core.codec import decode_batch
 from buquet.errors import (
     CancelledError,
     CannotCancel,
@@ -192,9 +193,11 @@ class Scene:
         commit = self.queue.store.commit
 
         def refuse_results(change):
-            return (
-                _raise(StoreRefused("too large")) if b"completed" in change.body else commit(change)
-            )
+            is_batch = change.key.startswith("tasks/")
+            task = is_batch and decode_batch(change.body, change.key).task(self.task.id)
+            if task and task.status == "completed":
+                raise StoreRefused("too large")
+            return commit(change)
 
         self.queue.store.commit = refuse_results
 

@@ -249,7 +249,7 @@ MUTATIONS = (
     Mutation(
         "an unclear submit is called a failed one",
         "ledger.ledger",
-        "raise SubmitUnclear([task.id for task in batch.tasks], str(error)) from error",
+        "raise unclear_submit([task.id for task in batch.tasks], error) from error",
         "raise",
         breaks="G1",
     ),
