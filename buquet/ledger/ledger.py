@@ -147,7 +147,7 @@ class Ledger(BatchReader):
             is_old = entry.is_waiting and facts.now.timestamp() - entry.due > 30
             if is_old or self._is_late(facts.begun):
                 self._try_to_bring_forward(created)
-        return created
+        return Loaded(batch, None, facts.begun)
 
     def bring_forward(self, loaded: Loaded) -> None:
         """Move the entry of a batch to the present: polls do not look far into the past."""
@@ -190,16 +190,20 @@ class Ledger(BatchReader):
                     self.store.flush()
             return result
 
-    def wake(self, wakes: dependencies.Wakes) -> None:
+    def wake(self, wakes: dependencies.Wakes, first: Loaded | None = None) -> None:
         """Check waiting batches, and then those that wait for what this ends.
 
         It raises no error of the store: a sweep makes up for a check that has failed.
+
+        Args:
+            wakes: the batches, and the failures that each should know of.
+            first: the first of them, if the caller has just written it.
         """
         while wakes:
             batch_id = next(iter(wakes))
-            known = wakes.pop(batch_id)
+            known, loaded, first = wakes.pop(batch_id), first, None
             try:
-                for other, failures in self.check(self.load(batch_id), known).items():
+                for other, failures in self.check(loaded or self.load(batch_id), known).items():
                     wakes[other] = wakes.get(other, set()) | failures
             except BuquetError as error:
                 self.pass_over(batch_id, error)

@@ -75,3 +75,15 @@ def test_a_join_costs_a_few_requests_for_each_batch(batches):
 
     assert puts <= 3 * batches
     assert gets <= 15 * batches
+
+
+def test_the_submit_of_a_dependent_reads_only_its_dependency(fleet):
+    parent, reads = fleet.submit(0), []
+    fleet.on_request = lambda _, operation, key, *__, **___: (
+        operation == "get" and reads.append(key)
+    )
+
+    fleet.submit(0, depends_on=parent)
+
+    assert reads
+    assert all(parent in key for key in reads)

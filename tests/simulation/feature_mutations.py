@@ -197,7 +197,7 @@ _BY_RULE = {
         (
             "a submit does not check what has ended before",
             "client.submit.insert",
-            "ledger.wake({tasks[0].batch_id: write.marked.failures})",
+            "ledger.wake({tasks[0].batch_id: write.marked.failures}, created)",
             "pass",
         ),
         (

@@ -58,6 +58,7 @@ def _batch(ledger: Ledger, group: list[Item], facts: Facts) -> Batch:
 
 
 def _store(ledger: Ledger, write: _Write) -> list[Task]:
+    created = None
     if write.group[0].is_unique:
         tasks = [unique.store(ledger, write.group[0], write.marked)]
     else:
@@ -65,9 +66,10 @@ def _store(ledger: Ledger, write: _Write) -> list[Task]:
         if write.marked:
             write.marked.require_fresh(facts)
         batch = write.batch or _batch(ledger, write.group, facts)
-        tasks = list(ledger.create(batch, facts).batch.tasks)
+        created = ledger.create(batch, facts)
+        tasks = list(created.batch.tasks)
     if write.marked:  # whoever has ended a dependency until now found nobody to wake
-        ledger.wake({tasks[0].batch_id: write.marked.failures})
+        ledger.wake({tasks[0].batch_id: write.marked.failures}, created)
     return tasks
 
 

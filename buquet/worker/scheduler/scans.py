@@ -165,18 +165,10 @@ class Scans:
             if listed.key >= end:
                 break
             scan.size += 1
-            if keys.only_waits(listed.key):
-                continue
-            scan.unseen.discard(listed.key)
-            row = table.rows.get(listed.key)
-            entry = row.candidate.entry if row else self._parse(listed.key, now)
-            if entry is None:
-                continue
-            row = row or table.add(Candidate.listed(entry, listed.modified, polled_at), now)
-            if entry.due <= scan.begun:
-                types.add(entry.task_type)
-                if row and (scan.is_whole or not polled_at or entry.due > self._seen_until):
-                    scan.tasks[row.lane] += row.candidate.tasks
+            if not keys.only_waits(listed.key):
+                entry = self._enter(scan, listed, polled_at, now)
+                if entry and entry.due <= scan.begun:
+                    types.add(entry.task_type)
         if scan.is_whole:  # so far
             self._size = max(self._size, scan.size)
         for name, lane in table.lanes.items() if scan.is_whole or scan.lanes else ():
@@ -186,6 +178,19 @@ class Scans:
             self._arranged_at = now
             table.arrange(now)  # threads don't wait for the end of a long poll
         return types
+
+    def _enter(self, scan: _Scan, listed: Listed, polled_at: float, now: float) -> Entry | None:
+        """Add a listed entry to the table if it is new, and count its tasks."""
+        scan.unseen.discard(listed.key)
+        row = self._table.rows.get(listed.key)
+        entry = row.candidate.entry if row else self._parse(listed.key, now)
+        if entry is None:
+            return None
+        row = row or self._table.add(Candidate.listed(entry, listed.modified, polled_at), now)
+        is_uncounted = scan.is_whole or not polled_at or entry.due > self._seen_until
+        if row and is_uncounted and entry.due <= scan.begun:
+            scan.tasks[row.lane] += row.candidate.tasks
+        return entry
 
     def _parse(self, key: str, now: float) -> Entry | None:
         """Return the entry of a key, unless a later poll is early enough for it."""
