@@ -3,25 +3,26 @@
 from collections import Counter
 from collections.abc import Iterator
 
-from buquet import Worker, connect
+from buquet import Registry, Submission, Worker, connect
 
 queue = connect("memory:")
-worker = Worker(queue, threads=4)
+tasks = Registry()
+worker = Worker(queue, tasks, threads=4)
 
 
-@worker.task("square")
-def square(input: int) -> int:
-    return input * input
+@tasks.task("square")
+def square(number: int) -> int:
+    return number * number
 
 
-tasks = queue.submit_many([("square", number) for number in range(1000)], ttl_seconds=3600)
-print(len(tasks), "tasks in", len({task.batch_id for task in tasks}), "batches")
+stored = queue.submit_many([square.prepare(number) for number in range(1000)], ttl_seconds=3600)
+print(len(stored), "tasks in", len({task.batch_id for task in stored}), "batches")
 
 
-def readings() -> Iterator[tuple[str, int]]:
+def readings() -> Iterator[Submission]:
     """Stand for a source of any length: `submit_stream` reads it in bounded memory."""
     for number in range(250):
-        yield "square", number
+        yield square.prepare(number)
 
 
 streamed = [task.id for task in queue.submit_stream(readings(), batch_size=50)]
@@ -29,7 +30,7 @@ print(len(streamed), "more as a stream")
 
 worker.run(burst=True)
 
-ended = queue.wait([task.id for task in tasks] + streamed, timeout=10)
+ended = queue.wait([task.id for task in stored] + streamed, timeout=10)
 print(dict(Counter(str(task.status) for task in ended)))
 print(sum(task.output for task in ended[:1000]))
 

@@ -3,27 +3,28 @@
 import threading
 from datetime import timedelta
 
-from buquet import CannotCancel, TaskContext, Worker, connect
+from buquet import CannotCancel, Registry, TaskContext, Worker, connect
 
 queue = connect("memory:")
+tasks = Registry()
 # The worker sees a request at its next heartbeat, every third of the lease. Short here.
-worker = Worker(queue, lease=timedelta(seconds=1))
+worker = Worker(queue, tasks, lease=timedelta(seconds=1))
 begun = threading.Event()
 pause = threading.Event()
 
 
-@worker.task("long")
-def long(input: None, context: TaskContext) -> None:
+@tasks.task("long")
+def long(context: TaskContext) -> None:
     begun.set()
     while True:
         context.raise_if_cancelled()  # a point where it is safe to stop
         pause.wait(0.05)
 
 
-pending = queue.submit("long", delay=timedelta(hours=1))
+pending = long.using(delay=timedelta(hours=1)).submit()
 print("pending:", queue.cancel(pending.id).status)
 
-running = queue.submit("long")
+running = long.submit()
 thread = threading.Thread(target=worker.run)
 thread.start()
 begun.wait(5)
@@ -34,7 +35,7 @@ ended = queue.wait(running.id, timeout=10)
 print("then:", ended.status, "by", ended.cancelled_by)
 
 queue.cancel(running.id)  # cancelling twice is harmless
-expired = queue.submit("long", ttl_seconds=0)
+expired = long.using(ttl_seconds=0).submit()
 queue.wait(expired.id, timeout=10)
 try:
     queue.cancel(expired.id)

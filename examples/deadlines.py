@@ -2,33 +2,33 @@
 
 from datetime import timedelta
 
-from buquet import TaskContext, TaskExpired, TaskStatus, Worker, connect
+from buquet import Registry, TaskContext, TaskExpired, TaskStatus, Worker, connect
 
 queue = connect("memory:")
+tasks = Registry()
+worker = Worker(queue, tasks)
+
+
+@tasks.task("remind")
+def remind(about: str, context: TaskContext) -> None:
+    left = context.remaining()
+    print(about, "with time left:", left is not None and left > timedelta(seconds=30))
+
 
 # The deadline counts from when the task is due, here in an hour.
-later = queue.submit("reminder", "stretch", delay=timedelta(hours=1), ttl=timedelta(minutes=5))
+later = remind.using(delay=timedelta(hours=1), ttl=timedelta(minutes=5)).submit("stretch")
 print("the window is", later.expires_at - later.available_at)
 
-in_time = queue.submit("reminder", "lunch", ttl_seconds=60)
-too_late = queue.submit("reminder", "breakfast", ttl_seconds=0)
-
-worker = Worker(queue)
-
-
-@worker.task("reminder")
-def remind(input: str, context: TaskContext) -> None:
-    left = context.remaining()
-    print(input, "with time left:", left is not None and left > timedelta(seconds=30))
-
+in_time = remind.using(ttl_seconds=60).submit("lunch")
+too_late = remind.using(ttl_seconds=0).submit("breakfast")
 
 worker.drain()
 
 for task in queue.wait([in_time.id, too_late.id], timeout=5):
-    print(task.input, task.status)
+    print(task.input["about"], task.status)
 
 # Expired is neither failed nor cancelled. Expired tasks can be listed, and have their own error.
-print([task.input for task in queue.list(status=TaskStatus.Expired)])
+print([task.input["about"] for task in queue.list(status=TaskStatus.EXPIRED)])
 try:
     queue.get(too_late.id).result()
 except TaskExpired:
@@ -36,7 +36,7 @@ except TaskExpired:
 
 # Still wanted? Submit it again, as a new task with a new deadline.
 again = queue.resubmit(too_late.id, ttl_seconds=60)
-print(again.input, again.status)
+print(again.input["about"], again.status)
 
 # Output:
 # the window is 0:05:00

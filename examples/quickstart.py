@@ -3,25 +3,26 @@
 import tempfile
 from pathlib import Path
 
-from buquet import Worker, connect
+from buquet import Registry, Worker, connect
 
 folder = tempfile.TemporaryDirectory()
 queue = connect(path=Path(folder.name) / "queue.db")  # or connect("s3://my-bucket/prefix")
+tasks = Registry()
+
+
+@tasks.task("greet")
+def greet(name: str) -> str:
+    return f"Hello, {name}!"
+
+
+worker = Worker(queue, tasks, threads=2)
 
 # --- in the producer
 
-task = queue.submit("greet", {"name": "Ann"})
+task = greet.submit("Ann")
 print(task.status)
 
 # --- in the worker, usually another process
-
-worker = Worker(queue, threads=2)
-
-
-@worker.task("greet")
-def greet(input: dict[str, str]) -> str:
-    return f"Hello, {input['name']}!"
-
 
 worker.run(burst=True)  # without burst it runs until it is stopped
 

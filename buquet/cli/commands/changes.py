@@ -200,10 +200,11 @@ def resubmit(
     schedule_at: ScheduleAt = None,
     depends_on: DependsOn = None,
 ) -> None:
-    """Submit copies of tasks that have ended; print the new ids.
+    """Submit copies of tasks that have ended.
 
-    A copy has the type, input and options of the old task, but not its deadline or schedule. Tasks
-    selected by filters are archived once they have a copy.
+    A copy has the type, input and options of the old task, but not its deadline or schedule. Given
+    ids, it prints the new ones. Tasks selected by filters are counted, and archived once they have
+    a copy.
 
     Example: buquet resubmit --status expired --ttl 1h
     """
