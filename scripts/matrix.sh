@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 (($#)) || set -- 3.11-lowest 3.11-5.2 3.{12,13,14}-{5.2,6.0,6.1}
 
 if command -v pyenv >/dev/null; then # have it offer all that it has, not only the one in use
-    PYENV_VERSION=$(pyenv versions --bare | paste -sd:)
+    PYENV_VERSION=$(pyenv versions --bare | paste -sd: -)
     export PYENV_VERSION
 fi
 
@@ -43,7 +43,7 @@ install() {
 
     # uv keeps the pins that it finds in its output file, as far as the wanted versions allow.
     cp constraints.txt "$folder/pins.txt"
-    uv pip compile --python "$folder" pyproject.toml --all-extras --group dev "${without[@]}" \
+    uv pip compile --python "$folder" pyproject.toml --all-extras --group dev ${without[@]+"${without[@]}"} \
         --constraint "$folder/wanted.txt" --output-file "$folder/pins.txt"
     uv pip install --python "$folder" --exact --requirement "$folder/pins.txt" --editable .
 }

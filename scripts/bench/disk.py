@@ -30,5 +30,5 @@ def _sync_once(writes: int) -> float:
 def _append(file: int) -> float:
     begun = perf_counter()
     os.write(file, PAGE)
-    os.fdatasync(file)
+    getattr(os, "fdatasync", os.fsync)(file)
     return 1000 * (perf_counter() - begun)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from importlib.metadata import version
@@ -12,6 +13,7 @@ from subprocess import PIPE, run
 from threading import Event
 from time import perf_counter
 
+import psutil
 from attrs import frozen
 
 from buquet import Queue, connect
@@ -123,13 +125,13 @@ def _memory(where: Path, tasks: int) -> Memory:
     environment = os.environ | {"BUQUET_URL": url}
     with connect(url) as queue, worker(environment, f"--health-file={health}") as process:
         _await_polls(health, 3)
-        idle = _resident(process.pid, "VmRSS")
+        idle = _resident(process.pid)
         residents = []
         for _ in range(LOTS):
             queue.submit_many([("noop", number) for number in range(tasks // LOTS)])
             await_true(lambda: not queue.stats().unfinished, "The tasks are done")
-            residents.append(_resident(process.pid, "VmRSS"))
-        return Memory(idle, residents[0], residents[-1], _resident(process.pid, "VmHWM"))
+            residents.append(_resident(process.pid))
+        return Memory(idle, residents[0], residents[-1], max(*residents, _peak(process.pid)))
 
 
 def beside_a_backlog(settings: Settings) -> Iterator[Figure]:
@@ -147,7 +149,7 @@ def beside_a_backlog(settings: Settings) -> Iterator[Figure]:
         environment = os.environ | {"BUQUET_URL": f"sqlite:///{where / 'queue.db'}"}
         with worker(environment, stderr=PIPE) as process:
             next(line for line in process.stderr or () if b"'unknown'" in line)
-            peak = _resident(process.pid, "VmHWM")
+            peak = max(_resident(process.pid), _peak(process.pid))
     what = f"the most beside {count:,} single tasks"
     yield Figure(what=what, unit="MB", runs=(peak,), aim=at_most(100))
 
@@ -180,8 +182,8 @@ def waking(settings: Settings) -> Iterator[Figure]:
 
 
 def _cpu_seconds(pid: int) -> float:
-    user, system = Path(f"/proc/{pid}/stat").read_text("utf-8").rpartition(")")[2].split()[11:13]
-    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+    times = psutil.Process(pid).cpu_times()
+    return times.user + times.system
 
 
 def _await_polls(health: Path, count: int) -> None:
@@ -196,12 +198,15 @@ def _await_polls(health: Path, count: int) -> None:
     await_true(is_often_enough, "The worker polls")
 
 
-def _resident(pid: int, kind: str) -> float:
-    for line in Path(f"/proc/{pid}/status").read_text("utf-8").splitlines():
-        name, _, value = line.partition(":")
-        if name == kind:
-            return int(value.split()[0]) / 1024
-    raise RuntimeError(f"/proc/{pid}/status does not tell {kind}.")
+def _resident(pid: int) -> float:
+    return psutil.Process(pid).memory_info().rss / 1024**2
+
+
+def _peak(pid: int) -> float:
+    """Return the most that was ever resident; 0 except on Linux, which alone keeps track."""
+    status = Path(f"/proc/{pid}/status")
+    found = status.exists() and re.search(r"VmHWM:\s*(\d+)", status.read_text("utf-8"))
+    return int(found[1]) / 1024 if found else 0
 
 
 # --- taking over

@@ -15,6 +15,13 @@ from tests.store.shut_out import shut_out
 
 Cli = Callable[..., Any]
 
+# Where there is no /dev/full, a file that is open only for reading refuses writes, too.
+FULL, WHY = (
+    (">/dev/full", "No space left on device")
+    if Path("/dev/full").exists()
+    else ("</dev/null", "Bad file descriptor")
+)
+
 
 @pytest.fixture
 def shell(environment: dict[str, str], tmp_path: Path) -> Cli:
@@ -22,7 +29,7 @@ def shell(environment: dict[str, str], tmp_path: Path) -> Cli:
 
     def run(line: str) -> Any:
         return subprocess.run(
-            ["/bin/sh", "-c", f"{sys.executable} -m buquet {line}"],
+            ["/bin/sh", "-c", f"{shlex.quote(sys.executable)} -m buquet {line}"],
             env=environment,
             cwd=tmp_path,
             capture_output=True,
@@ -144,7 +151,7 @@ def test_a_likely_command_is_suggested(cli: Cli) -> None:
     assert told == "buquet: No such command 'lst'. Did you mean 'list'? See 'buquet --help'.\n"
 
 
-@pytest.mark.parametrize("stderr", ["2>/dev/full", pytest.param("2>&-", marks=pytest.mark.long)])
+@pytest.mark.parametrize("stderr", [f"2{FULL}", pytest.param("2>&-", marks=pytest.mark.long)])
 @pytest.mark.parametrize(
     ("line", "code"),
     [
@@ -169,13 +176,12 @@ def test_an_exit_code_does_not_depend_on_stderr(
 
 
 def test_a_task_whose_id_can_not_be_printed_is_named_on_stderr(shell: Cli, queue: Queue) -> None:
-    result = shell("submit -t a >/dev/full")
+    result = shell(f"submit -t a 1{FULL}")
 
     (task,) = queue.list()
     assert result.returncode == 1
     assert result.stderr == (
-        "buquet: Can't write to stdout (No space left on device), "
-        f"but 1 task was stored: {task.id}\n"
+        f"buquet: Can't write to stdout ({WHY}), but 1 task was stored: {task.id}\n"
     )
 
 
@@ -187,7 +193,7 @@ def test_what_was_done_is_said_though_stdout_is_full(
     if command != "cancel":
         queue.cancel(task.id)
 
-    result = shell(f"{command} {task.id} >/dev/full")
+    result = shell(f"{command} {task.id} 1{FULL}")
 
     done = "stored" if command == "resubmit" else "changed"
     assert result.returncode == 1
@@ -201,10 +207,10 @@ def test_what_was_cancelled_by_type_is_said_though_stdout_is_full(
 ) -> None:
     task = queue.submit("a")
 
-    tried = shell(f"cancel --type a --dry-run{options} >/dev/full")
-    done = shell(f"cancel --type a{options} >/dev/full")
+    tried = shell(f"cancel --type a --dry-run{options} 1{FULL}")
+    done = shell(f"cancel --type a{options} 1{FULL}")
 
-    assert tried.stderr == "buquet: Can't write to stdout: No space left on device.\n"
+    assert tried.stderr == f"buquet: Can't write to stdout: {WHY}.\n"
     assert done.stderr.endswith(f"but 1 task was changed: {task.id}\n")
     assert (tried.returncode, done.returncode) == (1, 1)
 
@@ -224,10 +230,10 @@ def test_what_was_cancelled_by_type_is_said_though_stdout_is_full(
 def test_a_full_stdout_is_reported_in_a_line(shell: Cli, queue: Queue, line: str) -> None:
     task = queue.submit("a")
 
-    result = shell(f"{line.format(id=task.id)} >/dev/full")
+    result = shell(f"{line.format(id=task.id)} 1{FULL}")
 
     assert result.returncode == 1
-    assert result.stderr == "buquet: Can't write to stdout: No space left on device.\n"
+    assert result.stderr == f"buquet: Can't write to stdout: {WHY}.\n"
 
 
 def test_the_url_may_stand_before_the_command_or_after_it(cli: Cli, tmp_path: Path) -> None:
@@ -303,7 +309,7 @@ def test_ctrl_c_while_the_program_starts_ends_it_without_a_traceback() -> None:
 def test_a_triggered_task_is_named_though_stdout_is_full(shell: Cli, queue: Queue) -> None:
     queue.schedules.save("report", "a", every=timedelta(days=1))
 
-    result = shell("schedule trigger report >/dev/full")
+    result = shell(f"schedule trigger report 1{FULL}")
 
     (task,) = queue.list(limit=1)
     assert result.stderr.endswith(f"but 1 task was stored: {task.id}\n")

@@ -2,6 +2,7 @@
 
 import json
 import resource
+import sys
 from datetime import UTC, datetime
 
 import pytest
@@ -125,6 +126,7 @@ def test_a_key_that_is_taken_in_the_queue_is_reported_with_its_line(cli, queue):
     assert "Nothing was stored" not in result.stderr
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="Only Linux enforces a cap on memory.")
 @pytest.mark.parametrize(
     ("name", "command"),
     [

@@ -157,24 +157,24 @@ def test_enqueue_neither_waits_for_a_commit_nor_is_taken_back() -> None:
     assert DONE == ["inside"]
 
 
-@pytest.mark.skipif(django.VERSION < (6, 1), reason="Tasks of Django can be pickled since 6.1.")
-def test_a_task_is_pickled_with_its_options() -> None:
-    task = add.using(max_retries=7, priority=3)
+if django.VERSION >= (6, 1):  # earlier tasks can't be pickled
 
-    copy = pickle.loads(pickle.dumps(task))
+    def test_a_task_is_pickled_with_its_options() -> None:
+        task = add.using(max_retries=7, priority=3)
 
-    assert copy == task
-    assert copy.options == {"max_retries": 7}
+        copy = pickle.loads(pickle.dumps(task))
+
+        assert copy == task
+        assert copy.options == {"max_retries": 7}
 
 
-@pytest.mark.skipif(
-    (6, 0) <= django.VERSION < (6, 1), reason="@task of Django 6.0 takes no options but its own."
-)
-def test_the_decorator_takes_the_options_of_a_submit() -> None:
-    result = shop.punctual.enqueue()
-    stored = get_queue().get(result.id)
+if django.VERSION[:2] != (6, 0):  # its @task takes no options but its own
 
-    assert (stored.max_retries, stored.expires_at) == (1, NOON + timedelta(hours=1))
+    def test_the_decorator_takes_the_options_of_a_submit() -> None:
+        result = shop.punctual.enqueue()
+        stored = get_queue().get(result.id)
+
+        assert (stored.max_retries, stored.expires_at) == (1, NOON + timedelta(hours=1))
 
 
 def test_a_task_and_its_backend_are_of_the_kind_that_django_expects() -> None:

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+import psutil
+import pytest
 
 from buquet import Queue
 
@@ -72,8 +77,18 @@ def await_running(queue: Queue) -> None:
     await_true(lambda: any(queue.list("running")), 60)
 
 
-def has_namespaces() -> bool:
+def is_gone(pid: int) -> bool:
+    """Tell whether a process has ended, be it reaped or not."""
     try:
-        return subprocess.run(["unshare", "--pid", "--fork", "true"], check=False).returncode == 0
-    except OSError:
-        return False
+        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+def as_process_1() -> tuple[str, ...]:
+    """Return the prefix that makes a command process 1. Skip the test if there is none."""
+    user = ("--map-root-user",) if os.geteuid() else ()
+    prefix = ("unshare", *user, "--pid", "--fork", "--kill-child")
+    if not shutil.which("unshare") or subprocess.run([*prefix, "true"], check=False).returncode:
+        pytest.skip("This user can't make PID namespaces here.")
+    return prefix

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from buquet import connect
-from tests.integration.processes import await_true
+from tests.integration.processes import await_true, is_gone
 
 MODULE = """
 import logging, multiprocessing, os, pathlib, threading
@@ -99,13 +99,6 @@ def worker_in(folder: Path, mode: str) -> Iterator[subprocess.Popen[bytes]]:
 def ran_in(folder: Path) -> set[int]:
     """The processes that have run a task."""
     return {int(path.name) for path in (folder / "runs").iterdir()}
-
-
-def is_gone(pid: int) -> bool:
-    with suppress(OSError):
-        status = Path(f"/proc/{pid}/stat").read_text()
-        return status.rsplit(")", 1)[1].split()[0] == "Z"
-    return True
 
 
 @pytest.mark.parametrize(("leftover", "mode"), CASES)

@@ -10,16 +10,18 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from buquet import Queue, RetryPolicy, TaskStatus, connect
 from tests.integration.processes import (
     REPO,
     WORKER,
+    as_process_1,
     await_runs,
     await_true,
     end,
-    has_namespaces,
+    is_gone,
     worker_process,
 )
 
@@ -253,33 +255,19 @@ def test_forked_children_with_the_worker_of_their_parent_are_two_workers(
 # --- as process 1
 
 
-def children(pid: int) -> list[int]:
-    return [int(each) for each in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-
-
-def state(pid: int) -> str:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except OSError:
-        return "gone"
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="needs PID namespaces")
 @pytest.mark.parametrize("more", [[], ["--processes=2"]], ids=["alone", "supervisor"])
 def test_process_1_takes_signals_and_reaps_what_handlers_left_behind(
     environment: dict[str, str], queue: Queue, more: list[str]
 ) -> None:
-    if not has_namespaces():
-        pytest.skip("may not make PID namespaces here")
-    unshare = ("unshare", "--pid", "--fork", "--kill-child")
+    unshare = as_process_1()
     task = queue.submit("leave_behind", "sleep 0.1")
     with worker_process(environment, WORKER, *more, prefix=unshare) as running:
         assert queue.wait(task.id, timeout=30).status is TaskStatus.COMPLETED
-        (process_1,) = children(running.pid)
+        (process_1,) = psutil.Process(running.pid).children()
         if more:
-            await_true(lambda: len(children(process_1)) == 2)
-            assert {state(pid) for pid in children(process_1)} <= {"S", "R", "D"}
-        os.kill(process_1, signal.SIGTERM)
+            await_true(lambda: len(process_1.children()) == 2)
+            assert not any(is_gone(each.pid) for each in process_1.children())
+        process_1.terminate()
         told = end(running)
 
     assert running.returncode == 0

@@ -11,7 +11,7 @@ import pytest
 from buquet import Queue, RetryPolicy, Worker
 from buquet.worker.execute.isolation import child
 from tests.helpers import wait_until
-from tests.integration.processes import end, has_namespaces, worker_process
+from tests.integration.processes import as_process_1, end, worker_process
 from tests.isolation import app
 from tests.isolation.conftest import at_work
 
@@ -19,6 +19,8 @@ TARGET = "tests.isolation.app:worker"
 
 KILLS = int(os.environ.get("KILLS", "20"))
 """Each costs the start of an interpreter. Try KILLS=200 after a change to how children end."""
+
+needs_waitid = pytest.mark.skipif(not hasattr(os, "waitid"), reason="This Python has no os.waitid.")
 
 
 @pytest.fixture
@@ -73,6 +75,7 @@ def test_a_cancel_kills_a_stuck_handler_and_spares_its_neighbour(queue: Queue) -
 
 
 @pytest.mark.long
+@needs_waitid
 def test_a_child_that_dies_while_idle_costs_no_attempt(queue: Queue, worker: Worker) -> None:
     with at_work(worker):
         pid = queue.wait(app.pid.submit().id, timeout=30).result()
@@ -82,6 +85,7 @@ def test_a_child_that_dies_while_idle_costs_no_attempt(queue: Queue, worker: Wor
 
 
 @pytest.mark.long
+@needs_waitid
 def test_a_result_is_read_even_if_its_child_has_died(
     queue: Queue, worker: Worker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -150,10 +154,8 @@ def test_many_kills_leave_no_zombie_and_no_descriptor(queue: Queue) -> None:
 
 @pytest.mark.long
 def test_process_1_reaps_the_programs_that_it_kills(queue: Queue) -> None:
-    if not has_namespaces():
-        pytest.skip("may not make PID namespaces here")
+    unshare = as_process_1()
     task = app.misbehave.submit("fork and exit")
-    unshare = ("unshare", "--pid", "--fork", "--kill-child")
     with worker_process(dict(os.environ), TARGET, prefix=unshare) as process:
         assert queue.wait(task.id, timeout=30).status == "failed"
         (process_1,) = psutil.Process(process.pid).children()

@@ -65,9 +65,6 @@ def test_only_the_server_is_left(server):
 SKIPS = """
 import pytest
 
-def test_no_history():
-    pytest.skip("This checkout lacks the released commit 0edb16a.")
-
 def test_no_browser():
     pytest.skip("There is no browser.")
 
@@ -105,13 +102,11 @@ def test_a_failed_test_ends_its_processes_but_no_shared_server(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("strict", "code", "summary"),
     [
-        ("", SKIPS, "3 skipped, 1 xfailed"),
-        ("1", SKIPS, "1 failed, 1 skipped, 1 xfailed, 1 error"),
+        ("", SKIPS, "2 skipped, 1 xfailed"),
+        ("1", SKIPS, "1 failed, 1 xfailed, 1 error"),
         ("1", "import pytest; pytest.importorskip('not_installed')", "1 error"),
     ],
     ids=["lenient", "strict", "whole module"],
 )
-def test_unexpected_skips_fail_a_strict_run(
-    strict: str, code: str, summary: str, tmp_path: Path
-) -> None:
+def test_skips_fail_a_strict_run(strict: str, code: str, summary: str, tmp_path: Path) -> None:
     assert f"\n{summary} in " in run("skips", code, tmp_path, f'STRICT_SKIPS={strict} "$@"')

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -191,7 +192,7 @@ def test_a_worker_under_nohup_goes_on_after_sighup(
     environment: dict[str, str], folder: Path, queue: Queue
 ) -> None:
     task = queue.submit("wait", 0)
-    line = f"trap '' HUP; exec {sys.executable} -m buquet worker jobs:worker"
+    line = f"trap '' HUP; exec {shlex.quote(sys.executable)} -m buquet worker jobs:worker"
     with subprocess.Popen(
         ["/bin/sh", "-c", line],
         env=environment,
@@ -315,7 +316,8 @@ def test_a_broken_module_ends_the_supervisor_though_sigchld_is_ignored(
     environment: dict[str, str], folder: Path
 ) -> None:
     (folder / "broken.py").write_text("1 / 0\n")
-    line = f"trap '' CHLD; exec {sys.executable} -m buquet worker broken:worker --processes 1"
+    python = shlex.quote(sys.executable)
+    line = f"trap '' CHLD; exec {python} -m buquet worker broken:worker --processes 1"
 
     result = subprocess.run(
         ["/bin/sh", "-c", line],
@@ -419,7 +421,7 @@ def test_a_worker_in_a_folder_that_was_removed_says_so(
     environment: dict[str, str], tmp_path: Path, mode: list[str]
 ) -> None:
     (tmp_path / "gone").mkdir()
-    command = f"{sys.executable} -P -m buquet worker jobs:worker {' '.join(mode)}"
+    command = f"{shlex.quote(sys.executable)} -P -m buquet worker jobs:worker {' '.join(mode)}"
 
     result = subprocess.run(
         ["/bin/sh", "-c", f"cd gone && rmdir ../gone && exec {command}"],

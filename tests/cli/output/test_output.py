@@ -1,5 +1,6 @@
 import json
 import re
+import shlex
 import subprocess
 import sys
 from collections import Counter
@@ -130,7 +131,7 @@ def test_a_closed_stdin_stdout_or_stderr_is_no_surprise(
     environment: dict[str, str], queue: Queue
 ) -> None:
     task = queue.submit("a", ttl_seconds=0)
-    program = f"{sys.executable} -m buquet"
+    program = f"{shlex.quote(sys.executable)} -m buquet"
 
     def run(line: str) -> tuple[int, str, str]:
         done = subprocess.run(
