@@ -6,7 +6,9 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from email.utils import format_datetime
+from http.server import BaseHTTPRequestHandler
 from typing import Any
 
 import pytest
@@ -15,7 +17,7 @@ from buquet import Queue, RetryPolicy, Sweeper, Worker, connect
 from buquet.cli.commands.top import _screen
 from buquet.core.batch import Commit
 from buquet.ledger import reader
-from buquet.testing import FaultyStore
+from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import TASK, record
 from tests.helpers import World
 from tests.s3_servers import S3Server
@@ -24,9 +26,9 @@ from tests.s3_servers import S3Server
 class Meter:
     """Counts the requests of a queue on S3."""
 
-    def __init__(self, server: S3Server) -> None:
+    def __init__(self, server: S3Server, clock: FakeClock | None = None) -> None:
         self.counted: Counter[str] = Counter()
-        self.queue = Queue(server.store(on_request=self._count))
+        self.queue = Queue(server.store(on_request=self._count, clock=clock))
         self.queue.now()  # a process asks for the time once, before its first write
 
     def _count(self, operation: str) -> None:
@@ -47,7 +49,19 @@ class Meter:
 
 
 @pytest.fixture
-def meter(moto: S3Server) -> Iterator[Meter]:
+def meter(moto: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Meter]:
+    """Time stands still, in the server too: as it passes, a worker polls and deletes more."""
+    clock = FakeClock(datetime.now(UTC))
+    date = format_datetime(clock.now(), usegmt=True)
+    monkeypatch.setattr(BaseHTTPRequestHandler, "date_time_string", lambda *_: date)
+    meter = Meter(moto, clock)
+    yield meter
+    meter.queue.close()
+
+
+@pytest.fixture
+def live_meter(moto: S3Server) -> Iterator[Meter]:
+    """For a worker whose threads wait for time to pass."""
     meter = Meter(moto)
     yield meter
     meter.queue.close()
@@ -123,15 +137,15 @@ def test_claiming_and_finishing_a_batch_of_one_takes_two_puts_and_a_get(meter: M
 
 
 def test_claiming_and_finishing_short_tasks_in_batches_takes_a_tenth_of_a_put(
-    meter: Meter,
+    live_meter: Meter,
 ) -> None:
     total = 1000
-    meter.queue.submit_many([("job", number) for number in range(total)])
+    live_meter.queue.submit_many([("job", number) for number in range(total)])
 
-    with meter.counting() as counted:
-        meter.worker(threads=8).run(burst=True)
+    with live_meter.counting() as counted:
+        live_meter.worker(threads=8).run(burst=True)
 
-    assert not list(meter.queue.list("pending"))
+    assert not list(live_meter.queue.list("pending"))
     assert counted["put"] <= 0.1 * total
     assert counted["get"] - WORKER_LIFE["get"] - ON_STOPPING <= 0.01 * total
     assert counted["list"] < 0.01 * total
@@ -162,7 +176,7 @@ def test_expiring_on_the_way_takes_two_puts_and_a_get_a_batch(
     assert len(list(meter.queue.list("expired"))) == size * batches
 
 
-def test_a_retry_takes_two_puts_and_a_claim_more(meter: Meter) -> None:
+def test_a_retry_takes_two_puts_and_a_claim_more(live_meter: Meter) -> None:
     attempts: list[int] = []
 
     def fail_once(input: Any) -> None:
@@ -171,13 +185,13 @@ def test_a_retry_takes_two_puts_and_a_claim_more(meter: Meter) -> None:
             raise ValueError("again")
 
     soon = RetryPolicy(initial_seconds=0.01)
-    task = meter.queue.submit("job", 1, retry_policy=soon)
-    worker = meter.worker(fail_once, poll_min=timedelta(milliseconds=1))
+    task = live_meter.queue.submit("job", 1, retry_policy=soon)
+    worker = live_meter.worker(fail_once, poll_min=timedelta(milliseconds=1))
 
-    with meter.counting() as counted:
+    with live_meter.counting() as counted:
         thread = threading.Thread(target=worker.run)
         thread.start()
-        meter.queue.wait(task.id, timeout=30)
+        live_meter.queue.wait(task.id, timeout=30)
         worker.stop()
         thread.join(30)
 
