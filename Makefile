@@ -43,11 +43,11 @@ demo: $(INSTALLED) ## Show a queue and a worker at work, on SQLite
 	@$(BIN)/buquet demo
 
 .PHONY: test
-test: $(READY) ## Test every promise on every store, in a few minutes; needs no network
+test: $(READY) ## Test in memory, on SQLite and on moto, in a few minutes; needs no network
 	$(PYTEST) -m 'not long'
 
 .PHONY: test-long
-test-long: $(READY) ## Run the slow tests: more seeds, failing networks, killed workers
+test-long: $(READY) ## Run the slow tests: SeaweedFS, more seeds, failing networks, killed workers
 	$(PYTEST) -m long
 
 .PHONY: matrix

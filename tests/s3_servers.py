@@ -94,11 +94,11 @@ def missing(program: str) -> str:
 @contextmanager
 def run_moto() -> Iterator[S3Server]:
     """Run moto in a thread. It checks no signatures, and keeps no connection open."""
-    from moto.server import DomainDispatcherApplication, create_backend_app
+    from moto.server import create_backend_app
     from werkzeug.serving import make_server
     from werkzeug.wsgi import get_input_stream
 
-    moto, lock = DomainDispatcherApplication(create_backend_app), threading.Lock()
+    moto, lock = create_backend_app("s3"), threading.Lock()
 
     def one_at_a_time(environ: dict[str, Any], respond: Any) -> list[bytes]:
         """Moto checks a condition and writes a moment later, and lists what is being changed."""
