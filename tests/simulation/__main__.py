@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 from pathlib import Path
 
 from tests.simulation.feature_mutations import FEATURE_MUTATIONS
@@ -97,7 +98,8 @@ def _outcomes(seeds: range, processes: int, family: str) -> Iterator:
     if processes == 1:
         yield from map(run, seeds)
         return
-    with ProcessPoolExecutor(processes) as pool:
+    # Only a fork inherits a planted fault, and it is not the default on macOS or Python 3.14.
+    with ProcessPoolExecutor(processes, get_context("fork")) as pool:
         try:
             yield from pool.map(run, seeds, chunksize=5)
         finally:
