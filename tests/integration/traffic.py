@@ -140,15 +140,19 @@ class Traffic:
             for each in working:
                 each.result(PATIENCE)
 
+    def _observer(self) -> Queue:
+        """A queue for looking, which a test's short time limit for requests does not apply to."""
+        return Queue(self.behind.store(self.prefix, give_up_after=PATIENCE))
+
     def _await_end(self) -> None:
         """Wait until all tasks have ended that are stored."""
-        with Queue(self.behind.store(self.prefix)) as queue:
+        with self._observer() as queue:
             stored = self.unclear & {task.id for task in queue.list()}
             queue.wait([*self.acknowledged, *stored], timeout=PATIENCE)
 
     def audit(self) -> None:
         """See that nothing was lost, that nothing ended twice, and that no answer is wrong."""
-        with Queue(self.behind.store(self.prefix)) as queue:
+        with self._observer() as queue:
             tasks = {task.id: task for task in queue.list()}
         acknowledged = self.acknowledged
         assert len(acknowledged) >= TOTAL
