@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sqlite3
 import subprocess
 import sys
 import threading
@@ -274,6 +275,10 @@ def test_the_code_of_a_document_runs_and_prints_what_it_says(
     monkeypatch.setenv("BUQUET_ENDPOINT_URL", moto.endpoint)
     code = "\n".join(blocks(path, "python"))
 
-    exec(compile(code, name_of(path), "exec", dont_inherit=True), {"__name__": "__main__"})
+    exec(compile(code, name_of(path), "exec", dont_inherit=True), names := {"__name__": "__main__"})
+
+    for value in names.values():
+        if isinstance(value, sqlite3.Connection):
+            value.close()  # as the end of a script would
 
     assert capsys.readouterr().out.splitlines() == shown(code)
