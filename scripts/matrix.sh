@@ -15,6 +15,7 @@ fi
 # Django and Flask, and the code that depends most on the version of Python.
 django_tests=(
     tests/{contract,contrib,core,concurrency,client/typed,isolation,process}
+    tests/client/test_registry.py
     tests/store/sqlite/test_sqlite.py
     tests/worker/test_{error_reports,timeouts,watchdog}.py
 )

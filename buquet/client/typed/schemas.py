@@ -79,7 +79,10 @@ def _check_shape(value: Any, kind: type, path: str) -> None:
 def _reason(error: BaseException, kind: type | None) -> str:
     if isinstance(error, AttributeError) and error.name == "keys":
         return "expected an object"
-    return format_exception(error, kind)
+    reason = format_exception(error, kind)
+    if reason.endswith("expected Union"):  # from Python 3.14 on, every union has that name
+        return f"{reason.removesuffix('Union')}{kind}"
+    return reason
 
 
 def _exactly(*allowed: type) -> Callable[[Any, Any], Any]:
