@@ -214,6 +214,14 @@ class StoreConformance:
         assert store.list(prefix, after=f"{prefix}/c") == []
         assert [each.key for each in store.list(prefix, after="!")] == [f"{prefix}/b"]
 
+    def test_a_listing_keeps_to_its_prefix_wherever_it_starts(self, store: Store) -> None:
+        top = new_key()
+        for name in ("a/1", "a/2", "b/1", "c/1", "c/2"):
+            store.put(f"{top}/{name}", b"")
+
+        assert [each.key for each in store.list(f"{top}/b/", after=f"{top}/a/1")] == [f"{top}/b/1"]
+        assert store.list(f"{top}/b/", after=f"{top}/c/1") == []
+
     def test_a_listing_tells_when_an_object_was_written(self, store: Store) -> None:
         key = new_key()
         store.put(key, b"")

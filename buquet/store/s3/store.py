@@ -184,6 +184,10 @@ class S3Store(Store, Forkable):
     def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
         """Return the keys that start with `prefix` and sort after `after`, in order."""
         self._drops.flush_if_due()
+        if not after.startswith(prefix):  # given such a start, SeaweedFS 4.18 ignores the prefix
+            if after > prefix:
+                return []
+            after = ""
         found: list[Listed] = []
         limit = min(limit, PAGE)
         start = {"StartAfter": self.prefix + after} if after else {}
