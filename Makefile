@@ -70,6 +70,10 @@ soak: $(READY) ## Kill workers at random for a minute on each store; no task may
 	$(BIN)/python scripts/soak.py --seconds 60 --store sqlite
 	$(BIN)/python scripts/soak.py --seconds 60 --store seaweedfs
 
+.PHONY: test-bucket
+test-bucket: $(READY) ## Test your own bucket, under a fresh prefix; URL=s3://bucket/prefix
+	@exec $(BIN)/python -m scripts.try_bucket "$$URL"
+
 .PHONY: bench
 bench: $(READY) ## Compare with other queues, which it installs in .bench; takes long
 	$(BIN)/python scripts/bench

@@ -1,0 +1,180 @@
+"""Tries the empty store of BUQUET_URL, and writes what it found to the file that is named."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import traceback
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from statistics import median
+from time import perf_counter
+from typing import TypeVar
+
+from attrs import asdict, define, field
+
+from buquet import BuquetError, StoreUnclear, StoreUnsuitable, Worker, connect
+from buquet.store import Store, check_store, open_store
+from buquet.store.check import check_conditional_deletes, check_missing_objects
+from buquet.testing.conformance import THREADS, StoreConformance, written
+from scripts.soak import Settings, soak
+from scripts.try_bucket.result import Result, say
+
+T = TypeVar("T")
+
+GAPS = {
+    "test_deleting_on_a_condition_leaves_what_has_changed": check_conditional_deletes,
+    "test_updating_what_is_gone_is_a_lost_race": check_missing_objects,
+}
+"""The tests of what only pruning needs, and the checks with which buquet notices its lack."""
+
+RACES = (
+    "test_of_many_who_create_one_wins",
+    "test_of_many_who_update_one_wins",
+    "test_no_update_is_lost_under_contention",
+)
+ROUNDS = 20
+SAMPLES = 20
+TRIES = 5
+"""How often a test begins, with fresh keys, while a write of it gets no clear response."""
+
+SOAK = Settings(seconds=15, lease=5, producers=1)
+
+
+@define
+class Trial:
+    """The steps of the trial. Each has a queue of its own."""
+
+    url: str
+    store: Store
+    folder: Path
+    result: Result = field(factory=Result)
+
+    def run(self) -> None:
+        """Take each step, up to the first that fails."""
+        for step in (self.conformance, self.races, self.latencies, self.requests, self.soak):
+            say(f"{step.__name__} ...")
+            try:
+                step()
+            except (BuquetError, AssertionError) as error:
+                self._fail(step.__name__, _described(error))
+            if self.result.failures:
+                return
+
+    def conformance(self) -> None:
+        """Run the checks of a worker, and then each conformance test."""
+        check_store(self.store)
+        names = [name for name in vars(StoreConformance) if name.startswith("test_")]
+        wanted = [name for name in names if not self._is_gap(name)]
+        passed = sum(map(self._passes, wanted))
+        say(f"  {passed} of {len(names)} tests passed")
+
+    def races(self) -> None:
+        """Repeat the tests in which writers compete: a store may fail them only now and then."""
+        if all(self._passes(name) for _ in range(ROUNDS) for name in RACES):
+            say(f"  {ROUNDS * len(RACES)} races of {THREADS} writers ended correctly")
+
+    def latencies(self) -> None:
+        """Time each kind of request, one at a time."""
+        store, samples = self.store, defaultdict(list)
+
+        def timed(name: str, act: Callable[..., T], *arguments: object, **options: object) -> T:
+            begun = perf_counter()
+            answer = act(*arguments, **options)
+            samples[name].append((perf_counter() - begun) * 1000)
+            return answer
+
+        for number in range(SAMPLES):
+            key = f"latencies/{number}"
+            etag = timed("PUT", store.put, key, bytes(1000))
+            timed("GET", store.get, key)
+            with suppress(StoreUnclear):
+                written(timed("conditional PUT", store.put, key, b"1" * 1000, if_match=etag))
+            timed("LIST", store.list, "latencies/")
+            timed("DELETE", store.delete, [key])
+        self.result.latencies = [
+            f"{name} {median(each):.0f} ms ({max(each):.0f})" for name, each in samples.items()
+        ]
+
+    def requests(self) -> None:
+        """Count the requests with which tasks are submitted, and run by one worker."""
+        for name, batches, size in (("singly", 50, 1), ("in batches of 100", 5, 100)):
+            tasks, counts = batches * size, self._count_requests(batches, size)
+            kinds = (
+                f"{counts[kind] / tasks:.2f} {kind.upper()}" for kind in ("put", "get", "list")
+            )
+            self.result.requests.append(f"{', '.join(kinds)} {name}")
+
+    def soak(self) -> None:
+        """Kill, stop and suspend workers while tasks are submitted."""
+        os.environ["BUQUET_URL"] = f"{self.url}/soak"
+        log = self.folder / "workers.log"
+        found = soak(SOAK, dict(os.environ), log)
+        rows = ", ".join(f"{name.strip()} {value}" for name, value in found.rows())
+        if found.is_good and found.statuses["completed"]:
+            say(f"  {rows}")
+        else:
+            self._fail("soak", rows)
+            say("\n".join(log.read_text("utf-8", "replace").splitlines()[-20:]))
+
+    def _count_requests(self, batches: int, size: int) -> Counter[str]:
+        sent: list[str] = []
+        ran: list[int] = []
+        with connect(f"{self.url}/requests-{size}", on_request=sent.append) as queue:
+            for _ in range(batches):
+                queue.submit_many([("note", number) for number in range(size)])
+            worker = Worker(queue, check=False)
+            worker.task("note")(lambda input: ran.append(input))  # noqa: PLW0108 -- for its signature
+            worker.run(burst=True)
+        if len(ran) != batches * size:
+            self._fail("requests", f"{batches * size} tasks made {len(ran)} runs")
+        return Counter(sent)
+
+    def _is_gap(self, name: str) -> bool:
+        try:
+            if name in GAPS:
+                GAPS[name](self.store)
+        except StoreUnsuitable as error:
+            say(f"  gap: it lacks {error.feature}, which only pruning needs")
+            self.result.gaps.append(error.feature)
+            return True
+        return False
+
+    def _passes(self, name: str) -> bool:
+        words = name.removeprefix("test_").replace("_", " ")
+        for left in reversed(range(TRIES)):
+            try:
+                getattr(StoreConformance(), name)(self.store)
+            except Exception as error:  # noqa: BLE001 -- whatever it is, the test has failed
+                if not (left and isinstance(error, StoreUnclear)):
+                    self._fail(f'"{words}"', _described(error))
+                    break
+                say(f'  repeating "{words}": {error}')
+            else:
+                return True
+        return False
+
+    def _fail(self, what: str, why: str) -> None:
+        say(f"  FAILED {what}: {why}")
+        self.result.failures.append(f"{what} ({why.rstrip('.')})")
+
+
+def _described(error: Exception) -> str:
+    """Return the message of an error, or the line of an assertion that has none."""
+    return " ".join(
+        (str(error) or traceback.extract_tb(error.__traceback__)[-1].line or "").split()
+    )
+
+
+def main(path: Path) -> None:
+    """Run the trial."""
+    trial = Trial(os.environ["BUQUET_URL"], open_store(), path.parent)
+    trial.run()
+    path.write_text(json.dumps(asdict(trial.result)), "utf-8")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))
