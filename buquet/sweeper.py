@@ -60,7 +60,7 @@ class SweepReport:
     failed: int = 0
     """Tasks of lost workers that had no attempts left."""
     cancelled: int = 0
-    """Tasks of lost workers whose handlers had been asked to stop."""
+    """Tasks of lost workers that had been asked to stop, and dependents of tasks that it ended."""
     tidied: int = 0
     """Deleted stale entries and records, and restored missing entries."""
     errors: int = 0
@@ -333,10 +333,10 @@ class Sweeper:
                 break
             if (key := index.ready_key(settled)) and key != index.ready_key(current.batch):
                 self._moved.add(key)
-            result = self._ledger.commit(current, settled, facts)
+            commits = [Commit.of(current.batch, settled, facts.now)]
+            result = self._ledger.commit(current, settled, facts, cascade=commits)
             if isinstance(result, Loaded):
-                changes = Commit.of(current.batch, settled, facts.now).revisions
-                return settled, [revision.event for _, revision in changes]
+                return settled, [each.event for commit in commits for _, each in commit.revisions]
             self._has_lost_a_race = True
             if result.current is None:
                 break

@@ -165,12 +165,14 @@ class Ledger(BatchReader):
                 error,
             )
 
-    def commit(self, old: Loaded, new: Batch, facts: Facts) -> Loaded | Lost[Loaded]:
+    def commit(
+        self, old: Loaded, new: Batch, facts: Facts, *, cascade: list[Commit] | None = None
+    ) -> Loaded | Lost[Loaded]:
         """Put `new` in the place of `old`, if `old` is still there, and wake its dependents.
 
         A `Loaded` that comes back may hold more than `new`: others may have written since. `Lost`
         means that others were faster, or that the commit was held up for so long that it had to be
-        given up.
+        given up. The commits that change dependents are added to `cascade`.
 
         Raises:
             StoreUnclear: if nobody can tell whether it took effect, or will.
@@ -178,7 +180,7 @@ class Ledger(BatchReader):
         """
         result = self._commit(old, new, facts)
         if isinstance(result, Loaded):
-            self.wake(dependencies.woken(old.batch, new))
+            self.wake(dependencies.woken(old.batch, new), cascade=cascade)
         return result
 
     def _commit(self, old: Loaded, new: Batch, facts: Facts) -> Loaded | Lost[Loaded]:
@@ -190,7 +192,12 @@ class Ledger(BatchReader):
                     self.store.flush()
             return result
 
-    def wake(self, wakes: dependencies.Wakes, first: Loaded | None = None) -> None:
+    def wake(
+        self,
+        wakes: dependencies.Wakes,
+        first: Loaded | None = None,
+        cascade: list[Commit] | None = None,
+    ) -> None:
         """Check waiting batches, and then those that wait for what this ends.
 
         It raises no error of the store: a sweep makes up for a check that has failed.
@@ -198,17 +205,21 @@ class Ledger(BatchReader):
         Args:
             wakes: the batches, and the failures that each should know of.
             first: the first of them, if the caller has just written it.
+            cascade: receives the commits that this makes.
         """
         while wakes:
             batch_id = next(iter(wakes))
             known, loaded, first = wakes.pop(batch_id), first, None
             try:
-                for other, failures in self.check(loaded or self.load(batch_id), known).items():
+                woken = self.check(loaded or self.load(batch_id), known, cascade)
+                for other, failures in woken.items():
                     wakes[other] = wakes.get(other, set()) | failures
             except BuquetError as error:
                 self.pass_over(batch_id, error)
 
-    def check(self, loaded: Loaded | None, failures: Collection[str]) -> dependencies.Wakes:
+    def check(
+        self, loaded: Loaded | None, failures: Collection[str], cascade: list[Commit] | None = None
+    ) -> dependencies.Wakes:
         """Check the dependencies of a batch, and write what follows. Return whom that wakes."""
         for _ in self.tries(TRIES, within=CHANGE_WITHIN, least=LEAST_TRIES):
             if loaded is None or not loaded.batch.waiting:
@@ -217,6 +228,8 @@ class Ledger(BatchReader):
             new = self.dependencies.check(loaded.batch, facts, failures)
             result = loaded if new is loaded.batch else self._commit(loaded, new, facts)
             if isinstance(result, Loaded):
+                if cascade is not None:
+                    cascade.append(Commit.of(loaded.batch, new, facts.now))
                 return dependencies.woken(loaded.batch, new)
             loaded = result.current
         return {}

@@ -119,6 +119,7 @@ class Run(Forkable):
             limits=SharedLimits(ledger, self.dispatcher),
             record=record,
             gathers=self.has_pool,
+            ends_when_idle=burst or not self.has_pool,
         )
         self.claims = Claims(shared)
         self.poller = Poller(
@@ -143,7 +144,7 @@ class Run(Forkable):
             children=children,
         )
         self.threads = Threads(clock, self.timer)
-        self._events = Events(settings.id, queue, self.heartbeat, burst or not self.has_pool)
+        self._events = Events(settings.id, queue, self.heartbeat, shared.ends_when_idle)
         self._observers = (self.claims.observe, self._events.observe)
 
     def work(self, stop: Event) -> RunReport:

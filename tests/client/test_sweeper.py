@@ -844,3 +844,17 @@ def test_a_sweep_counts_blocked_tasks_without_reading_them(world: World, queue: 
         30,
         30,
     )
+
+
+def test_a_sweep_counts_the_dependents_that_expire_with_a_task():
+    world = World()
+    queue = world.queue()
+    chain = [queue.submit("job", ttl_seconds=1)]
+    for _ in range(3):
+        chain.append(queue.submit("job", depends_on=chain[-1]))
+    world.clock.advance(seconds=2)
+
+    report = Sweeper(queue, threads=1).sweep_once()
+
+    assert report.expired == 4
+    assert {queue.get(each.id).status for each in chain} == {"expired"}

@@ -9,6 +9,7 @@ import sys
 from collections import Counter
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import partial
 
 from attrs import evolve
 
@@ -89,7 +90,7 @@ class Fleet:
         self.ran_on = Counter()
         self.submitted = self.ended = 0
 
-    def start(self, count=1, *, types=("work",), limits=None, **settings):
+    def start(self, count=1, *, types=("work",), limits=None, burst=False, **settings):
         for _ in range(count):
             process = Process(self.engine, f"worker-{self.chance.getrandbits(32):08x}")
             queue = Queue(Remote(self, process, self.latency), chance=random.Random(process.name))
@@ -97,7 +98,7 @@ class Fleet:
             worker.settings = evolve(worker.settings, id=process.name)
             for task_type in types:
                 worker.task(task_type, timeout_seconds=86400, **limits or {})(self.handler)
-            self.engine.start(process, "main", worker.run)
+            self.engine.start(process, "main", partial(worker.run, burst=burst))
             self.processes.append(process)
             self.workers.append(worker)
 

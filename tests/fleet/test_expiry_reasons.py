@@ -2,8 +2,9 @@
 
 import pytest
 
-from buquet import Sweeper
+from buquet import Limit, Sweeper
 from tests.fleet.fleet import new_fleet
+from tests.fleet.test_shared_limits import Limited
 
 
 @pytest.mark.parametrize("by_sweep", [False, True])
@@ -32,3 +33,31 @@ def test_the_reason_is_recorded(reason, settings, by_sweep):
             Sweeper(fleet.queue, threads=1).sweep_once()
 
         assert fleet.queue.get(late).expiry_reason == reason
+
+
+def test_a_spent_rate_is_the_reason_only_for_its_own_key(fleet):
+    limited = Limited(fleet)
+    limited.declare(Limit("mail", rate="1/h", per="key"))
+    limited.submit(2, 0, "ann")
+    limited.start(1, threads=1, sweep_interval=None)
+    fleet.run(10)
+    limited.submit(1, 20, "busy")
+    fleet.run(6)
+
+    late = [limited.submit(1, 0, key, ttl_seconds=2)[0] for key in ("ann", "bob")]
+    fleet.run(30)
+
+    assert [fleet.queue.get(each).expiry_reason for each in late] == ["at its limit", "backlog"]
+
+
+def test_a_sweep_knows_of_a_limit_that_a_busy_worker_has_seen_too_late(fleet):
+    limited = Limited(fleet)
+    limited.declare(Limit("mail", rate="1/h", per="key"))
+    limited.submit(1, 600, "ann")
+    limited.start(1, threads=1)
+    fleet.run(1)
+
+    [late] = limited.submit(1, 0, "ann", ttl_seconds=1)
+    fleet.run(65)
+
+    assert fleet.queue.get(late).expiry_reason == "at its limit"

@@ -136,3 +136,18 @@ def test_a_higher_priority_takes_the_next_slot_from_a_batch(fleet, limited, term
     fleet.run(POLL_MAX + 0.3 + CLAIM)
 
     assert urgent in fleet.waits
+
+
+@pytest.mark.parametrize("limit", [RATE, ONE_EACH, Limit("db", concurrency=3)], ids=str)
+def test_a_burst_does_not_wait_for_limited_tasks_that_others_run(fleet, limited, limit):
+    limited.declare(limit)
+    running = limited.submit(limit.concurrency or 1, 200)
+    limited.start(1)
+    fleet.run(2)
+    assert list(fleet.waits) == running
+
+    limited.start(1, burst=True)
+    burst = fleet.processes[-1].name
+    fleet.run(POLL_MAX)
+
+    assert burst not in {each.id for each in fleet.queue.workers()}

@@ -191,7 +191,7 @@ _BY_RULE = {
         (
             "an operator's change wakes nobody",
             "ledger.ledger",
-            "self.wake(dependencies.woken(old.batch, new))",
+            "self.wake(dependencies.woken(old.batch, new), cascade=cascade)",
             "pass",
         ),
         (

@@ -80,6 +80,8 @@ class Shared:
     """The worker's own, as at its start."""
     gathers: bool
     """Whether results may wait for others. That needs a poll loop, which writes them in time."""
+    ends_when_idle: bool
+    """Whether the run is a burst or a drain."""
 
     @property
     def combines(self) -> bool:

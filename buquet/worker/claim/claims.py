@@ -151,6 +151,8 @@ class Claims:
         handler = self._shared.registry.find(candidate.kind)
         if not (handler and handler.limit) or candidate.deadline <= now:
             return True
+        if self._shared.ends_when_idle and candidate.is_unread:
+            return True  # it may be what fills the limit, and then it is nothing to wait for
         self._shared.limits.ask(LimitRequest(candidate.limit, handler.limit, candidate.kind))
         with self._dispatcher.scheduling() as scheduler:
             return not scheduler.verdict(candidate.kind, candidate.limit).reason

@@ -122,6 +122,10 @@ class Grants:
     def __contains__(self, key: str) -> bool:
         return key in self._grants
 
+    def knows(self, key: str) -> bool:
+        """Return whether a key has lately been used, or found closed."""
+        return key in self._grants or key in self._closed
+
     def verdict(self, key: str, now: float, ending: int = 0, reading: int = 0) -> Verdict:
         """Return whether a key has room for a task, or a request may make some."""
         closed, grant = self._closed.get(key), self._grants.get(key)

@@ -365,7 +365,9 @@ class Scheduler:
     def why_late(self, task: Task, limit: str, own: WorkerRecord, latest: datetime) -> str:
         """Return why a task has missed its deadline, given this worker's own record."""
         reason = self.verdict(task.kind, limit).reason
-        own = evolve(own, held_back=(task.kind,) if reason in _LIMITS else self.held_back())
+        is_unused = limit and not (self._grants.knows(limit) or self._local_limit(task.kind))
+        lately = () if is_unused else self.held_back()  # other keys of its kind tell nothing
+        own = evolve(own, held_back=(task.kind,) if reason in _LIMITS else lately)
         # The roster reads each record once, so only what never changes counts.
         others = (evolve(each, held_back=()) for each in self._roster.records.values())
         workers = [evolve(each, lease_expires_at=latest) for each in (own, *others)]
@@ -467,8 +469,10 @@ class Scheduler:
         """Put what a scan has found in order, and note which kinds wait for a limit."""
         (self._scans.fail if has_failed else self._scans.finish)(kind, self._now)
         for row in self._table.rows.values():
-            if row.lane is WAITING or row.candidate.waits_for:
-                self._held_back_at[row.candidate.kind] = self._now
+            each = row.candidate
+            has_waited = row.lane is LATE and each.limit and self._is_closed(each.limit)
+            if row.lane is WAITING or each.waits_for or has_waited:
+                self._held_back_at[each.kind] = self._now
         for each in self._queue.heads() if self._free > 0 else ():
             if self.verdict(each.kind, each.limit).reason in _LIMITS:
                 self._held_back_at[each.kind] = self._now
