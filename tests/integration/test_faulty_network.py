@@ -148,11 +148,13 @@ def test_a_worker_that_was_cut_off_for_longer_than_its_lease_goes_on_by_itself(
     prefix = new_prefix()
     gate, has_begun = threading.Event(), threading.Event()
     lost: list[bool] = []
+    contexts: list[TaskContext] = []
     with Queue(mortal.server.store(prefix)) as queue, Queue(mortal.server.store(prefix)) as other:
         worker = Worker(queue, threads=2, lease=timedelta(seconds=1))
 
         @worker.task("wait")
         def wait(input: str, context: TaskContext) -> str:
+            contexts.append(context)
             has_begun.set()
             gate.wait(60)
             lost.append(context.lease_lost)
@@ -166,6 +168,7 @@ def test_a_worker_that_was_cut_off_for_longer_than_its_lease_goes_on_by_itself(
                 assert has_begun.wait(30)
                 with mortal.away():
                     await_true(lambda: "could not renew its lease" in " ".join(told(caplog)))
+                    await_true(lambda: contexts[0].lease_lost)
                     gate.set()
                 second = other.submit("quick", "second")
                 ended = other.wait([first.id, second.id], timeout=30)
