@@ -16,7 +16,7 @@ fi
 django_tests=(
     tests/{contract,contrib,core,concurrency,client/typed,isolation,process}
     tests/client/test_registry.py
-    tests/store/sqlite/test_sqlite.py
+    tests/store/{test_interrupted,sqlite/test_sqlite}.py
     tests/worker/test_{error_reports,timeouts,watchdog}.py
 )
 # Where our code meets a dependency.

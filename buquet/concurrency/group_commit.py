@@ -10,6 +10,7 @@ from typing import Any, Generic, TypeVar
 from attrs import define
 
 from buquet.concurrency.fork import Forkable, watch_forks
+from buquet.concurrency.locks import InterruptibleLock
 
 W = TypeVar("W")
 
@@ -67,7 +68,7 @@ class GroupCommit(Forkable, ABC, Generic[W]):
         self._waiting: list[PendingWrite[W]] = []
         self._leader: list[PendingWrite[W]] | None = None  # the writes of the thread that leads
         # No conditions: an interruption could leave one locked, or unlocked too often.
-        self._lock = threading.Lock()
+        self._lock = InterruptibleLock()
         self._turns: list[_Turn] = []  # of those that wait for a leader
         self._company: _Turn | None = None  # of a leader that waits for others
 

@@ -16,6 +16,7 @@ from weakref import finalize
 
 from buquet.clock import Clock
 from buquet.concurrency.fork import Forkable, watch_forks
+from buquet.concurrency.locks import InterruptibleLock
 from buquet.errors import StoreUnavailable, StoreUnsuitable
 from buquet.store.patience import STEPS, Patience
 from buquet.store.sqlite.checkpoint import checkpoint_if_due, take_over_checkpoints
@@ -94,7 +95,7 @@ class SqlitePool(Forkable):
 
     def _begin(self) -> None:
         # Taken itself, not by way of the condition: an interruption could leave that locked.
-        self._lock = threading.RLock()
+        self._lock = InterruptibleLock()
         self._changed = threading.Condition(self._lock)
 
     @contextmanager
@@ -130,15 +131,25 @@ class SqlitePool(Forkable):
             is_reusable = is_busy(error)
             raise
         finally:
-            with self._lock:
-                self._lent -= is_lent
-                self._changed.notify_all()
-                if connection is not None:
-                    # An open transaction, left by an interrupted thread, would lock everybody out.
-                    if is_reusable and files == self._files and not connection.in_transaction:
-                        self._idle.append(connection)
-                    else:
-                        connection.close()
+            try:
+                with self._lock:
+                    self._lent -= is_lent
+                    is_lent = False
+                    self._take_back(connection, is_reusable=is_reusable and files == self._files)
+            finally:
+                if is_lent:  # interrupted on the way into the lock
+                    with self._lock:
+                        self._lent -= 1
+                        self._take_back(connection, is_reusable=False)
+
+    def _take_back(self, connection: Connection | None, *, is_reusable: bool) -> None:
+        self._changed.notify_all()
+        if connection is not None:
+            # An open transaction, left by an interrupted thread, would lock everybody out.
+            if is_reusable and not connection.in_transaction:
+                self._idle.append(connection)
+            else:
+                connection.close()
 
     def retries(self) -> Callable[[Exception | None], bool]:
         """Return a function that says whether to retry after an error, and waits if so.
