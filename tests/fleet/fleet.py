@@ -160,11 +160,12 @@ def measure(workers, *, rate=0, seconds=60, takes=0.25, delay=0, backlog=0, batc
     """Return what a workload costs, submits included. Traffic is measured once it is flowing."""
     with new_fleet(options.pop("seed", 1)) as fleet:
         fleet.latency = options.pop("latency", fleet.latency)
+        poll_max = timedelta(seconds=options.pop("poll_max", 5))
         for _ in range(backlog):
             fleet.submit(fleet.vary(takes), **options)
         for _ in range(batches):
             fleet.submit_batch([fleet.vary(takes) for _ in range(100)], **options)
-        fleet.start(workers)
+        fleet.start(workers, poll_max=poll_max)
         begun, ids = fleet.engine.time, None
         if not fleet.submitted:
             options["delay"] = timedelta(seconds=delay)
