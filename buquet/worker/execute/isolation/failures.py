@@ -144,8 +144,9 @@ class Failure:
 def _attributes(error: BaseException) -> dict[str, Any]:
     """Return its own attributes, those in slots, and the delays that its class may define."""
     names = [name for name, _ in inspect.getmembers(type(error), inspect.ismemberdescriptor)]
-    names += fields_dict(RescheduleError) if isinstance(error, RescheduleError) else ()
     held = {name: value for name in names if (value := getattr(error, name, None)) is not None}
+    if isinstance(error, RescheduleError):  # None too, or a class made anew would lack the field
+        held |= {name: getattr(error, name, None) for name in fields_dict(RescheduleError)}
     if isinstance(error, AttributeError):
         held.pop("obj", None)  # pickling it could run a query, or copy gigabytes
     return held | vars(error)
