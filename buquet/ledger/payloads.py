@@ -25,7 +25,7 @@ from buquet.core.model import (
     unread,
 )
 from buquet.core.payload import dumps
-from buquet.errors import DamagedObject, StoreUnavailable, StoreUnclear
+from buquet.errors import DamagedObject, StoreRefused, StoreUnavailable, StoreUnclear
 from buquet.store import Store
 
 LARGE = 64 * 1024
@@ -95,7 +95,10 @@ class Payloads:
         """
         key = keys.payload_key(task.id, name, task.apart[name])
         with shielded():
-            stored = self._store.get(key)
+            try:
+                stored = self._store.get(key)
+            except StoreRefused:  # a refusal may pass, and would cost the task an attempt
+                stored = self._store.get(key)
         if stored is None:
             raise DamagedObject(key, f"the {name} of task {task.id} is gone")
         if codec.digest(stored.body) != task.apart[name].split("-")[-1]:

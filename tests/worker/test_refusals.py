@@ -195,3 +195,22 @@ def test_a_passing_refusal_neither_fails_nor_repeats_a_task(world, refusals, tas
 
     assert [world.queue().get(task.id).output for task in submitted] == [output] * tasks
     assert (sorted(calls), left) == (list(range(tasks)), [])
+
+
+@pytest.mark.parametrize(("refusals", "status"), [(1, "completed"), (9, "failed")])
+def test_a_large_input_is_read_again_after_a_refusal(world, refusals, status):
+    left = [StoreRefused("The store answered 400")] * refusals
+
+    class Moody(FaultyStore):
+        def get(self, key, **options):
+            if left and key.startswith("payloads/"):
+                raise left.pop()
+            return super().get(key, **options)
+
+    task = world.queue().submit("job", "x" * 70_000, max_retries=0)
+    worker = Worker(world.queue(Moody(world.store), seed=2), check=False)
+    worker.task("job")(lambda input: len(input))  # noqa: PLW0108 -- for its signature
+
+    worker.drain()
+
+    assert world.queue().get(task.id).status == status
