@@ -48,7 +48,11 @@ test: $(READY) ## Test in memory, on SQLite and on moto, in a few minutes; needs
 
 .PHONY: test-long
 test-long: $(READY) ## Run the slow tests: SeaweedFS, more seeds, failing networks, killed workers
-	$(PYTEST) -m long
+	$(PYTEST) -m 'long and not planted'
+
+.PHONY: test-planted
+test-planted: $(READY) ## Plant each known bug, to see that the simulated fleets find it
+	$(PYTEST) -m planted
 
 .PHONY: matrix
 matrix: $(READY) ## Test other Pythons, Djangos and the lowest versions; ONLY='3.14-6.1 3.11-lowest'
@@ -96,7 +100,7 @@ lint: $(READY) ## Check format, lint, layers and types
 	$(BIN)/mypy
 
 .PHONY: check
-check: lint test test-long ## Run everything that must pass before a change goes in
+check: lint test test-long test-planted ## Run everything that must pass before a change goes in
 
 .PHONY: clean
 clean: ## Remove everything that the other commands created

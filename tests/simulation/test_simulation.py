@@ -122,11 +122,12 @@ def test_what_breaks_a_guarantee_is_shown_with_as_little_as_it_takes() -> None:
 
 def look_for(mutation: Mutation, first: int, seeds: int) -> int | None:
     """Return the first seed that finds a planted fault; None if none does."""
-    which = ["--first", str(first), "--seeds", str(seeds)]
+    # A pool would go on with the seeds that it has begun, and the first few mostly suffice.
+    which = ["--first", str(first), "--seeds", str(seeds), "--processes", "1"]
     if mutation.family == "progress":
-        which += ["--progress", "--processes", "1"]
+        which += ["--progress"]
     if mutation.family == "features":  # stay in the scene of the first seed
-        which += ["--features", "--step", str(len(feature_plans.SCENES)), "--processes", "1"]
+        which += ["--features", "--step", str(len(feature_plans.SCENES))]
     ran = _run("-m", "tests.simulation", "--mutation", mutation.name, *which, "--quick")
     assert ran.returncode in (0, 1), ran.stderr
     found = re.match(rf"seed (\d+): {mutation.breaks}: ", ran.stdout)
@@ -144,6 +145,7 @@ def test_a_planted_fault_is_found(mutation: Mutation) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.planted
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
 def test_a_planted_fault_is_found_by_who_knows_only_about_where(mutation: Mutation) -> None:
@@ -153,6 +155,7 @@ def test_a_planted_fault_is_found_by_who_knows_only_about_where(mutation: Mutati
 
 
 @pytest.mark.long
+@pytest.mark.planted
 @pytest.mark.parametrize(
     "mutation", FEATURE_MUTATIONS + PROGRESS_MUTATIONS, ids=lambda mutation: mutation.name
 )
