@@ -71,7 +71,7 @@ def second_release(name, site):
     replace(
         site / tasks,
         ("from datetime import ", "from datetime import date, "),
-        ('task("remind")', gift + 'task("remind")'),
+        ('task("report")', gift + 'task("report")'),
         (f"def welcome({member})", f"def welcome({member}, language='en')"),
         ('task("report")', 'task("census", aliases=["report"])'),
     )

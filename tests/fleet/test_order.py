@@ -18,6 +18,7 @@ def small_table(monkeypatch):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)  # a minute of CPU time, on cores that other tests share
 def test_half_an_hour_of_backlog_runs_before_its_deadlines(fleet):
     for _ in range(3000):
         fleet.submit(0.5, ttl=timedelta(minutes=35))
