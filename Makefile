@@ -47,12 +47,12 @@ test: $(READY) ## Test in memory, on SQLite and on moto, in a few minutes; needs
 	$(PYTEST) -m 'not long'
 
 .PHONY: test-long
-test-long: $(READY) ## Run the slow tests: SeaweedFS, more seeds, failing networks, killed workers
-	$(PYTEST) -m 'long and not planted'
+test-long: $(READY) ## Run the slow tests: SeaweedFS, large fleets, failing networks, killed workers
+	$(PYTEST) -m 'long and not search'
 
-.PHONY: test-planted
-test-planted: $(READY) ## Plant each known bug, to see that the simulated fleets find it
-	$(PYTEST) -m planted
+.PHONY: test-search
+test-search: $(READY) ## Simulate more seeds, and plant each known bug to see that it is found
+	$(PYTEST) -m search
 
 .PHONY: matrix
 matrix: $(READY) ## Test other Pythons, Djangos and the lowest versions; ONLY='3.14-6.1 3.11-lowest'
@@ -100,7 +100,7 @@ lint: $(READY) ## Check format, lint, layers and types
 	$(BIN)/mypy
 
 .PHONY: check
-check: lint test test-long test-planted ## Run everything that must pass before a change goes in
+check: lint test test-long test-search ## Run everything that must pass before a change goes in
 
 .PHONY: clean
 clean: ## Remove everything that the other commands created
