@@ -198,19 +198,24 @@ def limit_in(labels: str) -> str:
 def parse_entry(key: str) -> Entry | None:
     """Read the key of a ready entry; None if it is not one of ours."""
     match = _READY.fullmatch(key)
-    if match is None or int(match["minute"]) > _END_OF_TIME:
+    if match is None:
+        return None
+    minute, micros, batch_id, generation, tail, priority, count, expires, task_type, labels = (
+        match.groups("")
+    )
+    if int(minute) > _END_OF_TIME:
         return None
     entry = Entry(
-        minute=int(match["minute"]),
-        batch_id=match["batch_id"],
-        generation=int(match["generation"] or 0),
-        tail=match["tail"] or "",
-        priority=int(match["priority"]),
-        count=int(match["count"]),
-        expires=None if match["expires"] == "-" else int(match["expires"]),
-        task_type=match["task_type"],
-        micros=int(match["micros"]) if match["micros"] else None,
-        labels=match["labels"],
+        int(minute),
+        batch_id,
+        int(generation) if generation else 0,
+        tail,
+        int(priority),
+        int(count),
+        None if expires == "-" else int(expires),
+        task_type,
+        int(micros) if micros else None,
+        labels,
     )
     if entry.is_first and (
         entry.minute != first_minute(entry.batch_id)

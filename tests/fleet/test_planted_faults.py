@@ -20,7 +20,7 @@ sys.exit(pytest.main([*folders, *options, "-k", sys.argv[4]]))
 FAULTS = [
     ("worker.scheduler.roster", "self.rank / self.size", "0", "steady_traffic and 4-5"),
     ("worker.scheduler.roster", "% self.size == self.rank", ">= 0", "divide_a_backlog"),
-    ("worker.scheduler.table", "keys[-MAX_HINTS:]", "()", "steady_traffic and 16-5-8"),
+    ("worker.scheduler.table", "[*self._hints.values()][-MAX_HINTS:]", "()", "steady_traffic and 16-5-8"),
     (
         "worker.scheduler.scans",
         "self._is_remote and not self._roster.owns(entry)",

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable
-from heapq import heappop, heappush
+from collections.abc import Callable, Sequence
+from heapq import heapify, heappop, heappush
 from typing import NamedTuple
 from zlib import crc32
 
+from buquet.core.keys import Position
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.roster import Roster
 
@@ -53,6 +54,7 @@ class _Place(NamedTuple):
     rank: float
     """The tier; among tasks at risk, the deadline."""
     age: float
+    position: Position
     ticket: int
     candidate: Candidate
 
@@ -99,13 +101,37 @@ class ReadyQueue:
 
     def clear(self) -> None:
         """Remove all candidates."""
-        self._tickets, self._by_age, self._at_risk, self._risky_until = {}, {}, {}, {}
+        self._tickets, self._by_age, self._at_risk = {}, {}, {}
+
+    def keep_settled(self, now: float) -> None:
+        """Remove the candidates whose place may have changed since they were pushed.
+
+        What is left has no limit, is not at risk, and is in this worker's share or another's. That
+        is most of a long backlog, which would take too long to put in order after each scan.
+        """
+        heaps, tickets, reached = self._by_age, self._tickets, self._reached[-1]
+        safe_after = max([now + MARGIN, *self._risky_until.values()])
+        self.clear()
+        for lane in (lane for lane in heaps if not lane.kind):
+            overtaken_until = reached.get(int(lane.priority), 0)
+            for place in heaps[lane]:
+                each = place.candidate
+                is_settled = each.deadline > safe_after and each.due >= overtaken_until
+                if is_settled and place.rank in (OWN, OTHERS) and each.not_before <= now:
+                    key = each.entry.key
+                    if tickets.get(key) == place.ticket:
+                        self._tickets[key] = place.ticket
+                        self._by_age.setdefault(lane, []).append(place)
+        for heap in self._by_age.values():
+            heapify(heap)
 
     def assess(
-        self, backlog: Iterable[Candidate], cost: Callable[[Candidate], Cost], now: float
+        self, backlog: Sequence[Candidate], cost: Callable[[Candidate], Cost], now: float
     ) -> None:
         """Find the latest deadline at risk. Earlier ones count too, or it would push them back."""
-        for_pool = 0.0
+        self._risky_until, for_pool = {}, 0.0
+        if all(each.deadline == math.inf for each in backlog):
+            return
         for_limit: defaultdict[str, float] = defaultdict(float)
         for each in sorted(backlog, key=lambda each: (-each.entry.priority, each.due)):
             priority, seconds, limit = each.entry.priority, cost(each), each.limit or each.kind
@@ -124,7 +150,7 @@ class ReadyQueue:
             chance = crc32(f"{entry.batch_id}{self._salt}".encode()) * (self._salt | 1) % 997 / 997
             age = age // 60 + chance
             deadline += chance * MARGIN + (0 if tier == OVERTAKEN else deadline - now + MARGIN)
-        place = _Place(-entry.priority, tier, age, ticket, candidate)
+        place = _Place(-entry.priority, tier, age, entry.position, ticket, candidate)
         if candidate.deadline <= now:
             heappush(self._by_age.setdefault(LATE, []), place)
         if lane is LATE:

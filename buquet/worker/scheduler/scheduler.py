@@ -434,12 +434,13 @@ class Scheduler:
             self.look_back_within(0)
             for key in [key for key, row in self._table.rows.items() if row.lane is LATE]:
                 self._table.remove(key)
-        self._table.arrange(self._now)
+        self._table.reclassify_all(self._now)
 
     def roster_read(self, live: Collection[WorkerRecord] | None) -> None:
         """Take the records of the other live workers; None if they could not be read."""
         types = [kind for kind in self._handlers if " " not in kind]
         if self._roster.update(types, live, self._now):
+            self._queue.clear()  # the shares are new
             self._table.arrange(self._now)
 
     def peer_seen(self, worker_id: str, hints: str = "") -> None:
@@ -578,8 +579,7 @@ class Scheduler:
             return Reservation()
         if first:
             self._queue.note_start(first, len(chosen), partial(self._may_start, ending=ending))
-        if row := self._table.rows.get(key):
-            row.is_being_claimed = len(chosen) == row.candidate.entry.count
+        self._table.note_claim(key, len(chosen))
         if local := self._local_limit(kind):
             local.take(len(chosen), self._monotonic)
         self._alone = chosen[0].id if must_be_alone(chosen[0]) else None

@@ -44,7 +44,6 @@ class Row:
     lane: LaneKey
     ready_at: float
     is_being_read: bool = False
-    is_being_claimed: bool = False
 
 
 @define
@@ -94,6 +93,7 @@ class Table:
         self._classify = classify
         self._cost = cost
         self._by_limit: dict[str, dict[str, Row]] = {}
+        self._hints: dict[str, str] = {}  # the digests of taken entries, by their keys
         self._alarms: list[_Alarm] = []  # a heap
         self._trim_at = KEPT
 
@@ -115,6 +115,8 @@ class Table:
             self.rows[entry.key] = row
             if candidate.limit:
                 self._by_limit.setdefault(candidate.limit, {})[entry.key] = row
+            if candidate.is_taken:
+                self._hints[entry.key] = _digest(entry.key)
             if len(self.rows) > self._trim_at:
                 self._trim(now)
         return row
@@ -151,6 +153,7 @@ class Table:
         if row is None:
             return False
         self._queue.remove(key, row.lane)
+        self._hints.pop(key, None)
         if limit := row.candidate.limit:
             del self._by_limit[limit][key]
             if not self._by_limit[limit]:
@@ -196,14 +199,24 @@ class Table:
         due = (each for each in rest if each.not_before <= now or each.waits_for)
         return sum(cut.values()) + sum(each.tasks for each in due)
 
+    def reclassify_all(self, now: float) -> None:
+        """Arrange the table after a change that may give any candidate another lane."""
+        self._queue.clear()
+        for row in tuple(self.rows.values()):
+            self._update(row)
+        self.arrange(now)
+
+    def _update(self, row: Row) -> None:
+        if new := row if row.is_being_read else self._classify(row.candidate):
+            row.lane, row.ready_at = new.lane, new.ready_at
+        else:
+            self.remove(row.candidate.entry.key)
+
     def arrange(self, now: float) -> None:
         """Put all due candidates in order, and work out when each lane must be listed again."""
-        self._queue.clear()
-        for key, row in tuple(self.rows.items()):
-            if new := row if row.is_being_read else self._classify(row.candidate):
-                row.lane, row.ready_at = new.lane, new.ready_at
-            else:
-                self.remove(key)
+        for row in tuple(self.rows.values()):
+            if row.lane.kind or row.candidate.deadline <= now:  # time moves no other
+                self._update(row)
         due, backlog = self._trim(now), []
         for name, lane in tuple(self.lanes.items()):
             kept = [row.candidate for row in due.get(name, ())]
@@ -212,11 +225,12 @@ class Table:
                 hidden = max(lane.tasks - sum(each.tasks for each in kept), 0)
                 kept[-1] = kept[-1]._replace(tasks=kept[-1].tasks + hidden)
             backlog += [] if name is LATE else kept
-        if any(each.deadline < math.inf for each in backlog):
-            self._queue.assess(backlog, self._cost, now)
+        self._queue.assess(backlog, self._cost, now)
+        self._queue.keep_settled(now)
         self._alarms = []
-        for row in sorted(self.rows.values(), key=_position):
-            self._enqueue(row, now)
+        for key, row in self.rows.items():
+            if key not in self._queue:
+                self._enqueue(row, now)
 
     def _plan_refill(self, name: LaneKey, kept: list[Candidate]) -> None:
         lane, roster = self.lanes[name], self._roster
@@ -283,12 +297,14 @@ class Table:
     # --- A listing does not show that an entry is taken. Each claim names those that its worker
     # knows of, so that one read spares the next worker all the others.
 
+    def note_claim(self, key: str, tasks: int) -> None:
+        """Note that some tasks of a batch are being claimed."""
+        if (row := self.rows.get(key)) and tasks == row.candidate.entry.count:
+            self._hints[key] = _digest(key)
+
     def claim_hints(self) -> str:
         """Return the digests of the entries in which nothing is left to claim."""
-        keys = [
-            key for key, row in self.rows.items() if row.candidate.is_taken or row.is_being_claimed
-        ]
-        return " ".join(map(_digest, keys[-MAX_HINTS:]))
+        return " ".join([*self._hints.values()][-MAX_HINTS:])
 
     def apply_claim_hints(self, hints: str, now: float, until: float) -> None:
         """Put off the candidates that another worker calls taken: each once, as it may be wrong."""
