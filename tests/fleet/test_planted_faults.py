@@ -20,7 +20,12 @@ sys.exit(pytest.main([*folders, *options, "-k", sys.argv[4]]))
 FAULTS = [
     ("worker.scheduler.roster", "self.rank / self.size", "0", "steady_traffic and 4-5"),
     ("worker.scheduler.roster", "% self.size == self.rank", ">= 0", "divide_a_backlog"),
-    ("worker.scheduler.table", "[*self._hints.values()][-MAX_HINTS:]", "()", "steady_traffic and 16-5-8"),
+    (
+        "worker.scheduler.table",
+        "[*self._hints.values()][-MAX_HINTS:]",
+        "()",
+        "steady_traffic and 16-5-8",
+    ),
     (
         "worker.scheduler.scans",
         "self._is_remote and not self._roster.owns(entry)",
@@ -36,6 +41,8 @@ FAULTS = [
     ("worker.scheduler.ready_queue", "JUMPS = 3", "JUMPS = 300", "every_fourth_start"),
     ("worker.scheduler.table", ".tasks + hidden", ".tasks", "next_free_thread"),
     ("worker.scheduler.ready_queue", "return OVERTAKEN", "pass", "rare_type"),
+    ("worker.scheduler.ready_queue", "each.deadline > safe_after and ", "", "deadlines_near"),
+    ("worker.scheduler.ready_queue", " and each.due >= overtaken_until", "", "peer_is_stuck"),
     ("worker.scheduler.scans", "lane.cut or end, ", "", "oldest_first"),
     (
         "worker.scheduler.scheduler",

@@ -322,6 +322,8 @@ class Scheduler:
             pause = longest / 2  # only the whole backlog tells what is first
         elif self.first():
             pause = longest * (0.8 if self._scans.is_long else 1)  # listing each shard takes time
+            if self._scans.is_long and self._poll_min is None:  # or all would list at once
+                return self._roster.seat(self._won_type).next_turn(polled_at, pause, pause)
         elif self._has_changed is not None:
             keys = len(self._table.rows) + self._scans.poll_size
             pause = keys / KEYS_A_SECOND if self._has_changed and self._free > 0 else longest

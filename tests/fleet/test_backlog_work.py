@@ -1,0 +1,99 @@
+"""What a long backlog costs a worker in work of its own, and that saving it changes no order."""
+
+from collections import Counter
+from datetime import timedelta
+from itertools import pairwise
+
+import pytest
+
+from buquet.worker.scheduler import ready_queue, table
+from tests.simulation.run import run_seed
+
+
+def places(queue):
+    return [
+        {
+            (lane, *place[:3], place.candidate.entry.key)
+            for lane, heap in heaps.items()
+            for place in heap
+            if queue._tickets.get(place.candidate.entry.key) == place.ticket
+        }
+        for heaps in (queue._by_age, queue._at_risk)
+    ]
+
+
+@pytest.fixture
+def kept_as_placed(monkeypatch):
+    """After each scan, compare the queue with one that is built from nothing."""
+    arrange, agrees = table.Table.arrange, Counter()
+
+    def compare(self, now):
+        arrange(self, now)
+        kept = places(self._queue)
+        self._queue.clear()
+        self._alarms = []
+        for row in self.rows.values():
+            lane = row.lane if row.lane.kind or row.is_being_read else None
+            row.lane = lane or self._classify(row.candidate).lane
+            self._enqueue(row, now)
+        agrees[kept == places(self._queue)] += len(kept[0])
+
+    monkeypatch.setattr(table.Table, "arrange", compare)
+    return agrees
+
+
+def test_kept_places_are_right_beside_limits_pauses_and_crashes(kept_as_placed):
+    for seed in range(14):
+        assert run_seed(seed, "progress").violation is None
+
+    assert kept_as_placed.keys() == {True}
+    assert kept_as_placed[True] > 100
+
+
+def test_kept_places_are_right_as_deadlines_near_and_a_peer_is_stuck(fleet, kept_as_placed):
+    fleet.start(threads=1)
+    fleet.submit(3600)
+    fleet.run(1)
+    fleet.start(2, threads=1)
+    for number in range(150):
+        fleet.submit(1, **{"ttl": timedelta(seconds=20 + number * 7 % 120)} if number % 2 else {})
+    fleet.submit_batch([1] * 20)
+
+    fleet.run(90)
+
+    assert kept_as_placed.keys() == {True}
+    assert kept_as_placed[True] > 1000
+
+
+def test_scans_do_not_place_a_backlog_again(fleet, monkeypatch):
+    push, pushed = ready_queue.ReadyQueue.push, []
+    monkeypatch.setattr(
+        ready_queue.ReadyQueue, "push", lambda *each: pushed.append(each) or push(*each)
+    )
+    for _ in range(300):
+        fleet.submit(10, ttl=timedelta(days=1))
+    fleet.start()
+    fleet.calls.clear()
+
+    fleet.run(60)
+
+    assert fleet.calls["list"] > 10
+    assert len(pushed) < 2 * 300
+
+
+def test_busy_workers_take_turns_to_list_a_long_backlog(fleet):
+    for _ in range(1100):
+        fleet.submit(600)
+    fleet.start(4, threads=1)
+    fleet.run(20)
+    polls = {}
+
+    def note(store, operation, *arguments, **options):
+        if arguments == ("ready/",):
+            polls.setdefault(store, fleet.engine.time)
+
+    fleet.on_request = note
+    fleet.run(5)
+
+    assert len(polls) == 4
+    assert min(later - first for first, later in pairwise(sorted(polls.values()))) > 0.2
