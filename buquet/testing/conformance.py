@@ -22,6 +22,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import TypeVar
 
+from buquet.errors import StoreError
 from buquet.store import Change, Conflict, Store, check_store
 from buquet.store.base import COMMIT_TIME_LIMIT, PAGE
 
@@ -312,7 +313,7 @@ class StoreConformance:
         store.put(f"{prefix}/b", b"theirs")
         changes = [new_change(store, f"{prefix}/{name}", body=b"mine") for name in "abc"]
 
-        first, second, third = store.commit_many(changes)
+        first, second, third = commit_all(store, changes)
 
         assert isinstance(first, str)
         assert second == Conflict()
@@ -327,7 +328,7 @@ class StoreConformance:
         store.put(key, b"old")
         begun = store.clock.monotonic()
 
-        store.commit_many([Change(key, b"new", None, is_conditional=False, begun=begun)])
+        commit_all(store, [Change(key, b"new", None, is_conditional=False, begun=begun)])
 
         assert body_of(store, key) == b"new"
 
@@ -376,6 +377,15 @@ def new_change(
 ) -> Change:
     """Return a change that begins now."""
     return Change(key, body, if_match, add, drop, begun=store.clock.monotonic())
+
+
+def commit_all(store: Store, changes: list[Change]) -> list[str | Conflict | StoreError]:
+    """Commit several changes. Raise an error among the outcomes, which is no wrong answer."""
+    outcomes = store.commit_many(changes)
+    for outcome in outcomes:
+        if isinstance(outcome, StoreError):
+            raise outcome
+    return outcomes
 
 
 def written(outcome: str | Conflict) -> str:

@@ -11,8 +11,10 @@ from pathlib import Path
 import psutil
 import pytest
 
+from buquet.testing import conformance
 from scripts.soak import REPO
 from scripts.try_bucket.cleanup import remove_all
+from scripts.try_bucket.trial import Trial
 from tests.integration.processes import await_true
 from tests.proxy import Proxy
 from tests.s3_servers import missing, new_prefix, run_minio
@@ -119,6 +121,21 @@ def test_a_store_that_ignores_a_condition_fails(moto, header):
     assert re.match(rf"fails: .*\({header}", verdict(done))
 
 
+def test_a_commit_without_a_clear_response_is_repeated_not_failed(
+    moto, proxy_for, capsys, monkeypatch
+):
+    """MinIO closes the connection after a refusal, and the next write may be sent on it."""
+    monkeypatch.setattr(conformance, "new_key", iter(["first", "second"]).__next__)
+    proxy = proxy_for(moto)
+    proxy.drop_request("PUT", "/first/c")
+    with closing(proxy.server.store()) as store:
+        trial = Trial("", store, REPO)
+
+        assert trial._passes("test_several_commits_are_each_on_their_own_condition")
+
+    assert "repeating" in capsys.readouterr().out
+
+
 class Racy(Proxy):
     """Honours conditions, but lets all who create a key win in the fifth race."""
 
@@ -167,7 +184,8 @@ def test_after_a_signal_no_version_and_no_process_is_left(versioned_minio, numbe
     ):
         line = next(line for line in make.stdout if line.startswith("It works under"))
         with closing(server.store(re.search(r"s3://[^/]+/(\S+)", line)[1])) as store:
-            await_true(lambda: store.list(busy_with), within=300)
+            await_true(lambda: make.poll() is not None or store.list(busy_with), within=300)
+        assert make.poll() is None, make.stdout.read()
         started = psutil.Process(make.pid).children(recursive=True)
         # A terminal signals the whole group, and `kill` only make.
         (os.kill if number == signal.SIGTERM else os.killpg)(make.pid, number)
