@@ -13,7 +13,7 @@ CONSTANTS = {
     "table": ["worker.scheduler.table.KEPT"],
     "page": ["worker.scheduler.scans.PAGE"],
     "short page": ["worker.scheduler.scans.SHORT_PAGE"],
-    "watch": ["worker.scheduler.scheduler.WATCH_EVERY"],
+    "watch": ["worker.scheduler.pace.WATCH_EVERY"],
     "full keys": ["worker.scheduler.grants.LOOKS_PER_POLL"],
     "spent keys": ["worker.scheduler.grants.MAX_SPENT"],
     "misses": ["worker.scheduler.scheduler.MAX_MISSES"],

@@ -35,18 +35,13 @@ from buquet.worker.messages import (
     Verdict,
 )
 from buquet.worker.scheduler.grants import Demand, Grants
+from buquet.worker.scheduler.pace import Pace
 from buquet.worker.scheduler.ready_queue import LATE, MARGIN, WAITING, Cost, LaneKey, ReadyQueue
 from buquet.worker.scheduler.roster import Roster
 from buquet.worker.scheduler.scans import Scans
 from buquet.worker.scheduler.table import Row, Table, ttl_class
 from buquet.worker.scheduler.usage import LocalLimit, Usage
 from buquet.worker.settings import Settings
-
-WATCH_EVERY = 0.025
-"""Seconds between two checks of a store that tells for free whether anybody has written."""
-
-KEYS_A_SECOND = 5000
-"""How many keys the polls of such a store may go through: that takes a few percent of a core."""
 
 AHEAD_SECONDS, AHEAD_PER_THREAD = 0.2, 64
 """A worker prefetches what its threads finish in this time, up to a number for each. If it died,
@@ -91,7 +86,6 @@ class Scheduler:
         gathers: bool,
     ) -> None:
         self._threads = settings.threads
-        self._poll_min = settings.poll_min.total_seconds() if settings.poll_min else None
         self._poll_max = settings.poll_max.total_seconds()
         self._lease = settings.lease.total_seconds()
         self._is_remote, self._saves_writes = is_remote, is_remote and gathers
@@ -100,6 +94,7 @@ class Scheduler:
         self._queue = ReadyQueue(self._roster, salt)
         self._table = Table(self._queue, self._roster, self._classify, self._cost)
         self._scans = Scans(self._table, self._queue, self._roster, self._poll_max, is_remote)
+        self._pace = Pace(settings, self._scans, self._roster, now)
         self._grants = Grants(settings, self._roster, is_remote=is_remote)
         self._handlers: dict[str, Handler] = {}  # by kind, like the next four
         self._local_limits: dict[str, LocalLimit] = {}
@@ -116,8 +111,6 @@ class Scheduler:
         self._promised = 0  # tasks for other threads, in the batches that are being read
         self._reading: dict[str, Candidate] = {}
         self._in_write: dict[Row, float] = {}  # each with the time until which it is waited for
-        self._won_at, self._won_type = now, ""  # the last poll that led to a claim
-        self._has_changed: bool | None = None
 
     # --- Which task is next. Nothing in this section changes the state.
 
@@ -296,8 +289,12 @@ class Scheduler:
 
     def plan(self) -> Plan:
         """Return what the poll loop has to list, and when it has to wake."""
+        is_free, known = self._free > 0, len(self._table.rows)
+        poll_at = self._pace.poll_at(
+            known, has_next=bool(self.first()), is_free=is_free, is_full=self._is_full
+        )
         times = {
-            kind: self._poll_at() if kind is ScanKind.POLL else self._scans.due_at(kind)
+            kind: poll_at if kind is ScanKind.POLL else self._scans.due_at(kind)
             for kind in ScanKind
         }
         roster_at, reading = self._roster.due_at(self._poll_max), self._reading.values()
@@ -306,36 +303,16 @@ class Scheduler:
         )
         limits = [*(each.until for each in verdicts), *self._grants.idle_times(self._now).values()]
         writes = (until for until in self._in_write.values() if until > self._now)
-        watches = self._has_changed is False and self._free > 0
         return Plan(
             read_roster=roster_at <= self._now,
             scans=tuple(kind for kind, due in times.items() if due <= self._now),
             wake_at=min(*times.values(), roster_at, self._table.wakes_at, *limits, *writes),
-            watch_every=(self._poll_min or WATCH_EVERY) if watches else math.inf,
+            watch_every=self._pace.watch_every(is_free=is_free),
         )
 
-    def _poll_at(self) -> float:
-        polled_at, longest = self._scans.polled_at, self._poll_max
-        if not polled_at:
-            return math.inf  # the look-back comes first
-        if self._scans.is_starting:
-            pause = longest / 2  # only the whole backlog tells what is first
-        elif self.first():
-            pause = longest * (0.8 if self._scans.is_long else 1)  # listing each shard takes time
-            if self._scans.is_long and self._poll_min is None:  # or all would list at once
-                return self._roster.seat(self._won_type).next_turn(polled_at, pause, pause)
-        elif self._has_changed is not None:
-            keys = len(self._table.rows) + self._scans.poll_size
-            pause = keys / KEYS_A_SECOND if self._has_changed and self._free > 0 else longest
-        else:
-            # Only work that it has won makes a worker poll sooner; each empty poll adds half.
-            is_full = self._queue.heads() and all(
-                self.verdict(each).reason for each in self._handlers
-            )
-            pause = (polled_at - self._won_at) / 2 if self._free > 0 and not is_full else longest
-            if self._poll_min is None:
-                return self._roster.seat(self._won_type).next_turn(polled_at, pause, longest)
-        return polled_at + min(max(pause, self._poll_min or WATCH_EVERY), longest)
+    def _is_full(self) -> bool:
+        has_no_room = (self.verdict(kind).reason for kind in self._handlers)
+        return bool(self._queue.heads()) and all(has_no_room)
 
     def next_page(self, kind: ScanKind) -> PageRequest | None:
         """Return what a scan lists next; None at its end."""
@@ -386,7 +363,7 @@ class Scheduler:
 
     def claim_hints(self) -> str:
         """Return what a claim tells peers about the entries that are taken."""
-        return self._table.claim_hints() if self._has_changed is None else ""
+        return self._table.claim_hints() if self._pace.has_changed is None else ""
 
     def has_peers(self) -> bool:
         """Return whether other workers serve one of its types, as far as it knows."""
@@ -410,7 +387,7 @@ class Scheduler:
     def clock_set_back(self) -> None:
         """Start over with all that is timed by the last poll."""
         self._scans.polled_at, self._scans.look_back_at = self._now - self._poll_max, 0
-        self._won_at = self._roster.read_at = self._now
+        self._pace.won_at = self._roster.read_at = self._now
 
     def threads_counted(self, idle: int, unstarted: int) -> None:
         """Take how many threads wait for a task, and how many claims wait for a thread."""
@@ -454,7 +431,7 @@ class Scheduler:
 
     def store_watched(self, *, has_changed: bool | None) -> None:
         """Take whether anybody has written since the last poll; None if the store does not tell."""
-        self._has_changed = has_changed
+        self._pace.has_changed = has_changed
 
     def look_back_within(self, seconds: float) -> None:
         """Bring the next look-back forward."""
@@ -623,10 +600,7 @@ class Scheduler:
 
     def batch_won(self, candidate: Candidate) -> bool:
         """Note that a read has led to a claim. Return whether the next poll may come sooner."""
-        is_news = candidate.polled_at > self._won_at
-        if is_news:
-            self._won_at, self._won_type = candidate.polled_at, candidate.entry.task_type
-        return is_news
+        return self._pace.note_win(candidate)
 
     def attempt_timed(self, kind: str, seconds: float) -> None:
         """Take how long a handler has run."""
