@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 from collections.abc import Callable, Generator, Iterator
@@ -35,8 +36,15 @@ os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.contrib.django_site.setti
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     """Mark the tests on SeaweedFS as long: it takes 15 seconds to start."""
     for item in items:
-        if "seaweed" in item.fixturenames:
+        values = getattr(getattr(item, "callspec", None), "params", {}).values()
+        names = [*item.fixturenames, *(each for each in values if isinstance(each, str))]
+        if "seaweed" in names or "mortal" in names:
             item.add_marker(pytest.mark.long)
+
+
+def pytest_collection_finish() -> None:
+    """Spare the garbage collector thousands of tests and their modules, which never go away."""
+    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:

@@ -12,6 +12,7 @@ import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -145,7 +146,15 @@ def _seaweedfs(port: int, master: int, volume: int, filer: int) -> list[str]:
         *(f"-master.port={master}", f"-volume.port={volume}", f"-filer.port={filer}"),
         *("-master.telemetry=false", "-master.peers=none"),
         *("-volume.max=100", "-master.volumeSizeLimitMB=64"),
+        *_options_of_newer_seaweedfs(),
     ]
+
+
+@cache
+def _options_of_newer_seaweedfs() -> list[str]:
+    """They open a fixed port, so two would collide. Older ones reject the option."""
+    usage = subprocess.run(["weed", "server", "-h"], capture_output=True, text=True, check=False)
+    return ["-s3.port.lance=0"] if "-s3.port.lance" in usage.stdout + usage.stderr else []
 
 
 def _minio(port: int, *_: int) -> list[str]:

@@ -28,6 +28,8 @@ from tests.s3_servers import ACCESS_KEY, REGION, SECRET_KEY, missing
 from tests.security import guarded
 from tests.security.guarded import BUCKET, Guarded, Policy, run_guarded
 
+pytestmark = pytest.mark.long
+
 S3 = ROOT / "docs" / "s3.md"
 ROLES = ("worker", "reader", "producer")
 DOCUMENTED: dict[str, Policy] = dict(zip(ROLES, map(json.loads, blocks(S3, "json")), strict=True))
