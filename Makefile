@@ -48,11 +48,11 @@ test: $(READY) ## Test in memory, on SQLite and on moto, in a few minutes; needs
 
 .PHONY: test-long
 test-long: $(READY) ## Run the slow tests: SeaweedFS, large fleets, failing networks, killed workers
-	$(PYTEST) -m 'long and not search'
+	$(PYTEST) -m 'long and not heavy'
 
-.PHONY: test-search
-test-search: $(READY) ## Simulate more seeds, and plant each known bug to see that it is found
-	$(PYTEST) -m search
+.PHONY: test-heavy
+test-heavy: $(READY) ## Run the largest fleets and more seeds, and plant each known bug to see it found
+	$(PYTEST) -m heavy
 
 .PHONY: matrix
 matrix: $(READY) ## Test other Pythons, Djangos and the lowest versions; ONLY='3.14-6.1 3.11-lowest'
@@ -100,7 +100,7 @@ lint: $(READY) ## Check format, lint, layers and types
 	$(BIN)/mypy
 
 .PHONY: check
-check: lint test test-long test-search ## Run everything that must pass before a change goes in
+check: lint test test-long test-heavy ## Run everything that must pass before a change goes in
 
 .PHONY: clean
 clean: ## Remove everything that the other commands created

@@ -34,12 +34,14 @@ os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.contrib.django_site.setti
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Mark the tests on SeaweedFS as long: it takes 15 seconds to start."""
+    """Mark heavy tests as long, and those on SeaweedFS: it takes 15 seconds to start."""
     for item in items:
         values = getattr(getattr(item, "callspec", None), "params", {}).values()
         names = [*item.fixturenames, *(each for each in values if isinstance(each, str))]
-        if "seaweed" in names or "mortal" in names:
+        if "seaweed" in names or "mortal" in names or item.get_closest_marker("heavy"):
             item.add_marker(pytest.mark.long)
+    # The longest tests begin first, or one of them ends the run alone.
+    items.sort(key=lambda item: item.get_closest_marker("timeout") is None)
 
 
 def pytest_collection_finish() -> None:

@@ -92,7 +92,7 @@ def git_url(folder: Path) -> str:
     return f"git+{folder.as_uri()}"
 
 
-@pytest.mark.parametrize("source", [wheel, git_url])
+@pytest.mark.parametrize("source", [wheel, pytest.param(git_url, marks=pytest.mark.heavy)])
 def test_the_readme_example_runs_outside_the_checkout(
     source: Callable[[Path], str], tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -446,6 +446,9 @@ def test_two_relays_at_once_submit_each_row_once(site):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)  # each row waits for the disk
+@pytest.mark.parametrize(
+    "database", ["sqlite", pytest.param("postgres", marks=pytest.mark.heavy)], indirect=True
+)
 def test_a_backlog_drains_in_bounded_memory(site):
     size = 10_000 if site.database == "postgres" else 2500  # the same code reads both
     if site.database == "sqlite":

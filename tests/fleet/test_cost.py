@@ -6,7 +6,7 @@ import pytest
 
 from tests.fleet.fleet import measure
 
-LONG = pytest.mark.long
+LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
 
 
 @pytest.mark.parametrize(
@@ -18,7 +18,7 @@ LONG = pytest.mark.long
         (16, 5, 8, 60),
         pytest.param(7, 3, 1, 120, marks=LONG),
         pytest.param(16, 40, 0.25, 20, marks=LONG),
-        pytest.param(64, 40, 0.25, 20, marks=LONG),
+        pytest.param(64, 40, 0.25, 20, marks=HEAVY),
     ],
 )
 def test_steady_traffic_costs_the_same_for_any_fleet(workers, rate, takes, seconds):
@@ -42,7 +42,7 @@ def test_a_quiet_month(workers, rate, most):
     assert measure(workers, rate=rate, seconds=300)["month"] <= most
 
 
-@pytest.mark.parametrize(("workers", "tasks"), [(4, 400), pytest.param(16, 3000, marks=LONG)])
+@pytest.mark.parametrize(("workers", "tasks"), [(4, 400), pytest.param(16, 3000, marks=HEAVY)])
 def test_workers_divide_a_backlog(workers, tasks):
     found = measure(workers, backlog=tasks, takes=1)
 

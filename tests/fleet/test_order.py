@@ -17,7 +17,7 @@ def small_table(monkeypatch):
     monkeypatch.setattr(table, "KEPT", 100)
 
 
-@pytest.mark.long
+@pytest.mark.heavy
 @pytest.mark.timeout(600)  # a minute of CPU time, on cores that other tests share
 def test_half_an_hour_of_backlog_runs_before_its_deadlines(fleet):
     for _ in range(3000):
@@ -45,7 +45,7 @@ def test_a_backlog_runs_oldest_first(fleet, apart):
 
 
 @pytest.mark.parametrize(
-    ("workers", "backlog"), [(1, 1500), (4, 1500), pytest.param(2, 50_000, marks=pytest.mark.long)]
+    ("workers", "backlog"), [(1, 1500), (4, 1500), pytest.param(2, 50_000, marks=pytest.mark.heavy)]
 )
 def test_what_is_urgent_takes_the_next_free_thread(fleet, monkeypatch, workers, backlog):
     # A share must be worth a listing, or it runs out before its lane is refilled.

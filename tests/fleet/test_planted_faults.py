@@ -78,8 +78,7 @@ FAULTS = [
 ]
 
 
-@pytest.mark.long
-@pytest.mark.search
+@pytest.mark.heavy
 @pytest.mark.parametrize("fault", FAULTS, ids=[each[-1] for each in FAULTS])
 def test_a_planted_fault_is_found(fault):
     ran = subprocess.run(

@@ -199,7 +199,7 @@ def test_a_slot_lasts_as_long_as_its_worker_and_no_longer(fleet, limited):
     assert fleet.queue.get(waiting).attempt == 1
 
 
-@pytest.mark.long
+@pytest.mark.heavy
 def test_ten_thousand_tasks_of_one_key_hold_up_no_other_and_are_not_read(fleet, limited):
     limited.declare(ONE_EACH)
     limited.submit(10_000, 9999)

@@ -69,7 +69,7 @@ def requests_of_join(batches):
     return totals[1][0] - totals[0][0], totals[1][1] - totals[0][1]
 
 
-@pytest.mark.parametrize("batches", [10, pytest.param(100, marks=pytest.mark.long)])
+@pytest.mark.parametrize("batches", [10, pytest.param(100, marks=pytest.mark.heavy)])
 def test_a_join_costs_a_few_requests_for_each_batch(batches):
     puts, gets = requests_of_join(batches)
 

@@ -89,7 +89,13 @@ def told(caplog: pytest.LogCaptureFixture, level: int = logging.WARNING) -> list
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("weather", WEATHERS)
+@pytest.mark.parametrize(
+    "weather",
+    [
+        pytest.param(name, marks=() if name == "cut connections" else pytest.mark.heavy)
+        for name in WEATHERS
+    ],
+)
 def test_whatever_the_network_does_each_task_runs_and_ends_once(
     seaweed: S3Server, weather: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -39,8 +39,7 @@ print(hashlib.sha256("\\n".join(run_seed(int(sys.argv[1])).trace).encode()).hexd
 """
 
 
-@pytest.mark.long
-@pytest.mark.search
+@pytest.mark.heavy
 @pytest.mark.parametrize("first", range(0, SEEDS, AT_A_TIME))
 def test_every_guarantee_holds(first: int) -> None:
     for seed in range(first, first + AT_A_TIME):
@@ -145,8 +144,7 @@ def test_a_planted_fault_is_found(mutation: Mutation) -> None:
     assert is_found or look_for(mutation, 0, mutation.within) is not None
 
 
-@pytest.mark.long
-@pytest.mark.search
+@pytest.mark.heavy
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
 def test_a_planted_fault_is_found_by_who_knows_only_about_where(mutation: Mutation) -> None:
@@ -155,8 +153,7 @@ def test_a_planted_fault_is_found_by_who_knows_only_about_where(mutation: Mutati
     assert look_for(mutation, nearby, mutation.within) is not None
 
 
-@pytest.mark.long
-@pytest.mark.search
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "mutation", FEATURE_MUTATIONS + PROGRESS_MUTATIONS, ids=lambda mutation: mutation.name
 )
