@@ -2,7 +2,6 @@
 
 from collections import Counter
 from datetime import timedelta
-from itertools import pairwise
 
 import pytest
 
@@ -79,21 +78,3 @@ def test_scans_do_not_place_a_backlog_again(fleet, monkeypatch):
 
     assert fleet.calls["list"] > 10
     assert len(pushed) < 2 * 300
-
-
-def test_busy_workers_take_turns_to_list_a_long_backlog(fleet):
-    for _ in range(1100):
-        fleet.submit(600)
-    fleet.start(4, threads=1)
-    fleet.run(20)
-    polls = {}
-
-    def note(store, operation, *arguments, **options):
-        if arguments == ("ready/",):
-            polls.setdefault(store, fleet.engine.time)
-
-    fleet.on_request = note
-    fleet.run(5)
-
-    assert len(polls) == 4
-    assert min(later - first for first, later in pairwise(sorted(polls.values()))) > 0.2

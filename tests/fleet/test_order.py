@@ -47,9 +47,8 @@ def test_a_backlog_runs_oldest_first(fleet, apart):
 @pytest.mark.parametrize(
     ("workers", "backlog"), [(1, 1500), (4, 1500), pytest.param(2, 50_000, marks=pytest.mark.heavy)]
 )
-def test_what_is_urgent_takes_the_next_free_thread(fleet, monkeypatch, workers, backlog):
-    # A share must be worth a listing, or it runs out before its lane is refilled.
-    monkeypatch.setattr(table, "KEPT", 100 * workers)
+@pytest.mark.usefixtures("small_table")
+def test_what_is_urgent_takes_the_next_free_thread(fleet, workers, backlog):
     for _ in range(backlog):
         fleet.submit(0.5)
     fleet.start(workers, threads=2, sweep_interval=None)

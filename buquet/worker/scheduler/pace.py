@@ -47,25 +47,20 @@ class Pace:
             return math.inf  # the look-back comes first
         if scans.is_starting:
             return self._after(longest / 2)  # only the whole backlog tells what is first
-        if has_next and scans.is_long:  # listing each shard takes time
-            return self._in_turn(longest * 0.8, longest * 0.8)
-        if has_next:
-            return self._after(longest)
+        if has_next:  # listing each shard of a long backlog takes time
+            return self._after(longest * (0.8 if scans.is_long else 1))
         if self.has_changed is not None:
             pause = (known + scans.poll_size) / KEYS_A_SECOND
             return self._after(pause if self.has_changed and is_free else longest)
         # Only work that it has won makes a worker poll sooner; each empty poll adds half.
         pause = (scans.polled_at - self.won_at) / 2 if is_free and not is_full() else longest
-        return self._in_turn(pause, longest)
+        if self._poll_min is not None:
+            return self._after(pause)
+        return self._roster.seat(self._won_type).next_turn(scans.polled_at, pause, longest)
 
     def _after(self, pause: float) -> float:
         shortest = self._poll_min or WATCH_EVERY
         return self._scans.polled_at + min(max(pause, shortest), self._poll_max)
-
-    def _in_turn(self, pause: float, longest: float) -> float:
-        if self._poll_min is not None:
-            return self._after(pause)
-        return self._roster.seat(self._won_type).next_turn(self._scans.polled_at, pause, longest)
 
     def watch_every(self, *, is_free: bool) -> float:
         """Return how often to ask the store whether anybody has written."""

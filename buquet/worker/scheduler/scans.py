@@ -99,8 +99,6 @@ class Scans:
         if not self.is_long:
             return math.inf
         pause = self._size / PAGE * self._poll_max  # so that it costs no more than idle polls
-        seat = self._roster.seat("")
-        pause *= 1 + seat.rank / seat.size / 4  # workers that started together drift apart
         stays_long = WAITING in self._table.lanes or any(
             lane.cut or lane.is_refilling for lane in lanes
         )
