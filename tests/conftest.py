@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import logging
 import os
 from collections.abc import Callable, Generator, Iterator
@@ -42,11 +41,6 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
             item.add_marker(pytest.mark.long)
     # The longest tests begin first, or one of them ends the run alone.
     items.sort(key=lambda item: item.get_closest_marker("timeout") is None)
-
-
-def pytest_collection_finish() -> None:
-    """Spare the garbage collector thousands of tests and their modules, which never go away."""
-    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
