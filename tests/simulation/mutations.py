@@ -324,7 +324,6 @@ MUTATIONS = (
         "if is_orphan and task.lease_id else task",
         "if False else task",
         breaks="G2",
-        within=1000,
     ),
     Mutation(
         "claims are kept when a worker stops",

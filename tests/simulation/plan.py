@@ -230,6 +230,8 @@ def _scene(seed: int) -> Plan:
     rarest |= {22: _late_plans, 29: _deploys if seed % 128 < 96 else _slow_sweeps, 30: _mixed}
     if seed % 128 == 66:  # a quarter of the seeds of `_full_disk`
         return _rejections(seed, chance)
+    if seed % 128 == 42:  # a quarter of the seeds of `_lost_answers`
+        return _unknown_claims(seed, chance)
     rare = {4: _old_words, 8: _drifting, 12: _listings}
     corners = {0: _deadlines, 1: _lapses, 3: _strays, 5: _held, 7: _long_work}
     if seed % 128 in (75, 107):  # half of the seeds of `_keys`
@@ -778,6 +780,22 @@ def _lost_answers(seed: int, chance: random.Random) -> Plan:
         )
         for call in range(2, 60)
         if chance.random() < 0.5
+    )
+    return Plan(seed, actors, fates)
+
+
+def _unknown_claims(seed: int, chance: random.Random) -> Plan:
+    """Draw a plan in which a worker that lives on can't learn that its claims were stored."""
+    submits = tuple(Act(1.0 + 25 * n, "submit", scripts=((("ok", 0.1),),)) for n in range(4))
+    actors = (
+        Actor("producer", "producer", acts=submits),
+        Actor("worker", "worker", poll=1.0, lease=30.0, **draw_clock(chance)),
+    )
+    fates = tuple(
+        Fate("worker", call, kind, round(chance.uniform(0, 1), 3), among)
+        for among, kind, calls in (("put tasks", "cut", 8), ("get tasks", "refused", 30))
+        for call in range(1, calls)
+        if chance.random() < 0.7
     )
     return Plan(seed, actors, fates)
 
