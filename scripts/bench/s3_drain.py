@@ -132,11 +132,11 @@ def raw_drain(site: Site, keys: Iterable[str], *, puts: int, threads: int) -> Sp
 
 
 def raw_rate(site: Site, client: Any, requests: int, *, threads: int) -> float:
-    """Write an object again and again; return how many requests are served in a second."""
-    bucket, key = site.server.bucket, f"{new_prefix()}/object"
+    """Write small objects; return how many requests are served in a second."""
+    bucket, prefix = site.server.bucket, new_prefix()
 
-    def write(_: int) -> None:
-        client.put_object(Bucket=bucket, Key=key, Body=b"x" * 500)
+    def write(number: int) -> None:  # steady writes to one key can time out on SeaweedFS
+        client.put_object(Bucket=bucket, Key=f"{prefix}/{number}", Body=b"x" * 500)
 
     return requests / _spent_on_each(site, client, write, range(requests), threads).seconds
 
