@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import subprocess
 import sys
 import threading
+from collections.abc import Iterator
 
 import pytest
 
@@ -117,6 +119,15 @@ def test_what_is_interrupted_sees_the_error_that_was_sent() -> None:
         pass
 
 
+@pytest.fixture
+def _no_collections() -> Iterator[None]:
+    """Or an interruption may land in a finalizer, or in the callback that Hypothesis installs."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("_no_collections")
 @pytest.mark.parametrize("rounds", [300, pytest.param(3000, marks=pytest.mark.long)])
 def test_no_interruption_leaves_a_lock_taken_that_is_taken_within_the_shield(rounds: int) -> None:
     condition = threading.Condition()  # its `with` is Python code, and can be broken off
@@ -126,7 +137,7 @@ def test_no_interruption_leaves_a_lock_taken_that_is_taken_within_the_shield(rou
 
     for _ in range(rounds):
         for thread in threads:
-            thread.shield.interrupt(Interrupted)
+            thread.interrupt()
         threading.Event().wait(0.0001)
     for thread in threads:
         thread.is_told_to_end = True
@@ -146,7 +157,7 @@ class Interruptible(threading.Thread):
         super().__init__(daemon=True)
         self.condition = condition
         self.interruptions = 0
-        self.is_told_to_end = self.is_over = False
+        self.is_told_to_end = self.can_catch = False
         self._is_ready = threading.Event()
 
     def start(self) -> None:
@@ -156,22 +167,22 @@ class Interruptible(threading.Thread):
     def run(self) -> None:
         self.shield = shielded()
         self._is_ready.set()
-        while not self.is_over:
+        while not self.is_told_to_end:
             try:
                 self.take_the_lock()
             except Interrupted:
-                self.count()
+                self.shield.clear()
+                self.interruptions += 1
 
     def take_the_lock(self) -> None:
+        self.can_catch = True
         while not self.is_told_to_end:
             with shielded(), self.condition:
                 pass
         self.shield.clear()  # the last interruption may still be on its way
-        self.is_over = True
 
-    def count(self) -> None:
-        try:
-            self.shield.clear()
-            self.interruptions += 1
-        except Interrupted:
-            self.count()
+    def interrupt(self) -> None:
+        """Send one at a time, as the watchdog does: another could land in the `except`."""
+        if self.can_catch:
+            self.can_catch = False
+            self.shield.interrupt(Interrupted)
