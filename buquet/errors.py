@@ -220,9 +220,14 @@ class TaskExpired(TaskNotCompleted):
     last_error: str | None = None
     """The error of the last attempt; None if there was none."""
 
+    cause = ""
+    """The task's `expiry_reason`, if a dependency or an operator ended it."""
+
     @property
     def reason(self) -> str:
         """Why it expired, as a sentence."""
+        if self.cause:
+            return f"{self.cause}."
         if self.last_error is None:
             return "it did not start by its deadline."
         return f"another attempt would have started too late. Last error: {self.last_error}"

@@ -18,8 +18,8 @@ from buquet.client.hooks import Hook, Hooks, about
 from buquet.client.task_hooks import TaskHooks
 from buquet.core.batch import AttemptError, Commit
 from buquet.core.durations import format_duration
-from buquet.core.model import Revision, Task
-from buquet.errors import HandlerOutdated, TaskExpired
+from buquet.core.model import Revision, Task, expiry_error
+from buquet.errors import HandlerOutdated
 
 # Users filter their logs by these names.
 _worker_log = logging.getLogger("buquet.worker.run")
@@ -134,8 +134,7 @@ class Reporter:
     def _log_end(self, task: Task, revision: Revision) -> None:
         event = revision.event
         if event == "expired":
-            reason = TaskExpired(task.id, task.expired_at, task.last_error).reason
-            self._log(_queue_log, logging.INFO, task, "expired: %s", reason)
+            self._log(_queue_log, logging.INFO, task, "expired: %s", expiry_error(task).reason)
         elif revision.by == task.worker_id and task.started_at:
             if _worker_log.isEnabledFor(logging.INFO):
                 seconds = (revision.at - task.started_at).total_seconds()

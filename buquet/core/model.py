@@ -27,6 +27,8 @@ from buquet.errors import (
 TASK_NUMBERS = 0x10000
 """How many tasks a batch can hold: the last 16 bits of an id number them."""
 
+BY_AN_OPERATOR = "marked by an operator"
+
 
 class TaskStatus(StrEnum):
     """Where a task is in its life."""
@@ -279,7 +281,7 @@ class Task:
         if not self.status.is_final:
             raise TaskUnfinished(self.id, self.status)
         if self.expired_at:
-            raise TaskExpired(self.id, self.expired_at, self.last_error)
+            raise expiry_error(self)
         if self.cancelled_at:
             error = TaskCancelled(self.id)
             error.reason = self.cancel_reason
@@ -303,6 +305,14 @@ class Task:
         state = vars(self) | {name: getattr(self, name) for name in PAYLOADS}
         state.pop("load", None)
         return state
+
+
+def expiry_error(task: Task) -> TaskExpired:
+    """Return the error that says why a task has expired."""
+    error = TaskExpired(task.id, task.expired_at, task.last_error)
+    if task.expiry_reason.startswith(("dependency ", BY_AN_OPERATOR)):  # and not by its deadline
+        error.cause = task.expiry_reason
+    return error
 
 
 PAYLOADS = ("input", "output", "needs")

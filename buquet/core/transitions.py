@@ -15,7 +15,7 @@ from attrs import Attribute, Factory, field, frozen
 
 from buquet.core import durations, index
 from buquet.core.calls import function_of
-from buquet.core.model import Batch, Revision, Task, TaskStatus, changed
+from buquet.core.model import BY_AN_OPERATOR, Batch, Revision, Task, TaskStatus, changed
 from buquet.core.moments import rfc3339
 from buquet.errors import (
     CannotArchive,
@@ -282,7 +282,7 @@ def mark_expired(task: Task, facts: Facts) -> Task:
         return task
     if task.status is not TaskStatus.PENDING:
         raise CannotExpire(task.id, task.status)
-    return expire(task, facts, reason="marked by an operator")
+    return expire(task, facts, reason=BY_AN_OPERATOR)
 
 
 def cancel(task: Task, facts: Facts, *, reason: str = "") -> Task:

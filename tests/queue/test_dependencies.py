@@ -1,5 +1,6 @@
 """`depends_on`: a task starts after others, or ends because of them."""
 
+import pickle
 from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
@@ -16,6 +17,7 @@ from buquet import (
     Queue,
     Registry,
     TaskCancelled,
+    TaskExpired,
     UniqueConflict,
     UnknownDependency,
     Worker,
@@ -424,3 +426,19 @@ def test_a_dependency_that_expires_at_the_submit_has_a_reason(queue):
     queue.submit("ok", depends_on=late)
 
     assert queue.get(late.id).expiry_reason == "submitted too late"
+
+
+def test_a_task_without_a_deadline_is_not_said_to_have_missed_it(site, queue, caplog):
+    first = queue.submit("ok")
+    second = queue.submit("ok", depends_on=first)
+
+    with caplog.at_level("INFO", "buquet"):
+        queue.mark_expired(first.id)
+        site.worker().drain()
+
+    reasons = {first.id: "marked by an operator.", second.id: f"dependency {first.id} expired."}
+    for task_id, reason in reasons.items():
+        with pytest.raises(TaskExpired) as caught:
+            queue.get(task_id).result()
+        assert pickle.loads(pickle.dumps(caught.value)).reason == reason
+        assert f"Task {task_id} (ok) expired: {reason}" in caplog.messages
