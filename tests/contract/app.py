@@ -250,6 +250,8 @@ class App:
 
     def run(self, *submitted):
         """Run what is due, and return these tasks as they are then."""
+        if self.runs == "isolated":
+            self.serve(threads=2)  # each thread starts a child, which takes a second
         if self.runs == "drain":
             self.worker.drain()
         elif self.runs != "immediate":
