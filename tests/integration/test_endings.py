@@ -35,7 +35,9 @@ def leave_executor():
     executor.submit(hang)
 
 def leave_child():
-    multiprocessing.get_context("fork").Process(target=hang).start()
+    child = multiprocessing.get_context("fork").Process(target=hang)
+    child.start()
+    pathlib.Path("children", str(child.pid)).touch()
 
 def leave_hook():
     worker.on_shutdown(hang)
@@ -65,6 +67,7 @@ CASES = [
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     (tmp_path / "runs").mkdir()
+    (tmp_path / "children").mkdir()
     (tmp_path / "jobs.py").write_text(MODULE)
     return tmp_path
 
@@ -88,7 +91,8 @@ def worker_in(folder: Path, mode: str) -> Iterator[subprocess.Popen[bytes]]:
     try:
         yield process
     finally:
-        for pid in [process.pid, *ran_in(folder)]:
+        children = [int(path.name) for path in (folder / "children").iterdir()]
+        for pid in [process.pid, *ran_in(folder), *children]:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         process.wait(10)
