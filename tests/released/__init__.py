@@ -7,4 +7,5 @@ RELEASES = (
     "0edb16a",  # 0.1.0, format 1
     "d3d177b",  # 0.1.0, format 2
     "0c7f0d2",  # 0.2.0, format 3
+    "3a1502c",  # 0.3.0, format 3 with notes on defaults and receipts
 )

@@ -11,7 +11,7 @@ import sqlite3
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import timedelta
 from importlib.util import find_spec
 
@@ -26,6 +26,8 @@ clock = FakeClock(sleeping_advances=False)
 store = open_store(path="queue.db", clock=clock)
 queue = Queue(store, by="ann@host", chance=random.Random(1))
 ids = {}
+OUTBOX = "buquet.contrib.django.outbox"
+has_outbox = find_spec("buquet.contrib") and find_spec(OUTBOX)
 
 
 def submit(name, task_type="mail", padding="", **options):
@@ -131,7 +133,11 @@ def enqueue_django_tasks():
         "BACKEND": "buquet.contrib.django.backend.BuquetBackend",
         "OPTIONS": {"path": "queue.db", "clock": clock, "by": "ann@host", "max_retries": 0},
     }
-    settings.configure(INSTALLED_APPS=["buquet.contrib.django"], TASKS={"default": backend})
+    settings.configure(
+        INSTALLED_APPS=["buquet.contrib.django", *([OUTBOX] if has_outbox else [])],
+        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}},
+        TASKS={"default": backend},
+    )
     django.setup()
     from buquet.contrib.django.worker import make_worker
     from tests.released.django_app import divide
@@ -159,6 +165,69 @@ def use_features_of_format_3():
     made["join"] = app.join.using(depends_on=parts).submit()
     made["chain"] = app.join.using(depends_on=made["join"]).submit()
     ids.update({name: task.id for name, task in made.items()})
+
+
+def leave_fields_to_their_defaults():
+    from tests.released.typed_app import ANN, greet
+
+    ids["defaults"] = greet.using(unique="ann").submit(ANN).id
+    queue.schedules.save("greeting", *greet.prepare(ANN)[:2], cron="@yearly")
+
+
+def leave_rows_in_the_outbox():
+    """Return the site's database as SQL, and the ids that its callers were promised."""
+    from django.core.management import call_command
+    from django.db import OperationalError, connection, transaction
+
+    from buquet.contrib.django import submit_on_commit
+    from tests.released.django_app import divide
+    from tests.released.typed_app import ANN, greet
+
+    def no_deletes(execute, sql, *arguments):
+        if sql.startswith("DELETE"):
+            raise OperationalError("The connection is lost.")
+        return execute(sql, *arguments)
+
+    def die():
+        raise Crash
+
+    call_command("migrate", verbosity=0)
+
+    # The task ends and frees its key, so only the receipt shows that this row is done.
+    with connection.execute_wrapper(no_deletes), transaction.atomic():
+        submit_on_commit(("letter", "stored", {"unique": "stored"}))
+    worker = Worker(queue)
+    worker.task("letter")(lambda input: None)
+    worker.drain()
+    [ids["with a receipt"]] = (task.id for task in queue.list(task_type="letter"))
+
+    ids["in the way"] = queue.submit("letter", "in the way", unique="taken").id
+    with transaction.atomic():
+        submit_on_commit(("letter", "refused", {"unique": "taken"}))
+
+    with suppress(Crash), transaction.atomic():
+        transaction.on_commit(die)
+        promised = {"plain": submit_on_commit(("letter", "plain"))}
+        options = {
+            "delay": timedelta(hours=1),
+            "ttl": timedelta(hours=2),
+            "priority": 7,
+            "retry_policy": RetryPolicy(initial_seconds=11),
+            "headers": {"tenant": "7"},
+            "depends_on": promised["plain"],
+        }
+        promised["options"] = submit_on_commit(("letter", "options", options))
+        promised["typed"] = submit_on_commit(greet.prepare(ANN))
+        promised["django"] = submit_on_commit(divide.prepare(20, 4))
+        for input in ("first draft", "last draft"):
+            submit_on_commit(("letter", input, {"unique": "draft", "on_conflict": "debounce"}))
+        once = {"idempotency_key": "once", "idempotency_ttl": timedelta(days=1)}
+        for _ in range(2):
+            submit_on_commit(("letter", "idempotent", once))
+
+    with closing(sqlite3.connect("site.db")) as site:
+        dump = {f"{number:02}": statement for number, statement in enumerate(site.iterdump())}
+    return {"site": dump, "promised": promised}
 
 
 def crash_halfway():
@@ -205,8 +274,12 @@ def main():
         use_features_of_format_2()
     if hasattr(queue, "run_now"):
         use_features_of_format_3()
+    outbox = {}
+    if has_outbox:  # both came with 0.3
+        leave_fields_to_their_defaults()
+        outbox = leave_rows_in_the_outbox()
     crash_halfway()
-    text = dumps(snapshot())
+    text = dumps(snapshot() | outbox)
     for folder in sorted(filter(None, sys.path), key=len, reverse=True):
         text = text.replace(f"{folder}{os.sep}", "")  # tracebacks would name this machine's paths
     sys.stdout.write(text)

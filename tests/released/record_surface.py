@@ -4,15 +4,19 @@ import enum
 import inspect
 import io
 import json
+import logging
 import os
 import re
+import socket
 import subprocess
 import sys
 import threading
 from datetime import timedelta
+from http.client import HTTPConnection
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from pkgutil import resolve_name
+from pkgutil import resolve_name, walk_packages
 from types import ModuleType
 from wsgiref.util import setup_testing_defaults
 
@@ -32,10 +36,14 @@ MODULES = ("buquet", "buquet.testing", "buquet.store", "buquet.dashboard", "buqu
 PATHS = (
     "buquet.cli.logs.JsonFormatter",
     "buquet.cli.logs.TaskFilter",
+    "buquet.contrib.django.admin.TaskAdmin",
     "buquet.contrib.django.backend.BuquetBackend",
+    "buquet.contrib.django.models.Task",
+    "buquet.contrib.django.outbox",
     "buquet.contrib.django.worker.make_worker",
     "buquet.contrib.flask.Buquet",
     "buquet.contrib.otel.instrument",
+    "buquet.process",
     "buquet.store.base.Store",
     "buquet.store.base.commit_in_steps",
     "buquet.store.memory.MemoryStore",
@@ -53,9 +61,10 @@ INTERNAL = re.compile(
     r"""
       .*\.(TaskContext|TaskFunction)\.__init__  # only we call it
     | .*\.Queue\.(ledger|hooks|intake|immediate)
-    | .*\.Task\.memo | .*\.SweepReport\.add
+    | .*\.Task\.memo | .*\.@task\.(of_call|options) | .*\.SweepReport\.add
     | .*\.Worker\.settings\.(max_lost_threads|handles_signals|on_ending)  # no option sets these
     | .*\.PayloadTooLarge\.args  # every exception has it
+    | .*\.(TaskAdmin|models\.Task)\..*  # only Django uses them
     | .*\.StoreConformance\.test_.*
     | .*\.(before_fork|after_fork_in_.*)
     """,
@@ -162,6 +171,10 @@ def python():
         returned["Queue.schedules"] = queue.schedules
         returned["Queue.paused()[]"] = queue.paused()["*"]
         returned["Queue.prune()"] = queue.prune(older_than=timedelta(days=1))
+    if (tasks := find("buquet.contrib.django.tasks")) is not None:
+        from tests.released.django_app import divide
+
+        returned |= {"contrib.django.tasks": tasks, "contrib.django.@task": divide}
     for path, value in returned.items():
         found.update(members(f"buquet.{path}", type(value)))
         found.pop(f"buquet.{path}.__init__", None)
@@ -187,8 +200,10 @@ def click_commands(path, command):
         if not getattr(each, "hidden", False):
             yield from ((f"{path} {name}", fact) for name in names)
     yield path, {"required": required}
-    for name, each in getattr(command, "commands", {}).items():
-        yield from click_commands(f"{path} {name}", each)
+    if hasattr(command, "list_commands"):  # a group may load its commands on demand
+        context = typer.Context(command)
+        for name in command.list_commands(context):
+            yield from click_commands(f"{path} {name}", command.get_command(context, name))
 
 
 def django_commands():
@@ -239,6 +254,8 @@ doctor
 cancel PENDING
 cancel COMPLETED
 replay PENDING
+run-now PENDING
+run-now --type later --dry-run
 expire PENDING
 cancel --type later --dry-run
 cancel --type later
@@ -263,8 +280,12 @@ config path
 prune --older-than 1d
 sweep
 sweep --full
+sweep jobs:worker
+compact
+compact --url sqlite:///idle.db
 worker jobs:worker --burst --types good --log-format json
 worker jobs:worker --burst --types flaky
+worker jobs:worker --burst --types good --queue-name default
 """
 """Command lines, run in this order. A word in capitals stands for the id of such a task."""
 
@@ -328,6 +349,8 @@ def outcome(code, stdout):
 def session(queue, ids):
     Path("lines.jsonl").write_text('{"type": "good", "input": 1}\n')
     Path("buquet.toml").write_text('[schedules.filed]\ntype = "later"\ncron = "@yearly"\n')
+    with buquet.connect(path="idle.db") as idle:
+        idle.submit("good")
     jobs = sys.modules["jobs"] = ModuleType("jobs")
     for line in SESSION.strip().splitlines():
         jobs.worker = make_worker(queue)
@@ -361,7 +384,7 @@ def flask_session():
     yield line, outcome(result.returncode, result.stdout)
 
 
-# --- Routes and metrics
+# --- Routes, metrics and logs
 
 REQUESTS = f"""
 GET /
@@ -370,11 +393,14 @@ GET /icon.svg
 GET /queue
 GET /queue/tasks
 GET /queue/tasks?status=pending&type=good&page=1
+GET /queue/tasks?status=pending&only=scheduled&sort=priority&refresh=off
 GET /queue/tasks?task=ID
 GET /queue/tasks/ID
 GET /queue/tasks/{UNKNOWN}
 GET /queue/schedules
 GET /queue/change?do=cancel&id=ID
+POST /queue/change do=run_now&id=LATER
+POST /queue/change do=expire&id=LATER
 POST /queue/change do=cancel&id=ID
 POST /queue/change do=replay&id=ID
 POST /queue/change do=cancel&which=all&type=good
@@ -394,12 +420,12 @@ def routes():
     from buquet.dashboard import Dashboard, Viewer
 
     queue = buquet.connect("memory:")
-    task = queue.submit("good")
+    task, later = queue.submit("good"), queue.submit("later", delay=timedelta(hours=1))
     queue.schedules.save("yearly", "good", cron="@yearly")
     dashboard = Dashboard(queue, viewer=lambda _: Viewer(name="ann", may_change=True))
     statuses = []
     for line in REQUESTS.strip().splitlines():
-        method, target, *form = line.replace("ID", task.id).split()
+        method, target, *form = line.replace("ID", task.id).replace("LATER", later.id).split()
         path, _, query = target.partition("?")
         body = "".join(form).encode()
         environ = {
@@ -420,7 +446,22 @@ def routes():
                 yield f"admin:{each.name}", f"{group.pattern}{each.pattern}"
 
 
+def scrape():
+    """The server of a command lives as long as this process."""
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    sys.modules["jobs"].worker = make_worker(buquet.connect("memory:"))
+    line = f"worker jobs:worker --burst --metrics-port {port}"
+    CliRunner().invoke(app, line.split(), catch_exceptions=False)
+    connection = HTTPConnection("127.0.0.1", port)
+    connection.request("GET", "/metrics")
+    response = connection.getresponse()
+    return {"status": response.status, "has_metrics": b"buquet_tasks" in response.read()}
+
+
 def metrics():
+    """Those that an application finds in its own registry, before the first task."""
+    buquet.Worker(buquet.connect("memory:"))
     # The public API of prometheus_client shows labels only once a metric has a sample.
     for collector in REGISTRY._collector_to_names:
         for metric in collector.collect():
@@ -431,29 +472,53 @@ def metrics():
                 yield metric.name, fact
 
 
+def loggers():
+    """Users configure and filter by these names, which include the parents of our loggers."""
+    for module in walk_packages(buquet.__path__, "buquet."):
+        if not module.name.endswith(".__main__"):
+            import_module(module.name)
+    names = logging.root.manager.loggerDict
+    return {name: "logger" for name in names if name.partition(".")[0] == "buquet"}
+
+
+def django_names():
+    """Those that a site's database, settings and permission checks hold."""
+    from django.apps import apps
+
+    for config in apps.get_app_configs():
+        if config.name.startswith("buquet."):
+            yield config.name, {"label": config.label}
+    options = apps.get_model("buquet", "Task")._meta
+    yield "buquet.Task", {"permissions": list(options.default_permissions)}
+
+
 def set_up_django():
     import django
     from django.conf import settings
 
     apps = [f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes")]
-    settings.configure(INSTALLED_APPS=["buquet.contrib.django", *apps])
+    apps += filter(find_spec, ["buquet.contrib.django", "buquet.contrib.django.outbox"])
+    backend = {"BACKEND": "buquet.contrib.django.backend.BuquetBackend"}
+    settings.configure(INSTALLED_APPS=apps, TASKS={"default": backend})
     django.setup()
 
 
 def main():
+    surface = {"metrics": dict(metrics())}  # first, since the others load every module
     has_contrib = find_spec("buquet.contrib") is not None
     if has_contrib:
         set_up_django()
     queue = buquet.connect(URL)
-    surface = {
+    surface |= {
         "python": python(),
         "commands": dict(click_commands("buquet", typer.main.get_command(app))),
         "output": dict(session(queue, fill(queue))),
-        "metrics": dict(metrics()),
+        "loggers": loggers(),
     }
     if has_contrib:
         surface["commands"].update(django_commands())
-        surface["routes"] = dict(routes())
+        surface["routes"] = dict(routes()) | {"--metrics-port: GET /metrics": scrape()}
+        surface["django"] = dict(django_names())
         surface["output"].update(flask_session())
     sys.stdout.write(dumps(surface))
     sys.stdout.flush()

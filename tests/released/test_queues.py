@@ -3,31 +3,42 @@
 Tasks go by the names that `record_queue.py` gave them.
 """
 
+import sqlite3
 from collections import Counter
+from contextlib import closing
 from datetime import timedelta
+from uuid import UUID
 
 import django
 import pytest
-from django.test import override_settings
+from django.core.management import call_command
+from django.db import connections
+from django.test import modify_settings, override_settings
+from pydantic import BaseModel, Field
 
-from buquet import Queue, Sweeper, TaskStatus, UniqueConflict, Worker
+from buquet import Queue, Registry, Sweeper, TaskStatus, UniqueConflict, Worker
 from buquet.store import walk
 from tests.released import RELEASES, restore, typed_app
 from tests.released.snapshots import load, plain, without_additions
 
 since_format_2 = pytest.mark.parametrize("release", RELEASES[1:])
 since_format_3 = pytest.mark.parametrize("release", RELEASES[2:])
+since_0_3 = pytest.mark.parametrize("release", RELEASES[3:])
+# A relay leaves the rows alone if its queue is in memory.
+on_sqlite = pytest.mark.parametrize("old", ["sqlite"], indirect=True)
 # The other tests meet the S3 server only in `make test-long`.
 always_on_s3 = pytest.mark.parametrize("old", ["memory", "sqlite", "moto"], indirect=True)
 
 DUE = {"pending", "urgent", "unhurried", "deadline", "large pending", "batch 1", "batch 2"}
 DUE |= {"failed and replayed", "unique", "unique by input"}
+HOUR = timedelta(hours=1)
 IN_HALF_AN_HOUR = {"retrying", "large retrying", "rescheduled", "batch rescheduled"}
 
 
 class OldQueue:
     def __init__(self, recorded, store):
         self.tasks, self.reported = recorded["tasks"], recorded["reported"]
+        self.recorded = recorded
         self.queue, self.clock = Queue(store), store.clock
 
     def id(self, name):
@@ -275,3 +286,105 @@ def test_typed_values_arrive_and_limits_and_dependencies_hold(old):
 
     assert old.get("join").result() == ["completed"] * 3
     assert old.get("chain").result() == ["completed"]
+
+
+@since_0_3
+def test_fields_that_were_unset_stay_unset(old):
+    triggered = old.queue.schedules.trigger("greeting")
+    Worker(old.queue, typed_app.tasks, check=False).drain()
+
+    customers = [
+        typed_app.bill.result(old.get("typed completed")).customer,
+        typed_app.greet.result(old.get("defaults")),
+        typed_app.greet.result(old.queue.get(triggered.id)),
+    ]
+    assert [each.model_fields_set for each in customers] == [{"id", "full_name"}] * 3
+
+
+@since_0_3
+def test_a_class_may_drop_or_change_a_default_that_nobody_chose(old):
+    class Customer(BaseModel, extra="forbid"):
+        id: UUID
+        full_name: str = Field(alias="fullName")
+        note: str | None = "changed"
+
+    tasks = Registry()
+
+    @tasks.task("greet", unique="ann")
+    def greet(customer: Customer):
+        return customer.full_name
+
+    tasks.bind(old.queue)
+
+    assert greet.submit(Customer(id=UUID(int=7), fullName="Ann")).id == old.id("defaults")
+    Worker(old.queue, tasks, check=False).drain()
+    assert old.get("defaults").result() == "Ann"
+
+
+@pytest.fixture
+def rows(old, site, tmp_path):
+    """The outbox of the release's site, after today's migrations."""
+    from buquet.contrib.django.outbox import table
+
+    with closing(sqlite3.connect(tmp_path / "site.db")) as file:
+        file.executescript("\n".join(old.recorded["site"].values()))
+    connections.settings["old"] = connections.settings["default"] | {"NAME": tmp_path / "site.db"}
+    try:
+        with modify_settings(INSTALLED_APPS={"append": "buquet.contrib.django.outbox"}):
+            call_command("migrate", "buquet_outbox", database="old", verbosity=0)
+            yield table.rows("old")
+    finally:
+        connections["old"].close()
+        del connections["old"], connections.settings["old"]
+
+
+@since_0_3
+@on_sqlite
+def test_outbox_rows_are_relayed_once_with_their_ids_and_options(old, rows):
+    from buquet.contrib.django.worker import make_worker
+    from tests.released.django_app import divide
+
+    promised, now = old.recorded["promised"], old.clock.now()
+    old.clock.advance(minutes=5)
+
+    call_command("buquet_sweep")
+    [refused] = rows.all()
+    assert refused.error.startswith("UniqueConflict")
+    assert sorted(old.run("letter")) == ["idempotent", "in the way", "last draft", "plain"]
+    call_command("buquet_sweep")
+    assert old.run("letter") == ["refused"]
+    assert not rows.exists()
+
+    task = old.queue.get(promised["options"])
+    assert (task.available_at - now, task.expires_at - now) == (HOUR, 3 * HOUR)
+    assert (task.priority, task.retry_policy.initial_seconds) == (7, 11)
+    assert (task.headers, list(task.depends_on)) == ({"tenant": "7"}, [promised["plain"]])
+
+    make_worker(check=False).drain()
+    Worker(old.queue, typed_app.tasks, check=False).drain()
+    assert divide.get_result(promised["django"]).return_value == 5
+    customer = typed_app.greet.result(old.queue.get(promised["typed"]))
+    assert customer.model_fields_set == {"id", "full_name"}
+
+
+@since_0_3
+@on_sqlite
+def test_a_receipt_keeps_a_row_from_being_submitted_again(old, rows):
+    row = rows.filter(call__contains='"stored"')
+    assert (row.count(), old.get("with a receipt").status) == (1, "completed")
+
+    call_command("buquet_sweep")
+
+    assert not row.exists()
+    stored = [task.id for task in old.queue.list(task_type="letter") if task.input == "stored"]
+    assert stored == [old.id("with a receipt")]
+
+
+@since_0_3
+@on_sqlite
+def test_a_file_keeps_the_compact_layout(old):
+    old.assert_runs("mail", DUE)
+
+    with closing(sqlite3.connect(old.queue.store.path)) as file:
+        [(count,)] = file.execute("SELECT count(rowid) FROM buquet_objects")
+    assert count == len(old.stored_keys())

@@ -1,4 +1,4 @@
-"""Task functions with types, limits and dependencies, and the calls in the stored queue of 0.2."""
+"""Task functions with types, limits and dependencies, and the calls in the stored queues."""
 
 from dataclasses import dataclass
 from datetime import date
@@ -39,6 +39,11 @@ BILL = Bill(ANN, [Line(Decimal("9.90")), Line(Decimal(2), 3)], date(2030, 1, 31)
 @tasks.task("bill")
 def bill(customer: Customer, lines: list[Line], due: date = BILL.due) -> Bill:
     return Bill(customer, lines, due)
+
+
+@tasks.task("greet")
+def greet(customer: Customer) -> Customer:
+    return customer
 
 
 @tasks.task("digest", limit=Limit("digest", rate="1/h", per="user"))
