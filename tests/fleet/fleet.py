@@ -18,7 +18,7 @@ from buquet.client.submit import build, insert
 from buquet.store import Conflict, MemoryStore, Store
 from buquet.store.base import commit_in_steps
 from buquet.store.s3.store import Drops
-from tests.simulation.engine import Engine, Process, SimClock
+from tests.simulation.engine import Process, SimClock
 from tests.simulation.run import simulated
 
 PRICES = {"put": 5e-6, "list": 5e-6, "get": 4e-7}
@@ -76,8 +76,8 @@ class Remote(Store):
 class Fleet:
     """A producer, any number of workers, and what they have done."""
 
-    def __init__(self, seed):
-        self.engine, self.chance, self.calls = Engine(), random.Random(seed), Counter()
+    def __init__(self, engine, seed):
+        self.engine, self.chance, self.calls = engine, random.Random(seed), Counter()
         process = Process(self.engine, "producer")
         self.bucket = MemoryStore(SimClock(process))
         self.queue = Queue(Remote(self, process, 0), chance=random.Random(seed))
@@ -148,12 +148,8 @@ class Fleet:
 
 @contextmanager
 def new_fleet(seed=1):
-    with simulated():
-        fleet = Fleet(seed)
-        try:
-            yield fleet
-        finally:
-            fleet.engine.end()
+    with simulated() as engine:
+        yield Fleet(engine, seed)
 
 
 def measure(workers, *, rate=0, seconds=60, takes=0.25, delay=0, backlog=0, batches=0, **options):

@@ -1,8 +1,8 @@
 """Simulated time, and processes whose threads run one at a time, in an order that a plan decides.
 
-Each thread of a simulated process is a real thread, but only one runs at any moment: it goes on
-until it waits (for an answer of the store, an event, a time), and then the engine takes the next
-thing from its queue. So the real code runs, and the same plan gives the same run.
+Each thread of a simulated process is a greenlet. It goes on until it waits (for an answer of the
+store, an event, a time), and then the engine takes the next thing from its queue. So the real code
+runs, and the same plan gives the same run.
 """
 
 from __future__ import annotations
@@ -10,41 +10,42 @@ from __future__ import annotations
 import ctypes
 import heapq
 import itertools
+import signal
 import threading
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
-from time import process_time
-from typing import Any
+from time import monotonic, process_time
+from typing import Any, NoReturn
 
-from attrs import define, field
+from attrs import define
+from greenlet import getcurrent, greenlet
 
 from buquet.testing import Crash
 
 START = datetime(2026, 1, 1, 12, 0, tzinfo=UTC)
-STUCK_AFTER = 20.0
-"""Real seconds after which a thread is reported that neither waits nor ends, and has been busy."""
-LOCKED_AFTER = 6
-"""After how many times as long it is reported in any case: it waits for a real lock. One that has
-only computed little may be waiting for its turn on a busy machine."""
+STUCK_AFTER = 4.0
+"""Seconds of CPU after which a thread is reported that neither waits nor ends."""
+LOCKED_AFTER = 30
+"""After how many times as many real seconds it is reported in any case: it waits for a real lock.
+One that has only computed little may be waiting for its turn on a busy machine."""
 
-_here = threading.local()
+current: Callable[[], Fiber] = getcurrent
+"""Returns the simulated thread that runs."""
 
 
 class Stuck(Exception):
     """A thread neither waits nor ends."""
 
 
-def _signal() -> threading.Lock:
-    """Make a lock that one thread waits for and another lets go: quicker than a semaphore."""
-    lock = threading.Lock()
-    lock.acquire()
-    return lock
+class _BrokenOff(Crash):
+    """Ends a thread that is stuck, and reports it, whoever catches this."""
 
-
-def current() -> Fiber:
-    """Return the simulated thread that runs."""
-    fiber: Fiber = _here.fiber
-    return fiber
+    def __init__(self) -> None:
+        if isinstance(fiber := current(), Fiber):
+            text = f"G2: {fiber.name} goes round without end, or waits for a real lock"
+            fiber.engine.failures.append(Stuck(text))
+            fiber.process.die()
 
 
 class Engine:
@@ -55,10 +56,12 @@ class Engine:
         """Seconds since the start, by the store's clock."""
         self.failures: list[BaseException] = []
         """What ended a thread that nothing should have ended."""
+        self.turn: int | None = None
+        """The number of the turn that a thread is taking."""
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = itertools.count()
-        self._fibers: set[Fiber] = set()
-        self._control = _signal()
+        self._turns = itertools.count()
+        self._fibers: dict[Fiber, None] = {}
 
     def now(self) -> datetime:
         """Return the store's time."""
@@ -76,47 +79,66 @@ class Engine:
         self.time = max(self.time, until)
 
     def end(self) -> None:
-        """Have every thread end."""
+        """Have every thread end.
+
+        Raises:
+            Stuck: if one had to be broken off.
+        """
+        known = len(self.failures)
         for fiber in list(self._fibers):
-            fiber.process.is_dead = True
+            fiber.process.die()
             self.hand_over(fiber)
+        for failure in self.failures[known:]:
+            if isinstance(failure, Stuck):
+                raise failure
+
+    @contextmanager
+    def watched(self) -> Iterator[None]:
+        """Break off threads that are stuck, and have every thread end afterwards."""
+        is_over = threading.Event()
+        with ExitStack() as stack:
+            # Only a signal ends the wait for a real lock, and only in the main thread.
+            is_main = threading.current_thread() is threading.main_thread()
+            if may_signal := is_main and hasattr(signal, "pthread_kill"):
+                before = signal.signal(signal.SIGVTALRM, lambda *_: None)
+                stack.callback(signal.signal, signal.SIGVTALRM, before)
+            watcher = threading.Thread(
+                target=self._watch, args=(threading.get_ident(), is_over, may_signal), daemon=True
+            )
+            watcher.start()
+            stack.callback(watcher.join)
+            stack.callback(is_over.set)
+            stack.callback(self.end)
+            yield
+
+    def _watch(self, thread: int, is_over: threading.Event, may_signal: bool) -> None:
+        turn, computed, begun = None, 0.0, 0.0
+        while not is_over.wait(STUCK_AFTER / 8):
+            if turn is None or turn != self.turn:
+                turn, computed, begun = self.turn, process_time(), monotonic()
+            elif max(process_time() - computed, (monotonic() - begun) / LOCKED_AFTER) > STUCK_AFTER:
+                turn, error = None, ctypes.py_object(_BrokenOff)
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), error)
+                if may_signal:
+                    signal.pthread_kill(thread, signal.SIGVTALRM)
 
     # --- used by threads
 
     def start(self, process: Process, name: str, target: Callable[[], None]) -> Fiber:
         """Make a new thread of a process; it begins when the running one waits."""
         fiber = Fiber(self, process, name, target)
-        self._fibers.add(fiber)
+        self._fibers[fiber] = None
         self.at(self.time, fiber.resume)
         return fiber
 
     def hand_over(self, fiber: Fiber) -> None:
         """Let a thread run until it waits or ends."""
-        if fiber not in self._fibers:
-            return
-        fiber.go()
-        if self._goes_on():
-            fiber.break_off()
-            self._control.acquire(blocking=False)  # it has said that it has ended
-            raise Stuck(f"G2: {fiber.name} goes round without end, or waits for a real lock")
-
-    def _goes_on(self) -> bool:
-        """Return whether the running thread neither waits nor ends, however busy the machine is."""
-        begun = process_time()
-        for _ in range(LOCKED_AFTER):
-            if self._control.acquire(timeout=STUCK_AFTER):
-                return False
-            if process_time() - begun > STUCK_AFTER / 2:
-                break
-        return True
-
-    def take_back(self) -> None:
-        """Say that the running thread waits."""
-        self._control.release()
-
-    def forget(self, fiber: Fiber) -> None:
-        """Say that a thread has ended."""
-        self._fibers.discard(fiber)
+        if fiber in self._fibers:
+            self.turn, fiber.parent = next(self._turns), getcurrent()
+            fiber.switch()
+            self.turn = None
+            if fiber.is_over:
+                del self._fibers[fiber]
 
 
 @define(eq=False)
@@ -145,21 +167,23 @@ class Process:
         return time * (1 + self.drift)
 
 
-class Fiber:
-    """A thread of a simulated process."""
+class Fiber(greenlet):
+    """A thread of a simulated process. Like any greenlet, it has its own context variables."""
 
     def __init__(
         self, engine: Engine, process: Process, name: str, target: Callable[[], None]
     ) -> None:
+        super().__init__(self._live)
         self.engine = engine
         self.process = process
         self.name = f"{process.name}/{name}"
         self.is_over = False
+        self.thread: SimThread | None = None
+        """The object by which the code under test knows it, if that code has started it."""
+        self._interruption: type[BaseException] | None = None
         self._over = SimCondition()
         self._target = target
-        self._may_run = _signal()
         self._wait_number = 0
-        self._thread: threading.Thread | None = None
 
     def resume(self) -> None:
         """Let it go on, once its process is not paused."""
@@ -169,21 +193,9 @@ class Fiber:
         else:
             self.engine.hand_over(self)
 
-    def go(self) -> None:
-        """Begin, or go on."""
-        if self._thread is None:
-            self._thread = threading.Thread(target=self._live, name=self.name, daemon=True)
-            self._thread.start()
-        else:
-            self._may_run.release()
-
-    def break_off(self) -> None:
-        """End it, though it does not wait."""
-        assert self._thread is not None
-        self.process.is_dead = True
-        ident = ctypes.c_ulong(self._thread.ident or 0)
-        ctypes.pythonapi.PyThreadState_SetAsyncExc(ident, ctypes.py_object(Crash))
-        self._thread.join(STUCK_AFTER)
+    def interrupt(self, error: type[BaseException] | None) -> None:
+        """Have it raise an exception when it goes on; None revokes that."""
+        self._interruption = error
 
     def wait(self, until: float | None) -> Callable[[], None]:
         """Return what wakes it from the wait that comes next; a time does so by itself."""
@@ -206,10 +218,12 @@ class Fiber:
             Crash: if its process has died.
         """
         if not self.process.is_dead:
-            self.engine.take_back()
-            self._may_run.acquire()
+            self.parent.switch()
         if self.process.is_dead:
             raise Crash
+        if error := self._interruption:
+            self._interruption = None
+            raise error
 
     def join(self, timeout: float | None = None) -> None:
         """Wait in another thread until it has ended."""
@@ -217,7 +231,6 @@ class Fiber:
             self._over.wait(timeout)
 
     def _live(self) -> None:
-        _here.fiber = self
         try:
             if not self.process.is_dead:
                 self._target()
@@ -227,8 +240,6 @@ class Fiber:
             self.engine.failures.append(error)
         self.is_over = True
         self._over.notify_all()
-        self.engine.forget(self)
-        self.engine.take_back()
 
 
 def sleep_until(time: float) -> None:
@@ -236,6 +247,56 @@ def sleep_until(time: float) -> None:
     fiber = current()
     fiber.wait(time)
     fiber.rest()
+
+
+class SimLock:
+    """A `threading.Lock`. Nobody may need it while its holder waits, for the store or for time."""
+
+    def __init__(self) -> None:
+        self._holder: Fiber | None = None
+
+    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+        if self._holder is None:
+            self._holder = current()
+            return True
+        return blocking and _block()
+
+    def release(self, *_: object) -> None:
+        self._holder = None
+
+    __enter__, __exit__ = acquire, release
+
+
+class SimRLock:
+    """A `threading.RLock`. A real one would take all simulated threads for its holder."""
+
+    def __init__(self) -> None:
+        self._holder: Fiber | None = None
+        self._depth = 0
+
+    def __enter__(self) -> None:
+        if not self._depth:
+            self._holder = current()
+        elif self._holder is not current():
+            _block()
+        self._depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._depth -= 1
+
+
+def _block() -> NoReturn:
+    raise Crash if current().process.is_dead else _BrokenOff
+
+
+class SimLocal:
+    """A `threading.local`."""
+
+    def __getattribute__(self, name: str) -> Any:
+        return getattr(current(), f"local {name}")
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(current(), f"local {name}", value)
 
 
 class SimCondition:
@@ -263,10 +324,9 @@ class SimCondition:
 
     def notify(self, n: int = 1) -> None:
         wakes, self._wakes = self._wakes[:n], self._wakes[n:]
-        engine = getattr(_here, "fiber", None) and current().engine
-        for wake in wakes:
-            if engine is not None:
-                engine.at(engine.time, wake)
+        if isinstance(fiber := current(), Fiber):
+            for wake in wakes:
+                fiber.engine.at(fiber.engine.time, wake)
 
 
 class SimEvent:
@@ -326,8 +386,8 @@ class SimThread:
 
     def start(self) -> None:
         parent = current()
-        fiber = parent.engine.start(parent.process, self._name, self._run)
-        self._fiber = fiber
+        self._fiber = parent.engine.start(parent.process, self._name, self._target)
+        self._fiber.thread = self
 
     def join(self, timeout: float | None = None) -> None:
         assert self._fiber is not None
@@ -336,21 +396,16 @@ class SimThread:
     def is_alive(self) -> bool:
         return self._fiber is not None and not self._fiber.is_over
 
-    def _run(self) -> None:
-        _here.thread = self
-        self._target()
 
-
-@define
 class SimThreading:
     """What the module `threading` is to the code under test."""
 
-    Thread: Any = SimThread
-    Condition: Any = SimCondition
-    Lock: Any = field(default=threading.Lock)
+    Thread, Condition, Lock, RLock = SimThread, SimCondition, SimLock, SimRLock
+    main_thread = threading.main_thread
 
-    def current_thread(self) -> Any:
-        return getattr(_here, "thread", None)  # None: the first thread of a process
+    @staticmethod
+    def current_thread() -> SimThread | None:
+        return getattr(current(), "thread", None)  # None: the first thread of a process
 
 
 class SimFuture:

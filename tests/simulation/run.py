@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
+import threading
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
+from types import SimpleNamespace
 from unittest import mock
 
 from attrs import define, evolve, field, frozen
@@ -16,6 +18,7 @@ from buquet.core import index, keys
 from buquet.core.keys import READY
 from buquet.ledger.worker_records import WorkerRecords
 from buquet.sweeper import Sweeper
+from buquet.worker.execute.watchdog import TimedAttempt
 from buquet.worker.scheduler import table
 from tests.simulation import feature_plans, progress_plans
 from tests.simulation.actors import Part
@@ -23,8 +26,11 @@ from tests.simulation.constants import shrunk
 from tests.simulation.dependency_rules import DependencyRules
 from tests.simulation.engine import (
     Engine,
+    Fiber,
     Process,
     SimExecutor,
+    SimLocal,
+    SimRLock,
     SimThreading,
     Stuck,
     current,
@@ -37,6 +43,32 @@ from tests.simulation.progress_rules import TICK, ProgressRules
 from tests.simulation.witness import KEPT, Violation, Witness
 
 FAMILIES = {"seed": make, "features": feature_plans.make, "progress": progress_plans.make}
+
+THREADED = (
+    "clock",
+    "concurrency.group_commit",
+    "store.s3.store",
+    "worker.claim.claimed_batch",
+    "worker.claim.claims",
+    "worker.dispatcher",
+    "worker.execute.isolation.pool",
+    "worker.execute.watchdog",
+    "worker.threads",
+    "worker.wakes",
+    "worker.worker",
+)
+"""The modules that make threads or locks in a run."""
+
+STAND_INS = {
+    **{f"{module}.threading": SimThreading for module in THREADED},
+    "concurrency.fan_out.ThreadPoolExecutor": SimExecutor,
+    "concurrency.group_commit.InterruptibleLock": SimRLock,
+    "concurrency.shield._local": SimLocal(),
+    "concurrency.shield._raise_in": Fiber.interrupt,
+    # A shield holds its lock for a few statements, none of which can wait.
+    "concurrency.shield.threading": SimpleNamespace(Lock=threading.Lock, get_ident=current),
+    "worker.execute.runner.TimedAttempt": lambda claim: TimedAttempt(claim, current().thread),
+}
 
 SETTLES_WITHIN = 300.0
 """Seconds within which a plan of progress must have come to rest."""
@@ -74,8 +106,8 @@ class Outcome:
 
 def run(plan: Plan) -> Outcome:
     """Run a plan to its end, or to the first thing that is wrong."""
-    with simulated(), shrunk(plan):
-        world = _World(plan)
+    with simulated() as engine, shrunk(plan):
+        world = _World(plan, engine)
         violation = None
         try:
             if plan.checks_progress:
@@ -86,7 +118,7 @@ def run(plan: Plan) -> Outcome:
         except (Violation, Stuck) as error:
             violation = str(error)
         finally:
-            world.engine.end()
+            engine.end()
     return Outcome(
         plan,
         violation,
@@ -103,25 +135,22 @@ def run_seed(seed: int, family: str = "seed") -> Outcome:
 
 
 @contextmanager
-def simulated() -> Iterator[None]:
-    """Give those parts of the worker that make threads, or wait in them, the simulated ones."""
-    threading = SimThreading()
-    logging.disable(logging.CRITICAL)
-    try:
-        with ExitStack() as stack:
-            for module in ("worker.dispatcher", "worker.threads"):
-                stack.enter_context(mock.patch(f"buquet.{module}.threading", threading))
-            for module in ("concurrency.fan_out",):
-                stack.enter_context(mock.patch(f"buquet.{module}.ThreadPoolExecutor", SimExecutor))
-            yield
-    finally:
-        logging.disable(logging.NOTSET)
+def simulated() -> Iterator[Engine]:
+    """Make an engine, and give buquet its threads, with their locks and their local state."""
+    engine = Engine()
+    with ExitStack() as stack:
+        logging.disable(logging.CRITICAL)
+        stack.callback(logging.disable, logging.NOTSET)
+        for path, stand_in in STAND_INS.items():
+            stack.enter_context(mock.patch(f"buquet.{path}", stand_in))
+        stack.enter_context(engine.watched())
+        yield engine
 
 
 @define
 class _World:
     plan: Plan
-    engine: Engine = field(factory=Engine)
+    engine: Engine
     server: Witness = field(init=False)
     limits: LimitRules = field(init=False)
     dependencies: DependencyRules = field(init=False)
