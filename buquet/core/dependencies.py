@@ -53,8 +53,7 @@ def checked(task: Task, needs: str, facts: Facts, read: Read, failures: Collecti
     """
     runs, is_strict = id_runs.by_batch(needs), task.on_dependency_failure != "run"
     order, cursor = list(runs), task.cursor or 0
-    # A failed task may be replayed after the cursor has passed it, so that takes a second round.
-    end = len(order) * (1 if is_strict else 2)
+    end = len(order) * _rounds(is_strict)
 
     def failure(batch_id: str) -> Task | None:
         awaited = tasks_in(read(batch_id, ()), runs[batch_id]) if is_strict else {}
@@ -72,14 +71,23 @@ def checked(task: Task, needs: str, facts: Facts, read: Read, failures: Collecti
         if ended := failure(batch_id):
             return ended
         if not _have_ended(tasks_in(batch, runs[batch_id]).values()):
-            # Word of a failure can be lost, or come before the task is stored. A large join finds
-            # that failure in its turn, since reading all the rest each time would be quadratic.
-            rest = order[reached + 1 :] if len(order) - reached <= SAVED_AFTER else ()
+            rest = _batches_to_peek_at(order, reached)
             waiting = task if 0 <= reached - cursor < SAVED_AFTER else changed(task, cursor=reached)
             return next(filter(None, map(failure, rest)), waiting)
     if cursor + MOST_READS < end:
         return changed(task, cursor=cursor + MOST_READS)
     return transitions.unblock(task, facts)
+
+
+def _rounds(is_strict: bool) -> int:
+    # A failed task may be replayed after the cursor has passed it, so that takes a second round.
+    return 1 if is_strict else 2
+
+
+def _batches_to_peek_at(order: Sequence[str], reached: int) -> Sequence[str]:
+    # Word of a failure can be lost, or come before the task is stored. A large join finds that
+    # failure in its turn, since reading all the rest each time would be quadratic.
+    return order[reached + 1 :] if len(order) - reached <= SAVED_AFTER else ()
 
 
 def _have_ended(tasks: Iterable[Task | None]) -> bool:

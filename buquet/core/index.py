@@ -198,7 +198,7 @@ def with_tasks(
         return moved(new, due, tail)
     if not pending:
         return new
-    if split_minute(due) < (batch.due, batch.micros or 0):
+    if _is_before_entry(due, batch):
         return moved(new, due, tail)
     if not _is_all_for_later(left, now):
         return new
@@ -282,6 +282,10 @@ def held_until(task: Task, leases: Mapping[str, datetime]) -> datetime:
     """Return when a running task's claim ends: by the task, or by its worker's later record."""
     own = task.lease_expires_at or task.updated_at
     return max(own, leases.get(task.worker_id, own)) if task.worker_id else own
+
+
+def _is_before_entry(due: datetime, batch: Batch) -> bool:
+    return split_minute(due) < (batch.due, batch.micros or 0)
 
 
 def _is_all_for_later(left: Sequence[Task], now: datetime) -> bool:
