@@ -22,11 +22,12 @@ def has_wal_reset_bug() -> bool:
 
 
 def take_over_checkpoints(connection: sqlite3.Connection) -> None:
-    """Turn off the automatic checkpoints of a connection, if they are unsafe."""
+    """Limit the log, and turn off the automatic checkpoints of a connection if they are unsafe."""
+    # The log shrinks when it starts over. So it gives back the space of a large write, and its size
+    # tells when the next checkpoint is due.
+    connection.execute(f"PRAGMA journal_size_limit = {LOG_LIMIT}")
     if has_wal_reset_bug():
         connection.execute("PRAGMA wal_autocheckpoint = 0")
-        # The log shrinks when it starts over, so its size tells when the next checkpoint is due.
-        connection.execute(f"PRAGMA journal_size_limit = {LOG_LIMIT}")
 
 
 def checkpoint_if_due(connection: sqlite3.Connection, path: Path, log: Path) -> None:

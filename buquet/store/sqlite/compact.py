@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 from buquet.errors import StoreNotFound, StoreUnavailable
-from buquet.store.sqlite.errors import is_busy, translated
+from buquet.store.sqlite.errors import is_busy, is_full, translated
 from buquet.store.sqlite.library import require_version
 from buquet.store.sqlite.pool import TABLE, is_missing
+from buquet.store.sqlite.space import tightest_disk
 
 _LAYOUT = "SELECT sql FROM sqlite_master WHERE name = 'buquet_objects'"
 
+_SIZE = "SELECT total(2 * length(key) + length(etag) + length(body) + 20) FROM buquet_objects"
+"""The bytes of the table and its index, if no page had room to spare."""
+
+# The rows wait outside the file, so that the new table takes over the pages of the old one.
 _CONVERT = f"""
-PRAGMA legacy_alter_table = ON; -- or a user's views would follow the old table
 BEGIN;
-ALTER TABLE buquet_objects RENAME TO buquet_objects_old;
+CREATE TEMP TABLE moved AS SELECT key, etag, modified, body FROM buquet_objects;
+DROP TABLE buquet_objects;
 {TABLE};
-INSERT INTO buquet_objects SELECT key, etag, modified, body FROM buquet_objects_old;
-DROP TABLE buquet_objects_old;
+INSERT INTO buquet_objects SELECT * FROM temp.moved;
 COMMIT;
+PRAGMA temp_store = DEFAULT; -- changing it deletes the temporary file
 """  # noqa: S608 -- constants only
 
 
@@ -28,7 +33,8 @@ def compact(path: Path) -> None:
     """Convert a file and shrink it. Each step is one transaction, so a kill loses nothing.
 
     Raises:
-        StoreUnavailable: if the file is in use. Workers would lose their leases while they wait.
+        StoreUnavailable: if the file is in use, since workers would lose their leases while they
+            wait; or if a disk lacks space.
         StoreNotFound: if it holds no queue.
     """
     require_version()
@@ -47,10 +53,31 @@ def compact(path: Path) -> None:
         layouts = connection.execute(_LAYOUT).fetchall()
         if not layouts:
             raise StoreNotFound(f"{str(path)!r} holds no queue. Check the URL.")
-        # Some builds would zero the old table, and so write all of it to the log.
-        connection.executescript(
-            "PRAGMA synchronous = FULL; PRAGMA fullfsync = ON; PRAGMA secure_delete = OFF"
-        )
-        if "WITHOUT ROWID" in layouts[0][0]:
+        size, disk = int(connection.execute(_SIZE).fetchone()[0]), tightest_disk(path)
+        if disk.free < disk.copies * size:
+            raise disk.shortage(path, size)
+        try:
+            _rewrite(connection, converts="WITHOUT ROWID" in layouts[0][0])
+        except sqlite3.Error as error:
+            if not is_full(error):
+                raise
+            raise disk.shortage(path, size) from error
+
+
+def _rewrite(connection: sqlite3.Connection, *, converts: bool) -> None:
+    # Some builds would zero the old table, and so write all of it to the journal.
+    connection.executescript(
+        "PRAGMA synchronous = FULL; PRAGMA fullfsync = ON; PRAGMA secure_delete = OFF;"
+        "PRAGMA temp_store = FILE"
+    )
+    # A step that fails must give its space back, as a rollback journal does. A write-ahead log can
+    # take a commit that does not fit into the file, and then keeps the disk full.
+    connection.execute("PRAGMA journal_mode = TRUNCATE")
+    try:
+        if converts:
             connection.executescript(_CONVERT)
         connection.execute("VACUUM")
+    finally:
+        with suppress(sqlite3.Error):  # the next store to open the file does this too
+            connection.rollback()
+            connection.execute("PRAGMA journal_mode = WAL")

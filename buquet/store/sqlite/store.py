@@ -31,6 +31,7 @@ from buquet.store.base import (
 )
 from buquet.store.sqlite.errors import is_busy, is_full, translated
 from buquet.store.sqlite.pool import Connection, NoQueue, SqlitePool
+from buquet.store.sqlite.space import require_space
 
 logger = logging.getLogger(__name__)
 
@@ -177,7 +178,7 @@ class SqliteStore(Store, SqlStore):
         self._pool.close()
 
     def _act(self, change: Change) -> Act:
-        return Act(partial(self._commit, change=change), change.is_durable)
+        return Act(partial(self._commit, change=change), change.is_durable, len(change.body))
 
     def _commit(self, connection: Connection, change: Change) -> str | Conflict:
         if self.clock.monotonic() - change.begun > COMMIT_TIME_LIMIT:
@@ -217,6 +218,8 @@ class Act:
     do: Callable[[Connection], Any]
     is_durable: bool = True
     """Whether to wait for the disk; if not, a power cut may undo it."""
+    size: int = 0
+    """How many bytes it stores."""
 
 
 class SqliteWrites(GroupCommit[Act]):
@@ -245,6 +248,7 @@ class SqliteWrites(GroupCommit[Act]):
                 must_last = any(each.what.is_durable for each in writes) or not self._pool.has_wal
                 connection.wait_for_disk(must_last)
                 self._pool.checkpoint_if_due(connection)
+                require_space(connection, self._path, sum(each.what.size for each in writes))
                 _transact(connection, writes)
         except Exception as error:  # noqa: BLE001 -- raised in the threads that wait
             if len(writes) > 1 and not is_busy(error.__cause__):

@@ -54,5 +54,14 @@ def test_without_the_bug_sqlite_makes_its_own_checkpoints(sqlite_store, monkeypa
     assert pragma(sqlite_store, "wal_autocheckpoint") > 0
 
 
+def test_without_the_bug_the_log_shrinks_after_a_large_write(sqlite_store, monkeypatch):
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 53, 0))
+
+    sqlite_store.put("large", bytes(5 * MIB))
+    sqlite_store.put("small", b"")
+
+    assert Path(f"{sqlite_store.path}-wal").stat().st_size <= 4 * MIB
+
+
 def test_macos_is_asked_to_flush_the_cache_of_the_disk(sqlite_store):
     assert pragma(sqlite_store, "fullfsync") == 1

@@ -102,7 +102,7 @@ def test_an_old_file_is_converted_only_on_request_and_while_nobody_uses_it(old):
 
 def test_a_killed_conversion_loses_nothing_and_can_be_repeated(old):
     before = rows(old)
-    for statement, steps in (("RENAME", 1), ("DROP", 1), ("VACUUM", 200)):
+    for statement, steps in (("DROP", 1), ("INSERT", 500), ("VACUUM", 200)):
         assert python("-c", KILLED, old, statement, steps).returncode == 9
         assert query(old, "PRAGMA integrity_check") == [("ok",)]
         assert rows(old) == before

@@ -1,0 +1,93 @@
+"""Whether a large write, or the rewrite of a whole file, fits on the disk."""
+
+from __future__ import annotations
+
+import math
+import os
+import shutil
+import sqlite3
+from pathlib import Path
+
+from attrs import frozen
+
+from buquet.errors import StoreUnavailable
+
+LARGE_WRITE = 2**20
+"""The size in bytes from which a write is worth a look at the disk."""
+
+_UNUSED = "SELECT freelist_count * page_size FROM pragma_freelist_count, pragma_page_size"
+
+
+def require_space(connection: sqlite3.Connection, path: Path, size: int) -> None:
+    """Refuse a large write that does not fit into both the write-ahead log and the file.
+
+    SQLite would fill the disk with the log, and then have no room for the checkpoint that frees it.
+    """
+    if size < LARGE_WRITE:
+        return
+    [(unused,)] = connection.execute(_UNUSED)
+    needed, free = size + max(size - unused, 0), free_space(path)
+    if free < needed:
+        raise StoreUnavailable(
+            f"{str(path)!r} can't grow: its disk has {_megabytes(free)} MB free, and a write needs "
+            f"{_megabytes(needed)} MB. Free some space, and try again."
+        )
+
+
+@frozen
+class Disk:
+    """A disk that holds some copies of the data during a rewrite."""
+
+    name: str
+    free: float
+    copies: int
+    advice: str = "Free some space"
+
+    def shortage(self, path: Path, size: int) -> StoreUnavailable:
+        """Say that data of this size does not fit. Its pages may be up to half empty."""
+        least = max(self.copies * size, self.free)
+        return StoreUnavailable(
+            f"{str(path)!r} was not compacted: {self.name} has {_megabytes(self.free)} MB free, "
+            f"and needs {_megabytes(least)} to {_megabytes(2 * least)} MB. {self.advice}, and try "
+            "again."
+        )
+
+
+def tightest_disk(path: Path) -> Disk:
+    """Return the disk that a rewrite fills first.
+
+    The journal beside the file and the copy in the temporary directory each take the new size.
+    """
+    folder, temporary = path.resolve().parent, temporary_directory()
+    free, temporary_free = free_space(folder), free_space(temporary)
+    name = f"the temporary directory {str(temporary)!r}"
+    advice = "Free some space or set SQLITE_TMPDIR to a directory on another disk"
+    if share_disk(folder, temporary):
+        return Disk(f"its disk, which also holds {name},", free, 2, advice)
+    if temporary_free < free:
+        return Disk(name, temporary_free, 1, advice)
+    return Disk("its disk", free, 1)
+
+
+def free_space(path: Path) -> float:
+    """Return the free bytes on a disk; infinity if its file system reports no size."""
+    usage = shutil.disk_usage(path)
+    return usage.free if usage.total else math.inf
+
+
+def share_disk(one: Path, other: Path) -> bool:
+    """Return whether two directories are on the same file system."""
+    return one.stat().st_dev == other.stat().st_dev
+
+
+def temporary_directory() -> Path:
+    """Return the directory that SQLite uses (https://sqlite.org/tempfiles.html), not Python's."""
+    chosen = [os.environ.get(name, "") for name in ("SQLITE_TMPDIR", "TMPDIR")]
+    for name in (*chosen, "/var/tmp", "/usr/tmp", "/tmp"):  # noqa: S108 -- only measured
+        if os.access(name, os.W_OK | os.X_OK) and Path(name).is_dir():
+            return Path(name)
+    return Path.cwd()
+
+
+def _megabytes(size: float) -> str:
+    return f"{size / 1e6:,.1f}"
