@@ -1,94 +1,267 @@
 """The rules of cost and order break no guarantee when they fail, so these tests must notice."""
 
-import re
-import subprocess
-import sys
-from pathlib import Path
+import inspect
+import math
+from unittest import mock
 
 import pytest
 
-RUN = """
-import sys
-from tests.simulation.mutations import Mutation, plant
-plant(Mutation("", *sys.argv[1:4], breaks=""))
-import pytest
-folders = ["tests/fleet", "tests/worker/test_scans.py"]
-options = ["-xq", "--tb=line", "--assert=plain", "-m", "not long"]
-sys.exit(pytest.main([*folders, *options, "-k", sys.argv[4]]))
-"""
+from buquet.core import keys
+from buquet.worker.scheduler import ready_queue
+from tests.fleet import (
+    test_backlog_work,
+    test_cost,
+    test_finding,
+    test_order,
+    test_shared_limits,
+    test_waiting,
+)
+from tests.simulation.faults.planting import Fault, altered, returns, with_altered
+from tests.worker import test_scans
+
+ROSTER = "worker.scheduler.roster"
+QUEUE = "worker.scheduler.ready_queue"
+TABLE = "worker.scheduler.table.Table"
+SCANS = "worker.scheduler.scans.Scans"
+SCHEDULER = "worker.scheduler.scheduler"
+
+# The fixtures of the tests below.
+kept_as_placed = test_backlog_work.kept_as_placed
+limited = test_shared_limits.limited
+limited_in_a_small_table = test_waiting.limited
+small_table = test_order.small_table
+RENAMED = {(test_waiting.__name__, "limited"): "limited_in_a_small_table"}
+
+
+def _without_hidden_tasks(assess, queue, backlog, *rest):
+    known = [each._replace(tasks=min(each.tasks, each.entry.count)) for each in backlog]
+    assess(queue, known, *rest)
+
+
+def _whatever_the_deadline(keep_settled, queue, now):
+    with mock.patch.object(ready_queue, "MARGIN", -math.inf):
+        keep_settled(altered(queue, "_risky_until", {}), now)
+
+
+def _from_the_present(lift_cuts, scans, scan):
+    present = scan.until
+    lift_cuts(scans, scan)
+    scan.since = present
+
+
+def _as_already_held(read, claims, candidate, first):
+    held = claims._by_batch.get(candidate.entry.batch_id)
+    return read(claims, candidate._replace(entry=held.entry) if held else candidate, first)
+
+
+def _beyond_older_keys(seek, after, since, until):
+    found, entry = seek(after, since, until), keys.parse_entry(after)
+    leaves_shard = found and entry and entry.micros is not None and entry.position > until
+    return f"{found[:-1]}g" if leaves_shard else found
+
+
+def _for_ever(apply_claim_hints, table, hints, now, until):
+    apply_claim_hints(table, hints, now, math.inf)
+
+
+def _twice_as_often(wait_for_slot, grants, *rest):
+    return wait_for_slot(altered(grants, "_poll_max", grants._poll_max / 2), *rest)
+
+
+def noticed(name, target, replacement, test, **case):
+    """Pair a fault with the test that must fail, and some parameters to tell which of its cases."""
+    return pytest.param(Fault(name, target, replacement), test, case, id=name)
+
 
 FAULTS = [
-    ("worker.scheduler.roster", "self.rank / self.size", "0", "steady_traffic and 4-5"),
-    ("worker.scheduler.roster", "% self.size == self.rank", ">= 0", "divide_a_backlog"),
-    (
-        "worker.scheduler.table",
-        "[*self._hints.values()][-MAX_HINTS:]",
-        "()",
-        "steady_traffic and 16-5-8",
+    noticed(
+        "all workers poll in the same turn",
+        f"{ROSTER}.Seat.next_turn",
+        with_altered("rank", 0),
+        test_cost.test_steady_traffic_costs_the_same_for_any_fleet,
+        workers=4,
+        rate=5,
     ),
-    (
-        "worker.scheduler.scans",
-        "self._is_remote and not self._roster.owns(entry)",
-        "False",
-        "delayed_task",
+    noticed(
+        "each worker owns every batch",
+        f"{ROSTER}.Seat.owns",
+        returns(True),
+        test_cost.test_workers_divide_a_backlog,
     ),
-    (
-        "worker.scheduler.ready_queue",
-        "place = _Place(-entry.priority,",
-        "place = _Place(0,",
-        "threads_are_busy",
+    noticed(
+        "claims give no hints",
+        f"{TABLE}.claim_hints",
+        returns(""),
+        test_cost.test_steady_traffic_costs_the_same_for_any_fleet,
+        workers=16,
+        takes=8,
     ),
-    ("worker.scheduler.ready_queue", "JUMPS = 3", "JUMPS = 300", "every_fourth_start"),
-    ("worker.scheduler.table", ".tasks + hidden", ".tasks", "next_free_thread"),
-    ("worker.scheduler.ready_queue", "return OVERTAKEN", "pass", "rare_type"),
-    ("worker.scheduler.ready_queue", "each.deadline > safe_after and ", "", "deadlines_near"),
-    ("worker.scheduler.ready_queue", " and each.due >= overtaken_until", "", "peer_is_stuck"),
-    ("worker.scheduler.scans", "lane.cut or end, ", "", "oldest_first"),
-    (
-        "worker.scheduler.scheduler",
-        "self._is_worth_waiting_for(name)",
-        "False",
-        "lower_priorities_wait",
+    noticed(
+        "every worker wakes for a delayed task",
+        f"{SCANS}._parse",
+        with_altered("_is_remote", False),
+        test_cost.test_not_everybody_wakes_for_a_delayed_task,
     ),
-    ("worker.scheduler.scans", "if not self.is_long:", "if True:", "slow_submit"),
-    (
-        "worker.threads",
-        "            thread.start()\n        except RuntimeError:\n            scan()",
-        "            scan()\n        except RuntimeError:\n            scan()",
-        "recent_tasks_run",
+    noticed(
+        "priorities are ignored",
+        f"{QUEUE}._Place",
+        lambda place, priority, *rest: place(0, *rest),
+        test_order.test_a_worker_watches_while_all_its_threads_are_busy,
     ),
-    (
-        "worker.claim.claims",
-        "if held and candidate.entry.",
-        "if False and candidate.entry.",
-        "a_replay",
+    noticed(
+        "tasks at risk take every start",
+        f"{QUEUE}.JUMPS",
+        300,
+        test_order.test_tasks_at_risk_run_by_deadline_and_leave_every_fourth_start,
     ),
-    ("core.keys", 'f"{shard}0"', 'f"{shard}g"', "seeking and memory"),
-    ("worker.scheduler.table", "not_before=until,", "not_before=math.inf,", "wrong_hint"),
-    ("worker.scheduler.scheduler", "self._now + YIELD_SECONDS", "0", "closed_keys and rate"),
-    ("worker.scheduler.grants", "/ LOOKS_PER_POLL", "/ LOOKS_PER_POLL / 2", "bounded_pace"),
-    (
-        "worker.scheduler.table",
-        "self.unlabelled[entry.key] = candidate.limit",
-        "pass",
-        "spent_rates and False",
+    noticed(
+        "tasks beyond a cut put no deadline at risk",
+        f"{QUEUE}.ReadyQueue.assess",
+        _without_hidden_tasks,
+        test_order.test_what_is_urgent_takes_the_next_free_thread,
     ),
-    ("worker.scheduler.table", "self._cost(each).limit", "0", "one_slow_key"),
-    ("client.handler", 'self.options.get("limit")\n', "None\n", "takes_a_second and limit0"),
+    noticed(
+        "batches that were left behind stay behind",
+        f"{QUEUE}.ReadyQueue._tier",
+        with_altered("_reached", [{}]),
+        test_order.test_a_rare_type_in_the_share_of_a_stuck_worker_is_not_left_behind,
+    ),
+    noticed(
+        "a batch keeps its place as its deadline nears",
+        f"{QUEUE}.ReadyQueue.keep_settled",
+        _whatever_the_deadline,
+        test_backlog_work.test_kept_places_are_right_as_deadlines_near_and_a_peer_is_stuck,
+    ),
+    noticed(
+        "a batch keeps its place when it is overtaken",
+        f"{QUEUE}.ReadyQueue.keep_settled",
+        with_altered("_reached", [{}]),
+        test_backlog_work.test_kept_places_are_right_as_deadlines_near_and_a_peer_is_stuck,
+    ),
+    noticed(
+        "a refill does not begin at the cut",
+        f"{SCANS}._lift_cuts",
+        _from_the_present,
+        test_order.test_a_backlog_runs_oldest_first,
+        apart=0.3,
+    ),
+    noticed(
+        "lower priorities do not wait for a refill",
+        f"{SCHEDULER}.Scheduler._is_worth_waiting_for",
+        returns(False),
+        test_order.test_lower_priorities_wait_while_more_of_a_higher_one_is_listed,
+    ),
+    noticed(
+        "a long backlog is never reviewed",
+        f"{SCANS}.due_at",
+        with_altered("is_long", False),
+        test_finding.test_a_slow_submit_is_found_beside_a_backlog_of_others,
+    ),
+    noticed(
+        "scans run in the poll loop",
+        "worker.threads.Threads.start_scan",
+        lambda _original, threads, scan: scan(),
+        test_finding.test_recent_tasks_run_whatever_becomes_of_the_look_back,
+        seconds=25,
+    ),
+    noticed(
+        "a batch that is held is not read again for a new entry",
+        "worker.claim.claims.Claims._read",
+        _as_already_held,
+        test_finding.test_a_replay_in_a_batch_that_the_worker_holds,
+    ),
+    noticed(
+        "a seek skips the keys of older formats",
+        "core.keys.seek",
+        _beyond_older_keys,
+        test_scans.test_seeking_misses_no_entry_of_either_format,
+    ),
+    noticed(
+        "a hint is believed for ever",
+        f"{TABLE}.apply_claim_hints",
+        _for_ever,
+        test_finding.test_a_wrong_hint_delays_a_task_by_half_a_lease_at_most,
+    ),
+    noticed(
+        "reads of closed keys never yield",
+        f"{SCHEDULER}.YIELD_SECONDS",
+        0,
+        test_waiting.test_a_new_worker_runs_other_tasks_while_it_reads_closed_keys,
+    ),
+    noticed(
+        "full keys are read twice as often",
+        "worker.scheduler.grants.Grants._wait_for_slot",
+        _twice_as_often,
+        test_waiting.test_many_full_keys_are_read_at_a_bounded_pace_until_they_are_free,
+    ),
+    noticed(
+        "the limit key of an entry is forgotten at a cut",
+        f"{TABLE}._cut",
+        lambda cut, table, *rest: cut(altered(table, "unlabelled", {}), *rest),
+        test_waiting.test_spent_rates_hold_up_nothing_are_not_read_and_lose_no_turn,
+        has_labels=False,
+    ),
+    noticed(
+        "all batches of a slow key are needed at once",
+        f"{TABLE}._trim_waiting",
+        with_altered("_cost", returns(ready_queue.Cost(0, 0))),
+        test_waiting.test_the_backlog_of_one_slow_key_is_not_listed_for_each_start,
+    ),
+    noticed(
+        "a handler has no shared limit",
+        "client.handler.Handler.limit",
+        returns(None),
+        test_shared_limits.test_limits_work_on_a_store_that_takes_a_second,
+    ),
 ]
 
 
-@pytest.mark.heavy
-@pytest.mark.parametrize("fault", FAULTS, ids=[each[-1] for each in FAULTS])
-def test_a_planted_fault_is_found(fault):
-    ran = subprocess.run(
-        [sys.executable, "-c", RUN, *fault],
-        cwd=Path(__file__).parents[2],
-        capture_output=True,
-        text=True,
-        check=False,
+@pytest.fixture
+def store(memory_store):
+    return memory_store
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("fault", "test", "case"), FAULTS)
+def test_a_planted_fault_is_found(request, fault, test, case):
+    arguments = _parameters(test, case)
+    for mark in _marks(test, "usefixtures"):
+        for name in mark.args:
+            request.getfixturevalue(name)
+    for name in inspect.signature(test).parameters:
+        if name not in arguments:
+            arguments[name] = request.getfixturevalue(RENAMED.get((test.__module__, name), name))
+
+    with fault.planted(), pytest.raises(AssertionError) as failure:
+        test(**arguments)
+
+    # An assertion within buquet would fail any test, whatever it checks.
+    assert (
+        failure.traceback[-1]
+        .frame.f_globals["__name__"]
+        .startswith(("tests.fleet.", test.__module__))
     )
 
-    assert "1 failed" in ran.stdout, ran.stdout + ran.stderr
-    # A crash or a timeout would fail any test, whatever it checks.
-    assert re.search(r"tests/(fleet|worker)/\w+\.py:\d+: AssertionError", ran.stdout), ran.stdout
+
+def test_every_fault_can_be_planted_and_has_a_test():
+    for fault, test, case in (each.values for each in FAULTS):
+        with fault.planted():
+            assert _parameters(test, case).items() >= case.items()
+
+
+def _parameters(test, wanted):
+    """Return the first case of a test that has the wanted values: it passes without a fault."""
+    found = {}
+    for mark in _marks(test, "parametrize"):
+        names, rows = mark.args
+        for row in rows:
+            values = getattr(row, "values", [row] if isinstance(names, str) else row)
+            case = dict(zip([names] if isinstance(names, str) else names, values, strict=True))
+            if all(wanted.get(name, value) == value for name, value in case.items()):
+                found |= case
+                break
+    return found
+
+
+def _marks(test, name):
+    return [mark for mark in getattr(test, "pytestmark", ()) if mark.name == name]

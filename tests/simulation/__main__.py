@@ -4,6 +4,8 @@ python -m tests.simulation --seeds 20000
 python -m tests.simulation --seeds 20000 --features
 python -m tests.simulation --seeds 20000 --progress
 python -m tests.simulation --keep tests/simulation/kept --first 1234 --seeds 1
+python -m tests.simulation --fault "strays are left" --first 10 --seeds 1
+python -m tests.simulation --renew
 """
 
 from __future__ import annotations
@@ -13,31 +15,45 @@ import os
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import nullcontext
 from functools import partial
-from multiprocessing import get_context
 from pathlib import Path
 
-from tests.simulation.feature_mutations import FEATURE_MUTATIONS
-from tests.simulation.mutations import MUTATIONS, plant
-from tests.simulation.progress_mutations import PROGRESS_MUTATIONS
-
-STUCK_AFTER = 4.0
-"""Real seconds after which a thread is reported that goes round without end, as some faults have
-it."""
+from tests.simulation.faults import FAULTS
+from tests.simulation.run import Outcome, run_seed
+from tests.simulation.seeds import PATH, renew, run_planted
+from tests.simulation.shrink import shrink
 
 
-def main() -> int:
-    """Do what the command line asks for; 1 if a guarantee was broken."""
-    asked = _parser().parse_args()
-    if asked.mutation is not None:
-        _plant(asked.mutation)
+def main(arguments: list[str] | None = None) -> int:
+    """Do what the command line asks for; 1 if a guarantee was broken, or a fault is not found."""
+    asked = _parser().parse_args(arguments)
+    return _renew(asked) if asked.renew else _simulate(asked)
+
+
+def _renew(asked: argparse.Namespace) -> int:
+    missing = renew(partial(_run_each, processes=asked.processes), asked.seeds, asked.renew)
+    for name in missing:
+        print(f"No seed finds: {name}")
+    print(
+        "Try more --seeds, or see with --fault what the runs do instead."
+        if missing
+        else f"All seeds in {asked.renew} work."
+    )
+    return int(bool(missing))
+
+
+def _simulate(asked: argparse.Namespace) -> int:
+    fault = FAULTS.get(asked.fault)
+    family = fault.family if fault else asked.family
+    run = partial(run_planted, fault.name) if fault else partial(run_seed, family=family)
     begun = time.perf_counter()
     calls = tasks = count = failed = 0
     seen: Counter[str] = Counter()
-    seeds = range(asked.first, asked.first + asked.seeds * asked.step, asked.step)
-    for outcome in _outcomes(seeds, asked.processes, asked.family):
+    seeds = range(asked.first, asked.first + (asked.seeds or 1000) * asked.step, asked.step)
+    for outcome in _run_each(run, seeds, asked.processes):
         seen += outcome.counts
         count, calls, tasks = count + 1, calls + outcome.calls, tasks + outcome.tasks
         if outcome.violation is not None:
@@ -46,7 +62,8 @@ def main() -> int:
             if asked.all:
                 continue
             if not asked.quick:
-                _show(outcome, asked.keep, asked.family)
+                with fault.planted() if fault else nullcontext():
+                    _show(outcome, asked.keep, family)
             return 1
     seconds = time.perf_counter() - begun
     print(
@@ -57,22 +74,9 @@ def main() -> int:
     return int(failed > 0)
 
 
-def _plant(name: str) -> None:
-    plant(
-        next(
-            each
-            for each in (*MUTATIONS, *FEATURE_MUTATIONS, *PROGRESS_MUTATIONS)
-            if each.name == name
-        )
-    )
-    from tests.simulation import engine  # which imports what the fault is in
-
-    engine.STUCK_AFTER = STUCK_AFTER
-
-
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
-    parser.add_argument("--seeds", type=int, default=1000, help="how many")
+    parser.add_argument("--seeds", type=int, help="how many; 1000 by default, or more to renew")
     parser.add_argument("--first", type=int, default=0, help="the first of them")
     parser.add_argument("--step", type=int, default=1, help="from one seed to the next")
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1)
@@ -85,30 +89,34 @@ def _parser() -> argparse.ArgumentParser:
         )
     parser.set_defaults(family="seed")
     parser.add_argument("--all", action="store_true", help="list every failing seed, unshrunk")
-    parser.add_argument("--mutation", help="plant this fault first")
+    parser.add_argument(
+        "--fault", choices=FAULTS, metavar="NAME", help="plant this fault, and run its family"
+    )
+    parser.add_argument(
+        "--renew",
+        nargs="?",
+        type=Path,
+        const=PATH,
+        metavar="FILE",
+        help="replace the remembered seeds that no longer work",
+    )
     parser.add_argument("--quick", action="store_true", help="do not look for a smaller plan")
     parser.add_argument("--keep", type=Path, help="write the smaller plan into this folder")
     return parser
 
 
-def _outcomes(seeds: range, processes: int, family: str) -> Iterator:
-    from tests.simulation.run import run_seed
-
-    run = partial(run_seed, family=family)
+def _run_each(run: Callable, seeds: range, processes: int) -> Iterator:
     if processes == 1:
         yield from map(run, seeds)
         return
-    # Only a fork inherits a planted fault, and it is not the default on macOS or Python 3.14.
-    with ProcessPoolExecutor(processes, get_context("fork")) as pool:
+    with ProcessPoolExecutor(processes) as pool:
         try:
             yield from pool.map(run, seeds, chunksize=5)
         finally:
             pool.shutdown(cancel_futures=True)
 
 
-def _show(outcome, keep: Path | None, family: str) -> None:
-    from tests.simulation.shrink import shrink
-
+def _show(outcome: Outcome, keep: Path | None, family: str) -> None:
     print("Looking for a smaller plan …", file=sys.stderr)
     least = shrink(outcome)
     print(least.violation, "", *least.trace, sep="\n")

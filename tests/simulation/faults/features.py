@@ -1,0 +1,301 @@
+"""Planted faults of limits and dependencies."""
+
+import math
+from unittest import mock
+
+from attrs import evolve
+
+from buquet.clock import EPOCH
+from buquet.core import dependencies, transitions
+from buquet.core.model import TaskStatus, changed
+from tests.simulation.faults.planting import (
+    Catalog,
+    altered,
+    only_once,
+    returns,
+    skip,
+    with_altered,
+)
+
+catalog = Catalog("features")
+add, wrap = catalog.add, catalog.wrap
+
+GRANTS = "worker.scheduler.grants.Grants"
+SCHEDULER = "worker.scheduler.scheduler.Scheduler"
+LIMITS = "ledger.limit_records.LimitRecords"
+IS_RENEWED = "core.slots.is_renewed"
+CHECKED = "core.dependencies.checked"
+LEDGER = "ledger.ledger.Ledger"
+BLOCKED = "ledger.blocked.BlockedBatches"
+
+
+def _is_cut_short(old, new):
+    return new.cursor == (old.cursor or 0) + dependencies.MOST_READS
+
+
+# --- concurrency
+
+
+@wrap("concurrency", "the slots of others are not counted", "core.slots.LimitRecord.slots_for")
+def _(slots_for, record, *rest):
+    in_line = tuple(each for each in record.holders if not each.slots)
+    return slots_for(evolve(record, holders=in_line), *rest)
+
+
+@wrap("concurrency", "a lost race for a slot counts as won", f"{LIMITS}.write")
+def _(write, limits, key, old, new):
+    return evolve(write(limits, key, old, new), record=new)
+
+
+@wrap(
+    "concurrency", "a new slot is evicted before a heartbeat names it", f"{LIMITS}.without_lapsed"
+)
+def _(without_lapsed, limits, key, record, now):
+    lapsed = evolve(record, holders=tuple(evolve(each, until=EPOCH) for each in record.holders))
+    kept = {each.worker_id for each in without_lapsed(limits, key, lapsed, now).holders}
+    return evolve(record, holders=tuple(each for each in record.holders if each.worker_id in kept))
+
+
+@wrap("concurrency", "a claim starts on a slot from before a lapse", f"{SCHEDULER}.claimed")
+def _(claimed, *arguments):
+    claimed(*arguments)
+    return True
+
+
+@wrap("concurrency", "slots in use are given back", f"{GRANTS}._give_back")
+def _(give_back, grants, *rest):
+    def keep_none(grant, record, slots, now):
+        return grants._write(grant, record, None, now)
+
+    return give_back(altered(grants, "_write", keep_none), *rest)
+
+
+@wrap(
+    "concurrency",
+    "the tasks of a batch are taken to have one key",
+    "worker.claim.choice.Choice.claimable",
+)
+def _(claimable, choice, batch, now, ending):
+    _, limit = claimable(choice, batch, now, ending)
+    return [task for task in batch.active if task.is_available_at(now)], limit
+
+
+add("concurrency", "heartbeats do not renew slots", IS_RENEWED, returns(False))
+add(
+    "concurrency", "slots are used on after a lapse", f"{GRANTS}.lapse", with_altered("_grants", {})
+)
+
+
+# --- rate
+
+
+@wrap("rate", "the starts of others are ignored", f"{GRANTS}._block")
+def _(block, grants, grant, next_start, *rest):
+    return block(grants, grant, -math.inf, *rest)
+
+
+@wrap("rate", "only the first start of a block is recorded", f"{GRANTS}._write")
+def _(write, grants, grant, record, slots, now, starts=()):
+    record = evolve(record, last_start=starts[0]) if starts else record
+    return write(grants, grant, record, slots, now, starts)
+
+
+add("rate", "a start never lapses", "worker.scheduler.grants._Grant.lapsed", returns(0))
+
+
+# --- leak
+
+
+@wrap("leak", "a dead worker keeps its slots", IS_RENEWED)
+def _(is_renewed, key, record, now):
+    return is_renewed(key, record, EPOCH)
+
+
+@wrap("leak", "heartbeats renew slots that their worker does not know of", IS_RENEWED)
+def _(is_renewed, key, record, now):
+    return is_renewed(key, record and evolve(record, limits=(key,)), now)
+
+
+@wrap("leak", "a claim that was not made keeps its slot", f"{SCHEDULER}.claimed")
+def _(claimed, scheduler, *rest):
+    def end_none(key, count, now, refund):
+        scheduler._grants.end(key, 0, now, refund)
+
+    return claimed(altered(scheduler, "_grants.end", end_none), *rest)
+
+
+add("leak", "unused slots are kept", f"{GRANTS}.idle_times", with_altered("_write_takes", math.inf))
+add(
+    "leak",
+    "a stopping worker keeps its slots for its grace period",
+    "worker.claim.claims.Claims.finish_chores",
+    with_altered("_dispatcher.release_idle_slots", skip),
+)
+
+
+# --- order
+
+
+@wrap("order", "one ended task counts for its batch", "core.dependencies._have_ended")
+def _(have_ended, tasks):
+    return any(have_ended([task]) for task in tasks)
+
+
+@wrap("order", "a cancelled dependency counts as completed", "core.dependencies.has_failed")
+def _(has_failed, task):
+    return has_failed(task) and not (task and task.outcome is TaskStatus.CANCELLED)
+
+
+@wrap("order", "the cursor passes an unfinished batch", CHECKED)
+def _(checked, task, *rest):
+    new = checked(task, *rest)
+    has_stopped = new is not task and new.is_waiting and not _is_cut_short(task, new)
+    return changed(new, cursor=new.cursor + 1) if has_stopped else new
+
+
+@wrap("order", "a check that is cut short unblocks", CHECKED)
+def _(checked, task, needs, facts, *rest):
+    new = checked(task, needs, facts, *rest)
+    return transitions.unblock(task, facts) if _is_cut_short(task, new) else new
+
+
+@wrap("order", "a replayed task does not wait", "core.transitions.replay")
+def _(replay, *arguments, **options):
+    return changed(replay(*arguments, **options), cursor=None)
+
+
+add("order", "a replay behind the cursor is missed", "core.dependencies._rounds", returns(1))
+
+
+# --- cascade
+
+
+@wrap("cascade", "a cascade names the first dependency", "core.transitions.cascade")
+def _(cascade, task, facts, **options):
+    return cascade(task, facts, **options | {"dependency_id": task.depends_on[0]})
+
+
+@wrap("cascade", "a task that runs in any case is cancelled", CHECKED)
+def _(checked, task, *rest):
+    strict = changed(task, on_dependency_failure="cancel")
+    new = checked(strict, *rest)
+    return task if new is strict else changed(new, on_dependency_failure=task.on_dependency_failure)
+
+
+# --- needed
+
+
+@wrap("needed", "a replay does not mark again", "client.change.revive.secure_dependencies")
+def _(secure, ledger, task, *, is_dry, revived):
+    secure(ledger, task, is_dry=True, revived=revived if is_dry else ())
+
+
+@wrap(
+    "needed",
+    "a mark does not hold before its dependent is stored",
+    "ledger.dependencies.Dependencies.is_in_force",
+)
+def _(is_in_force, reader, mark, now):
+    return is_in_force(reader, evolve(mark, at=EPOCH), now)
+
+
+add(
+    "needed",
+    "prune ignores marks",
+    "client.prune.Pruner._kept",
+    with_altered("_ledger.dependencies.is_in_force", returns(False)),
+)
+add(
+    "needed",
+    "a needed unique task is displaced",
+    "client.submit.unique._trimmed",
+    with_altered("dependencies.is_in_force", returns(False)),
+)
+add("needed", "a submit trusts marks of any age", "client.submit.marks.Marked.require_fresh", skip)
+
+
+# --- wake
+
+
+@wrap("wake", "the check of a join is dropped during its pause", "worker.wakes.Wakes.add")
+def _(add_check, wakes, *rest, **options):
+    much_later = dict.fromkeys(wakes._paused_until, wakes._ledger.store.clock.monotonic() + 99)
+    add_check(altered(wakes, "_paused_until", much_later), *rest, **options)
+
+
+@wrap("wake", "a check that is cut short is not continued", "core.dependencies.woken")
+def _(woken, old, new):
+    with mock.patch.object(dependencies, "MOST_READS", math.inf):
+        return woken(old, new)
+
+
+add(
+    "wake",
+    "a small join misses a failure during its submit",
+    "core.dependencies._batches_to_peek_at",
+    returns(()),
+)
+add(
+    "wake",
+    "a result wakes nobody",
+    "worker.claim.claimed_batch.ClaimedBatch._commit",
+    with_altered("_shared.dispatcher.wakes.add", skip),
+)
+add("wake", "an operator's change wakes nobody", f"{LEDGER}.commit", with_altered("wake", skip))
+add(
+    "wake",
+    "a submit does not check what has ended before",
+    "client.submit.insert._store",
+    with_altered("wake", skip),
+)
+
+
+# --- recheck
+
+
+@wrap("recheck", "a sweep overlooks that an awaited entry is gone", f"{BLOCKED}._find")
+def _(find, blocked, wanted):
+    return find(blocked, wanted) | set(wanted)
+
+
+@wrap("recheck", "sweeps skip waiting tasks", "sweeper.Sweeper._is_worth_a_visit")
+def _(is_worth_a_visit, sweeper, found, place, now):
+    return is_worth_a_visit(sweeper, evolve(found, modified=now), place, now)
+
+
+@wrap("recheck", "a worker without a sweeper does not recheck", "worker.wakes.Wakes.__init__")
+def _(init, *arguments, rechecks):
+    init(*arguments, rechecks=False)
+
+
+add(
+    "recheck",
+    "an awaited entry is deleted late",
+    f"{LEDGER}._commit",
+    with_altered("store.flush", skip),
+)
+add("recheck", "a sweep overlooks ended keys", f"{BLOCKED}._ended_since", returns(frozenset()))
+add(
+    "recheck",
+    "a sweep trusts the index after a crash",
+    "sweeper.Sweeper._recover_lost",
+    with_altered("_blocked.forget", skip),
+)
+
+
+# --- replay
+
+
+@wrap(
+    "replay", "a replay stops at the first level", "client.change.dependents.replay_with_dependents"
+)
+def _(replay, change, task_ids):
+    first_level = only_once(change.ledger.dependencies.on, then=())
+    ledger = altered(change.ledger, "dependencies.on", first_level)
+    return replay(evolve(change, ledger=ledger), task_ids)
+
+
+@wrap("replay", "a replay lets a cascade overtake it", "client.change.dependents.changed")
+def _(_copy, task):
+    """Only a copy of a task is written, and so defeats a check that is about to cancel it."""
+    return task

@@ -1,0 +1,63 @@
+"""Planted faults that lose no task, but break a rule of progress or order."""
+
+from buquet.core.model import TaskStatus
+from buquet.errors import DamagedObject
+from buquet.worker.scheduler.ready_queue import LATE, WAITING, LaneKey
+from buquet.worker.scheduler.table import Row
+from tests.simulation.faults.planting import Catalog, altered, skip, with_altered
+
+catalog = Catalog("progress")
+add, wrap = catalog.add, catalog.wrap
+
+SCHEDULER = "worker.scheduler.scheduler.Scheduler"
+
+
+@wrap("idle", "batches of a spent rate keep their room", f"{SCHEDULER}._classify")
+def _(classify, scheduler, candidate):
+    row = classify(scheduler, candidate)
+    if row and row.lane is WAITING:
+        return Row(candidate, LaneKey(candidate.entry.priority), candidate.not_before)
+    return row
+
+
+@wrap("idle", "a spent rate stays closed for too long", "worker.scheduler.grants.Grants._close")
+def _(close, grants, key, reason, until, now):
+    close(grants, key, reason, until + 60, now + 60)
+
+
+@wrap("priority", "a freed slot counts only for its own batch", f"{SCHEDULER}.reserve")
+def _(reserve, scheduler, *rest, **options):
+    return reserve(altered(scheduler, "first", lambda ending: scheduler.first()), *rest, **options)
+
+
+_without_waiting = with_altered("_await_write", skip)
+add("priority", "a batch that has lost a race is passed", f"{SCHEDULER}.claimed", _without_waiting)
+add(
+    "priority",
+    "a batch that another thread is writing is passed",
+    f"{SCHEDULER}.reads_ended",
+    _without_waiting,
+)
+add(
+    "priority",
+    "a batch that is being read is passed under its limit",
+    f"{SCHEDULER}.reserve",
+    _without_waiting,
+)
+
+
+@wrap(
+    "missed",
+    "tasks with a near deadline are given up",
+    "worker.scheduler.ready_queue.ReadyQueue.push",
+)
+def _(push, queue, candidate, lane, now):
+    push(queue, candidate, LATE if candidate.deadline < candidate.due + 4 else lane, now)
+
+
+@wrap("overdue", "a late batch is passed over as damaged", "core.transitions.settle")
+def _(settle, batch, facts, *rest):
+    pending = (task for task in batch.tasks if task.status is TaskStatus.PENDING)
+    if any(task.is_expired_at(facts.latest) for task in pending):
+        raise DamagedObject(batch.id, "it is late")
+    return settle(batch, facts, *rest)

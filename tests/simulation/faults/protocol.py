@@ -1,0 +1,545 @@
+"""Planted faults of the protocol, which the main family of plans finds."""
+
+import math
+from datetime import timedelta
+
+from attrs import evolve
+
+from buquet.client.schedules.planner import AHEAD
+from buquet.clock import EPOCH
+from buquet.core import index, keys
+from buquet.core.index import Standing
+from buquet.core.model import FLAT_KEYS, FOLLOW_UP, TaskStatus, changed
+from buquet.errors import StoreError, StoreUnclear
+from buquet.ledger.compare_and_set import Lost
+from buquet.ledger.worker_records import LAPSED_IS_BELIEVED
+from buquet.worker.scheduler.ready_queue import LATE, OWN
+from tests.simulation.faults.planting import (
+    Catalog,
+    altered,
+    only_once,
+    returns,
+    skip,
+    with_altered,
+)
+
+catalog = Catalog("seed")
+add, wrap = catalog.add, catalog.wrap
+
+ANY = r"G\d|index"
+COMMIT = "store.base.commit_in_steps"
+READER = "ledger.reader.BatchReader"
+LEDGER = "ledger.ledger.Ledger"
+COMPARE_AND_SET = "ledger.compare_and_set.compare_and_set"
+RECORDS = "ledger.worker_records.WorkerRecords"
+CLAIMED = "worker.claim.claimed_batch.ClaimedBatch"
+SCHEDULER = "worker.scheduler.scheduler.Scheduler"
+PLANNER = "client.schedules.planner.Planner"
+PRUNER = "client.prune.Pruner"
+
+
+def _without(feature, batch):
+    return changed(batch, requires=tuple(each for each in batch.requires if each != feature))
+
+
+# --- commits
+
+
+@wrap("index", "the index is written after the decision", COMMIT)
+def _(commit, store, change, drop):
+    etag = commit(store, evolve(change, add=()), drop)
+    for key in change.add:
+        store.put(key, b"")
+    return etag
+
+
+@wrap("index", "tidied before the decision", COMMIT)
+def _(commit, store, change, drop):
+    drop(change.drop)
+    return commit(store, change, drop)
+
+
+@wrap("index", "a commit has no time limit", COMMIT)
+def _(commit, store, change, drop):
+    return commit(store, evolve(change, begun=math.inf), drop)
+
+
+@wrap(ANY, "the decision has no condition", COMMIT)
+def _(commit, store, change, drop):
+    return commit(store, evolve(change, if_match=None, is_conditional=False), drop)
+
+
+@wrap(ANY, "the object of a batch is created on no condition", COMMIT)
+def _(commit, store, change, drop):
+    return commit(store, evolve(change, is_conditional=False), drop)
+
+
+@wrap(ANY, "a refused write is taken for a lost race", COMPARE_AND_SET)
+def _(compare_and_set, *arguments, **options):
+    try:
+        return compare_and_set(*arguments, **options)
+    except StoreUnclear:
+        raise
+    except StoreError:
+        return Lost(None)
+
+
+@wrap("G4", "no look at the write ids after an unclear answer", COMPARE_AND_SET)
+def _(compare_and_set, *arguments, **options):
+    return compare_and_set(*arguments, **options | {"is_mine": returns(False)})
+
+
+@wrap("G1", "an unclear submit is called a failed one", "ledger.ledger.unclear_submit")
+def _(_original, task_ids, error):
+    return error
+
+
+@wrap("G2", "who has read a batch before its object may commit at any time", f"{LEDGER}._draft")
+def _(draft, ledger, old, *rest):
+    return draft(ledger, evolve(old, begun=math.inf), *rest)
+
+
+add("G4", "one write id is kept", "ledger.ledger.KEPT_WRITES", 1)
+add(
+    "G2",
+    "a submit that was held up is not brought forward",
+    f"{LEDGER}._try_to_bring_forward",
+    skip,
+)
+add(
+    "G2",
+    "a writer that was held up does not write its entries once more",
+    f"{LEDGER}._add_again",
+    skip,
+)
+
+
+# --- the index
+
+
+@wrap("index", "no count in the key", "core.index.moved")
+def _(moved, *arguments):
+    return changed(moved(*arguments), generation=1)
+
+
+@wrap("index", "no random tail in the key", "core.index.moved")
+def _(moved, batch, due, tail):
+    return moved(batch, due, "0")
+
+
+@wrap("index", "what is put off lies five minutes too far ahead", "core.index.moved")
+def _(moved, batch, due, tail):
+    return moved(batch, due + timedelta(minutes=5), tail)
+
+
+@wrap("index", "the key that is wanted is dropped", "core.index.difference")
+def _(difference, old, new):
+    added, dropped = difference(old, new)
+    if (key := index.ready_key(new)) and key == index.ready_key(old):
+        return tuple(sorted({*added, key})), (key,)
+    return added, dropped
+
+
+@wrap("index", "a move does not move the entry", "core.index.with_tasks")
+def _(with_tasks, batch, tasks, now, tail, wake=False):
+    never_finished = batch if batch.unfinished else changed(batch, tasks=tuple(tasks))
+    return with_tasks(never_finished, tasks, now, tail, wake=False)
+
+
+@wrap("index", "the key does not tell of deadlines", "core.index.placed")
+def _(placed, batch, due):
+    return changed(placed(batch, due), expires=None)
+
+
+@wrap("index", "a batch gets flat keys when its entry moves", "core.index.placed")
+def _(placed, batch, due):
+    new = placed(batch, due)
+    return changed(new, micros=keys.split_minute(due)[1]) if batch.due else new
+
+
+@wrap("index", "a key has the end of its minute for its due time", "core.index.placed")
+def _(placed, batch, due):
+    return placed(batch, due.replace(second=59, microsecond=999_999) if batch.due else due)
+
+
+@wrap("index", "an early entry is deleted at once", "core.index.standing")
+def _(standing, *arguments):
+    found = standing(*arguments)
+    return Standing.STALE if found is Standing.EARLY else found
+
+
+@wrap("index", "a first entry is tidied for want of an object", f"{READER}.read_entry")
+def _(read_entry, reader, entry, modified, **options):
+    if reader.now() - modified > index.STRAY_AGE:
+        entry = altered(entry, "is_first", False)
+    return read_entry(altered(reader, "load", reader._load_object), entry, modified, **options)
+
+
+@wrap("index", "strays are left", f"{READER}.read_entry")
+def _(read_entry, *arguments, **options):
+    return read_entry(*arguments, **options | {"tidy": False})
+
+
+@wrap("G2", "who finds neither object nor first entry does not look again", f"{READER}.load")
+def _(load, reader, batch_id, **options):
+    once = altered(reader, "_load_object", only_once(reader._load_object, then=None))
+    return load(once, batch_id, **options)
+
+
+@wrap("G2", "a first entry is looked for in one format", "core.keys.first_prefixes")
+def _(first_prefixes, batch_id):
+    return first_prefixes(batch_id)[:1]
+
+
+add("G2", "entries are looked for from the present minute on", "core.index.WATERMARK_MINUTES", 0)
+add(
+    "index",
+    "what has expired is not listed",
+    "core.index.INDEXED_STATUSES",
+    (TaskStatus.FAILED, TaskStatus.CANCELLED),
+)
+add(
+    "index",
+    "a parked entry stays where it is when a retry is due before it",
+    "core.index._is_before_entry",
+    returns(False),
+)
+add(
+    "index",
+    "who lists deletes what is being written",
+    "client.query.ended.STRAY_AGE",
+    timedelta.min,
+)
+
+
+# --- clocks and leases
+
+
+@wrap("G2", "leases are judged by the local clock", f"{LEDGER}.settle", spins=True)
+def _(settle, ledger, batch, facts, **options):
+    return settle(ledger, batch, evolve(facts, now=ledger.store.clock.now()), **options)
+
+
+@wrap("G5", "deadlines are judged by the middle of what the time may be", f"{READER}.latest")
+def _(_original, reader):
+    return reader.now()
+
+
+@wrap("G3", "a worker that was seen alive is not looked at again", f"{RECORDS}._lease")
+def _(lease, records, worker_id, claimed_until, now):
+    until, seen_at = records._leases.get(worker_id, (EPOCH, EPOCH))
+    is_recent = now - seen_at < LAPSED_IS_BELIEVED
+    return until if is_recent else lease(records, worker_id, claimed_until, now)
+
+
+@wrap("G3", "a heartbeat is written on no condition", "ledger.worker_records.put_if_unchanged")
+def _(_original, store, key, body, **condition):
+    return store.put(key, body)
+
+
+@wrap("G2", "a lapsed claim is believed for an hour more", "core.index.held_until")
+def _(held_until, task, leases):
+    return max(held_until(task, {}) + timedelta(hours=1), held_until(task, leases))
+
+
+add("G5", "clocks are taken not to drift", "clock.DRIFT", 0.0)
+add(
+    "G3",
+    "a lapsed claim is taken back without a look at its worker",
+    f"{RECORDS}._lease",
+    returns(EPOCH),
+)
+
+
+# --- transitions
+
+
+@wrap("G6", "a retry that would come too late is made", "core.transitions._put_off")
+def _(put_off, task, *rest):
+    return changed(put_off(changed(task, expires_at=None), *rest), expires_at=task.expires_at)
+
+
+@wrap("G4", "attempts do not run out", "core.transitions.retry")
+def _(retry, task, facts, **options):
+    again = retry(changed(task, max_retries=math.inf), facts, **options)
+    return changed(again, max_retries=task.max_retries)
+
+
+@wrap("G4", "an attempt counts when it has ended", "core.transitions.claim")
+def _(claim, task, facts, **options):
+    return changed(claim(task, facts, **options), attempt=task.attempt)
+
+
+# --- claims and results
+
+
+@wrap("G3", "a result is taken under any lease", "worker.claim.edits.is_held")
+def _(is_held, task, claim):
+    return is_held(changed(task, lease_id=claim.task.lease_id), claim)
+
+
+@wrap("G2", "claims that nobody knows of are kept", "worker.claim.edits.with_outcomes")
+def _(with_outcomes, batch, outcomes, known, facts):
+    return with_outcomes(batch, outcomes, {task.id: task.lease_id for task in batch.tasks}, facts)
+
+
+@wrap("G2", "a batch is let go of while its tasks run", f"{CLAIMED}.close")
+def _(close, held):
+    return close(altered(altered(held, "_claims", {}), "outcomes", []))
+
+
+@wrap("G2", "a result that could not be written is dropped", f"{CLAIMED}._end_write")
+def _(end_write, held, outcomes):
+    end_write(held, [])
+
+
+@wrap("result", "a result that is refused once fails its attempt", f"{CLAIMED}._write_apart")
+def _(write_apart, held, outcomes, error, refusals):
+    return write_apart(held, outcomes, error, 3)
+
+
+@wrap(
+    "result",
+    "a result is blamed although the store refuses its batch without it, too",
+    f"{CLAIMED}._write_apart",
+)
+def _(write_apart, held, outcomes, error, refusals):
+    if refusals == 2 and not outcomes[0].is_refused:
+        return held._write(outcomes, may_claim=False, refusals=refusals)
+    return write_apart(held, outcomes, error, refusals)
+
+
+@wrap("G3", "claims are kept when a worker stops", "worker.claim.claims.Claims.release")
+def _(release, claims, released):
+    release(claims, [])
+
+
+@wrap(
+    "G5",
+    "the deadline is not looked at before the handler",
+    "worker.execute.runner.Runner._attempt",
+)
+def _(attempt, runner, claim, call):
+    claim.task = altered(claim.task, "is_expired_at", returns(False))
+    return attempt(runner, claim, call)
+
+
+# --- polls and pauses
+
+
+@wrap("G2", "a worker goes on that was told to stop", "worker.run.Run.work")
+def _(work, run, stop):
+    return work(run, altered(stop, "is_set", returns(False)))
+
+
+@wrap("G2", "a poll that fails ends the worker", "worker.poller.Poller._list")
+def _(scan, poller, kind):
+    scan(poller, kind)
+    poller.raise_problem()
+
+
+@wrap("G7", "a poll lists twice", "worker.poller.Poller.poll_once")
+def _(poll_once, poller):
+    poller._ledger.store.list("")
+    poll_once(poller)
+
+
+@wrap("G2", "polls skip the keys of older formats", "worker.scheduler.scans.Scans._parse")
+def _(parse, *arguments):
+    entry = parse(*arguments)
+    return entry if entry and entry.micros is not None else None
+
+
+@wrap("G2", "the shares of others are left to them", "worker.scheduler.ready_queue.ReadyQueue.push")
+def _(push, queue, candidate, lane, now):
+    push(queue, candidate, lane if queue._tier(candidate, now) == OWN else LATE, now)
+
+
+@wrap("G2", "a worker has a turn only if it is the first", "worker.scheduler.roster.Seat.next_turn")
+def _(next_turn, seat, *arguments):
+    return next_turn(seat, *arguments) + 86400 * seat.rank
+
+
+@wrap("G2", "a worker does not hear that a task type was resumed", f"{SCHEDULER}.pauses_read")
+def _(pauses_read, scheduler, paused):
+    pauses_read(scheduler, {*scheduler._paused, *paused})
+
+
+add("pause", "a pause is not obeyed", f"{SCHEDULER}.is_paused", returns(False))
+add(
+    "G2",
+    "what was cut off a lane is not listed again",
+    "worker.scheduler.table.Lane.refill_at",
+    with_altered("reads_left", math.inf),
+)
+
+
+# --- sweeps
+
+
+@wrap("G7", "each sweep reads every batch", "sweeper.Sweeper._visit_due")
+def _(visit_due, sweeper, report, ahead, *, full):
+    visit_due(sweeper, report, ahead, full=full)
+    if not full:
+        sweeper._reindex(report)
+
+
+add("G6", "a sweep looks into nothing", "sweeper.Sweeper._is_worth_a_visit", returns(False))
+
+
+# --- submits
+
+
+@wrap(
+    "G1", "what was stored before submit_many broke off is not told", "client.submit.insert._fail"
+)
+def _(fail, error, writes, total):
+    fail(error, [evolve(each, tasks=[]) for each in writes], total)
+
+
+@wrap(
+    "G1", "what may be stored when submit_many breaks off is not told", "client.submit.insert._fail"
+)
+def _(fail, error, writes, total):
+    fail(error, [evolve(each, unclear=()) for each in writes], total)
+
+
+@wrap("G8", "tasks come back in another order than they were given", "client.submit.insert._tasks")
+def _(tasks, writes):
+    return tasks(writes)[::-1]
+
+
+@wrap("unique", "a follow-up does not wait", "core.model.Batch.active")
+def _(active, batch):
+    return active(_without(FOLLOW_UP, batch))
+
+
+@wrap(
+    "unique",
+    "a debounced input is dropped if there is a follow-up",
+    "client.submit.unique._store_under",
+)
+def _(store_under, ledger, key, *rest):
+    loaded = ledger.load(key.batch_id)
+    if loaded and FOLLOW_UP in loaded.batch.requires:
+        return ledger.payloads.fill(loaded.batch.unfinished[-1])
+    return store_under(ledger, key, *rest)
+
+
+add("G2", "only the latest task with a key is kept", "client.submit.unique.KEPT_TASKS", 2)
+add(
+    "unique",
+    "a unique task is stored whatever there is under its key",
+    "client.submit.unique._standing",
+    returns(None),
+)
+
+
+# --- schedules
+
+
+@wrap("schedule", "runs are noted before they are stored", f"{PLANNER}._plan")
+def _(plan, planner, saved, now, until):
+    if due := saved.schedule.to_plan(now, until):
+        noted = planner._records.write(evolve(saved.schedule, planned_until=due[-1]), saved.etag)
+        planner = altered(planner, "_records.write", returns(noted))
+    return plan(planner, saved, now, until)
+
+
+@wrap("schedule", "each planner has its own id for a run", f"{PLANNER}._store")
+def _(store, planner, schedule, *rest):
+    own_id = keys.named_batch_id(planner._ledger.digits(8))
+    return store(planner, altered(schedule, "batch_id", returns(own_id)), *rest)
+
+
+@wrap("schedule", "an old run is pruned as soon as it is noted", f"{PLANNER}._store")
+def _(store, planner, *rest):
+    def commit_if_changed(old, new, facts):
+        return old if new is old.batch else planner._ledger.commit(old, new, facts)
+
+    return store(altered(planner, "_ledger.commit", commit_if_changed), *rest)
+
+
+@wrap(
+    "schedule",
+    "an old run is pruned as soon as its schedule has changed",
+    "client.schedules.planner.evolve",
+)
+def _(copy, value, **changes):
+    """Only a copy of a batch is written, and so kept for another day."""
+    return copy(value, **changes) if changes else value
+
+
+@wrap("schedule", "a missed run gets a new id", f"{PLANNER}._inherit")
+def _(inherit, planner, new, *rest):
+    as_new = altered(planner, "_store", lambda _, *times: planner._store(new, *times))
+    return inherit(as_new, new, *rest)
+
+
+@wrap("schedule", "a change withdraws the missed runs it has stored", f"{PLANNER}._inherit")
+def _(inherit, planner, new, *rest):
+    return evolve(inherit(planner, new, *rest), withdrawn=new.withdrawn)
+
+
+@wrap("schedule", "an overtaken planner cancels missed runs", f"{PLANNER}._retract")
+def _(retract, planner, schedule):
+    saved = planner._records.read(schedule.name)
+    disabled = saved and altered(saved, "schedule.is_enabled", False)
+    retract(altered(planner, "_records.read", returns(disabled)), schedule)
+
+
+@wrap("schedule", "a new schedule ignores a slow sweeper", f"{PLANNER}.replace")
+def _(replace, planner, *rest):
+    def plan_as_usual(saved, now, until):
+        return planner._plan(saved, now, now + AHEAD)
+
+    return replace(altered(planner, "_plan", plan_as_usual), *rest)
+
+
+add("schedule", "a change drops missed runs", "core.schedule.Schedule.inherited", returns(()))
+add(
+    "schedule",
+    "a slow sweeper does not plan at its start",
+    "sweeper.Sweeper.run",
+    with_altered("_plan", skip),
+)
+
+
+# --- prunes
+
+
+@wrap("G2", "what has changed meanwhile is pruned", f"{PRUNER}._delete")
+def _(delete, pruner, *rest):
+    def delete_anyway(key, etag):
+        pruner._ledger.store.delete([key])
+        return True
+
+    delete(altered(pruner, "_ledger.store.delete_if", delete_anyway), *rest)
+
+
+@wrap("G2", "the first entry of what is pruned stays", f"{PRUNER}._delete")
+def _(delete, pruner, batches, report):
+    delete(pruner, [evolve(each, first=None) for each in batches], report)
+
+
+@wrap("G2", "pruning takes a first entry for one of format 2", "core.index.first_key")
+def _(first_key, batch):
+    return first_key(_without(FLAT_KEYS, batch))
+
+
+@wrap("index", "what lists an ended task stays when that is gone", "client.prune._belongings")
+def _(belongings, store):
+    return (each for each in belongings(store) if not each.key.startswith(keys.ENDED))
+
+
+@wrap("G8", "large payloads are pruned though their task is there", f"{PRUNER}._is_orphan")
+def _(is_orphan, pruner, key):
+    return is_orphan(pruner, key) or key.startswith(keys.PAYLOADS)
+
+
+add(
+    "G2",
+    "what was archived a moment ago is pruned",
+    f"{PRUNER}._is_old",
+    with_altered("_older_than", timedelta.min),
+)
