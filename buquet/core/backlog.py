@@ -10,6 +10,7 @@ from attrs import define
 from buquet.core.index import held_until
 from buquet.core.keys import Entry, is_named, start_of
 from buquet.core.model import Batch, Task, TaskStatus
+from buquet.core.timing import is_due
 
 NEAR = timedelta(minutes=5)
 """A deadline is near when it is no further away than this."""
@@ -120,6 +121,7 @@ class Backlog:
                 self.running += 1
             elif not task.is_expired_at(now):
                 is_near = task.is_expired_at(now + NEAR)
+                due_at = min(due_at, now) if is_due(task, now) else due_at
                 self.add(1, due_at, now, is_near=is_near, is_retry=is_retrying(task))
 
     def _note_due(self, due_at: datetime) -> None:

@@ -7,10 +7,23 @@ from datetime import datetime, timedelta
 from buquet.core.model import Task, TaskStatus
 
 
+def as_of(task: Task, now: datetime) -> datetime:
+    """Return now, or when a task last changed if that is later: its writer's clock was ahead."""
+    return max(now, task.updated_at)
+
+
+def is_due(task: Task, now: datetime) -> bool:
+    """Return whether a task is pending, and its time has come by this clock or its writer's."""
+    return task.status is TaskStatus.PENDING and task.available_at <= as_of(task, now)
+
+
 def waited(task: Task, now: datetime) -> timedelta | None:
     """Return the time from due to its start, its end or now; None if it never came due."""
     span = (_start(task) or task.ended_at or now) - max(task.available_at, task.created_at)
-    return span if span >= timedelta(0) else None
+    if span >= timedelta(0):
+        return span
+    # By a clock that is ahead, it came due before this one's now, or before its end.
+    return timedelta(0) if is_due(task, now) or task.available_at <= task.created_at else None
 
 
 def ran(task: Task, now: datetime) -> timedelta | None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from buquet.client.change.actions import ACTIONS
-from buquet.core import keys, texts
+from buquet.core import keys, texts, timing
 from buquet.core.batch import task_in
 from buquet.core.durations import count_seconds, format_duration
 from buquet.core.model import (
@@ -47,7 +47,8 @@ def task(view: View, task_id: str) -> Page:
     """
     is_whole = "whole" in view.request.query
     batch = view.queue.inspector.batch(keys.batch_id_of_task(keys.check_task_id(task_id)))
-    stored, now = task_in(batch, task_id), view.queue.now()
+    stored = task_in(batch, task_id)
+    now = timing.as_of(stored, view.queue.now())
     # What is stored apart is large, and read only if people ask for it.
     found = view.queue.get(task_id) if is_whole else without_unread(stored)
     needed_by = dependents(view, stored) if batch and batch.marks else None
@@ -142,7 +143,7 @@ def _history(found: Task, now: datetime) -> Iterator[Markup]:
 def _revision(revision: Revision, before: Revision | None, now: datetime) -> Markup:
     """Return a change: when it was, or how long after the one before it."""
     at = texts.absolute(revision.at)
-    passed = format_duration(revision.at - before.at) if before else ""
+    passed = format_duration(max(revision.at, before.at) - before.at) if before else ""
     return tag.li(
         badge(revision.status),
         " ",

@@ -226,7 +226,7 @@ def _list(view: View, found: Sequence[Task], chosen: Mapping[str, str], order: O
             state(task),
             tag.a(wrappable(view.request.name_of(task)), href=view.link("tasks", task.id)),
             tag.code(short(task.id)),
-            ago(task.updated_at, now),
+            ago(task.updated_at, timing.as_of(task, now)),
             _span(timing.waited(task, now)),
             _span(timing.ran(task, now)),
             f"{task.attempt} of {task.max_retries + 1}",
@@ -262,7 +262,7 @@ def _checkbox(task: Task, name: str) -> Markup:
 
 def _details(task: Task, now: datetime) -> Markup:
     """Return what tells a task from others of its type, and what is about to become of it."""
-    is_early = task.status is TaskStatus.PENDING and task.available_at > now
+    is_early = task.status is TaskStatus.PENDING and not timing.is_due(task, now)
     given = without_unread(task).input
     if task.name != task.task_type and isinstance(given, dict):  # the function has its own column
         given = {name: given[name] for name in ("args", "kwargs") if given.get(name)} or None

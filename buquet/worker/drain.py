@@ -27,7 +27,11 @@ class Drain(Run):
         with self._at_work(self.heartbeat.beat):
             try:
                 self.poller.poll_once()
-                while self._do_what_there_is() or (retries and self._wait_for_later()):
+                while (
+                    self._do_what_there_is()
+                    or self._just_submitted.wait()
+                    or (retries and self._wait_for_later())
+                ):
                     self._write_what_is_left()
                     self.poller.poll_once()
                 self.poller.raise_problem()

@@ -15,6 +15,7 @@ from buquet.ledger.ledger import Ledger
 from buquet.worker.claim.claims import Claims
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.health import HealthFile
+from buquet.worker.just_submitted import JustSubmitted
 from buquet.worker.messages import Plan, ScanKind
 
 logger = logging.getLogger(__name__)
@@ -33,6 +34,7 @@ class Poller:
     _claims: Claims
     _health_file: HealthFile | None
     """Touched after each poll that the store has answered."""
+    _just_submitted: JustSubmitted
     problems: dict[ScanKind, BuquetError] = field(factory=dict, init=False)
     """Why the last scan of a kind has failed, if it has."""
     _should_stop: Callable[[], bool] = field(default=bool, init=False)
@@ -91,10 +93,11 @@ class Poller:
         """
         with self._dispatcher.scheduling() as scheduler:
             looks_back = ScanKind.LOOK_BACK in scheduler.plan().scans
-        if looks_back:
-            self._list(self._begin(ScanKind.LOOK_BACK))
-        if not looks_back or self.problems:
-            self._list(self._begin(ScanKind.POLL, whole=True))
+        with self._just_submitted.polling():
+            if looks_back:
+                self._list(self._begin(ScanKind.LOOK_BACK))
+            if not looks_back or self.problems:
+                self._list(self._begin(ScanKind.POLL, whole=True))
         if ScanKind.POLL in self.problems:
             raise self.problems[ScanKind.POLL]
 
@@ -115,7 +118,7 @@ class Poller:
         if self._dispatcher.reads != reads or not self._has_nothing_to_do():
             return False
         self.raise_problem()
-        return True
+        return not self._just_submitted.wait()
 
     def _has_nothing_to_do(self) -> bool:
         if not self._dispatcher.is_idle() or self._claims.count_unwritten():
@@ -148,6 +151,7 @@ class Poller:
             request = scheduler.next_page(kind)
         while request and not (dispatcher.is_closed or self._should_stop()):
             page = self._ledger.store.list(keys.READY, after=request.after, limit=request.limit)
+            self._just_submitted.note_page(page)
             recheck_in = dispatcher.wakes.note_page(page, is_look_back=kind is ScanKind.LOOK_BACK)
             with dispatcher.scheduling() as scheduler:
                 scheduler.look_back_within(recheck_in)

@@ -37,6 +37,7 @@ from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.health import HealthFile
 from buquet.worker.heartbeat import Heartbeat
 from buquet.worker.jobs import Claim, Lease, Outcome, released
+from buquet.worker.just_submitted import JustSubmitted
 from buquet.worker.messages import Candidate
 from buquet.worker.poller import Poller
 from buquet.worker.settings import Settings
@@ -122,11 +123,13 @@ class Run(Forkable):
             ends_when_idle=burst or not self.has_pool,
         )
         self.claims = Claims(shared)
+        self._just_submitted = JustSubmitted(ledger)
         self.poller = Poller(
             worker_id=settings.id,
             ledger=ledger,
             dispatcher=self.dispatcher,
             claims=self.claims,
+            just_submitted=self._just_submitted,
             known_types=known_types,
             health_file=HealthFile(settings.health_file) if settings.health_file else None,
         )

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -126,7 +126,9 @@ class Part:
         # The first labels the batch. Labels are only hints, so they may be wrong for the rest.
         group = [item(act.task_type, each, options, number=n) for n, each in enumerate(inputs)]
         try:
-            tasks = insert.store(self.queue.ledger, group)
+            with self._keys_of_ended_tasks_are_free() as answers:
+                tasks = insert.store(self.queue.ledger, group)
+                answers.extend(tasks)
         except SubmitUnclear as error:
             found = self.store.last_look
             is_new = not act.key  # under a key, the same task may have had another input before
@@ -143,7 +145,9 @@ class Part:
         inputs = self._inputs(act, number)
         pairs = [(act.task_type, each) for each in inputs]
         try:
-            tasks = self.queue.submit_many(pairs, batch_size=2, **self._options(act))
+            with self._keys_of_ended_tasks_are_free() as answers:
+                tasks = self.queue.submit_many(pairs, batch_size=2, **self._options(act))
+                answers.extend(tasks)
         except (StoreUnavailable, UnknownDependency):  # before the first task was sent
             self._note_refusal({each["token"] for each in inputs})
         except SubmitManyError as error:
@@ -155,6 +159,26 @@ class Part:
             if not act.key and [task.input for task in tasks] != inputs:
                 report("G8: tasks came back in another order than they were given")
             self._note_tasks(tasks)
+
+    @contextmanager
+    def _keys_of_ended_tasks_are_free(self) -> Iterator[list[Task]]:
+        """Surround a submit, which adds the tasks that it returns. No plan reserves a key."""
+        ended = {task.id: task for task in self.server.tasks() if task.status.is_final}
+        answers: list[Task] = []
+
+        def check(task_id: str) -> None:
+            if task_id in ended and self.server.task(task_id) == ended[task_id]:
+                report(f"unique: {task_id} had ended before a submit, and still held its key")
+
+        try:
+            yield answers
+        except (UniqueConflict, SubmitManyError) as error:
+            conflict = error if isinstance(error, UniqueConflict) else error.__cause__
+            if isinstance(conflict, UniqueConflict):
+                check(conflict.task_id)
+            raise
+        for task in answers:
+            check(task.id)
 
     def _note_tasks(self, tasks: Iterable[Task]) -> None:
         for task in tasks:

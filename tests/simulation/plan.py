@@ -236,6 +236,8 @@ def _scene(seed: int) -> Plan:
     corners = {0: _deadlines, 1: _lapses, 3: _strays, 5: _held, 7: _long_work}
     if seed % 128 in (75, 107):  # half of the seeds of `_keys`
         return _debounces(seed, chance)
+    if seed % 64 == 58:
+        return _newcomers(seed, chance)
     special = rarest.get(seed % 32) or rare.get(seed % 16) or corners.get(seed % 8)
     if special is not None:
         return special(seed, chance)
@@ -279,6 +281,26 @@ def _keys(seed: int, chance: random.Random) -> Plan:
     trouble = chance.choice([0.0, 0.05])
     fates = [fate for actor in actors for fate in _fates(chance, actor, trouble)]
     return Plan(seed, actors, tuple(fates), large=chance.choice([32, 64 * 1024]))
+
+
+def _newcomers(seed: int, chance: random.Random) -> Plan:
+    """Draw a plan in which processes submit once, with a key whose task may just have ended.
+
+    After its first answer, a process knows the store's time only to within a second.
+    """
+
+    def producer(number: int) -> Actor:
+        act = Act(
+            round(1 + 0.4 * number + chance.uniform(0, 0.3), 3),
+            chance.choice(["submit", "submit", "submit_many"]),
+            scripts=(((chance.choice(["ok", "ok", "fail"]), 0.01),),),
+            key="a",
+            on_conflict=chance.choice(["raise", "return", "replace", "debounce"]),
+        )
+        return Actor(f"producer-{number}", "producer", acts=(act,), **draw_clock(chance))
+
+    worker = Actor("worker", "worker", poll=0.2, lease=30.0, **draw_clock(chance))
+    return Plan(seed, (*map(producer, range(40)), worker), calm_at=20.0)
 
 
 def _debounces(seed: int, chance: random.Random) -> Plan:

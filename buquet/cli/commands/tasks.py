@@ -29,7 +29,7 @@ from buquet.client.query.late import Late
 from buquet.client.query.listing import PAGE_REQUESTS, REPORTED
 from buquet.client.query.selection import Selection
 from buquet.client.queue import Queue
-from buquet.core import keys, texts
+from buquet.core import keys, texts, timing
 from buquet.core.backlog import is_late
 from buquet.core.batch import task_in
 from buquet.core.model import Batch, Task, TaskStatus
@@ -76,7 +76,7 @@ def _as_json(queue: Queue, task: Task) -> dict[str, object]:
 
 
 def _show(queue: Queue, task: Task) -> None:
-    now, progress = queue.now(), queue.inspector.progress(task)
+    now, progress = timing.as_of(task, queue.now()), queue.inspector.progress(task)
     task = _with_lease_of_worker(queue, task)
     tables.show_task(task, now, progress)
     show_tree(queue.inspector.tree(task))
@@ -122,7 +122,7 @@ def history(session: Session, *, task_id: TaskId) -> None:
         if session.as_json:
             show.say_json(task.to_dict()["history"])
         else:
-            tables.show_history(task, queue.now())
+            tables.show_history(task, timing.as_of(task, queue.now()))
 
 
 def wait(

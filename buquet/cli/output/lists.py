@@ -6,12 +6,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from difflib import get_close_matches
 from enum import StrEnum
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import typer
 from attrs import fields
 from rich.cells import cell_len
-from rich.console import Console
 from rich.text import Text
 
 from buquet.cli.output import show
@@ -30,6 +29,9 @@ from buquet.core.durations import format_duration
 from buquet.core.model import Task, TaskStatus, changed, unread
 from buquet.core.moments import rfc3339
 from buquet.core.texts import absolute, clean, payload, relative
+
+if TYPE_CHECKING:
+    from rich.console import Console
 
 _SECRET = frozenset({"input", "output", "last_error", "last_traceback", "history"})
 """In a pipe only if `--fields` names them: payloads, and texts that may quote them."""
@@ -148,7 +150,7 @@ def _show_rows(tasks: Iterable[Task], now: datetime, console: Console) -> int:
     for number, task in enumerate(tasks, 1):
         if number == 1:
             console.print(Text(_header(console.width).rstrip(), "bold"))
-        console.print(*_lines(task, now, console.width), sep="\n")
+        console.print(*_lines(task, timing.as_of(task, now), console.width), sep="\n")
     return number
 
 

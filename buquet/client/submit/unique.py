@@ -6,8 +6,8 @@ in step with it: whoever commits first has stored the task, and the others find 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import datetime, timedelta
-from operator import itemgetter
 from typing import Any
 
 from attrs import evolve, frozen
@@ -212,12 +212,34 @@ def _standing(batch: Batch, key: Key, now: datetime) -> Task | None:
     """Return the task for which the key is reserved."""
     if batch.unfinished:
         return batch.unfinished[-1]
-    ended = [(task.ended_at, task) for task in batch.tasks if task.ended_at]
-    if not ended:
+    if not batch.tasks:
         return None
-    ended_at, latest = max(ended, key=itemgetter(0))  # it may be a replay
-    remembered_for = max(key.remembered_for.total_seconds(), latest.remembered_seconds)
-    return latest if (now - ended_at).total_seconds() < remembered_for else None
+    last = _last_to_end(batch.tasks)
+    seconds = max(key.remembered_for.total_seconds(), last.remembered_seconds)
+    return last if _is_reserved(_ended_at(last), seconds, now) else None
+
+
+def _is_reserved(ended_at: datetime, seconds: float, now: datetime) -> bool:
+    """Return whether a key is still reserved. The clock that ended its task may be ahead."""
+    return max((now - ended_at).total_seconds(), 0) < seconds
+
+
+def _last_to_end(tasks: Sequence[Task]) -> Task:
+    """Return the task that ended last. Clocks differ, so times decide only where order does not.
+
+    A task starts when those before it have ended. Only a replay lets one of them end later.
+    """
+    place = max((place for place, task in enumerate(tasks) if task.started_at), default=0)
+    return max([*filter(_may_be_replayed, tasks[:place]), *tasks[place:]], key=_ended_at)
+
+
+def _may_be_replayed(task: Task) -> bool:
+    is_cut = len(task.history) < task.version
+    return is_cut or any(revision.event == "replayed" for revision in task.history)
+
+
+def _ended_at(task: Task) -> datetime:
+    return task.ended_at or task.updated_at
 
 
 def _is_to_be_replaced(old: Task, item: Item, key: Key) -> bool:

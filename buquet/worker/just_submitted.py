@@ -1,0 +1,69 @@
+"""Tasks that were submitted just before a run began, and are not yet due by the run's clock."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import datetime
+
+from buquet.clock import WELL_KNOWN
+from buquet.core import keys, timing
+from buquet.ledger.ledger import Ledger
+from buquet.ledger.reader import OF_ONE_BATCH, Loaded
+from buquet.store import Listed
+
+
+class JustSubmitted:
+    """Keeps a drain or a burst from ending without those tasks.
+
+    Two processes may disagree about the store's time by `WELL_KNOWN` seconds. An entry that lies no
+    further ahead may be delayed, or due by its writer's clock. Only its batch tells which.
+    """
+
+    def __init__(self, ledger: Ledger) -> None:
+        self._ledger = ledger
+        latest, now = ledger.latest(), ledger.now()  # in this order, an exact clock has no lead
+        self._until = now.timestamp() + WELL_KNOWN if latest > now else 0.0
+        self._polled_at = math.inf
+        self._ahead: list[tuple[keys.Entry, datetime]] = []
+
+    @contextmanager
+    def polling(self) -> Iterator[None]:
+        """Surround a poll after which the run may end."""
+        self._polled_at, self._ahead = self._ledger.now().timestamp(), []
+        try:
+            yield
+        finally:
+            self._polled_at = math.inf
+
+    def note_page(self, page: Iterable[Listed]) -> None:
+        """Remember the entries that lie just ahead."""
+        for listed in page if self._polled_at < self._until else ():
+            entry = keys.parse_entry(listed.key)
+            if entry and not entry.is_waiting and self._polled_at < entry.due <= self._until:
+                self._ahead.append((entry, listed.modified))
+
+    def wait(self) -> bool:
+        """Wait until such a task is due. Return whether another poll may find one.
+
+        Raises:
+            StoreError: if the store can't be reached.
+        """
+        while self._ahead:
+            entry, modified = self._ahead.pop()
+            if self._left(entry) <= 0 or self._is_due(entry, modified):
+                self._ledger.store.clock.sleep(max(self._left(entry), 0) + 0.0001)
+                return True
+        return False
+
+    def _left(self, entry: keys.Entry) -> float:
+        return entry.due - self._ledger.now().timestamp()
+
+    def _is_due(self, entry: keys.Entry, modified: datetime) -> bool:
+        with suppress(*OF_ONE_BATCH):  # the run that finds it due reports that
+            found = self._ledger.read_entry(entry, modified, optimistic=True, tidy=False)
+            if isinstance(found, Loaded):
+                now = self._ledger.now()
+                return any(timing.is_due(task, now) for task in found.batch.active)
+        return False
