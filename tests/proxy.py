@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+from functools import partial
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, ClassVar
@@ -44,7 +45,8 @@ class Proxy:
         self._http = ThreadingHTTPServer(("127.0.0.1", 0), self._handler())
         self._http.daemon_threads = True
         self.server = evolve(server, endpoint=f"http://127.0.0.1:{self._http.server_port}")
-        self._thread = threading.Thread(target=self._http.serve_forever, name="proxy", daemon=True)
+        serve = partial(self._http.serve_forever, poll_interval=0.02)  # so that it ends soon
+        self._thread = threading.Thread(target=serve, name="proxy", daemon=True)
         self._thread.start()
 
     def drop_answer(self, method: str = "PUT", part_of_path: str = "") -> None:

@@ -17,9 +17,11 @@ from pathlib import Path
 from typing import Any
 
 import boto3
+import botocore.session
 from attrs import frozen
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
+from botocore.loaders import create_loader
 
 from buquet.store.s3 import S3Store
 
@@ -81,6 +83,15 @@ class S3Server:
         return True
 
 
+@cache
+def share_models() -> None:
+    """Have all sessions of this process parse botocore's JSON files once.
+
+    That is most of what a session costs. Each still finds its own settings and credentials.
+    """
+    botocore.session.create_loader = cache(create_loader)
+
+
 def new_prefix() -> str:
     return f"test-{secrets.token_hex(6)}"
 
@@ -99,6 +110,7 @@ def run_moto() -> Iterator[S3Server]:
     from werkzeug.serving import make_server
     from werkzeug.wsgi import get_input_stream
 
+    share_models()
     moto, lock = create_backend_app("s3"), threading.Lock()
 
     def one_at_a_time(environ: dict[str, Any], respond: Any) -> list[bytes]:

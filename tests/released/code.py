@@ -1,10 +1,12 @@
 """Runs the code of a released commit, or of the work tree, in a process of its own."""
 
+import atexit
 import io
 import os
 import subprocess
 import sys
 import zipfile
+from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -25,8 +27,16 @@ def unpack(commit, folder):
     return Path(folder)
 
 
-def released_package(commit, folder):
-    """Like `unpack`, for a test: it is skipped if the checkout does not have the commit.
+@cache
+def _unpacked(commit):
+    """Once for all tests, so that its modules are compiled only once."""
+    folder = TemporaryDirectory(prefix=f"buquet-{commit}-")
+    atexit.register(folder.cleanup)
+    return unpack(commit, folder.name)
+
+
+def released_package(commit):
+    """Return a folder with the package of a release. Skip the test if the checkout lacks it.
 
     Put the folder on PYTHONPATH, and start Python with `-P` or outside the repository. Otherwise
     the package in the current directory wins.
@@ -38,7 +48,7 @@ def released_package(commit, folder):
         or subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 1
     ):
         pytest.skip(f"This checkout lacks the released commit {commit}. Fetch the full history.")
-    return unpack(commit, folder)
+    return _unpacked(commit)
 
 
 def record(recorder, package=ROOT):

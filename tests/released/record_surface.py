@@ -8,7 +8,6 @@ import logging
 import os
 import re
 import socket
-import subprocess
 import sys
 import threading
 from datetime import timedelta
@@ -377,11 +376,13 @@ with app.app_context():
 
 def flask_session():
     """`flask buquet` passes its arguments on to `buquet`, so one command stands for all."""
+    from click.testing import CliRunner as ClickRunner
+    from flask.cli import cli
+
     Path("shop.py").write_text(FLASK_APP)
     line = "flask --app shop buquet worker --burst"
-    command = [sys.executable, "-m", *line.split(), "--json"]
-    result = subprocess.run(command, capture_output=True, check=False)
-    yield line, outcome(result.returncode, result.stdout)
+    result = ClickRunner().invoke(cli, [*line.split()[1:], "--json"], catch_exceptions=False)
+    yield line, outcome(result.exit_code, result.stdout)
 
 
 # --- Routes, metrics and logs

@@ -49,7 +49,7 @@ def submit():
 def versions(tmp_path):
     """The environments of an old and a new process."""
     (tmp_path / "app.py").write_text(APP)
-    packages = {"old": released_package("d3d177b", tmp_path / "old"), "new": ROOT}
+    packages = {"old": released_package("d3d177b"), "new": ROOT}
     shared = os.environ | {"BUQUET_URL": f"sqlite:///{tmp_path}/queue.db"}
     return [shared | {"PYTHONPATH": str(path), "WHO": who} for who, path in packages.items()]
 
@@ -225,7 +225,7 @@ def test_workers_of_0_2_and_new_ones_share_limits(python, tmp_path, request, on)
         server = request.getfixturevalue(on)
         place = {"BUQUET_URL": server.url(), "BUQUET_ENDPOINT_URL": server.endpoint}
         options = {"endpoint_url": server.endpoint}
-    packages = {"old": released_package("0c7f0d2", tmp_path / "old"), "new": ROOT}
+    packages = {"old": released_package("0c7f0d2"), "new": ROOT}
     both = [
         os.environ | place | {"PYTHONPATH": str(at), "WHO": who} for who, at in packages.items()
     ]

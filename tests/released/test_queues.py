@@ -7,6 +7,7 @@ import sqlite3
 from collections import Counter
 from contextlib import closing
 from datetime import timedelta
+from itertools import product
 from uuid import UUID
 
 import django
@@ -24,10 +25,9 @@ from tests.released.snapshots import load, plain, without_additions
 since_format_2 = pytest.mark.parametrize("release", RELEASES[1:])
 since_format_3 = pytest.mark.parametrize("release", RELEASES[2:])
 since_0_3 = pytest.mark.parametrize("release", RELEASES[3:])
-# A relay leaves the rows alone if its queue is in memory.
-on_sqlite = pytest.mark.parametrize("old", ["sqlite"], indirect=True)
-# The other tests meet the S3 server only in `make test-long`.
-always_on_s3 = pytest.mark.parametrize("old", ["memory", "sqlite", "moto"], indirect=True)
+# Four tests list, write conditionally and delete. The others show nothing more of a store.
+STORES = ["memory", "sqlite", "seaweed"]
+on_every_store = pytest.mark.parametrize("old", STORES, indirect=True)
 
 DUE = {"pending", "urgent", "unhurried", "deadline", "large pending", "batch 1", "batch 2"}
 DUE |= {"failed and replayed", "unique", "unique by input"}
@@ -85,21 +85,22 @@ def release(request):
     return request.param
 
 
-@pytest.fixture(params=["memory", "sqlite", pytest.param("seaweed", marks=pytest.mark.long)])
+@pytest.fixture
 def old(request, release, tmp_path):
+    kind = getattr(request, "param", "sqlite")
     recorded = load("queues", release)
     clock = restore.clock_of(recorded)
-    if request.param == "memory":
+    if kind == "memory":
         store = restore.in_memory(recorded, clock)
-    elif request.param == "sqlite":
+    elif kind == "sqlite":
         store = restore.in_sqlite(recorded, clock, tmp_path / "queue.db")
     else:
-        store = restore.in_bucket(recorded, clock, request.getfixturevalue(request.param))
+        store = restore.in_bucket(recorded, clock, request.getfixturevalue(kind))
     yield OldQueue(recorded, store)
     store.close()
 
 
-@always_on_s3
+@on_every_store
 def test_it_is_read_listed_and_counted_as_the_release_left_it(old):
     tasks = old.tasks.values()
 
@@ -138,7 +139,9 @@ def state_of(task, now):
     return task["status"]
 
 
-@always_on_s3
+@pytest.mark.parametrize(
+    ("release", "old"), [*product(RELEASES, STORES), (RELEASES[0], "moto")], indirect=["old"]
+)
 def test_each_unfinished_task_runs_when_its_time_has_come(old):
     old.assert_runs("mail", DUE)
     old.assert_runs("video", set())  # their worker's lease still holds
@@ -159,6 +162,7 @@ def test_each_unfinished_task_runs_when_its_time_has_come(old):
     old.assert_runs("mail", {"delayed"})
 
 
+@on_every_store
 def test_a_full_sweep_harms_nothing_and_priorities_hold(old):
     old.sweep(full=True)
 
@@ -181,6 +185,7 @@ def test_its_tasks_expire_and_can_be_cancelled_replayed_and_resubmitted(old):
     old.assert_runs("mail", DUE - {"deadline", "batch 1"} | {"failed", "large completed"})
 
 
+@on_every_store
 def test_prune_leaves_nothing_behind(old):
     for schedule in list(old.queue.schedules):
         old.queue.schedules.delete(schedule.name)
@@ -339,7 +344,6 @@ def rows(old, site, tmp_path):
 
 
 @since_0_3
-@on_sqlite
 def test_outbox_rows_are_relayed_once_with_their_ids_and_options(old, rows):
     from buquet.contrib.django.worker import make_worker
     from tests.released.django_app import divide
@@ -368,7 +372,6 @@ def test_outbox_rows_are_relayed_once_with_their_ids_and_options(old, rows):
 
 
 @since_0_3
-@on_sqlite
 def test_a_receipt_keeps_a_row_from_being_submitted_again(old, rows):
     row = rows.filter(call__contains='"stored"')
     assert (row.count(), old.get("with a receipt").status) == (1, "completed")
@@ -381,7 +384,6 @@ def test_a_receipt_keeps_a_row_from_being_submitted_again(old, rows):
 
 
 @since_0_3
-@on_sqlite
 def test_a_file_keeps_the_compact_layout(old):
     old.assert_runs("mail", DUE)
 

@@ -22,7 +22,7 @@ def old(tmp_path):
         script = f"import buquet; queue = buquet.connect(path='queue.db'); print({expression})"
         return subprocess.run(
             [sys.executable, "-c", script],
-            env=os.environ | {"PYTHONPATH": str(released_package(commit, tmp_path / commit))},
+            env=os.environ | {"PYTHONPATH": str(released_package(commit))},
             cwd=tmp_path,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from email.utils import format_datetime
 from functools import cache
 from typing import Any
@@ -15,6 +15,7 @@ from botocore.awsrequest import AWSPreparedRequest, AWSResponse, HeadersDict
 
 from buquet.store.s3 import S3Store
 from buquet.testing.clock import START, FakeClock
+from tests.s3_servers import share_models
 
 ENDPOINT = "http://s3.example.test:9000"
 
@@ -65,6 +66,16 @@ def listing(*keys: str, is_truncated: bool = False, token: str = "") -> Answer:
     truncated = str(is_truncated).lower()
     body = f"<ListBucketResult><IsTruncated>{truncated}</IsTruncated>{contents}</ListBucketResult>"
     return Answer(200, body.encode())
+
+
+def pairs(acts: Collection[str], cases: Sequence[Any], *typical: str) -> list[tuple[str, Any]]:
+    """Pair the first case with every act, and the others with the typical acts.
+
+    One function judges the failures of all requests, so the full product would repeat itself.
+    """
+    return [(act, cases[0]) for act in acts] + [
+        (act, case) for case in cases[1:] for act in typical
+    ]
 
 
 class Stub:
@@ -121,7 +132,8 @@ _in_charge: list[Stub] = []
 
 @cache
 def _session() -> boto3.Session:
-    """One for all stubs: the first client of a session takes ten times as long as the others."""
+    """One for all stubs, since a session takes as long to make as its client."""
+    share_models()
     session = boto3.Session()
     session.events.register("before-send.s3", _answer_for_who_is_in_charge)
     return session

@@ -9,7 +9,7 @@ from botocore.exceptions import EndpointConnectionError, ReadTimeoutError
 
 from buquet import Queue, StoreUnavailable, SubmitUnclear, connect
 from buquet.testing import FakeClock
-from tests.store.stub import ENDPOINT, Stub, error, listing, written
+from tests.store.stub import ENDPOINT, Stub, error, listing, pairs, written
 
 TASK_ID = connect("memory:").submit("job").id
 
@@ -49,17 +49,17 @@ def slow():
     stub.session.events.unregister("before-call.s3", stub.note_timeout)
 
 
-@pytest.mark.parametrize("limit", [0.5, 2, 120])
-@pytest.mark.parametrize(
-    "failure",
-    [
-        error(503, "SlowDown"),
-        error(500, "InternalError"),
-        EndpointConnectionError(endpoint_url=ENDPOINT),
-    ],
-)
+FAILURES = {
+    "busy": error(503, "SlowDown"),
+    "broken": error(500, "InternalError"),
+    "unreachable": EndpointConnectionError(endpoint_url=ENDPOINT),
+}
+
+
+# Two minutes take more tries than any failure gets without a deadline.
+@pytest.mark.parametrize(("failure", "limit"), pairs(FAILURES, [120, 0.5, 2], "busy"))
 def test_a_failing_store_is_retried_until_the_deadline(failure, limit):
-    stub = Stub(failure)
+    stub = Stub(FAILURES[failure])
 
     with pytest.raises(StoreUnavailable):
         Queue(stub.store(give_up_after=limit)).submit("job")
@@ -97,8 +97,9 @@ OPERATIONS = {
 }
 
 
-@pytest.mark.parametrize("coalesce", [False, True])
-@pytest.mark.parametrize("name", OPERATIONS)
+@pytest.mark.parametrize(
+    ("name", "coalesce"), pairs(OPERATIONS, [False, True], "large submit", "unique submit")
+)
 def test_the_requests_of_an_operation_share_its_deadline(slow, name, coalesce):
     queue = slow.queue(1.5, give_up_after=2, coalesce=coalesce)
 

@@ -18,12 +18,11 @@ from tests.docs.reading import ROOT, blocks
 from tests.store.stub import ENDPOINT, Answer, Stub, error, written
 
 
-@pytest.mark.parametrize(
-    "event", ["provide-client-params", "before-call", "request-created", "after-call"]
-)
-def test_the_hooks_of_a_session_see_each_request_and_no_other(moto, event):
+def test_the_hooks_of_a_session_see_each_request_and_no_other(moto):
     session, seen = boto3.Session(), []
-    session.events.register(f"{event}.s3", lambda event_name, **_: seen.append(event_name))
+    events = ["provide-client-params", "before-call", "request-created", "after-call"]
+    for event in events:
+        session.events.register(f"{event}.s3", lambda event_name, **_: seen.append(event_name))
     store = moto.store(session=session)
 
     store.get("key")
@@ -34,7 +33,7 @@ def test_the_hooks_of_a_session_see_each_request_and_no_other(moto, event):
     store.close()
 
     operations = ["GetObject", "PutObject", "PutObject", "ListObjectsV2", "DeleteObject"]
-    assert seen == [f"{event}.s3.{operation}" for operation in operations]
+    assert seen == [f"{event}.s3.{operation}" for operation in operations for event in events]
 
 
 @pytest.mark.parametrize(

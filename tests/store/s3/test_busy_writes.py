@@ -5,7 +5,7 @@ import pickle
 import pytest
 
 from buquet import Queue, StoreUnavailable, SubmitManyError, SubmitUnclear
-from tests.store.stub import Stub, error, listing, written
+from tests.store.stub import Stub, error, listing, pairs, written
 
 BUSY = [error(503, "SlowDown"), error(503, "ServiceUnavailable"), error(503, "SlowDownWrite")]
 
@@ -20,8 +20,7 @@ class Bucket(Stub):
 
 
 @pytest.mark.parametrize("limit", [None, 2])
-@pytest.mark.parametrize("busy", BUSY)
-@pytest.mark.parametrize("way", ["single", "coalesced", "unique"])
+@pytest.mark.parametrize(("way", "busy"), pairs(["single", "coalesced", "unique"], BUSY, "single"))
 def test_a_submit_that_ends_in_503_is_unclear_and_still_unavailable(way, busy, limit):
     queue = Queue(Bucket(busy).store(give_up_after=limit), coalesce=way == "coalesced")
 

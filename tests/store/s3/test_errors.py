@@ -29,7 +29,7 @@ from buquet.errors import (
 from buquet.store import PAGE, Change, Conflict, walk
 from buquet.store.s3 import S3Store
 from buquet.testing.clock import START
-from tests.store.stub import ENDPOINT, Answer, Stub, error, listing, written
+from tests.store.stub import ENDPOINT, Answer, Stub, error, listing, pairs, written
 
 ACTS: dict[str, Callable[[S3Store], Any]] = {
     "get": lambda store: store.get("key"),
@@ -88,11 +88,14 @@ OF_CREDENTIALS = [FileNotFoundError(2, "no token"), RuntimeError("expired"), Att
 
 @pytest.mark.parametrize("act", EVERY)
 def test_no_exception_of_boto_gets_out(act: str) -> None:
+    of_boto = all_errors_of_boto()
+    # One function judges the failures of all requests, so a sample does for most acts.
+    errors = of_boto if act == "get" else of_boto[EVERY.index(act) :: len(EVERY)]
     stub = Failing()
     store = stub.store()
     without_cause = []
 
-    for stub.error in [*all_errors_of_boto(), ResponseParserError("not XML"), *OF_CREDENTIALS]:
+    for stub.error in [*errors, ResponseParserError("not XML"), *OF_CREDENTIALS]:
         with pytest.raises(StoreError) as caught:
             ACTS[act](store)
         if caught.value.__cause__ is not stub.error:
@@ -133,13 +136,13 @@ def test_a_field_that_can_not_be_read_is_a_fault_of_the_answer(act: str, odd: An
     assert type(caught.value) is kind
 
 
+MISSING_BUCKET = (404, "NoSuchBucket", StoreNotFound)
 REFUSALS = [
     (403, "AccessDenied", StoreAccessDenied),
     (403, "InvalidAccessKeyId", StoreAccessDenied),
     (403, "SignatureDoesNotMatch", StoreAccessDenied),
     (400, "InvalidToken", StoreAccessDenied),
     (401, "Unauthorized", StoreAccessDenied),
-    (404, "NoSuchBucket", StoreNotFound),
     (404, "404", StoreNotFound),
     (301, "PermanentRedirect", StoreMisconfigured),
     (307, "TemporaryRedirect", StoreMisconfigured),
@@ -155,13 +158,16 @@ REFUSALS = [
 ]
 
 
-@pytest.mark.parametrize("act", EVERY)
 @pytest.mark.parametrize(
-    ("status", "code", "kind"), REFUSALS, ids=[code for _, code, _ in REFUSALS]
+    ("act", "refusal"),
+    # Some acts take a 404 for an answer, so each of them meets the one that is not.
+    pairs(EVERY, [MISSING_BUCKET, *REFUSALS], "get", "update"),
+    ids=lambda each: each if isinstance(each, str) else each[1],
 )
 def test_a_refusal_is_reported_at_once_and_names_the_place(
-    act: str, status: int, code: str, kind: type[Exception]
+    act: str, refusal: tuple[int, str, type[Exception]]
 ) -> None:
+    status, code, kind = refusal
     stub = Stub(error(status, code))
 
     with pytest.raises(kind) as caught:
@@ -201,23 +207,22 @@ def test_a_store_without_conditional_writes_is_named_so_at_once(act: str) -> Non
     assert len(stub.requests) == 1
 
 
-@pytest.mark.parametrize("act", EVERY)
-@pytest.mark.parametrize(
-    ("status", "code"),
-    [
-        (503, "SlowDown"),
-        (429, "TooManyRequests"),
-        (429, ""),
-        (423, "Locked"),
-        (400, "BadDigest"),
-        (400, "IncompleteBody"),
-        (400, "XAmzContentSHA256Mismatch"),
-    ],
-)
+NOT_DONE = [
+    (503, "SlowDown"),
+    (429, "TooManyRequests"),
+    (429, ""),
+    (423, "Locked"),
+    (400, "BadDigest"),
+    (400, "IncompleteBody"),
+    (400, "XAmzContentSHA256Mismatch"),
+]
+
+
+@pytest.mark.parametrize(("act", "answer"), pairs(EVERY, NOT_DONE, "create"), ids=str)
 def test_what_a_store_has_not_done_is_asked_again_after_growing_waits(
-    act: str, status: int, code: str
+    act: str, answer: tuple[int, str]
 ) -> None:
-    stub = Stub(*[error(status, code)] * 5, GOOD[act])
+    stub = Stub(*[error(*answer)] * 5, GOOD[act])
 
     ACTS[act](stub.store())
 
@@ -248,34 +253,24 @@ def test_a_store_that_stays_busy_is_unavailable(act: str) -> None:
     assert sum(stub.clock.slept) < 30
 
 
-@pytest.mark.parametrize("act", UNCONDITIONAL)
-@pytest.mark.parametrize(
-    "failure",
-    [
-        error(500, "InternalError"),
-        error(503, "503"),
-        Answer(502, b"<html>Bad gateway</html>"),
-        botocore.exceptions.ReadTimeoutError(endpoint_url=ENDPOINT),
-        botocore.exceptions.ConnectionClosedError(endpoint_url=ENDPOINT),
-        botocore.exceptions.EndpointConnectionError(endpoint_url=ENDPOINT, error="refused"),
-        botocore.exceptions.SSLError(endpoint_url=ENDPOINT, error="[SSL] EOF occurred"),
-        Answer(200, is_cut=True),
-        Answer(404, is_cut=True),
-    ],
-    ids=[
-        "500",
-        "503",
-        "502",
-        "read timeout",
-        "connection closed",
-        "no connection",
-        "end of TLS",
-        "half a head",
-        "half a head of a 404",
-    ],
-)
-def test_what_can_be_done_twice_is_tried_again(act: str, failure: Answer | Exception) -> None:
-    stub = Stub(failure, failure, GOOD[act])
+BREAKS = {
+    "half a head": Answer(200, is_cut=True),
+    "500": error(500, "InternalError"),
+    "503": error(503, "503"),
+    "502": Answer(502, b"<html>Bad gateway</html>"),
+    "read timeout": botocore.exceptions.ReadTimeoutError(endpoint_url=ENDPOINT),
+    "connection closed": botocore.exceptions.ConnectionClosedError(endpoint_url=ENDPOINT),
+    "no connection": botocore.exceptions.EndpointConnectionError(
+        endpoint_url=ENDPOINT, error="refused"
+    ),
+    "end of TLS": botocore.exceptions.SSLError(endpoint_url=ENDPOINT, error="[SSL] EOF occurred"),
+    "half a head of a 404": Answer(404, is_cut=True),
+}
+
+
+@pytest.mark.parametrize(("act", "failure"), pairs(UNCONDITIONAL, list(BREAKS), "get", "put"))
+def test_what_can_be_done_twice_is_tried_again(act: str, failure: str) -> None:
+    stub = Stub(BREAKS[failure], BREAKS[failure], GOOD[act])
 
     ACTS[act](stub.store())
 

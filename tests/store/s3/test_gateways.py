@@ -23,7 +23,7 @@ from buquet.store import Change
 from buquet.store.s3 import S3Store
 from buquet.testing.clock import START
 from tests.integration.processes import await_true
-from tests.store.stub import ENDPOINT, Answer, Stub, error, listing, written
+from tests.store.stub import ENDPOINT, Answer, Stub, error, listing, pairs, written
 
 Act = Callable[[S3Store], Any]
 
@@ -41,15 +41,22 @@ UNTIDY = Answer(200, b"<html><meta charset=utf-8><br>Sign in", {"Content-Type": 
 OTHER_XML = Answer(200, b"<?xml version='1.0'?><portal/>", {"Content-Type": "text/xml"})
 
 
-@pytest.mark.parametrize(
-    "page",
-    [PAGE, UNTIDY, OTHER_XML, Answer(200), Answer(204), Answer(202)],
-    ids=["html", "untidy html", "xml", "nothing", "no content", "accepted"],
-)
-@pytest.mark.parametrize("act", ACTS)
+NO_ANSWERS = {
+    "html": PAGE,
+    "untidy html": UNTIDY,
+    "xml": OTHER_XML,
+    "nothing": Answer(200),
+    "no content": Answer(204),
+    "accepted": Answer(202),
+}
+
+
+# Each operation of S3 has its own check of what came. The other two acts are puts.
+@pytest.mark.parametrize(("act", "name"), pairs(ACTS, list(NO_ANSWERS), *READS))
 def test_a_page_in_the_place_of_an_answer_is_an_error_that_says_what_came(
-    act: str, page: Answer
+    act: str, name: str
 ) -> None:
+    page = NO_ANSWERS[name]
     stub = Stub(page)
 
     with pytest.raises(StoreUnavailable, match="is not from S3: got") as caught:
@@ -112,8 +119,7 @@ def test_times_of_a_listing_may_have_any_format(text: str) -> None:
     assert listed.modified == START
 
 
-@pytest.mark.parametrize("act", ACTS)
-@pytest.mark.parametrize("status", [300, 301, 302, 303, 307, 308])
+@pytest.mark.parametrize(("act", "status"), pairs(ACTS, [302, 300, 301, 303, 307, 308], "get"))
 def test_a_redirect_is_about_the_endpoint(act: str, status: int) -> None:
     stub = Stub(Answer(status, b"", {"Location": "https://login.example.test/"}))
 
@@ -139,8 +145,10 @@ def test_an_error_does_not_speak_of_the_retries_of_boto3() -> None:
     assert "when calling the GetObject operation. Try again later." in str(caught.value)
 
 
-@pytest.mark.parametrize("act", [*READS, "create"])
-@pytest.mark.parametrize("code", ["BucketAlreadyExists", "InvalidBucketState", "Conflict"])
+@pytest.mark.parametrize(
+    ("act", "code"),
+    pairs([*READS, "create"], ["Conflict", "BucketAlreadyExists", "InvalidBucketState"], "create"),
+)
 def test_a_409_that_is_no_race_is_refused_at_once(act: str, code: str) -> None:
     stub = Stub(error(409, code))
 

@@ -57,7 +57,7 @@ class Handler(BaseHTTPRequestHandler):
 @contextmanager
 def queue_on(answers: int, **options: bool) -> Iterator[Queue]:
     server = Server(answers)
-    thread = threading.Thread(target=server.serve_forever, daemon=True)
+    thread = threading.Thread(target=server.serve_forever, args=[0.02], daemon=True)
     thread.start()
     endpoint = f"http://127.0.0.1:{server.server_port}"
     queue = connect(

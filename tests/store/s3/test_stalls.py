@@ -4,7 +4,7 @@ import pytest
 from botocore.exceptions import ReadTimeoutError
 
 from buquet import Queue, StoreUnavailable
-from tests.store.stub import ENDPOINT, Answer, Stub, error, listing, written
+from tests.store.stub import ENDPOINT, Answer, Stub, error, listing, pairs, written
 
 
 class Stalling(Stub):
@@ -53,8 +53,9 @@ ACTS = {
 }
 
 
-@pytest.mark.parametrize("limit", [None, 4, 8, 120])
-@pytest.mark.parametrize("name", ACTS)
+@pytest.mark.parametrize(
+    ("name", "limit"), pairs(ACTS, [None, 4, 8, 120], "submit", "conditional write")
+)
 def test_a_request_that_stalls_is_sent_again_after_two_seconds(stub, name, limit):
     queue = Queue(stub.store(give_up_after=limit))
     stalled, act = ACTS[name]

@@ -24,7 +24,13 @@ def pragma(store, name):
 
 
 @pytest.mark.parametrize("version", [(3, 40, 1), (3, 44, 5), (3, 45, 9), (3, 50, 6), (3, 51, 2)])
-def test_with_the_wal_reset_bug_checkpoints_lock_writers_out(sqlite_store, monkeypatch, version):
+def test_with_the_wal_reset_bug_sqlite_makes_no_checkpoints(sqlite_store, monkeypatch, version):
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", version)
+
+    assert pragma(sqlite_store, "wal_autocheckpoint") == 0
+
+
+def test_with_the_wal_reset_bug_checkpoints_lock_writers_out(sqlite_store, monkeypatch):
     connect, writable = sqlite3.connect, []
 
     def trace(statement):
@@ -37,12 +43,11 @@ def test_with_the_wal_reset_bug_checkpoints_lock_writers_out(sqlite_store, monke
         return connection
 
     monkeypatch.setattr(sqlite3, "connect", traced)
-    monkeypatch.setattr(sqlite3, "sqlite_version_info", version)
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 40, 1))
 
     for number in range(10):
         sqlite_store.put(f"{number}", bytes(MIB))
 
-    assert pragma(sqlite_store, "wal_autocheckpoint") == 0
     assert writable == [False, False]
     assert Path(f"{sqlite_store.path}-wal").stat().st_size <= 4 * MIB
 

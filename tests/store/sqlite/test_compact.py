@@ -8,8 +8,10 @@ import sys
 from contextlib import closing
 
 import pytest
+from typer.testing import CliRunner
 
 from buquet import Worker, connect
+from buquet.cli.app import app
 from buquet.errors import StoreNotFound
 from buquet.store.sqlite.compact import compact
 from buquet.store.sqlite.pool import TABLE
@@ -57,11 +59,11 @@ def overhead(path):
     return path.stat().st_size / sum(len(body) for *_, body in rows(path))
 
 
-def fill(path):
+def fill(path, count=100):
     with connect(f"sqlite:///{path}") as queue:
         worker = Worker(queue)
         worker.task("mail")(lambda input, context: None)
-        for _ in range(100):
+        for _ in range(count):
             queue.submit("mail", "x" * 200)
         worker.drain()
     return path
@@ -87,12 +89,12 @@ def test_an_old_file_is_converted_only_on_request_and_while_nobody_uses_it(old):
     before, url = rows(old), f"sqlite:///{old}"
     with connect(url) as queue:
         queue.stats()
-        refused = python("-m", "buquet", "compact", "--url", url)
-    assert refused.returncode
+        refused = CliRunner().invoke(app, ["compact", "--url", url])
+    assert refused.exit_code == 5
     assert "in use" in refused.stderr
     assert overhead(old) > 3.5
 
-    done = python("-m", "buquet", "compact", "--url", url, "--json")
+    done = CliRunner().invoke(app, ["compact", "--url", url, "--json"])
 
     assert json.loads(done.stdout) == {"bytes": old.stat().st_size}
     assert overhead(old) < 1.7
@@ -122,7 +124,7 @@ def test_the_file_of_another_program_is_refused(tmp_path):
 
 @pytest.mark.parametrize("commit", RELEASES)
 def test_a_release_can_use_a_new_file(tmp_path, commit):
-    path, package = fill(tmp_path / "queue.db"), released_package(commit, tmp_path / "code")
+    path, package = fill(tmp_path / "queue.db", 1), released_package(commit)
 
     ran = python("-c", RELEASED, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(package)})
 

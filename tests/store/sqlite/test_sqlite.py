@@ -511,7 +511,7 @@ def test_a_write_that_fails_does_not_take_others_with_it(sqlite_store: SqliteSto
     acts: list[Callable[[], Any]] = [
         lambda n=n: sqlite_store.put(f"key/{n}", b"") for n in range(6)
     ]
-    unfit: Any = object()
+    unfit: Any = ["no bytes"]
     acts.append(lambda: sqlite_store.put("unfit", unfit))
 
     outcomes = write_while_locked(sqlite_store, acts)
@@ -655,29 +655,28 @@ def test_threads_that_come_and_go_leave_no_connections_behind(
 
 
 COMMITTING = """
-import sys
+import multiprocessing, sys
 from buquet.store import Change, open_store
 
-store = open_store(sys.argv[1])
-for n in range(200):
-    key = f"batch/{sys.argv[2]}/{n}"
-    begun = store.clock.monotonic()
-    etag = store.commit(Change(key, b"{}", None, (f"ready/{sys.argv[2]}/{n}",), (), begun=begun))
-    assert isinstance(etag, str)
-store.close()
+def commit(name):
+    store = open_store(sys.argv[1])
+    for n in range(200):
+        key, begun = f"batch/{name}/{n}", store.clock.monotonic()
+        etag = store.commit(Change(key, b"{}", None, (f"ready/{name}/{n}",), (), begun=begun))
+        assert isinstance(etag, str)
+    store.close()
+
+for name in range(8):
+    multiprocessing.get_context("fork").Process(target=commit, args=(name,)).start()
 """
 
 
 def test_eight_processes_commit_without_lock_errors(tmp_path: Path) -> None:
-    url = f"sqlite:///{tmp_path / 'queue.db'}"
-    running = [
-        subprocess.Popen([sys.executable, "-c", COMMITTING, url, str(n)], stderr=subprocess.PIPE)
-        for n in range(8)
-    ]
+    command = [sys.executable, "-c", COMMITTING, f"sqlite:///{tmp_path / 'queue.db'}"]
 
-    errors = [process.communicate()[1] for process in running]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
 
-    assert errors == [b""] * 8
+    assert (done.returncode, done.stderr) == (0, "")
     with closing(sqlite3.connect(tmp_path / "queue.db")) as connection:
         counted = connection.execute("SELECT count(*) FROM buquet_objects").fetchone()
     assert counted == (8 * 200 * 2,)
