@@ -426,6 +426,15 @@ def _(store_under, ledger, key, *rest):
     return store_under(ledger, key, *rest)
 
 
+@wrap(
+    "unique",
+    "a task that ended by a clock that is ahead holds its key",
+    "client.submit.unique._is_reserved",
+)
+def _(is_reserved, ended_at, seconds, now):
+    return now < ended_at or is_reserved(ended_at, seconds, now)
+
+
 add("G2", "only the latest task with a key is kept", "client.submit.unique.KEPT_TASKS", 2)
 add(
     "unique",
