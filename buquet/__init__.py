@@ -1,28 +1,8 @@
 """A task queue on an S3 bucket or a SQLite file, with deadlines: start by then, or never."""
 
-from buquet import version
-from buquet.client.change.cancel import CancelReport
-from buquet.client.change.update import ChangeReport
-from buquet.client.handler import HandlerOptions
-from buquet.client.intake import NewTask, Submission
-from buquet.client.limit import Limit
-from buquet.client.methods.change import ReplayManyOptions, ResubmitManyOptions
-from buquet.client.prune import PruneReport
-from buquet.client.query.limit_use import LimitUse
-from buquet.client.query.selection import Filters, MoreFilters, StatusName
-from buquet.client.query.stats import Stats
-from buquet.client.query.tally import Counts
-from buquet.client.queue import Queue, connect
-from buquet.client.registry import Registry, TaskFunction
-from buquet.client.schedules.schedules import Periodic, PeriodicOptions, ScheduleOptions, Schedules
-from buquet.client.submit.options import Deadline, HasId, OnConflict, SubmitOptions
-from buquet.client.typed.schemas import Validator
-from buquet.clock import Clock, Event
-from buquet.core.backlog import Backlog
-from buquet.core.model import Revision, Task, TaskStatus
-from buquet.core.records import Ended, Pause, Progress, WorkerRecord
-from buquet.core.retry import RetryPolicy
-from buquet.core.schedule import CatchUp, Schedule
+from typing import TYPE_CHECKING
+
+from buquet import lazy, version
 from buquet.errors import (
     BuquetError,
     CancelledError,
@@ -68,10 +48,77 @@ from buquet.errors import (
     UnknownDependency,
     WaitTimeout,
 )
+
+# Not on first use: two threads that import a package and its module at once can deadlock.
 from buquet.store import Store
-from buquet.sweeper import Sweeper, SweepReport
-from buquet.worker import RunReport, TaskContext, Worker
-from buquet.worker.execute.context import current_context
+
+if TYPE_CHECKING:
+    from buquet.client.change.cancel import CancelReport
+    from buquet.client.change.update import ChangeReport
+    from buquet.client.handler import HandlerOptions
+    from buquet.client.intake import NewTask, Submission
+    from buquet.client.limit import Limit
+    from buquet.client.methods.change import ReplayManyOptions, ResubmitManyOptions
+    from buquet.client.prune import PruneReport
+    from buquet.client.query.limit_use import LimitUse
+    from buquet.client.query.selection import Filters, MoreFilters, StatusName
+    from buquet.client.query.stats import Stats
+    from buquet.client.query.tally import Counts
+    from buquet.client.queue import Queue, connect
+    from buquet.client.registry import Registry, TaskFunction
+    from buquet.client.schedules.schedules import (
+        Periodic,
+        PeriodicOptions,
+        ScheduleOptions,
+        Schedules,
+    )
+    from buquet.client.submit.options import Deadline, HasId, OnConflict, SubmitOptions
+    from buquet.client.typed.schemas import Validator
+    from buquet.clock import Clock, Event
+    from buquet.core.backlog import Backlog
+    from buquet.core.model import Revision, Task, TaskStatus
+    from buquet.core.records import Ended, Pause, Progress, WorkerRecord
+    from buquet.core.retry import RetryPolicy
+    from buquet.core.schedule import CatchUp, Schedule
+    from buquet.sweeper import Sweeper, SweepReport
+    from buquet.worker import RunReport, TaskContext, Worker
+    from buquet.worker.execute.context import current_context
+else:
+    __getattr__, __dir__ = lazy.exports(
+        __name__,
+        {
+            "client.change.cancel": ["CancelReport"],
+            "client.change.update": ["ChangeReport"],
+            "client.handler": ["HandlerOptions"],
+            "client.intake": ["NewTask", "Submission"],
+            "client.limit": ["Limit"],
+            "client.methods.change": ["ReplayManyOptions", "ResubmitManyOptions"],
+            "client.prune": ["PruneReport"],
+            "client.query.limit_use": ["LimitUse"],
+            "client.query.selection": ["Filters", "MoreFilters", "StatusName"],
+            "client.query.stats": ["Stats"],
+            "client.query.tally": ["Counts"],
+            "client.queue": ["Queue", "connect"],
+            "client.registry": ["Registry", "TaskFunction"],
+            "client.schedules.schedules": [
+                "Periodic",
+                "PeriodicOptions",
+                "ScheduleOptions",
+                "Schedules",
+            ],
+            "client.submit.options": ["Deadline", "HasId", "OnConflict", "SubmitOptions"],
+            "client.typed.schemas": ["Validator"],
+            "clock": ["Clock", "Event"],
+            "core.backlog": ["Backlog"],
+            "core.model": ["Revision", "Task", "TaskStatus"],
+            "core.records": ["Ended", "Pause", "Progress", "WorkerRecord"],
+            "core.retry": ["RetryPolicy"],
+            "core.schedule": ["CatchUp", "Schedule"],
+            "sweeper": ["Sweeper", "SweepReport"],
+            "worker": ["RunReport", "TaskContext", "Worker"],
+            "worker.execute.context": ["current_context"],
+        },
+    )
 
 __version__ = version.VERSION
 

@@ -1,6 +1,17 @@
-"""So that `python -m buquet` does what `buquet` does."""
+"""The entry point of `buquet` and `python -m buquet`."""
 
-from buquet.cli.app import main
+from buquet.process import starting
+
+
+def main() -> None:
+    """Run the command line."""
+    starting.begin()
+    from buquet.cli import app  # noqa: PLC0415
+    from buquet.client import lazy_metrics  # noqa: PLC0415
+
+    lazy_metrics.is_command = True
+    app.main()
+
 
 if __name__ == "__main__":
     main()

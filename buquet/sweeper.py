@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from attrs import define, evolve, field, fields
 
-from buquet.client import metrics
+from buquet.client import lazy_metrics
 from buquet.client.prune import Pruner
 from buquet.client.queue import Queue
 from buquet.client.schedules.planner import AHEAD
@@ -168,7 +168,8 @@ class Sweeper:
             self._tidy_checks(now, report)
         self._forget(lapsed, now, report)
         self._seen = {key: seen for key, seen in self._seen.items() if seen[0] > now}
-        metrics.observe_sweep(report.backlog, lapsed, now)
+        if metrics := lazy_metrics.load():
+            metrics.observe_sweep(report.backlog, lapsed, now)
 
     def _visit_due(self, report: SweepReport, ahead: timedelta, *, full: bool) -> None:
         now, self._moved = self._begun, set()
@@ -212,7 +213,7 @@ class Sweeper:
             try:
                 if lock.try_acquire(interval * 1.9):
                     self._plan_and_sweep(ahead)
-                else:
+                elif metrics := lazy_metrics.load():
                     metrics.forget_sweep()
                 if self._pruner is not None and self._pruner.try_turn():
                     self._schedules.plan()  # a run that is not noted yet would be stored again

@@ -89,6 +89,7 @@ def _nothing_depends_on_this_machine(tmp_path_factory: pytest.TempPathFactory) -
     nowhere = str(tmp_path_factory.mktemp("aws") / "none")
     unset = ["AWS_PROFILE", "AWS_SESSION_TOKEN", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"]
     unset += ["AWS_CA_BUNDLE", "BUQUET_URL", "BUQUET_ENDPOINT_URL", "HTTP_PROXY", "http_proxy"]
+    unset += ["PYTEST_ADDOPTS"]  # some tests run pytest, and read its output
     with pytest.MonkeyPatch.context() as patch:
         for name in unset:
             patch.delenv(name, raising=False)

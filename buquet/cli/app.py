@@ -2,88 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections import ChainMap
+from collections.abc import Sequence
 from typing import Annotated, Any
 
 import typer
 from attrs import fields_dict
 
-from buquet.cli.commands import changes, config, pause, prune, schedules, stats, sweep, tasks
-from buquet.cli.commands.compact import compact
-from buquet.cli.commands.dashboard import dashboard
-from buquet.cli.commands.demo import demo
-from buquet.cli.commands.doctor import doctor
-from buquet.cli.commands.submit import submit
-from buquet.cli.commands.submit_many import submit_many
-from buquet.cli.commands.tail import tail
-from buquet.cli.commands.top import top
-from buquet.cli.commands.worker import worker
-from buquet.cli.commands.workers import workers
+from buquet.cli.commands import LazyCommands, show_help
 from buquet.cli.output import show
-from buquet.cli.program import Command, Group, Program
-from buquet.cli.session import Debug, Json, Quiet, Session, Url, with_session
+from buquet.cli.program import Program
+from buquet.cli.session import Debug, Json, Quiet, Session, Url
 from buquet.cli.settings import overridden, use_file
 from buquet.process.exits import run_and_exit
 from buquet.version import VERSION
 
+
+class _Buquet(Program):
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.commands = ChainMap(self.commands, LazyCommands())  # type: ignore[arg-type]  # never written
+
+
 app = typer.Typer(
-    cls=Program,
+    cls=_Buquet,
     add_completion=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"], "auto_envvar_prefix": "BUQUET"},
 )
-
-COMMANDS: dict[str, Callable[..., None]] = {
-    "demo": demo,
-    "submit": submit,
-    "submit-many": submit_many,
-    "status": tasks.status,
-    "list": tasks.list_tasks,
-    "history": tasks.history,
-    "wait": tasks.wait,
-    "run-now": changes.run_now,
-    "cancel": changes.cancel,
-    "expire": changes.expire,
-    "replay": changes.replay,
-    "resubmit": changes.resubmit,
-    "archive": changes.archive,
-    "pause": pause.pause,
-    "resume": pause.resume,
-    "prune": prune.prune,
-    "compact": compact,
-    "worker": worker,
-    "sweep": sweep.sweep,
-    "sweeper": sweep.sweeper,
-    "stats": stats.stats,
-    "top": top,
-    "dashboard": dashboard,
-    "tail": tail,
-    "doctor": doctor,
-    "workers": workers,
-}
-
-GROUPS: dict[str, tuple[str, dict[str, Callable[..., None]]]] = {
-    "config": ("Show the configuration.", config.COMMANDS),
-    "schedule": ("Manage recurring tasks.", schedules.COMMANDS),
-}
-
-
-def _add(group: typer.Typer, commands: dict[str, Callable[..., None]]) -> None:
-    for name, function in commands.items():
-        group.command(name, cls=Command)(with_session(function))
-
-
-def _show_help(context: typer.Context) -> None:
-    if context.invoked_subcommand is None:
-        show.say_fields(context.get_help())
-
-
-_add(app, COMMANDS)
-for name, (text, commands) in GROUPS.items():
-    group = typer.Typer(cls=Group, help=text, callback=_show_help, invoke_without_command=True)
-    _add(group, commands)
-    app.add_typer(group, name=name)
 
 
 def _show_version(asked: bool) -> None:
@@ -128,8 +75,7 @@ def options(  # noqa: PLR0913 -- each is an option of the program
         app=app,
         program=context,
     )
-    if context.invoked_subcommand is None:
-        show.say_fields(context.get_help())
+    show_help(context)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -20,6 +20,7 @@ from buquet.cli.url_checks import check_url, warn_if_missing
 from buquet.client.queue import Queue, connect
 from buquet.client.submit.options import SubmitOptions
 from buquet.errors import ConfigurationError
+from buquet.process import starting
 from buquet.process.loading import EXAMPLE, load_worker, require_current_folder
 from buquet.store.location import url_of
 from buquet.testing.sandbox import is_test_run
@@ -111,6 +112,7 @@ class Session:
         with self._open(options) as queue:
             if not is_new:
                 warn_if_missing(queue.store)
+            starting.end()
             yield queue
 
     @contextmanager

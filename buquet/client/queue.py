@@ -10,7 +10,7 @@ from typing import Any, Literal, Self
 
 from attrs import evolve
 
-from buquet.client import metrics
+from buquet.client import lazy_metrics
 from buquet.client.eager import Eager
 from buquet.client.hooks import Hook, Hooks, register, register_middleware
 from buquet.client.immediate import Immediate
@@ -55,11 +55,13 @@ class Queue(ChangeMethods):
             raise ConfigurationError(f"Queue takes a store. For a URL, write connect({store!r}).")
         self.store = store
         self.hooks = Hooks()
-        self.ledger = Ledger(
-            with_defaults(store), by=by, chance=chance, on_lost_race=metrics.count_lost_race
-        )
+        metrics = lazy_metrics.load()
+        on_lost_race = metrics.count_lost_race if metrics else lambda _: None
+        self.ledger = Ledger(with_defaults(store), by=by, chance=chance, on_lost_race=on_lost_race)
         self.intake = Intake()
         self.reporter = Reporter(self.hooks, self.intake.handlers)
+        if metrics:
+            self.ledger.observers.append(metrics.observe_commit)
         self.ledger.observers.append(self.reporter.observe_commit)
         self.inspector = Inspector(self.ledger)
         self.immediate = Immediate() if immediate else None
@@ -207,7 +209,8 @@ def connect(
         # "False", from the environment, would count as true.
         if not isinstance(given, bool) and not (hint and given == "eager"):
             raise ConfigurationError(f"{name} must be True or False, not {given!r}.{hint}")
-    options.setdefault("on_request", metrics.count_request)
+    if metrics := lazy_metrics.load():
+        options.setdefault("on_request", metrics.count_request)
     store = open_store(url, **options)
     queue = Queue(store, by=by, coalesce=coalesce, immediate=immediate)
     queue.opener = partial(connect, url, by=by, coalesce=coalesce, **options)

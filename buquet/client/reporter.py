@@ -1,4 +1,4 @@
-"""Reports what a commit did to tasks: metrics, log lines and hooks, whoever in the process made it.
+"""Reports what a commit did to tasks: log lines and hooks, whoever in the process made it.
 
 Nothing else reports an outcome, so one that is not stored is not reported either.
 """
@@ -12,7 +12,6 @@ from typing import Any
 
 from attrs import define, field
 
-from buquet.client import metrics
 from buquet.client.handler import Handler
 from buquet.client.hooks import Hook, Hooks, about
 from buquet.client.task_hooks import TaskHooks
@@ -60,7 +59,6 @@ class Reporter:
 
     def observe_commit(self, commit: Commit) -> None:
         """Report each change once."""
-        metrics.observe_commit(commit)
         errors = dict(commit.errors)
         for task, revision in commit.revisions:
             if errors or revision.event in _ENDS:

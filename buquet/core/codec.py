@@ -14,20 +14,19 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Any, TypeVar
 
-from attrs import fields
+from attrs import fields, has
 from cattrs import BaseValidationError, Converter
 from cattrs.fns import identity
 from cattrs.gen import make_dict_structure_fn, make_dict_unstructure_fn, override
 
 from buquet.core import keys
-from buquet.core.model import FEATURES, Batch, Mark, Revision, Task, TaskStatus, without_unread
+from buquet.core.model import FEATURES, Batch, Task, TaskStatus, without_unread
 from buquet.core.moments import rfc3339
-from buquet.core.owners import Owner, Owners
+from buquet.core.owners import Owners
 from buquet.core.payload import MAX_DEPTH, dumps
-from buquet.core.records import Control, Ended, Pause, Progress, WorkerRecord
-from buquet.core.retry import RetryPolicy
+from buquet.core.records import Control, Pause, Progress, WorkerRecord
 from buquet.core.schedule import CatchUp, Schedule
-from buquet.core.slots import Holder, LimitRecord
+from buquet.core.slots import LimitRecord
 from buquet.errors import BuquetError, DamagedObject
 
 DOCUMENT_DEPTH = MAX_DEPTH + 20
@@ -320,18 +319,25 @@ def _by_name(converter: Converter, item: type[_T]) -> Callable[[Any, Any], dict[
     return structure
 
 
-def _with_extra(converter: Converter, kind: type[Any], *apart: str) -> None:
-    """Teach the converter a class whose unknown fields go to `extra` and come out again."""
-    hidden: dict[str, Any] = {name: override(omit=True) for name in ("extra", *apart)}
+def _writer(kind: type[Any], converter: Converter) -> Callable[[Any], dict[str, Any]]:
+    """Return the hook that writes a class, with the unknown fields in its `extra`."""
+    apart = ("extra", "tasks") if kind is Batch else ("extra",)
+    hidden: dict[str, Any] = {name: override(omit=True) for name in apart}
     write = make_dict_unstructure_fn(kind, converter, _cattrs_omit_if_default=True, **hidden)
-    read = make_dict_structure_fn(
-        kind, converter, _cattrs_detailed_validation=False, extra=override(omit=False)
-    )
-    known = frozenset(each.name for each in fields(kind) if each.init) - {"extra"}
 
     def unstructure(value: Any) -> dict[str, Any]:
         written = write(value)
         return {**value.extra, **written} if value.extra else written
+
+    return unstructure
+
+
+def _reader(kind: type[Any], converter: Converter) -> Callable[[Any, Any], Any]:
+    """Return the hook that reads a class, whose unknown fields go to its `extra`."""
+    read = make_dict_structure_fn(
+        kind, converter, _cattrs_detailed_validation=False, extra=override(omit=False)
+    )
+    known = frozenset(each.name for each in fields(kind) if each.init) - {"extra"}
 
     def structure(value: Any, _: Any) -> Any:
         if type(value) is not dict:
@@ -341,8 +347,7 @@ def _with_extra(converter: Converter, kind: type[Any], *apart: str) -> None:
             value = {**value, "extra": {name: value[name] for name in sorted(unknown)}}
         return read(value, kind)
 
-    converter.register_unstructure_hook(kind, unstructure)
-    converter.register_structure_hook(kind, structure)
+    return structure
 
 
 def _make_converter() -> Converter:
@@ -363,22 +368,15 @@ def _make_converter() -> Converter:
     )
     converter.register_structure_hook(TaskStatus, _parsed("status", lru_cache(TaskStatus)))
     converter.register_unstructure_hook(TaskStatus, str)
-    for kind in (RetryPolicy, Revision, Task, Progress, Ended, Pause, Mark):
-        _with_extra(converter, kind)
-    _with_extra(converter, Batch, "tasks")
-    converter.register_structure_hook_func(
-        lambda kind: kind == Mapping[str, Progress], _by_name(converter, Progress)
-    )
-    converter.register_structure_hook_func(
-        lambda kind: kind == Mapping[str, Pause], _by_name(converter, Pause)
-    )
-    _with_extra(converter, WorkerRecord)
-    _with_extra(converter, Control)
     converter.register_structure_hook(CatchUp, _parsed("catch-up policy", CatchUp))
     converter.register_unstructure_hook(CatchUp, str)
-    _with_extra(converter, Schedule)
-    for record in (Owner, Owners, Holder, LimitRecord):
-        _with_extra(converter, record)
+    converter.register_structure_hook_factory(
+        lambda kind: kind in (Mapping[str, Progress], Mapping[str, Pause]),
+        lambda kind: _by_name(converter, kind.__args__[1]),
+    )
+    # Factories, since making a hook takes milliseconds, and few processes need them all.
+    converter.register_unstructure_hook_factory(has, lambda kind: _writer(kind, converter))
+    converter.register_structure_hook_factory(has, lambda kind: _reader(kind, converter))
     return converter
 
 

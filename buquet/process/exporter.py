@@ -21,14 +21,10 @@ from prometheus_client import (
     values,
 )
 
+from buquet.client.lazy_metrics import FOLDER
 from buquet.errors import BuquetError
 
 logger = logging.getLogger(__name__)
-
-LOOPBACK = "127.0.0.1"
-
-FOLDER = "PROMETHEUS_MULTIPROC_DIR"
-"""The folder where the processes count. prometheus_client reads this variable too."""
 
 NUMBER = "BUQUET_METRICS_NUMBER"
 """Tells a process its number."""

@@ -13,7 +13,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import suppress
 
-from buquet.worker.execute.isolation.channel import NO_SIGPIPE
+from buquet.worker.signals import NO_SIGPIPE
 
 VARIABLE = "BUQUET_SUPERVISOR"
 """Tells a process which file descriptor its lifeline is."""

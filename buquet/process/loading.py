@@ -9,14 +9,17 @@ import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from buquet.client.registry import Registry
 from buquet.errors import BuquetError, ConfigurationError
+from buquet.process import starting
 from buquet.process.ending import Leave
-from buquet.worker import Worker
+from buquet.worker.execute.interpreter import importing
 from buquet.worker.execute.tracebacks import is_installed, summary
-from buquet.worker.worker import importing
+
+if TYPE_CHECKING:
+    from buquet.worker import Worker
 
 EXAMPLE = "app.tasks:worker"
 
@@ -42,6 +45,9 @@ def load_worker(target: str) -> Worker:
     Raises:
         ConfigurationError: if it can't be imported; says what is missing.
     """
+    # Few commands need it. It comes before the current folder, whose files may shadow Python's.
+    from buquet.worker import Worker  # noqa: PLC0415
+
     module_name, _, name = target.partition(":")
     if module_name.endswith(".py"):
         dotted = module_name.removeprefix("./").removesuffix(".py").replace("/", ".")
@@ -61,12 +67,12 @@ def load_worker(target: str) -> Worker:
         found = _follow(module, name)
     if found is None:
         raise ConfigurationError(
-            f"Module {module_name!r} has no {name!r}.{_suggestion(module, module_name)}"
+            f"Module {module_name!r} has no {name!r}.{_suggestion(module, module_name, Worker)}"
         )
     if not isinstance(found, Worker):
         raise ConfigurationError(
             f"{target!r} is of type {type(found).__name__}, not a Worker."
-            f"{_suggestion(module, module_name)}"
+            f"{_suggestion(module, module_name, Worker)}"
         )
     return found
 
@@ -74,6 +80,7 @@ def load_worker(target: str) -> Worker:
 @contextmanager
 def explained(module_name: str) -> Iterator[None]:
     """Turn what a module raises while it is imported into an error that says where."""
+    starting.end()
     token = importing.set(module_name)
     try:
         yield
@@ -116,13 +123,13 @@ def _follow(module: Any, name: str) -> Any:
     return found
 
 
-def _suggestion(module: Any, module_name: str) -> str:
+def _suggestion(module: Any, module_name: str, kind: type[Worker]) -> str:
     path = Path.cwd() / f"{module_name.replace('.', '/')}.py"
     loaded = getattr(module, "__file__", None) or "built into Python"
     if path.exists() and path.resolve() != Path(loaded).resolve():
         return f" It is {loaded}, which shadows {str(path)!r}. Rename your file."
     found = vars(module).items()
-    workers = [f"{module_name}:{name}" for name, value in found if isinstance(value, Worker)]
+    workers = [f"{module_name}:{name}" for name, value in found if isinstance(value, kind)]
     if workers:
         return f" Did you mean {' or '.join(workers)}?"
     registries = [name for name, value in found if isinstance(value, Registry)]

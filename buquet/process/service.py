@@ -10,9 +10,10 @@ from typing import TypedDict
 from attrs import evolve, field, frozen
 from cattrs.preconf.json import make_converter
 
-from buquet.process.exporter import LOOPBACK
 from buquet.process.logs import LogFormat, log_to_stderr
 from buquet.worker.health import file_of
+
+LOOPBACK = "127.0.0.1"
 
 _converter = make_converter(omit_if_default=True)
 _converter.register_unstructure_hook(timedelta, timedelta.total_seconds)

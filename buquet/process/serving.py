@@ -5,13 +5,12 @@ from __future__ import annotations
 import signal
 import sys
 
-from buquet.process import exporter, lifeline, stdout
+from buquet.process import exporter, lifeline, starting, stdout
 from buquet.process.ending import Leave
 from buquet.process.exits import DONE
 from buquet.process.loading import require_current_folder
 from buquet.process.service import Service
 from buquet.process.supervisor import Plan, Supervisor
-from buquet.process.worker_process import WorkerProcess
 
 
 def serve(service: Service) -> None:
@@ -28,8 +27,11 @@ def serve(service: Service) -> None:
     supervisor = lifeline.take()
     if supervisor is None and (service.processes is not None or service.reload):
         service.set_up_logging(with_pid=True)
+        starting.end()
         _supervise(service)
         return
+    from buquet.process.worker_process import WorkerProcess  # noqa: PLC0415 -- not for a supervisor
+
     exporter.count_with_others()
 
     def set_up() -> None:

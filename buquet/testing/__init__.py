@@ -17,8 +17,22 @@ queue, and `worker.drain()` runs what is due in the calling thread:
     <TaskStatus.EXPIRED: 'expired'>
 """
 
-from buquet.testing.clock import FakeClock
-from buquet.testing.faults import Crash, FaultyStore
-from buquet.testing.submitted import assert_submitted
+from typing import TYPE_CHECKING
+
+from buquet import lazy
+
+if TYPE_CHECKING:
+    from buquet.testing.clock import FakeClock
+    from buquet.testing.faults import Crash, FaultyStore
+    from buquet.testing.submitted import assert_submitted
+else:
+    __getattr__, __dir__ = lazy.exports(
+        __name__,
+        {
+            "clock": ["FakeClock"],
+            "faults": ["Crash", "FaultyStore"],
+            "submitted": ["assert_submitted"],
+        },
+    )
 
 __all__ = ["Crash", "FakeClock", "FaultyStore", "assert_submitted"]

@@ -1,7 +1,21 @@
 """The worker runs tasks. Start reading in `worker.py`; `run.py` puts the parts together."""
 
-from buquet.worker.events import RunReport
-from buquet.worker.execute.context import TaskContext
-from buquet.worker.worker import Worker
+from typing import TYPE_CHECKING
+
+from buquet import lazy
+
+if TYPE_CHECKING:
+    from buquet.worker.events import RunReport
+    from buquet.worker.execute.context import TaskContext
+    from buquet.worker.worker import Worker
+else:
+    __getattr__, __dir__ = lazy.exports(
+        __name__,
+        {
+            "events": ["RunReport"],
+            "execute.context": ["TaskContext"],
+            "worker": ["Worker"],
+        },
+    )
 
 __all__ = ["RunReport", "TaskContext", "Worker"]

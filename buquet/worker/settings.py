@@ -16,6 +16,11 @@ from buquet.core.durations import format_duration
 from buquet.core.index import PRUNED_AFTER
 from buquet.errors import ConfigurationError
 
+THREADS = 8
+LEASE = timedelta(seconds=60)
+GRACE = timedelta(seconds=30)
+POLL_MAX = timedelta(seconds=5)
+
 LONGEST = timedelta(days=1)
 """The longest durations allowed."""
 
@@ -31,7 +36,7 @@ class Settings:
     poll_max: timedelta
     sweep_interval: timedelta | None
     prune_after: timedelta | None = None
-    grace: timedelta = timedelta(seconds=30)
+    grace: timedelta = GRACE
     """How long running tasks may take to finish when the worker stops."""
     queue_names: Collection[str] | None = None
     task_types: tuple[str, ...] | None = None

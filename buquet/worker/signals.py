@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import signal
+import socket
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from buquet.concurrency.fork import Forkable, watch_forks
+
+NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
+"""A flag for `send`. The application may have given SIGPIPE its fatal default."""
 
 
 @contextmanager

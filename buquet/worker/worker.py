@@ -8,7 +8,6 @@ import signal
 import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
 from itertools import count
@@ -30,19 +29,17 @@ from buquet.ledger.identity import host_name
 from buquet.store.check import check_store
 from buquet.worker.drain import Drain
 from buquet.worker.events import RunReport
+from buquet.worker.execute.interpreter import importing
 from buquet.worker.execute.isolation.blueprint import Parts
 from buquet.worker.execute.isolation.pool import ChildPool
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.run import Run, once_there
-from buquet.worker.settings import Settings, selected_types
+from buquet.worker.settings import GRACE, LEASE, POLL_MAX, THREADS, Settings, selected_types
 from buquet.worker.signals import answering
 
 logger = logging.getLogger(__name__)
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
-
-importing: ContextVar[str | None] = ContextVar("importing", default=None)
-"""The module that `buquet worker` is importing. A run started by the import would never return."""
 
 
 class Worker(HookDecorators):
@@ -77,11 +74,11 @@ class Worker(HookDecorators):
         queue: Queue,
         *registries: Registry,
         queue_names: Collection[str] | None = None,
-        threads: int = 8,
-        lease: timedelta = timedelta(seconds=60),
-        grace: timedelta = timedelta(seconds=30),
+        threads: int = THREADS,
+        lease: timedelta = LEASE,
+        grace: timedelta = GRACE,
         poll_min: timedelta | None = None,
-        poll_max: timedelta = timedelta(seconds=5),
+        poll_max: timedelta = POLL_MAX,
         sweep_interval: timedelta | None = timedelta(seconds=60),
         prune_after: timedelta | None = None,
         check: bool = True,

@@ -1,7 +1,5 @@
 import re
 import shlex
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -10,7 +8,8 @@ import pytest
 from typer.main import get_command
 
 from buquet import Queue
-from buquet.cli.app import COMMANDS, app
+from buquet.cli.app import app
+from buquet.cli.commands import COMMANDS
 from tests.cli.command_tree import commands_of
 
 Cli = Callable[..., Any]
@@ -123,17 +122,6 @@ def test_bash_zsh_and_fish_complete_commands_and_options(
     assert set(bash.split()) == offered
     assert {line.split("\t")[0] for line in fish.splitlines()} == offered
     assert all(f'"{each}"' in zsh for each in offered)
-
-
-def test_help_loads_neither_boto3_nor_a_web_framework() -> None:
-    code = (
-        "import sys; from buquet.cli.app import app\n"
-        "try: app(['--help'])\n"
-        "except SystemExit as end: assert end.code == 0\n"
-        "assert not {'boto3', 'botocore', 'django', 'flask'} & set(sys.modules)"
-    )
-
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=60, stdout=subprocess.DEVNULL)
 
 
 @pytest.mark.parametrize("command", COMMANDS)

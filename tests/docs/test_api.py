@@ -29,8 +29,8 @@ def public(kind: type) -> set[str]:
 def test_the_public_names_are_sorted_and_complete(module: ModuleType) -> None:
     there = {
         name
-        for name, value in vars(module).items()
-        if not name.startswith("_") and not inspect.ismodule(value)
+        for name, value in inspect.getmembers(module)
+        if not name.startswith("_") and not inspect.ismodule(value) and name != "TYPE_CHECKING"
     }
 
     assert module.__all__ == sorted(module.__all__)

@@ -1,28 +1,21 @@
-"""The commands that keep a queue tidy where no worker does: sweep and sweeper."""
+"""The command `sweep`, which tidies a queue once."""
 
 from __future__ import annotations
 
 import logging
-from contextlib import nullcontext
-from datetime import timedelta
 from typing import Annotated
 
 import typer
 from attrs import asdict
 
 from buquet.cli.commands.stats import backlog_as_json
-from buquet.cli.options import LogFormatOption, MetricsHost, MetricsPort, duration
 from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.core import texts
-from buquet.core.durations import format_duration
-from buquet.process import exporter, stdout
-from buquet.process.exits import DONE, FAILED
+from buquet.process import stdout
+from buquet.process.exits import FAILED
 from buquet.process.logs import log_to_stderr
-from buquet.process.stopping import until_told_to_stop
-from buquet.sweeper import Sweeper, SweepReport
-
-logger = logging.getLogger(__name__)
+from buquet.sweeper import Sweeper
 
 Target = Annotated[
     str | None,
@@ -61,48 +54,3 @@ def sweep(
         batches = texts.count(report.errors, "batch", "batches")
         show.error(f"{batches} could not be swept. The log above names them.")
         raise typer.Exit(FAILED)
-
-
-def sweeper(
-    session: Session,
-    *,
-    target: Target = None,
-    interval: Annotated[
-        timedelta | None, duration("Time from one sweep to the next: 60s, 5m.  [default: 60s]")
-    ] = None,
-    metrics_port: MetricsPort = None,
-    metrics_host: MetricsHost = exporter.LOOPBACK,
-    log_format: LogFormatOption = None,
-) -> None:
-    """Sweep repeatedly, until SIGTERM or Ctrl-C.
-
-    Workers sweep by themselves. Use this for a queue that has no worker for a while.
-
-    Example: buquet sweeper --interval 5m
-    """
-    span = timedelta(seconds=60) if interval is None else interval
-    if span < timedelta(seconds=1):
-        raise typer.BadParameter("--interval must be at least one second")
-    level = logging.WARNING if session.quiet else logging.INFO
-    with (
-        stdout.for_json_alone(session.as_json),
-        session.queue_with_hooks(target) as queue,
-        until_told_to_stop(queue.store.clock, DONE) as stop,  # even in the middle of a sweep
-    ):
-        log_to_stderr(debug=session.debug, level=level, log_format=log_format)
-        exporter.serve(metrics_port, metrics_host)
-        events = queue.inspector.count_events()
-        sweeping = Sweeper(queue)
-        logger.info("Sweeping every %s.", format_duration(span))
-        site = session.site
-        with site.relaying() if site and site.queue is queue else nullcontext():
-            _log_backlog(sweeping.sweep_once(ahead=3 * span))
-            sweeping.run(stop, interval=span)
-    logger.info("The sweeper has stopped.")
-    if session.as_json:
-        show.say_json(dict(events))
-
-
-def _log_backlog(report: SweepReport) -> None:
-    ready = sum(backlog.ready for backlog in report.backlog.values())
-    logger.info("%s ready.", texts.count(ready, "task"))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from inspect import signature
 from pathlib import Path
 from typing import Annotated, cast
 
@@ -16,10 +15,9 @@ from buquet.cli.parsers import whole
 from buquet.cli.session import Session
 from buquet.cli.settings import settings_of
 from buquet.core.durations import format_duration
-from buquet.process import exporter
 from buquet.process.loading import require_current_folder
-from buquet.process.service import Overrides
-from buquet.worker import Worker
+from buquet.process.service import LOOPBACK, Overrides
+from buquet.worker.settings import GRACE, LEASE, POLL_MAX, THREADS
 
 MOST_PROCESSES = 256
 
@@ -27,9 +25,8 @@ RELOAD_GRACE = timedelta(seconds=1)
 """The grace period when the source has changed: its author is waiting."""
 
 
-def _default(name: str) -> str:
+def _default(value: int | timedelta) -> str:
     """Return the note for an option's help that names its default."""
-    value = signature(Worker).parameters[name].default
     shown = format_duration(value) if isinstance(value, timedelta) else value
     return f"  [default: {shown}]"
 
@@ -44,7 +41,7 @@ class WorkerOptions:
         typer.Option(
             parser=whole(1, 1000),
             metavar="N",
-            help=f"How many tasks run at a time.{_default('threads')}",
+            help=f"How many tasks run at a time.{_default(THREADS)}",
         ),
     ] = None
     processes: Annotated[
@@ -57,17 +54,17 @@ class WorkerOptions:
     ] = None
     grace: Annotated[
         timedelta | None,
-        duration(f"Time for running tasks to finish.{_default('grace')}"),
+        duration(f"Time for running tasks to finish.{_default(GRACE)}"),
     ] = None
     lease: Annotated[
         timedelta | None,
-        duration(f"How long the worker may be silent before others take over.{_default('lease')}"),
+        duration(f"How long the worker may be silent before others take over.{_default(LEASE)}"),
     ] = None
     poll_min: Annotated[
         timedelta | None, duration("Shortest pause between two polls.  [default: automatic]")
     ] = None
     poll_max: Annotated[
-        timedelta | None, duration(f"Longest pause, when nothing is due.{_default('poll_max')}")
+        timedelta | None, duration(f"Longest pause, when nothing is due.{_default(POLL_MAX)}")
     ] = None
     prune_after: Annotated[
         timedelta | None,
@@ -103,7 +100,7 @@ class WorkerOptions:
         ),
     ] = None
     metrics_port: MetricsPort = None
-    metrics_host: MetricsHost = exporter.LOOPBACK
+    metrics_host: MetricsHost = LOOPBACK
     log_format: LogFormatOption = None
 
     @property

@@ -10,10 +10,8 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 from rich.text import Text
 
 from buquet.client.query.late import Late
@@ -21,6 +19,9 @@ from buquet.core.model import TaskStatus
 from buquet.core.texts import clean
 from buquet.errors import shortened
 from buquet.process import stderr, stdout
+
+if TYPE_CHECKING:
+    from rich.console import Console
 
 # Worker processes write these too, without the command line.
 say_fields = stdout.say_fields
@@ -50,6 +51,8 @@ def _is_terminal(stream: Any) -> bool:
 
 def console() -> Console:
     """Return a console that writes to stdout, even if that is no terminal."""
+    from rich.console import Console
+
     return Console(file=sys.stdout, highlight=False, soft_wrap=True)
 
 
@@ -92,6 +95,9 @@ _is_quiet = False
 @contextmanager
 def progress(total: int | None) -> Iterator[Callable[[int], None]]:
     """Show a progress bar if stderr is a terminal. Yield the function that advances it."""
+    from rich.console import Console
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
+
     screen = Console(stderr=True)
     parts = (BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     with Progress(

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from attrs import frozen
 from rich.cells import cell_len, set_cell_size
-from rich.console import Console, ConsoleOptions, RenderResult
 from rich.measure import Measurement
 from rich.segment import Segment
 from rich.table import Table
@@ -19,6 +18,9 @@ from buquet.cli.output import show
 from buquet.core.model import Revision, Task, TaskStatus
 from buquet.core.records import Progress
 from buquet.core.texts import absolute, clean, payload, relative, when
+
+if TYPE_CHECKING:
+    from rich.console import Console, ConsoleOptions, RenderResult
 
 _TIMES = (
     "created_at",

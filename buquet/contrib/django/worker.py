@@ -33,7 +33,7 @@ from buquet.contrib.django.site import DEFAULT, HAS_DJANGO_TASKS, get_queue, tas
 from buquet.contrib.immediate import site_drain
 from buquet.errors import ConfigurationError
 from buquet.worker import TaskContext, Worker
-from buquet.worker.worker import importing
+from buquet.worker.execute.interpreter import importing
 
 logger = logging.getLogger(__name__)
 

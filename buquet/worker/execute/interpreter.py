@@ -1,9 +1,13 @@
-"""What a new process needs in order to start as this one did."""
+"""The state of this interpreter: its flags, its folder, and the module that it is importing."""
 
 from __future__ import annotations
 
 import sys
+from contextvars import ContextVar
 from pathlib import Path
+
+importing: ContextVar[str | None] = ContextVar("importing", default=None)
+"""The module that `buquet worker` is importing. A run started by the import would never return."""
 
 _FLAGS = {
     "-b": "bytes_warning",

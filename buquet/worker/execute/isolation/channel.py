@@ -17,6 +17,7 @@ from typing import Any
 from attrs import frozen
 
 from buquet.worker.execute.isolation.failures import Failure
+from buquet.worker.signals import NO_SIGPIPE
 
 TICK = 0.1
 """The longest wait for the socket, in seconds. Between waits, each end has other duties."""
@@ -28,8 +29,6 @@ TIME_IS_UP = getattr(signal, "SIGUSR2", signal.SIGTERM)
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, getattr(signal, "SIGHUP", signal.SIGTERM))
 """A platform may send these to every process. Only the worker acts on them."""
 
-NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
-"""A flag for `send`. The application may have given SIGPIPE its fatal default."""
 
 _LENGTH = struct.Struct("!Q")
 

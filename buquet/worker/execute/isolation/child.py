@@ -43,7 +43,8 @@ EXIT_SECONDS = 1.0
 
 # The path comes first, since buquet itself may be found only there.
 _PROGRAM = (
-    "import sys; sys.path[:] = sys.argv[2:]; from buquet.process.isolated import main; main()"
+    "import sys; sys.path[:] = sys.argv[2:]; from buquet.process import starting; "
+    "starting.begin(); from buquet.process.isolated import main; main()"
 )
 
 _now = SystemClock().monotonic  # processes take real time, whatever clock the store has

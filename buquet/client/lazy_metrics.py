@@ -1,0 +1,23 @@
+"""Loads the metrics with the first queue, since prometheus_client is slow to import."""
+
+from __future__ import annotations
+
+import os
+import sys
+from types import ModuleType
+
+FOLDER = "PROMETHEUS_MULTIPROC_DIR"
+"""The variable that tells prometheus_client to count in the files of a folder."""
+
+is_command = False
+"""Whether this process is a run of `buquet`. There, any reader of the metrics is imported before a
+queue is opened, or is another process that shares their folder."""
+
+
+def load() -> ModuleType | None:
+    """Return the module `metrics`; None if nobody could ever read them."""
+    if is_command and not ("prometheus_client" in sys.modules or FOLDER in os.environ):
+        return None
+    from buquet.client import metrics  # noqa: PLC0415
+
+    return metrics

@@ -1,0 +1,163 @@
+"""A process imports only what it uses, and no program can tell."""
+
+import ast
+import os
+import pickle
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+import buquet
+from buquet import connect
+
+LAZY_PACKAGES = ["buquet", "buquet.process", "buquet.testing", "buquet.worker"]
+
+WORKER = {"buquet.worker.worker", "buquet.worker.run", "buquet.worker.scheduler"}
+FRAMEWORKS = {"boto3", "botocore", "django", "flask", "buquet.dashboard"}
+TERMINAL = {"typer", "rich", "buquet.cli"}
+
+REPORT_MODULES = """
+import atexit, os, sys
+def report():
+    with open(f"{os.environ['REPORTS']}/{os.getpid()}.modules", "w") as file:
+        print(os.getppid(), *sys.modules, file=file)
+atexit.register(report)
+"""
+
+JOBS = """
+import gc
+from buquet import Worker, connect
+
+worker = Worker(connect(), threads=1)
+unclosed = open("unclosed.txt", "a")
+
+@worker.task("job", isolate=True)
+def job(input):
+    unclosed.write("written")
+    return [gc.isenabled(), list(gc.get_threshold())]
+"""
+
+SCRAPE = """
+import buquet
+buquet.connect("memory:")
+import prometheus_client
+assert b"TYPE buquet_tasks_failed_total" in prometheus_client.generate_latest()
+"""
+
+
+@pytest.fixture
+def python(tmp_path):
+    """Run Python; return the modules of its process and of each descendant, parents first."""
+    (tmp_path / "sitecustomize.py").write_text(REPORT_MODULES)
+    own = {"REPORTS": str(tmp_path), "BUQUET_URL": f"sqlite:///{tmp_path}/queue.db"}
+
+    def run(*arguments, stdin=b"", **env):
+        env = os.environ | own | {"PYTHONPATH": str(tmp_path)} | env
+        subprocess.run([sys.executable, *arguments], input=stdin, env=env, cwd=tmp_path, check=True)
+        return list(below(os.getpid()))
+
+    def below(parent):
+        for path in tmp_path.glob("*.modules"):
+            if (words := path.read_text().split())[0] == str(parent):
+                yield set(words[1:])
+                yield from below(path.stem)
+
+    return run
+
+
+@pytest.fixture
+def queue(tmp_path):
+    with connect(f"sqlite:///{tmp_path}/queue.db") as queue:
+        yield queue
+
+
+def test_a_producer_imports_neither_the_worker_nor_the_metrics(python):
+    [modules] = python("-c", "from buquet import connect, Registry")
+
+    assert "buquet.client.registry" in modules
+    assert not modules & {*FRAMEWORKS, *TERMINAL, "buquet.worker", "prometheus_client"}
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [("list --status expired", {"tasks", "stats", "workers"}), ("sweep", {"sweep", "stats"})],
+)
+def test_a_command_for_cron_imports_only_itself(python, queue, tmp_path, command, expected):
+    queue.submit("job")
+    (tmp_path / "buquet.toml").write_text("[worker]\nthreads = 2\n")
+
+    [modules] = python("-m", "buquet", *command.split())
+
+    commands = {name.rpartition(".")[2] for name in modules if ".cli.commands." in name}
+    assert commands == {*expected, "worker"}  # which checks its part of the file
+    assert not modules & {*WORKER, *FRAMEWORKS, "prometheus_client", "rich.console"}
+
+
+def test_help_imports_no_framework(python):
+    [modules] = python("-m", "buquet", "--help")
+
+    assert "buquet.cli.commands.doctor" in modules
+    assert not modules & {"boto3", "botocore", "django", "flask"}
+
+
+def test_each_process_of_a_worker_imports_its_part_and_collects_garbage_as_usual(
+    python, queue, tmp_path
+):
+    (tmp_path / "jobs.py").write_text(JOBS)
+    task = queue.submit("job")
+
+    supervisor, worker, child = python(
+        "-m", "buquet", "worker", "jobs:worker", "--processes", "1", "--burst"
+    )
+
+    assert not supervisor & {*WORKER, *FRAMEWORKS, "jobs"}
+    assert not (worker | child) & {*TERMINAL, *FRAMEWORKS}
+    assert "buquet.process.isolated" in child - worker
+    program = "import gc; print(list(gc.get_threshold()))"
+    usual = ast.literal_eval(subprocess.check_output([sys.executable, "-c", program], text=True))
+    assert queue.get(task.id).result() == [True, usual]
+    assert (tmp_path / "unclosed.txt").read_text() == "written"
+
+
+def test_a_command_counts_for_the_scraper_of_a_shared_folder(python, queue, tmp_path):
+    python("-m", "buquet", "submit", "--type", "job", PROMETHEUS_MULTIPROC_DIR=str(tmp_path))
+
+    [counters] = tmp_path.glob("counter_*.db")
+    assert b"buquet_tasks_submitted" in counters.read_bytes()
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        "from buquet import *; Worker, Sweeper, current_context, TaskExpired",
+        "import buquet; buquet.store.MemoryStore, buquet.core.model.Task, buquet.sweeper.Sweeper",
+        "import pickle, sys; assert pickle.load(sys.stdin.buffer).input == 7",
+        SCRAPE,
+    ],
+    ids=["star", "submodules", "pickle", "metrics"],
+)
+def test_a_program_finds_what_nobody_has_imported_yet(python, queue, program):
+    assert python("-c", program, stdin=pickle.dumps(queue.submit("job", 7)))
+
+
+@pytest.mark.parametrize("name", LAZY_PACKAGES)
+def test_type_checkers_and_programs_get_the_same_exports(name):
+    package = import_module(name)
+    imported = {
+        alias.name: getattr(import_module(node.module), alias.name)
+        for node in ast.walk(ast.parse(Path(package.__file__).read_text()))
+        if isinstance(node, ast.ImportFrom) and node.module.startswith("buquet.")
+        for alias in node.names
+    }
+
+    assert imported == {each: getattr(package, each) for each in package.__all__}
+    assert set(package.__all__) <= set(dir(package))
+
+
+@pytest.mark.parametrize("name", ["Qeueu", "__main__", "a.b"])
+def test_an_unknown_name_is_an_attribute_error(name):
+    with pytest.raises(AttributeError, match="module 'buquet' has no attribute"):
+        buquet.__getattr__(name)
