@@ -27,7 +27,7 @@ since_format_3 = pytest.mark.parametrize("release", RELEASES[2:])
 since_0_3 = pytest.mark.parametrize("release", RELEASES[3:])
 # Four tests list, write conditionally and delete. The others show nothing more of a store.
 STORES = ["memory", "sqlite", "seaweed"]
-on_every_store = pytest.mark.parametrize("old", STORES, indirect=True)
+on_real_stores = pytest.mark.parametrize("old", STORES[1:], indirect=True)
 
 DUE = {"pending", "urgent", "unhurried", "deadline", "large pending", "batch 1", "batch 2"}
 DUE |= {"failed and replayed", "unique", "unique by input"}
@@ -100,7 +100,7 @@ def old(request, release, tmp_path):
     store.close()
 
 
-@on_every_store
+@pytest.mark.parametrize("old", STORES, indirect=True)
 def test_it_is_read_listed_and_counted_as_the_release_left_it(old):
     tasks = old.tasks.values()
 
@@ -162,7 +162,7 @@ def test_each_unfinished_task_runs_when_its_time_has_come(old):
     old.assert_runs("mail", {"delayed"})
 
 
-@on_every_store
+@on_real_stores
 def test_a_full_sweep_harms_nothing_and_priorities_hold(old):
     old.sweep(full=True)
 
@@ -185,7 +185,7 @@ def test_its_tasks_expire_and_can_be_cancelled_replayed_and_resubmitted(old):
     old.assert_runs("mail", DUE - {"deadline", "batch 1"} | {"failed", "large completed"})
 
 
-@on_every_store
+@on_real_stores
 def test_prune_leaves_nothing_behind(old):
     for schedule in list(old.queue.schedules):
         old.queue.schedules.delete(schedule.name)

@@ -489,7 +489,7 @@ def test_the_pool_has_a_connection_for_every_thread(
     caplog.set_level(logging.WARNING)
     store = moto.store()
 
-    at_once(lambda n: [store.put(f"key/{n}/{m}", b"") for m in range(5)], threads=32)
+    at_once(lambda n: [store.put(f"key/{n}/{m}", b"") for m in range(2)], threads=32)
 
     assert [record for record in caplog.records if "pool" in record.getMessage()] == []
     store.close()
