@@ -47,12 +47,16 @@ test: $(READY) ## Test in memory, on SQLite and on moto, in a few minutes; needs
 	$(PYTEST) -m 'not long'
 
 .PHONY: test-long
-test-long: $(READY) ## Run the slow tests: SeaweedFS, large fleets, failing networks, killed workers
-	$(PYTEST) -m 'long and not heavy'
+test-long: $(READY) ## Run the slow tests: simulation, planted faults, SeaweedFS, failing networks
+	$(PYTEST) -m 'long and not heavy and not main_job'
 
 .PHONY: test-heavy
-test-heavy: $(READY) ## Run the largest fleets and more seeds, and plant each known bug to see it found
+test-heavy: $(READY) ## Repeat long tests at their largest sizes
 	$(PYTEST) -m heavy
+
+.PHONY: main-job
+main-job: $(READY) ## Install the wheel, and expire a late task on SeaweedFS as cron would
+	$(BIN)/python -m pytest tests/test_packaging.py -m main_job --quiet --capture no
 
 .PHONY: matrix
 matrix: $(READY) ## Test other Pythons, Djangos and the lowest versions; ONLY='3.14-6.1 3.11-lowest'
@@ -68,6 +72,10 @@ simulate: $(READY) ## Run SEEDS=2000 simulated fleets; no promise may break
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --features
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --progress
+
+.PHONY: seeds
+seeds: $(READY) ## Renew the seeds that find the planted faults
+	$(BIN)/python -m tests.simulation --renew
 
 .PHONY: soak
 soak: $(READY) ## Kill workers at random for a minute on each store; no task may be lost
@@ -100,7 +108,7 @@ lint: $(READY) ## Check format, lint, layers and types
 	$(BIN)/mypy
 
 .PHONY: check
-check: lint test test-long test-heavy ## Run everything that must pass before a change goes in
+check: lint test test-long test-heavy main-job ## Run everything that must pass before a change goes in
 
 .PHONY: clean
 clean: ## Remove everything that the other commands created

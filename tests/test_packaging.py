@@ -8,18 +8,39 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
+from datetime import timedelta
 from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 
 from buquet import connect
+from buquet.clock import WELL_KNOWN
 from tests.docs.reading import README, ROOT, blocks, shown
+from tests.helpers import wait_until
+from tests.s3_servers import S3Server
 
 pytestmark = pytest.mark.long
 
 CONSUMER = ROOT / "tests" / "typed" / "consumer.py"
 CONTAINER = ROOT / "examples" / "container"
+
+JOBS = """
+from datetime import timedelta
+from buquet import Registry, Worker, connect
+
+tasks = Registry()
+
+@tasks.task(ttl=timedelta(seconds=2))
+def send_code(phone: str) -> None:
+    raise AssertionError("A sweep runs no tasks.")
+
+@tasks.on_expired
+def apologise(task):
+    print("too late:", task.id)
+
+worker = Worker(connect(), tasks)
+"""
 
 
 def run(*command: str | Path, folder: Path) -> str:
@@ -129,3 +150,36 @@ def test_the_command_of_the_container_runs_tasks_and_keeps_it_healthy(tmp_path: 
 
         assert queue.get(task.id).output == "Hello Ann"
     subprocess.run(["sh", "-c", health], check=True)
+
+
+@pytest.mark.main_job
+def test_cron_expires_a_late_task_with_the_installed_wheel(
+    seaweed: S3Server, tmp_path: Path
+) -> None:
+    python = new_python(tmp_path)
+    install(python, wheel(tmp_path))
+    (tmp_path / "jobs.py").write_text(JOBS)
+    url = seaweed.url()
+    crontab = {name: value for name, value in os.environ.items() if name.startswith("AWS_")}
+    crontab |= {"BUQUET_URL": url, "BUQUET_ENDPOINT_URL": seaweed.endpoint}
+
+    def cron(program: str, *arguments: str) -> str:
+        variables = (f"{name}={value}" for name, value in crontab.items())
+        printed = run("env", "-i", *variables, python.parent / program, *arguments, folder=tmp_path)
+        print("$", program, *arguments, end=f"\n{printed}")  # noqa: T201 -- for the log of CI
+        return printed
+
+    task_id = cron("python", "-c", "import jobs; print(jobs.send_code.submit('555').id)").strip()
+    with connect(url, endpoint_url=seaweed.endpoint) as queue:
+        late = queue.get(task_id).expires_at + timedelta(seconds=WELL_KNOWN)
+        wait_until(lambda: queue.now() > late)
+
+    swept = cron("buquet", "sweep", "jobs:worker").splitlines()
+    again = cron("buquet", "sweep", "jobs:worker").splitlines()
+    crontab |= {"TTY_COMPATIBLE": "1", "NO_COLOR": "1"}  # an operator's terminal
+    listed = cron("buquet", "list", "--status", "expired")
+
+    assert {f"too late: {task_id}", "expired: 1"} <= set(swept)
+    assert "expired: 0" in again
+    assert f"too late: {task_id}" not in again
+    assert re.search(rf"{task_id} +expired .*jobs.send_code.*no worker", listed, re.DOTALL)
