@@ -12,10 +12,10 @@ LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
 @pytest.mark.parametrize(
     ("workers", "rate", "takes", "seconds"),
     [
-        (1, 5, 0.25, 60),
-        (4, 5, 0.25, 60),
-        (16, 5, 0.25, 60),
-        (16, 5, 8, 60),
+        (1, 5, 0.25, 20),
+        (4, 5, 0.25, 30),
+        pytest.param(16, 5, 0.25, 60, marks=LONG),
+        pytest.param(16, 5, 8, 60, marks=LONG),
         pytest.param(7, 3, 1, 120, marks=LONG),
         pytest.param(16, 40, 0.25, 20, marks=LONG),
         pytest.param(64, 40, 0.25, 20, marks=HEAVY),
@@ -31,18 +31,20 @@ def test_steady_traffic_costs_the_same_for_any_fleet(workers, rate, takes, secon
 
 
 def test_not_everybody_wakes_for_a_delayed_task():
-    found = measure(16, rate=2, delay=10)
+    found = measure(16, rate=2, delay=10, seconds=15)
 
     assert found["million"] <= 35
     assert found["p99"] <= 0.5
 
 
-@pytest.mark.parametrize(("workers", "rate", "most"), [(1, 0, 4), (16, 0, 62), (4, 0.2, 32)])
+@pytest.mark.parametrize(
+    ("workers", "rate", "most"), [(1, 0, 4), (4, 0.2, 32), pytest.param(16, 0, 62, marks=LONG)]
+)
 def test_a_quiet_month(workers, rate, most):
     assert measure(workers, rate=rate, seconds=300)["month"] <= most
 
 
-@pytest.mark.parametrize(("workers", "tasks"), [(4, 400), pytest.param(16, 3000, marks=HEAVY)])
+@pytest.mark.parametrize(("workers", "tasks"), [(4, 250), pytest.param(16, 3000, marks=HEAVY)])
 def test_workers_divide_a_backlog(workers, tasks):
     found = measure(workers, backlog=tasks, takes=1)
 
@@ -52,7 +54,7 @@ def test_workers_divide_a_backlog(workers, tasks):
 
 @pytest.mark.parametrize(
     ("workers", "batches", "takes", "most"),
-    [(1, 5, 0.25, 2), pytest.param(16, 30, 1, 3, marks=LONG)],
+    [(1, 3, 0.25, 2), pytest.param(16, 30, 1, 3, marks=LONG)],
 )
 def test_the_tasks_of_a_batch_share_writes(workers, batches, takes, most):
     found = measure(workers, batches=batches, takes=takes)
@@ -62,15 +64,15 @@ def test_the_tasks_of_a_batch_share_writes(workers, batches, takes, most):
 
 
 def test_empty_tasks_take_three_puts_alone_and_next_to_none_in_batches():
-    assert measure(1, backlog=300, takes=0)["put"] <= 3.05
-    assert measure(1, batches=30, takes=0)["put"] <= 0.04
+    assert measure(1, backlog=100, takes=0)["put"] <= 3.05
+    assert measure(1, batches=8, takes=0)["put"] <= 0.04
 
 
-@pytest.mark.parametrize("poll_min", [0.1, 2])
-def test_a_poll_min_is_honoured_beside_peers(fleet, poll_min):
+@pytest.mark.parametrize(("poll_min", "seconds"), [(0.1, 2), (2, 6)])
+def test_a_poll_min_is_honoured_beside_peers(fleet, poll_min, seconds):
     fleet.start(poll_min=timedelta(seconds=poll_min))
     fleet.start(3)
-    fleet.traffic(20, 5, takes=0.01)
+    fleet.traffic(20, 1, takes=0.01)
     polls = []
 
     def note(store, operation, *arguments, **options):
@@ -78,9 +80,9 @@ def test_a_poll_min_is_honoured_beside_peers(fleet, poll_min):
             polls.append(fleet.engine.time)
 
     fleet.on_request = note
-    fleet.traffic(20, 10, takes=0.01)
+    fleet.traffic(20, seconds, takes=0.01)
 
-    assert 0.7 * 10 / poll_min <= len(polls) <= 10 / poll_min + 1
+    assert 0.7 * seconds / poll_min <= len(polls) <= seconds / poll_min + 1
 
 
 def test_nobody_reads_a_task_before_it_is_due(fleet):

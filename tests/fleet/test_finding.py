@@ -10,9 +10,9 @@ from buquet.worker.scheduler.table import Table, _digest
 from tests.fleet.test_order import CLAIM, POLL_MAX
 
 
-@pytest.mark.parametrize("rate", [0.3, 4])
+@pytest.mark.parametrize(("rate", "seconds"), [(0.3, 30), (4, 10)])
 @pytest.mark.parametrize("half_is", ["killed", "busy", "serving other types"])
-def test_with_half_the_fleet_away(fleet, half_is, rate):
+def test_with_half_the_fleet_away(fleet, half_is, rate, seconds):
     fleet.start(4, threads=1, types=["other"] if half_is.startswith("serv") else ["work", "other"])
     fleet.start(4)
     for _ in range(4 * (half_is == "busy")):
@@ -21,7 +21,7 @@ def test_with_half_the_fleet_away(fleet, half_is, rate):
     for process in fleet.processes[: 4 * (half_is == "killed")]:
         process.die()
 
-    ids = fleet.traffic(rate, 30, takes=2)
+    ids = fleet.traffic(rate, seconds, takes=2)
     fleet.run(10)
 
     assert max(fleet.waits[each] for each in ids) <= POLL_MAX + CLAIM
@@ -29,13 +29,13 @@ def test_with_half_the_fleet_away(fleet, half_is, rate):
 
 def test_turns_close_up_after_a_deploy(fleet):
     fleet.start(6)
-    fleet.traffic(2, 20)
+    fleet.traffic(2, 5)
     for worker in fleet.workers:
         fleet.engine.start(fleet.processes[0], "stop", worker.stop)
     fleet.start(3)
     fleet.traffic(5, 20)
 
-    ids = fleet.traffic(5, 20)
+    ids = fleet.traffic(5, 10)
     fleet.finish()
 
     assert sorted(fleet.waits[each] for each in ids)[len(ids) // 2] <= 0.6

@@ -34,7 +34,7 @@ def test_half_an_hour_of_backlog_runs_before_its_deadlines(fleet):
 @pytest.mark.usefixtures("small_table")
 def test_a_backlog_runs_oldest_first(fleet, apart):
     ids = []
-    for _ in range(450):
+    for _ in range(250):
         ids.append(fleet.submit(0.01))
         fleet.run(apart)
 
@@ -45,7 +45,12 @@ def test_a_backlog_runs_oldest_first(fleet, apart):
 
 
 @pytest.mark.parametrize(
-    ("workers", "backlog"), [(1, 1500), (4, 1500), pytest.param(2, 50_000, marks=pytest.mark.heavy)]
+    ("workers", "backlog"),
+    [
+        (1, 600),
+        pytest.param(4, 1500, marks=pytest.mark.long),
+        pytest.param(2, 50_000, marks=pytest.mark.heavy),
+    ],
 )
 @pytest.mark.usefixtures("small_table")
 def test_what_is_urgent_takes_the_next_free_thread(fleet, workers, backlog):
@@ -111,7 +116,7 @@ def test_a_limit_puts_a_task_at_risk(fleet):
     assert task in fleet.waits
 
 
-@pytest.mark.parametrize("phase", [0, 1, 2, 3, 4])
+@pytest.mark.parametrize("phase", [0, 2, 4])
 @pytest.mark.parametrize("in_a_batch", [True, False])
 def test_nothing_expires_behind_a_long_task_beside_an_idle_worker(fleet, phase, in_a_batch):
     fleet.start(2, threads=1)

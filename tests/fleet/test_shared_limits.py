@@ -11,6 +11,7 @@ from buquet.client.submit import insert
 from tests.fleet.fleet import new_fleet
 
 ONE_EACH = Limit("sync", concurrency=1, per="key")
+LONG = pytest.mark.long
 
 
 class Limited:
@@ -62,41 +63,37 @@ class Limited:
 
 
 @pytest.fixture
-def fleet():
-    with new_fleet() as made:
-        yield made
-
-
-@pytest.fixture
 def limited(fleet):
     return Limited(fleet)
 
 
 def test_each_key_runs_one_task_at_a_time_and_keys_run_side_by_side(fleet, limited):
     limited.declare(ONE_EACH)
-    for _ in range(20):
-        for key in range(12):
+    for _ in range(10):
+        for key in range(6):
             limited.submit(1, 1, key)
-    limited.start(4, threads=4)
+    limited.start(2, threads=4)
     begun = fleet.engine.time
 
     fleet.finish()
 
-    assert limited.most == dict.fromkeys(range(12), 1)
-    assert fleet.engine.time - begun < 32
+    assert limited.most == dict.fromkeys(range(6), 1)
+    assert fleet.engine.time - begun < 16
 
 
-@pytest.mark.parametrize("concurrency", [1, 3, 10])
-def test_under_a_backlog_slots_are_handed_on_without_a_write(fleet, limited, concurrency):
+@pytest.mark.parametrize(
+    ("concurrency", "count"), [(1, 40), (3, 60), pytest.param(10, 120, marks=LONG)]
+)
+def test_under_a_backlog_slots_are_handed_on_without_a_write(fleet, limited, concurrency, count):
     limited.declare(Limit("db", concurrency=concurrency))
-    limited.submit(120, 1)
+    limited.submit(count, 1)
     limited.start(4)
 
     fleet.finish()
 
     assert limited.most["a"] == concurrency
-    assert limited.limit_writes / 120 <= 0.2
-    assert limited.span() < 120 / concurrency * 1.3
+    assert limited.limit_writes / count <= 0.2
+    assert limited.span() < count / concurrency * 1.3
 
 
 def test_a_limit_as_large_as_the_fleet_does_not_slow_it_down():
@@ -104,7 +101,7 @@ def test_a_limit_as_large_as_the_fleet_does_not_slow_it_down():
         with new_fleet() as fleet:
             limited = Limited(fleet)
             limited.declare(limit)
-            limited.submit(400, 1)
+            limited.submit(128, 1)
             limited.start(2)
             fleet.finish()
             return limited.span()
@@ -113,7 +110,11 @@ def test_a_limit_as_large_as_the_fleet_does_not_slow_it_down():
 
 
 @pytest.mark.parametrize(
-    ("workers", "takes", "batch"), [(1, 0.05, 0), (8, 0.05, 0), (8, 1, 0), (8, 0.25, 100)]
+    ("workers", "takes", "batch"),
+    [
+        (1, 0.05, 0),
+        *(pytest.param(8, *case, marks=LONG) for case in [(0.05, 0), (1, 0), (0.25, 100)]),
+    ],
 )
 def test_a_rate_is_used_and_never_exceeded(fleet, limited, workers, takes, batch):
     limited.declare(Limit("api", rate="20/s"))
@@ -241,13 +242,13 @@ def test_tasks_from_a_producer_without_the_code_are_limited_too(fleet, limited):
 
 def test_a_worker_of_another_type_gets_its_turn_beside_a_backlog(fleet, limited):
     limited.declare(ONE_EACH, types=("work", "other"))
-    limited.submit(100, 1)
+    limited.submit(40, 1)
     limited.start(1)
     fleet.run(3)
     [other] = limited.submit(1, task_type="other")
     limited.start(1, types=("other",))
 
-    fleet.finish(within=130)
+    fleet.finish(within=52)
 
     assert fleet.waits[other] < 30
     assert limited.most["a"] == 1

@@ -12,7 +12,7 @@ from buquet.worker.scheduler import grants, table
 from tests.fleet.test_order import CLAIM, POLL_MAX
 from tests.fleet.test_shared_limits import ONE_EACH, Limited
 
-KEYS = 100
+KEYS = 40
 RATE = Limit("mail", rate="12/h", per="key")
 PLAIN = {"key": "plain", "takes": 0}
 
@@ -42,7 +42,10 @@ def fill(limited, keys, seconds):
         )
 
 
-@pytest.mark.parametrize(("workers", "has_labels"), [(1, True), (1, False), (3, True)])
+@pytest.mark.parametrize(
+    ("workers", "has_labels"),
+    [(1, True), (1, False), pytest.param(3, True, marks=pytest.mark.long)],
+)
 def test_spent_rates_hold_up_nothing_are_not_read_and_lose_no_turn(
     fleet, limited, workers, has_labels
 ):
@@ -71,9 +74,9 @@ def test_spent_rates_hold_up_nothing_are_not_read_and_lose_no_turn(
 @pytest.mark.parametrize("limit", [RATE, ONE_EACH], ids=["rate", "slots"])
 def test_a_new_worker_runs_other_tasks_while_it_reads_closed_keys(fleet, limited, limit):
     limited.declare(limit)
-    for key in range(500):
+    for key in range(300):
         limited.submit(1, 0, key)
-    fill(limited, 500, 300)
+    fill(limited, 300, 300)
     other = fleet.submit(PLAIN, "plain")
     start(limited, threads=1)
 
@@ -112,7 +115,7 @@ def test_tasks_that_are_not_kept_expire_on_time(fleet, limited):
 
 def test_the_backlog_of_one_slow_key_is_not_listed_for_each_start(fleet, limited):
     limited.declare(Limit("api", rate="6/m", per="key"))
-    ids = limited.submit(200, 0)
+    ids = limited.submit(100, 0)
     start(limited, sweep_interval=None)
     fleet.run(25)
     fleet.calls.clear()

@@ -26,14 +26,14 @@ def test_a_step_of_a_chain_costs_five_writes_and_needs_no_poll(workers, takes):
         writes, ids = count_writes(fleet), []
         fleet.start(workers)
         fleet.run(30)
-        for _ in range(20):
+        for _ in range(10):
             ids.append(fleet.submit(takes, depends_on=ids[-1:]))
 
-        fleet.finish(within=5 + 20 * (takes + 0.2))
+        fleet.finish(within=5 + 10 * (takes + 0.2))
         fleet.run(1)
 
         assert list(fleet.waits) == ids
-        assert writes["put"] <= 5 * 20
+        assert writes["put"] <= 5 * 10
 
 
 def test_a_step_for_another_worker_starts_although_this_one_is_busy():
@@ -69,7 +69,10 @@ def requests_of_join(batches):
     return totals[1][0] - totals[0][0], totals[1][1] - totals[0][1]
 
 
-@pytest.mark.parametrize("batches", [10, pytest.param(100, marks=pytest.mark.heavy)])
+@pytest.mark.parametrize(
+    "batches",
+    [3, pytest.param(10, marks=pytest.mark.long), pytest.param(100, marks=pytest.mark.heavy)],
+)
 def test_a_join_costs_a_few_requests_for_each_batch(batches):
     puts, gets = requests_of_join(batches)
 

@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from time import monotonic, process_time
 from typing import Any, NoReturn
 
@@ -48,6 +49,11 @@ class _BrokenOff(Crash):
             fiber.process.die()
 
 
+@lru_cache(maxsize=16)  # a thread asks many times in each turn
+def _moment(seconds: float) -> datetime:
+    return START + timedelta(seconds=seconds)
+
+
 class Engine:
     """The queue of what happens when."""
 
@@ -65,7 +71,7 @@ class Engine:
 
     def now(self) -> datetime:
         """Return the store's time."""
-        return START + timedelta(seconds=self.time)
+        return _moment(self.time)
 
     def at(self, time: float, act: Callable[[], None]) -> None:
         """Have something happen at a time, or as soon as possible."""
@@ -363,8 +369,7 @@ class SimClock:
         self._process = process
 
     def now(self) -> datetime:
-        seconds = self._process.local(self._process.engine.time) + self._process.offset
-        return START + timedelta(seconds=seconds)
+        return _moment(self._process.local(self._process.engine.time) + self._process.offset)
 
     def monotonic(self) -> float:
         return self._process.local(self._process.engine.time)
