@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 from collections.abc import Callable, Generator, Iterator
@@ -26,6 +27,9 @@ from tests.s3_servers import (
 )
 
 pytest_plugins = ["tests.plugins.processes", "tests.plugins.skips"]
+
+# Thousands of tests and their modules never go away. Freezing them would confuse Hypothesis.
+gc.set_threshold(30_000, 20, 20)
 
 # Whoever imports the part for Django needs it, such as the tests of all docstrings.
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.contrib.django_site.settings")
