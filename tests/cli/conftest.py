@@ -8,7 +8,9 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from subprocess import PIPE
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from typer.testing import CliRunner
@@ -78,10 +80,9 @@ def process(environment: dict[str, str], tmp_path: Path) -> Callable[..., Any]:
         return subprocess.run(
             [sys.executable, "-m", "buquet", *args],
             env=environment | (env or {}),
-            capture_output=True,
             timeout=60,
             check=False,
-            **{"text": True, "cwd": tmp_path} | options,
+            **{"text": True, "cwd": tmp_path, "stdout": PIPE, "stderr": PIPE} | options,
         )
 
     return run
@@ -91,13 +92,17 @@ def process(environment: dict[str, str], tmp_path: Path) -> Callable[..., Any]:
 def command(
     environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Callable[..., Any]]:
-    """Run a command in this process, in the folder of the queue: for what needs no process."""
+    """Run a command in this process, in the folder of the queue: for what needs no process.
+
+    A worker logs to `caplog` here, not to stderr.
+    """
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
     known = set(sys.modules)
 
     def run(*args: str, env: dict[str, str] | None = None) -> Any:
-        return CliRunner().invoke(app, list(args), env=environment | (env or {}))
+        with patch.dict(os.environ):  # a command exports its URL to the application
+            return CliRunner().invoke(app, list(args), env=environment | (env or {}))
 
     yield run
     for name in set(sys.modules) - known:

@@ -1,5 +1,6 @@
 import json
 from collections.abc import Callable
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
@@ -69,28 +70,29 @@ def test_a_profile_is_put_over_the_other_settings(command: Cli, configured: Path
 
 
 def test_a_worker_needs_no_argument_and_takes_its_options_from_the_file(
-    process: Cli, configured: Path, worker_module: str
+    command: Cli, configured: Path, worker_module: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    task_id = process("submit", "-t", "good").stdout.strip()
+    task_id = command("submit", "-t", "good").stdout.strip()
 
-    result = process("worker")
+    result = command("worker")
 
-    assert result.returncode == 0
-    assert "Serving good, bad from sqlite:///" in result.stderr
-    assert "with 3 threads" in result.stderr
+    assert result.exit_code == 0
+    assert "Serving good, bad from sqlite:///" in caplog.text
+    assert "with 3 threads" in caplog.text
     with connect(f"sqlite:///{configured.parent / 'shop.db'}") as queue:
         assert queue.get(task_id).status == "completed"
 
 
 def test_a_worker_is_found_from_any_folder_below_that_of_the_file(
-    process: Cli, configured: Path, worker_module: str
+    command: Cli, configured: Path, worker_module: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     folder = configured.parent / "docs"
     folder.mkdir()
 
-    result = process("worker", cwd=folder)
+    with chdir(folder):
+        command("worker")
 
-    assert "Serving good, bad from sqlite:///" in result.stderr
+    assert "Serving good, bad from sqlite:///" in caplog.text
 
 
 def test_the_processes_of_a_worker_have_its_profile(
@@ -173,12 +175,12 @@ def test_schedules_of_the_file_are_saved_by_sync(command: Cli, configured: Path)
 
 
 def test_sync_saves_schedules_of_the_file_beside_those_of_the_code(
-    process: Cli, configured: Path, worker_module: str
+    command: Cli, configured: Path, worker_module: str
 ) -> None:
     text = '[tool.buquet.schedules.nightly]\ntype = "good"\ncron = "@daily"\n'
     configured.write_text(FILE + text)
 
-    assert process("schedule", "sync").stdout.startswith("nightly\t@daily\t")
+    assert command("schedule", "sync").stdout.startswith("nightly\t@daily\t")
 
 
 def test_all_faults_of_schedules_are_named_at_once(command: Cli, configured: Path) -> None:

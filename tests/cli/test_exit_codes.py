@@ -1,42 +1,52 @@
+import io
 import os
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 import pytest
 
 from buquet import Queue
 from buquet.errors import BuquetError
+from tests.cli.terminal import run_with
+from tests.s3_servers import free_ports
 from tests.store.shut_out import shut_out
 
 Cli = Callable[..., Any]
 
 # Where there is no /dev/full, a file that is open only for reading refuses writes, too.
-FULL, WHY = (
-    (">/dev/full", "No space left on device")
+FULL, MODE, WHY = (
+    ("/dev/full", os.O_WRONLY, "No space left on device")
     if Path("/dev/full").exists()
-    else ("</dev/null", "Bad file descriptor")
+    else (os.devnull, os.O_RDONLY, "Bad file descriptor")
 )
 
 
-@pytest.fixture
-def shell(environment: dict[str, str], tmp_path: Path) -> Cli:
-    """Run buquet with the rest of a shell's line."""
+@contextmanager
+def full_file() -> Iterator[TextIO]:
+    """A file that refuses every write."""
+    file = os.fdopen(os.open(FULL, MODE), "w")
+    try:
+        yield file
+    finally:
+        with suppress(OSError):  # closing writes the buffer
+            file.close()
 
-    def run(line: str) -> Any:
-        return subprocess.run(
-            ["/bin/sh", "-c", f"{shlex.quote(sys.executable)} -m buquet {line}"],
-            env=environment,
-            cwd=tmp_path,
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=60,
-        )
+
+@pytest.fixture
+def with_full_stdout(environment: dict[str, str]) -> Cli:
+    """Run a command whose stdout is full; return its exit code and stderr."""
+
+    def run(line: str) -> tuple[int, str]:
+        stderr = io.StringIO()
+        with full_file() as stdout:
+            code = run_with(environment, *line.split(), stdout=stdout, stderr=stderr)
+        return code, stderr.getvalue()
 
     return run
 
@@ -112,28 +122,30 @@ def test_a_file_that_this_user_may_not_see_is_not_taken_for_a_new_one(
     assert len(result.stderr.splitlines()) == 1
 
 
-def test_a_file_that_is_no_queue_is_unsuitable(process: Cli, tmp_path: Path) -> None:
+def test_a_file_that_is_no_queue_is_unsuitable(command: Cli, tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("these are notes, and no database\n" * 100)
 
-    result = process("list", "--url", "sqlite:///notes.txt")
+    result = command("list", "--url", "sqlite:///notes.txt")
 
-    assert result.returncode == 5
+    assert result.exit_code == 5
     assert len(result.stderr.splitlines()) == 1
 
 
 def test_a_server_that_is_not_there_is_unreachable(process: Cli) -> None:
+    (port,) = free_ports(1)
+
     result = process(
-        "list", "--url", "s3://bucket", env={"BUQUET_ENDPOINT_URL": "http://127.0.0.1:9"}
+        "list", "--url", "s3://bucket", env={"BUQUET_ENDPOINT_URL": f"http://127.0.0.1:{port}"}
     )
 
     assert result.returncode == 5
     assert len(result.stderr.splitlines()) == 1
 
 
-def test_debug_shows_where_an_error_comes_from(process: Cli) -> None:
-    result = process("status", NOBODY, "--debug")
+def test_debug_shows_where_an_error_comes_from(command: Cli) -> None:
+    result = command("status", NOBODY, "--debug")
 
-    assert result.returncode == 3
+    assert result.exit_code == 3
     assert "Traceback" in result.stderr
     assert result.stderr.splitlines()[-1].startswith("buquet: There is no task")
 
@@ -151,89 +163,103 @@ def test_a_likely_command_is_suggested(cli: Cli) -> None:
     assert told == "buquet: No such command 'lst'. Did you mean 'list'? See 'buquet --help'.\n"
 
 
-@pytest.mark.parametrize("stderr", [f"2{FULL}", pytest.param("2>&-", marks=pytest.mark.long)])
 @pytest.mark.parametrize(
     ("line", "code"),
     [
         ("status nonsense", 3),
         ("cancel {expired}", 4),
-        pytest.param("cancel nonsense {expired}", 1, marks=pytest.mark.long),
+        ("cancel nonsense {expired}", 1),
         ("list --limit many", 2),
-        pytest.param("list --url nonsense", 2, marks=pytest.mark.long),
+        ("list --url nonsense", 2),
         ("list --url sqlite:////no/such/folder/queue.db", 5),
         ("submit -t a --ttl 0", 0),
-        pytest.param("worker nowhere:worker", 2, marks=pytest.mark.long),
-        pytest.param("sweep", 0, marks=pytest.mark.long),
+        ("worker nowhere:worker", 2),
+        ("sweep", 0),
     ],
 )
 def test_an_exit_code_does_not_depend_on_stderr(
-    shell: Cli, queue: Queue, line: str, code: int, stderr: str
+    environment: dict[str, str], queue: Queue, line: str, code: int
 ) -> None:
     expired = queue.submit("a")
     queue.mark_expired(expired.id)
+    args = line.format(expired=expired.id).split()
 
-    assert shell(f"{line.format(expired=expired.id)} {stderr}").returncode == code
+    with full_file() as full:
+        assert run_with(environment, *args, stdout=io.StringIO(), stderr=full) == code
+    assert run_with(environment, *args, stdout=io.StringIO(), stderr=None) == code
 
 
-def test_a_task_whose_id_can_not_be_printed_is_named_on_stderr(shell: Cli, queue: Queue) -> None:
-    result = shell(f"submit -t a 1{FULL}")
+@pytest.mark.parametrize(
+    ("line", "full", "code", "lines"),
+    [
+        ("list --limit many", "stderr", 2, 0),
+        ("list", "stdout", 1, 1),
+        ("submit -t a", "stdout", 1, 1),
+    ],
+)
+def test_python_adds_no_error_of_its_own_when_it_flushes_a_full_stream_at_exit(
+    process: Cli, queue: Queue, line: str, full: str, code: int, lines: int
+) -> None:
+    queue.submit("a")
+
+    with full_file() as file:
+        result = process(*line.split(), env={"PYTHONUNBUFFERED": ""}, **{full: file})
+
+    assert (result.returncode, len((result.stderr or "").splitlines())) == (code, lines)
+
+
+def test_a_task_whose_id_can_not_be_printed_is_named_on_stderr(
+    with_full_stdout: Cli, queue: Queue
+) -> None:
+    code, told = with_full_stdout("submit -t a")
 
     (task,) = queue.list()
-    assert result.returncode == 1
-    assert result.stderr == (
-        f"buquet: Can't write to stdout ({WHY}), but 1 task was stored: {task.id}\n"
-    )
+    assert code == 1
+    assert told == f"buquet: Can't write to stdout ({WHY}), but 1 task was stored: {task.id}\n"
 
 
 @pytest.mark.parametrize("command", ["cancel", "archive", "resubmit", "archive --json"])
 def test_what_was_done_is_said_though_stdout_is_full(
-    shell: Cli, queue: Queue, command: str
+    with_full_stdout: Cli, queue: Queue, command: str
 ) -> None:
     task = queue.submit("a")
     if command != "cancel":
         queue.cancel(task.id)
 
-    result = shell(f"{command} {task.id} 1{FULL}")
+    code, told = with_full_stdout(f"{command} {task.id}")
 
     done = "stored" if command == "resubmit" else "changed"
-    assert result.returncode == 1
-    assert f"but 1 task was {done}: " in result.stderr
-    assert len(result.stderr.splitlines()) == 1
+    assert code == 1
+    assert f"but 1 task was {done}: " in told
+    assert len(told.splitlines()) == 1
 
 
 @pytest.mark.parametrize("options", ["", " --json"])
 def test_what_was_cancelled_by_type_is_said_though_stdout_is_full(
-    shell: Cli, queue: Queue, options: str
+    with_full_stdout: Cli, queue: Queue, options: str
 ) -> None:
     task = queue.submit("a")
 
-    tried = shell(f"cancel --type a --dry-run{options} 1{FULL}")
-    done = shell(f"cancel --type a{options} 1{FULL}")
+    tried = with_full_stdout(f"cancel --type a --dry-run{options}")
+    code, told = with_full_stdout(f"cancel --type a{options}")
 
-    assert tried.stderr == f"buquet: Can't write to stdout: {WHY}.\n"
-    assert done.stderr.endswith(f"but 1 task was changed: {task.id}\n")
-    assert (tried.returncode, done.returncode) == (1, 1)
+    assert tried == (1, f"buquet: Can't write to stdout: {WHY}.\n")
+    assert code == 1
+    assert told.endswith(f"but 1 task was changed: {task.id}\n")
 
 
 @pytest.mark.parametrize(
     "line",
-    [
-        "list",
-        pytest.param("list --json", marks=pytest.mark.long),
-        "stats",
-        "--help",
-        pytest.param("list --help", marks=pytest.mark.long),
-        pytest.param("schedule --help", marks=pytest.mark.long),
-        "history {id}",
-    ],
+    ["list", "list --json", "stats", "--help", "list --help", "schedule --help", "history {id}"],
 )
-def test_a_full_stdout_is_reported_in_a_line(shell: Cli, queue: Queue, line: str) -> None:
+def test_a_full_stdout_is_reported_in_a_line(
+    with_full_stdout: Cli, queue: Queue, line: str
+) -> None:
     task = queue.submit("a")
 
-    result = shell(f"{line.format(id=task.id)} 1{FULL}")
+    result = with_full_stdout(line.format(id=task.id))
 
-    assert result.returncode == 1
-    assert result.stderr == f"buquet: Can't write to stdout: {WHY}.\n"
+    assert result == (1, f"buquet: Can't write to stdout: {WHY}.\n")
 
 
 def test_the_url_may_stand_before_the_command_or_after_it(cli: Cli, tmp_path: Path) -> None:
@@ -279,17 +305,11 @@ def test_the_version_is_shown(cli: Cli) -> None:
     assert cli("--version").stdout.startswith("buquet ")
 
 
-def test_python_m_buquet_is_the_same_program() -> None:
-    run = subprocess.run(
-        [sys.executable, "-m", "buquet", "--help"],
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=60,
-        env=os.environ,
-    )
+def test_python_m_buquet_is_the_same_program(process: Cli) -> None:
+    result = process("list", "--help")
 
-    assert run.stdout.startswith("Usage: buquet ")
+    assert result.returncode == 0
+    assert result.stdout.startswith("Usage: buquet list ")
 
 
 def test_ctrl_c_while_the_program_starts_ends_it_without_a_traceback() -> None:
@@ -306,13 +326,16 @@ def test_ctrl_c_while_the_program_starts_ends_it_without_a_traceback() -> None:
     assert (result.returncode, result.stderr) == (130, b"")
 
 
-def test_a_triggered_task_is_named_though_stdout_is_full(shell: Cli, queue: Queue) -> None:
+def test_a_triggered_task_is_named_though_stdout_is_full(
+    with_full_stdout: Cli, queue: Queue
+) -> None:
     queue.schedules.save("report", "a", every=timedelta(days=1))
 
-    result = shell(f"schedule trigger report 1{FULL}")
+    code, told = with_full_stdout("schedule trigger report")
 
     (task,) = queue.list(limit=1)
-    assert result.stderr.endswith(f"but 1 task was stored: {task.id}\n")
+    assert code == 1
+    assert told.endswith(f"but 1 task was stored: {task.id}\n")
 
 
 def test_a_queue_in_memory_is_refused_since_it_ends_with_the_command(cli: Cli) -> None:

@@ -98,9 +98,14 @@ def test_who_wants_quiet_gets_no_notes_but_errors(cli: Cli, queue: Queue) -> Non
     assert cli("status", "ffff", "-q").stderr.startswith("buquet: There is no task")
 
 
-def test_a_quiet_worker_logs_no_more_than_warnings(process: Cli, worker_module: str) -> None:
-    assert process("worker", worker_module, "--burst", "--quiet").stderr == ""
-    assert process("worker", worker_module, "--burst", "--quiet", "--processes", "1").stderr == ""
+def test_a_quiet_worker_logs_no_more_than_warnings(
+    command: Cli, process: Cli, worker_module: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    alone = command("worker", worker_module, "--burst", "--quiet")
+    supervised = process("worker", worker_module, "--burst", "--quiet", "--processes", "1")
+
+    assert (alone.exit_code, alone.stderr, caplog.text) == (0, "", "")
+    assert (supervised.returncode, supervised.stderr) == (0, "")
 
 
 @pytest.mark.parametrize(
@@ -108,14 +113,14 @@ def test_a_quiet_worker_logs_no_more_than_warnings(process: Cli, worker_module: 
     [("schedule en", {"enable"})],
 )
 def test_bash_zsh_and_fish_complete_commands_and_options(
-    process: Cli, typed: str, offered: set[str]
+    command: Cli, typed: str, offered: set[str]
 ) -> None:
     line = f"buquet {typed}"
     words = {"COMP_WORDS": line, "COMP_CWORD": str(typed.count(" ") + 1)}
     more = {"_TYPER_COMPLETE_ARGS": line, "_TYPER_COMPLETE_FISH_ACTION": "get-args"}
 
     bash, zsh, fish = (
-        process(env=words | more | {"_BUQUET_COMPLETE": f"complete_{shell}"}).stdout
+        command(env=words | more | {"_BUQUET_COMPLETE": f"complete_{shell}"}).stdout
         for shell in ("bash", "zsh", "fish")
     )
 

@@ -10,7 +10,7 @@ Cli = Callable[..., Any]
 
 
 def test_the_commands_do_the_same_on_s3(
-    cli: Cli, process: Cli, worker_module: str, moto: S3Server, monkeypatch: pytest.MonkeyPatch
+    cli: Cli, command: Cli, worker_module: str, moto: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url = moto.url()
     for name, value in moto.env.items():
@@ -18,7 +18,7 @@ def test_the_commands_do_the_same_on_s3(
     task_id = cli("submit", "-t", "good", "-i", "1", "--url", url).stdout.strip()
     late = cli("submit", "-t", "fax", "--ttl", "0", "--url", url).stdout.strip()
 
-    worked = process("worker", worker_module, "--burst", "--json", "--url", url, env=moto.env)
+    worked = command("worker", worker_module, "--burst", "--json", "--url", url, env=moto.env)
     cli("sweep", "--url", url)
 
     assert json.loads(worked.stdout)["completed"] == 1
@@ -27,14 +27,14 @@ def test_the_commands_do_the_same_on_s3(
 
 
 def test_a_worker_does_not_wait_for_a_bucket_that_is_not_there(
-    process: Cli, worker_module: str, moto: S3Server
+    command: Cli, worker_module: str, moto: S3Server, caplog: pytest.LogCaptureFixture
 ) -> None:
-    result = process("worker", worker_module, "--url", "s3://no-such-bucket-here", env=moto.env)
+    result = command("worker", worker_module, "--url", "s3://no-such-bucket-here", env=moto.env)
 
-    assert result.returncode == 5
+    assert result.exit_code == 5
     assert "The bucket 'no-such-bucket-here'" in result.stderr
     assert "does not exist. Create it" in result.stderr
-    assert "will retry" not in result.stderr
+    assert "will retry" not in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """What people type or save is read as they meant it, or refused by name."""
 
 import json
-import resource
+import subprocess
 import sys
 from datetime import UTC, datetime
 
@@ -9,8 +9,6 @@ import pytest
 
 from buquet import BuquetError, InvalidOptions, connect
 from buquet.dashboard import filters
-
-MEMORY_CAP = 600 * 1000 * 1000
 
 
 def lines(*values):
@@ -126,28 +124,45 @@ def test_a_key_that_is_taken_in_the_queue_is_reported_with_its_line(cli, queue):
     assert "Nothing was stored" not in result.stderr
 
 
+UNDER_A_CAP = """
+import resource, sys
+from buquet.cli.app import app
+
+resource.setrlimit(resource.RLIMIT_AS, (600_000_000, 600_000_000))
+for line in sys.argv[1:]:
+    try:
+        app(line.split())
+    except SystemExit as end:
+        print(end.code)
+"""
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="Only Linux enforces a cap on memory.")
 @pytest.mark.parametrize(
-    ("name", "command"),
+    ("name", "commands"),
     [
-        ("big", "submit -t a -i @big"),
-        ("big", "submit -t a -i -"),
-        ("big", "submit-many big"),
-        ("big", "cancel -"),
-        ("buquet.toml", "list"),
+        ("big", ["submit -t a -i @big", "submit -t a -i -", "submit-many big", "cancel -"]),
+        ("buquet.toml", ["list"]),
     ],
 )
-def test_two_gigabytes_are_refused_under_a_memory_cap(process, tmp_path, name, command):
-    def cap():
-        resource.setrlimit(resource.RLIMIT_AS, (MEMORY_CAP, MEMORY_CAP))
-
+def test_two_gigabytes_are_refused_under_a_memory_cap(environment, tmp_path, name, commands):
     with (tmp_path / name).open("w+b") as file:
         file.truncate(2 * 1024**3)
-        done = process(*command.split(), stdin=file, preexec_fn=cap)
+        done = subprocess.run(
+            [sys.executable, "-c", UNDER_A_CAP, *commands],
+            stdin=file,
+            cwd=tmp_path,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=True,
+            timeout=60,
+        )
 
-    assert done.returncode == 2
-    assert "MiB" in done.stderr
-    assert len(done.stderr) < 400
+    refusals = [line for line in done.stderr.splitlines() if "MiB" in line]
+    assert done.stdout.split() == ["2"] * len(commands)
+    assert len(refusals) == len(commands)
+    assert len(done.stderr) < 400 * len(commands)
 
 
 LONG = "x " * 50_000

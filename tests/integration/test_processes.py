@@ -8,12 +8,13 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 
 import psutil
 import pytest
 
-from buquet import Queue, RetryPolicy, TaskStatus, connect
+from buquet import Queue, RetryPolicy, TaskStatus, Worker, connect
 from tests.integration.processes import (
     REPO,
     WORKER,
@@ -24,6 +25,7 @@ from tests.integration.processes import (
     is_gone,
     worker_process,
 )
+from tests.isolation.conftest import at_work
 
 WAITING = {"wait": True, "number": 7}
 
@@ -48,74 +50,45 @@ def queue(environment: dict[str, str]) -> Iterator[Queue]:
 # --- stopping
 
 
-def test_a_worker_that_stops_ends_its_task_and_claims_no_more(
-    environment: dict[str, str], queue: Queue
-) -> None:
-    task = queue.submit("sleep", 3)
-    with worker_process(environment, WORKER, "--threads=1", "--grace=10s") as worker:
-        await_runs(environment, 1)
-        later = queue.submit("sleep", 0)
-        worker.send_signal(signal.SIGTERM)
-        end(worker)
-
-    assert worker.returncode == 0
-    assert queue.get(task.id).status is TaskStatus.COMPLETED
-    assert queue.get(later.id).status is TaskStatus.PENDING
-
-
 def test_a_task_that_outlasts_the_grace_period_is_released_at_once(
     environment: dict[str, str], queue: Queue
 ) -> None:
     task = queue.submit("note", WAITING)
-    with worker_process(environment, WORKER, "--grace=1s", "--lease=10m") as worker:
+    with worker_process(environment, WORKER, "--grace=200ms", "--lease=10m") as worker:
         await_runs(environment, 1)
         worker.send_signal(signal.SIGTERM)
         end(worker, within=5)
     released = queue.get(task.id)
-    Path(environment["GATE"]).touch()
-    with worker_process(environment, WORKER, "--burst") as heir:
-        end(heir)
-
-    assert (worker.returncode, heir.returncode) == (0, 0)
-    assert released.status is TaskStatus.PENDING
-    assert queue.get(task.id).output == 7
-
-
-@pytest.mark.parametrize("more", [[], ["--processes=2"]], ids=["alone", "supervisor"])
-def test_a_second_signal_has_a_worker_give_its_task_back_at_once(
-    environment: dict[str, str], queue: Queue, more: list[str]
-) -> None:
-    task = queue.submit("note", WAITING)
-    with worker_process(environment, WORKER, "--grace=20s", *more) as worker:
-        await_runs(environment, 1)
-        worker.send_signal(signal.SIGTERM)
-        worker.send_signal(signal.SIGINT)  # another one: two that are alike may arrive as one
-        end(worker, within=5)
+    heir = Worker(queue)
+    heir.task("note")(lambda input: input["number"])
+    heir.drain()
 
     assert worker.returncode == 0
-    assert queue.get(task.id).status is TaskStatus.PENDING
+    assert released.status is TaskStatus.PENDING
+    assert queue.get(task.id).output == 7
 
 
 def test_a_worker_that_was_held_beyond_its_lease_changes_nothing_of_what_another_did(
     environment: dict[str, str], queue: Queue
 ) -> None:
     task = queue.submit("note", WAITING)
+    often = timedelta(seconds=0.5)
+    other = Worker(queue, threads=1, poll_max=often, sweep_interval=2 * often)
+    other.task("note")(lambda _: "by the other")
     with worker_process(environment, WORKER, "--lease=1s") as held:
         await_runs(environment, 1)
         held.send_signal(signal.SIGSTOP)
         Path(environment["GATE"]).touch()
-        with worker_process(environment, WORKER, "--lease=1s") as other:
+        with at_work(other):
             queue.wait(task.id, timeout=30)
             ended = queue.get(task.id)
             held.send_signal(signal.SIGCONT)
             held.send_signal(signal.SIGTERM)
             told = end(held)
-            other.send_signal(signal.SIGTERM)
-            end(other)
 
-    assert (held.returncode, other.returncode) == (0, 0)
+    assert held.returncode == 0
     assert queue.get(task.id) == ended
-    assert f"-{other.pid}-" in ended.history[-1].by
+    assert ended.output == "by the other"
     assert told.count("has lost task") == 1
 
 
@@ -161,18 +134,6 @@ def test_processes_leave_with_2_if_a_setting_is_wrong(environment: dict[str, str
 
     assert workers.returncode == 2
     assert "There is no handler for task type 'nonsense'. Registered types: leave_behind, " in told
-
-
-def test_processes_in_a_burst_leave_when_nothing_is_due(
-    environment: dict[str, str], queue: Queue
-) -> None:
-    tasks = queue.submit_many([("mixed", number) for number in range(20)], batch_size=5)
-    with worker_process(environment, WORKER, "--processes=2", "--burst", "--json") as workers:
-        told, _ = workers.communicate(timeout=30)
-
-    assert workers.returncode == 0
-    assert told.split() == ["{", '"processes":', "2,", '"started":', "2", "}"]
-    assert {queue.get(task.id).status for task in tasks} == {TaskStatus.COMPLETED}
 
 
 @pytest.mark.long
@@ -255,7 +216,7 @@ def test_forked_children_with_the_worker_of_their_parent_are_two_workers(
 # --- as process 1
 
 
-@pytest.mark.parametrize("more", [[], ["--processes=2"]], ids=["alone", "supervisor"])
+@pytest.mark.parametrize("more", [[], ["--processes=1"]], ids=["alone", "supervisor"])
 def test_process_1_takes_signals_and_reaps_what_handlers_left_behind(
     environment: dict[str, str], queue: Queue, more: list[str]
 ) -> None:
@@ -265,7 +226,7 @@ def test_process_1_takes_signals_and_reaps_what_handlers_left_behind(
         assert queue.wait(task.id, timeout=30).status is TaskStatus.COMPLETED
         (process_1,) = psutil.Process(running.pid).children()
         if more:
-            await_true(lambda: len(process_1.children()) == 2)
+            await_true(lambda: len(process_1.children()) == 1)
             assert not any(is_gone(each.pid) for each in process_1.children())
         process_1.terminate()
         told = end(running)

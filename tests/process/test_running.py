@@ -43,41 +43,40 @@ def read_until(running: subprocess.Popen[str], word: str) -> str:
 
 
 def test_a_worker_in_a_burst_runs_what_is_due_and_leaves(
-    process: Cli, queue: Queue, worker_module: str
+    command: Cli, queue: Queue, worker_module: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     good, bad = queue.submit("good", 1), queue.submit("bad")
     late = queue.submit("good", ttl_seconds=0)
 
-    result = process("worker", worker_module, "--burst")
+    result = command("worker", worker_module, "--burst")
 
-    assert result.returncode == 0
+    assert result.exit_code == 0
     assert queue.get(good.id).output == {"got": 1}
     assert queue.get(bad.id).status is TaskStatus.FAILED
     assert queue.get(late.id).status is TaskStatus.EXPIRED
-    assert re.search(r"Serving bad, good, slow from sqlite:\S+ with 2 threads\.", result.stderr)
-    assert "1 completed" in result.stderr
-    assert "\x1b" not in result.stderr
+    assert re.search(r"Serving bad, good, slow from sqlite:\S+ with 2 threads\.", caplog.text)
+    assert "1 completed" in caplog.text
 
 
 def test_a_worker_tells_in_json_what_became_of_its_tasks(
-    process: Cli, queue: Queue, worker_module: str
+    command: Cli, queue: Queue, worker_module: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     queue.submit_many([("good", n) for n in range(20)])
 
-    result = process("worker", worker_module, "--burst", "--threads", "1", "--json")
+    result = command("worker", worker_module, "--burst", "--threads", "1", "--json")
 
     told = json.loads(result.stdout)
     assert (told["claimed"], told["completed"]) == (20, 20)
-    assert "with 1 thread." in result.stderr
+    assert "with 1 thread." in caplog.text
 
 
 def test_the_url_of_the_command_is_that_of_connect_in_the_module(
-    process: Cli, worker_module: str, tmp_path: Path
+    command: Cli, worker_module: str, tmp_path: Path
 ) -> None:
     url = f"sqlite:///{tmp_path / 'other.db'}"
     with connect(url) as other:
         task = other.submit("good")
-        process("worker", worker_module, "--burst", "--url", url)
+        command("worker", worker_module, "--burst", "--url", url)
 
         assert other.get(task.id).status is TaskStatus.COMPLETED
 
@@ -137,17 +136,17 @@ def test_a_worker_without_handlers_is_refused(command: Cli, tmp_path: Path) -> N
     assert "This worker has no handlers" in result.stderr
 
 
-@pytest.mark.parametrize("debug", [[], ["--debug"]])
-def test_the_log_of_a_worker_never_shows_inputs(
-    process: Cli, queue: Queue, worker_module: str, debug: list[str]
+def test_the_log_of_a_worker_has_no_colours_in_a_pipe_and_no_inputs_even_with_debug(
+    process: Cli, queue: Queue, worker_module: str
 ) -> None:
     for task_type in ("good", "bad"):
         queue.submit(task_type, {"password": "s3cr3t"})
     queue.submit("good", {"password": "s3cr3t"}, ttl_seconds=0)
 
-    result = process("worker", worker_module, "--burst", *debug)
+    result = process("worker", worker_module, "--burst", "--debug")
 
     assert "failed permanently" in result.stderr
+    assert "\x1b" not in result.stderr
     assert "s3cr3t" not in result.stderr + result.stdout
 
 
@@ -203,10 +202,11 @@ def test_a_full_sweep_finds_tasks_that_are_not_in_the_index(cli: Cli, queue: Que
 # --- sweeper
 
 
-def test_a_sweeper_sweeps_at_once_serves_metrics_and_stops_when_asked_to(
+def test_a_sweeper_sweeps_and_plans_at_once_serves_metrics_and_stops_when_asked_to(
     environment: dict[str, str], queue: Queue, tmp_path: Path
 ) -> None:
     task = queue.submit("a", ttl_seconds=0)
+    queue.schedules.save("often", "b", every=timedelta(minutes=1))
     with start(environment, tmp_path, "sweeper", "--interval", "5m", "--metrics-port=0") as running:
         url = read_until(running, "/metrics").split()[-1].rstrip(".")
         read_until(running, "ready")
@@ -219,18 +219,7 @@ def test_a_sweeper_sweeps_at_once_serves_metrics_and_stops_when_asked_to(
     assert "The sweeper has stopped." in told
     assert queue.get(task.id).status is TaskStatus.EXPIRED
     assert 'buquet_tasks_expired_total{task_type="a"} 1.0' in metrics
-
-
-def test_a_sweeper_plans_beyond_its_next_sweep_from_the_start(
-    environment: dict[str, str], queue: Queue, tmp_path: Path
-) -> None:
-    queue.schedules.save("often", "a", every=timedelta(minutes=1))
-    with start(environment, tmp_path, "sweeper", "--interval", "5m") as running:
-        read_until(running, "ready")
-        running.send_signal(signal.SIGTERM)
-        running.communicate(timeout=30)
-
-    assert len(list(queue.list("pending"))) >= 10
+    assert len(list(queue.list("pending"))) >= 10  # well beyond its next sweep
 
 
 def test_a_sweeper_goes_on_sweeping(

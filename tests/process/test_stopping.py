@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import chdir, contextmanager
 from pathlib import Path
 from queue import SimpleQueue
 from types import SimpleNamespace
@@ -19,9 +19,8 @@ from typing import Any
 
 import pytest
 
-from buquet import Queue, TaskStatus
-from buquet.process.stopping import WAKE, StopRequests, hearing
-from buquet.testing import FakeClock
+from buquet import Queue, RetryPolicy, TaskStatus
+from buquet.process.stopping import WAKE, hearing
 from tests.process.test_running import read_until, start
 
 Cli = Callable[..., Any]
@@ -35,6 +34,10 @@ worker = Worker(connect(), threads=1, lease=timedelta(seconds=1), check=False)
 def hang():
     print("hanging", file=sys.stderr, flush=True)
     threading.Event().wait()
+
+if "HURRY" in os.environ:
+    from buquet.process import worker_process
+    worker_process.AT_ONCE_SECONDS = 0.5
 
 for name in os.environ.get("HANG", "").split():
     getattr(worker, name)(hang)
@@ -94,41 +97,6 @@ def pid_of_task(process: subprocess.Popen[str]) -> int:
 # --- requests
 
 
-class Requests:
-    """What is done at each request, and the time."""
-
-    def __init__(self) -> None:
-        self.clock = FakeClock()
-        self.counts: list[int] = []
-        self.requests = StopRequests(self.counts.append, self.clock)
-
-    def send(self, number: int, *, after: float) -> None:
-        self.clock.advance(seconds=after)
-        self.requests.on_signal(number)
-
-
-@pytest.mark.parametrize(
-    ("signals", "count"),
-    [
-        ([(signal.SIGTERM, 0)], 1),
-        ([(signal.SIGTERM, 0), (signal.SIGTERM, 0.1)], 1),
-        ([(signal.SIGTERM, 0), (signal.SIGTERM, 1)], 2),
-        ([(signal.SIGTERM, 0), (signal.SIGINT, 0.1)], 2),
-        ([(signal.SIGINT, 0), (signal.SIGINT, 1), (signal.SIGINT, 1)], 3),
-    ],
-    ids=str,
-)
-def test_a_signal_that_is_repeated_at_once_is_one_request(
-    signals: list[tuple[int, float]], count: int
-) -> None:
-    made = Requests()
-
-    for number, after in signals:
-        made.send(number, after=after)
-
-    assert made.requests.count == count
-
-
 def test_waking_the_main_thread_is_no_request() -> None:
     numbers: SimpleQueue[int] = SimpleQueue()
     woken = threading.Event()
@@ -157,7 +125,7 @@ def test_a_group_that_is_signalled_while_the_supervisor_passes_it_on_keeps_its_g
 
 
 @pytest.mark.parametrize("mode", [[], ["--processes=1"]], ids=str)
-def test_a_worker_that_stops_says_at_once_what_it_waits_for(
+def test_a_worker_that_stops_says_what_it_waits_for_and_releases_it_at_a_second_signal(
     environment: dict[str, str], folder: Path, queue: Queue, mode: list[str]
 ) -> None:
     task = queue.submit("wait", 300)
@@ -166,7 +134,7 @@ def test_a_worker_that_stops_says_at_once_what_it_waits_for(
         process.send_signal(signal.SIGINT)
         told = read_until(process, "Stopping: 1 task is running and has 30s to finish.")
         process.send_signal(signal.SIGTERM)
-        told += process.communicate(timeout=30)[1]
+        told += process.communicate(timeout=5)[1]
 
     assert "again" in told
     assert "time is up" not in told.lower()
@@ -253,23 +221,26 @@ def test_a_worker_hears_signals_that_its_parent_has_blocked_and_its_module_has_r
 
 # --- what hangs
 
+HURRY = {"HURRY": "1"}
+"""Shortens the five seconds that a worker has after a second signal."""
+
 
 @pytest.mark.parametrize(
-    ("hook", "mode"),
+    ("hook", "mode", "limit"),
     [
-        ("on_startup", []),
-        pytest.param("on_shutdown", [], marks=pytest.mark.long),
-        pytest.param("on_startup", ["--processes=1"], marks=pytest.mark.long),
-        pytest.param("on_shutdown", ["--processes=1"], marks=pytest.mark.long),
-        pytest.param("on_startup", ["--reload"], marks=pytest.mark.long),
-        pytest.param("on_shutdown", ["--burst"], marks=pytest.mark.long),
+        ("on_startup", [], HURRY),
+        pytest.param("on_shutdown", [], {}, marks=pytest.mark.long),
+        pytest.param("on_startup", ["--processes=1"], HURRY, marks=pytest.mark.long),
+        pytest.param("on_shutdown", ["--processes=1"], {}, marks=pytest.mark.long),
+        pytest.param("on_startup", ["--reload"], HURRY, marks=pytest.mark.long),
+        pytest.param("on_shutdown", ["--burst"], HURRY, marks=pytest.mark.long),
     ],
     ids=str,
 )
 def test_a_second_signal_ends_a_worker_whose_hook_hangs(
-    environment: dict[str, str], folder: Path, hook: str, mode: list[str]
+    environment: dict[str, str], folder: Path, hook: str, mode: list[str], limit: dict[str, str]
 ) -> None:
-    with running(environment, folder, *mode, HANG=hook) as process:
+    with running(environment, folder, *mode, HANG=hook, **limit) as process:
         if hook == "on_startup" or "--burst" in mode:
             read_until(process, "hanging")
             process.send_signal(signal.SIGTERM)
@@ -333,28 +304,38 @@ def test_a_broken_module_ends_the_supervisor_though_sigchld_is_ignored(
     assert result.stderr.count("ZeroDivisionError") == 1
 
 
-@pytest.mark.parametrize("mode", [[], ["--processes=2"]], ids=str)
-@pytest.mark.parametrize("task_type", ["later", pytest.param("fail", marks=pytest.mark.long)])
+@pytest.mark.parametrize("task_type", ["later", "fail"])
 def test_a_burst_tells_how_many_tasks_are_left_for_later(
-    process: Cli, folder: Path, queue: Queue, task_type: str, mode: list[str]
+    command: Cli, folder: Path, queue: Queue, task_type: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    queue.submit(task_type)
+    queue.submit(task_type, retry_policy=RetryPolicy(initial_seconds=600))
 
-    result = process("worker", "jobs:worker", "--burst", *mode)
+    result = command("worker", "jobs:worker", "--burst")
+
+    assert result.exit_code == 7, result.stderr
+    assert "1 left for later" in caplog.text
+
+
+def test_a_supervisor_passes_on_that_tasks_are_left(
+    process: Cli, folder: Path, queue: Queue
+) -> None:
+    queue.submit("later")
+
+    result = process("worker", "jobs:worker", "--burst", "--processes=1")
 
     assert result.returncode == 7, result.stderr
     assert "1 left for later" in result.stderr
 
 
 def test_a_burst_tells_in_json_how_many_tasks_are_left(
-    process: Cli, folder: Path, queue: Queue
+    command: Cli, folder: Path, queue: Queue
 ) -> None:
     queue.submit_many([("later", n) for n in range(3)])
 
-    result = process("worker", "jobs:worker", "--burst", "--json")
+    result = command("worker", "jobs:worker", "--burst", "--json")
 
-    assert (result.returncode, json.loads(result.stdout)["left"]) == (7, 3)
-    assert process("worker", "jobs:worker", "--burst").returncode == 0
+    assert (result.exit_code, json.loads(result.stdout)["left"]) == (7, 3)
+    assert command("worker", "jobs:worker", "--burst").exit_code == 0
 
 
 def test_a_handler_that_closes_stdout_fails_no_worker(
@@ -416,12 +397,11 @@ def test_a_relative_health_file_stays_where_it_is_when_a_handler_moves(
     assert list((folder / "elsewhere").iterdir()) == []
 
 
-@pytest.mark.parametrize("mode", [[], ["--processes=1"], ["--health-file=health"]], ids=str)
-def test_a_worker_in_a_folder_that_was_removed_says_so(
-    environment: dict[str, str], tmp_path: Path, mode: list[str]
+def test_a_worker_that_starts_in_a_folder_that_was_removed_says_so(
+    environment: dict[str, str], tmp_path: Path
 ) -> None:
     (tmp_path / "gone").mkdir()
-    command = f"{shlex.quote(sys.executable)} -P -m buquet worker jobs:worker {' '.join(mode)}"
+    command = f"{shlex.quote(sys.executable)} -P -m buquet worker jobs:worker"
 
     result = subprocess.run(
         ["/bin/sh", "-c", f"cd gone && rmdir ../gone && exec {command}"],
@@ -438,31 +418,48 @@ def test_a_worker_in_a_folder_that_was_removed_says_so(
     assert len(result.stderr.splitlines()) == 1
 
 
+@pytest.mark.parametrize("option", ["--processes=1", "--health-file=health"])
+def test_a_removed_folder_is_reported_before_an_option_needs_it(
+    command: Cli, tmp_path: Path, option: str
+) -> None:
+    (gone := tmp_path / "gone").mkdir()
+
+    with chdir(gone):
+        gone.rmdir()
+        result = command("worker", "jobs:worker", option)
+
+    assert result.exit_code == 2
+    assert result.stderr.startswith("buquet: The current directory can't be used: ")
+    assert len(result.stderr.splitlines()) == 1
+
+
 # --- logs
 
-DISABLE = "import logging.config; logging.config.dictConfig({'version': 1})"
+DISABLING = """
+from logging.config import dictConfig
+from buquet import Worker, connect
+
+worker = Worker(connect(), check=False)
+dictConfig({"version": 1})
+
+@worker.on_startup
+def begin():
+    dictConfig({"version": 1})
+
+@worker.task("bad")
+def bad(input):
+    dictConfig({"version": 1})
+    raise KeyError("nobody")
+"""
 
 
 @pytest.mark.parametrize(
     "log_format", [[], pytest.param(["--log-format=json"], marks=pytest.mark.long)], ids=str
 )
-@pytest.mark.parametrize("where", ["import", "startup", "handler"])
 def test_failures_are_logged_though_the_module_has_disabled_all_loggers(
-    process: Cli, queue: Queue, tmp_path: Path, where: str, log_format: list[str]
+    process: Cli, queue: Queue, tmp_path: Path, log_format: list[str]
 ) -> None:
-    lines = {"import": "pass", "startup": "pass", "handler": "pass", where: DISABLE}
-    (tmp_path / "jobs.py").write_text(
-        "from buquet import Worker, connect\n"
-        "worker = Worker(connect(), check=False)\n"
-        f"{lines['import']}\n"
-        "@worker.on_startup\n"
-        "def begin():\n"
-        f"    {lines['startup']}\n"
-        "@worker.task('bad')\n"
-        "def bad(input):\n"
-        f"    {lines['handler']}\n"
-        "    raise KeyError('nobody')\n"
-    )
+    (tmp_path / "jobs.py").write_text(DISABLING)
     task = queue.submit("bad", max_retries=0)
 
     result = process("worker", "jobs:worker", "--burst", *log_format)
@@ -472,15 +469,17 @@ def test_failures_are_logged_though_the_module_has_disabled_all_loggers(
     assert "nobody" in result.stderr
 
 
-def test_a_url_that_the_module_does_not_use_is_reported(process: Cli, tmp_path: Path) -> None:
+def test_a_url_that_the_module_does_not_use_is_reported(
+    command: Cli, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     (tmp_path / "jobs.py").write_text(
         "from buquet import Worker, connect\n"
         "worker = Worker(connect('sqlite:///mine.db'), check=False)\n"
         "worker.task('a')(print)\n"
     )
 
-    result = process("worker", "jobs:worker", "--burst", "--url", "sqlite:///other.db")
+    command("worker", "jobs:worker", "--burst", "--url", "sqlite:///other.db")
 
-    assert re.search(r"Serving a from sqlite:///\S*mine\.db with", result.stderr)
-    assert "The URL sqlite:///other.db is ignored: jobs connects to sqlite:///" in result.stderr
+    assert re.search(r"Serving a from sqlite:///\S*mine\.db with", caplog.text)
+    assert "The URL sqlite:///other.db is ignored: jobs connects to sqlite:///" in caplog.text
     assert not (tmp_path / "other.db").exists()

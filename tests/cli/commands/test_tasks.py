@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from buquet import Queue, TaskStatus, Worker, connect
+from buquet.store.base import PAGE
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock
 from tests.cli.commands.test_workers import claim, record
@@ -202,12 +203,12 @@ def test_list_says_when_there_is_more_than_the_usual_number(cli: Cli, queue: Que
 
 def test_list_reads_every_page(cli: Cli, queue: Queue) -> None:
     past = queue.now() - timedelta(minutes=1)
-    queue.submit_many([("a", None) for _ in range(2345)], batch_size=2, expires_at=past)
+    queue.submit_many([("a", None) for _ in range(PAGE + 45)], batch_size=1, expires_at=past)
     assert cli("sweep").exit_code == 0
 
     result = cli("list", "--status", "expired", "--all", "--json")
 
-    assert len({task["id"] for task in json.loads(result.stdout)}) == 2345
+    assert len({task["id"] for task in json.loads(result.stdout)}) == PAGE + 45
 
 
 def test_cancel_shows_what_became_of_the_task(cli: Cli, queue: Queue) -> None:
@@ -372,17 +373,15 @@ def test_no_ids_on_stdin_are_no_error(cli: Cli, queue: Queue, command: str) -> N
     assert cli(command, "-", "--json", input="").stdout == "[]\n"
 
 
-def test_the_list_of_failed_tasks_can_be_piped_into_replay(
-    cli: Cli, queue: Queue, process: Cli
-) -> None:
+def test_the_list_of_failed_tasks_can_be_piped_into_replay(cli: Cli, queue: Queue) -> None:
     tasks = queue.submit_many([("a", n) for n in range(250)])
     queue.cancel_many(task.id for task in tasks)
-    listed = process("list", "-s", "cancelled", "--all").stdout
+    listed = cli("list", "-s", "cancelled", "--all").stdout
     ids = "".join(line.split("\t")[0] + "\n" for line in listed.splitlines())
 
-    result = process("replay", "-", "--json", input=ids)
+    result = cli("replay", "-", "--json", input=ids)
 
-    assert result.returncode == 0
+    assert result.exit_code == 0
     assert len(json.loads(result.stdout)) == 250
     assert {task.status for task in queue.list()} == {TaskStatus.PENDING}
 

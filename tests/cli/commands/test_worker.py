@@ -82,14 +82,14 @@ def test_every_setting_reaches_a_supervised_process() -> None:
 
 
 def test_a_worker_serves_only_the_types_that_are_asked_for(
-    process: Cli, queue: Queue, worker_module: str
+    command: Cli, queue: Queue, worker_module: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     good, bad = queue.submit("good"), queue.submit("bad")
 
-    result = process("worker", worker_module, "--burst", "--types", "bad")
+    result = command("worker", worker_module, "--burst", "--types", "bad")
 
-    assert result.returncode == 0
-    assert "Serving bad from" in result.stderr
+    assert result.exit_code == 0
+    assert "Serving bad from" in caplog.text
     assert queue.get(good.id).status is TaskStatus.PENDING
     assert queue.get(bad.id).status is TaskStatus.FAILED
 
@@ -112,11 +112,7 @@ worker = Worker(connect(), tasks, threads=1)
 """
 
 
-@pytest.mark.parametrize(
-    "arguments",
-    [("worker", "--burst"), ("worker", "--burst", "--processes", "2"), ("schedule", "sync")],
-    ids=" ".join,
-)
+@pytest.mark.parametrize("arguments", [("worker", "--burst"), ("schedule", "sync")], ids=" ".join)
 def test_with_json_what_a_module_prints_goes_to_stderr(
     process: Cli, queue: Queue, tmp_path: Path, arguments: tuple[str, ...]
 ) -> None:
@@ -130,13 +126,28 @@ def test_with_json_what_a_module_prints_goes_to_stderr(
     assert ("talking" in result.stderr) == ("--burst" in arguments)
 
 
-def test_a_worker_exits_after_max_tasks(process: Cli, queue: Queue, worker_module: str) -> None:
+def test_processes_in_a_burst_leave_when_nothing_is_due_and_print_only_their_count_as_json(
+    process: Cli, queue: Queue, tmp_path: Path
+) -> None:
+    (tmp_path / "chatty.py").write_text(CHATTY)
+    tasks = queue.submit_many([("talk", {})] * 20, batch_size=5)
+
+    result = process("worker", "chatty:worker", "--burst", "--processes", "2", "--json")
+
+    assert result.returncode == 0
+    assert json.loads(result.stdout) == {"processes": 2, "started": 2}
+    assert "importing" in result.stderr
+    assert "talking" in result.stderr
+    assert {queue.get(task.id).status for task in tasks} == {TaskStatus.COMPLETED}
+
+
+def test_a_worker_exits_after_max_tasks(command: Cli, queue: Queue, worker_module: str) -> None:
     tasks = queue.submit_many([("good", number) for number in range(9)], batch_size=1)
 
-    result = process("worker", worker_module, "--max-tasks", "4", "--threads", "1")
+    result = command("worker", worker_module, "--max-tasks", "4", "--threads", "1")
 
     statuses = [queue.get(task.id).status for task in tasks]
-    assert result.returncode == 0
+    assert result.exit_code == 0
     assert statuses.count(TaskStatus.COMPLETED) == 4
     assert statuses.count(TaskStatus.PENDING) == 5
 

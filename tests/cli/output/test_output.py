@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 from rich.cells import cell_len
+from typer.testing import CliRunner
 
 from buquet import Queue, TaskStatus, Worker
+from buquet.cli.app import app
 from buquet.cli.commands.stats import show_stats
 from buquet.client.query.stats import Stats
 from buquet.client.query.tally import Counts
@@ -42,12 +44,11 @@ def test_an_empty_list_is_an_empty_json_list(cli: Cli, queue: Queue) -> None:
 
 
 def test_json_is_all_that_is_on_stdout_whatever_else_there_is_to_say(
-    cli: Cli, process: Cli, queue: Queue, worker_module: str
+    command: Cli, process: Cli, queue: Queue, worker_module: str
 ) -> None:
     task = queue.submit("good", {"name": "Zoë ✓"})
     queue.store.put("tasks/00000000-0000-4000-8000-000000000000.json", b"damaged")
     commands = [
-        ["list"],
         ["status", task.id],
         ["history", task.id],
         ["stats"],
@@ -58,14 +59,13 @@ def test_json_is_all_that_is_on_stdout_whatever_else_there_is_to_say(
         ["resubmit", task.id],
     ]
 
-    for command in commands:
-        run = process if command[0] in ("worker", "list") else cli
-        result = run(*command, "--json")
-        json.loads(result.stdout)
-        assert result.stdout.isascii()
+    listed = process("list", "--json")
+    for shown in [listed.stdout, *(command(*each, "--json").stdout for each in commands)]:
+        json.loads(shown)
+        assert shown.isascii()
 
-    assert "damaged" not in process("list", "--json").stdout
-    assert process("list", "--json").stderr != ""
+    assert "damaged" not in listed.stdout
+    assert listed.stderr != ""
 
 
 def test_json_tells_all_of_a_task(cli: Cli, queue: Queue) -> None:
@@ -107,7 +107,7 @@ def test_a_pipe_gets_plain_lines_with_tabs_and_whole_fields(
 def test_a_reader_that_leaves_early_is_no_error(
     environment: dict[str, str], queue: Queue, unbuffered: str
 ) -> None:
-    queue.submit_many([("a", n) for n in range(5000)])
+    queue.submit_many([("a" * 128, n) for n in range(1000)])  # a few times what a pipe holds
     env = environment | {"PYTHONUNBUFFERED": unbuffered}
 
     with subprocess.Popen(
@@ -155,15 +155,15 @@ def test_a_closed_stdin_stdout_or_stderr_is_no_surprise(
 
 @pytest.mark.parametrize("encoding", ["ascii", "cp1252"])
 def test_a_terminal_that_lacks_characters_gets_all_rows(
-    process: Cli, queue: Queue, encoding: str
+    url: str, queue: Queue, encoding: str
 ) -> None:
     tasks = [queue.submit("a", {"text": "✓ 你好"}) for _ in range(3)]
-    env = {"PYTHONIOENCODING": encoding}
+    runner = CliRunner(charset=encoding, env={"BUQUET_URL": url})
 
-    listed = process("list", env=env, encoding=encoding)
-    status = process("status", tasks[1].id, env=env, encoding=encoding)
+    listed = runner.invoke(app, ["list"])
+    status = runner.invoke(app, ["status", tasks[1].id])
 
-    assert (listed.returncode, status.returncode) == (0, 0)
+    assert (listed.exit_code, status.exit_code) == (0, 0)
     assert {line.split("\t")[0] for line in listed.stdout.splitlines()} == {t.id for t in tasks}
     assert "\\u2713" in status.stdout
 
@@ -241,13 +241,13 @@ def test_a_wide_terminal_shows_deadlines_too(environment: dict[str, str], queue:
 
 
 def test_stats_fit_into_80_columns(environment: dict[str, str], queue: Queue) -> None:
-    queue.submit_many([("a_rather_long_task_type_it_is", n) for n in range(12345)])
+    queue.submit_many([("a_rather_long_task_type_it_is", n) for n in range(1234)])
     queue.mark_expired(queue.submit("fax").id)
 
     lines = without_colours(on_terminal(environment, "stats")).splitlines()
 
     assert lines[0] == "0 workers alive, 0 tasks running"
-    assert "12,345" in lines[2]
+    assert "1,234" in lines[2]
     assert max(cell_len(line) for line in lines) <= 80
 
 
