@@ -7,12 +7,13 @@ import random
 import re
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from inspect import CO_GENERATOR
 from types import FrameType
 from typing import Any
 
+import pytest
 from attrs import define, field
 
 from buquet import Queue, Sweeper, TaskStatus, Worker
@@ -27,6 +28,27 @@ from buquet.testing import FakeClock
 
 CRASH_POINTS = "crash points"
 """The property of a test that says at how many points an act was broken; the summary lists them."""
+
+without_moto = pytest.mark.parametrize("store", ["memory", "sqlite", "seaweed"], indirect=True)
+"""For a test of `store` that needs no more of S3 than the conformance tests show."""
+
+PAGE = 100
+"""How many keys a page holds after `shrink_pages`: a tenth of a real page."""
+
+
+def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shrink the pages of a store in memory, so that a tenth of the tasks make a large queue."""
+    for path, size in {
+        "store.memory.PAGE": PAGE,
+        "client.query.candidates.PAGE": PAGE,
+        "client.query.candidates.FEW_OBJECTS": 20 * PAGE,
+        "sweeper.OLDEST": PAGE,
+        "worker.scheduler.scans.PAGE": PAGE,
+        "worker.scheduler.scans.SHORT_PAGE": PAGE // 10,
+        "worker.scheduler.table.KEPT": 5 * PAGE,
+        "store.base.PAGE": PAGE,  # last, or a module that is imported above would keep this value
+    }.items():
+        monkeypatch.setattr(f"buquet.{path}", size)
 
 
 @define
@@ -82,6 +104,11 @@ class World:
     def place_of(self, task: Task) -> str:
         """The key under which a task's batch is: that of its object, or of its first entry."""
         return place_of(self.store, task)
+
+    def state(self) -> Hashable:
+        """Tells apart the points of one run: the time, and the writes that the store has kept."""
+        etags = frozenset(self.store.get(each.key).etag for each in self._listed(""))
+        return self.clock.now(), etags
 
     def index(self) -> set[str]:
         """All keys of the index."""
@@ -161,9 +188,10 @@ def at_call(number: int, act: Callable[[], object]) -> Iterator[list[str]]:
 
 def wait_until(holds: Callable[[], bool], seconds: float = 30.0) -> None:
     """Wait for what another thread is about to do, and gives no signal of."""
-    pause = threading.Event()
-    for _ in range(int(seconds * 100)):
+    never, pause = threading.Event(), 0.0002
+    while seconds > 0:
         if holds():
             return
-        pause.wait(0.01)
+        never.wait(pause)
+        seconds, pause = seconds - pause, min(2 * pause, 0.01)
     raise AssertionError("It did not come about.")

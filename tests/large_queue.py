@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from datetime import datetime, timedelta
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
 from pathlib import Path
 from sqlite3 import connect
@@ -20,7 +20,7 @@ from buquet.client.submit import build
 from buquet.clock import EPOCH
 from buquet.core import codec, index, keys, transitions
 from buquet.core.transitions import Facts
-from buquet.store import MemoryStore
+from buquet.store import MemoryStore, Stored
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock
 
@@ -117,12 +117,16 @@ class LargeQueue:
 
     def in_memory(self) -> MemoryStore:
         """Return a store that, like a bucket, knows the times of objects only to the second."""
-        store = MemoryStore()
-        for key, modified, body in self.objects:
-            store.clock = FakeClock(modified.replace(microsecond=0))
-            store.put(key, body)
-        store.clock = FakeClock(self.now)
+        store = MemoryStore(FakeClock(self.now))
+        store._objects, store._keys = self._stored.copy(), list(self._stored)
         return store
+
+    @cached_property
+    def _stored(self) -> dict[str, tuple[Stored, datetime]]:
+        return {
+            key: (Stored(body, '"large"'), modified.replace(microsecond=0))
+            for key, modified, body in self.objects
+        }
 
     def in_sqlite(self, path: Path) -> SqliteStore:
         """Return a store in a new file."""

@@ -8,7 +8,7 @@ import pytest
 from buquet import ConfigurationError, InvalidOptions, Limit, Queue, Registry, Worker, connect
 from buquet.core import keys
 from buquet.testing import FakeClock
-from tests.helpers import World
+from tests.helpers import World, without_moto
 
 
 @pytest.mark.parametrize(
@@ -66,6 +66,7 @@ def test_a_value_has_one_key_however_it_is_given():
     assert len({keys.parse_entry(key).limit for key in world.ready()}) == 2
 
 
+@without_moto
 def test_drain_runs_what_a_limit_allows_on_every_store(store):
     worker = Worker(queue := Queue(store), check=False)
     worker.task("fast", limit=Limit("fast", concurrency=1, rate="20/s"))(str)

@@ -31,7 +31,7 @@ from buquet.ledger.lock import Lock
 from buquet.store import Store, Stored
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock, FaultyStore
-from tests.helpers import World, change_task
+from tests.helpers import World, change_task, shrink_pages
 
 DEADLINE = 20
 
@@ -315,16 +315,16 @@ def test_a_worker_that_dies_after_a_sweep_has_looked_is_found_out_by_the_next(
 # --- what a sweep costs
 
 
-def test_ten_thousand_for_later_and_ten_thousand_ended_cost_a_sweep_nothing(
-    world: World, queue: Queue
+def test_pages_of_tasks_for_later_and_of_ended_ones_cost_a_sweep_nothing(
+    world: World, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for _ in queue.submit_stream((("ok", n) for n in range(10_000)), ttl_seconds=5):
-        pass
+    shrink_pages(monkeypatch)
+    queue.submit_many([("ok", n) for n in range(300)], ttl_seconds=5, batch_size=2)
     world.clock.advance(seconds=5)
-    assert world.sweeper(queue).sweep_once().expired == 10_000
-    for number in range(1500):
+    assert world.sweeper(queue).sweep_once().expired == 300
+    for number in range(150):
         queue.submit("ok", number, delay=timedelta(days=1), ttl_seconds=60)
-    queue.submit_many([("ok", n) for n in range(8500)], delay=timedelta(hours=1), batch_size=10)
+    queue.submit_many([("ok", n) for n in range(850)], delay=timedelta(hours=1), batch_size=10)
     late = [queue.submit("ok", number, ttl_seconds=1) for number in range(3)]
     world.clock.advance(seconds=1)
     store = FaultyStore(world.store)

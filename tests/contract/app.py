@@ -93,6 +93,7 @@ class App:
         self._store = {"url": f"sqlite:///{folder}/queue.db", "immediate": "immediate" in ways}
         self._store |= {"immediate": "eager"} if "eager" in ways else {}
         self.module_name = f"jobs_{uuid4().hex}"
+        monkeypatch.chdir(folder)  # or each command would parse our pyproject.toml
         monkeypatch.syspath_prepend(folder)
         monkeypatch.setattr(sys, "dont_write_bytecode", True)  # a deploy may keep size and time
         stack.enter_context(patch.dict(os.environ))

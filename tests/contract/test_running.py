@@ -10,7 +10,7 @@ from tests.contract.ways import RUN, over
 HOUR = timedelta(hours=1)
 
 
-@over(run=RUN)
+@over(submit=["single"], run=RUN)
 def test_the_end_of_an_attempt_decides_about_the_task_and_its_hooks(app):
     app.deploy(
         """

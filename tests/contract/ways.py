@@ -1,5 +1,6 @@
 """The ways to declare, submit and run a task, and the manual's table of their differences."""
 
+import random
 import re
 from itertools import combinations, product
 from pathlib import Path
@@ -44,15 +45,32 @@ def _exists(declare, submit, run):
     )
 
 
-def over(declare=DECLARE, submit=SUBMIT, run=("drain",)):
-    """Run a scenario with enough apps that any two of these ways meet."""
-    pairs = {
-        ways: set(combinations(ways, 2)) for ways in product(declare, submit, run) if _exists(*ways)
-    }
-    left, chosen = set().union(*pairs.values()), []
+def _covering(apps, size):
+    """Choose few of these apps, so that any ways that meet in groups of this size still do."""
+    groups = {ways: set(combinations(ways, size)) for ways in apps}
+    left, chosen = set().union(*groups.values()), []
     while left:
-        ways = max(pairs, key=lambda each: len(pairs[each] & left))
-        left -= pairs[ways]
-        marks = [pytest.mark.long] if "isolated" in ways else []  # each starts a process
-        chosen.append(pytest.param(ways, id="-".join(ways), marks=marks))
-    return pytest.mark.parametrize("app", chosen, indirect=True)
+        chosen.append(max(groups, key=lambda ways: len(groups[ways] & left)))
+        left -= groups[chosen[-1]]
+    return chosen
+
+
+def over(declare=DECLARE, submit=SUBMIT, run=("drain",)):
+    """Run a scenario with enough apps that any two of these ways meet.
+
+    The quick tests take each way once, in pairs that differ from scenario to scenario. The other
+    apps are long, and so are the isolated ones, which start processes.
+    """
+    apps = _covering([ways for ways in product(declare, submit, run) if _exists(*ways)], 2)
+
+    def parametrize(scenario):
+        in_process = [ways for ways in apps if "isolated" not in ways]
+        random.Random(scenario.__name__).shuffle(in_process)
+        quick = _covering(in_process, 1)
+        params = [
+            pytest.param(ways, id="-".join(ways), marks=[] if ways in quick else pytest.mark.long)
+            for ways in apps
+        ]
+        return pytest.mark.parametrize("app", params, indirect=True)(scenario)
+
+    return parametrize

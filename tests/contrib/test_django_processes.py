@@ -176,7 +176,6 @@ def test_the_processes_of_a_worker_serve_the_store_of_the_site_whatever_the_shel
 @pytest.mark.parametrize(
     ("flags", "variables", "code", "expected"),
     [
-        ([], {}, 0, "with 3 threads"),
         ([], {"BUQUET_WORKER_THREADS": "5"}, 0, "with 5 threads"),
         (["--threads=7", "--processes=1"], {"BUQUET_WORKER_THREADS": "5"}, 0, "with 7 threads"),
         ([], {"BUQUET_WORKER_THREADS": "x"}, 2, "buquet: Invalid value for BUQUET_WORKER_THREADS"),

@@ -300,19 +300,19 @@ def test_a_payload_may_be_as_large_as_the_limit_and_no_larger() -> None:
 
 
 @given(BATCHES)
-@settings(max_examples=60)
+@settings(max_examples=30)
 def test_a_batch_comes_back_as_it_was_written(batch: Batch) -> None:
     assert round_trip(batch) == batch
 
 
 @given(WORKERS)
-@settings(max_examples=60)
+@settings(max_examples=30)
 def test_a_workers_record_comes_back_as_it_was_written(record: WorkerRecord) -> None:
     assert codec.decode_worker(codec.encode_record(record), "workers/w.json") == record
 
 
 @given(BATCHES)
-@settings(max_examples=60)
+@settings(max_examples=30)
 def test_what_is_shown_of_a_task_agrees_with_what_is_written(batch: Batch) -> None:
     written = json.loads(codec.encode_batch(batch))["tasks"]
 

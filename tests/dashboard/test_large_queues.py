@@ -158,7 +158,7 @@ def test_the_overview_of_a_bucket_marks_estimates(
     assert bucket.stats().unfinished["django:default"].ready == 3100
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 2))])
 def test_sql_counts_what_reading_every_batch_counts(
     tmp_path: Path, clock: FakeClock, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

@@ -215,16 +215,19 @@ def points(make: Callable[[], Scene]) -> list[Callable[[FaultyStore], None]]:
 
 
 @pytest.mark.parametrize("act", SCENES)
-def test_dying_at_any_call_loses_no_task_and_ends_none_twice(
+def test_dying_at_any_call_loses_no_task_ends_none_twice_and_leaves_no_stray_entry(
     act: str, record_property: Callable[[str, object], None]
 ) -> None:
-    ways = points(SCENES[act])
+    ways, seen = points(SCENES[act]), set()
     for die in ways:
         scene = SCENES[act]()
         store, tasks = perform(scene, die)
         world = scene.world
 
         assert store.is_dead
+        if (left := (world.state(), len(tasks))) in seen:  # no write since an earlier point
+            continue
+        seen.add(left)
         assert world.missing_entries() == set()
 
         world.finish_all()
@@ -238,25 +241,16 @@ def test_dying_at_any_call_loses_no_task_and_ends_none_twice(
                 ended = [each for each in task.history if each.event in ENDS]
                 replays = [each for each in task.history if each.event == "replayed"]
                 assert len(ended) == len(replays) + 1
-    record_property(CRASH_POINTS, (act, len(ways)))
-
-
-ENDS = {"completed", "failed", "expired", "cancelled"}
-
-
-@pytest.mark.parametrize("act", SCENES)
-def test_dying_at_any_call_leaves_no_stray_entry_for_ever(act: str) -> None:
-    for die in points(SCENES[act]):
-        scene = SCENES[act]()
-        perform(scene, die)
-        world = scene.world
-        world.finish_all()
 
         world.clock.advance(hours=2)
         world.sweeper().sweep_once(full=True)
 
         assert world.ready() == []
         assert world.missing_entries() == set()
+    record_property(CRASH_POINTS, (act, len(ways)))
+
+
+ENDS = {"completed", "failed", "expired", "cancelled"}
 
 
 def test_a_lost_worker_is_what_the_scene_says() -> None:

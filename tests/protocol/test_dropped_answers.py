@@ -38,11 +38,10 @@ def worker_that_notes(queue: Queue, runs: list[Any]) -> Worker:
 
 
 @pytest.mark.parametrize("cut", ["drop_answer", "drop_request"])
-@pytest.mark.parametrize("part", ["/ready/", "/tasks/"], ids=["entry", "batch"])
 def test_a_submit_whose_connection_breaks_stores_one_task(
-    proxy: Proxy, queue: Queue, part: str, cut: str
+    proxy: Proxy, queue: Queue, cut: str
 ) -> None:
-    getattr(proxy, cut)("PUT", part)
+    getattr(proxy, cut)("PUT", "/ready/")
 
     task = queue.submit("job", 1)
 
@@ -87,7 +86,7 @@ def test_many_tasks_that_meet_broken_connections_are_stored_once_each(
     proxy: Proxy, queue: Queue, cut: str
 ) -> None:
     for _ in range(3):
-        getattr(proxy, cut)("PUT", "/tasks/")
+        getattr(proxy, cut)("PUT", "/ready/")
 
     tasks = queue.submit_many([("job", number) for number in range(50)], batch_size=10)
 

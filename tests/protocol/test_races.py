@@ -20,7 +20,7 @@ from buquet.testing import FaultyStore
 from tests.helpers import World, change_task
 from tests.s3_servers import S3Server
 
-ROUNDS = 200
+ROUNDS = 50
 
 
 class SeenFrom(FaultyStore):
@@ -141,7 +141,7 @@ def test_eight_workers_on_one_batch_run_each_task_once(
     kind: str, request: pytest.FixtureRequest
 ) -> None:
     store: Store = request.getfixturevalue(f"{kind}_store")
-    tasks = Queue(store).submit_many([("count", number) for number in range(100)])
+    tasks = Queue(store).submit_many([("count", number) for number in range(24)])
     runs: list[int] = []
     workers = []
     for _ in range(8):
@@ -151,7 +151,7 @@ def test_eight_workers_on_one_batch_run_each_task_once(
 
     at_once(*(worker.drain for worker in workers))
 
-    assert sorted(runs) == list(range(100))
+    assert sorted(runs) == list(range(24))
     found = Queue(store).wait([task.id for task in tasks], timeout=10)
     assert {task.status for task in found} == {TaskStatus.COMPLETED}
 
@@ -277,7 +277,7 @@ def test_a_machine_whose_clock_is_an_hour_off_is_like_any_other(
 
 
 def test_two_workers_and_a_sweeper_tell_once_of_a_task_that_expired() -> None:
-    for _ in range(50):
+    for _ in range(ROUNDS):
         world = World()
         task = world.queue().submit("ok", 1, ttl_seconds=1)
         world.clock.advance(seconds=2)

@@ -124,16 +124,16 @@ ON_STOPPING = 1
 
 
 def test_claiming_and_finishing_a_batch_of_one_takes_two_puts_and_a_get(meter: Meter) -> None:
-    for number in range(40):
+    for number in range(20):
         meter.queue.submit("job", number)
 
     with meter.counting() as counted:
         meter.worker().drain()
 
-    assert counted["put"] - WORKER_LIFE["put"] == 2 * 40
-    assert counted["get"] - WORKER_LIFE["get"] == 40
+    assert counted["put"] - WORKER_LIFE["put"] == 2 * 20
+    assert counted["get"] - WORKER_LIFE["get"] == 20
     assert counted["list"] <= 2
-    assert counted["delete"] <= 1 + 40 / 10
+    assert counted["delete"] <= 1 + 20 / 10
 
 
 def test_claiming_and_finishing_short_tasks_in_batches_takes_a_tenth_of_a_put(

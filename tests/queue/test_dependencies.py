@@ -1,6 +1,8 @@
 """`depends_on`: a task starts after others, or ends because of them."""
 
 import pickle
+import sys
+import traceback
 from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
@@ -25,7 +27,7 @@ from buquet import (
 )
 from buquet.core import keys, transitions
 from buquet.testing import Crash, FaultyStore
-from tests.helpers import World
+from tests.helpers import World, without_moto
 
 DAY = timedelta(days=1)
 UNKNOWN = "0741c7a8-0000-83e8-9807-1c17090f0000"
@@ -67,6 +69,7 @@ def chain(queue, length):
     return tasks
 
 
+@without_moto
 def test_a_handler_fans_out_and_joins_on_one_thread(store):
     queue = Queue(store)
     tasks = Registry()
@@ -212,9 +215,15 @@ def test_a_task_that_its_batch_lacks_is_unknown(queue):
 
 
 def test_a_cancel_runs_down_a_chain_longer_than_the_stack(site, queue):
-    queue.cancel(chain(queue, 1100)[0].id)
+    first, limit = chain(queue, 160)[0], sys.getrecursionlimit()
 
-    assert Counter(site.statuses().values()) == {"cancelled": 1100}
+    sys.setrecursionlimit(len(traceback.extract_stack()) + 150)
+    try:
+        queue.cancel(first.id)
+    finally:
+        sys.setrecursionlimit(limit)
+
+    assert Counter(site.statuses().values()) == {"cancelled": 160}
 
 
 def diamond(site, queue):
@@ -281,9 +290,11 @@ def test_newer_tasks_with_its_key_do_not_displace_a_dependency(site, queue):
     assert first.id not in site.statuses()
 
 
-def test_a_long_list_is_stored_apart_and_checked_in_portions(site, queue):
-    parts = queue.submit_many([("ok", number) for number in range(2000)], batch_size=8)
-    site.errors[1999] = PermanentError("no")
+def test_a_long_list_is_stored_apart_and_checked_in_portions(site, queue, monkeypatch):
+    monkeypatch.setattr("buquet.core.dependencies.MOST_READS", 40)
+    monkeypatch.setattr("buquet.ledger.payloads.LARGE", 2000)
+    parts = queue.submit_many([("ok", number) for number in range(100)], batch_size=2)
+    site.errors[99] = PermanentError("no")
     site.worker().drain()
 
     join = queue.submit("ok", "join", depends_on=parts[::-1], on_dependency_failure="run")
@@ -348,20 +359,29 @@ def replaying(site, queue):
     return act, {"completed"}
 
 
+def perform(scene, last_call=0):
+    """Play a scene in a process that dies after a call. Return the statuses that must follow."""
+    site = Site()
+    act, statuses = scene(site, site.queue())
+    store = FaultyStore(site.store)
+    store.die_after(last_call)
+    with suppress(Crash):
+        act(site.queue(store, seed=2))
+    return site, store, statuses
+
+
 @pytest.mark.parametrize("sweeps", [False, True])
 @pytest.mark.parametrize(
     "scene", [submitting, running, running_with_a_limit, failing, expiring, replaying]
 )
 def test_a_crash_at_any_call_only_delays(scene, sweeps):
-    for call in range(1, 1000):
-        site = Site()
-        act, statuses = scene(site, site.queue())
-        store = FaultyStore(site.store)
-        store.die_after(call)
-        with suppress(Crash):
-            act(site.queue(store, seed=2))
-        if not store.is_dead:
-            break
+    calls = perform(scene)[1].calls
+    assert len(calls) >= 10
+    # A crash after a read leaves the store as the write before it did.
+    writes = [number for number, call in enumerate(calls, 1) if call.op in ("put", "delete")]
+    for call in sorted({1, *writes}):
+        site, store, statuses = perform(scene, call)
+        assert store.is_dead
 
         for _ in range(2):
             site.clock.advance(minutes=3)
@@ -374,7 +394,6 @@ def test_a_crash_at_any_call_only_delays(scene, sweeps):
         for task in (task for batch in site.batches() for task in batch.tasks):
             assert [each.event for each in task.history].count("completed") <= 1
             assert task.output in (None, ["completed"] * len(task.depends_on))
-    assert 10 < call < 999
 
 
 def test_an_id_may_be_a_uuid(queue):

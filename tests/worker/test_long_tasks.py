@@ -56,7 +56,7 @@ class LongWork:
         self._thread.start()
         left = self._number
         while left:
-            while left and self._begun.acquire(timeout=0.2):
+            while left and self._begun.acquire(timeout=0.05):
                 left -= 1
             self.pass_time(seconds=1)
         self.pass_time(seconds=2 * BEAT.total_seconds())
@@ -79,8 +79,9 @@ class LongWork:
         return Counter(call.op for call in self.store.calls[before:])
 
 
-def test_a_thousand_long_tasks_take_no_more_puts_than_one_task() -> None:
-    with LongWork(1) as one, LongWork(1000) as many:
+@pytest.mark.parametrize("batches", [2, pytest.param(10, marks=pytest.mark.long)])
+def test_many_long_tasks_take_no_more_puts_than_one_task(batches: int) -> None:
+    with LongWork(1) as one, LongWork(100 * batches) as many:
         minutes = 3
         alone, crowd = (work.pass_time(seconds=60 * minutes) for work in (one, many))
 
@@ -89,12 +90,12 @@ def test_a_thousand_long_tasks_take_no_more_puts_than_one_task() -> None:
         # With each heartbeat each batch is asked for, and not sent again if unchanged, and so is
         # what is paused.
         assert alone["get"] == 3 * minutes * (1 + 1)
-        assert crowd["get"] == 3 * minutes * (10 + 1)
+        assert crowd["get"] == 3 * minutes * (batches + 1)
 
 
-def test_a_cancel_request_is_seen_within_a_heartbeat_among_a_thousand() -> None:
-    with LongWork(1000) as work:
-        chosen = sorted(work.contexts)[567]
+def test_a_cancel_request_is_seen_within_a_heartbeat_among_several_batches() -> None:
+    with LongWork(200) as work:
+        chosen = sorted(work.contexts)[167]
         work.world.queue(seed=9).cancel(chosen)
         assert not work.contexts[chosen].is_cancellation_requested()
 

@@ -17,7 +17,12 @@ from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.run import Run
 from tests.client.test_sweeper import claim
-from tests.helpers import World
+from tests.helpers import PAGE, World, shrink_pages
+
+
+@pytest.fixture(autouse=True)
+def _pages_are_small(monkeypatch: pytest.MonkeyPatch) -> None:
+    shrink_pages(monkeypatch)
 
 
 def counted(world: World) -> tuple[FaultyStore, Queue]:
@@ -29,7 +34,7 @@ def backlog_of_others(world: World) -> None:
     """Submit three pages of tasks of a type that no worker handles, all about as old."""
     world.queue().submit("other")
     world.clock.advance(days=30)  # so that hardly any random point lies behind the others
-    world.queue(seed=1).submit_many([("other", n) for n in range(2_500)], batch_size=1)
+    world.queue(seed=1).submit_many([("other", n) for n in range(250)], batch_size=1)
     world.clock.advance(hours=1)
 
 
@@ -37,19 +42,16 @@ def calls(store: FaultyStore) -> Counter[str]:
     return Counter(call.op for call in store.calls)
 
 
-def test_a_live_task_behind_two_thousand_expired_ones_runs_at_once() -> None:
+def test_a_live_task_behind_two_pages_of_expired_ones_runs_at_once() -> None:
     world = World()
     world.queue().submit_many(
-        [("ok", number) for number in range(2000)], batch_size=1, ttl_seconds=1
+        [("ok", number) for number in range(2 * PAGE)], batch_size=1, ttl_seconds=1
     )
     world.clock.advance(minutes=1)
     live = world.queue(seed=2).submit("ok", "live")
     store, queue = counted(world)
     worker = world.worker(queue)
     first_run: list[int] = []
-
-    @worker.task("live")
-    def _(input: Any) -> None: ...
 
     def note(input: Any, context: Any) -> None:
         first_run.append(len(store.calls))
@@ -62,39 +64,39 @@ def test_a_live_task_behind_two_thousand_expired_ones_runs_at_once() -> None:
     assert first_run[0] <= 7
     assert world.queue().get(live.id).status is TaskStatus.COMPLETED
     statuses = Counter(world.statuses().values())
-    assert statuses == {TaskStatus.EXPIRED: 2000, TaskStatus.COMPLETED: 1}
+    assert statuses == {TaskStatus.EXPIRED: 2 * PAGE, TaskStatus.COMPLETED: 1}
     spent = calls(store)
-    assert (spent["get"] + spent["put"]) / 2000 <= 3.01
+    assert spent["get"] + spent["put"] <= 3 * 2 * PAGE + 5
 
 
 def test_many_late_tasks_that_nobody_handles_are_all_expired() -> None:
     world = World()
-    world.queue().submit_many([("other", n) for n in range(1_500)], batch_size=1, ttl_seconds=1)
+    world.queue().submit_many([("other", n) for n in range(150)], batch_size=1, ttl_seconds=1)
     world.clock.advance(minutes=20)
 
     world.worker().drain()
 
-    assert Counter(world.statuses().values()) == {TaskStatus.EXPIRED: 1_500}
+    assert Counter(world.statuses().values()) == {TaskStatus.EXPIRED: 150}
 
 
 def test_expired_batches_of_many_cost_three_requests_each() -> None:
     world = World()
-    world.queue().submit_many([("ok", number) for number in range(5000)], ttl_seconds=1)
+    world.queue().submit_many([("ok", number) for number in range(500)], ttl_seconds=1)
     world.clock.advance(minutes=1)
     store, queue = counted(world)
 
     world.sweeper(queue).sweep_once()
 
     assert set(world.statuses().values()) == {TaskStatus.EXPIRED}
-    batches = 50
+    batches = 5
     assert calls(store)["get"] <= batches + 1  # one says whether there are schedules
     assert calls(store)["put"] <= 2 * batches
 
 
-def test_ten_thousand_tasks_for_tomorrow_cost_an_idle_poll_one_request() -> None:
+def test_ten_pages_of_tasks_for_tomorrow_cost_an_idle_poll_one_request() -> None:
     world = World()
     world.queue().submit_many(
-        [("ok", number) for number in range(10_000)], batch_size=1, delay=timedelta(days=1)
+        [("ok", number) for number in range(10 * PAGE)], batch_size=1, delay=timedelta(days=1)
     )
     store, queue = counted(world)
     worker = world.worker(queue)
@@ -111,7 +113,7 @@ def test_ten_thousand_tasks_for_tomorrow_cost_an_idle_poll_one_request() -> None
 
     assert len(store.calls) - before == 20
     assert {call.op for call in store.calls[before:]} == {"list"}
-    assert grown < 1_000_000
+    assert grown < 100_000
     assert world.runs == []
 
 
@@ -187,9 +189,11 @@ def test_finished_and_future_work_costs_a_poll_and_a_sweep_nothing() -> None:
     queue = Queue(memory)
     worker = Worker(queue, check=False)
     worker.task("ok")(lambda input: input)
-    queue.submit_many([("ok", number) for number in range(3_000)])
+    queue.submit_many([("ok", number) for number in range(150)], batch_size=1)
     worker.drain()
-    queue.submit_many([("ok", number) for number in range(3_000)], delay=timedelta(hours=1))
+    queue.submit_many(
+        [("ok", number) for number in range(150)], batch_size=1, delay=timedelta(hours=1)
+    )
     store = FaultyStore(memory)
     later = Worker(Queue(store), check=False)
     later.task("ok")(lambda input: input)
@@ -198,7 +202,7 @@ def test_finished_and_future_work_costs_a_poll_and_a_sweep_nothing() -> None:
 
     # Heartbeat, what is paused, one poll that finds nothing, and the record's end.
     assert [call.op for call in store.calls] == ["put", "get", "list", "delete"]
-    assert len(list(queue.list("completed"))) == 3_000
+    assert len(list(queue.list("completed"))) == 150
 
 
 def test_a_backlog_that_is_always_full_starves_nobody() -> None:
@@ -210,7 +214,7 @@ def test_a_backlog_that_is_always_full_starves_nobody() -> None:
     def hot_task(input: Any) -> None:
         hot.submit("hot", input)  # there is always one more
 
-    for number in range(1500):
+    for number in range(150):
         hot.submit("hot", number)
     others = [hot.submit("ok", number).id for number in range(5)]
     run = Run(worker.queue, worker.settings, worker._registry, worker._hooks)

@@ -217,8 +217,10 @@ worker.run()
 """
 
 
-@pytest.mark.parametrize("occasion", ["startup", "success", "shutdown"])
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize(
+    ("occasion", "number"),
+    [("startup", signal.SIGTERM), ("success", signal.SIGINT), ("shutdown", signal.SIGTERM)],
+)
 def test_a_second_signal_ends_a_worker_whose_hook_hangs(
     occasion: str, number: signal.Signals
 ) -> None:

@@ -170,23 +170,23 @@ def test_resubmitting_again_after_an_outage_repeats_at_most_what_was_under_way(
 ) -> None:
     world = World()
     queue = world.queue()
-    cancelled(queue, 400)
+    cancelled(queue, 120)
     store = FaultyStore(world.store)
     for number in range(50, 5000):
         store.fail_before(number, StoreUnavailable("The store is away."))
 
     def resubmit(queue: Queue) -> ChangeReport:
         if not are_named:
-            return queue.resubmit_many(status="cancelled", batch_size=10, by="bob")
+            return queue.resubmit_many(status="cancelled", batch_size=3, by="bob")
         ids = [task.id for task in world.queue().list("cancelled")]
-        return queue.resubmit_many(ids, archive=True, batch_size=10, by="bob")
+        return queue.resubmit_many(ids, archive=True, batch_size=3, by="bob")
 
     first = resubmit(world.queue(store, seed=4))
     again = resubmit(world.queue(seed=5))
 
     assert first.errors
     assert first.changed
-    assert len(first.changed) + len(again.changed) <= 400 + 80
+    assert len(first.changed) + len(again.changed) <= 120 + 8 * 3
     assert list(queue.list("cancelled")) == []
     assert {task.history[-1].by for task in queue.list("archived")} == {"bob"}
 

@@ -4,10 +4,11 @@ from buquet.client.query import candidates
 from buquet.client.query.listing import Search
 from buquet.client.query.selection import Selection
 from buquet.core import keys
-from tests.helpers import World
+from tests.helpers import World, shrink_pages
 
 
-def test_stopped_workers_leave_word_of_their_last_tasks():
+def test_stopped_workers_leave_word_of_their_last_tasks(monkeypatch):
+    shrink_pages(monkeypatch)
     world, latest = World(), []
     for number in range(3 * candidates.FEW_OBJECTS):  # never read
         world.store.put(keys.batch_key(keys.new_batch_id(number << 112, 0)), b"")

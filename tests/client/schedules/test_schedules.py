@@ -31,7 +31,7 @@ from buquet.core import keys
 from buquet.store import Conflict, Store
 from buquet.testing import Crash, FakeClock, FaultyStore
 from buquet.testing.clock import START
-from tests.helpers import World
+from tests.helpers import World, without_moto
 
 MINUTE = timedelta(minutes=1)
 
@@ -84,6 +84,7 @@ def test_planners_that_race_make_one_task_of_each_run(store: Store) -> None:
     assert len(due) == len(set(due)) == 10
 
 
+@without_moto
 def test_planners_finish_what_one_that_died_has_begun(store: Store) -> None:
     """It has stored a run, and not noted it in the schedule."""
 

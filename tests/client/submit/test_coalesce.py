@@ -156,7 +156,7 @@ def test_a_deadline_counts_from_the_call_and_not_from_the_write(
         assert store.is_reached.wait(DEADLINE)
         future = pool.submit(queue.submit, "ok", 1, ttl_seconds=60)
         wait_until(lambda: waiting(queue) == 1)
-        world.clock.advance(seconds=20)
+        world.clock.advance(seconds=0.2)
         store.gate.set()
 
     assert future.result().expires_at == called + timedelta(seconds=60)

@@ -14,7 +14,7 @@ from buquet import InvalidOptions, InvalidPayload, PayloadTooLarge, RetryPolicy,
 from buquet.client.intake import Intake
 from buquet.client.submit import build, grouping, resolve
 from buquet.client.submit.build import Item
-from buquet.client.submit.grouping import BATCH_BYTES, OPEN_TASKS
+from buquet.client.submit.grouping import BATCH_BYTES
 from buquet.client.submit.options import SubmitOptions
 from buquet.core import index, keys
 from buquet.core.payload import PAYLOAD_LIMIT
@@ -302,21 +302,24 @@ def test_every_item_is_in_one_group_in_order_and_no_group_is_too_large(
         assert mine == sorted(mine)
 
 
-def test_many_types_that_fill_no_batch_do_not_fill_the_memory() -> None:
+def test_many_types_that_fill_no_batch_do_not_fill_the_memory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(grouping, "OPEN_TASKS", 500)
     pulled = 0
 
     def source() -> Iterator[Item]:
         nonlocal pulled
-        for number in range(3 * OPEN_TASKS):
+        for number in range(3 * grouping.OPEN_TASKS):
             pulled = number + 1
             yield Item(number, f"type{number}", None, 1)
 
     given_out = 0
     for group in grouping.groups(source(), 100):
         given_out += len(group)
-        assert pulled - given_out < OPEN_TASKS
+        assert pulled - given_out < grouping.OPEN_TASKS
 
-    assert given_out == 3 * OPEN_TASKS
+    assert given_out == 3 * grouping.OPEN_TASKS
 
 
 def test_large_inputs_of_many_types_do_not_fill_the_memory() -> None:

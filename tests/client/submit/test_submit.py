@@ -327,8 +327,8 @@ def test_a_source_that_breaks_off_before_all_are_checked_stores_nothing(world: W
 # --- a stream
 
 
-def test_a_stream_of_twenty_thousand_is_held_a_few_batches_at_a_time(world: World) -> None:
-    total, size, pulled, given, ahead = 20_000, 100, 0, 0, 0
+def test_a_long_stream_is_held_a_few_batches_at_a_time(world: World) -> None:
+    total, size, pulled, given, ahead = 2000, 10, 0, 0, 0
 
     def source() -> Iterator[tuple[str, Any]]:
         nonlocal pulled

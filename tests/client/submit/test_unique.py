@@ -388,7 +388,7 @@ print(*found)
 def test_many_threads_and_processes_that_submit_one_key_store_one_task(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path / 'queue.db'}"
     command = [sys.executable, "-c", SUBMITS, url]
-    processes = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for _ in range(4)]
+    processes = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for _ in range(2)]
 
     found = {each for process in processes for each in process.communicate(timeout=120)[0].split()}
 

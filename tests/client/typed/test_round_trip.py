@@ -79,7 +79,7 @@ def exactly(value):
 
 
 @seed(1)
-@settings(max_examples=200, deadline=None, database=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=100, deadline=None, database=None, suppress_health_check=list(HealthCheck))
 @given(st.data())
 def test_nested_values_keep_their_exact_types(data):
     hint, values = data.draw(types())

@@ -159,8 +159,9 @@ def verdict(seed, send):
     return "equal" if is_equal else "changed silently"
 
 
+@pytest.mark.parametrize("seeds", [range(50), pytest.param(range(50, 150), marks=pytest.mark.long)])
 @pytest.mark.parametrize("send", [as_argument, as_result])
-def test_a_value_arrives_equal_or_the_user_is_told(send):
-    a_seed_of = {verdict(seed, send): seed for seed in range(150)}
+def test_a_value_arrives_equal_or_the_user_is_told(send, seeds):
+    a_seed_of = {verdict(seed, send): seed for seed in seeds}
 
     assert a_seed_of.keys() == {"equal", "warned", "refused"}, a_seed_of
