@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import runpy
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -15,21 +17,29 @@ from scripts.bench.settings import FAR_AWAY_MS
 
 ROOT = Path(__file__).parents[1]
 
+Bench = Callable[..., object]
 
-def bench(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run the benchmarks as a user does."""
-    return subprocess.run(
-        [sys.executable, "scripts/bench", *arguments],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
-    )
+
+@pytest.fixture
+def bench(monkeypatch: pytest.MonkeyPatch) -> Bench:
+    """Run the benchmarks' script in this process; return its exit code."""
+    monkeypatch.setattr(sys, "path", [*sys.path])
+
+    def run(*arguments: str) -> object:
+        monkeypatch.setattr(sys, "argv", ["bench", *arguments])
+        with pytest.raises(SystemExit) as end:
+            runpy.run_path(str(ROOT / "scripts/bench/__main__.py"), run_name="__main__")
+        return end.value.code
+
+    return run
 
 
 def test_a_group_is_measured_and_stdout_holds_json_alone() -> None:
-    ran = bench("scale", "--json", "--runs=2", "--part=0.0001")
+    command = [sys.executable, "scripts/bench", "scale", "--json", "--runs=2", "--part=0.0001"]
+
+    ran = subprocess.run(
+        command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False
+    )
 
     assert ran.returncode == 0, ran.stderr
     found = json.loads(ran.stdout)
@@ -59,17 +69,19 @@ def test_a_table_shows_which_aims_are_met_and_fits_80_columns(
     assert max(map(len, lines)) <= 80
 
 
-def test_an_s3_server_is_by_default_as_far_away_as_the_aims_are_for() -> None:
-    ran = bench("--help")
+def test_an_s3_server_is_by_default_as_far_away_as_the_aims_are_for(
+    bench: Bench, capsys: pytest.CaptureFixture[str]
+) -> None:
+    bench("--help")
 
-    assert f"each request to S3 takes; {FAR_AWAY_MS}," in " ".join(ran.stdout.split())
+    assert f"each request to S3 takes; {FAR_AWAY_MS}," in " ".join(capsys.readouterr().out.split())
 
 
-def test_a_group_that_is_not_there_is_refused() -> None:
-    ran = bench("nonsense")
-
-    assert ran.returncode == 2
-    assert "there is no group nonsense" in ran.stderr
+def test_a_group_that_is_not_there_is_refused(
+    bench: Bench, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert bench("nonsense") == 2
+    assert "there is no group nonsense" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,5 @@
 import json
+import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -45,13 +46,19 @@ def test_a_worker_does_not_wait_for_a_bucket_that_is_not_there(
     ],
 )
 def test_a_bucket_that_can_not_be_used_is_reported_in_one_line(
-    process: Cli, request: pytest.FixtureRequest, on: str, change: dict[str, str], told: str
+    command: Cli,
+    request: pytest.FixtureRequest,
+    on: str,
+    change: dict[str, str],
+    told: str,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     server: S3Server = request.getfixturevalue(on)
     env = {"BUQUET_URL": server.url()} | server.env | change
 
-    result = process("list", "--url", env.pop("url", env["BUQUET_URL"]), env=env)
+    result = command("list", "--url", env.pop("url", env["BUQUET_URL"]), env=env)
 
-    assert (result.returncode, result.stdout) == (5, "")
+    assert (result.exit_code, result.stdout) == (5, "")
     assert told in result.stderr
     assert len(result.stderr.splitlines()) == 1
+    assert [each for each in caplog.records if each.levelno >= logging.WARNING] == []

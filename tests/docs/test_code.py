@@ -243,9 +243,10 @@ def test_the_tests_in_the_page_on_testing_pass(tmp_path: Path) -> None:
     code = "\n".join(blocks(ROOT / "docs" / "testing.md", "python"))
     (tmp_path / "test_page.py").write_text(code)
     command = [sys.executable, "-m", "pytest", "-p", "buquet.testing.plugin", "-q"]
+    env = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 
     run = subprocess.run(
-        command, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=60
+        command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False, timeout=60
     )
 
     assert f"{code.count('def test_')} passed" in run.stdout

@@ -5,26 +5,20 @@ from __future__ import annotations
 import doctest
 import importlib
 import pkgutil
-
-import pytest
+from pathlib import Path
 
 import buquet
 
-MODULES = [
-    each.name
-    for each in pkgutil.walk_packages(buquet.__path__, "buquet.")
-    if each.name != "buquet.__main__"  # it is the program
-]
 
+def test_every_module_can_be_imported_and_its_examples_run() -> None:
+    names = [each.name for each in pkgutil.walk_packages(buquet.__path__, "buquet.")]
+    modules = map(importlib.import_module, names)
 
-@pytest.mark.parametrize("name", MODULES)
-def test_the_examples_of_a_module_run(name: str) -> None:
-    failed, _ = doctest.testmod(importlib.import_module(name))
+    results = {
+        module.__name__: doctest.testmod(module)
+        for module in modules
+        if ">>>" in Path(module.__file__).read_text("utf-8")
+    }
 
-    assert failed == 0
-
-
-def test_there_are_examples() -> None:
-    found = (doctest.DocTestFinder().find(importlib.import_module(name)) for name in MODULES)
-
-    assert sum(len(each.examples) for tests in found for each in tests) > 10
+    assert [name for name, result in results.items() if result.failed] == []
+    assert sum(result.attempted for result in results.values()) > 10

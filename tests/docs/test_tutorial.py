@@ -36,6 +36,7 @@ def follow(text: str, folder: Path) -> None:
             terminals.play(block)
 
 
+@pytest.mark.long
 def test_on_sqlite_each_command_shows_what_the_page_does(folder: Path) -> None:
     on_sqlite, steps, _ = parts()
 

@@ -25,6 +25,11 @@ from buquet import Worker, connect
 worker = Worker(connect(), threads=1, grace=timedelta(seconds=1), sweep_interval=None, check=False)
 executor = ThreadPoolExecutor(1)
 
+if os.environ["LIMITS"] == "short":
+    from buquet.process import exits, stderr, worker_process
+    exits.EXIT_SECONDS = stderr.PATIENCE_SECONDS = 0.3
+    worker_process.TIDY_SECONDS = 1
+
 def hang():
     threading.Event().wait()
 
@@ -59,8 +64,15 @@ LONGEST = 1 + 10 + 5
 
 QUICK = {("thread", "alone"), ("executor", "--processes=1"), ("stderr", "--burst")}
 CASES = [
-    pytest.param(*case, marks=[] if case in QUICK else pytest.mark.long)
-    for case in product(LEFTOVERS, MODES)
+    *(
+        pytest.param(*case, "short", marks=[] if case in QUICK else pytest.mark.long)
+        for case in product(LEFTOVERS, MODES)
+    ),
+    # These wait out the limits that users get, one for each limit.
+    *(
+        pytest.param(each, "alone", "real", marks=pytest.mark.long)
+        for each in ("thread", "hook", "stderr")
+    ),
 ]
 
 
@@ -73,11 +85,12 @@ def folder(tmp_path: Path) -> Path:
 
 
 @contextmanager
-def worker_in(folder: Path, mode: str) -> Iterator[subprocess.Popen[bytes]]:
+def worker_in(folder: Path, mode: str, limits: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run a worker whose stderr nobody reads."""
     environment = dict(os.environ) | {
         "BUQUET_URL": f"sqlite:///{folder / 'queue.db'}",
         "RUNS": str(folder / "runs"),
+        "LIMITS": limits,
         "PYTHONWARNINGS": "ignore",
     }
     more = [] if mode == "alone" else [mode]
@@ -105,11 +118,13 @@ def ran_in(folder: Path) -> set[int]:
     return {int(path.name) for path in (folder / "runs").iterdir()}
 
 
-@pytest.mark.parametrize(("leftover", "mode"), CASES)
-def test_a_worker_process_ends_within_its_grace(folder: Path, leftover: str, mode: str) -> None:
+@pytest.mark.parametrize(("leftover", "mode", "limits"), CASES)
+def test_a_worker_process_ends_within_its_grace(
+    folder: Path, leftover: str, mode: str, limits: str
+) -> None:
     with connect(f"sqlite:///{folder / 'queue.db'}") as queue:
         queue.submit("job", leftover)
-        with worker_in(folder, mode) as process:
+        with worker_in(folder, mode, limits) as process:
             await_true(lambda: ran_in(folder), 30)
             first = ran_in(folder)
             if mode == "--reload":

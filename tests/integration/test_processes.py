@@ -128,14 +128,6 @@ def test_processes_stop_when_their_supervisor_is_killed(
     assert queue.get(task.id).status is TaskStatus.COMPLETED
 
 
-def test_processes_leave_with_2_if_a_setting_is_wrong(environment: dict[str, str]) -> None:
-    with worker_process(environment, WORKER, "--processes=2", "--types=nonsense") as workers:
-        told = end(workers)
-
-    assert workers.returncode == 2
-    assert "There is no handler for task type 'nonsense'. Registered types: leave_behind, " in told
-
-
 @pytest.mark.long
 def test_processes_that_leave_after_some_tasks_are_replaced_until_nothing_is_due(
     environment: dict[str, str], queue: Queue

@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from contextvars import ContextVar
 from decimal import Decimal
 from pathlib import Path
@@ -124,8 +125,12 @@ def convert(context: TaskContext) -> list[int]:
 def running(pids: list[int]) -> list[int]:
     import psutil
 
-    found = psutil.process_iter(["status"])
-    return [each.pid for each in found if each.pid in pids and each.info["status"] != "zombie"]
+    found = []
+    for pid in pids:
+        with suppress(psutil.NoSuchProcess):
+            if psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
+                found.append(pid)
+    return found
 
 
 @tasks.task("wait", isolate=True)

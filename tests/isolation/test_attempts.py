@@ -13,7 +13,10 @@ from tests.isolation import app
 from tests.isolation.conftest import at_work
 
 
-def test_one_child_runs_task_after_task(queue: Queue, worker: Worker) -> None:
+def test_one_child_runs_task_after_task_and_logs_to_the_workers_handlers(
+    queue: Queue, worker: Worker, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "shop")
     large = "é" * 2_000_000
     tasks = [app.pid.submit(), app.echo.submit(large), app.pid.submit()]
     worker.run(burst=True)
@@ -21,14 +24,22 @@ def test_one_child_runs_task_after_task(queue: Queue, worker: Worker) -> None:
     assert first == second != os.getpid()
     assert echoed == large
     assert not app.running([first])
+    logged = [each for each in caplog.records if each.name == "shop"]
+    assert [(each.getMessage(), each.order, each.process) for each in logged] == [
+        ("Hello from a child", 7, first)
+    ] * 2
 
 
-def test_arguments_are_converted_in_the_child(queue: Queue, worker: Worker) -> None:
+def test_arguments_are_converted_and_dependencies_are_read_in_the_child(
+    queue: Queue, worker: Worker
+) -> None:
     typed = app.typed.submit(UUID(int=3), Decimal("1.10"))
+    total = app.total.using(depends_on=[app.echo.submit(2), app.echo.submit(3)]).submit()
     with connect() as newer_producer:
         newer = newer_producer.submit("pid", {"added": 1})
     worker.run(burst=True)
     assert queue.get(typed.id).output == "3.30"
+    assert queue.get(total.id).result() == 5
     assert queue.history(newer.id)[-1].event == "deferred"
 
 
@@ -64,35 +75,19 @@ def test_middleware_and_submits(queue: Queue, worker: Worker) -> None:
         assert [queue.wait(each, timeout=30).result() for each in followers] == ["north", 1]
 
 
-def test_dependencies_are_read_in_the_child(queue: Queue, worker: Worker) -> None:
-    task = app.total.using(depends_on=[app.echo.submit(2), app.echo.submit(3)]).submit()
-    with at_work(worker):
-        assert queue.wait(task.id, timeout=30).result() == 5
-
-
-def test_logs_reach_the_workers_handlers(worker: Worker, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "shop")
-    app.pid.submit()
-    worker.run(burst=True)
-    (record,) = (each for each in caplog.records if each.name == "shop")
-    assert (record.getMessage(), record.order) == ("Hello from a child", 7)
-    assert record.process != os.getpid()
-
-
-def test_progress_and_cancel_keep_the_child(queue: Queue, worker: Worker) -> None:
+def test_a_handler_reports_progress_and_learns_of_a_cancel_and_of_a_lost_lease(
+    queue: Queue, worker: Worker
+) -> None:
     task = app.wait.submit()
     with at_work(worker):
         wait_until(lambda: queue.progress(task.id))
         assert queue.progress(task.id).text == "half"
         queue.cancel(task.id)
         assert queue.wait(task.id, timeout=30).status == "cancelled"
-        assert [queue.wait(app.pid.submit().id, timeout=30).result()] == app.notes("pids")
 
-
-def test_a_handler_learns_that_the_lease_is_lost(worker: Worker) -> None:
-    app.wait.submit()
-    with at_work(worker):
-        wait_until(lambda: app.notes("pids"))
+        app.wait.submit()
+        wait_until(lambda: len(app.notes("pids")) == 2)
+        assert len(set(app.notes("pids"))) == 1, "the cancel has cost the child"
         worker._run.claims.lose_lease()
         wait_until(lambda: app.notes("lease_lost") == [1])
 

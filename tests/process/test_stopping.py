@@ -338,19 +338,16 @@ def test_a_burst_tells_in_json_how_many_tasks_are_left(
     assert command("worker", "jobs:worker", "--burst").exit_code == 0
 
 
-def test_a_handler_that_closes_stdout_fails_no_worker(
-    environment: dict[str, str], folder: Path, queue: Queue
+def test_a_handler_that_closes_stdout_fails_no_worker_unless_json_is_asked_for(
+    process: Cli, folder: Path, queue: Queue
 ) -> None:
-    def work(*common: str) -> tuple[int, str]:
-        queue.submit("close")
-        with running(environment, folder, "--burst", *common) as process:
-            told = process.communicate(timeout=60)[1]
-        return process.returncode, told
+    queue.submit("close")
+    plain = process("worker", "jobs:worker", "--burst")
+    queue.submit("close")
+    in_json = process("worker", "jobs:worker", "--burst", "--json")
 
-    assert work()[0] == 0
-    code, told = work("--json")
-    assert code == 1
-    assert "Can't write to stdout: a handler has closed it." in told
+    assert (plain.returncode, in_json.returncode) == (0, 1)
+    assert "Can't write to stdout: a handler has closed it." in in_json.stderr
 
 
 # --- its surroundings

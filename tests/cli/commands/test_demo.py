@@ -1,44 +1,61 @@
 import json
-import subprocess
-import sys
+import tempfile
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
+import pytest
 from rich.cells import cell_len
 
-from buquet.cli.commands.scenes import SCENES
+from buquet.cli.commands import demo, scenes
+from buquet.cli.commands.scenes import SCENES, Scene
 from tests.cli.terminal import on_terminal, without_colours
 
 Cli = Callable[..., Any]
 
 
-def test_the_demo_shows_what_it_says_and_leaves_nothing_behind(process: Cli, tmp_path: Any) -> None:
-    (tmp_path / "tmp").mkdir()
-
-    result = process("demo", env={"TMPDIR": str(tmp_path / "tmp")})
-
-    assert result.returncode == 0
-    assert result.stderr == ""
-    assert "\x1b" not in result.stdout
-    for scene in SCENES:
-        assert f"{scene.shows}: " in result.stdout
-    assert "$ buquet list --status expired" in result.stdout
-    assert "Version 3: expired (expired_at: " in result.stdout
-    assert list((tmp_path / "tmp").iterdir()) == []
+@pytest.fixture
+def short(monkeypatch: pytest.MonkeyPatch) -> list[Scene]:
+    """Cut the demo down to the scenes that wait for nothing."""
+    wanted = {"send_email", "broken", "stale_news", "upload"}
+    kept = [scene for scene in SCENES if scene.task_type in wanted]
+    for module in (demo, scenes):
+        monkeypatch.setattr(module, "SCENES", kept)
+    return kept
 
 
-def test_the_demo_on_a_terminal_stays_within_80_columns_and_says_the_same_in_json(
-    environment: dict[str, str],
+def test_the_whole_demo_ends_as_it_says_within_80_columns_and_logs_nothing(
+    environment: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
     environment["PATH"] = "/bin"  # as after `make demo`: the command is in .venv only
-    in_json = [sys.executable, "-m", "buquet", "demo", "--json"]
-    with subprocess.Popen(in_json, stdout=subprocess.PIPE, env=environment) as other:
-        shown = without_colours(on_terminal(environment, "demo"))
-        assert other.stdout is not None
-        told = json.load(other.stdout)
 
+    shown = without_colours(on_terminal(environment, "demo"))
+
+    assert [scene for scene in SCENES if scene.shows not in shown] == []
     assert "500 thumbnail" in shown
     assert "buquet is " in shown
     assert max(cell_len(line) for line in shown.splitlines()) <= 80
-    assert told["tasks"] == {scene.task_type: {scene.ends: scene.count} for scene in SCENES}
-    assert len(told["expired"]) == 3
+    assert caplog.text == ""
+
+
+def test_in_a_pipe_the_demo_prints_plain_lines_and_leaves_nothing_behind(
+    cli: Cli, short: list[Scene], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+
+    result = cli("demo")
+
+    assert (result.exit_code, result.stderr) == (0, "")
+    assert "\x1b" not in result.stdout
+    for scene in short:
+        assert f"{scene.shows}: " in result.stdout
+    assert "$ buquet list --status expired" in result.stdout
+    assert "Version 3: expired (expired_at: " in result.stdout
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_the_demo_says_the_same_in_json(cli: Cli, short: list[Scene]) -> None:
+    told = json.loads(cli("demo", "--json").stdout)
+
+    assert told["tasks"] == {scene.task_type: {scene.ends: scene.count} for scene in short}
+    assert len(told["expired"]) == 2

@@ -1,9 +1,12 @@
 import json
+import os
 import threading
+import time
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -46,10 +49,13 @@ def test_submit_takes_times_in_utc(cli: Cli, queue: Queue) -> None:
     assert task.available_at == datetime(2099, 12, 24, 15, tzinfo=UTC)
 
 
-def test_a_time_without_a_zone_is_local_time(process: Cli, queue: Queue) -> None:
-    result = process(
-        *("submit", "-t", "a", "--expires-at", "2099-12-24T17:00"), env={"TZ": "Europe/Berlin"}
-    )
+def test_a_time_without_a_zone_is_local_time(cli: Cli, queue: Queue) -> None:
+    try:
+        with patch.dict(os.environ, TZ="Europe/Berlin"):
+            time.tzset()
+            result = cli("submit", "-t", "a", "--expires-at", "2099-12-24T17:00")
+    finally:
+        time.tzset()
 
     task = queue.get(result.stdout.strip())
     assert task.expires_at == datetime(2099, 12, 24, 16, tzinfo=UTC)
