@@ -38,8 +38,7 @@ def test_a_hook_that_raises_keeps_no_other_from_its_turn_and_is_logged(
     assert queue.mark_expired(task.id).status == "expired"
 
     assert called == [task.id]
-    assert "failing" in caplog.text
-    assert task.id in caplog.text
+    assert f"failing failed on task {task.id}" in caplog.text
 
 
 def test_a_hook_runs_outside_of_the_write_and_its_locks() -> None:
@@ -53,20 +52,6 @@ def test_a_hook_runs_outside_of_the_write_and_its_locks() -> None:
     queue.mark_expired(task.id)
 
     assert seen == ["expired", "expired"]
-
-
-def test_each_hook_is_called_once_for_each_task_that_a_sweep_expires() -> None:
-    world = World()
-    queue = world.queue()
-    called: list[str] = []
-    queue.on_expired(lambda task: called.append(task.id))
-    tasks = queue.submit_many([("ok", n) for n in range(5)], ttl_seconds=60)
-    world.clock.advance(minutes=2)
-
-    world.sweeper(queue).sweep_once()
-    world.sweeper(queue).sweep_once()
-
-    assert sorted(called) == sorted(task.id for task in tasks)
 
 
 @pytest.mark.parametrize("submit", ["submit", "submit_many", "submit_stream"])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 from datetime import timedelta
@@ -639,36 +638,6 @@ def test_only_the_process_that_expired_a_task_calls_the_hook(world: World) -> No
         queues[0].mark_expired(task.id)
 
     assert told == [f"1 {task.id}"]
-
-
-def test_a_hook_that_fails_is_logged_and_the_others_are_called(
-    world: World, queue: Queue, caplog: pytest.LogCaptureFixture
-) -> None:
-    told: list[str] = []
-
-    @queue.on_expired
-    def broken(task: Task) -> None:
-        raise ValueError("no")
-
-    queue.on_expired(lambda task: told.append(task.id))
-    task = queue.submit("ok", 1)
-
-    assert queue.mark_expired(task.id).status is TaskStatus.EXPIRED
-    assert told == [task.id]
-    assert f"broken failed on task {task.id}" in caplog.text
-
-
-def test_a_hook_that_raises_a_base_exception_harms_nobody(
-    queue: Queue, caplog: pytest.LogCaptureFixture
-) -> None:
-    @queue.on_expired
-    def cancelled(task: Task) -> None:
-        raise asyncio.CancelledError
-
-    task = queue.submit("ok", 1)
-
-    assert queue.mark_expired(task.id).status is TaskStatus.EXPIRED
-    assert f"cancelled failed on task {task.id}" in caplog.text
 
 
 def test_hooks_that_are_hosted_run_where_their_host_runs_them(queue: Queue) -> None:

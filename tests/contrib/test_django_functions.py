@@ -62,21 +62,6 @@ def deploy(monkeypatch: pytest.MonkeyPatch) -> Deploy:
 # --- options
 
 
-@pytest.mark.parametrize("option", ["retry_on=KeyError", "give_up_on=ValueError"])
-def test_exceptions_decide_about_retries(deploy: Deploy, buquet_queue: Queue, option: str) -> None:
-    jobs = deploy(f"""
-        @tasks.options({option}, max_retries=1)
-        @task
-        def größe(is_passing):
-            raise KeyError if is_passing else ValueError
-    """)
-    results = [jobs.größe.enqueue(each) for each in (True, False)]
-
-    make_worker().drain(retries=True)
-
-    assert [buquet_queue.get(each.id).attempt for each in results] == [2, 1]
-
-
 def test_a_rate_holds_back_only_its_own_function(deploy: Deploy, buquet_queue: Queue) -> None:
     jobs = deploy("@tasks.options(rate='1/h')\n@task\ndef slow(): ...")
     buquet_queue.submit_many([jobs.slow.prepare(), add.prepare(1, 2)] * 3)
@@ -439,9 +424,9 @@ def test_a_command_refuses_wrong_arguments(deploy: Deploy, buquet_queue: Queue, 
 def test_the_log_names_the_function(
     deploy: Deploy, buquet_queue: Queue, caplog: pytest.LogCaptureFixture
 ) -> None:
-    deploy("@task\ndef broken(): 1 / 0").broken.using(max_retries=0).enqueue()
+    deploy("@task\ndef größe(): 1 / 0").größe.using(max_retries=0).enqueue()
 
     with caplog.at_level("INFO", "buquet"):
         make_worker().drain()
 
-    assert caplog.text.count("(jobs.broken) failed") == 2
+    assert caplog.text.count("(jobs.größe) failed") == 2

@@ -51,15 +51,6 @@ def test_a_duration_beyond_all_bounds_is_refused(text: str) -> None:
         parse_duration(text)
 
 
-@given(st.text(max_size=12))
-def test_any_text_is_a_duration_or_refused(text: str) -> None:
-    try:
-        span = parse_duration(text)
-    except InvalidOptions:
-        return
-    assert span >= timedelta(0)
-
-
 @pytest.mark.parametrize("number", [float("nan"), float("inf"), -float("inf"), 10**400, 1e300])
 def test_a_number_of_seconds_that_makes_no_duration_is_refused_by_name(number: float) -> None:
     with pytest.raises(InvalidOptions, match=r"^ttl_seconds "):

@@ -17,6 +17,7 @@ from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import claim
 from tests.dashboard.browser import Answer, Browser
 from tests.dashboard.conftest import TOKEN
+from tests.helpers import shrink_pages
 from tests.large_queue import FUNCTIONS, LargeQueue
 from tests.released import RELEASES, restore
 from tests.released.snapshots import load
@@ -110,11 +111,17 @@ def test_a_heartbeat_leads_to_recent_tasks_without_a_walk(bucket: Queue) -> None
 
 
 def test_a_list_that_is_read_to_its_end_has_each_task_once(
-    large: LargeQueue, file: Queue, bucket: Queue
+    tmp_path: Path, clock: FakeClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    shrink_pages(monkeypatch)
+    monkeypatch.setattr(candidates, "FEW_OBJECTS", 150)
+    monkeypatch.setattr(candidates, "RECENT", 12)
+    large = LargeQueue.of(clock.now(), **{kind: 1 + size // 10 for kind, size in SIZES.items()})
+    bucket = Queue(large.in_memory())
     bucket.ledger.workers.write(large.heartbeat(), None)
 
-    assert [task.id for task in file.list()] == large.ids[""]
+    with Queue(large.in_sqlite(tmp_path / "queue.db")) as file:
+        assert [task.id for task in file.list()] == large.ids[""]
     assert sorted(task.id for task in bucket.list()) == sorted(large.ids[""])
 
 

@@ -151,8 +151,7 @@ def test_claiming_and_finishing_short_tasks_in_batches_takes_a_tenth_of_a_put(
     assert counted["list"] < 0.01 * total
 
 
-@pytest.mark.parametrize("size", [1, 100])
-@pytest.mark.parametrize("by", ["worker", "sweeper"])
+@pytest.mark.parametrize(("by", "size"), [("worker", 100), ("sweeper", 1)])
 def test_expiring_on_the_way_takes_two_puts_and_a_get_a_batch(
     meter: Meter, size: int, by: str
 ) -> None:

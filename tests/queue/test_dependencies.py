@@ -6,6 +6,7 @@ import traceback
 from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
+from itertools import product
 from uuid import UUID
 
 import pytest
@@ -370,9 +371,13 @@ def perform(scene, last_call=0):
     return site, store, statuses
 
 
-@pytest.mark.parametrize("sweeps", [False, True])
 @pytest.mark.parametrize(
-    "scene", [submitting, running, running_with_a_limit, failing, expiring, replaying]
+    ("scene", "sweeps"),
+    [
+        *product([submitting, running_with_a_limit, failing, expiring, replaying], [False, True]),
+        (running, False),
+        pytest.param(running, True, marks=pytest.mark.long),
+    ],
 )
 def test_a_crash_at_any_call_only_delays(scene, sweeps):
     calls = perform(scene)[1].calls

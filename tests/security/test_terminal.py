@@ -33,6 +33,7 @@ TRICKS = {
     "markup": ("[red]x[/red][link=http://x]", "[red]x[/red][link=http://x]"),
     "an emoji code": (":warning:", ":warning:"),
 }
+ALL = "".join(trick for trick, _ in TRICKS.values())
 
 
 @pytest.fixture
@@ -48,7 +49,7 @@ def queue(url: str) -> Iterator[Queue]:
 
 def poison(queue: Queue, trick: str) -> str:
     """Store a task and a worker with the trick in every text there is; return the task's id."""
-    task = queue.submit("a", {trick if trick != "\ud800" else "k": "v"})
+    task = queue.submit("a", {trick.replace("\ud800", "k"): "v"})
     stored = queue.store.get(place_of(queue.store, task))
     assert stored is not None
     document = json.loads(stored.body)
@@ -87,22 +88,20 @@ def is_harmless(shown: str, but: str) -> bool:
     return all(each.isprintable() or each in but for each in shown)
 
 
-@pytest.mark.parametrize("what", TRICKS)
 def test_on_a_terminal_a_trick_is_shown_and_not_played(
-    what: str, queue: Queue, run: Callable[..., str]
+    queue: Queue, run: Callable[..., str]
 ) -> None:
-    trick, written = TRICKS[what]
-    task_id = poison(queue, trick)
+    task_id = poison(queue, ALL)
 
     for command in commands(task_id):
         if command == ["stats"]:
             queue.submit("ok")  # so that there is something to count
-        raw = run(*command, TTY_COMPATIBLE="1", COLUMNS="200", TERM="xterm-256color")
+        raw = run(*command, TTY_COMPATIBLE="1", COLUMNS="2000", TERM="xterm-256color")
         shown = without_colours(raw)
         assert shown != raw
         assert is_harmless(shown, but="\n")
         if command[0] in ("status", "history", "workers"):
-            assert written in shown.replace("\n", "")
+            assert [written for _, written in TRICKS.values() if written not in shown] == []
         lines = {"list": 3, "history": 2, "workers": 3}.get(command[0])
         assert lines in (None, len(shown.splitlines()))
 
@@ -114,14 +113,20 @@ def test_in_a_pipe_a_trick_is_shown_and_json_has_it_exactly(
     trick, written = TRICKS[what]
     task_id = poison(queue, trick)
 
-    for command in commands(task_id):
-        assert is_harmless(run(*command), but="\t\n")
+    shown = run("status", task_id)
     told: Any = json.loads(run("status", task_id, "--json"))
 
-    assert written in run("status", task_id)
+    assert is_harmless(shown, but="\t\n")
+    assert written in shown
     assert told["last_error"] == told["worker_id"] == told["output"] == trick
     assert told["history"][0]["by"] == trick
-    assert len(run("list").splitlines()) == len(run("workers").splitlines()) == 1
+
+
+def test_no_command_passes_a_trick_into_a_pipe(queue: Queue, run: Callable[..., str]) -> None:
+    shown = {command[0]: run(*command) for command in commands(poison(queue, ALL))}
+
+    assert is_harmless("".join(shown.values()), but="\t\n")
+    assert len(shown["list"].splitlines()) == len(shown["workers"].splitlines()) == 1
 
 
 def test_a_real_terminal_gets_no_colour_that_is_not_ours(queue: Queue, url: str) -> None:

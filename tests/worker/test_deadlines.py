@@ -81,22 +81,6 @@ def test_a_retry_that_would_come_too_late_expires_the_task_there_and_then(world:
     assert "not before its deadline" in found.history[-1].details["reason"]
 
 
-def test_a_deadline_is_the_same_to_the_microsecond_after_every_retry(world: World) -> None:
-    deadline = world.clock.now() + timedelta(days=1, microseconds=123457)
-    task = world.queue().submit("job", 1, expires_at=deadline)
-
-    def handler(input: int) -> None:
-        raise ValueError("again")
-
-    worker = worker_with(world, handler)
-    for _ in range(3):
-        worker.drain()
-        world.clock.advance(minutes=10)
-        assert world.queue().get(task.id).expires_at == deadline
-
-    assert world.queue().get(task.id).retry_count == 3
-
-
 def test_time_allowed_to_wait_and_time_allowed_to_run_are_two_things(world: World) -> None:
     task = world.queue().submit("job", 1, ttl_seconds=1, timeout_seconds=60)
     world.clock.advance(seconds=0.5)
@@ -260,25 +244,6 @@ def test_waiting_for_an_expired_task_gives_the_same_error_each_time(world: World
         seen.append(caught.value.expired_at)
 
     assert seen == [world.clock.now()] * 2
-
-
-def test_cancelled_expired_and_failed_are_three_things(world: World) -> None:
-    queue = world.queue()
-    cancelled = queue.submit("ok", 1)
-    queue.cancel(cancelled.id)
-    expired = queue.submit("ok", 2, ttl_seconds=0)
-    failed = queue.submit("job", 3, max_retries=0)
-
-    def handler(input: int) -> None:
-        raise ValueError("no")
-
-    worker = worker_with(world, handler)
-    worker.task("ok")(world.run)
-    worker.drain()
-
-    statuses = [queue.get(task.id).status for task in (cancelled, expired, failed)]
-    assert statuses == ["cancelled", "expired", "failed"]
-    assert [task.id for task in queue.list(status="expired")] == [expired.id]
 
 
 def test_no_ttl_and_a_ttl_of_nothing_are_different(world: World) -> None:

@@ -442,8 +442,8 @@ def test_a_result_outlasts_a_week_of_outage(world, store, caplog):
     store.before = away
     end(run, claims[1])
 
-    for _ in range(7 * 24 * 12):
-        world.clock.advance(minutes=5)
+    for _ in range(7 * 24 * 7):  # more failures than a float has exponents
+        world.clock.advance(hours=1 / 7)
         run.poller.step()
     assert 0 < run.claims.flush_in() <= 10
     store.before = well
@@ -456,8 +456,8 @@ def test_a_result_outlasts_a_week_of_outage(world, store, caplog):
 def test_after_a_year_of_idling_a_poll_comes_as_soon_as_ever(world, store):
     run, _ = claim_all(worker_on(world, store))
 
-    for _ in range(365 * 8):
-        world.clock.advance(hours=3)
+    for _ in range(365 * 3):  # more polls than a float has exponents
+        world.clock.advance(hours=8)
         run.heartbeat.beat()
         run.poller.step()
     task = world.queue().submit("job", 1)

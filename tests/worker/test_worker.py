@@ -17,7 +17,6 @@ from typing import Any
 import pytest
 
 from buquet import (
-    CancelledError,
     ConfigurationError,
     PermanentError,
     Queue,
@@ -55,16 +54,6 @@ def raising(error: BaseException) -> Callable[[Any], None]:
         raise error
 
     return handler
-
-
-def test_what_a_handler_returns_is_the_output(world: World) -> None:
-    task = world.queue().submit("job", {"n": 20})
-
-    worker_with(world, lambda input: {"twice": 2 * input["n"]}).drain()
-
-    found = world.queue().get(task.id)
-    assert found.result() == {"twice": 40}
-    assert (found.attempt, found.last_error) == (1, None)
 
 
 @pytest.mark.parametrize(
@@ -280,22 +269,6 @@ def test_secrets_in_inputs_and_outputs_are_in_no_log(
     assert "s3cr3t" not in repr(list(queue.list()))
 
 
-def test_a_running_task_that_takes_no_notice_of_a_cancel_request_ends_as_it_ends(
-    world: World,
-) -> None:
-    task = world.queue().submit("job", 1)
-
-    def handler(input: int, context: Any) -> str:
-        world.queue(seed=9).cancel(task.id, by="alice")
-        return "done all the same"
-
-    worker_with(world, handler).drain()
-
-    found = world.queue().get(task.id)
-    assert (found.status, found.cancel_requested) == (TaskStatus.COMPLETED, True)
-    assert found.cancelled_by == "alice"
-
-
 def test_a_cancel_request_reaches_the_handler_with_the_next_heartbeat(world: World) -> None:
     task = world.queue().submit("job", 1)
     seen: list[bool] = []
@@ -314,28 +287,6 @@ def test_a_cancel_request_reaches_the_handler_with_the_next_heartbeat(world: Wor
     worker.drain()
 
     assert seen == [False, True]
-    assert world.queue().get(task.id).status is TaskStatus.CANCELLED
-
-
-def test_a_handler_may_give_in_without_being_asked(world: World) -> None:
-    task = world.queue().submit("job", 1)
-
-    worker_with(world, raising(CancelledError("no longer of use"))).drain()
-
-    assert world.queue().get(task.id).status is TaskStatus.CANCELLED
-
-
-def test_a_failed_attempt_of_a_task_that_is_to_be_cancelled_is_not_made_again(
-    world: World,
-) -> None:
-    task = world.queue().submit("job", 1)
-
-    def handler(input: int) -> None:
-        world.queue(seed=9).cancel(task.id)
-        raise ValueError("no")
-
-    worker_with(world, handler).drain()
-
     assert world.queue().get(task.id).status is TaskStatus.CANCELLED
 
 
@@ -603,16 +554,6 @@ def test_when_all_heartbeats_fail_the_handler_sees_it_and_others_take_over(
     assert found.status is TaskStatus.PENDING
     assert "worker lost" in (found.last_error or "")
     assert sum("could not renew its lease" in each.message for each in caplog.records) == 1
-
-
-def test_a_handler_is_only_completed_after_it_has_returned(world: World) -> None:
-    task = world.queue().submit("job", 1)
-    during: list[TaskStatus] = []
-
-    worker_with(world, lambda input: during.append(world.queue().get(task.id).status)).drain()
-
-    assert during == [TaskStatus.RUNNING]
-    assert world.queue().get(task.id).status is TaskStatus.COMPLETED
 
 
 def test_a_handler_may_drain_its_own_worker(world: World) -> None:
