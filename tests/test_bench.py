@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import runpy
-import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -34,15 +33,12 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> Bench:
     return run
 
 
-def test_a_group_is_measured_and_stdout_holds_json_alone() -> None:
-    command = [sys.executable, "scripts/bench", "scale", "--json", "--runs=2", "--part=0.0001"]
+def test_a_group_is_measured_and_stdout_holds_json_alone(
+    bench: Bench, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert bench("scale", "--json", "--runs=2", "--part=0.0001") == 0
 
-    ran = subprocess.run(
-        command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False
-    )
-
-    assert ran.returncode == 0, ran.stderr
-    found = json.loads(ran.stdout)
+    found = json.loads(capfd.readouterr().out)
     assert {"Python", "cores", "platform", "SQLite", "buquet", "boto3"} <= found["machine"].keys()
     figures = {figure["what"]: figure for figure in found["groups"]["scale"]}
     poll = figures["a poll, 100 due, SQLite: requests"]

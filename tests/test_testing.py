@@ -17,7 +17,7 @@ pytest_plugins = ["pytester"]
 
 
 def test_the_plugin_gives_an_empty_queue_whose_clock_the_test_moves(
-    pytester: pytest.Pytester,
+    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytester.makepyfile(
         """
@@ -35,8 +35,11 @@ def test_the_plugin_gives_an_empty_queue_whose_clock_the_test_moves(
             assert not list(buquet_queue.list())
         """
     )
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
 
-    pytester.runpytest_subprocess("-p", "buquet.testing.plugin").assert_outcomes(passed=2)
+    result = pytester.runpytest_inprocess("-p", "buquet.testing.plugin")
+
+    result.assert_outcomes(passed=2)
 
 
 def test_a_test_that_waits_for_a_task_which_nobody_runs_fails_and_says_what_to_do(

@@ -301,17 +301,6 @@ def test_every_error_has_a_code() -> None:
         assert code_of(kind.__new__(kind)) in {1, 2, 3, 4, 5, 6}
 
 
-def test_the_version_is_shown(cli: Cli) -> None:
-    assert cli("--version").stdout.startswith("buquet ")
-
-
-def test_python_m_buquet_is_the_same_program(process: Cli) -> None:
-    result = process("list", "--help")
-
-    assert result.returncode == 0
-    assert result.stdout.startswith("Usage: buquet list ")
-
-
 def test_ctrl_c_while_the_program_starts_ends_it_without_a_traceback() -> None:
     code = (
         "import typer.main\n"

@@ -18,18 +18,19 @@ DOCS = Path(__file__).parents[2] / "docs" / "cli.md"
 
 
 def options_of(command: str) -> set[str]:
-    import typer
-
-    found = typer.main.get_command(app).commands[command].params  # type: ignore[attr-defined]
+    found = ALL[command].params
     return {name for each in found for name in each.opts if name.startswith("--")}
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_command_has_help_and_a_place_in_the_docs(cli: Cli, command: str) -> None:
+def test_a_command_has_help_without_pythons_notation_and_a_place_in_the_docs(
+    cli: Cli, command: str
+) -> None:
     result = cli(command, "--help")
 
     assert result.exit_code == 0
     assert len(result.stdout.splitlines()) > 3
+    assert [each for each in ("{", "}", " <", "list[") if each in result.stdout] == []
     assert f"\n## buquet {command}\n" in DOCS.read_text()
 
 
@@ -51,14 +52,8 @@ def test_help_names_each_command_with_a_whole_sentence(cli: Cli) -> None:
 
     assert [name for name in COMMANDS if f"\n  {name} " not in shown] == []
     assert "..." not in shown.partition("Commands:")[2]
+    assert shown.startswith("Usage: buquet ")
     assert cli().stdout == shown
-
-
-@pytest.mark.parametrize("command", COMMANDS)
-def test_help_shows_arguments_without_braces_and_types_of_python(cli: Cli, command: str) -> None:
-    shown = cli(command, "--help").stdout
-
-    assert [each for each in ("{", "}", " <", "list[") if each in shown] == []
 
 
 def test_the_help_of_worker_names_the_defaults_of_its_settings(cli: Cli) -> None:
@@ -99,13 +94,11 @@ def test_who_wants_quiet_gets_no_notes_but_errors(cli: Cli, queue: Queue) -> Non
 
 
 def test_a_quiet_worker_logs_no_more_than_warnings(
-    command: Cli, process: Cli, worker_module: str, caplog: pytest.LogCaptureFixture
+    command: Cli, worker_module: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    alone = command("worker", worker_module, "--burst", "--quiet")
-    supervised = process("worker", worker_module, "--burst", "--quiet", "--processes", "1")
+    result = command("worker", worker_module, "--burst", "--quiet")
 
-    assert (alone.exit_code, alone.stderr, caplog.text) == (0, "", "")
-    assert (supervised.returncode, supervised.stderr) == (0, "")
+    assert (result.exit_code, result.stderr, caplog.text) == (0, "", "")
 
 
 @pytest.mark.parametrize(
@@ -131,9 +124,7 @@ def test_bash_zsh_and_fish_complete_commands_and_options(
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_wrong_value_is_refused_in_words_of_our_own(cli: Cli, command: str) -> None:
-    import typer
-
-    found = typer.main.get_command(app).commands[command].params  # type: ignore[attr-defined]
+    found = ALL[command].params
     checked = {"N", "DURATION", "TIME", "STATUS", "text|json"}
     for option in (each.opts[0] for each in found if each.metavar in checked):
         told = cli(command, option, "much").stderr

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from buquet import Queue, TaskStatus, connect
-from tests.integration.processes import await_running, await_runs, runs_of, worker_process
+from tests.integration.processes import WORKER, await_running, await_runs, runs_of, worker_process
 from tests.s3_servers import S3Server
 
 TOTAL = 200
@@ -42,7 +42,7 @@ def check_killing(queue: Queue, environment: dict[str, str]) -> None:
     # Some single, some in batches; those that wait are being run when the process is killed.
     inputs = [("note", {"number": number, "wait": number % 20 == 19}) for number in range(TOTAL)]
     tasks = queue.submit_many(inputs[:100]) + queue.submit_many(inputs[100:], batch_size=1)
-    with worker_process(environment) as victim:
+    with worker_process(environment, WORKER, "--lease=1s") as victim:
         await_runs(environment, 10)
         await_running(queue)
         victim.send_signal(signal.SIGKILL)

@@ -56,7 +56,7 @@ def test_a_task_that_outlasts_the_grace_period_is_released_at_once(
     task = queue.submit("note", WAITING)
     with worker_process(environment, WORKER, "--grace=200ms", "--lease=10m") as worker:
         await_runs(environment, 1)
-        worker.send_signal(signal.SIGTERM)
+        worker.send_signal(signal.SIGHUP)  # which asks for the same as SIGTERM
         end(worker, within=5)
     released = queue.get(task.id)
     heir = Worker(queue)

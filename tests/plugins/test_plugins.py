@@ -100,13 +100,12 @@ def test_a_failed_test_ends_its_processes_but_no_shared_server(tmp_path: Path) -
 
 
 @pytest.mark.parametrize(
-    ("strict", "code", "summary"),
-    [
-        ("", SKIPS, "2 skipped, 1 xfailed"),
-        ("1", SKIPS, "1 failed, 1 xfailed, 1 error"),
-        ("1", "import pytest; pytest.importorskip('not_installed')", "1 error"),
-    ],
-    ids=["lenient", "strict", "whole module"],
+    ("strict", "summary"),
+    [("", "3 skipped, 1 xfailed"), ("1", "1 failed, 1 xfailed, 2 errors")],
+    ids=["lenient", "strict"],
 )
-def test_skips_fail_a_strict_run(strict: str, code: str, summary: str, tmp_path: Path) -> None:
-    assert f"\n{summary} in " in run("skips", code, tmp_path, f'STRICT_SKIPS={strict} "$@"')
+def test_skips_fail_a_strict_run(strict: str, summary: str, tmp_path: Path) -> None:
+    (tmp_path / "test_module.py").write_text("import pytest; pytest.importorskip('not_installed')")
+    shell = f'STRICT_SKIPS={strict} "$@" --continue-on-collection-errors'
+
+    assert f"\n{summary} in " in run("skips", SKIPS, tmp_path, shell)

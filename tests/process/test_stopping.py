@@ -63,10 +63,6 @@ def fail(input):
 @worker.task("close")
 def close(input):
     sys.stdout.close()
-
-@worker.task("move")
-def move(folder):
-    os.chdir(folder)
 """
 
 
@@ -143,43 +139,6 @@ def test_a_worker_that_stops_says_what_it_waits_for_and_releases_it_at_a_second_
     assert queue.get(task.id).attempt == 0
 
 
-def test_sighup_stops_a_worker_in_order(
-    environment: dict[str, str], folder: Path, queue: Queue
-) -> None:
-    task = queue.submit("wait", 300)
-    with running(environment, folder, "--grace", "0") as process:
-        pid_of_task(process)
-        process.send_signal(signal.SIGHUP)
-        told = process.communicate(timeout=30)[1]
-
-    assert process.returncode == 0, told
-    assert queue.get(task.id).status is TaskStatus.PENDING
-
-
-def test_a_worker_under_nohup_goes_on_after_sighup(
-    environment: dict[str, str], folder: Path, queue: Queue
-) -> None:
-    task = queue.submit("wait", 0)
-    line = f"trap '' HUP; exec {shlex.quote(sys.executable)} -m buquet worker jobs:worker"
-    with subprocess.Popen(
-        ["/bin/sh", "-c", line],
-        env=environment,
-        cwd=folder,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    ) as process:
-        pid_of_task(process)
-        process.send_signal(signal.SIGHUP)
-        second = queue.submit("wait", 0)
-        assert queue.wait(second.id, timeout=30).status is TaskStatus.COMPLETED
-        process.send_signal(signal.SIGTERM)
-        process.communicate(timeout=30)
-
-    assert process.returncode == 0
-    assert queue.wait(task.id, timeout=0).status is TaskStatus.COMPLETED
-
-
 LOOP = """
 import asyncio, signal
 from jobs import worker
@@ -190,18 +149,19 @@ async def open_pool():
 asyncio.run(open_pool())
 """
 
-BLOCKED = """
+PARENT = """
 import os, signal, sys
+signal.signal(signal.SIGHUP, signal.SIG_IGN)
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 os.execv(sys.executable, [sys.executable, "-m", "buquet", "worker", "looping:worker"])
 """
 
 
-def test_a_worker_hears_signals_that_its_parent_has_blocked_and_its_module_has_redirected(
-    environment: dict[str, str], folder: Path
+def test_a_worker_ignores_sighup_under_nohup_but_hears_a_blocked_and_redirected_sigterm(
+    environment: dict[str, str], folder: Path, queue: Queue
 ) -> None:
     (folder / "looping.py").write_text(LOOP)
-    (folder / "parent.py").write_text(BLOCKED)
+    (folder / "parent.py").write_text(PARENT)
     with subprocess.Popen(
         [sys.executable, "parent.py"],
         env=environment,
@@ -211,11 +171,15 @@ def test_a_worker_hears_signals_that_its_parent_has_blocked_and_its_module_has_r
     ) as process:
         try:
             read_until(process, "has started")
+            process.send_signal(signal.SIGHUP)
+            task = queue.wait(queue.submit("wait", 0).id, timeout=30)
             process.send_signal(signal.SIGTERM)
-            process.wait(10)
+            told = process.communicate(timeout=10)[1]
         finally:
             process.kill()
 
+    assert task.status is TaskStatus.COMPLETED
+    assert "Stopping at once" not in told  # SIGTERM was the first request
     assert process.returncode == 0
 
 
@@ -316,15 +280,14 @@ def test_a_burst_tells_how_many_tasks_are_left_for_later(
     assert "1 left for later" in caplog.text
 
 
-def test_a_supervisor_passes_on_that_tasks_are_left(
+def test_a_quiet_supervisor_logs_nothing_and_passes_on_that_tasks_are_left(
     process: Cli, folder: Path, queue: Queue
 ) -> None:
     queue.submit("later")
 
-    result = process("worker", "jobs:worker", "--burst", "--processes=1")
+    result = process("worker", "jobs:worker", "--burst", "--processes=1", "--quiet")
 
-    assert result.returncode == 7, result.stderr
-    assert "1 left for later" in result.stderr
+    assert (result.returncode, result.stderr) == (7, "")
 
 
 def test_a_burst_tells_in_json_how_many_tasks_are_left(
@@ -374,24 +337,6 @@ def test_modules_that_are_named_like_those_of_python_do_no_harm(
 
     assert result.returncode == 0, result.stderr
     assert queue.get(task.id).status is TaskStatus.COMPLETED
-
-
-def test_a_relative_health_file_stays_where_it_is_when_a_handler_moves(
-    environment: dict[str, str], folder: Path, queue: Queue
-) -> None:
-    (folder / "elsewhere").mkdir()
-    task = queue.submit("move", "elsewhere")
-    args = ["--health-file", "health", "--poll-max", "500ms"]
-    with running(environment, folder, *args) as process:
-        assert queue.wait(task.id, timeout=30).status is TaskStatus.COMPLETED
-        (folder / "health").unlink(missing_ok=True)
-        for _ in range(2):
-            queue.wait(queue.submit("wait", 0).id, timeout=30)
-        process.send_signal(signal.SIGTERM)
-        process.communicate(timeout=30)
-
-    assert (folder / "health").exists()
-    assert list((folder / "elsewhere").iterdir()) == []
 
 
 def test_a_worker_that_starts_in_a_folder_that_was_removed_says_so(

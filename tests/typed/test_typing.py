@@ -37,7 +37,8 @@ def wrong() -> set[tuple[str, int, str]]:
 
 def test_a_type_checker_finds_each_mistake_and_nothing_else() -> None:
     modules = [f"--module={module.__name__}" for module in (consumer, mistakes)]
-    options = ["--config-file=", "--strict", "--follow-imports=silent"]
+    cache = Path(__file__).parents[2] / ".mypy_cache" / "typed"  # other options would void it
+    options = ["--config-file=", "--strict", "--follow-imports=silent", f"--cache-dir={cache}"]
     found, problem, _ = api.run([*options, *modules])
     reported = re.findall(r"(\w+)\.py:(\d+): error: .*\[(.*)\]", found)
 

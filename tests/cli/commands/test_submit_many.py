@@ -1,5 +1,6 @@
+import io
 import json
-import subprocess
+import os
 import sys
 from collections.abc import Callable
 from datetime import timedelta
@@ -10,7 +11,7 @@ import pytest
 
 from buquet import Queue, TaskStatus
 from buquet.cli.commands import submit_many
-from tests.cli.terminal import on_terminal, without_colours
+from tests.cli.terminal import on_terminal, run_with, without_colours
 
 Cli = Callable[..., Any]
 
@@ -91,22 +92,20 @@ def test_a_key_with_another_input_is_refused_and_the_stored_task_is_named(
 
 
 def test_lines_from_a_pipe_are_submitted_in_portions(
-    environment: dict[str, str], queue: Queue
+    environment: dict[str, str], queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    good, bad = b'{"type": "a"}\n' * submit_many.PORTION, b"{}\n"
+    reader, writer = os.pipe()
+    os.write(writer, b'{"type": "a"}\n' * submit_many.PORTION + b"{}\n")
+    os.close(writer)
+    shown, told = io.StringIO(), io.StringIO()
 
-    done = subprocess.run(
-        [sys.executable, "-m", "buquet", "submit-many", "-"],
-        input=good + bad,
-        env=environment,
-        capture_output=True,
-        check=False,
-        timeout=60,
-    )
+    with os.fdopen(reader) as pipe:
+        monkeypatch.setattr(sys, "stdin", pipe)
+        code = run_with(environment, "submit-many", "-", stdout=shown, stderr=told)
 
-    assert done.returncode == 2
-    assert b"from line 1,001 on" in done.stderr
-    assert len(done.stdout.split()) == len(list(queue.list())) == submit_many.PORTION
+    assert code == 2
+    assert "from line 1,001 on" in told.getvalue()
+    assert len(shown.getvalue().split()) == len(list(queue.list())) == submit_many.PORTION
 
 
 def test_a_terminal_shows_how_many_tasks_there_are(

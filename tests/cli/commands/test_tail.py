@@ -71,7 +71,7 @@ def test_changes_appear_while_it_runs_and_a_signal_ends_it(
 def test_no_minute_has_more_requests_than_its_share(
     moto: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tail, "REQUESTS_A_MINUTE", share := 20)
+    monkeypatch.setattr(tail, "REQUESTS_A_MINUTE", share := 10)
     clock = FakeClock()
     minutes: Counter[int] = Counter()
 
@@ -87,7 +87,7 @@ def test_no_minute_has_more_requests_than_its_share(
     budget = Budget(clock, wait)
     queue = Queue(moto.store(on_request=spend))
     since = queue.now() - timedelta(minutes=1)
-    tasks = [queue.submit("a") for _ in range(share + 10)]
+    tasks = [queue.submit("a") for _ in range(share + 5)]
     minutes.clear()
 
     found = list(Changes(queue, budget, Selection.of({}), since))

@@ -62,6 +62,12 @@ def test_each_of_several_processes_gets_the_options_and_its_own_health_file(tmp_
     )
 
 
+def test_a_relative_health_file_stays_where_it_is_when_a_handler_moves() -> None:
+    service = WorkerOptions(target="a:b", health_file=Path("health")).service(Session())
+
+    assert service.settings == {"health_file": Path.cwd() / "health"}
+
+
 def test_every_setting_reaches_a_supervised_process() -> None:
     spans = dict.fromkeys(("grace", "lease", "poll_min", "poll_max", "prune_after"), timedelta(1))
     options = WorkerOptions(

@@ -1,3 +1,4 @@
+import io
 import json
 import re
 import shlex
@@ -19,7 +20,7 @@ from buquet.client.query.stats import Stats
 from buquet.client.query.tally import Counts
 from buquet.core import texts
 from buquet.core.backlog import Backlog
-from tests.cli.terminal import on_terminal, without_colours
+from tests.cli.terminal import on_terminal, run_with, without_colours
 
 Cli = Callable[..., Any]
 BAD = "\x1b[2J\x07\u202e\x9b"
@@ -127,7 +128,7 @@ def test_a_reader_that_leaves_early_is_no_error(
     assert code in (0, 141)
 
 
-def test_a_closed_stdin_stdout_or_stderr_is_no_surprise(
+def test_a_closed_stdout_or_stderr_is_no_surprise(
     environment: dict[str, str], queue: Queue
 ) -> None:
     task = queue.submit("a", ttl_seconds=0)
@@ -146,11 +147,20 @@ def test_a_closed_stdin_stdout_or_stderr_is_no_surprise(
 
     assert run(f"{program} sweep >&-") == (0, "", "")
     assert run(f"{program} cancel {task.id} 2>&-") == (4, "", "")
-    code, shown, told = run(f"{program} submit -t a -i - <&-")
-    assert (code, shown) == (2, "")
-    assert told.startswith("buquet: Can't read the input from stdin, which is closed.")
     # The way of a pipe whose reader has gone before the first byte.
     assert run(f"({program} --help; echo $? >&2) | true") in [(0, "", "0\n"), (0, "", "141\n")]
+
+
+def test_input_from_a_closed_stdin_is_refused(
+    environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "stdin", None)  # as Python has it then
+    shown, told = io.StringIO(), io.StringIO()
+
+    code = run_with(environment, "submit", "-t", "a", "-i", "-", stdout=shown, stderr=told)
+
+    assert (code, shown.getvalue()) == (2, "")
+    assert told.getvalue().startswith("buquet: Can't read the input from stdin, which is closed.")
 
 
 @pytest.mark.parametrize("encoding", ["ascii", "cp1252"])
