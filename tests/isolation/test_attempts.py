@@ -2,12 +2,14 @@
 
 import logging
 import os
+import time
 from decimal import Decimal
 from uuid import UUID
 
 import pytest
 
 from buquet import Queue, RetryPolicy, Worker, connect
+from buquet.worker.execute.isolation.channel import TICK
 from tests.helpers import wait_until
 from tests.isolation import app
 from tests.isolation.conftest import at_work
@@ -85,6 +87,7 @@ def test_a_handler_reports_progress_and_learns_of_a_cancel_and_of_a_lost_lease(
         queue.cancel(task.id)
         assert queue.wait(task.id, timeout=30).status == "cancelled"
 
+        time.sleep(2 * TICK)  # the child looks for progress while it has no task
         app.wait.submit()
         wait_until(lambda: len(app.notes("pids")) == 2)
         assert len(set(app.notes("pids"))) == 1, "the cancel has cost the child"

@@ -248,21 +248,14 @@ def test_a_handler_that_ends_its_process_is_taken_for_a_crash(
 
 
 def test_a_broken_module_ends_the_supervisor_though_sigchld_is_ignored(
-    environment: dict[str, str], folder: Path
+    process: Cli, folder: Path
 ) -> None:
-    (folder / "broken.py").write_text("1 / 0\n")
-    python = shlex.quote(sys.executable)
-    line = f"trap '' CHLD; exec {python} -m buquet worker broken:worker --processes 1"
+    def ignore_children() -> None:  # not with `trap`: dash does not pass this one on
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)
 
-    result = subprocess.run(
-        ["/bin/sh", "-c", line],
-        env=environment,
-        cwd=folder,
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=30,
-    )
+    (folder / "broken.py").write_text("1 / 0\n")
+
+    result = process("worker", "broken:worker", "--processes", "1", preexec_fn=ignore_children)
 
     assert result.returncode == 2
     assert result.stderr.count("ZeroDivisionError") == 1

@@ -182,6 +182,20 @@ def test_a_process_that_shows_no_sign_of_life_is_killed() -> None:
         assert process.wait(10) == -signal.SIGKILL
 
 
+@pytest.mark.skipif(not hasattr(os, "waitid"), reason="This Python has no os.waitid.")
+def test_process_1_leaves_the_exit_code_of_its_own_process_unreaped(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("buquet.process.supervisor._is_process_1", lambda: True)
+    made, slot = supervisor()
+    slot.process = subprocess.Popen(["sh", "-c", "exit 3"])
+    os.waitid(os.P_PID, slot.process.pid, os.WEXITED | os.WNOWAIT)
+
+    made._reap_strangers()
+
+    assert slot.process.wait() == 3
+
+
 def test_endings_are_reported_in_words() -> None:
     assert ending(3) == "exited with code 3"
     assert ending(-9) == "was killed by SIGKILL"

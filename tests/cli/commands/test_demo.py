@@ -1,10 +1,12 @@
 import json
 import tempfile
 from collections.abc import Callable
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
+from attrs import evolve
 from rich.cells import cell_len
 
 from buquet.cli.commands import demo, scenes
@@ -16,9 +18,11 @@ Cli = Callable[..., Any]
 
 @pytest.fixture
 def short(monkeypatch: pytest.MonkeyPatch) -> list[Scene]:
-    """Cut the demo down to the scenes that wait for nothing."""
+    """Cut the demo down to the scenes that wait for nothing, and a report that is due soon."""
     wanted = {"send_email", "broken", "stale_news", "upload"}
     kept = [scene for scene in SCENES if scene.task_type in wanted]
+    (report,) = (scene for scene in SCENES if scene.task_type == "report")
+    kept.append(evolve(report, options={"delay": timedelta(seconds=0.3)}))
     for module in (demo, scenes):
         monkeypatch.setattr(module, "SCENES", kept)
     return kept

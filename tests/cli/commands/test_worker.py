@@ -17,6 +17,7 @@ from buquet.cli.session import Session
 from buquet.process import Service
 from buquet.process.exits import code_of
 from buquet.process.logs import LogFormat
+from tests.cli.conftest import WORKER_MODULE
 from tests.process.test_running import read_until, start
 
 Cli = Callable[..., Any]
@@ -62,10 +63,16 @@ def test_each_of_several_processes_gets_the_options_and_its_own_health_file(tmp_
     )
 
 
-def test_a_relative_health_file_stays_where_it_is_when_a_handler_moves() -> None:
-    service = WorkerOptions(target="a:b", health_file=Path("health")).service(Session())
+def test_a_relative_health_file_stays_where_it_is_when_the_application_moves(
+    command: Cli, tmp_path: Path
+) -> None:
+    (tmp_path / "elsewhere").mkdir()
+    (tmp_path / "moving.py").write_text(f"{WORKER_MODULE}\nimport os; os.chdir('elsewhere')")
 
-    assert service.settings == {"health_file": Path.cwd() / "health"}
+    command("worker", "moving:worker", "--burst", "--health-file", "health")
+
+    assert (tmp_path / "health").exists()
+    assert list((tmp_path / "elsewhere").iterdir()) == []
 
 
 def test_every_setting_reaches_a_supervised_process() -> None:

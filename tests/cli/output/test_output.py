@@ -294,6 +294,23 @@ def test_stats_cut_neither_types_nor_numbers(
     assert len(lines[1]) == len(lines[3]) == width
 
 
+def test_a_submit_on_a_terminal_says_by_when_the_task_must_start(
+    environment: dict[str, str],
+) -> None:
+    shown = on_terminal(environment, "submit", "-t", "a", "--expires-at", "2099-12-24T17:00Z")
+
+    assert "It must start by 2099-12-24T17:00:00Z" in shown
+
+
+def test_a_change_without_details_is_shown_by_its_status_alone(cli: Cli, queue: Queue) -> None:
+    task = queue.submit("a")
+    worker = Worker(queue)
+    worker.task("a")(lambda _: None)
+    worker.drain()
+
+    assert cli("history", task.id).stdout.splitlines()[-1].startswith("Version 3: completed\t")
+
+
 def test_history_on_a_terminal_tells_times_both_ways(
     environment: dict[str, str], queue: Queue
 ) -> None:
