@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
+from datetime import datetime
 
 from buquet.core.model import Task
-from buquet.core.records import EVERYTHING, WorkerRecord
+from buquet.core.records import QUEUE, WorkerRecord, pauses_of, reported_queues
 
 
-def why_late(task: Task, paused: Collection[str], workers: Iterable[WorkerRecord]) -> str:
+def why_late(task: Task, paused: Collection[str], workers: Collection[WorkerRecord]) -> str:
     """Return the likely cause, for `Task.expiry_reason`."""
     deadline = task.expires_at
     if deadline is None or deadline <= task.created_at:
         return "submitted too late"
-    if any(name in paused for name in (task.task_type, task.name, EVERYTHING)):
+    if is_paused(task.task_type, task.name, paused, workers, deadline):
         return "paused"
     serving = [
         each
@@ -23,3 +24,16 @@ def why_late(task: Task, paused: Collection[str], workers: Iterable[WorkerRecord
     if not serving or task.deferred_since:
         return "no worker"
     return "at its limit" if any(task.kind in each.held_back for each in serving) else "backlog"
+
+
+def is_paused(
+    task_type: str,
+    name: str,
+    paused: Collection[str],
+    workers: Collection[WorkerRecord],
+    at: datetime,
+) -> bool:
+    """Return whether a pause covers some tasks, by the queues of the workers alive at a time."""
+    has_queues = any(key.startswith(QUEUE) for key in paused)
+    alive = (each for each in workers if has_queues and at <= each.lease_expires_at)
+    return bool(pauses_of(paused, task_type, name, reported_queues(alive)))

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime
+from operator import attrgetter
 from typing import Any
 
 from attrs import field, frozen
 
+from buquet.core.calls import DJANGO
 from buquet.core.moments import aware, moment
+from buquet.errors import InvalidOptions
 
 EVERYTHING = "*"
 """Stands for all task types."""
+
+QUEUE = "queue "
+"""Starts the key of a named queue's pause. No task type has a space, so older workers ignore it."""
+
+DEFAULT_QUEUE = "default"
 
 
 @frozen
@@ -71,6 +80,8 @@ class WorkerRecord:
     """The keys of the shared limits whose slots this heartbeat renews."""
     held_back: tuple[str, ...] = field(default=(), repr=False)
     """The kinds of tasks that a limit has lately kept from its free threads."""
+    queue_by_type: Mapping[str, str] = field(factory=dict, repr=False)
+    """The queue name of each type that it knows, served or not. Workers of 0.3 report none."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
     @property
@@ -89,7 +100,7 @@ class WorkerRecord:
 
 @frozen
 class Pause:
-    """When a task type was paused, and by whom."""
+    """When a task type or a named queue was paused, and by whom."""
 
     since: datetime = field(validator=aware)
     by: str
@@ -101,9 +112,47 @@ class Control:
     """The switches of a queue."""
 
     paused: Mapping[str, Pause] = field(factory=dict)
-    """The task types that are paused; `*` stands for all."""
+    """The task types that are paused; `*` stands for all, and `queue mail` for a named queue."""
     has_schedules: bool = False
     """Whether there may be schedules. If not, nobody needs to look for them."""
     plan_ahead_seconds: float = 0.0
     """How far a sweeper with a long interval plans. A new schedule must last until it sweeps."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
+
+
+def queue_names(given: Any) -> tuple[str, ...]:
+    """Check the option `queue_name`: one name, or several.
+
+    Raises:
+        InvalidOptions: if there is none, or one is not valid.
+    """
+    are_many = isinstance(given, Iterable) and not isinstance(given, str)
+    names = tuple(given) if are_many else (given,)
+    for name in names or ("",):
+        if not (isinstance(name, str) and re.fullmatch(r"[\w.:-]+", name)):
+            raise InvalidOptions(
+                f"{name!r} is not a valid queue name. Use letters, digits, '.', '_', ':' or '-'."
+            )
+    return tuple(dict.fromkeys(map("".join, names)))  # plain text, also for members of an enum
+
+
+def reported_queues(workers: Iterable[WorkerRecord]) -> dict[str, str]:
+    """Return the queue name of each type. During a deploy, the worker that started last decides."""
+    in_order = sorted(workers, key=attrgetter("started_at"))
+    return {key: str(name) for each in in_order for key, name in each.queue_by_type.items()}
+
+
+def queue_of(task_type: str, queue_by_type: Mapping[str, str]) -> str | None:
+    """Return the queue name of a type, if it is known. A type of `django.tasks` contains it."""
+    if task_type.startswith(DJANGO):
+        return task_type.removeprefix(DJANGO)
+    return queue_by_type.get(task_type)
+
+
+def pauses_of(
+    paused: Collection[str], task_type: str, name: str, queue_by_type: Mapping[str, str]
+) -> list[str]:
+    """Return the pauses that cover the tasks with a type and a name."""
+    queue = queue_of(task_type, queue_by_type)
+    keys = dict.fromkeys((EVERYTHING, task_type, name, queue and QUEUE + queue))
+    return [key for key in keys if key and key in paused]

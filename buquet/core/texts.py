@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
+from itertools import accumulate
 from typing import Any
 
 from buquet.core.durations import format_duration
@@ -77,3 +79,14 @@ def count(number: int, noun: str, plural: str | None = None) -> str:
     ('1 task', '2,000 tasks', '2 batches')
     """
     return f"{number:,} {noun if number == 1 else plural or f'{noun}s'}"
+
+
+def some(names: Sequence[str], width: int = 160) -> str:
+    """Write the first names that fit a width, and count the rest.
+
+    >>> some(["resize", "send", "sync"]), some(["resize", "send", "sync"], 10)
+    ('resize, send, sync', 'resize and 2 more')
+    """
+    fitting = sum(end - 2 <= width for end in accumulate(len(name) + 2 for name in names))
+    shown, rest = names[: fitting or 1], names[fitting or 1 :]
+    return ", ".join(shown) + (f" and {len(rest):,} more" if rest else "")

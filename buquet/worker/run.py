@@ -86,7 +86,7 @@ class Run(Forkable):
         burst: bool = False,
         children: ChildPool | None = None,
     ) -> None:
-        known_types = set(registry.handlers)
+        queue_by_type = {key: each.queue_name for key, each in registry.handlers.items()}
         if settings.task_types is not None:
             registry = registry.only(settings.task_types)
         self._queue = queue
@@ -109,7 +109,7 @@ class Run(Forkable):
         self.dispatcher = Dispatcher(
             ledger, pool, registry, self.lease, gathers=self.has_pool, rechecks=not sweeps
         )
-        record = _record(settings, registry, ledger)
+        record = evolve(_record(settings, registry, ledger), queue_by_type=queue_by_type)
         self.timer = self.dispatcher.timer
         shared = Shared(
             worker_id=settings.id,
@@ -130,7 +130,7 @@ class Run(Forkable):
             dispatcher=self.dispatcher,
             claims=self.claims,
             just_submitted=self._just_submitted,
-            known_types=known_types,
+            known_types=set(queue_by_type),
             health_file=HealthFile(settings.health_file) if settings.health_file else None,
         )
         self.heartbeat = Heartbeat(ledger, record, self.lease, self.claims, self.dispatcher)

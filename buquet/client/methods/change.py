@@ -16,7 +16,7 @@ from buquet.client.change.dependents import replay_in_order, replay_with_depende
 from buquet.client.change.update import BulkChange, ChangeReport
 from buquet.client.methods.submit import SubmitMethods
 from buquet.client.query import selection
-from buquet.client.query.selection import Filters, Selection
+from buquet.client.query.selection import Filters
 from buquet.client.submit import insert, resolve
 from buquet.client.submit.options import Deadline, SubmitOptions
 from buquet.core import keys
@@ -332,8 +332,8 @@ class ChangeMethods(SubmitMethods):
             )
         if task_ids is not None:
             return update.normalized(task_ids)
-        wanted = Selection.of(cast(Filters, filters), default=ACTIONS[action].default_statuses)
-        return [task.id for task in self.inspector.tasks(wanted)]
+        wanted = self.inspector.select(cast(Filters, filters), ACTIONS[action].default_statuses)
+        return [task.id for task in self._selected(wanted)]
 
     def _change(self, task_id: str, name: str, by: str | None, /, **options: Any) -> Task:
         action = action_named(name, options)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
 from typing import Unpack, overload
 
-from buquet.client.query import stats, waiting
+from buquet.client.query import waiting
 from buquet.client.query.inspector import Inspector
 from buquet.client.query.selection import Filters, MoreFilters, Selection, StatusName
 from buquet.client.query.stats import Stats
@@ -16,6 +17,8 @@ from buquet.core.model import Revision, Task
 from buquet.core.records import Progress, WorkerRecord
 from buquet.ledger.ledger import Ledger
 from buquet.store.patience import one_operation
+
+logger = logging.getLogger("buquet.client.queue")  # users filter their logs by this name
 
 
 class ReadMethods:
@@ -81,14 +84,33 @@ class ReadMethods:
             **filters: see `Filters`.
 
         Raises:
-            InvalidOptions: if a status does not exist, or a filter is not valid.
+            InvalidOptions: if a status does not exist, or a filter is not valid; at the end of
+                the iteration, if the types of a named queue are not known.
         """
         given: Filters = {"status": status, "task_type": task_type, "limit": limit, **filters}
-        return iter(self.inspector.tasks(Selection.of(given)))
+        return self._selected(self.inspector.select(given))
 
-    def stats(self) -> Stats:
-        """Count unfinished tasks, and the failed, expired and cancelled ones of the last day."""
-        return stats.count(self.ledger, self.workers())
+    def _selected(self, wanted: Selection) -> Iterator[Task]:
+        yield from self.inspector.tasks(wanted)
+        self._log_notice(wanted)
+
+    def _log_notice(self, wanted: Selection) -> None:
+        if wanted.notice:
+            logger.warning("%s", wanted.notice)
+
+    def stats(self, *, queue_name: str | Iterable[str] | None = None) -> Stats:
+        """Count unfinished tasks, and the failed, expired and cancelled ones of the last day.
+
+        Args:
+            queue_name: only the tasks and workers of this named queue, or of these.
+
+        Raises:
+            InvalidOptions: if the types of that queue are not known.
+        """
+        wanted = self.inspector.select({"queue_name": queue_name})
+        found = self.inspector.stats(self.workers(), wanted.queues, is_quick=False)
+        self._log_notice(wanted)
+        return found
 
     def workers(self) -> tuple[WorkerRecord, ...]:
         """Read the workers' last heartbeats, including those of workers that are gone.

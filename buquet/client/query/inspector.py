@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import datetime
 from itertools import islice
 
-from attrs import evolve, frozen
+from attrs import evolve, field, frozen
 
 from buquet.client.query import listing, stats
 from buquet.client.query.late import Late
-from buquet.client.query.selection import Selection
+from buquet.client.query.limit_use import LimitUse, busiest
+from buquet.client.query.queue_names import QueueFilter
+from buquet.client.query.selection import Filters, Selection
 from buquet.client.query.stats import Stats
 from buquet.client.query.tree import Node, TreeReader
 from buquet.core import index, keys
 from buquet.core.index import Standing
-from buquet.core.model import Batch, Task
-from buquet.core.records import Progress, WorkerRecord
+from buquet.core.model import Batch, Task, TaskStatus
+from buquet.core.records import Progress, WorkerRecord, reported_queues
 from buquet.core.schedule import Schedule
 from buquet.errors import DamagedObject
 from buquet.ledger.ledger import Ledger
@@ -33,6 +35,38 @@ class Inspector:
     """Reads a queue in smaller steps than `Queue` does, so that a tool reads nothing twice."""
 
     _ledger: Ledger
+    _declared: Callable[[], Mapping[str, str]] = dict
+    """Returns the queue names of the types whose functions this process knows."""
+    _opened_at: float = field(init=False)
+
+    @_opened_at.default
+    def _monotonic(self) -> float:
+        return self._ledger.store.clock.monotonic()
+
+    def queue_by_type(self, workers: Iterable[WorkerRecord] | None = None) -> dict[str, str]:
+        """Return the queue names of types, as live workers and this process know them.
+
+        Whichever started last decides, since it has the code of the last deploy.
+        """
+        now, age = self._ledger.now(), self._monotonic() - self._opened_at
+        records = self._ledger.workers.all() if workers is None else workers
+        alive = [each for each in records if not each.is_lapsed_at(now)]
+        newer = (each for each in alive if (now - each.started_at).total_seconds() <= age)
+        return {**reported_queues(alive), **self._declared(), **reported_queues(newer)}
+
+    def select(
+        self, given: Filters, default: Collection[TaskStatus] = tuple(TaskStatus)
+    ) -> Selection:
+        """Check filters as `Selection.of` does, and look up the types of their queues."""
+        return Selection.of(given, default=default, queue_by_type=self.queue_by_type)
+
+    def limit_of(self, task: Task, workers: Collection[WorkerRecord]) -> LimitUse | None:
+        """Read the shared limit that an unfinished task needs, if there is one."""
+        batch = self.readable_batch(task.batch_id)
+        key = index.entry_of(batch).limit if batch and batch.unfinished else ""
+        alive = (evolve(each, limits=(key,)) for each in workers if key in each.limits)
+        found, _ = busiest(self._ledger, {key: 1}, {key: task.name}, alive, self._ledger.now())
+        return found[0] if found else None
 
     def batch(self, batch_id: str) -> Batch | None:
         """Read a batch without its large payloads; None if there is none.
@@ -117,9 +151,23 @@ class Inspector:
             for each in workers
         )
 
-    def stats(self, workers: Collection[WorkerRecord]) -> Stats:
-        """Count tasks for a live view: with few requests, and heartbeats that have been read."""
-        return stats.count(self._ledger, workers, is_quick=True)
+    def stats(
+        self,
+        workers: Collection[WorkerRecord],
+        only: QueueFilter | None = None,
+        *,
+        is_quick: bool = True,
+    ) -> Stats:
+        """Count tasks with heartbeats that have been read; for a live view, with few requests.
+
+        Raises:
+            InvalidOptions: if the types of a wanted queue are not known, unless the count is quick.
+        """
+        known = only.queue_by_type if only else self.queue_by_type(workers)
+        found = stats.count(self._ledger, workers, known, only, is_quick=is_quick)
+        if only and not is_quick:
+            only.require_known()
+        return found
 
     def count_events(self) -> Counter[str]:
         """Return a live count of the events that this queue writes to histories from now on."""

@@ -22,6 +22,14 @@ class Late:
     number: int = 0
     is_estimate: bool = False
     is_cut: bool = False
+    has_workers: bool | None = None
+    """Whether any worker is alive; None if their records were not read."""
+
+    def advice(self, command: str) -> str:
+        """Say how to get a sweep."""
+        if self.has_workers is False:
+            return f"Start a worker, or run {command}."
+        return f"Live workers sweep every minute by default. To sweep now, run {command}."
 
     @property
     def notice(self) -> str:

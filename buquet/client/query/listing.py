@@ -68,8 +68,17 @@ class Search:
         return self._listed is not None and self._listed.is_reported
 
     def __iter__(self) -> Iterator[Task]:
-        """Walk the tasks."""
-        return islice(self._tasks(), self._wanted.limit)
+        """Walk the tasks.
+
+        Raises:
+            InvalidOptions: at the end, if the types of a wanted queue are not known.
+        """
+        return islice(self._checked(), self._wanted.limit)
+
+    def _checked(self) -> Iterator[Task]:
+        yield from self._tasks()
+        if self._wanted.queues and not self.is_cut:
+            self._wanted.queues.require_known()
 
     def _tasks(self) -> Iterator[Task]:
         wanted = self._wanted

@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import datetime
 from fnmatch import fnmatchcase
 from typing import Any, TypedDict
 
 from attrs import frozen
 
+from buquet.client.query.queue_names import QueueFilter
 from buquet.clock import EPOCH
 from buquet.core import texts
 from buquet.core.backlog import is_retrying
@@ -19,6 +20,7 @@ from buquet.core.calls import DJANGO
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import Task, TaskStatus
 from buquet.core.moments import moment, rfc3339
+from buquet.core.records import queue_names
 from buquet.errors import InvalidOptions
 
 StatusName = TaskStatus | str
@@ -29,6 +31,8 @@ _STRING_OR_SPACE = re.compile(r'("(?:\\.|[^"\\])*"?)|\s+')
 class MoreFilters(TypedDict, total=False):
     """Filters other than status and type."""
 
+    queue_name: str | Iterable[str] | None
+    """In this named queue, or one of these, as live workers or this process know their types."""
     since: datetime | None
     """Changed last at this time or later."""
     until: datetime | None
@@ -64,6 +68,7 @@ class Selection:
 
     statuses: Collection[TaskStatus]
     task_type: str | None = None
+    queues: QueueFilter | None = None
     since: datetime | None = None
     until: datetime | None = None
     worker: str | None = None
@@ -76,13 +81,18 @@ class Selection:
 
     @classmethod
     def of(
-        cls, given: Filters, *, default: Collection[TaskStatus] = tuple(TaskStatus)
+        cls,
+        given: Filters,
+        *,
+        default: Collection[TaskStatus] = tuple(TaskStatus),
+        queue_by_type: Callable[[], Mapping[str, str]] = dict,
     ) -> Selection:
         """Check filters.
 
         Args:
             given: the filters.
             default: the statuses to select if none is given.
+            queue_by_type: reads the queue names of types, if a filter needs them.
 
         Raises:
             TypeError: if a filter does not exist.
@@ -104,7 +114,9 @@ class Selection:
             )
         retrying, waiting = _flag(given, "retrying"), _flag(given, "waiting")
         statuses = frozenset(default if status is None else _statuses(status))
+        names = given.get("queue_name")
         return cls(
+            queues=None if names is None else QueueFilter(queue_names(names), queue_by_type()),
             statuses=statuses & {TaskStatus.PENDING} if retrying or waiting else statuses,
             retrying=retrying,
             waiting=waiting,
@@ -130,7 +142,17 @@ class Selection:
         # A single task is due within the minute of its entry, or earlier.
         if self.due_after and entry.count == 1 and entry.minute < minute_of(self.due_after):
             return False
-        return self.has_name(entry.task_type, entry.name) or entry.name.startswith(DJANGO)
+        is_named = self.has_name(entry.task_type, entry.name) or entry.name.startswith(DJANGO)
+        return is_named and self.has_queue_of(entry.task_type)
+
+    def has_queue_of(self, task_type: str) -> bool:
+        """Return whether the queue of a type matches."""
+        return self.queues is None or self.queues.has(task_type)
+
+    @property
+    def notice(self) -> str:
+        """Why tasks of its queues may have been left out so far; empty if none were."""
+        return self.queues.notice if self.queues else ""
 
     def has_name(self, task_type: str, name: str) -> bool:
         """Return whether a type or name matches."""
@@ -150,6 +172,7 @@ class Selection:
             and (self.worker is None or (task.worker_id or "").startswith(self.worker))
             and (self.error is None or self.error.lower() in (task.last_error or "").lower())
             and (self.input is None or _contains(task.input, self.input))
+            and self.has_queue_of(task.task_type)
         )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import chain, islice, takewhile
@@ -14,15 +14,25 @@ from buquet.client.query import late, listing, sql
 from buquet.client.query.ended import EndedIndex
 from buquet.client.query.late import Late
 from buquet.client.query.limit_use import LimitUse, busiest
+from buquet.client.query.queue_names import QueueFilter
 from buquet.client.query.selection import Selection
-from buquet.client.query.tally import Counts, Tally
+from buquet.client.query.tally import Counts, Tally, total
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys
 from buquet.core.backlog import Backlog, is_late
+from buquet.core.calls import DJANGO
 from buquet.core.index import INDEXED_STATUSES, PARKED_FOR, entry_of
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import TaskStatus, changed
-from buquet.core.records import Ended, WorkerRecord
+from buquet.core.records import (
+    DEFAULT_QUEUE,
+    EVERYTHING,
+    QUEUE,
+    Ended,
+    WorkerRecord,
+    pauses_of,
+    queue_of,
+)
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import OF_ONE_BATCH
 from buquet.store import PAGE
@@ -56,7 +66,7 @@ class Stats:
     ended: dict[TaskStatus, dict[str, int]]
     """Failed, cancelled and expired tasks of the last day, by status and type."""
     paused: Collection[str] = ()
-    """Paused task types; `*` stands for all."""
+    """Paused task types; `*` stands for all, and `queue mail` for a named queue."""
     is_estimate: bool = False
     """Whether there were too many batches to read, so that only the index was counted. In a batch
     that is being worked on, tasks that have just started or ended may still count as ready."""
@@ -72,6 +82,34 @@ class Stats:
     """The final statuses whose counts a live view has estimated from a sample."""
     cut: Collection[TaskStatus] = ()
     """The statuses of which there are more tasks than a live view counts."""
+    queue_by_type: Mapping[str, str] = field(factory=dict, repr=False)
+    """The queue names of the types that live workers or this process know."""
+
+    def queue_of(self, task_type: str) -> str | None:
+        """Return the queue name of a type; None if it is not known."""
+        return queue_of(task_type, self.queue_by_type)
+
+    def is_paused(self, counts: Counts) -> bool:
+        """Return whether some tasks are paused by their type, name or queue."""
+        covering = pauses_of(self.paused, counts.task_type, counts.name, self.queue_by_type)
+        return bool({*covering} - {EVERYTHING})
+
+    @property
+    def by_queue(self) -> dict[str, Counts]:
+        """The sums for each queue that is known or paused, without types of unknown queues."""
+        paused = (key.removeprefix(QUEUE) for key in self.paused if key.startswith(QUEUE))
+        parts: dict[str, list[Counts]] = {
+            key: [] for key in (*self.queue_by_type.values(), *paused)
+        }
+        for each in self.by_name:
+            if (name := self.queue_of(each.task_type)) is not None:
+                parts.setdefault(name, []).append(each)
+        return {name: total(name, parts[name]) for name in sorted(parts)}
+
+    @property
+    def has_named_queues(self) -> bool:
+        """Whether views should group by queue."""
+        return bool(self.by_queue.keys() - {DEFAULT_QUEUE}) or QUEUE + DEFAULT_QUEUE in self.paused
 
     def marked(self, number: int, status: TaskStatus) -> str:
         """Write a count of tasks: `1,200`, or `~1,200` if estimated, or `1,200+` if cut short."""
@@ -98,24 +136,36 @@ def ended_lately(
     return tuple(found.values())
 
 
-def count(ledger: Ledger, workers: Collection[WorkerRecord], *, is_quick: bool = False) -> Stats:
+def count(
+    ledger: Ledger,
+    workers: Collection[WorkerRecord],
+    queue_by_type: Mapping[str, str],
+    only: QueueFilter | None = None,
+    *,
+    is_quick: bool = False,
+) -> Stats:
     """Count unfinished tasks, and those that ended in the last day.
 
     Args:
         ledger: the ledger.
         workers: the records of all workers.
+        queue_by_type: the known queue names of types.
+        only: the queues whose tasks, workers, limits and pauses count; by default, all.
         is_quick: whether to bound the requests, for a view that is refreshed all the time.
     """
     census = _Census(ledger, ledger.now(), is_quick and not isinstance(ledger.store, SqlStore))
     alive = [record for record in workers if not record.is_lapsed_at(census.now)]
     served = {task_type for record in alive for task_type in record.task_types}
+    if only:
+        census.tally = Tally(only.has)
+        queue_by_type = {key: name for key, name in queue_by_type.items() if name in only.names}
     census.count_unfinished(workers)
     unfinished = census.tally.unfinished_by_type()
     limits, other_limits = busiest(
         ledger, census.tally.ready_by_limit, census.tally.name_by_limit, alive, census.now
     )
     census.count_ended(listing.PAGE_REQUESTS - len(limits) - census.late_reads)
-    return Stats(
+    found = Stats(
         unfinished=unfinished,
         running=sum(backlog.running for backlog in unfinished.values()) + census.running_elsewhere,
         workers=len(alive),
@@ -130,13 +180,41 @@ def count(ledger: Ledger, workers: Collection[WorkerRecord], *, is_quick: bool =
         other_limits=other_limits,
         sampled=tuple(census.sampled),
         cut=tuple(census.cut),
+        queue_by_type=queue_by_type,
     )
+    return _narrowed(found, only, alive) if only else found
+
+
+def _narrowed(found: Stats, only: QueueFilter, alive: Iterable[WorkerRecord]) -> Stats:
+    """Leave out the workers, limits and pauses of other queues."""
+    names = {name for each in found.by_name for name in (each.task_type, each.name)}
+    keys = {EVERYTHING, *names, *found.queue_by_type, *(QUEUE + name for name in only.names)}
+    return evolve(
+        found,
+        running=sum(each.running for each in found.unfinished.values()),
+        workers=sum(
+            any(found.queue_of(key) in only.names for key in each.task_types) for each in alive
+        ),
+        paused=tuple(key for key in found.paused if key in keys),
+        limits=tuple(each for each in found.limits if each.task_name),
+    )
+
+
+def types_of_running(record: WorkerRecord, task_id: str, counted: Iterable[Counts]) -> list[str]:
+    """Return the types that a worker's task may have. A Django function may be in any queue."""
+    name = record.names.get(task_id)
+    if name is None or name in record.task_types:
+        return [name] if name else list(record.task_types)
+    served = [each for each in record.task_types if each.startswith(DJANGO)]
+    met = [each.task_type for each in counted if each.name == name and each.task_type in served]
+    return met or served
 
 
 def late_in(found: Stats) -> Late:
     """Add up the late tasks of all types."""
     number = sum(each.late for each in found.unfinished.values())
-    return Late(number, found.is_estimate, TaskStatus.PENDING in found.cut) if number else Late()
+    is_cut = TaskStatus.PENDING in found.cut
+    return Late(number, found.is_estimate, is_cut, bool(found.workers)) if number else Late()
 
 
 def count_late(ledger: Ledger, wanted: Selection) -> Late:
@@ -144,12 +222,18 @@ def count_late(ledger: Ledger, wanted: Selection) -> Late:
     if TaskStatus.EXPIRED not in wanted.statuses or TaskStatus.PENDING in wanted.statuses:
         return Late()
     census, is_sql = _Census(ledger, ledger.now(), True), isinstance(ledger.store, SqlStore)
-    if is_sql and wanted == Selection(statuses=wanted.statuses, task_type=wanted.task_type):
-        census.count_unfinished(tuple(ledger.workers.all()))
-        counted = (
-            each for each in census.tally.by_name() if wanted.has_name(each.task_type, each.name)
+    by_name = Selection(statuses=wanted.statuses, task_type=wanted.task_type, queues=wanted.queues)
+    if is_sql and wanted == by_name:
+        workers = tuple(ledger.workers.all())
+        census.count_unfinished(workers)
+        number = sum(
+            each.unfinished.late
+            for each in census.tally.by_name()
+            if each.unfinished.late
+            and wanted.has_name(each.task_type, each.name)
+            and wanted.has_queue_of(each.task_type)
         )
-        return Late(sum(each.unfinished.late for each in counted))
+        return Late(number, has_workers=not all(each.is_lapsed_at(census.now) for each in workers))
     last = minute_of(census.now + PARKED_FOR)
     due = takewhile(lambda each: each.entry.minute <= last, ledger.entries())
     entries = [each.entry for each in islice(due, QUICK_DUE)]
@@ -170,7 +254,7 @@ class _Census:
     sampled: list[TaskStatus] = field(factory=list)
     cut: list[TaskStatus] = field(factory=list)
     running_elsewhere: int = 0
-    """Tasks that workers report, and whose entries a quick count has not reached."""
+    """Running tasks that are known only from heartbeats, which do not tell their type."""
     listed: int = 0
     """How many keys a quick count has listed."""
     late_reads: int = 0
@@ -243,8 +327,13 @@ class _Census:
     def _estimate(self, entries: Iterable[Entry], workers: Iterable[WorkerRecord]) -> None:
         """Count from the index, and trust live workers about what is running."""
         self.is_estimate, now = True, self.now
-        ids = chain.from_iterable(each.running for each in workers if not each.is_lapsed_at(now))
-        running = Counter(map(keys.batch_id_of_task, ids))
+        reported = {
+            task_id: each
+            for each in workers
+            if not each.is_lapsed_at(now)
+            for task_id in each.running
+        }
+        running = Counter(map(keys.batch_id_of_task, reported))
         backlogs: dict[str, Backlog] = {}  # by batch, which may have an old entry beside its own
         named: set[tuple[str, int]] = set()
         for entry, late_tasks in self._with_late(entries):
@@ -262,9 +351,15 @@ class _Census:
                 backlogs[entry.batch_id] = self.tally.of(entry.task_type, entry.name).unfinished
         for batch_id, backlog in backlogs.items():
             backlog.running += running[batch_id]
-        if self.cut and (others := running.keys() - backlogs.keys()):
-            self.running_elsewhere = sum(running[each] for each in others)
-            self.cut.append(TaskStatus.RUNNING)
+        # Short tasks have ended since the heartbeat, and others have taken their threads.
+        known = self.tally.by_name()
+        for task_id, record in reported.items():
+            if keys.batch_id_of_task(task_id) not in backlogs:
+                types = types_of_running(record, task_id, known)
+                if len(types) == 1 and task_id in record.names:
+                    self.tally.of(types[0], str(record.names[task_id])).unfinished.running += 1
+                else:
+                    self.running_elsewhere += 1
 
     def count_ended(self, requests: int) -> None:
         store, index = self.ledger.store, EndedIndex(self.ledger)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Iterable
 
 from attrs import define, field, frozen
 
@@ -23,10 +24,21 @@ class Counts:
     """Failed, cancelled and expired tasks of the last day."""
 
 
+def total(name: str, parts: Iterable[Counts]) -> Counts:
+    """Add up counts of any types under one name."""
+    found = Counts("", name, Backlog(""))
+    for each in parts:
+        found.unfinished.merge(each.unfinished)
+        found.ended.update(each.ended)
+    return found
+
+
 @define
 class Tally:
     """Collects counts."""
 
+    _is_wanted: Callable[[str], bool] = lambda _: True
+    """Whether to count the tasks of a type."""
     _counts: dict[tuple[str, str], Counts] = field(factory=dict)
     ready_by_limit: Counter[str] = field(factory=Counter)
     """The due tasks of each shared limit that has due or running ones, by its key."""
@@ -36,15 +48,18 @@ class Tally:
     def add(self, found: Backlog, name: str, limit: str) -> None:
         """Add unfinished tasks that have one name, and one limit or none."""
         self.of(found.task_type, name).unfinished.merge(found)
-        if limit and (found.ready or found.running):
+        if limit and (found.ready or found.running) and self._is_wanted(found.task_type):
             self.ready_by_limit[limit] += found.ready
             self.name_by_limit.setdefault(limit, name)
 
     def of(self, task_type: str, name: str) -> Counts:
         """Return the counts to add to."""
-        if (name, task_type) not in self._counts:
-            self._counts[name, task_type] = Counts(task_type, name, Backlog(task_type))
-        return self._counts[name, task_type]
+        found = self._counts.get((name, task_type))
+        if found is None:
+            found = Counts(task_type, name, Backlog(task_type))
+            if self._is_wanted(task_type):
+                self._counts[name, task_type] = found
+        return found
 
     def by_name(self) -> tuple[Counts, ...]:
         """Return all counts, in the order of their names."""

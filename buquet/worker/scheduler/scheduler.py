@@ -18,7 +18,7 @@ from attrs import evolve
 from buquet.client.handler import Handler
 from buquet.core import lateness
 from buquet.core.model import Task
-from buquet.core.records import EVERYTHING, WorkerRecord
+from buquet.core.records import EVERYTHING, QUEUE, WorkerRecord
 from buquet.core.slots import LimitRecord
 from buquet.store import Listed
 from buquet.worker.jobs import AHEAD_IN_BATCH, Claim, must_be_alone
@@ -157,11 +157,19 @@ class Scheduler:
         return verdict if self._may_claim and not self._alone else Verdict(Reason.NOT_CLAIMING)
 
     def is_paused(self, kind: str) -> bool:
-        """Return whether a type or a Django function is paused, under any of its names."""
+        """Return whether a type or a Django function is paused: by any name, or by its queue."""
         if not self._paused:
             return False
         declared = handler.task_type if (handler := self._handlers.get(kind)) else kind
-        return not self._paused.isdisjoint((*kind.split(" "), declared, EVERYTHING))
+        names = kind.split(" ")
+        return not self._paused.isdisjoint((*names, declared, EVERYTHING)) or (
+            self._is_queue_paused(names[0])
+        )
+
+    def _is_queue_paused(self, task_type: str) -> bool:
+        # By type: a task of a Django function stays in the queue to which it was submitted.
+        handler = self._handlers.get(task_type)
+        return handler is not None and QUEUE + handler.queue_name in self._paused
 
     def first(self, ending: Collection[Claim] = ()) -> Candidate | None:
         """Return the first batch in order that may start; without one, a batch to expire."""
@@ -350,7 +358,9 @@ class Scheduler:
         # The roster reads each record once, so only what never changes counts.
         others = (evolve(each, held_back=()) for each in self._roster.records.values())
         workers = [evolve(each, lease_expires_at=latest) for each in (own, *others)]
-        return lateness.why_late(task, [EVERYTHING] if reason is Reason.PAUSED else [], workers)
+        unhandled = self._paused if reason is Reason.NO_HANDLER else ()  # its queue may be paused
+        paused = [EVERYTHING] if reason is Reason.PAUSED else unhandled
+        return lateness.why_late(task, paused, workers)
 
     def held_back(self) -> tuple[str, ...]:
         """Return the kinds that a limit has lately kept from a free thread."""
@@ -403,7 +413,7 @@ class Scheduler:
         self._reconsider(serves_more=has_new_type)
 
     def pauses_read(self, paused: Collection[str]) -> None:
-        """Take the paused types and functions."""
+        """Take the paused types, functions and queues."""
         before, self._paused = self._paused, frozenset(paused)
         if before != self._paused:
             self._reconsider(serves_more=bool(before - self._paused))
