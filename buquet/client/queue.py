@@ -18,12 +18,12 @@ from buquet.client.intake import Intake
 from buquet.client.methods.change import ChangeMethods
 from buquet.client.prune import ALL_ENDED, Pruner, PruneReport
 from buquet.client.query.inspector import Inspector
-from buquet.client.query.selection import Selection, StatusName
+from buquet.client.query.selection import StatusName
 from buquet.client.reporter import Reporter
 from buquet.client.schedules.schedules import Schedules
 from buquet.client.submit.coalesce import Coalescer
 from buquet.core import keys
-from buquet.core.records import EVERYTHING, Control, Pause
+from buquet.core.records import EVERYTHING, QUEUE, Control, Pause, queue_names
 from buquet.errors import ConfigurationError, InvalidOptions
 from buquet.ledger.ledger import Ledger
 from buquet.store import Store, open_store
@@ -63,7 +63,7 @@ class Queue(ChangeMethods):
         if metrics:
             self.ledger.observers.append(metrics.observe_commit)
         self.ledger.observers.append(self.reporter.observe_commit)
-        self.inspector = Inspector(self.ledger)
+        self.inspector = Inspector(self.ledger, partial(_queue_by_type, self.intake))
         self.immediate = Immediate() if immediate else None
         if immediate == "eager":
             self.immediate = Eager(self.change_many)
@@ -105,42 +105,50 @@ class Queue(ChangeMethods):
         return register_middleware(surround, self.intake.middleware)
 
     @one_operation
-    def pause(self, task_type: str | None = None, *, by: str | None = None) -> None:
-        """Keep workers from starting tasks of a type, or of any type, until `resume`.
+    def pause(
+        self,
+        task_type: str | None = None,
+        *,
+        queue_name: str | Iterable[str] | None = None,
+        by: str | None = None,
+    ) -> None:
+        """Keep workers from starting tasks of a type, a named queue or any type, until `resume`.
 
         They notice at their next heartbeat. Running tasks continue, and deadlines still apply.
-        To pause one function of a Django queue, pass its dotted path.
+        To pause one function of a Django queue, pass its dotted path. Workers of 0.3 and earlier
+        ignore the pause of a named queue.
 
         Raises:
-            InvalidOptions: if it is no task type.
+            InvalidOptions: if it is no task type or queue name, or if both are given.
         """
-        name, pause = _pausable(task_type), Pause(self.now(), by or self.ledger.by)
-        self.ledger.control.change(
-            lambda control: evolve(control, paused={name: pause, **control.paused})
-        )
+        names = _pausable(task_type, queue_name)
+        new = dict.fromkeys(names, Pause(self.now(), by or self.ledger.by))
+        self.ledger.control.change(lambda old: evolve(old, paused={**new, **old.paused}))
 
     @one_operation
-    def resume(self, task_type: str | None = None) -> None:
-        """Let workers start tasks of a type again; without a type, end all pauses.
+    def resume(
+        self, task_type: str | None = None, *, queue_name: str | Iterable[str] | None = None
+    ) -> None:
+        """Let workers start tasks of a type or a named queue again; with neither, end all pauses.
 
         Raises:
-            InvalidOptions: if it is no task type, or if everything is paused, this type included.
+            InvalidOptions: as `pause` does, or if everything is paused, these tasks included.
         """
-        name = _pausable(task_type)
+        names, ends_all = _pausable(task_type, queue_name), task_type is None and queue_name is None
 
         def edit(control: Control) -> Control:
-            if EVERYTHING in control.paused and task_type is not None and name != EVERYTHING:
+            if EVERYTHING in control.paused and EVERYTHING not in names:
                 raise InvalidOptions(
-                    f"Everything is paused, {name} included. Resume without a type to clear all "
-                    "pauses."
+                    f"Everything is paused, {names[0]} included. Resume without a type to clear "
+                    "all pauses."
                 )
-            left = {key: each for key, each in control.paused.items() if key != name}
-            return evolve(control, paused={} if task_type is None else left)
+            left = {key: each for key, each in control.paused.items() if key not in names}
+            return evolve(control, paused={} if ends_all else left)
 
         self.ledger.control.change(edit)
 
     def paused(self) -> Mapping[str, Pause]:
-        """Read what is paused, by task type; `*` stands for all types."""
+        """Read what is paused, by task type; `*` stands for all, `queue mail` for a named queue."""
         return self.ledger.control.read().paused
 
     def prune(
@@ -149,6 +157,7 @@ class Queue(ChangeMethods):
         older_than: timedelta,
         status: StatusName | Iterable[StatusName] | None = None,
         task_type: str | None = None,
+        queue_name: str | Iterable[str] | None = None,
         dry_run: bool = False,
     ) -> PruneReport:
         """Delete tasks that ended long ago, with everything that belongs to them.
@@ -160,16 +169,18 @@ class Queue(ChangeMethods):
             older_than: how long ago they must have last changed: at least a day.
             status: only tasks with this status, or one of these; by default, all that have ended.
             task_type: only tasks of this type, or of types that match a pattern such as `shop.*`.
+            queue_name: only tasks of this named queue, or of these.
             dry_run: delete nothing, and report what would be deleted.
 
         Raises:
-            InvalidOptions: if `older_than` is less than a day, or a status is not final.
+            InvalidOptions: if `older_than` is less than a day, a status is not final, or the types
+                of a named queue are not known.
             StoreUnsuitable: if the store can't delete an object on the condition that it has not
                 changed.
             StoreError: if the store can't be used; some may have been deleted by then.
         """
-        selection = Selection.of(
-            {"status": status, "task_type": task_type}, default=ALL_ENDED.statuses
+        selection = self.inspector.select(
+            {"status": status, "task_type": task_type, "queue_name": queue_name}, ALL_ENDED.statuses
         )
         for each in selection.statuses:
             if not each.is_final:
@@ -177,7 +188,11 @@ class Queue(ChangeMethods):
         pruner = Pruner(self.ledger, older_than, selection, is_dry=dry_run)
         if not dry_run:
             self.schedules.plan()  # a run that is not noted yet would be stored again
-        return pruner.prune()
+        report = pruner.prune()
+        if selection.queues and not report.tasks:
+            selection.queues.require_known()
+        self._log_notice(selection)
+        return report
 
 
 def connect(
@@ -217,6 +232,17 @@ def connect(
     return queue
 
 
-def _pausable(task_type: str | None) -> str:
-    """Return the name of a pause, also as `Queue.paused` gives it."""
-    return EVERYTHING if task_type in (None, EVERYTHING) else keys.check_task_type(task_type)
+def _pausable(task_type: str | None, queue_name: str | Iterable[str] | None) -> list[str]:
+    """Return the keys of pauses. The type may be a key as `Queue.paused` gives it."""
+    if queue_name is not None and task_type is not None:
+        raise InvalidOptions("Pass a task type or a queue name, not both.")
+    if isinstance(task_type, str) and task_type.startswith(QUEUE):
+        queue_name = task_type.removeprefix(QUEUE)
+    if queue_name is not None:
+        return [QUEUE + name for name in queue_names(queue_name)]
+    return [EVERYTHING if task_type in (None, EVERYTHING) else keys.check_task_type(task_type)]
+
+
+def _queue_by_type(intake: Intake) -> dict[str, str]:
+    known = (each for handlers in intake.handlers.maps for each in tuple(handlers.items()))
+    return {task_type: handler.queue_name for task_type, handler in known}
