@@ -53,6 +53,8 @@ class Intake:
         """The handlers that this process knows, by task type, for their defaults and schemas."""
         self.site_defaults: Callable[[str, Any], SubmitOptions] | None = None
         """Returns the defaults below those of a function, given a task's type and input."""
+        self.on_site: Callable[[Handler], Handler] = lambda handler: handler
+        """Returns a handler with the site's defaults for its own options, such as `retry_on`."""
 
     def handler(self, task_type: str, input: Any) -> Handler | None:
         """Return the handler of the function that a task calls, if this process knows it."""
@@ -60,7 +62,7 @@ class Intake:
         known = self.handlers.maps if isinstance(task_type, str) else ()
         found = next((each[task_type] for each in known if task_type in each), None)
         if found is None or found.functions is None:
-            return found
+            return found and self.on_site(found)
         return found.functions(function_of(task_type, input)) if is_call(task_type, input) else None
 
     def submission(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import update_wrapper
 from itertools import count
 from pathlib import Path
@@ -37,6 +37,7 @@ class Registry(HookDecorators):
     You can declare them without a queue, so web code can import its tasks without opening a
     connection. `bind` sets the queue that they are submitted to. A worker takes the registries that
     it serves: `Worker(queue, tasks)`. Its hooks and middleware apply to its own functions.
+    `include` adds the functions of another registry.
 
     Args:
         name: tells its schedules from those of other apps in the queue. By default, its module and
@@ -61,20 +62,94 @@ class Registry(HookDecorators):
         self._globals = frame.f_globals if frame else {}
         """Those of the module that created it."""
         self.handlers: dict[str, Handler] = {}
-        """The handlers declared so far, by task type."""
+        """The handlers declared so far, by task type, with those of included registries."""
         self._aliases: dict[str, Handler] = {}
         """Those that have aliases, by these."""
         self.schedules: dict[str, Periodic] = {}
-        """The schedules declared so far, by name."""
+        """The schedules declared so far, by name, with those of included registries."""
         self._queue: Queue | None = None
+        self._included: list[Registry] = []
+        self._includers: list[Registry] = []
+
+    def include(self, other: Registry) -> None:
+        """Add the functions and schedules of another registry, also those that it declares later.
+
+        They keep the defaults, hooks and middleware of their own registry. They are submitted to
+        this one's queue, and run by its workers. Including a registry again changes nothing.
+
+        Raises:
+            ConfigurationError: if both have a task type or a schedule of the same name, or if the
+                other one includes this one.
+        """
+        given: object = other
+        if not isinstance(given, Registry):
+            raise ConfigurationError(
+                f"include takes a Registry, not a value of type {type(given).__name__}. "
+                "Pass the registry that the functions are declared on."
+            )
+        other._require_includable(self)
+        if other not in self._included:
+            self._add(other.handlers.values(), other.schedules.values())
+            self._included.append(other)
+            other._includers.append(self)
+
+    def _require_includable(self, includer: Registry) -> None:
+        if includer in with_included([self]):
+            raise ConfigurationError(
+                "A registry can't include itself, directly or through others. Remove one include."
+            )
+
+    def _add(
+        self, handlers: Collection[Handler] = (), schedules: Collection[Periodic] = ()
+    ) -> None:
+        """Add declarations here and to all that include it, or nowhere if a name is taken."""
+        registries = _reachable([self], lambda each: each._includers)  # noqa: SLF001
+        for each in registries:
+            each._require_free_names(handlers, schedules)  # noqa: SLF001
+        aliases = {alias: handler for handler in handlers for alias in handler.aliases}
+        for each in registries:
+            each.handlers.update({handler.task_type: handler for handler in handlers})
+            each._aliases.update(aliases)  # noqa: SLF001
+            each.schedules.update({schedule.name: schedule for schedule in schedules})
+
+    def _require_free_names(
+        self, handlers: Iterable[Handler], schedules: Iterable[Periodic]
+    ) -> None:
+        for handler in handlers:
+            for name in (handler.task_type, *handler.aliases):
+                other = self.handlers.get(name) or self._aliases.get(name, handler)
+                if other is not handler:
+                    how = ":" if other.task_type == name else " as an alias of"
+                    raise ConfigurationError(
+                        f"Task type {name!r} is already declared{how} {other.name}. "
+                        f"Give {handler.name} another name."
+                    )
+        for each in schedules:
+            if self.schedules.get(each.name, each) is not each:
+                raise ConfigurationError(
+                    f"Two schedules are named {each.name!r}. Give one a name=."
+                )
 
     @property
     def queue(self) -> Queue:
-        """The queue to which its tasks are submitted.
+        """The queue to which its tasks are submitted. If it is included, that of its includer.
 
         Raises:
             ConfigurationError: if there is none yet.
         """
+        return self._root()._own_queue()  # noqa: SLF001
+
+    def _root(self) -> Registry:
+        """Return the registry whose queue it uses: the last includer that has one, or itself."""
+        if not self._includers:
+            return self
+        roots = [each._root() for each in reversed(self._includers)]  # noqa: SLF001
+        return next((each for each in (*roots, self) if each._has_queue()), roots[0])  # noqa: SLF001
+
+    def _has_queue(self) -> bool:
+        return self._queue is not None
+
+    def _own_queue(self) -> Queue:
         if self._queue is None:
             raise ConfigurationError(
                 "These tasks have no queue yet. Call bind(queue) on their registry first."
@@ -88,16 +163,30 @@ class Registry(HookDecorators):
             file, spec = Path(self._globals.get("__file__") or ""), self._globals.get("__spec__")
             variable = next((key for key, each in self._globals.copy().items() if each is self), "")
             name, folder = f"{spec.name if spec else file.stem}:{variable}", str(file.parent)
-        owner = Owner(name=name, folder=folder, task_types=tuple(self.handlers | self._aliases))
+        # Two apps may include the same library, so its types do not tell them apart.
+        known = self.handlers | self._aliases
+        own = [key for key, each in known.items() if each.hooks is self._task_hooks]
+        owner = Owner(name=name, folder=folder, task_types=tuple(own or known))
         return owner, list(self.schedules.values())
 
     def bind(self, queue: Queue, *, unless_bound: bool = False) -> None:
         """Set the queue that tasks are submitted to, and tell it their defaults and schemas.
 
+        An included registry shares the queue of its includer, so this sets the queue of both.
+
         Args:
             queue: the queue.
             unless_bound: keep the one to which they are submitted already.
         """
+        root = self._root()
+        if root is self:
+            self._bind(queue, unless_bound=unless_bound)
+        elif unless_bound:
+            Registry._bind(self, queue, unless_bound=True)
+        elif not (root._has_queue() and root.queue is queue):  # noqa: SLF001
+            root.bind(queue)
+
+    def _bind(self, queue: Queue, *, unless_bound: bool) -> None:
         if self._queue is None or not unless_bound:
             self._queue = queue
         known = queue.intake.handlers.maps
@@ -189,11 +278,7 @@ class Registry(HookDecorators):
             given = Periodic(
                 name or handler.task_type, task_type, input, with_defaults(settled, own)
             )
-            if given.name in self.schedules:
-                raise ConfigurationError(
-                    f"Two schedules are named {given.name!r}. Give one a name=."
-                )
-            self.schedules[given.name] = given
+            self._add(schedules=[given])
             return task
 
         return declare
@@ -216,16 +301,22 @@ class Registry(HookDecorators):
         own_type = task_type or naming.type_of(function)
         options = resolve.merged(self._task_defaults, cast(SubmitOptions, options))
         handler = Handler(own_type, function, options, takes_arguments=True, hooks=self._task_hooks)
-        for name in (handler.task_type, *handler.aliases):
-            if other := self.handlers.get(name) or self._aliases.get(name):
-                how = ":" if other.task_type == name else " as an alias of"
-                raise ConfigurationError(
-                    f"Task type {name!r} is already declared{how} {other.name}. "
-                    "Give this one another name."
-                )
-        self.handlers[handler.task_type] = handler
-        self._aliases.update(dict.fromkeys(handler.aliases, handler))
+        self._add([handler])
         return TaskFunction(self, handler)
+
+
+def with_included(registries: Iterable[Registry]) -> list[Registry]:
+    """Return registries and all that they include, each once, includers first."""
+    return _reachable(registries, lambda each: each._included)  # noqa: SLF001
+
+
+def _reachable(
+    start: Iterable[Registry], neighbours: Callable[[Registry], list[Registry]]
+) -> list[Registry]:
+    found = list(dict.fromkeys(start))
+    for registry in found:  # which grows meanwhile
+        found += [each for each in neighbours(registry) if each not in found]
+    return found
 
 
 def _require_options_of_runs(handler: Handler) -> None:

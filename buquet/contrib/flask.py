@@ -118,20 +118,17 @@ class Buquet(Registry):
         app.cli.add_command(_command)
         self._queue_of(app)
 
-    def bind(self, queue: Queue, *, unless_bound: bool = False) -> None:
-        """Send the tasks of all its apps to a queue. In a test, this lasts until the test ends.
-
-        Args:
-            queue: the queue.
-            unless_bound: only tell it the tasks' defaults and schemas.
-        """
-        super().bind(queue)
+    def _bind(self, queue: Queue, *, unless_bound: bool) -> None:
+        """Send the tasks of all its apps to a queue. In a test, this lasts until the test ends."""
+        super()._bind(queue, unless_bound=False)
         if not unless_bound:
             self._redirect.bind(queue)
 
-    @property
-    def queue(self) -> Queue:
-        """The queue of the current app.
+    def _has_queue(self) -> bool:
+        return has_app_context() and _current_app() in self._connections
+
+    def _own_queue(self) -> Queue:
+        """Return the queue of the current app.
 
         Raises:
             RuntimeError: outside of an application context.
@@ -148,7 +145,7 @@ class Buquet(Registry):
             if queue not in connection.attached:
                 connection.attached.add(queue)
                 queue.hooks.contexts.append(partial(_context_of, ref(app)))
-                super().bind(queue)
+                super()._bind(queue, unless_bound=False)
                 if queue.immediate is not None:
                     make = partial(self._worker_on, queue, app)
                     queue.immediate.fallbacks.append(site_drain(queue.immediate, make))

@@ -47,7 +47,7 @@ def rebuild(blueprint: Blueprint) -> Parts:
         worker = _worker(blueprint)
         for task_type, handler in blueprint.handlers.items():
             _add_handler(worker, task_type, handler)
-        parts = parts_of(worker)
+        parts = parts_of(worker, blueprint.served)
         for kind, hooks in parts.hooks.items():
             hooks[:] = list(_hooks(kind, blueprint.hooks[kind], hooks))
     if (url := url_of(parts.queue.store)) != blueprint.url:

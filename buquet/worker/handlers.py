@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from attrs import define, field
 
@@ -13,7 +13,7 @@ from buquet.client.limit import Limit, LimitKey
 from buquet.client.naming import aliases
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core.model import Task
-from buquet.errors import ConfigurationError, StoreError
+from buquet.errors import ConfigurationError, HandlerOutdated, StoreError
 from buquet.worker.scheduler import Usage
 
 logger = logging.getLogger(__name__)
@@ -55,8 +55,8 @@ class HandlerRegistry(Forkable):
                     f"Task type {name!r} already has a handler: {known.name}. "
                     "Give this one another name."
                 )
-        for other in self.handlers.values():
-            _require_same_terms(handler, other)
+        if handler.limit:
+            require_same_limits([*self.by_kind().values(), handler])
         for name in names:
             self._drop_alias(name)
             self.handlers[name] = handler
@@ -102,9 +102,25 @@ class HandlerRegistry(Forkable):
             logger.debug("Could not import %s.", function, exc_info=True)
         if found is None:
             return of_type
+        found = self._unless_in_conflict(found)
         with self.usage_lock:  # no claim may come between these two
             self.version = object()
             return self._functions.setdefault(kind, found)
+
+    def _unless_in_conflict(self, handler: Handler) -> Handler:
+        """Return a function's handler, or one that postpones its tasks if its limit conflicts."""
+        try:
+            require_same_limits([*self.by_kind().values(), handler])
+        except ConfigurationError as error:
+            problem = str(error)
+        else:
+            return handler
+
+        def refuse(_input: object) -> None:
+            raise HandlerOutdated(problem)
+
+        logger.error("%s", problem)
+        return Handler(handler.task_type, refuse, hooks=handler.hooks)
 
     def by_kind(self) -> dict[str, Handler]:
         """Return the handlers of all types, and of the Django functions that have come up."""
@@ -130,12 +146,19 @@ def _declared_names(handler: Handler) -> tuple[str, ...]:
     return (handler.task_type, *handler.aliases)
 
 
-def _require_same_terms(one: Handler, other: Handler) -> None:
-    ours, theirs = one.limit, other.limit
-    if not (ours and theirs and ours.name == theirs.name):
-        return
-    if len({(each.concurrency, each.spacing, each.per is None) for each in (ours, theirs)}) > 1:
-        raise ConfigurationError(
-            f"{other.name} and {one.name} share the limit {ours.name!r}, but define it "
-            "differently. Use one Limit for both, or two names."
-        )
+def require_same_limits(handlers: Iterable[Handler]) -> None:
+    """Refuse handlers that define one limit differently.
+
+    Raises:
+        ConfigurationError: naming two of them.
+    """
+    known: dict[str, tuple[Handler, object]] = {}
+    for handler in handlers:
+        if limit := handler.limit:
+            terms = limit.concurrency, limit.spacing, limit.per is None
+            first, first_terms = known.setdefault(limit.name, (handler, terms))
+            if terms != first_terms:
+                raise ConfigurationError(
+                    f"{first.name} and {handler.name} share the limit {limit.name!r}, but define "
+                    "it differently. Use one Limit for both, or two names."
+                )

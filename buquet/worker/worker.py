@@ -19,10 +19,10 @@ from buquet.client.handler import Handler, HandlerOptions
 from buquet.client.hooks import register
 from buquet.client.immediate import Immediate
 from buquet.client.queue import Queue
-from buquet.client.registry import Registry
+from buquet.client.registry import Registry, with_included
 from buquet.client.reporter import WorkerHooks
 from buquet.client.schedule_sync import Declaration, sync_schedules
-from buquet.client.task_hooks import HookDecorators, hooks_of
+from buquet.client.task_hooks import HookDecorators, TaskHooks, hooks_of
 from buquet.core.schedule import Schedule
 from buquet.errors import ConfigurationError
 from buquet.ledger.identity import host_name
@@ -40,6 +40,8 @@ from buquet.worker.signals import answering
 logger = logging.getLogger(__name__)
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
+
+_LIFE_EVENTS = ("startup", "shutdown")
 
 
 class Worker(HookDecorators):
@@ -107,6 +109,9 @@ class Worker(HookDecorators):
         for registry in registries:
             registry.bind(queue, unless_bound=True)
         self._hooks = self._task_hooks = WorkerHooks(self._registry.handlers)
+        self._adopted: set[Handler] = set()
+        self._adopted_hooks = TaskHooks()
+        """The startup and shutdown hooks that it has from its registries."""
         self._adopt()
         self._stop = queue.store.clock.event()
         if queue.immediate is not None:
@@ -151,7 +156,7 @@ class Worker(HookDecorators):
 
         def register(function: _Function) -> _Function:
             handler = Handler(task_type, function, options)
-            self._registry.add(handler)
+            self._registry.add(self.queue.intake.on_site(handler))
             self.queue.intake.handlers.update(dict.fromkeys((task_type, *handler.aliases), handler))
             return function
 
@@ -187,13 +192,35 @@ class Worker(HookDecorators):
 
     def _adopt(self) -> None:
         """Register the tasks and hooks that its registries have declared since the last call."""
+        for registry in with_included(self._registries):
+            for event in _LIFE_EVENTS:
+                ours = getattr(self._hooks, event)
+                new = [each for each in getattr(hooks_of(registry), event) if each not in ours]
+                ours += new
+                getattr(self._adopted_hooks, event).extend(new)
         for registry in self._registries:
-            ours, theirs = self._hooks, hooks_of(registry)
-            ours.startup += [each for each in theirs.startup if each not in ours.startup]
-            ours.shutdown += [each for each in theirs.shutdown if each not in ours.shutdown]
-            for task_type, handler in tuple(registry.handlers.items()):
-                if self._registry.handlers.get(task_type) is not handler:
-                    self._registry.add(handler)
+            for handler in tuple(registry.handlers.values()):
+                if handler not in self._adopted:
+                    self._registry.add(self.queue.intake.on_site(handler))
+                    self._adopted.add(handler)
+
+    def _hooks_for(self, task_types: Collection[str] | None) -> WorkerHooks:
+        """Return its hooks, without the startup and shutdown of registries that it leaves idle."""
+        hooks = self._hooks
+        if task_types is None:
+            return hooks
+        served = [
+            hooks_of(each)
+            for each in with_included(self._registries)
+            if not each.handlers or not each.handlers.keys().isdisjoint(task_types)
+        ]
+        for event in _LIFE_EVENTS:
+            for hook in getattr(self._adopted_hooks, event):
+                if not any(hook in getattr(each, event) for each in served):
+                    others = getattr(hooks, event).copy()
+                    others.remove(hook)
+                    hooks = evolve(hooks, **{event: others})
+        return hooks
 
     def declare_schedules(self) -> list[Schedule]:
         """Save the schedules that its registries declare. `run` does so when it starts.
@@ -292,7 +319,7 @@ class Worker(HookDecorators):
         errors: dict[str, BaseException] = {}
         failed: set[str] = set()
         hooks = evolve(
-            self._hooks,
+            self._hooks_for(self.task_types),
             error=[*self._hooks.error, lambda task, error: errors.setdefault(task.id, error)],
             failed=[*self._hooks.failed, lambda task: failed.add(task.id)],
         )
@@ -309,7 +336,7 @@ class Worker(HookDecorators):
 
     def _start_once(self, immediate: Immediate) -> None:
         """Call the startup hooks once for all submits, and keep what they open until the end."""
-        for hook in self._hooks.startup:
+        for hook in self._hooks_for(self.task_types).startup:
             if hook not in self._started:
                 self._started.append(hook)  # first, since it may submit a task
                 immediate.on_close(self._shut_down)
@@ -320,7 +347,7 @@ class Worker(HookDecorators):
                     raise
 
     def _shut_down(self) -> None:
-        for hook in self._hooks.shutdown if self._started else ():
+        for hook in self._hooks_for(self.task_types).shutdown if self._started else ():
             self.queue.hooks.guarded(hook)
         self._started.clear()
 
@@ -365,10 +392,9 @@ class Worker(HookDecorators):
 
     def _new_run(self, *, burst: bool = False) -> Run:
         settings = self._with_types(self.settings)
-        children = ChildPool(parts_of(self), settings)
-        self._run = Run(
-            self.queue, settings, self._registry, self._hooks, burst=burst, children=children
-        )
+        children = ChildPool(parts_of(self, settings.task_types), settings)
+        hooks = self._hooks_for(settings.task_types)
+        self._run = Run(self.queue, settings, self._registry, hooks, burst=burst, children=children)
         return self._run
 
     def _new_drain(self, hooks: WorkerHooks, *, is_alone: bool) -> Drain:
@@ -401,9 +427,10 @@ class Worker(HookDecorators):
             yield
 
 
-def parts_of(worker: Worker) -> Parts:
-    """Return what an attempt needs of a worker. Not a method, since it is no public API."""
-    registries, handlers, hooks = worker._registries, worker._registry, worker._hooks  # noqa: SLF001
+def parts_of(worker: Worker, task_types: Collection[str] | None = None) -> Parts:
+    """Return what attempts of these types, or of any, need. Not a method, as it is not public."""
+    registries, handlers = tuple(with_included(worker._registries)), worker._registry  # noqa: SLF001
+    hooks = worker._hooks_for(task_types)  # noqa: SLF001
     return Parts(
         worker=worker,
         queue=worker.queue,

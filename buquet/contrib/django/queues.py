@@ -71,6 +71,11 @@ def open_queue(options: Mapping[str, Any]) -> Queue:
     return queue
 
 
+def is_of_site(queue: Queue) -> bool:
+    """Return whether `open_queue` has returned a queue."""
+    return queue in _announced
+
+
 def _connect(options: Mapping[str, Any]) -> Queue:
     for known, queue in _opened:
         if known == options:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import lru_cache
@@ -22,6 +23,7 @@ from buquet.client.schedules.periodic import PeriodicOptions
 from buquet.client.submit.options import SubmitOptions
 from buquet.contrib.django.queues import (
     PREFIX,
+    is_of_site,
     open_queue,
     queue_opened,
     redirect,
@@ -220,27 +222,27 @@ class SiteRegistry(Registry):
             )
         return super()._declare(task_type, function, options)
 
-    @property
-    def queue(self) -> Queue:
-        """The default queue of the site.
+    def _require_includable(self, includer: Registry) -> None:  # noqa: ARG002 -- as its base
+        raise ConfigurationError(
+            "The tasks of a Django site can't be included, since they need the site's worker. "
+            "Include the other registry in them: tasks.include(other)."
+        )
 
-        Raises:
-            ConfigurationError: if its settings are wrong.
-        """
+    def _has_queue(self) -> bool:
+        return bool(settings.configured or os.environ.get("DJANGO_SETTINGS_MODULE"))
+
+    def _own_queue(self) -> Queue:
+        """Return the default queue of the site."""
         queue = get_queue()
         if queue is not self._queue:
-            super().bind(queue)
+            super()._bind(queue, unless_bound=False)
         return queue
 
-    def bind(self, queue: Queue, *, unless_bound: bool = False) -> None:
-        """Send all tasks of the site to a queue. In a test, this lasts until the test ends.
-
-        Args:
-            queue: the queue.
-            unless_bound: only tell it the tasks' defaults and schemas.
-        """
-        super().bind(queue)
-        if not unless_bound:
+    def _bind(self, queue: Queue, *, unless_bound: bool) -> None:
+        """Send all tasks of the site to a queue. In a test, this lasts until the test ends."""
+        super()._bind(queue, unless_bound=False)
+        # Bound to its own queue at startup, the site would keep that queue in its tests.
+        if not unless_bound and not (is_of_site(queue) and [*get_queues().values()] == [queue]):
             redirect.bind(queue)
 
 

@@ -97,6 +97,8 @@ class Blueprint:
     registries: list[Reference]
     handlers: dict[str, HandlerReference]
     """The isolated handlers, by task type."""
+    served: tuple[str, ...] | None
+    """The task types that the worker has selected, if not all."""
     hooks: dict[str, list[Reference]]
     loggers: list[LoggerState]
 
@@ -118,6 +120,7 @@ class Blueprint:
             opener=Reference.to(parts.queue.opener),
             registries=list(map(Reference.to, parts.registries)),
             handlers={name: HandlerReference.to(handlers[name]) for name in task_types},
+            served=settings.task_types,
             hooks={
                 kind: [Reference.to(_as_declared(each)) for each in hooks]
                 for kind, hooks in parts.hooks.items()
