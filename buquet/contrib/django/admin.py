@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
+from contextlib import suppress
+from functools import cache, lru_cache
 from typing import Any
 
 from django.contrib import admin
@@ -14,6 +15,7 @@ from django.urls import path
 from django.utils.safestring import SafeString
 
 from buquet.client.queue import Queue
+from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.models import Task
 from buquet.contrib.django.site import get_queues
 from buquet.dashboard import Pages, Redirect, Request, Viewer
@@ -51,6 +53,7 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
         """
         if not self.has_view_permission(request):
             raise PermissionDenied
+        _load_site_once()
         token = tag.input(type="hidden", name="csrfmiddlewaretoken", value=get_token(request))
         answer = _pages(*get_queues().items()).respond(
             Request(
@@ -70,6 +73,13 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
             | {"title": answer.title, "body": SafeString(answer.body)},
             status=answer.status,
         )
+
+
+@cache
+def _load_site_once() -> None:
+    """Let a change in the admin apply the same defaults and hooks as one by a command."""
+    with suppress(Exception):  # a module that only workers can import must not block the pages
+        load_site()
 
 
 @lru_cache(maxsize=1)

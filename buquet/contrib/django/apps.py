@@ -5,7 +5,7 @@ from __future__ import annotations
 from django.apps import AppConfig
 from django.core import checks
 
-from buquet.contrib.django.checks import check_time_zones
+from buquet.contrib.django.checks import check_backends, check_time_zones
 from buquet.contrib.django.queues import queue_opened, real_places
 from buquet.contrib.django.site import HAS_DJANGO_TASKS
 from buquet.contrib.django.worker import prepare_queue
@@ -25,3 +25,5 @@ class BuquetConfig(AppConfig):  # type: ignore[misc]  # Django has no types
         if HAS_DJANGO_TASKS:
             # Django checks TASKS only in a process that has imported its tasks.
             from buquet.contrib.django import compat  # noqa: F401, PLC0415 -- it needs them
+        else:
+            checks.register(check_backends)

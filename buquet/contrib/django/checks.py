@@ -1,4 +1,4 @@
-"""System checks for the schedules that a site declares."""
+"""System checks for the settings of a site, and for the schedules that it declares."""
 
 from __future__ import annotations
 
@@ -7,11 +7,32 @@ from typing import Any
 
 from django.conf import settings
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import autodiscover_modules
 
-from buquet.contrib.django.site import tasks
+from buquet.contrib.django.config import QueueConfig
+from buquet.contrib.django.loading import import_urls
+from buquet.contrib.django.site import backend_of, entries, tasks
 
 _UTC = ("UTC", "GMT", "UCT", "Universal", "Zulu")
+
+
+def check_backends(**_: Any) -> list[checks.CheckMessage]:
+    """Check `TASKS` on a site without `django.tasks`, which would otherwise do so."""
+    found: list[checks.CheckMessage] = []
+    for alias, entry in entries().items():
+        try:
+            backend = backend_of(alias)
+        except ImproperlyConfigured as error:
+            found.append(checks.Error(str(error), id="buquet.E001"))
+            continue
+        if isinstance(backend, QueueConfig):
+            found += backend.check()
+        else:
+            text = f"TASKS[{alias!r}] has no effect: {entry['BACKEND']} needs django-tasks."
+            hint = "Install django-tasks, or name BuquetBackend itself."
+            found.append(checks.Warning(text, hint=hint, id="buquet.W003"))
+    return found
 
 
 def check_time_zones(**_: Any) -> list[checks.CheckMessage]:
@@ -21,6 +42,7 @@ def check_time_zones(**_: Any) -> list[checks.CheckMessage]:
         return []
     with suppress(Exception):  # a module that only workers can import must not block `migrate`
         autodiscover_modules("tasks")
+        import_urls()
     return [
         checks.Warning(
             f"Schedule {each.name!r} runs at {line!r} in UTC, but TIME_ZONE is {zone!r}.",

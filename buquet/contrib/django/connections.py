@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 from weakref import finalize
 
 from django.db import connections
+
+logger = logging.getLogger(__name__)
 
 _thread = threading.local()
 
@@ -20,10 +23,12 @@ def usable_connections() -> Iterator[None]:
 
     A connection belongs to a thread, and those of a worker live for long. Django looks after them
     before and after a request, and there is none here. One that is in a transaction already is left
-    alone: that is the one of a test around it.
+    alone: that is the one of a test around it. The log of queries that `DEBUG` keeps starts empty.
     """
     in_use = {each.alias for each in _opened() if each.in_atomic_block}
     for each in _opened():
+        if not each.force_debug_cursor:  # as in `assertNumQueries`
+            each.queries_log.clear()
         if each.alias not in in_use:
             _renew(each)
     try:
@@ -33,6 +38,31 @@ def usable_connections() -> Iterator[None]:
             if each.alias not in in_use:
                 _leave(each)
                 _kept()[each.alias] = each
+
+
+def warn_of_small_pools(threads: int) -> None:
+    """Warn of each database whose pool has fewer connections than a worker has threads."""
+    for alias, database in connections.settings.items():
+        if (size := _pool_size(database)) and size < threads:
+            logger.warning(
+                "This worker has %d threads, but the connection pool of database %r holds at most "
+                "%d, so tasks may fail while they wait for a connection. Enlarge the pool in the "
+                "database's OPTIONS, or pass --threads %d.",
+                threads,
+                alias,
+                size,
+                size,
+            )
+
+
+def _pool_size(database: Mapping[str, Any]) -> int | None:
+    """Return the most connections that a pool holds, by the defaults of its driver."""
+    if not (pool := database.get("OPTIONS", {}).get("pool")):
+        return None
+    options: Mapping[str, int] = pool if isinstance(pool, Mapping) else {}
+    if "oracle" in database["ENGINE"]:
+        return options.get("max", 2)
+    return options.get("max_size") or options.get("min_size", 4)
 
 
 def _opened() -> list[Any]:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from django.core.exceptions import SuspiciousOperation
-from django.utils.module_loading import autodiscover_modules, import_string
+from django.utils.module_loading import import_string
 
 from buquet.contrib.django.compat import TASK_CLASSES, Task
+from buquet.contrib.django.loading import load_site
 from buquet.errors import ConfigurationError
 
 _renamed: dict[str, str] = {}
@@ -38,7 +39,7 @@ def find(path: str) -> Task:
         return _import(path)
     except (ImportError, SuspiciousOperation):
         if path not in _renamed:
-            autodiscover_modules("tasks")  # a web process may not have imported the new name
+            load_site()  # a web process may not have imported the new name
         if path not in _renamed:
             raise
     return _import(_renamed[path])

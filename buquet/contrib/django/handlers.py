@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+import sys
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
@@ -12,6 +13,7 @@ from typing import Any
 
 from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
+from django.core.signals import setting_changed
 
 from buquet.client.handler import TIMEOUT_SECONDS, Handler, submit_options
 from buquet.client.submit import resolve
@@ -29,7 +31,7 @@ from buquet.contrib.django.parameters import DjangoParameters, signature_of_task
 from buquet.contrib.django.queues import PREFIX, queue_handlers, site_hooks
 from buquet.contrib.django.results import RETURN_VALUE, is_django_task, result_of, task_of
 from buquet.core.model import Task as StoredTask
-from buquet.errors import HandlerOutdated, InvalidPayload
+from buquet.errors import HandlerOutdated, PermanentError
 from buquet.worker import TaskContext as Attempt
 
 MOMENT = 0.5
@@ -42,6 +44,10 @@ cancels: ContextVar[set[Callable[[], object]]] = ContextVar("cancels")
 """Cancel the coroutines that the current worker is running, from any thread."""
 
 _handlers: dict[str, tuple[Task, Handler]] = {}
+_limited: dict[str, str] = {}
+"""The backends of the functions that have a shared limit, by path."""
+
+setting_changed.connect(lambda **_: _handlers.clear(), weak=False)  # they hold the site's defaults
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,8 +70,9 @@ def handler_of_queue(name: str) -> Handler:
     """
     task_type = PREFIX + name
     if task_type not in queue_handlers:
-        options = {"give_up_on": InvalidPayload, "queue_name": name}
-        new = Handler(task_type, _run, options, functions=handler_named, hooks=site_hooks)
+        new = Handler(
+            task_type, _run, {"queue_name": name}, functions=handler_named, hooks=site_hooks
+        )
         queue_handlers.setdefault(task_type, new)
     return queue_handlers[task_type]
 
@@ -90,13 +97,13 @@ def make_handler(task: Task) -> Handler:
     """
     of_call = ("depends_on", "on_dependency_failure")
     own: Any = {key: it for key, it in getattr(task, "options", {}).items() if key not in of_call}
-    of_site: Any = getattr(task.get_backend(), "defaults", {})
-    options: dict[str, Any] = dict(resolve.merged(of_site, own))
-    hopeless = options.get("give_up_on", ())
-    options["give_up_on"] = (
-        *(hopeless if isinstance(hopeless, tuple) else [hopeless]),
-        InvalidPayload,
-    )
+    backend = task.get_backend()
+    of_site: Any = {**getattr(backend, "defaults", {}), **getattr(backend, "handler_defaults", {})}
+    options = {**resolve.merged(of_site, own), "queue_name": None}  # Django's own is in the type
+    if options.get("limit"):
+        _limited[task.module_path] = task.backend
+    # Django gives 0 to a function without a priority, and that must not override the site's.
+    priority: Any = {"priority": int(task.priority)} if task.priority else {}
     return Handler(
         task.module_path,
         task.func,
@@ -104,8 +111,15 @@ def make_handler(task: Task) -> Handler:
         takes_arguments=True,
         hooks=site_hooks,
         parameters=DjangoParameters(task, _run),
-        defaults=submit_options(own) | {"priority": int(task.priority)},
+        defaults=submit_options(own) | priority,
     )
+
+
+def limited_handlers(backends: Collection[str]) -> list[Handler]:
+    """Return the handlers of these backends' imported functions that have a shared limit."""
+    paths = [path for path, backend in _limited.copy().items() if backend in backends]
+    imported = [path for path in paths if path.rpartition(".")[0] in sys.modules]
+    return list(filter(None, map(handler_named, imported)))
 
 
 def _run(input: Any, context: Attempt) -> Any:
@@ -131,7 +145,7 @@ def _run(input: Any, context: Attempt) -> Any:
     try:
         value = normalize_json(round_trip.untyped(returned, "output", losses))
     except (TypeError, ValueError) as error:
-        raise InvalidPayload(RETURN_VALUE, f"is not JSON: {error}") from error
+        raise PermanentError(f"{RETURN_VALUE} is not JSON: {error}.") from error
     return Output(value, losses=tuple(losses)) if losses else value
 
 

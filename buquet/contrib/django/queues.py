@@ -85,10 +85,17 @@ def _connect(options: Mapping[str, Any]) -> Queue:
     return queue
 
 
+def configured_backends() -> dict[str, Mapping[str, Any]]:
+    """Return the entries of `TASKS` that name a backend. A site on 5.2 may have its own `TASKS`."""
+    given = getattr(settings, "TASKS", None)
+    entries = given.items() if isinstance(given, Mapping) else ()
+    return {alias: it for alias, it in entries if isinstance(it, Mapping) and "BACKEND" in it}
+
+
 @cache
 def real_places() -> list[dict[str, Any]]:
     """Return where the site's stores are. Call it at startup, before a test changes settings."""
-    configured = [each.get("OPTIONS", {}) for each in getattr(settings, "TASKS", {}).values()]
+    configured = [each.get("OPTIONS", {}) for each in configured_backends().values()]
     places = [
         {name: options[name] for name in sandbox.PLACE if name in options}
         for options in [dict[str, Any](), *configured]

@@ -24,6 +24,9 @@ from buquet.errors import TaskCancelled, TaskExpired, TaskFailed, TaskNotComplet
 
 RETURN_VALUE = "The return value"
 
+_BAD_RETURN_VALUE = re.compile(f"(PermanentError|InvalidPayload): {RETURN_VALUE} is not JSON")
+"""Workers up to 0.3 store the second name."""
+
 _PLACE = re.compile(r" \([^()]+\)\Z")
 """Where an error was raised, which its text ends with."""
 
@@ -97,7 +100,7 @@ def _errors(stored: StoredTask, problem: TaskNotCompleted | None) -> Iterator[Ta
     if stored.last_error is not None:
         frames, _, name = (stored.last_traceback or "").rstrip().rpartition("\n")
         path = name if "." in name else f"builtins.{name}" if name else _path(TaskFailed)
-        if stored.last_error.startswith(f"InvalidPayload: {RETURN_VALUE}"):
+        if _BAD_RETURN_VALUE.match(stored.last_error):
             path = _path(TypeError)  # as Django's own backends report it
         head = f"Traceback (most recent call last):\n{frames}\n" if frames else ""
         text = _PLACE.sub("", stored.last_error)

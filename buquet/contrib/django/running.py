@@ -2,17 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import partial
 
 from buquet.client.queue import Queue
 from buquet.contrib.django.compat import send
-from buquet.contrib.django.handlers import UNKNOWN, cancels
+from buquet.contrib.django.handlers import UNKNOWN, cancels, limited_handlers
 from buquet.contrib.django.queues import PREFIX
 from buquet.contrib.django.results import problem_of, result_of, task_of
 from buquet.core.model import Task
 from buquet.worker import TaskContext, Worker
+from buquet.worker.handlers import require_same_limits
+from buquet.worker.worker import parts_of
+
+
+def check_limits(worker: Worker, backends: Collection[str]) -> None:
+    """Refuse functions of either decorator that define one limit differently.
+
+    Raises:
+        ConfigurationError: naming two of them.
+    """
+    own = parts_of(worker).handlers.handlers.values()
+    require_same_limits([*own, *limited_handlers(backends)])
 
 
 def cancel_coroutines_on_shutdown(worker: Worker) -> None:

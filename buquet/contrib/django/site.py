@@ -6,9 +6,9 @@ import logging
 import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, Unpack, cast, overload
+from typing import Any, Protocol, TypeVar, Unpack, cast, overload
 
 from attrs import evolve
 from django.conf import settings
@@ -21,8 +21,10 @@ from buquet.client.registry import P, R, Registry, TaskFunction
 from buquet.client.schedule_sync import Declaration
 from buquet.client.schedules.periodic import PeriodicOptions
 from buquet.client.submit.options import SubmitOptions
+from buquet.contrib.django.config import BACKEND, QueueConfig
 from buquet.contrib.django.queues import (
     PREFIX,
+    configured_backends,
     is_of_site,
     open_queue,
     queue_opened,
@@ -32,9 +34,6 @@ from buquet.contrib.django.queues import (
 )
 from buquet.core.calls import is_call
 from buquet.errors import ConfigurationError
-
-if TYPE_CHECKING:
-    from buquet.contrib.django.backend import BuquetBackend
 
 logger = logging.getLogger(__name__)
 
@@ -78,7 +77,7 @@ def get_queues() -> dict[str, Queue]:
     return found or {DEFAULT: get_queue()}
 
 
-def usable_backends() -> dict[str, BuquetBackend]:
+def usable_backends() -> dict[str, QueueConfig]:
     """Return buquet's backends in `TASKS` whose settings are valid, by alias."""
     found = {}
     for alias, backend in _backends().items():
@@ -88,26 +87,50 @@ def usable_backends() -> dict[str, BuquetBackend]:
     return found
 
 
-def _backends(needed: str | None = None) -> dict[str, BuquetBackend]:
+def _backends(needed: str | None = None) -> dict[str, QueueConfig]:
     """Return the backends in `TASKS` that are buquet's. Skip a broken one, unless it is needed."""
-    if not HAS_DJANGO_TASKS:
-        return {}
-    from buquet.contrib.django.backend import BuquetBackend  # noqa: PLC0415 -- it needs them
-    from buquet.contrib.django.compat import task_backends  # noqa: PLC0415
-
     found = {}
-    for alias in task_backends:
+    for alias in entries():
         try:
-            found[alias] = task_backends[alias]
+            found[alias] = backend_of(alias)
         except ImproperlyConfigured:
             if alias == needed:
                 raise
-    return {alias: each for alias, each in found.items() if isinstance(each, BuquetBackend)}
+    return {alias: each for alias, each in found.items() if isinstance(each, QueueConfig)}
+
+
+def entries() -> Mapping[str, Any]:
+    """Return the entries of `TASKS`. Without `django.tasks`, it may be a setting of the site's."""
+    if HAS_DJANGO_TASKS:
+        from buquet.contrib.django.compat import task_backends  # noqa: PLC0415 -- it needs them
+
+        return cast(Mapping[str, Any], task_backends.settings)
+    return configured_backends()
+
+
+def backend_of(alias: str) -> object:
+    """Return the backend of an entry in `TASKS`. Without `django.tasks`, only buquet's exists.
+
+    Raises:
+        ImproperlyConfigured: if the entry is not valid.
+    """
+    if HAS_DJANGO_TASKS:
+        from buquet.contrib.django.compat import task_backends  # noqa: PLC0415 -- it needs them
+
+        return task_backends[alias]
+    entry = entries()[alias]
+    if (path := entry["BACKEND"]) == BACKEND:
+        return QueueConfig(alias, entry)
+    if str(path).startswith("buquet."):
+        raise ImproperlyConfigured(
+            f"TASKS[{alias!r}] names the backend {path!r}. Write {BACKEND!r}."
+        )
+    return None
 
 
 @lru_cache(maxsize=64)
-def _defaults(queue: Queue, alias: str | None) -> SubmitOptions:
-    """Return the defaults of a backend. Without one, those of the first that has this queue."""
+def _defaults(queue: Queue, alias: str | None) -> tuple[SubmitOptions, dict[str, Any]]:
+    """Return a backend's defaults for submits and for handlers; by default, those of a queue's."""
     backends = usable_backends()
     ours = [key for key, each in backends.items() if share_store(each.queue, queue)]
     if alias is None:
@@ -119,17 +142,31 @@ def _defaults(queue: Queue, alias: str | None) -> SubmitOptions:
             alias,
             alias,
         )
-    return backends[alias].defaults if alias in backends else {}
+    backend = backends.get(alias)
+    return (backend.defaults, backend.handler_defaults) if backend else ({}, {})
+
+
+@lru_cache(maxsize=1024)
+def _on_site(queue: Queue, handler: Handler) -> Handler:
+    """Add the defaults of a queue. Each function of `django.tasks` has those of its backend."""
+    defaults = {} if handler.functions else _defaults(queue, None)[1]
+    return evolve(handler, options={**defaults, **handler.options}) if defaults else handler
 
 
 def _add_defaults(*, queue: Queue, **_: Any) -> None:
     queue.intake.site_defaults = lambda task_type, input: _defaults(
         queue, str(input["backend"]) if is_call(task_type, input) else None
-    )
+    )[0]
+    queue.intake.on_site = partial(_on_site, queue)
+
+
+def _forget_defaults(**_: Any) -> None:
+    _defaults.cache_clear()
+    _on_site.cache_clear()
 
 
 queue_opened.connect(_add_defaults)
-setting_changed.connect(lambda **_: _defaults.cache_clear(), weak=False)
+setting_changed.connect(_forget_defaults)
 
 
 def _is_django_task(function: object) -> bool:
@@ -248,4 +285,4 @@ class SiteRegistry(Registry):
 
 tasks = SiteRegistry()
 """Declares functions as tasks: `@tasks.task`. Do so in the module `tasks` of an app, where
-`buquet_worker` looks for them."""
+workers look for them. `tasks.include` adds another registry."""

@@ -137,8 +137,11 @@ def prepare(
     when: SubmitOptions = {} if task.run_after is None else {"schedule_at": task.run_after}
     # With their defaults, so that they mean the same to a queue that does not know the site.
     merged = resolve.merged(getattr(backend, "defaults", SubmitOptions()), declared)
-    options = WithDefaults(resolve.merged(merged, when), priority=int(task.priority))
+    options = WithDefaults(resolve.merged(merged, when))
     options.own = resolve.merged(getattr(task, "of_call", SubmitOptions()), when)
+    # Django gives 0 to a function without a priority, and that must not override the site's.
+    if task.priority or "priority" in options.own or "priority" not in options:
+        options["priority"] = int(task.priority)
     if options.get("unique") or options.get("idempotency_key"):
         options.setdefault("idempotency_scope", task.module_path)
     return PREFIX + task.queue_name, input, cast(SubmitOptions, options)

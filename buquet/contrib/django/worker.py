@@ -13,26 +13,25 @@ from collections.abc import Collection, Iterator
 from functools import partial
 from typing import Any, cast
 
-import django
 from attrs import evolve
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.template.autoreload import reset_loaders
 from django.utils import timezone, translation
-from django.utils.module_loading import autodiscover_modules
 
 from buquet.client.handler import Handler
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry
 from buquet.client.schedule_sync import Declaration
 from buquet.client.schedules.periodic import Periodic
-from buquet.contrib.django.connections import usable_connections
+from buquet.contrib.django.connections import usable_connections, warn_of_small_pools
+from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.outbox.backlog import SiteWorker
 from buquet.contrib.django.queues import PREFIX, queue_handlers, share_store, site_hooks
 from buquet.contrib.django.site import DEFAULT, HAS_DJANGO_TASKS, get_queue, tasks, usable_backends
 from buquet.contrib.immediate import site_drain
 from buquet.errors import ConfigurationError
-from buquet.worker import TaskContext, Worker
+from buquet.worker import RunReport, TaskContext, Worker
 from buquet.worker.execute.interpreter import importing
 
 logger = logging.getLogger(__name__)
@@ -41,7 +40,7 @@ logger = logging.getLogger(__name__)
 def make_worker(
     alias: str = DEFAULT, queue_names: Collection[str] | None = None, **settings: Any
 ) -> Worker:
-    """Create a worker for this site. Django must have been set up.
+    """Load the site, and create a worker for it.
 
     It serves all backends in `TASKS` that share the queue of the one that is named.
 
@@ -54,15 +53,11 @@ def make_worker(
         ConfigurationError: if there is no such queue or name, if the site has no tasks, or if a
             setting is out of range.
     """
+    load_site()
     _log_once()
     worker = _worker_of(get_queue(alias), queue_names, **settings)
-    worker.settings = evolve(worker.settings, factory=partial(_set_up_worker, alias, queue_names))
+    worker.settings = evolve(worker.settings, factory=partial(make_worker, alias, queue_names))
     return worker
-
-
-def _set_up_worker(alias: str, queue_names: Collection[str] | None) -> Worker:
-    django.setup()
-    return make_worker(alias, queue_names)
 
 
 def _log_once() -> None:
@@ -83,22 +78,31 @@ def prepare_queue(*, queue: Queue, **_: Any) -> None:
 
 
 def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **settings: Any) -> Worker:
-    autodiscover_modules("tasks")
-    worker = SiteWorker(queue, _Served(queue, queue_names), queue_names=queue_names, **settings)
+    load_site()
+    served = _Served(queue, queue_names)
+    worker = _Worker(queue, served, queue_names=queue_names, **settings)
     worker.middleware(_surround)
     if usable_connections not in queue.hooks.contexts:
         queue.hooks.contexts.append(usable_connections)
     if HAS_DJANGO_TASKS:
         from buquet.contrib.django import running  # noqa: PLC0415 -- it needs them
 
+        running.check_limits(worker, served.backends)
         running.cancel_coroutines_on_shutdown(worker)
         running.send_task_finished(queue)  # the app may not be installed
     if not worker.task_types:
         raise ConfigurationError(
-            "This site has no tasks. Configure a BuquetBackend in TASKS, or declare functions "
-            "with @tasks.task in an app's `tasks` module."
+            "This site has no tasks. Declare functions with @tasks.task in an app's `tasks` "
+            "module. For Django's @task, configure a BuquetBackend in TASKS."
         )
     return worker
+
+
+class _Worker(SiteWorker):
+    def run(self, *, burst: bool = False) -> RunReport:
+        """Run tasks as `Worker.run` does. Only now is the number of threads settled."""
+        warn_of_small_pools(self.settings.threads)
+        return super().run(burst=burst)
 
 
 class _Served(Registry):
@@ -108,7 +112,7 @@ class _Served(Registry):
         super().__init__()
         self._task_hooks = site_hooks
         self._is_default = _is_default(queue)
-        self._backends = {
+        self.backends = {
             alias: each
             for alias, each in usable_backends().items()
             if share_store(each.queue, queue)
@@ -116,19 +120,20 @@ class _Served(Registry):
         parts = [queue_handlers if queue.immediate and names is None else self._of_queues(names)]
         if self._is_default:
             parts.append(tasks.handlers)
+            self._included = tasks._included  # noqa: SLF001 -- for their startup and shutdown hooks
         self.handlers = cast(dict[str, Handler], ChainMap(*parts))  # sees later declarations
 
     def _of_queues(self, wanted: Collection[str] | None) -> dict[str, Handler]:
-        known = set[str]().union(*(each.queues for each in self._backends.values()))
-        if any(not each.queues for each in self._backends.values()):
+        if not HAS_DJANGO_TASKS:
+            return {}
+        known = set[str]().union(*(each.queues for each in self.backends.values()))
+        if any(not each.queues for each in self.backends.values()):
             if wanted is None:
                 raise ConfigurationError(
                     "QUEUES is empty, so tasks may have any queue name. "
                     "Specify which ones to serve."
                 )
             known.update(wanted)
-        if not known:
-            return {}
         from buquet.contrib.django.handlers import handler_of_queue  # noqa: PLC0415 -- it needs django.tasks
 
         return {PREFIX + name: handler_of_queue(name) for name in known}
@@ -146,7 +151,7 @@ class _Served(Registry):
             logger.warning(
                 "Schedule %s will not run: TASKS[%r] is not a BuquetBackend.", schedule.name, alias
             )
-        return alias in self._backends
+        return alias in self.backends
 
 
 def _is_default(queue: Queue) -> bool:
@@ -182,6 +187,6 @@ def __getattr__(name: str) -> Worker:
             "the environment."
         ) from error
     queue_names = os.environ.get("BUQUET_QUEUE_NAMES")
-    return _set_up_worker(
+    return make_worker(
         os.environ.get("BUQUET_BACKEND", DEFAULT), queue_names.split(",") if queue_names else None
     )

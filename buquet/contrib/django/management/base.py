@@ -9,9 +9,9 @@ from contextlib import suppress
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
-from django.utils.module_loading import autodiscover_modules
 
 from buquet.client.queue import Queue
+from buquet.contrib.django.loading import has_run_checks, load_site
 from buquet.contrib.django.outbox import table
 from buquet.contrib.django.outbox.backlog import Backlog
 from buquet.contrib.django.queues import open_queue
@@ -47,6 +47,11 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
             return super().execute(*args, **options)
         except BuquetError as error:
             raise CommandError(str(error)) from error
+
+    def check(self, *args: Any, **options: Any) -> None:
+        """Run the system checks, which `load_site` then need not repeat."""
+        has_run_checks.set()
+        super().check(*args, **options)
 
     def say(self, line: str) -> None:
         """Write a line, unless the verbosity is 0."""
@@ -90,7 +95,7 @@ def worker_for_hooks(backend: str) -> Worker | None:
 def relay_before_prune(queue: Queue) -> None:
     """Empty the outbox: a row that outlived its task would be submitted again."""
     if table.databases():
-        autodiscover_modules("tasks")
+        load_site()
         Backlog(queue).relay()
 
 

@@ -10,10 +10,10 @@ from typing import Any
 
 from attrs import evolve
 from django.core.management.base import CommandError, CommandParser
-from django.utils.module_loading import autodiscover_modules
 
 from buquet.cli.app import app, main
 from buquet.cli.session import Site, within
+from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management.base import (
     WORKER,
     QueueCommand,
@@ -69,7 +69,7 @@ class Command(QueueCommand):
         site = Site(
             queue,
             WORKER,
-            import_tasks=lambda: autodiscover_modules("tasks"),
+            import_tasks=load_site,
             export=lambda: export_worker(given),
             hooks=lambda: worker_for_hooks(given["backend"]),
             relay=lambda: Backlog(queue).relay(retry_now=True),

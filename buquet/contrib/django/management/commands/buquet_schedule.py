@@ -7,6 +7,7 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 
 from buquet.client.schedule_sync import sync_schedules
+from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management.base import QueueCommand
 from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
@@ -43,6 +44,7 @@ class Command(QueueCommand):
             )
         queue = get_queue(options["backend"])
         if action == "trigger":
+            load_site()  # for the defaults and middleware of a submit
             self.stdout.write(queue.schedules.trigger(name).id)
             return
         if action == "sync":

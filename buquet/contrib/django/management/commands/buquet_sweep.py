@@ -6,8 +6,8 @@ from typing import Any
 
 from attrs import asdict
 from django.core.management.base import CommandError, CommandParser
-from django.utils.module_loading import autodiscover_modules
 
+from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management.base import QueueCommand, worker_for_hooks
 from buquet.contrib.django.outbox.backlog import Backlog
 from buquet.contrib.django.site import get_queue
@@ -34,7 +34,7 @@ class Command(QueueCommand):
         Raises:
             CommandError: if some batches could not be swept.
         """
-        autodiscover_modules("tasks")  # their hooks are called for what has expired
+        load_site()  # their hooks are called for what has expired
         _kept = worker_for_hooks(options["backend"])
         queue = get_queue(options["backend"])
         Backlog(queue).relay(retry_now=True)

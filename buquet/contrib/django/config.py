@@ -1,0 +1,106 @@
+"""What an entry of `TASKS` says: a store, queue names and defaults. It needs no `django.tasks`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from difflib import get_close_matches
+from inspect import signature
+from typing import Any, cast
+
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+
+from buquet.client.handler import DEFAULT_QUEUE, HANDLER_ONLY
+from buquet.client.queue import Queue, connect
+from buquet.client.registry import Registry
+from buquet.client.submit import resolve
+from buquet.client.submit.options import SubmitOptions
+from buquet.contrib.django.queues import PREFIX, open_queue
+from buquet.core import keys
+from buquet.errors import BuquetError, ConfigurationError, InvalidOptions
+from buquet.store import location
+
+BACKEND = "buquet.contrib.django.backend.BuquetBackend"
+
+STORE_OPTIONS = signature(connect).parameters.keys() - {"options"} | set(location.OPTIONS)
+"""The options of `connect`."""
+
+_SUBMIT_OPTIONS = SubmitOptions.__annotations__.keys()
+_KNOWN = STORE_OPTIONS | _SUBMIT_OPTIONS | HANDLER_ONLY
+
+
+class QueueConfig:
+    """An entry of `TASKS` whose backend is buquet's.
+
+    Raises:
+        ImproperlyConfigured: if `QUEUES` or `OPTIONS` has the wrong type.
+    """
+
+    def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
+        self.alias = alias
+        names, options = params.get("QUEUES", [DEFAULT_QUEUE]), params.get("OPTIONS", {})
+        is_list = isinstance(names, Collection) and not isinstance(names, str)
+        if not is_list or not all(isinstance(name, str) for name in names):
+            place = self._place("QUEUES")
+            raise ImproperlyConfigured(f"{place} must be a list of names, not {names!r}.")
+        if not isinstance(options, Mapping):
+            raise ImproperlyConfigured(f"{self._place('OPTIONS')} must be a dict, not {options!r}.")
+        self.queues: set[str] = set(names)
+        self.options = options
+        self._strays = sorted(params.keys() - {"BACKEND", "QUEUES", "OPTIONS"})
+
+    @property
+    def queue(self) -> Queue:
+        """Where the tasks are.
+
+        Raises:
+            ConfigurationError: if `OPTIONS` names no store, or has an option that does not exist.
+        """
+        if unknown := self.options.keys() - _KNOWN:
+            name, known = min(unknown), sorted(_KNOWN)
+            close = get_close_matches(name.lower(), known, n=1)
+            hint = f"Did you mean {close[0]!r}?" if close else f"Valid options: {', '.join(known)}."
+            raise ConfigurationError(
+                f"Unknown option {name!r}. {resolve.OUR_SPELLING.get(name, hint)}"
+            )
+        return open_queue(self._options(STORE_OPTIONS))
+
+    @property
+    def defaults(self) -> SubmitOptions:
+        """The options of all submits, unless a function or a call has its own."""
+        return cast(SubmitOptions, self._options(_SUBMIT_OPTIONS))
+
+    @property
+    def handler_defaults(self) -> dict[str, Any]:
+        """The options of all handlers, such as `retry_on`, unless a function has its own."""
+        return self._options(HANDLER_ONLY - {"aliases"})  # which `check` refuses
+
+    def check(self, **_: Any) -> Iterator[checks.CheckMessage]:
+        """Check the settings, without a look at the store."""
+        for name in self._strays:
+            text = f"{self._place(name)} has no effect. Put buquet's options in OPTIONS."
+            yield checks.Warning(text, id="buquet.W001")
+        try:
+            Registry(**self._options(_SUBMIT_OPTIONS | HANDLER_ONLY))
+            _queue = self.queue
+        except BuquetError as error:
+            yield checks.Error(f"{self._place('OPTIONS')}: {error}", id="buquet.E001")
+        for name in sorted(self.queues):
+            try:
+                keys.check_task_type(PREFIX + name)
+            except InvalidOptions:
+                text = f"{self._place('QUEUES')}: {describe_bad_name(name)}"
+                yield checks.Error(text, id="buquet.E002")
+
+    def _options(self, names: Collection[str]) -> dict[str, Any]:
+        return {name: each for name, each in self.options.items() if name in names}
+
+    def _place(self, name: str) -> str:
+        return f"TASKS[{self.alias!r}][{name!r}]"
+
+
+def describe_bad_name(name: str) -> str:
+    """Say why a queue name is refused."""
+    return (
+        f"{name!r} is not a valid queue name. Use up to 100 letters, digits, '.', '_', ':' or '-'."
+    )

@@ -1,0 +1,51 @@
+"""Sets up a site in the same way for workers, their processes and children, and commands."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from importlib import import_module
+
+import django
+from django.apps import apps
+from django.conf import settings
+from django.core import checks
+from django.utils.module_loading import autodiscover_modules
+
+logger = logging.getLogger(__name__)
+
+has_run_checks = threading.Event()
+"""Set once Django's system checks have run in this process, or have begun to."""
+
+
+def load_site() -> None:
+    """Load the settings, the apps, and all modules in which the site may declare tasks or hooks.
+
+    Before a command, `manage.py` runs the system checks, which import views, template tags and
+    more. So any other process runs them too, for their imports alone.
+
+    Raises:
+        Exception: whatever the settings or an app's `tasks` module raise.
+    """
+    if not apps.apps_ready:
+        django.setup()
+    autodiscover_modules("tasks")
+    # An app may make a worker in its `ready`, when the others can't be checked yet.
+    if has_run_checks.is_set() or not apps.ready:
+        return
+    has_run_checks.set()
+    try:
+        import_urls()
+        checks.run_checks(databases=[])
+    except Exception as error:  # noqa: BLE001 -- a worker may lack what only views need
+        logger.warning(
+            "Could not import the rest of the site, so only tasks in the apps' `tasks` modules "
+            "are sure to be known: %r. Run manage.py check to see why.",
+            error,
+        )
+
+
+def import_urls() -> None:
+    """Import the URL configuration, and with it the views."""
+    if isinstance(module := getattr(settings, "ROOT_URLCONF", None), str):
+        import_module(module)
