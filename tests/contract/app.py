@@ -148,6 +148,7 @@ class App:
 
     def _configure_django(self, options):
         importlib.import_module("tests.contrib.django_site.shop.tasks")  # or it would be forgotten
+        self._patch.setattr(tasks, "_included", [])
         for name in ("handlers", "_aliases", "schedules"):
             self._patch.setattr(tasks, name, {})
         backend = "buquet.contrib.django.backend.BuquetBackend"
