@@ -13,7 +13,7 @@ from attrs import define, evolve
 from buquet.client.handler import Handler
 from buquet.client.submit import build, resolve, unique
 from buquet.client.submit.build import Item
-from buquet.client.submit.options import SubmitOptions, WithDefaults
+from buquet.client.submit.options import SubmitOptions
 from buquet.client.typed import round_trip, schemas
 from buquet.client.typed.losses import warning
 from buquet.core import defaults, payload
@@ -29,6 +29,15 @@ from buquet.errors import (
 
 NewTask = tuple[str, Any] | tuple[str, Any, SubmitOptions]
 """A task to submit: its type, its input and its own options, if any."""
+
+
+class Prepared(dict[str, Any]):
+    """The options of a prepared call. Defaults among them give way to those of `submit_many`."""
+
+    own: SubmitOptions | None = None
+    """Those of the call alone, if it has defaults."""
+    seen_by: dict[int, str]
+    """The random key under which middleware has seen the call, by the `id` of its queue."""
 
 
 @define
@@ -51,6 +60,8 @@ class Intake:
         """The middleware around each submit, outermost first."""
         self.handlers: ChainMap[str, Handler] = ChainMap()
         """The handlers that this process knows, by task type, for their defaults and schemas."""
+        self.promises_ids = False
+        """Whether a prepared call may be submitted on commit, so that middleware can see its id."""
         self.site_defaults: Callable[[str, Any], SubmitOptions] | None = None
         """Returns the defaults below those of a function, given a task's type and input."""
         self.on_site: Callable[[Handler], Handler] = lambda handler: handler
@@ -200,7 +211,7 @@ def _over(shared: SubmitOptions, own: SubmitOptions | None = None) -> SubmitOpti
     if own is None:
         return shared
     given: Any = own
-    if shared and isinstance(given, WithDefaults):
+    if shared and isinstance(given, Prepared) and given.own is not None:
         shared, own = resolve.merged(own, shared), given.own
     copy = SubmitOptions(**own)  # a generator may change them for its next task
     if own.get("headers") is not None:

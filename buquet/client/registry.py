@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import update_wrapper
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 
-from buquet.client import naming
+from buquet.client import capture, naming
 from buquet.client.handler import Handler, HandlerOptions
 from buquet.client.parameters import Parameters
 from buquet.client.queue import Queue
@@ -256,7 +257,7 @@ class Registry(HookDecorators):
         resolve.known(settled, ScheduleOptions)
 
         def declare(function: Callable[P, R]) -> TaskFunction[P, R]:
-            task, handler, prepare = self._to_schedule(function)
+            task, handler, call_of = self._to_schedule(function)
             parameters = cast(Parameters, handler.parameters)
             parameters.require_object(arguments or {})
             _require_options_of_runs(handler)
@@ -268,7 +269,7 @@ class Registry(HookDecorators):
                 )
             try:
                 parameters.match((), dict(arguments or {}))
-                task_type, input, own = prepare(**(arguments or {}))
+                task_type, input, own = capture.prepare(None, call_of((), dict(arguments or {})))
             except InvalidPayload:
                 raise
             except TypeError as error:
@@ -286,9 +287,9 @@ class Registry(HookDecorators):
     def _to_schedule(
         self, function: Callable[P, R]
     ) -> tuple[TaskFunction[P, R], Handler, Callable[..., Any]]:
-        """Return a function as a task, its handler, and what prepares a call of it."""
+        """Return a function as a task, its handler, and what turns arguments into a call."""
         task = function if isinstance(function, TaskFunction) else self.task(function)
-        return task, task.handler, task.prepare
+        return task, task.handler, task._call_of  # noqa: SLF001
 
     def _declare(
         self, task_type: str | None, function: Callable[P, R], options: Mapping[str, Any]
@@ -382,15 +383,23 @@ class TaskFunction(Generic[P, R]):
             ConfigurationError: if its registry has no queue yet.
             BuquetError: as `Queue.submit` does.
         """
-        task_type, input, options = self.prepare(*args, **kwargs)
+        task_type, input, options = self._call_of(args, kwargs)
         return self._registry.queue.submit(task_type, input, **options)
 
     def prepare(self, *args: P.args, **kwargs: P.kwargs) -> tuple[str, Any, SubmitOptions]:
-        """Return what `submit` would store, for `Queue.submit_many` with different tasks.
+        """Capture a call as `submit` would, for `Queue.submit_many` with different tasks.
+
+        It copies the arguments and options, and runs the queue's submit middleware.
 
         Raises:
             TypeError: if the function does not take these arguments.
         """
+        queue = None
+        with suppress(ConfigurationError, RuntimeError):  # no queue yet, or no current Flask app
+            queue = self._registry.queue
+        return capture.prepare(queue, self._call_of(args, kwargs))
+
+    def _call_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> capture.Call:
         schema = self.handler.options.get("input_schema")
         return self.task_type, self._parameters.bind(args, kwargs, schema), self._options
 
@@ -408,7 +417,7 @@ class TaskFunction(Generic[P, R]):
         def bound(number: int, call: Mapping[str, Any]) -> Any:
             try:
                 self._parameters.require_object(call)
-                return cast(Any, self).prepare(**call)[:2]
+                return self._call_of((), dict(**call))[:2]
             except InvalidPayload as error:
                 error.path = f"tasks[{number}].{error.path}"
                 raise

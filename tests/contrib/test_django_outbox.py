@@ -1,4 +1,4 @@
-"""The outbox, on SQLite and on PostgreSQL."""
+"""The outbox, on SQLite, PostgreSQL and MariaDB."""
 
 import gc
 import io
@@ -9,39 +9,46 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import timedelta
 from itertools import count
-from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+from botocore.httpsession import URLLib3Session
 from django.core.management import call_command
 from django.db import connections, transaction
-from django.db.models import F
+from django.db.models import F, signals
 from django.test import TestCase, override_settings
 
 from buquet import RetryPolicy, StoreUnavailable, UnknownDependency, Worker
 from buquet.contrib.django import compat, get_queue, submit_on_commit
-from buquet.contrib.django.outbox import backlog, commit, receipts, table
+from buquet.contrib.django.outbox import backlog, commit, receipts, rounds, table, threads
 from buquet.contrib.django.outbox.relay import Relay
 from buquet.contrib.django.worker import make_worker
 from buquet.contrib.otel import instrument
+from buquet.core import keys
 from tests.contrib.django_site.outbox import outbox_installed
 from tests.contrib.django_site.settings import BACKEND
 from tests.contrib.django_site.shop.tasks import add, thumbnail
+from tests.contrib.mariadb import running_mariadb
 from tests.contrib.postgres import running_postgres
+from tests.released.code import ROOT, released_package
 
 HOUR = timedelta(hours=1)
 DEBOUNCE = {"unique": "key", "on_conflict": "debounce"}
 KEYS = pytest.mark.parametrize("key", [{}, {"unique": "key"}, DEBOUNCE], ids=["no", "own", "last"])
 
+SERVERS = {"postgres": running_postgres, "mariadb": running_mariadb}
+ON_SERVERS = [pytest.param(name, marks=pytest.mark.long) for name in SERVERS]
 
-@pytest.fixture(scope="module", params=["sqlite", pytest.param("postgres", marks=pytest.mark.long)])
+
+@pytest.fixture(scope="module", params=["sqlite", *ON_SERVERS])
 def database(request, tmp_path_factory):
-    if request.param == "postgres":
-        with running_postgres():
-            yield "postgres"
+    if request.param in SERVERS:
+        with SERVERS[request.param]():
+            yield request.param
         return
     name = str(tmp_path_factory.mktemp("site") / "site.db")
     connections.settings["sqlite"] = connections.settings["default"] | {"NAME": name}
@@ -72,16 +79,18 @@ class Site:
         with self.atomic():
             return submit_on_commit(call, using=self.database)
 
-    def start(self, code):
+    def start(self, code, package=ROOT):
         """Run code in another process of this site."""
         settings = {
             "INSTALLED_APPS": ["buquet.contrib.django", "buquet.contrib.django.outbox"],
             "DATABASES": {"default": connections.settings[self.database]},
         }
         setup = f"import django.conf; django.conf.settings.configure(**{settings}); django.setup()"
+        if self.database == "mariadb":
+            setup = f"import pymysql; pymysql.install_as_MySQLdb(); {setup}"
         return subprocess.Popen(
             [sys.executable, "-c", f"{setup}\n{code}"],
-            cwd=Path(__file__).parents[2],
+            cwd=package,
             env=os.environ | {"BUQUET_URL": self.url},
         )
 
@@ -172,7 +181,7 @@ def test_a_task_waits_for_the_row_of_its_dependency_in_any_database(site, caplog
 def test_a_database_without_the_table_submits_directly(site, caplog):
     command("makemigrations", "buquet_outbox", "--check", "--dry-run")
     command("migrate", "buquet_outbox", "zero", f"--database={site.database}")
-    commit._warn_of_missing_table.cache_clear()
+    commit._warn_once.cache_clear()
     table._migrated.clear()
     try:
         site.submit(1)
@@ -193,6 +202,108 @@ def test_without_the_app_an_outage_is_raised_and_a_key_is_taken(site):
         assert [site.submit(2, unique=True), site.submit(2, unique=True)] == [None, None]
 
     assert (site.rows.count(), inputs()) == (0, [2])
+
+
+def test_rows_send_no_signals(site):
+    senders = []
+
+    def audit(sender, **_):
+        senders.append(sender)
+
+    for each in (signals.pre_save, signals.post_save, signals.pre_delete, signals.post_delete):
+        each.connect(audit)
+    site.submit(1, unique="key")
+    site.submit(2, unique="key")
+    site.submit(3, **DEBOUNCE)
+    with store_down():
+        site.submit(4)
+    sweep()
+
+    assert (site.rows.count(), inputs(), senders) == (0, [3, 4], [])
+
+
+def test_a_row_is_found_where_an_insert_returns_no_id(site):
+    features = type(connections[site.database].features)
+    with patch.object(features, "can_return_rows_from_bulk_insert", False):  # as on MySQL
+        site.submit(1, **DEBOUNCE)
+
+    assert (site.rows.count(), inputs()) == (0, [1])
+
+
+@pytest.mark.parametrize("database", ON_SERVERS, indirect=True)
+@pytest.mark.parametrize("key", [DEBOUNCE, {"unique": "key", "on_conflict": "return"}])
+def test_neither_commit_nor_relay_waits_for_an_open_transaction(site, key):
+    written, may_end = threading.Event(), threading.Event()
+
+    def stay_open():
+        with site.atomic():
+            site.submit(0, **key)
+            site.submit(0)
+            written.set()
+            may_end.wait(120)
+            transaction.set_rollback(True, site.database)
+        connections.close_all()
+
+    timeout = "lock_timeout = 1" if site.database == "postgres" else "innodb_lock_wait_timeout = 0"
+    connections[site.database].cursor().execute(f"SET {timeout}")  # so any wait is an error
+    with ThreadPoolExecutor() as pool:
+        other = pool.submit(stay_open)
+        try:
+            assert written.wait(60)
+            site.submit(1, **key)
+            assert (site.rows.count(), inputs()) == (0, [1])
+            with store_down():
+                site.submit(1, **key)
+            sweep()
+            assert not site.rows.exists()
+        finally:
+            may_end.set()
+            connections[site.database].close()
+    other.result()
+
+
+class TenantRouter:
+    """Like that of django-tenants: inside a tenant, it refuses the apps that all tenants share."""
+
+    def allow_migrate(self, db, app_label, **_):
+        return not hasattr(connections[db], "tenant")
+
+
+def test_inside_a_tenant_the_row_is_written(site, monkeypatch, caplog):
+    connection = connections[site.database]
+    with override_settings(DATABASE_ROUTERS=[TenantRouter()]):
+        with monkeypatch.context() as inside, store_down():
+            inside.setattr(table, "_migrated", set())
+            inside.setattr(connection, "tenant", "acme", raising=False)
+            inside.setattr(connection.introspection, "table_names", list)  # only the tenant's
+            site.submit(1)
+        sweep()
+
+    assert inputs() == [1]
+
+
+class Refusing:
+    def allow_migrate(self, db, app_label, **_):
+        return db == "default"
+
+
+@pytest.mark.parametrize(
+    ("settings", "told"),
+    [
+        ({"DATABASE_ROUTERS": [Refusing()]}, "allow_migrate"),
+        ({"TENANT_APPS": ["buquet.contrib.django.outbox"]}, "SHARED_APPS"),
+    ],
+)
+def test_a_table_that_no_relay_reads_is_not_used_in_silence(site, caplog, settings, told):
+    commit._warn_once.cache_clear()
+    with override_settings(**settings), site.atomic():
+        site.submit(1)
+        site.submit(2)
+        assert not site.rows.exists()
+
+    [warning] = logged(caplog, "WARNING")
+    assert told in warning
+    assert inputs() == [1, 2]
 
 
 @pytest.mark.parametrize("immediate", [False, True])
@@ -336,6 +447,120 @@ def test_a_relay_logs_an_outage_once(site, caplog):
     assert site.rows.get().error == ""
 
 
+@contextmanager
+def hanging_database():
+    """Put a database before the others whose server accepts connections, and never answers."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        hangs = connections.settings["default"] | {
+            "ENGINE": "django.db.backends.postgresql",
+            "NAME": "archive",
+            "HOST": "127.0.0.1",
+            "PORT": server.getsockname()[1],
+        }
+        with patch.dict(connections.settings, {"hangs": hangs} | connections.settings, clear=True):
+            yield
+            server.close()
+            for thread in threading.enumerate():
+                if thread.name == "buquet-outbox":
+                    thread.join()
+            del connections["hangs"]
+
+
+@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+def test_a_database_that_hangs_holds_up_no_other(site, monkeypatch, caplog):
+    monkeypatch.setattr(backlog, "POLL_SECONDS", 0.02)
+    monkeypatch.setattr(threads, "ANSWER_SECONDS", 0.5)
+    with store_down():
+        site.submit(1)
+        site.submit(0, depends_on=keys.task_id(keys.named_batch_id("gone"), 0))
+        site.submit(2)
+
+    with hanging_database():
+        wait_until(lambda: sweep() or inputs() == [1, 2])
+        assert "database 'hangs': It did not answer" in caplog.text
+        assert "Could not read database 'hangs'" in command("buquet", "doctor")
+        monkeypatch.setattr(commit, "WAIT_SECONDS", 0)
+        with backlog.Backlog(get_queue()).relaying():
+            site.submit(3)
+            wait_until(lambda: inputs() == [1, 2, 3])
+
+
+# --- throughput
+
+
+def leave_rows(site, calls):
+    with store_down(), site.atomic():
+        return [site.submit(input, **options) for input, options in calls]
+
+
+def test_a_relay_submits_eight_rows_at_a_time_or_more(site):
+    """A row takes four requests. At 50 ms each, that makes 40 rows a second."""
+    leave_rows(site, [(number, {"unique": bool(number % 2)}) for number in range(33)])
+    store, numbers, eight = get_queue().store, count(), threading.Barrier(8, timeout=20)
+
+    def commit_with_others(change, commit=store.commit):
+        if next(numbers):  # the first row shows whether the store is up
+            eight.wait()
+        return commit(change)
+
+    with patch.object(store, "commit", commit_with_others):
+        sweep()
+
+    assert (site.rows.count(), inputs()) == (0, list(range(33)))
+
+
+def test_a_relay_keeps_the_order_of_keys_and_dependencies(site, caplog):
+    with store_down(), site.atomic():
+        last = None
+        for number in range(5):
+            last = site.submit(number, depends_on=last)
+            site.submit(10 + number, **DEBOUNCE)
+            site.submit(20 + number, unique="first", on_conflict="return")
+    sweep()
+
+    assert (site.rows.count(), inputs()) == (0, [*range(5), 14, 20])
+    assert logged(caplog, "ERROR") == []
+
+
+def test_a_relay_takes_over_the_claims_of_a_dead_one(site, clock, monkeypatch):
+    monkeypatch.setattr(rounds, "_clock", clock)
+    leave_rows(site, [(1, DEBOUNCE), (2, DEBOUNCE), (3, {})])
+    site.rows.filter(pk=site.rows.first().pk).update(retry_at=F("created_at") + HOUR)
+    start, waited = clock.monotonic(), []
+    get_queue().ledger.observers.append(lambda _: waited.append(round(clock.monotonic() - start)))
+
+    sweep()
+
+    assert (site.rows.count(), inputs()) == (0, [2, 3])
+    assert waited == [0, rounds.CLAIM_SECONDS, rounds.CLAIM_SECONDS]
+
+
+@pytest.mark.long
+def test_four_relays_share_the_rows(site, moto, monkeypatch):
+    monkeypatch.setattr(rounds, "CLAIM_SECONDS", 60)  # a busy machine kills no relay
+    for name, value in moto.env.items():
+        monkeypatch.setenv(name, value)
+    with backends(default={"url": moto.url()}):
+        calls = [(n, DEBOUNCE | {"delay": HOUR} if n % 10 == 9 else {}) for n in range(80)]
+        leave_rows(site, calls)
+        requests, four = [], threading.Barrier(4)
+
+        def send(client, request, send=URLLib3Session.send):
+            requests.append(request.method)
+            return send(client, request)
+
+        def relay(_):
+            four.wait(60)
+            backlog.Backlog(get_queue()).relay()
+            connections.close_all()
+
+        with patch.object(URLLib3Session, "send", send), ThreadPoolExecutor(4) as pool:
+            list(pool.map(relay, range(4)))
+
+        assert (site.rows.count(), inputs()) == (0, [n for n in range(80) if n % 10 != 9] + [79])
+    assert 80 < len(requests) < 5 * 80
+
+
 # --- repeats
 
 
@@ -372,6 +597,9 @@ import os
 from django.core.management import call_command
 from django.db import connection, transaction
 from buquet.contrib.django import submit_on_commit
+from buquet.contrib.django.outbox import rounds
+
+rounds.CLAIM_SECONDS = 0
 
 def at(step):
     if step == STEP:
@@ -402,7 +630,8 @@ with connection.execute_wrapper(watch):
         (["before DELETE", "after DELETE"] * 2 + ["before DELETE"], [1, 2, 3]),
     ],
 )
-def test_a_kill_neither_loses_nor_repeats_a_task(site, steps, stored):
+def test_a_kill_neither_loses_nor_repeats_a_task(site, steps, stored, monkeypatch):
+    monkeypatch.setattr(rounds, "CLAIM_SECONDS", 0)
     for step in steps:  # the first strikes the caller, and the others a relay
         assert site.start(f"STEP = {step!r}{KILLED}").wait(120) == -signal.SIGKILL
         finish_tasks()
@@ -428,12 +657,17 @@ execute_from_command_line(["manage.py", "buquet", "sweeper"])
 
 
 @pytest.mark.long
-def test_two_relays_at_once_submit_each_row_once(site):
+@pytest.mark.parametrize("other", ["same", "0.3"])
+def test_two_relays_at_once_submit_each_row_once(site, other):
+    package = released_package("3a1502c") if other == "0.3" else ROOT
     with store_down(), site.atomic():
         for number in range(100):
             site.submit(number, unique=bool(number % 2))
             site.submit(1000 + number, delay=HOUR, **DEBOUNCE)
-    relays = [site.start(f"ME, FOLDER = {me}, '{site.folder}'{SWEEPER}") for me in (1, 2)]
+    relays = [
+        site.start(f"ME, FOLDER = {me}, '{site.folder}'{SWEEPER}", code)
+        for me, code in enumerate([ROOT, package])
+    ]
     try:
         wait_until(lambda: finish_tasks() or not site.rows.exists())
     finally:

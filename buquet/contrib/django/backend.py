@@ -23,7 +23,7 @@ from buquet.contrib.django.functions import find
 from buquet.contrib.django.handlers import handler_of_queue
 from buquet.contrib.django.queues import PREFIX
 from buquet.contrib.django.results import is_django_task, result_of, task_of
-from buquet.contrib.django.task import BuquetTask, prepare, split, with_options
+from buquet.contrib.django.task import BuquetTask, call_of, split, with_options
 from buquet.errors import InvalidOptions, TaskNotFound
 
 
@@ -74,7 +74,7 @@ class BuquetBackend(QueueConfig, BaseTaskBackend):  # type: ignore[misc]
             BuquetError: as `Queue.submit` does.
         """
         self.validate_task(task)
-        task_type, input, options = prepare(task, self, args, kwargs)
+        task_type, input, options = call_of(task, self, args, kwargs)
         queue = self.queue
         # Receivers expect task_enqueued before task_started.
         with queue.immediate.held_back() if queue.immediate else nullcontext():
@@ -101,7 +101,7 @@ class BuquetBackend(QueueConfig, BaseTaskBackend):  # type: ignore[misc]
 
 
 def enqueue_prepared(task_type: str, input: Mapping[str, Any], options: SubmitOptions) -> None:
-    """Enqueue what `prepare` has returned, so that Django's signals and test backends see it."""
+    """Enqueue what `prepare` has returned, with a backend that is not buquet's."""
     own, others = split(options)
     task = with_options(
         find(input["task"]),

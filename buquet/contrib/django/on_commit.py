@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import logging
-from uuid import uuid4
+from typing import Any
 
-from attrs import evolve
 from django.db import transaction
 
+from buquet.client.capture import capture
 from buquet.client.intake import NewTask
-from buquet.client.submit import resolve, unique
-from buquet.client.submit.options import SubmitOptions
-from buquet.clock import EPOCH
-from buquet.contrib.django.outbox import commit, table
+from buquet.client.queue import Queue
+from buquet.client.submit import insert
+from buquet.client.submit.build import Item
+from buquet.contrib.django.outbox import commit
+from buquet.contrib.django.outbox.relay import announce
+from buquet.contrib.django.queues import queue_opened
 from buquet.contrib.django.site import DEFAULT, get_queue, tasks, usable_backends
-from buquet.core import keys
 from buquet.core.calls import is_call
 from buquet.errors import InvalidOptions, UniqueConflict, UnknownDependency
+from buquet.store.patience import one_operation
 
 logger = logging.getLogger(__name__)
 
@@ -24,8 +26,8 @@ logger = logging.getLogger(__name__)
 def submit_on_commit(task: NewTask, *, using: str | None = None) -> str | None:
     """Submit a task once the transaction is committed, or at once if there is none.
 
-    It is checked now. A task that is refused after the commit, such as one whose dependency was
-    rolled back, is logged.
+    It is checked and copied now, and submit middleware runs now, unless `prepare` has run it. A
+    task that is refused after the commit, such as one whose dependency was rolled back, is logged.
 
     With the app `buquet.contrib.django.outbox`, it is saved in the transaction, so that no crash or
     outage loses it, and its delay and deadline count from now. Without the app they count from the
@@ -49,42 +51,26 @@ def submit_on_commit(task: NewTask, *, using: str | None = None) -> str | None:
             f"submit_on_commit takes what prepare returns, not {task!r}. "
             "Write submit_on_commit(send_welcome.prepare(user_id=12))."
         )
-    task_type, input, *rest = task
-    is_django = is_call(task_type, input)
-    backend = input["backend"] if is_django else DEFAULT
+    is_django = is_call(*task[:2])
+    backend = task[1]["backend"] if is_django else DEFAULT
     queue = get_queue(backend) if is_django else tasks.queue
-    own, handler = rest[0] if rest else SubmitOptions(), queue.intake.handler(task_type, input)
-    # Without the site's defaults: a key for all of its tasks gives way to the one below.
-    item = queue.intake.item(
-        task_type, input, resolve.merged(handler.defaults if handler else {}, own)
-    )
-    options = queue.intake.options(task_type, input, own)
-    resolve.terms(options, EPOCH)
-    if "depends_on" in options:  # the caller may add to its list before the commit
-        options = options | {"depends_on": resolve.needs(options["depends_on"])}
-    if not (has_own_key := item.is_unique):
-        # The key decides the id, and no other task has it: not under a former name either.
-        options = resolve.merged(
-            options, {"unique": uuid4().hex, "idempotency_scope": table.OWN_SCOPE}
-        )
-    item = evolve(item, options=options.copy())
-    key = unique.key_of(item)
-    task_id = None if has_own_key else keys.task_id(key.batch_id, 0)
-    connection = transaction.get_connection(using)
+    call = capture(queue, task)
+    item, task_id, connection = call.item, call.task_id, transaction.get_connection(using)
     is_later = connection.in_atomic_block
     # Tests may have put another kind of backend in the place of ours.
-    if commit.has_outbox(connection.alias) and (not is_django or backend in usable_backends()):
-        commit.add(connection.alias, backend, item, task_id)
+    is_foreign = is_django and backend not in usable_backends()
+    if not is_foreign and commit.has_outbox(connection.alias):
+        commit.add(connection.alias, backend, item)
         return task_id
 
     def store() -> None:
         try:
-            if is_django:
+            if is_foreign:
                 from buquet.contrib.django.backend import enqueue_prepared  # noqa: PLC0415 -- it needs them
 
-                enqueue_prepared(task_type, item.flagged, item.options)
+                enqueue_prepared(item.task_type, item.flagged, item.options)
             else:
-                queue.submit(task_type, item.flagged, **item.options)
+                _store(queue, item)
         except (UnknownDependency, UniqueConflict, InvalidOptions) as error:
             if not is_later:
                 raise
@@ -94,3 +80,19 @@ def submit_on_commit(task: NewTask, *, using: str | None = None) -> str | None:
 
     transaction.on_commit(store, using=using)
     return task_id
+
+
+def _store(queue: Queue, item: Item) -> None:
+    with queue.hooks.called_after():
+        stored = one_operation(insert.store)(queue.ledger, [item])
+    if is_call(item.task_type, item.input):
+        announce(stored[0])
+    if queue.immediate:
+        queue.immediate.run(stored)
+
+
+def _promise_ids(*, queue: Queue, **_: Any) -> None:
+    queue.intake.promises_ids = True
+
+
+queue_opened.connect(_promise_ids)

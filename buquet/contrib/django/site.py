@@ -247,7 +247,8 @@ class SiteRegistry(Registry):
         from buquet.contrib.django import handlers, task  # noqa: PLC0415 -- they need django.tasks
 
         self._recurring.add(function.func)
-        return function, handlers.make_handler(function), task.with_options(function, {}).prepare
+        call_of = partial(task.call_of, function, function.get_backend())
+        return function, handlers.make_handler(function), call_of
 
     def _declare(
         self, task_type: str | None, function: Callable[P, R], options: Mapping[str, Any]

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from difflib import get_close_matches
 from typing import Any, cast
 
+from buquet.client import capture
 from buquet.client.handler import HANDLER_ONLY
+from buquet.client.intake import Prepared
 from buquet.client.registry import no_attribute
 from buquet.client.submit import resolve
-from buquet.client.submit.options import SubmitOptions, WithDefaults
+from buquet.client.submit.options import SubmitOptions
 from buquet.client.typed import round_trip
 from buquet.client.typed.losses import warning
 from buquet.contrib.django.compat import (
@@ -25,7 +28,7 @@ from buquet.contrib.django.functions import add_aliases
 from buquet.contrib.django.handlers import make_handler
 from buquet.contrib.django.queues import PREFIX
 from buquet.core import payload
-from buquet.errors import InvalidOptions
+from buquet.errors import ConfigurationError, InvalidOptions
 
 TASK_OPTIONS = SubmitOptions.__annotations__.keys() - {"priority", "schedule_at"}
 """The options of a submit, but for those that Django has its own words for."""
@@ -91,15 +94,20 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
         task, of_call = Task.using(self, **others), resolve.merged(self.of_call, own)
         if others.get("priority") is not None:
             of_call = of_call | {"priority": int(task.priority)}
+        if "delay" in own and others.get("run_after") is None:  # the later of the two wins
+            task = replace(task, run_after=None)
         return cast(BuquetTask, replace(task, of_call=of_call, **own))
 
     def prepare(self, /, *args: Any, **kwargs: Any) -> tuple[str, Any, SubmitOptions]:
-        """Return what `enqueue` would store, for `submit_on_commit` or `Queue.submit_many`.
+        """Capture a call as `enqueue` would, for `submit_on_commit` or `Queue.submit_many`.
 
         Raises:
             TypeError: if an argument is not JSON.
         """
-        return prepare(self, self.get_backend(), args, kwargs)
+        backend, queue = self.get_backend(), None
+        with suppress(ConfigurationError):  # the submit reports it
+            queue = getattr(backend, "queue", None)
+        return capture.prepare(queue, call_of(self, backend, args, kwargs))
 
     def get_result(self, result_id: str) -> TaskResult:
         """Read what became of one of its tasks."""
@@ -118,7 +126,7 @@ def with_options(task: Task, options: Mapping[str, Any]) -> BuquetTask:
     return BuquetTask(options=getattr(task, "options", None), **{**given, **options})
 
 
-def prepare(
+def call_of(
     task: Task, backend: Any, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[str, Any, SubmitOptions]:
     """Return the type, input and options that stand for a call.
@@ -127,7 +135,7 @@ def prepare(
         TypeError: if an argument is not JSON.
     """
     if payload.is_plain((args, kwargs)):
-        args, kwargs = payload.copy(args), payload.copy(kwargs)
+        args, kwargs = list(args), dict(kwargs)
     else:
         with warning(task.name) as losses:
             args = normalize_json(round_trip.untyped(args, "input.args", losses))
@@ -137,10 +145,10 @@ def prepare(
     when: SubmitOptions = {} if task.run_after is None else {"schedule_at": task.run_after}
     # With their defaults, so that they mean the same to a queue that does not know the site.
     merged = resolve.merged(getattr(backend, "defaults", SubmitOptions()), declared)
-    options = WithDefaults(resolve.merged(merged, when))
-    options.own = resolve.merged(getattr(task, "of_call", SubmitOptions()), when)
+    options = Prepared(resolve.merged(merged, when))
+    options.own = own = resolve.merged(getattr(task, "of_call", SubmitOptions()), when)
     # Django gives 0 to a function without a priority, and that must not override the site's.
-    if task.priority or "priority" in options.own or "priority" not in options:
+    if task.priority or "priority" in own or "priority" not in options:
         options["priority"] = int(task.priority)
     if options.get("unique") or options.get("idempotency_key"):
         options.setdefault("idempotency_scope", task.module_path)

@@ -13,7 +13,7 @@ from buquet.contrib.django.functions import find
 from buquet.contrib.django.parameters import signature_of_task
 from buquet.contrib.django.queues import share_store
 from buquet.contrib.django.site import get_queue
-from buquet.contrib.django.task import prepare
+from buquet.contrib.django.task import call_of
 from buquet.errors import InvalidOptions
 
 
@@ -47,5 +47,5 @@ def _stored_call(call: Call, backend: str, function_at: Callable[[str], Task | N
         signature_of_task(task).bind(**arguments)
     except TypeError as error:
         raise InvalidOptions(f"The input does not fit {path}: {error}.") from None
-    task_type, input, _ = prepare(task, task.get_backend(), (), arguments)
+    task_type, input, _ = call_of(task, task.get_backend(), (), arguments)
     return task_type, input, options

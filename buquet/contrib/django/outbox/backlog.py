@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -17,8 +18,8 @@ from django.utils import timezone
 
 from buquet.client.queue import Queue
 from buquet.contrib.django.connections import usable_connections
-from buquet.contrib.django.outbox import table
-from buquet.contrib.django.outbox.relay import Relay, describe_refusal, each_row
+from buquet.contrib.django.outbox import rounds, table, threads
+from buquet.contrib.django.outbox.relay import Relay, describe_refusal
 from buquet.contrib.django.queues import share_store
 from buquet.contrib.django.site import DEFAULT, get_queue, usable_backends
 from buquet.core import texts
@@ -37,43 +38,58 @@ MOST_NAMED = 20
 class Backlog:
     """The rows for one queue, in all databases."""
 
-    def __init__(self, queue: Queue) -> None:
+    def __init__(self, queue: Queue, *, at_a_time: int = rounds.AT_A_TIME) -> None:
         self.stopping = threading.Event()
-        self._queue = queue
+        self._queue, self._at_a_time = queue, at_a_time
         # A queue in memory would take the rows of other processes, and lose them.
         self._databases = [] if url_of(queue.store) == "memory:" else table.databases()
         self._failing: set[str] = set()
 
     def relay(self, *, retry_now: bool = False) -> None:
         """Submit the rows. With `retry_now`, refused ones do not wait for their next try."""
-        retried = Q(retry_at__isnull=False) if retry_now else Q(retry_at__lte=timezone.now())
-        wanted = Q(error="") | retried
+        databases, wanted = self._with_rows(), _wanted(retry_now=retry_now)
         # A row may depend on one in a later database.
-        while sum(self._relay(each, wanted) for each in self._databases) and self._databases[1:]:
+        while sum(self._relay(each, wanted) for each in databases) and databases[1:]:
             wanted = Q(error="")
 
+    def _with_rows(self) -> list[str]:
+        """Return the databases that have rows. Ask all at once, and leave out those that hang."""
+        answers: dict[str, Callable[[], bool]] = {}
+        for database in self._databases:
+            with self._guarding(database):
+                # A transaction would show its own rows, which may yet be rolled back.
+                if not connections[database].in_atomic_block:
+                    answers[database] = threads.ask(database, partial(_has_rows, database))
+        found = []
+        for database, answer in answers.items():
+            with self._guarding(database):
+                found += [database] if answer() else []
+        return found
+
     def _relay(self, database: str, wanted: Q) -> int:
-        submitted = 0
+        submitted, relay = 0, Relay(database, lambda submit: threads.start(submit).result)
+        with self._guarding(database):
+            if table.exists(database):
+                rows = table.rows(database).filter(wanted)
+                rows = rows.exclude(backend__in=self._other_backends())
+                for count in rounds.submit(relay, rows, self.stopping, self._at_a_time):
+                    submitted += count
+            self._failing.discard(database)
+        if submitted:
+            logger.info("Submitted %s from the outbox.", texts.count(submitted, "task"))
+        return submitted
+
+    @contextmanager
+    def _guarding(self, database: str) -> Iterator[None]:
+        """Log an error once: it must stop no worker, and no other database."""
         try:
-            # A transaction would show its own rows, which may yet be rolled back.
-            if connections[database].in_atomic_block or not table.exists(database):
-                return 0
-            rows = table.rows(database).filter(wanted).exclude(backend__in=self._other_backends())
-            for row in each_row(rows):
-                if self.stopping.is_set():
-                    break
-                submitted += Relay(database).submit(row) is not None
-        except Exception as error:  # noqa: BLE001 -- it must stop no worker, and no other database
+            yield
+        except Exception as error:  # noqa: BLE001 -- of any driver
             if database not in self._failing:
                 logger.warning(
                     "Tasks may be left in the outbox of database %r: %s", database, error
                 )
             self._failing.add(database)
-        else:
-            self._failing.discard(database)
-        if submitted:
-            logger.info("Submitted %s from the outbox.", texts.count(submitted, "task"))
-        return submitted
 
     def _other_backends(self) -> list[str]:
         others = []
@@ -85,22 +101,34 @@ class Backlog:
 
     @contextmanager
     def relaying(self) -> Iterator[None]:
-        """Relay in a thread while the block runs."""
-        thread = threading.Thread(target=self._poll, name="buquet-outbox", daemon=True)
-        if self._databases:
-            thread.start()
+        """Relay while the block runs, in a thread for each database, since one may hang."""
+        pollers = [
+            threading.Thread(target=self._poll, args=[each], name="buquet-outbox", daemon=True)
+            for each in self._databases
+        ]
+        for each in pollers:
+            each.start()
         try:
             yield
         finally:
             self.stopping.set()
-            if self._databases:
-                thread.join(1)  # a relay is safe to abandon at any point
+            for each in pollers:
+                each.join(1 / len(pollers))  # a relay is safe to abandon at any point
 
-    def _poll(self) -> None:
+    def _poll(self, database: str) -> None:
         while not self.stopping.is_set():
             with suppress(DatabaseError), usable_connections():
-                self.relay()
+                self._relay(database, _wanted())
             self.stopping.wait(POLL_SECONDS)
+
+
+def _wanted(*, retry_now: bool = False) -> Q:
+    retried = Q(retry_at__isnull=False) if retry_now else Q(retry_at__lte=timezone.now())
+    return Q(error="") | retried
+
+
+def _has_rows(database: str) -> bool:
+    return bool(table.exists(database) and table.rows(database).exists())
 
 
 class SiteWorker(Worker):
@@ -119,7 +147,7 @@ class SiteWorker(Worker):
     def drain(self, **options: Any) -> RunReport:
         """Relay, and then run what is due as `Worker.drain` does."""
         if self.queue.immediate is None:
-            Backlog(self.queue).relay()
+            Backlog(self.queue, at_a_time=1).relay()  # so that tests see the order of the calls
         return super().drain(**options)
 
     def stop(self, *, at_once: bool = False) -> None:
@@ -131,11 +159,12 @@ class SiteWorker(Worker):
 
 def examine() -> Iterator[tuple[str, str, str]]:
     """Yield the findings for `doctor`: see `Site.checks`."""
+    if table.is_installed() and table.is_per_tenant():
+        yield "outbox", table.PER_TENANT, ""
     for database in table.databases():
+        faults: list[str]
         try:
-            faults = (
-                list(_faults(database)) if table.exists(database) else [table.missing(database)]
-            )
+            faults = threads.ask(database, partial(list, _faults(database)))()
         except DatabaseError as error:
             faults = [f"Could not read database {database!r}: {error}"]
         for fault in faults or [""]:
@@ -143,6 +172,9 @@ def examine() -> Iterator[tuple[str, str, str]]:
 
 
 def _faults(database: str) -> Iterator[str]:
+    if not table.exists(database):
+        yield table.missing(database)
+        return
     rows = table.rows(database).defer("call")
     refused = rows.exclude(error="")
     for row in refused[:MOST_NAMED]:

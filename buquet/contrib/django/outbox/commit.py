@@ -3,26 +3,19 @@
 from __future__ import annotations
 
 import logging
-import threading
-from collections.abc import Callable
-from concurrent.futures import Future, wait
-from contextvars import copy_context
+from concurrent.futures import wait
 from functools import cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from attrs import evolve
 from django.db import connections, transaction
 
-from buquet.client.submit import build, resolve
 from buquet.client.submit.build import Item
 from buquet.clock import SystemClock
-from buquet.contrib.django.outbox import table
-from buquet.contrib.django.outbox.relay import Relay, each_row, is_outage
+from buquet.contrib.django.outbox import table, threads
+from buquet.contrib.django.outbox.relay import Relay, Submit, each_row, is_outage
 from buquet.contrib.django.site import get_queue
-from buquet.core import keys
-from buquet.core.model import Task, changed
-from buquet.core.transitions import Facts
+from buquet.core.model import Task
 from buquet.errors import StoreUnavailable
 from buquet.store.location import url_of
 
@@ -37,31 +30,36 @@ _transactions: WeakKeyDictionary[Any, _Transaction] = WeakKeyDictionary()
 
 
 def has_outbox(database: str) -> bool:
-    """Return whether a database has an outbox. Warn once if it only lacks the migration."""
-    if database not in table.databases():
+    """Return whether a database has an outbox. If the app is installed and it has none, warn."""
+    if not table.is_installed():
         return False
-    if not (exists := table.exists(database)):
-        _warn_of_missing_table(database)
-    return exists
+    is_usable = not table.is_per_tenant() and table.is_relayed(database) and table.exists(database)
+    if not is_usable:
+        _warn_once(database)
+    return is_usable
 
 
 @cache
-def _warn_of_missing_table(database: str) -> None:
-    logger.warning("%s", table.missing(database))
+def _warn_once(database: str) -> None:
+    if table.is_per_tenant():
+        logger.warning("%s", table.PER_TENANT)
+    elif table.is_relayed(database):
+        logger.warning("%s", table.missing(database))
+    elif table.exists(database) or not table.databases():  # otherwise it is exempt on purpose
+        logger.warning(
+            "The outbox is not used in database %r, so a crash or an outage after its commits can "
+            "lose tasks. Let your router's allow_migrate accept the app %s. With django-tenants, "
+            "list the outbox in SHARED_APPS.",
+            database,
+            table.NAME,
+        )
 
 
-def add(database: str, backend: str, item: Item, task_id: str | None) -> None:
+def add(database: str, backend: str, item: Item) -> None:
     """Write a task to the outbox, and submit it after the commit."""
-    queue, options, connection = get_queue(backend), item.options.copy(), connections[database]
-    now = queue.store.clock.now()  # the store's own time may take a request
-    # Middleware runs here, since a relay lacks the caller's context, such as its trace.
-    with queue.intake.submission(options, item.task_type) as submission:
-        item, terms = evolve(item, options=options), resolve.terms(options, now)
-        row = table.write(database, backend, item, terms)
-        if queue.intake.middleware:
-            facts = Facts(now=now, by=queue.ledger.by)
-            task = build.task(keys.task_id(row.batch_id, 0), item, terms, facts)
-            submission.tasks = [changed(task, id=task_id or "")]
+    connection = connections[database]
+    now = get_queue(backend).store.clock.now()  # the store's own time may take a request
+    row = table.write(database, backend, item, now)
     current = _transactions.get(connection)
     if current is None or current.is_committed:
         current = _transactions[connection] = _Transaction(database)
@@ -86,7 +84,9 @@ class _Transaction:
             return
         queue, database = get_queue(backend), self._database
         has_no_workers = queue.immediate or url_of(queue.store) == "memory:"
-        relay = Relay(database) if has_no_workers else Relay(database, self._in_time)
+        relay = Relay(database)
+        if not has_no_workers:
+            relay = Relay(database, lambda it: partial(self._in_time, it), WAIT_SECONDS / 2)
         rows = table.rows(database).filter(backend=backend, batch_id=batch_id, error="")
         # In a TestCase, rows whose callbacks were not run count as uncommitted.
         first = pk if connections[database].in_atomic_block else 0
@@ -102,21 +102,11 @@ class _Transaction:
         if task and queue.immediate:
             queue.immediate.run([task])
 
-    def _in_time(self, submit: Callable[[], Task | None]) -> Task | None:
-        """Submit in a thread that can be left behind: no timeout covers DNS or credentials."""
-        result: Future[Task | None] = Future()
-
-        def run() -> None:
-            try:
-                result.set_result(submit())
-            except Exception as error:  # noqa: BLE001 -- raised in the caller's thread
-                result.set_exception(error)
-
+    def _in_time(self, submit: Submit) -> Task | None:
         if self._seconds_left > 0:
-            begun, target = _clock.monotonic(), partial(copy_context().run, run)
-            threading.Thread(target=target, name="buquet-submit", daemon=True).start()
+            begun, result = _clock.monotonic(), threads.start(submit)
             wait([result], self._seconds_left)
             self._seconds_left -= _clock.monotonic() - begun
-        if not result.done():
-            raise StoreUnavailable(f"The store took over {WAIT_SECONDS:g} seconds for one commit.")
-        return result.result()
+            if result.done():
+                return result.result()
+        raise StoreUnavailable(f"The store took over {WAIT_SECONDS:g} seconds for one commit.")

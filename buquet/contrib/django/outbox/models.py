@@ -16,7 +16,8 @@ class Row(models.Model):  # type: ignore[misc]  # Django has no types
     """JSON as text: PostgreSQL's jsonb reorders keys, rewrites numbers and refuses NUL."""
     error = models.TextField(default="")
     retry_at = models.DateTimeField(null=True)
-    """When a row with an error is tried again; None for never."""
+    """When a row with an error is tried again; None for never. In a row without an error, when a
+    relay claimed it."""
 
     class Meta:
         """Settings of the model."""

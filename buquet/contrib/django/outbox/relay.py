@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from operator import call
+from functools import partial
 from typing import Any
 
 from attrs import frozen
 from django.db import Error as DatabaseError
 from django.utils import timezone
 
+from buquet.client.capture import OWN_SCOPE
 from buquet.client.submit import unique
-from buquet.contrib.django.outbox import table
+from buquet.contrib.django.outbox import table, threads
 from buquet.contrib.django.outbox.receipts import Delivery
 from buquet.contrib.django.site import get_queue
 from buquet.core import keys, texts
@@ -48,13 +49,18 @@ def each_row(rows: Any) -> Iterator[Any]:
             return
 
 
+Submit = Callable[[], Task | None]
+
+
 @frozen
 class Relay:
     """Moves rows from a database to their queues."""
 
     database: str
-    run: Callable[[Callable[[], Task | None]], Task | None] = call
-    """Runs the part of a submit that waits for the store."""
+    start: Callable[[Submit], Submit] = lambda submit: submit
+    """Starts the part of a submit that waits for the store, and returns what waits for its end."""
+    answer_seconds: float | None = None
+    """How long another database has to say whether a dependency is among its rows."""
 
     def submit(self, row: Any, *, raises: bool = False) -> Task | None:
         """Submit a row, and return its task. One that is refused is kept, with its error.
@@ -66,43 +72,105 @@ class Relay:
         Raises:
             Exception: if the store or the database is down: see `is_outage`.
         """
-        rows, key = table.rows(self.database), None
-        this = rows.filter(pk=row.pk)
+        return self._begin(row, raises=raises)()
+
+    def submit_together(self, rows: Sequence[Any]) -> Iterator[Any]:
+        """Submit rows that have different keys, and yield those that are stored.
+
+        Raises:
+            Exception: as `submit` does, once the other rows are dealt with.
+        """
+        outages = []
+        for row, finish in [(row, self._begin(row)) for row in rows]:
+            try:
+                if finish():
+                    yield row
+            except Exception as error:  # noqa: BLE001 -- raised below
+                outages.append(error)
+        if outages:
+            raise outages[0]
+
+    def _begin(self, row: Any, *, raises: bool = False) -> Submit:
+        """Start the submit of a row, and return the function that finishes it."""
         try:
             queue = get_queue(row.backend)
             item, receipt = table.read(row, queue.intake)
             key, delivery = unique.key_of(item), Delivery(queue.ledger, item, receipt)
-            with queue.hooks.called_after():
-                while (task := self.run(delivery.submit)) is None:
-                    if not this.update(name=row.name):  # a read could come from a stale replica
-                        return None
-        except Exception as error:
-            if is_outage(error):
-                raise
-            if isinstance(error, UnknownDependency) and _is_waiting(error.task_id):
+        except Exception as error:  # noqa: BLE001 -- an import or a schema may raise anything
+            return partial(self._refuse, row, error, raises=raises)
+        first = self.start(delivery.submit)
+
+        def finish() -> Task | None:
+            try:
+                with queue.hooks.called_after():
+                    task = self._deliver(row, first, delivery)
+            except Exception as error:  # noqa: BLE001 -- kept with the row, or raised
+                # To wait until an idempotency key lapses would do what it is there to prevent.
+                is_final = isinstance(error, UniqueConflict) and bool(key.remembered_for)
+                self._refuse(row, error, raises=raises, is_final=is_final)
                 return None
-            if raises:
-                this.delete()
-                raise
-            # To wait until an idempotency key lapses would do what the key is there to prevent.
-            is_final = isinstance(error, UniqueConflict) and bool(key and key.remembered_for)
-            self._keep(row, error, is_final=is_final)
-            return None
-        self._supersede(row, key)
-        if this.delete()[0] and is_call(item.task_type, item.input):
-            _announce(task)
-        return task
+            if task:
+                self._supersede(row, key)
+                if table.delete(self.database, row.pk) and is_call(item.task_type, item.input):
+                    announce(task)
+            return task
+
+        return finish
+
+    def _deliver(self, row: Any, submit: Submit, delivery: Delivery) -> Task | None:
+        """Return the task; or None if its row is gone, or must wait for that of a dependency."""
+        this, missed = table.rows(self.database).filter(pk=row.pk), set()
+        while True:
+            try:
+                if task := submit():
+                    return task
+            except UnknownDependency as error:
+                if error.task_id in missed:
+                    raise
+                if self._is_waiting(error.task_id):
+                    return None
+                missed.add(error.task_id)  # another relay may have just stored it
+            if not this.update(name=row.name):  # a read could come from a stale replica
+                return None
+            submit = self.start(delivery.submit)
+
+    def _is_waiting(self, task_id: str) -> bool:
+        """Return whether a task is still a row, in any database."""
+
+        def has_row(database: str) -> bool:
+            rows = table.rows(database).filter(batch_id=keys.batch_id_of_task(task_id), error="")
+            return bool(table.exists(database) and rows.exists())
+
+        if has_row(self.database):
+            return True
+        answers = []
+        for other in set(table.databases()) - {self.database}:
+            with suppress(Exception):  # it may be down, or closed to a test
+                answers.append(threads.ask(other, partial(has_row, other), self.answer_seconds))
+        for answer in answers:
+            with suppress(Exception):
+                if answer():
+                    return True
+        return False
 
     def _supersede(self, row: Any, key: unique.Key) -> None:
         """Stop retrying earlier calls with a key: they would bring back an old input."""
+        if key.scope == OWN_SCOPE:
+            return
         rows = table.rows(self.database)
         passed = rows.filter(backend=row.backend, batch_id=row.batch_id, pk__lt=row.pk)
-        if key.on_conflict in ("replace", "debounce"):
-            passed.exclude(error="").delete()
-        elif key.scope != table.OWN_SCOPE:
-            passed.update(retry_at=None)
+        for pk in list(passed.exclude(error="").values_list("pk", flat=True)):
+            if key.on_conflict in ("replace", "debounce"):
+                table.delete(self.database, pk)
+            else:
+                rows.filter(pk=pk).update(retry_at=None)
 
-    def _keep(self, row: Any, error: Exception, *, is_final: bool) -> None:
+    def _refuse(self, row: Any, error: Exception, *, raises: bool, is_final: bool = False) -> None:
+        if is_outage(error):
+            raise error
+        if raises:
+            table.delete(self.database, row.pk)
+            raise error
         now, text = timezone.now(), texts.clean(f"{type(error).__name__}: {error}")
         retry_at = None if is_final else now + min(now - row.created_at, LONGEST_WAIT)
         unchanged = table.rows(self.database).filter(pk=row.pk, error=row.error)
@@ -126,17 +194,8 @@ def describe_refusal(database: str, row: Any) -> str:
     )
 
 
-def _is_waiting(task_id: str) -> bool:
-    """Return whether a task is still a row, in any database."""
-    for database in table.databases():
-        with suppress(Exception):  # it may be down, or closed to a test
-            rows = table.rows(database).filter(batch_id=keys.batch_id_of_task(task_id), error="")
-            if table.exists(database) and rows.exists():
-                return True
-    return False
-
-
-def _announce(task: Task) -> None:
+def announce(task: Task) -> None:
+    """Send `task_enqueued` for a task of Django's `@task`."""
     try:
         from buquet.contrib.django import compat, results  # noqa: PLC0415 -- they need django.tasks
 

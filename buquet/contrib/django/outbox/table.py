@@ -6,28 +6,35 @@ import json
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime, timedelta
+from functools import partial
 from secrets import token_hex
 from typing import Any
 
 from attrs import asdict
 from django.apps import apps
-from django.db import OperationalError, connections, router, transaction
+from django.conf import settings
+from django.db import DatabaseError, OperationalError, connections, router, transaction
 from django.utils import timezone
 
 from buquet.client.intake import Intake
 from buquet.client.submit import resolve, unique
 from buquet.client.submit.build import Item
-from buquet.core import defaults
+from buquet.contrib.django.outbox import threads
+from buquet.core import defaults, id_runs
 from buquet.core.retry import RetryPolicy
 
 NAME = "buquet_outbox"
 """The label of the app, and the name of its table."""
 
-OWN_SCOPE = "on commit"
-"""The scope of the random key that gives a task without a key its id."""
+APP = "buquet.contrib.django.outbox"
+
+PER_TENANT = (
+    "The outbox is not used, since no relay reads the tables of tenants. So a crash or an outage "
+    f"can lose tasks. List {APP} in SHARED_APPS only, and drop each tenant's table {NAME}."
+)
 
 _MOMENT = (datetime.isoformat, datetime.fromisoformat)
-_SPAN = (lambda span: span and span.total_seconds(), lambda seconds: timedelta(seconds=seconds))
+_SPAN = (timedelta.total_seconds, lambda seconds: timedelta(seconds=seconds))
 _CONVERTERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     "schedule_at": _MOMENT,
     "expires_at": _MOMENT,
@@ -42,16 +49,33 @@ _CONVERTERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
 _migrated: set[tuple[str, str]] = set()
 
 
+def is_installed() -> bool:
+    """Return whether the site has the app."""
+    return bool(apps.ready and apps.is_installed(APP))
+
+
 def databases() -> list[str]:
     """Return the databases that should have the table: none, unless the app is installed."""
-    if not apps.ready or not apps.is_installed("buquet.contrib.django.outbox"):
-        return []
-    return [
-        alias
-        for alias, settings in connections.settings.items()
-        if settings["ENGINE"] != "django.db.backends.dummy"
-        and router.allow_migrate_model(alias, rows(alias).model)
-    ]
+    return list(filter(is_relayed, connections.settings)) if is_installed() else []
+
+
+def is_relayed(database: str) -> bool:
+    """Return whether relays read a database.
+
+    A router may refuse the app only for now: that of django-tenants does so inside a tenant.
+    """
+    if connections.settings[database]["ENGINE"] == "django.db.backends.dummy":
+        return False
+    return _is_allowed(database) or threads.outside_of_request(partial(_is_allowed, database))
+
+
+def _is_allowed(database: str) -> bool:
+    return bool(router.allow_migrate_model(database, rows(database).model))
+
+
+def is_per_tenant() -> bool:
+    """Return whether django-tenants gives each tenant a table, which hides the shared one."""
+    return any(name.startswith(APP) for name in getattr(settings, "TENANT_APPS", ()))
 
 
 def exists(database: str) -> bool:
@@ -65,6 +89,10 @@ def exists(database: str) -> bool:
                 rows(database).filter(pk=0).update(error="")
         if NAME in connection.introspection.table_names():
             _migrated.add(place)
+        elif not _is_allowed(database):  # a tenant can use shared tables, but does not list them
+            with suppress(DatabaseError), transaction.atomic(database):
+                rows(database).exists()
+                _migrated.add(place)
     return place in _migrated
 
 
@@ -81,23 +109,52 @@ def rows(database: str) -> Any:
     return apps.get_model(NAME, "Row").objects.using(database).order_by("pk")
 
 
-def write(database: str, backend: str, item: Item, terms: resolve.Terms) -> Any:
-    """Save a task as a row, with the absolute times of its terms."""
-    options = resolve.merged(item.options, {"expires_at": terms.expires_at})
-    is_scheduled = options.get("delay") or options.get("schedule_at")
-    options = resolve.merged(options, {"schedule_at": terms.available_at if is_scheduled else None})
-    written: dict[str, Any] = dict(options)
+def write(database: str, backend: str, item: Item, now: datetime) -> Any:
+    """Save a task as a row, with absolute times. Like all changes of rows, it sends no signal."""
+    terms, key = resolve.terms(item.options, now), unique.key_of(item)
+    is_scheduled = item.options.get("schedule_at") is not None or terms.available_at > now
+    resolved: Any = {
+        "schedule_at": terms.available_at if is_scheduled else None,
+        "expires_at": terms.expires_at,
+        "timeout_seconds": terms.timeout_seconds,
+        "unique_for": key.remembered_for,
+        "idempotency_ttl": None,
+    }
+    written: dict[str, Any] = dict(resolve.merged(item.options, resolved))
     for name, (convert, _) in _CONVERTERS.items():
         if written.get(name) is not None:
             written[name] = convert(written[name])
     call = {"type": item.task_type, "input": item.input, "note": item.note, "options": written}
-    return rows(database).create(
+    receipt = token_hex(8)
+    row = rows(database).model(
         created_at=timezone.now(),
         backend=backend,
         name=item.name,
-        batch_id=unique.key_of(item).batch_id,
-        call=json.dumps(call | {"receipt": token_hex(8)}),
+        batch_id=key.batch_id,
+        call=json.dumps(call | {"receipt": receipt}),
     )
+    rows(database).bulk_create([row])
+    if row.pk is None:  # MySQL does not return it
+        return rows(database).get(batch_id=key.batch_id, call__contains=receipt)
+    return row
+
+
+def delete(database: str, pk: int) -> bool:
+    """Delete a row, and return whether it was still there.
+
+    Rows are only ever changed by id. With any other condition, MariaDB waits for the open
+    transactions whose rows it meets.
+    """
+    with connections[database].cursor() as cursor:
+        cursor.execute(f"DELETE FROM {NAME} WHERE id = %s", [pk])  # noqa: S608 -- a constant
+        return bool(cursor.rowcount)
+
+
+def dependencies(row: Any) -> set[str]:
+    """Return the batches that a row's task depends on."""
+    with suppress(Exception):  # the submit of a damaged row reports it
+        return set(id_runs.by_batch(json.loads(row.call)["options"].get("depends_on") or ""))
+    return set()
 
 
 def read(row: Any, intake: Intake) -> tuple[Item, str]:

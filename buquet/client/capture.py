@@ -1,0 +1,123 @@
+"""Captures a call that is stored later: its arguments, its options, and the headers of middleware.
+
+`prepare`, Django's `submit_on_commit` and its outbox all do so. They differ in when they store it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import nullcontext, suppress
+from typing import Any, cast
+from uuid import uuid4
+
+from attrs import evolve, frozen
+
+from buquet.client.intake import NewTask, Prepared, Submission
+from buquet.client.queue import Queue
+from buquet.client.submit import build, resolve, unique
+from buquet.client.submit.build import Item
+from buquet.client.submit.options import SubmitOptions
+from buquet.core import keys, payload
+from buquet.core.transitions import Facts
+from buquet.errors import InvalidPayload
+
+Call = tuple[str, Any, SubmitOptions]
+
+OWN_SCOPE = "on commit"
+"""The scope of the random key that gives a task without a key its id."""
+
+
+@frozen
+class Captured:
+    """A checked call with all its defaults and headers. Storing it applies nothing more."""
+
+    item: Item
+    task_id: str | None
+    """The id that its task will have; None if it has a key, which may lead to another task."""
+
+
+def prepare(queue: Queue | None, call: Call) -> Call:
+    """Return a copy of a call, with the headers that the queue's middleware gives it now."""
+    task_type, input, given = call
+    input, options = copy_of_input(input), Prepared(_copy_of_options(given))
+    if (own := getattr(given, "own", None)) is not None:
+        options.own = _copy_of_options(own)
+    copy = task_type, input, cast(SubmitOptions, options)
+    if queue and queue.intake.middleware:
+        key = uuid4().hex if queue.intake.promises_ids else None
+        _, headers = _capture(queue, copy, key)
+        before = options.get("headers") or {}
+        added = {name: text for name, text in headers.items() if before.get(name) != text}
+        if headers != before:
+            options["headers"] = headers
+        if added and options.own is not None:
+            options.own = resolve.merged(options.own, {"headers": added})
+        options.seen_by = {id(queue): key} if key else {}
+    return copy
+
+
+def capture(queue: Queue, task: NewTask) -> Captured:
+    """Check a call and settle its id. Run the middleware, unless `prepare` has just done so.
+
+    Raises:
+        InvalidOptions: if an option is not valid.
+        InvalidPayload: if the input is not JSON, or against its schema.
+    """
+    task_type, input, *rest = task
+    options = rest[0] if rest else SubmitOptions()
+    # Taken, not read: a call that is submitted again is another task.
+    key = getattr(options, "seen_by", {}).pop(id(queue), None)
+    return _capture(queue, (task_type, input, options), key or uuid4().hex, is_seen=bool(key))[0]
+
+
+def _capture(
+    queue: Queue, call: Call, key: str | None, *, is_seen: bool = False
+) -> tuple[Captured, dict[str, str]]:
+    task_type, input, given = call
+    intake, own = queue.intake, _copy_of_options(given)
+    surround = nullcontext(Submission(None, {})) if is_seen else intake.submission(own, task_type)
+    with surround as submission:
+        item = intake.item(
+            task_type, input, _copy_of_options(intake.options(task_type, input, own))
+        )
+        now, task_id = queue.store.clock.now(), None  # the store's own time may take a request
+        terms = resolve.terms(item.options, now)
+        if item.is_unique:
+            unique.key_of(item)
+        elif key:
+            item = _with_key(item, key)
+            task_id = keys.task_id(unique.key_of(item).batch_id, 0)
+        if intake.middleware:
+            facts = Facts(now=now, by=queue.ledger.by)
+            submission.tasks = [build.task(task_id or "", item, terms, facts)]
+        headers = dict(submission.headers)
+    if "depends_on" in item.options:
+        item.options["depends_on"] = resolve.Needs(item.needs)
+    return Captured(item, task_id), headers
+
+
+def _with_key(item: Item, key: str) -> Item:
+    """Give an item a key that decides its id. Options that were meant for another key go."""
+    meant_for_others = ("unique_for", "idempotency_ttl", "on_conflict")
+    kept: Any = {name: it for name, it in item.options.items() if name not in meant_for_others}
+    own = SubmitOptions(unique=key, idempotency_scope=OWN_SCOPE)
+    return evolve(item, options=resolve.merged(kept, own))
+
+
+def copy_of_input(input: Any) -> Any:
+    """Copy plain JSON. Converting other values has copied them, and a submit refuses the rest."""
+    with suppress(InvalidPayload):
+        if payload.is_plain(input):
+            payload.size(input, "input")  # a list that contains itself has no copy
+            return payload.copy(input)
+    return input
+
+
+def _copy_of_options(options: Mapping[str, Any]) -> SubmitOptions:
+    copy = dict(options)
+    if isinstance(headers := copy.get("headers"), Mapping):
+        copy["headers"] = dict(headers)
+    needs = copy.get("depends_on")
+    if isinstance(needs, Collection) and not isinstance(needs, str | bytes | tuple | Mapping):
+        copy["depends_on"] = list(needs)
+    return cast(SubmitOptions, copy)

@@ -1,0 +1,85 @@
+"""Waits for databases and stores in threads that can be left behind.
+
+No timeout of theirs covers everything: DNS, credentials, or a server that has stopped answering.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from contextvars import Context, copy_context
+from typing import TypeVar
+
+from django.db import OperationalError, connections
+
+from buquet.clock import SystemClock
+
+T = TypeVar("T")
+
+ANSWER_SECONDS = 5.0
+"""How long a database has to answer, before the others are served without it."""
+
+_clock = SystemClock()
+_hanging: dict[str, threading.Thread] = {}
+"""The thread that was last left behind, by database."""
+
+
+def start(function: Callable[[], T]) -> Future[T]:
+    """Call a function in a daemon thread, with the caller's context."""
+    return _start(function, copy_context(), "buquet-submit")[0]
+
+
+def ask(database: str, question: Callable[[], T], seconds: float | None = None) -> Callable[[], T]:
+    """Begin to query a database. Return a function that waits for the answer.
+
+    That raises the query's error, or `OperationalError` if the answer takes too long.
+    """
+    seconds = ANSWER_SECONDS if seconds is None else seconds
+    silence = OperationalError(f"It did not answer within {seconds:g} seconds.")
+    connection = connections[database]
+    is_in_memory = connection.vendor == "sqlite" and connection.is_in_memory_db()
+    if is_in_memory or connection.in_atomic_block:  # another thread would not see the same rows
+        return question
+    if database in _hanging and _hanging[database].is_alive():
+        raise silence
+    deadline, (future, thread) = _clock.monotonic() + seconds, _in_new_context(question)
+
+    def answer() -> T:
+        if not wait([future], max(deadline - _clock.monotonic(), 0)).done:
+            _hanging[database] = thread
+            raise silence
+        return future.result()
+
+    return answer
+
+
+def outside_of_request(function: Callable[[], T]) -> T:
+    """Call a function as a relay would: with new connections, and without the caller's context."""
+    return _in_new_context(function)[0].result()
+
+
+def _in_new_context(function: Callable[[], T]) -> tuple[Future[T], threading.Thread]:
+    def run() -> T:
+        try:
+            return function()
+        finally:
+            connections.close_all()
+
+    return _start(run, Context(), "buquet-outbox")
+
+
+def _start(
+    function: Callable[[], T], context: Context, name: str
+) -> tuple[Future[T], threading.Thread]:
+    future: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(context.run(function))
+        except BaseException as error:  # noqa: BLE001 -- raised in the thread that waits
+            future.set_exception(error)
+
+    thread = threading.Thread(target=run, name=name, daemon=True)
+    thread.start()
+    return future, thread
