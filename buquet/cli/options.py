@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import datetime, timedelta
 from typing import Annotated, Any
 
@@ -10,6 +11,7 @@ import typer
 from buquet.cli.parsers import (
     one_of,
     parse_moment,
+    parse_names,
     parse_span,
     parse_status,
     whole,
@@ -27,6 +29,18 @@ def duration(what: str) -> Any:
 def time(what: str) -> Any:
     """Return an option that takes a time."""
     return typer.Option(parser=parse_moment, metavar="TIME", help=what)
+
+
+def listed(given: str | Iterable[str] | None) -> tuple[str, ...] | None:
+    """Return the names of an option that may be repeated and have commas; None if not given.
+
+    >>> listed(["mail,video", "sms"])
+    ('mail', 'video', 'sms')
+    """
+    if given is None:
+        return None
+    text = given if isinstance(given, str) else ",".join(given)
+    return tuple(dict.fromkeys(name for each in text.split(",") if (name := each.strip())))
 
 
 _IDS = "Ids, or at least their first 4 digits; - reads them from stdin."
@@ -107,4 +121,10 @@ MetricsHost = Annotated[
 DependsOn = Annotated[
     list[str] | None,
     typer.Option(metavar="ID", help="Wait for this task. Repeatable; - reads ids from stdin."),
+]
+QueueNames = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--queue-name", parser=parse_names, metavar="NAME,...", help="Only these named queues."
+    ),
 ]

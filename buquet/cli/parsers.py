@@ -45,6 +45,17 @@ def parse_past(text: str) -> datetime | timedelta:
     return times.parse_past(text)
 
 
+def parse_names(text: str) -> str:
+    """Return names with commas between them.
+
+    Raises:
+        BadParameter: if there is none, as when a variable of the shell is not set.
+    """
+    if not text.replace(",", "").strip():
+        raise typer.BadParameter("it needs at least one name")
+    return text
+
+
 def parse_reason(text: str) -> str:
     """Return the reason for a change.
 

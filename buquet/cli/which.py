@@ -7,13 +7,15 @@ from datetime import datetime, timedelta
 from typing import Annotated, Any
 
 import typer
-from attrs import frozen
+from attrs import evolve, frozen
 
-from buquet.cli.options import AnyTaskIds, Statuses
+from buquet.cli.options import AnyTaskIds, QueueNames, Statuses, listed
 from buquet.cli.output import show
 from buquet.cli.parsers import parse_past, whole
+from buquet.cli.queue_names import select, warn_of_unknown
+from buquet.cli.session import Session
 from buquet.client.change.actions import Action
-from buquet.client.query.selection import Filters, Selection
+from buquet.client.query.selection import Filters
 from buquet.client.queue import Queue
 from buquet.core.durations import earlier
 from buquet.core.model import TaskStatus
@@ -47,6 +49,7 @@ class Which:
             help="Only tasks of this type or Django function; 'shop.*' is a pattern.",
         ),
     ] = None
+    queue_name: QueueNames = None
     since: Annotated[Any, _time("since this time; 2h means 2 hours ago")] = None
     until: Annotated[Any, _time("before this time")] = None
     worker: Annotated[
@@ -84,7 +87,7 @@ class Which:
     def has_filters(self) -> bool:
         """Whether there are any filters. A limit is none."""
         given = (self.task_type, self.since, self.until, self.worker, self.error, self.input)
-        return bool(self.statuses or self.retrying or self.waiting) or any(
+        return bool(self.statuses or self.queue_name or self.retrying or self.waiting) or any(
             each is not None for each in given
         )
 
@@ -104,6 +107,7 @@ class Which:
         return {
             "status": self.statuses or default,
             "task_type": self.task_type,
+            "queue_name": listed(self.queue_name),
             "since": _moment(self.since, now),
             "until": _moment(self.until, now),
             "worker": self.worker,
@@ -113,18 +117,21 @@ class Which:
             "waiting": self.waiting or None,
         }
 
-    def find(self, queue: Queue, action: Action) -> list[str]:
+    def find(self, session: Session, queue: Queue, action: Action) -> list[str]:
         """Return the ids of the tasks that fit the filters, and an action.
 
         Raises:
-            InvalidOptions: if no filter is given.
+            InvalidOptions: if no filter is given, or the types of a named queue are not known.
         """
         if not self.has_filters:
             raise InvalidOptions("Specify the tasks: pass their ids, or filters such as --status.")
         filters = self.filters(queue.now(), action.default_statuses) | {"limit": self.limit}
         filters["due_after"] = queue.now() if action.is_for_later else None
-        show.note_late(queue.inspector.late(Selection.of(filters | {"limit": None})))
-        return list(action.ids_in_order(queue.list(**filters)))
+        wanted = select(session, queue, filters)
+        show.note_late(queue.inspector.late(evolve(wanted, limit=None)))
+        ids = list(action.ids_in_order(queue.inspector.tasks(wanted)))
+        warn_of_unknown(wanted)
+        return ids
 
 
 def _moment(given: datetime | timedelta | None, now: datetime) -> datetime | None:

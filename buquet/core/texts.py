@@ -90,3 +90,9 @@ def some(names: Sequence[str], width: int = 160) -> str:
     fitting = sum(end - 2 <= width for end in accumulate(len(name) + 2 for name in names))
     shown, rest = names[: fitting or 1], names[fitting or 1 :]
     return ", ".join(shown) + (f" and {len(rest):,} more" if rest else "")
+
+
+def task_types(names: Sequence[str]) -> str:
+    """Write the types that a worker serves, or their number if they would fill the screen."""
+    every = ", ".join(names) or "nothing"
+    return every if len(every) <= 120 else count(len(names), "task type")

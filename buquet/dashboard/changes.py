@@ -19,7 +19,7 @@ from buquet.core.moments import rfc3339
 from buquet.dashboard import filters
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page, Redirect
-from buquet.dashboard.parts import View, button, facts, hidden, label_of, short
+from buquet.dashboard.parts import View, button, facts, hidden, label_of, notice, short
 from buquet.errors import BuquetError, InvalidOptions, StoreError
 
 AT_A_TIME = 250
@@ -120,7 +120,9 @@ class _Wanted:
         ids = None if is_all else tuple(dict.fromkeys(form.get("id", ())))
         if ids == ():
             raise InvalidOptions("No tasks are selected. Go back, and select some.")
-        selection = filters.selection(view.request, chosen, asked_at, action.default_statuses)
+        selection = filters.selection(
+            view.queue, view.request, chosen, asked_at, action.default_statuses
+        )
         if action.is_for_later:
             selection = evolve(selection, due_after=now)
         # What changes while people think is not what they were asked about.
@@ -166,7 +168,8 @@ class _Wanted:
         if self.ids is not None:
             return tag.p("Tasks: ", ", ".join(map(short, self.ids)))
         named = {name.capitalize(): text for name, text in self.chosen.items()}
-        return facts(named | {"Status": ", ".join(sorted(self.selection.statuses))})
+        statuses = ", ".join(sorted(self.selection.statuses))
+        return markup(facts(named | {"Status": statuses}), notice(self.selection.notice))
 
 
 def _deadline(ttl: str) -> dict[str, timedelta | None]:

@@ -11,6 +11,11 @@ from buquet.dashboard.markup import Markup, tag
 
 ENDS = ("completed", "failed", "expired")
 
+COVERS = (
+    "Covers only the heartbeats of live workers and of those that this dashboard has seen. "
+    "Tasks that other stopped workers, sweeps or commands ended are missing."
+)
+
 HEIGHT = 100
 WIDTH = 10
 """How high the chart is, and how wide a minute, in units of its own."""
@@ -24,7 +29,7 @@ def chart(minutes: Sequence[Ended]) -> Markup:
     most = max(sum(_numbers(each)) for each in minutes)
     if not most:
         return tag.p(
-            f"Workers report no tasks that ended in the last {len(minutes)} minutes.",
+            f"Live workers report no tasks that ended in the last {len(minutes)} minutes.",
             class_="empty",
         )
     bars = [
@@ -52,6 +57,7 @@ def chart(minutes: Sequence[Ended]) -> Markup:
             tag.span(_time(minutes[-1])),
             class_="note",
         ),
+        tag.p(COVERS, class_="note"),
     )
 
 

@@ -9,13 +9,14 @@ from fnmatch import fnmatchcase
 from attrs import fields_dict, frozen
 
 from buquet.client.query.selection import Filters, Selection
+from buquet.client.queue import Queue
 from buquet.core.durations import earlier
 from buquet.core.model import Task, TaskStatus
 from buquet.core.times import parse_past
 from buquet.dashboard.page import Request, own_name
 from buquet.errors import InvalidOptions
 
-NAMES = ("status", "type", "input", "error", "worker", "since", "until", "only")
+NAMES = ("status", "queue", "type", "input", "error", "worker", "since", "until", "only")
 """What tasks are chosen by, as it is named in a URL."""
 
 KINDS = ("scheduled", "retrying", "waiting")
@@ -42,6 +43,7 @@ class _ByName(Selection):
 
 
 def selection(
+    queue: Queue,
     request: Request,
     chosen: Mapping[str, str],
     now: datetime,
@@ -50,6 +52,7 @@ def selection(
     """Return the tasks that some filters mean.
 
     Args:
+        queue: knows the types of named queues.
         request: knows the names of tasks.
         chosen: the filters.
         now: when people chose them.
@@ -59,7 +62,7 @@ def selection(
         InvalidOptions: if a filter makes no sense.
     """
     name = chosen.get("type")
-    found = Selection.of(_as_filters(chosen, now), default=default)
+    found = queue.inspector.select(_as_filters(chosen, now), default)
     if name is None or request.name_of is own_name:
         return found
     # The index knows only types, so it can't leave out those with other names.
@@ -75,6 +78,7 @@ def _as_filters(chosen: Mapping[str, str], now: datetime) -> Filters:
     return {
         "status": chosen.get("status"),
         "task_type": chosen.get("type"),
+        "queue_name": chosen.get("queue"),
         "input": chosen.get("input"),
         "error": chosen.get("error"),
         "worker": chosen.get("worker"),

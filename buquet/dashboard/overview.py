@@ -4,21 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from operator import attrgetter
 from typing import Any
 
-from buquet.client.query.stats import Stats
+from buquet.client.query.stats import Stats, ignoring_queue_pauses
 from buquet.client.query.tally import Counts
 from buquet.core import texts
 from buquet.core.backlog import Backlog
 from buquet.core.model import TaskStatus
-from buquet.core.records import EVERYTHING, WorkerRecord
+from buquet.core.records import EVERYTHING, QUEUE, WorkerRecord
 from buquet.dashboard import filters
 from buquet.dashboard.chart import chart
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.order import Order
 from buquet.dashboard.page import Page
-from buquet.dashboard.parts import View, ago, bar, button, hidden, short, table, wrappable
+from buquet.dashboard.parts import View, ago, bar, button, hidden, notice, short, table, wrappable
 from buquet.dashboard.snapshot import LOOK_EVERY, Snapshot
 from buquet.dashboard.summary import summary
 
@@ -27,6 +26,8 @@ MOST_TASKS = 20
 
 ESTIMATE = "~ marks estimates: there are too many tasks to read them all."
 CUT = "+ means that there may be more, also of other types. The command buquet stats counts all."
+
+UNKNOWN = "The sums leave out the types whose queue no live worker reports."
 
 LATELY = (
     "Waiting: for dependencies. Late: past the deadline. "
@@ -65,6 +66,7 @@ def overview(view: View) -> Page:
             _resume_all(view) if is_paused else None,
             summary(view, found),
             chart(found.ended),
+            _queues(view, found) if found.stats.has_named_queues else None,
             _types(view, found),
             tag.p(ESTIMATE, class_="note")
             if found.stats.is_estimate or found.stats.sampled
@@ -99,12 +101,41 @@ def _resume_all(view: View) -> Markup:
     return tag.div("Everything is paused: workers start no tasks.", resume, class_="warning")
 
 
+def _queues(view: View, found: Snapshot) -> Markup:
+    """Return the sums of each named queue, and the heading of the types below them."""
+    stats = found.stats
+
+    def row(name: str, counts: Counts) -> tuple[object, ...]:
+        is_paused = QUEUE + name in stats.paused
+        label = tag.div(
+            tag.a(wrappable(name), href=view.link("tasks", queue=name)),
+            tag.span("paused", class_="badge paused") if is_paused else None,
+        )
+        numbers = _numbers(view, found, counts, queue=name)
+        return label, *numbers, _pause(view, "queue", name, is_paused=is_paused)
+
+    alive = (each for each in found.workers if not each.is_lapsed_at(found.now))
+    has_pauses = any(key.startswith(QUEUE) for key in stats.paused)
+    has_unknown = any(stats.queue_of(each.task_type) is None for each in stats.by_name)
+    rows = [row(*each) for each in stats.by_queue.items()]
+    return markup(
+        tag.h2("Queues"),
+        notice(ignoring_queue_pauses(alive)) if has_pauses else None,
+        table(("Queue", *COLUMNS, ""), rows, empty="", label="Tasks by queue", numbers=COLUMNS),
+        tag.p(UNKNOWN, class_="note") if has_unknown else None,
+        tag.h2("Types"),
+    )
+
+
 def _types(view: View, found: Snapshot) -> Markup:
     counted = found.stats.by_name
     # A pause needs a row to be resumed from, even if no task has its name.
     others = set(found.stats.paused) - {EVERYTHING, *(each.name for each in counted)}
-    types = [*counted, *(Counts(name, name, Backlog(name)) for name in others)]
-    order = Order(view.request, _values(), default="Type", largest_first={*COLUMNS} - {"Oldest"})
+    unused = (Counts(key, key, Backlog(key)) for key in others if not key.startswith(QUEUE))
+    types = [*counted, *unused]
+    order = Order(
+        view.request, _values(found.stats), default="Type", largest_first={*COLUMNS} - {"Oldest"}
+    )
     shown = table(
         ("Type", *COLUMNS, ""),
         [tuple(_row(view, found, each)) for each in order.first(types, len(types))],
@@ -116,7 +147,7 @@ def _types(view: View, found: Snapshot) -> Markup:
     return markup(shown, tag.p(LATELY, class_="note") if types else None)
 
 
-def _values() -> Mapping[str, Callable[[Counts], Any]]:
+def _values(stats: Stats) -> Mapping[str, Callable[[Counts], Any]]:
     """Return what the columns say of a row, to sort by."""
 
     def waiting(name: str, counts: Counts) -> Any:
@@ -125,28 +156,41 @@ def _values() -> Mapping[str, Callable[[Counts], Any]]:
     def ended(status: TaskStatus, counts: Counts) -> int | None:
         return counts.ended.get(status)
 
+    def queue_and_name(counts: Counts) -> tuple[str, str]:
+        queue = stats.has_named_queues and stats.queue_of(counts.task_type)
+        return queue or "", counts.name
+
     return (
-        {"Type": attrgetter("name")}
+        {"Type": queue_and_name}
         | {column: partial(waiting, name) for column, name in UNFINISHED.items()}
         | {column: partial(ended, status) for column, status in ENDED.items()}
     )
 
 
 def _row(view: View, found: Snapshot, counts: Counts) -> Iterator[object]:
-    name, unfinished, stats = counts.name, counts.unfinished, found.stats
-
-    def tasks(number: int, status: TaskStatus = TaskStatus.PENDING, **query: str) -> Markup | None:
-        link = view.link("tasks", type=name, status=status, **query)
-        return tag.a(stats.marked(number, status), href=link) if number else None
-
-    is_paused = name in stats.paused or counts.task_type in stats.paused
-    is_unserved = unfinished.pending and stats.workers and counts.task_type in stats.unserved
+    name, stats = counts.name, found.stats
+    is_unserved = counts.unfinished.pending and stats.workers and counts.task_type in stats.unserved
+    note = counts.task_type if name != counts.task_type else None
+    if note is None and stats.has_named_queues:
+        note = QUEUE + (stats.queue_of(counts.task_type) or "not known")
     yield tag.div(
         tag.a(wrappable(name), href=view.link("tasks", type=name)),
-        tag.span("paused", class_="badge paused") if is_paused else None,
+        tag.span("paused", class_="badge paused") if stats.is_paused(counts) else None,
         tag.span("no worker", class_="badge paused") if is_unserved else None,
-        tag.div(counts.task_type, class_="note") if name != counts.task_type else None,
+        tag.div(note, class_="note") if note else None,
     )
+    yield from _numbers(view, found, counts, type=name)
+    yield _pause(view, "type", name, is_paused=name in stats.paused)
+
+
+def _numbers(view: View, found: Snapshot, counts: Counts, **chosen: str) -> Iterator[object]:
+    """Yield the cells of `COLUMNS`. Each leads to its tasks, by the chosen filters."""
+    unfinished = counts.unfinished
+
+    def tasks(number: int, status: TaskStatus = TaskStatus.PENDING, **query: str) -> Markup | None:
+        link = view.link("tasks", **chosen, status=status, **query)
+        return tag.a(found.stats.marked(number, status), href=link) if number else None
+
     yield tasks(unfinished.ready)
     yield tasks(unfinished.postponed, only="scheduled")
     yield tasks(unfinished.retrying, only="retrying")
@@ -157,14 +201,13 @@ def _row(view: View, found: Snapshot, counts: Counts) -> Iterator[object]:
     yield tasks(unfinished.running, TaskStatus.RUNNING)
     for status in ENDED.values():
         yield tasks(counts.ended[status], status)
-    yield _pause(view, name, is_paused=name in stats.paused)
 
 
-def _pause(view: View, task_type: str, *, is_paused: bool) -> Markup | None:
+def _pause(view: View, field: str, name: str, *, is_paused: bool) -> Markup | None:
     do = "resume" if is_paused else "pause"
-    label = f"{do.capitalize()} {task_type}"
+    label = f"{do.capitalize()} {QUEUE * (field == 'queue')}{name}"
     return view.form(
-        hidden("type", task_type),
+        hidden(field, name),
         hidden("do", do),
         button(do.capitalize(), aria_label=label),
         to="pause",

@@ -33,7 +33,7 @@ from buquet.errors import (
 
 logger = logging.getLogger(__name__)
 
-LOGGED = ("do", "id", "which", "status", "type", "only", "name")
+LOGGED = ("do", "id", "which", "status", "queue", "type", "only", "name")
 """What of a form is logged. Texts to search for may be confidential, as inputs are."""
 
 _NAME = re.compile(r"[A-Za-z0-9._-]*[A-Za-z0-9_-][A-Za-z0-9._-]*")
@@ -180,16 +180,16 @@ def _act(view: View, parts: Sequence[str], form: Form) -> Page | Redirect:
 
 
 def _pause(view: View, form: Form) -> Redirect:
-    """Pause or resume a task type, or all.
+    """Pause or resume a task type, a named queue, or all.
 
     Raises:
         InvalidOptions: if the form asks for something else.
     """
     task_type, do = form.get("type", [None])[0], form.get("do", [""])[0]
     if do == "pause":
-        view.queue.pause(task_type, by=view.request.viewer.name)
+        view.queue.pause(task_type, queue_name=form.get("queue"), by=view.request.viewer.name)
     elif do == "resume":
-        view.queue.resume(task_type)
+        view.queue.resume(task_type, queue_name=form.get("queue"))
     else:
         raise InvalidOptions(f"Task types can be paused or resumed, not {do!r}.")
     return Redirect(view.link(after=rfc3339(view.queue.now())))

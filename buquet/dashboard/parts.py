@@ -72,8 +72,13 @@ def short(task_id: str) -> str:
 
 def late_warning(late: Late) -> Markup | None:
     """Say how many tasks wait for a sweep, if any do."""
-    advice = " Run the command buquet sweep, or start a worker."
-    return tag.p(late.notice, advice, class_="warning") if late.notice else None
+    advice = late.advice("the command buquet sweep")
+    return tag.p(f"{late.notice} {advice}", class_="warning") if late.notice else None
+
+
+def notice(text: str) -> Markup | None:
+    """Return a warning, if there is a text."""
+    return tag.p(text, class_="warning") if text else None
 
 
 def badge(status: TaskStatus) -> Markup:

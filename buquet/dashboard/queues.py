@@ -23,7 +23,10 @@ def queues(views: Iterable[View]) -> Page:
         label="Queues",
         numbers=COLUMNS,
     )
-    note = tag.p("Completed, failed and expired: in the last hour.", class_="note")
+    note = tag.p(
+        "Completed, failed and expired: in the last hour, as live workers report them.",
+        class_="note",
+    )
     return Page(title="Queues", body=markup(body, note), refresh_after=LOOK_EVERY)
 
 

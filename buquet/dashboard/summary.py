@@ -53,5 +53,5 @@ def summary(view: View, found: Snapshot) -> Markup:
 def _warning(stats: Stats) -> Markup | None:
     if not stats.workers and any(each.ready for each in stats.unfinished.values()):
         return tag.p(NOBODY, class_="warning")
-    text = f"No running worker has a handler for {', '.join(stats.unserved)}."
+    text = f"No running worker has a handler for {texts.some(stats.unserved, 400)}."
     return tag.p(text, class_="warning") if stats.unserved else None

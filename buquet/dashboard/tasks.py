@@ -34,6 +34,7 @@ from buquet.dashboard.parts import (
     hidden,
     label_of,
     late_warning,
+    notice,
     short,
     state,
     table,
@@ -63,6 +64,7 @@ LONGEST_ERROR = 200
 """How many characters of an input, and of an error, a list shows."""
 
 _LABELS = {
+    "queue": ("Queue", "name"),
     "type": ("Type", "shop.*"),
     "input": ("Input", "contains"),
     "error": ("Error", "contains"),
@@ -79,7 +81,7 @@ def tasks(view: View) -> Page | Redirect:
         return Redirect(view.link("tasks", whole_id(view.queue.inspector, or_first(task_id))))
     chosen, order = filters.given(view.request.query), _order(view)
     try:
-        wanted = filters.selection(view.request, chosen, view.queue.now())
+        wanted = filters.selection(view.queue, view.request, chosen, view.queue.now())
         found = _find(view, wanted, chosen, order, _number(view, "page", 1, 10_000))
     except InvalidOptions as error:  # it can be mended where it stands
         wrong = tag.p(error, class_="warning")
@@ -91,6 +93,7 @@ def tasks(view: View) -> Page | Redirect:
             _statuses(view, chosen),
             _filters(view, chosen, found.tasks),
             late_warning(view.queue.inspector.late(wanted)),
+            notice(wanted.notice),
             found.note,
             _list(view, found.tasks, chosen, order) if found.tasks or not found.note else None,
             _pages(view, found),

@@ -127,7 +127,7 @@ class WorkerProcess:
         store = url_of(worker.queue.store)
         logger.info(
             "Serving %s from %s with %s.",
-            ", ".join(worker.task_types) or "nothing",
+            texts.task_types(worker.task_types),
             store,
             texts.count(worker.settings.threads, "thread"),
         )

@@ -241,7 +241,7 @@ def _run(session: Session, which: Which, change: BulkCommand) -> None:
         if which.task_ids:
             code = _change_named(session, queue, which.task_ids, change)
         else:
-            ids = which.find(queue, ACTIONS[change.action])
+            ids = which.find(session, queue, ACTIONS[change.action])
             code = _change_found(session, queue, ids, change)
     if code:
         raise typer.Exit(code)

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from buquet.cli.commands.workers import served_types
+from buquet.cli.options import QueueNames, listed
 from buquet.cli.output import show
 from buquet.cli.session import Session
-from buquet.core.records import EVERYTHING
+from buquet.client.query.stats import ignoring_queue_pauses
+from buquet.client.queue import Queue
+from buquet.core import texts
+from buquet.core.records import EVERYTHING, QUEUE, pauses_of, queue_of
+from buquet.errors import InvalidOptions
+from buquet.store.sqlite.pool import is_missing
 
 AnyType = Annotated[
     str | None,
@@ -17,38 +24,85 @@ AnyType = Annotated[
 ]
 
 
-def pause(session: Session, *, task_type: AnyType = None) -> None:
+def pause(session: Session, *, task_type: AnyType = None, queue_name: QueueNames = None) -> None:
     """Keep workers from starting tasks. Running tasks continue, and deadlines still apply.
 
     Example: buquet pause send_reminder
     """
-    with session.queue() as queue:
-        queue.pause(task_type)
-        found = queue.inspector.stats(queue.workers())
-        known = {*served_types(queue), *found.unfinished, *(each.name for each in found.by_name)}
-    _report(session, "paused", task_type)
-    if task_type is not None and task_type not in known:
+    names = listed(queue_name)
+    with session.queue(is_new=True) as queue:
+        path = getattr(queue.store, "path", None)
+        is_created = isinstance(path, Path) and is_missing(path)
+        workers, now = queue.workers(), queue.now()
+        alive = [each for each in workers if not each.is_lapsed_at(now)]
+        served = {name for each in alive for name in each.task_types}
+        queues = queue.inspector.queue_by_type(alive)
+        if task_type in set(queues.values()) - queues.keys() - served:
+            raise InvalidOptions(
+                f"{task_type!r} is a queue, not a task type. Run: buquet pause --queue-name "
+                f"{task_type}"
+            )
+        queue.pause(task_type, queue_name=names)
+        found = queue.inspector.stats(workers)
+    if is_created:
+        show.warn(f"Created the file {str(path)!r} to store the pause.")
+    _report(session, "paused", _keys(task_type, names))
+    waiting = {*found.unfinished, *(each.name for each in found.by_name)}
+    if task_type not in {None, EVERYTHING, *served, *queues, *waiting}:
         show.note("Check the spelling. No task with this name is waiting.")
+        show.note(f"If it is a queue, run: buquet pause --queue-name {task_type}")
+    known = {*queues.values(), *map(found.queue_of, found.unfinished)}
+    if unknown := [name for name in names or () if name not in known]:
+        show.note(f"Check the spelling. No live worker knows the queue {', '.join(unknown)}.")
+    if names and (notice := ignoring_queue_pauses(alive)):
+        show.warn(notice)
 
 
-def resume(session: Session, *, task_type: AnyType = None) -> None:
+def resume(session: Session, *, task_type: AnyType = None, queue_name: QueueNames = None) -> None:
     """Let workers start paused tasks again.
 
     Example: buquet resume send_reminder
     """
+    names = listed(queue_name)
+    asked = _keys(task_type, names)
     with session.queue() as queue:
         paused = queue.paused()
-        queue.resume(task_type)
-    if paused if task_type is None else task_type in paused:
-        _report(session, "resumed", task_type)
+        queue.resume(task_type, queue_name=names)
+        ends_all = task_type is None and names is None
+        left = [] if ends_all else _still_paused(queue, paused.keys() - asked, task_type, names)
+    if ended := asked if ends_all and paused else [key for key in asked if key in paused]:
+        _report(session, "resumed", ended)
     elif session.as_json:
         show.say_json({"resumed": None})
     else:
-        show.note("Nothing was paused." if task_type is None else f"{task_type} was not paused.")
+        show.note("Nothing was paused." if ends_all else f"{', '.join(asked)} was not paused.")
+    for key in left:
+        argument = key.replace(QUEUE, "--queue-name ")
+        show.warn(f"{key} is still paused. To end that, run: buquet resume {argument}")
 
 
-def _report(session: Session, done: str, task_type: str | None) -> None:
+def _still_paused(
+    queue: Queue, paused: Collection[str], task_type: str | None, names: Sequence[str] | None
+) -> list[str]:
+    """Return the pause of a resumed type's queue, or those of a resumed queue's types."""
+    if not (paused and (names or any(key.startswith(QUEUE) for key in paused))):
+        return []
+    known = queue.inspector.queue_by_type()
+    if task_type is None:
+        return sorted(key for key in paused if queue_of(key, known) in (names or ()))
+    same_name = {QUEUE + task_type}.intersection(paused)
+    return sorted(same_name.union(pauses_of(paused, task_type, task_type, known)))
+
+
+def _keys(task_type: str | None, names: Sequence[str] | None) -> list[str]:
+    return [QUEUE + name for name in names] if names else [task_type or EVERYTHING]
+
+
+def _report(session: Session, done: str, keys: Sequence[str]) -> None:
+    what = ", ".join(keys)
     if session.as_json:
-        show.say_json({done: task_type or EVERYTHING})
+        show.say_json({done: what})
     else:
-        show.note(f"{task_type or 'Everything'} is {done}. Workers notice at their next heartbeat.")
+        subject = "Everything" if what == EVERYTHING else texts.clean(what)
+        verb = "is" if len(keys) == 1 else "are"
+        show.note(f"{subject} {verb} {done}. Workers notice at their next heartbeat.")

@@ -8,8 +8,9 @@ from typing import Annotated
 import typer
 from attrs import asdict
 
-from buquet.cli.options import Statuses, duration
+from buquet.cli.options import QueueNames, Statuses, duration, listed
 from buquet.cli.output import show
+from buquet.cli.queue_names import select
 from buquet.cli.session import Session
 from buquet.core.texts import count
 from buquet.process.exits import FAILED
@@ -32,6 +33,7 @@ def prune(
         str | None,
         typer.Option("--type", "-t", metavar="TYPE", help="Only this type, or a pattern: shop.*"),
     ] = None,
+    queue_name: QueueNames = None,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Delete nothing, and show what would be deleted.")
     ] = False,
@@ -43,8 +45,14 @@ def prune(
     Example: buquet prune --older-than 30d
     """
     with session.queue() as queue:
+        names = listed(queue_name)
+        select(session, queue, {"queue_name": names})  # it may have to import the functions
         report = queue.prune(
-            older_than=older_than, status=status, task_type=task_type, dry_run=dry_run
+            older_than=older_than,
+            status=status,
+            task_type=task_type,
+            queue_name=names,
+            dry_run=dry_run,
         )
     if session.as_json:
         show.say_json(asdict(report))

@@ -2,43 +2,58 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
+from attrs import evolve
 from rich.cells import cell_len
 from rich.text import Text
 
+from buquet.cli.options import QueueNames, listed
 from buquet.cli.output import show
 from buquet.cli.output.tables import cell, fitting, squeezed
+from buquet.cli.queue_names import select, warn_of_unknown
 from buquet.cli.session import Session
 from buquet.client.query.stats import Stats, late_in
-from buquet.client.query.tally import Counts
+from buquet.client.query.tally import Counts, total
+from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.backlog import Backlog
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import TaskStatus
 from buquet.core.moments import json_values
-from buquet.core.records import EVERYTHING
+from buquet.core.records import EVERYTHING, QUEUE
 
 _ENDED = sorted(INDEXED_STATUSES)
 _UNFINISHED = ("READY", "SCHEDULED", "RETRY", "WAIT", "NEAR", "LATE", "OLDEST", "RUN")
 _HEADER = ("TYPE", *_UNFINISHED, *(each.upper() for each in _ENDED))
+_SHORT = {"SCHEDULED": "SCHED", "CANCELLED": "CANCEL"}
+_NARROW = 20
+"""With less room for names than this, headings are shortened."""
 _NUMBER_STYLES = (*[""] * 7, *(show.STYLES[each] for each in (TaskStatus.RUNNING, *_ENDED)))
 _LEGEND = "NEAR: deadline within 5 minutes. CANCELLED, EXPIRED, FAILED: in the last day."
 
 
-def stats(session: Session) -> None:
+def stats(session: Session, *, queue_name: QueueNames = None) -> None:
     """Count waiting, running and unsuccessful tasks by type.
 
     Example: buquet stats --json
     """
     with session.queue() as queue:
-        found = queue.stats()
+        found = count(session, queue, queue_name)
         if session.as_json:
             show.say_json(stats_as_json(found))
         else:
             show_stats(found, queue.now())
+
+
+def count(session: Session, queue: Queue, queue_name: list[str] | None) -> Stats:
+    """Count all tasks, or those of some named queues."""
+    wanted = select(session, queue, {"queue_name": listed(queue_name)})
+    found = queue.inspector.stats(queue.workers(), wanted.queues, is_quick=False)
+    warn_of_unknown(wanted)
+    return found
 
 
 def backlog_as_json(found: Mapping[str, Backlog], *but: str) -> dict[str, Any]:
@@ -56,15 +71,19 @@ def stats_as_json(found: Stats) -> dict[str, Any]:
         "unfinished": backlog_as_json(found.unfinished),
         "ended": {str(status): dict(found.ended.get(status, {})) for status in _ENDED},
         "by_name": [
-            {"name": each.name}
-            | json_values(each.unfinished)
-            | {str(status): each.ended[status] for status in _ENDED}
+            _counts_as_json(each) | {"queue_name": found.queue_of(each.task_type)}
             for each in found.by_name
         ],
+        "by_queue": [_counts_as_json(each, "task_type") for each in found.by_queue.values()],
         "unserved": list(found.unserved),
         "limits": [json_values(each) for each in found.limits],
         "other_limits": found.other_limits,
     }
+
+
+def _counts_as_json(counts: Counts, *but: str) -> dict[str, Any]:
+    ended = {str(status): counts.ended[status] for status in _ENDED}
+    return {"name": counts.name} | json_values(counts.unfinished, *but) | ended
 
 
 def show_stats(found: Stats, now: datetime) -> None:
@@ -101,9 +120,10 @@ def headline(found: Stats) -> str:
     )
 
 
-def unserved(found: Stats) -> str:
+def unserved(found: Stats, width: int = 200) -> str:
     """Return a line with the types that wait for a worker."""
-    return texts.clean(f"No running worker has a handler for {', '.join(found.unserved)}.")
+    types = texts.some(found.unserved, width - 50)  # the rest is for the sentence
+    return texts.clean(f"No running worker has a handler for {types}.")
 
 
 def note_pauses(paused: Collection[str]) -> None:
@@ -130,6 +150,9 @@ def _numbers(found: Stats) -> Iterator[tuple[str, str, int]]:
     for status in _ENDED:
         for task_type, number in sorted(found.ended.get(status, {}).items()):
             yield str(status), texts.clean(task_type), number
+    for queue_name, counts in found.by_queue.items() if found.has_named_queues else ():
+        yield "queue_pending", texts.clean(queue_name), counts.unfinished.pending
+        yield "queue_running", texts.clean(queue_name), counts.unfinished.running
     for limit in found.limits:
         yield "limit_held", texts.clean(limit.label), sum(limit.holders.values())
         yield "limit_ready", texts.clean(limit.label), limit.ready
@@ -138,11 +161,34 @@ def _numbers(found: Stats) -> Iterator[tuple[str, str, int]]:
 def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
     """Return the lines of a table.
 
-    To make it fit, it leaves out empty columns, and then gives long names a line of their own.
+    To make it fit, it leaves out empty columns, then cuts the modules of long names, and last
+    gives them a line of their own.
     """
     if not found.by_name:
         return
-    rows = [_HEADER, *(_row(found, each, now) for each in found.by_name)]
+    grouped = list(_grouped(found))
+    rows = [_HEADER, *(_row(found, each, now) for each in grouped)]
+    is_heading = [True, *(not each.task_type for each in grouped)]
+    first, widths = _widths(rows, width)
+    if first < _NARROW and any(cell_len(row[0]) > first for row in rows):
+        rows[0] = tuple(_SHORT.get(each, each) for each in _HEADER)
+        first, widths = _widths(rows, width)
+    short = [_shortened(row[0], first) for row in rows]
+    for row, name, is_bold in zip(rows, short, is_heading, strict=True):
+        # Functions of different modules may have one name.
+        fits = name == row[0] or (name and short.count(name) == 1)
+        if not fits:
+            yield Text(squeezed(row[0], width), "bold" if is_bold else "")
+        line = Text(cell(name if fits else "", first), "bold" if is_bold else "")
+        for text, each, style in zip(row[1:], widths, _NUMBER_STYLES, strict=True):
+            if each:
+                line.append(f"  {text:>{each}}", "" if row is rows[0] else style)
+        yield line
+    yield from _marks(found)
+
+
+def _widths(rows: Sequence[tuple[str, ...]], width: int) -> tuple[int, list[int]]:
+    """Return the width of the names, and those of the other columns: 0 for one to leave out."""
     longest, *widths = (max(map(cell_len, column)) for column in zip(*rows, strict=True))
 
     def room() -> int:
@@ -152,17 +198,26 @@ def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
         is_optional = longest > room() or _HEADER[number + 1] == "LATE"  # a healthy queue has none
         if is_optional and not any(row[number + 1] for row in rows[1:]):
             widths[number] = 0
-    first = max(min(room(), longest), 0)
-    for row in rows:
-        fits = cell_len(row[0]) <= first
-        if not fits and row is not _HEADER:
-            yield Text(squeezed(row[0], width))
-        line = Text(cell(row[0] if fits else "", first), "bold" if row is _HEADER else "")
-        for text, each, style in zip(row[1:], widths, _NUMBER_STYLES, strict=True):
-            if each:
-                line.append(f"  {text:>{each}}", "" if row is _HEADER else style)
-        yield line
-    yield from _marks(found)
+    return max(min(room(), longest), 0), widths
+
+
+def _grouped(found: Stats) -> Iterator[Counts]:
+    """Yield the rows: with named queues, the sum of each, and its types indented below it."""
+    if not found.has_named_queues:
+        yield from found.by_name
+        return
+    for name in (*found.by_queue, None):
+        if types := [each for each in found.by_name if found.queue_of(each.task_type) == name]:
+            yield total("(queue unknown)" if name is None else QUEUE + name, types)
+            yield from (evolve(each, name=f"  {each.name}") for each in types)
+
+
+def _shortened(name: str, width: int) -> str:
+    """Return a name with its module cut to fit a width; empty if the function would be cut too."""
+    if cell_len(name) <= width:
+        return name
+    function = cell_len(name.rpartition(".")[2])
+    return squeezed(name, width) if function + len("  ..") <= width else ""
 
 
 def _marks(found: Stats) -> Iterator[Text]:

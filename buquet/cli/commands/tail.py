@@ -14,6 +14,7 @@ from buquet.cli.find import find_ids
 from buquet.cli.output import show
 from buquet.cli.output.report import code_of_many
 from buquet.cli.output.tables import cell, squeezed, status_cell
+from buquet.cli.queue_names import select, warn_of_unknown
 from buquet.cli.session import Session
 from buquet.cli.which import Which
 from buquet.client.query.selection import Selection
@@ -145,7 +146,9 @@ def tail(session: Session, *, which: Which) -> None:
             now = queue.now()
             filters = which.filters(now)
             since = filters.pop("since", None) or now
-            changes = Changes(queue, budget, Selection.of(filters), since, tuple(ids))
+            wanted = select(session, queue, filters)
+            warn_of_unknown(wanted)
+            changes = Changes(queue, budget, wanted, since, tuple(ids))
             for task, revision in islice(changes, which.limit):
                 _show(session, task, revision)
                 stdout.flush()

@@ -6,14 +6,13 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from functools import cache, lru_cache, partial
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from typing import Annotated, Any
 
 import typer
 from attrs import evolve
 
 from buquet.cli.commands.stats import note_pauses
-from buquet.cli.commands.workers import served_types
 from buquet.cli.find import find_ids
 from buquet.cli.options import TaskId, TaskIds, duration
 from buquet.cli.output import lists, show, tables
@@ -21,20 +20,20 @@ from buquet.cli.output.lists import Layout, parse_fields
 from buquet.cli.output.report import code_of_many
 from buquet.cli.output.tree import show_tree, tree_as_json
 from buquet.cli.parsers import one_of
+from buquet.cli.queue_names import select, warn_of_unknown
 from buquet.cli.session import Session
 from buquet.cli.which import Which
 from buquet.client.query.ended import KEPT_BATCHES
 from buquet.client.query.ids import or_first, whole_id
 from buquet.client.query.late import Late
 from buquet.client.query.listing import PAGE_REQUESTS, REPORTED
-from buquet.client.query.selection import Selection
 from buquet.client.queue import Queue
 from buquet.core import keys, texts, timing
 from buquet.core.backlog import is_late
 from buquet.core.batch import task_in
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.moments import json_values
-from buquet.core.records import EVERYTHING
+from buquet.core.records import WorkerRecord, pauses_of
 from buquet.errors import InvalidOptions, TaskNotFound, WaitTimeout
 from buquet.process import stdout
 from buquet.process.exits import DONE, FAILED
@@ -49,41 +48,73 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
     """
     with session.queue() as queue:
         tasks, code = _read(queue, [or_first(each) for each in task_ids])
+        alive = cache(partial(_live_workers, queue))
         if session.as_json:
-            told = [_as_json(queue, task) for task in tasks]
+            told = [_as_json(queue, task, alive) for task in tasks]
             is_one = len(task_ids) == 1 and task_ids != ["-"]
             show.say_json(told[0] if is_one else told)
-        paused, served = cache(queue.paused), cache(partial(served_types, queue))
+        paused = cache(queue.paused)
         for number, task in enumerate(() if session.as_json else tasks):
             if number:
                 show.say()
-            _show(queue, task)
+            _show(queue, task, alive)
             if task.status is TaskStatus.PENDING:
-                note_pauses(sorted({EVERYTHING, task.task_type, task.name} & paused().keys()))
-                if task.task_type not in served():
+                queues = queue.inspector.queue_by_type(alive())
+                note_pauses(pauses_of(paused(), task.task_type, task.name, queues))
+                if not any(task.task_type in each.task_types for each in alive()):
                     show.note(f"No running worker has a handler for {texts.clean(task.task_type)}.")
     if code:
         raise typer.Exit(code)
 
 
-def _as_json(queue: Queue, task: Task) -> dict[str, object]:
+Alive = Callable[[], Sequence[WorkerRecord]]
+"""Reads the records of live workers, once."""
+
+
+def _live_workers(queue: Queue) -> list[WorkerRecord]:
+    now = queue.now()
+    return [each for each in queue.workers() if not each.is_lapsed_at(now)]
+
+
+def _as_json(queue: Queue, task: Task, alive: Alive) -> dict[str, object]:
     progress = queue.inspector.progress(task)
+    first: dict[str, object] = {"id": task.id, "status": task.status}  # above a long input
+    if limit := _limit_of(queue, task, alive):
+        first["waits_for"] = limit
     told = _with_lease_of_worker(queue, task).to_dict()
-    return told | {
-        "progress": json_values(progress) if progress else None,
-        "dependencies": tree_as_json(queue.inspector.tree(task)),
-    }
+    return (
+        first
+        | told
+        | {
+            "progress": json_values(progress) if progress else None,
+            "dependencies": tree_as_json(queue.inspector.tree(task)),
+        }
+    )
 
 
-def _show(queue: Queue, task: Task) -> None:
+def _show(queue: Queue, task: Task, alive: Alive) -> None:
     now, progress = timing.as_of(task, queue.now()), queue.inspector.progress(task)
     task = _with_lease_of_worker(queue, task)
-    tables.show_task(task, now, progress)
+    tables.show_task(task, now, progress, _limit_of(queue, task, alive))
     show_tree(queue.inspector.tree(task))
     if is_late(task, now, {}):
-        show.note_late(Late(1))
+        show.note_late(Late(1, has_workers=bool(alive())))
     elif task.is_lease_expired_at(now):
         show.note("Its worker's lease expired. Another worker will take over the task.")
+
+
+def _limit_of(queue: Queue, task: Task, alive: Alive) -> str:
+    """Describe the limit that keeps a due task from starting; empty if none is known to."""
+    now = timing.as_of(task, queue.now())
+    is_due = task.status is TaskStatus.PENDING and timing.is_due(task, now)
+    if not is_due or task.is_waiting or task.is_expired_at(now) or not alive():
+        return ""
+    is_held_back = any(task.kind in each.held_back for each in alive())
+    limit = queue.inspector.limit_of(task, alive())
+    if limit is None:
+        return "the limit of its function in each worker (concurrency or rate)" * is_held_back
+    is_full = sum(limit.holders.values()) >= (limit.concurrency or math.inf)
+    return f"the limit {limit.label} ({limit.terms})" if is_full or limit.rate else ""
 
 
 def _read(queue: Queue, typed: Sequence[str]) -> tuple[list[Task], int]:
@@ -191,8 +222,8 @@ def list_tasks(
     everything: Annotated[
         bool, typer.Option("--all", "-a", help="List all tasks, not just the first 50.")
     ] = False,
-    names: Annotated[
-        Any,
+    fields: Annotated[
+        list[Any] | None,
         typer.Option(
             "--fields",
             parser=parse_fields,
@@ -218,20 +249,23 @@ def list_tasks(
         raise InvalidOptions(
             f"--json and --format {layout} contradict each other. Use one of them."
         )
+    names = tuple(chain.from_iterable(fields or ()))
     usual = Layout.JSON if session.as_json else Layout.TABLE if show.terminal() else Layout.TSV
     with session.queue() as queue:
         if which.task_ids:
             tasks, code = _read(queue, which.task_ids)
-            lists.show_list(tasks, queue.now(), layout or usual, names or ())
+            lists.show_list(tasks, queue.now(), layout or usual, names)
             raise typer.Exit(code)
         limit = DEFAULT_LIMIT if which.limit is None else which.limit
         most = None if everything else limit
-        wanted = Selection.of(which.filters(queue.now()))
+        wanted = select(session, queue, which.filters(queue.now()))
         # Running tasks seldom fill a page, and to rule out others takes a walk over all keys.
-        is_quick = not everything and which == Which(statuses=[TaskStatus.RUNNING])
+        is_quick = not everything and evolve(which, queue_name=None) == Which(
+            statuses=[TaskStatus.RUNNING]
+        )
         search = queue.inspector.tasks(wanted, PAGE_REQUESTS if is_quick else math.inf)
         found = iter(search)
-        number = lists.show_list(islice(found, most), queue.now(), layout or usual, names or ())
+        number = lists.show_list(islice(found, most), queue.now(), layout or usual, names)
         if search.is_reported and number == most:
             show.note(REPORTED)
         if which.limit is None and number == most and next(found, None) is not None:
@@ -242,3 +276,4 @@ def list_tasks(
             show.note("No tasks match." if which.has_filters else "There are no tasks.")
         if not session.quiet:
             show.note_late(queue.inspector.late(wanted))
+        warn_of_unknown(wanted)

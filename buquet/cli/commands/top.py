@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import os
-import select
 import sys
+import textwrap
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
+from select import select as wait_for_input
 
 from rich.console import Console, Group
 from rich.live import Live
 from rich.text import Text
 
 from buquet.cli.commands.stats import (
+    count,
     headline,
     limit_lines,
     show_stats,
@@ -22,11 +24,15 @@ from buquet.cli.commands.stats import (
     unserved,
 )
 from buquet.cli.commands.tail import Budget
-from buquet.cli.commands.workers import id_and_name
+from buquet.cli.commands.workers import running_line, with_rest
+from buquet.cli.options import QueueNames, listed
 from buquet.cli.output import show
-from buquet.cli.output.tables import fitting, percent
+from buquet.cli.output.tables import fitting
+from buquet.cli.queue_names import select
 from buquet.cli.session import Session
 from buquet.client.query import stats
+from buquet.client.query.queue_names import QueueFilter
+from buquet.client.query.stats import Stats
 from buquet.client.queue import Queue
 from buquet.clock import Clock, SystemClock
 from buquet.core import texts
@@ -42,7 +48,7 @@ MINUTES = 5
 _ENDS = ("completed", "failed", "expired")
 
 
-def top(session: Session) -> None:
+def top(session: Session, *, queue_name: QueueNames = None) -> None:
     """Show a queue live: waiting, running and ended tasks.
 
     q or Ctrl-C exits. In a pipe, with --json, and on a terminal that can't move its cursor, it
@@ -56,39 +62,44 @@ def top(session: Session) -> None:
         with session.queue(on_request=budget.spend) as queue:
             console = show.terminal()
             if session.as_json:
-                show.say_json(stats_as_json(queue.stats()))
+                show.say_json(stats_as_json(count(session, queue, queue_name)))
             elif console is None or console.is_dumb_terminal:
-                show_stats(queue.stats(), queue.now())
+                show_stats(count(session, queue, queue_name), queue.now())
             else:
-                _run(queue, budget, console)
+                select(session, queue, {"queue_name": listed(queue_name)})  # it may import the app
+                _run(queue, budget, console, listed(queue_name))
 
 
-def _run(queue: Queue, budget: Budget, console: Console) -> None:
+def _run(queue: Queue, budget: Budget, console: Console, names: tuple[str, ...] | None) -> None:
     with (
         suppress(KeyboardInterrupt),
         Live(console=console, screen=True, auto_refresh=False) as live,
     ):
         while True:
-            lines = _screen(queue, console.width)
+            lines = _screen(queue, console.width, names)
             live.update(Group(*lines[: console.height - 1]), refresh=True)
             if budget.pause(LOOK_EVERY):
                 return
 
 
-def _screen(queue: Queue, width: int) -> list[Text]:
+def _screen(queue: Queue, width: int, names: tuple[str, ...] | None = None) -> list[Text]:
     workers, now = queue.inspector.named(queue.workers()), queue.now()
-    found = queue.inspector.stats(workers)
+    only = QueueFilter(names, queue.inspector.queue_by_type(workers)) if names else None
+    found = queue.inspector.stats(workers, only)
     lately = stats.ended_lately(workers, now, minutes=MINUTES)
     ended = ", ".join(f"{sum(getattr(each, name) for each in lately):,} {name}" for name in _ENDS)
     head = [
         (f"{url_of(queue.store)}  {texts.absolute(now)}  q: quit", "dim"),
         (headline(found), ""),
         (f"last {MINUTES} minutes: {ended}", ""),
+        (f"  as live workers report{' for all queues' if names else ''}", "dim"),
     ]
     if found.paused:
         head.append((f"paused: {', '.join(found.paused)}", "yellow"))
+    if only and only.notice:
+        head += [(line, "yellow") for line in textwrap.wrap(only.notice, width)]
     if found.unserved:
-        head.append((unserved(found), "yellow"))
+        head.append((unserved(found, width), "yellow"))
     if notice := stats.late_in(found).notice:
         head.append((notice, "yellow"))
     return [
@@ -97,22 +108,28 @@ def _screen(queue: Queue, width: int) -> list[Text]:
         *table_lines(found, now, width),
         *limit_lines(found, width),
         Text(),
-        *_running(workers, now, width),
+        *_running(workers, found, only, now, width),
     ]
 
 
-def _running(workers: Iterable[WorkerRecord], now: datetime, width: int) -> Iterator[Text]:
+def _running(
+    workers: Iterable[WorkerRecord],
+    found: Stats,
+    only: QueueFilter | None,
+    now: datetime,
+    width: int,
+) -> Iterator[Text]:
     """Show the running tasks, starting with those that report progress."""
     tasks = [
-        (record.progress.get(task_id), task_id, record)
+        (task_id, record)
         for record in workers
         if not record.is_lapsed_at(now)
         for task_id in record.running
+        if not only or all(map(only.has, stats.types_of_running(record, task_id, found.by_name)))
     ]
-    for progress, task_id, record in sorted(tasks, key=lambda each: each[0] is None):
-        told = "" if progress is None else f"{percent(progress):>3}%  {progress.text}  "
-        line = f"{id_and_name(record, task_id)}  {told}{record.id}"
-        yield Text(fitting(texts.clean(line), width), "cyan")
+    for task_id, record in sorted(tasks, key=lambda each: each[0] not in each[1].progress):
+        line = with_rest(running_line(record, task_id, width), texts.clean(record.id), width)
+        yield Text(fitting(line, width), "cyan")
 
 
 # --- keys
@@ -130,7 +147,7 @@ def _keys(clock: Clock) -> Iterator[Callable[[float], bool]]:
     terminal = sys.stdin.fileno()
 
     def wait(seconds: float) -> bool:
-        ready, _, _ = select.select([terminal], [], [], seconds)
+        ready, _, _ = wait_for_input([terminal], [], [], seconds)
         return bool(ready) and os.read(terminal, 64)[:1] in (b"q", b"Q", b"")
 
     before = termios.tcgetattr(terminal)

@@ -10,7 +10,14 @@ import typer
 from attrs import frozen
 
 from buquet import process
-from buquet.cli.options import LogFormatOption, MetricsHost, MetricsPort, WorkerTarget, duration
+from buquet.cli.options import (
+    LogFormatOption,
+    MetricsHost,
+    MetricsPort,
+    WorkerTarget,
+    duration,
+    listed,
+)
 from buquet.cli.parsers import whole
 from buquet.cli.session import Session
 from buquet.cli.settings import settings_of
@@ -71,11 +78,11 @@ class WorkerOptions:
         duration("Delete tasks that ended this long ago, at least a day.  [default: never]"),
     ] = None
     types: Annotated[
-        str | None,
+        list[str] | None,
         typer.Option(metavar="TYPE,...", help="Serve only these types, or patterns: 'shop.*'."),
     ] = None
     queue_name: Annotated[
-        str | None,
+        list[str] | None,
         typer.Option(metavar="NAME,...", help="Serve only the functions of these queues."),
     ] = None
     burst: Annotated[bool, typer.Option("--burst", help="Exit when no more tasks are due.")] = False
@@ -176,10 +183,7 @@ def _health_file(given: Path) -> Path:
     return path
 
 
-def _names(text: str | None, demand: str) -> tuple[str, ...] | None:
-    if text is None:
-        return None
-    names = tuple(name for each in text.split(",") if (name := each.strip()))
-    if not names:
+def _names(given: list[str] | None, demand: str) -> tuple[str, ...] | None:
+    if (names := listed(given)) == ():
         raise typer.BadParameter(demand)
     return names

@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import Any
 
 from attrs import evolve
+from rich.cells import cell_len
 from rich.text import Text
 
 from buquet.cli.commands.stats import note_pauses
@@ -15,7 +16,7 @@ from buquet.cli.session import Session
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.moments import json_values
-from buquet.core.records import Progress, WorkerRecord
+from buquet.core.records import DEFAULT_QUEUE, Progress, WorkerRecord, reported_queues
 
 HEALTHY = "healthy"
 LAPSED = "lapsed"
@@ -113,6 +114,7 @@ def _show_table(found: list[WorkerRecord], now: datetime) -> None:
         if state(record, now) == LAPSED:
             _show_what_it_had(record)
         else:
+            _show_queues(record)
             _show_lost_threads(record)
             _show_tasks(record, _tasks(record, now))
 
@@ -136,25 +138,39 @@ def _show_what_it_had(record: WorkerRecord) -> None:
         show.say(Text(f"  had {had} at its last heartbeat; other workers take over", "dim"))
 
 
+def _show_queues(record: WorkerRecord) -> None:
+    known = reported_queues([record])
+    if set(known.values()) - {DEFAULT_QUEUE}:
+        served = sorted({known[each] for each in record.task_types if each in known})
+        show.say(Text(f"  queues: {texts.clean(', '.join(served))}", "dim"), wrap=True)
+
+
 def _show_lost_threads(record: WorkerRecord) -> None:
     if lost := record.counters.get("lost_threads", 0):
         threads = texts.count(lost, "thread")
         show.say(Text(f"  stuck in handlers past their timeouts: {threads}", "yellow"))
 
 
-def id_and_name(record: WorkerRecord, task_id: str) -> str:
-    """Return the id of one of a worker's tasks, and its name if that is known."""
-    return f"{task_id}  {record.names.get(task_id, '')}".rstrip()
+def running_line(record: WorkerRecord, task_id: str, width: int) -> str:
+    """Return the id, name and progress of a running task. To fit, the name's module is cut."""
+    progress = record.progress.get(task_id)
+    done = "" if progress is None else f"  {percent(progress):>3}%"
+    name = texts.clean(record.names.get(task_id, ""))
+    line = f"{task_id}  {squeezed(name, width - len(task_id) - 2 - len(done))}".rstrip() + done
+    return with_rest(line, texts.clean(progress.text) if progress else "", width)
+
+
+def with_rest(line: str, rest: str, width: int) -> str:
+    """Append as much of a text to a line as fits, if that is enough to be of use."""
+    room = width - cell_len(line) - 2
+    return f"{line}  {fitting(rest, room)}" if rest and room >= min(cell_len(rest), 6) else line
 
 
 def _show_tasks(record: WorkerRecord, tasks: list[tuple[str, Progress | None]]) -> None:
     console = show.terminal()
     width = console.width if console else 80
-    for task_id, progress in tasks[:_MOST_TASKS]:
-        line = f"  {texts.clean(id_and_name(record, task_id))}"
-        if progress is not None:
-            line += f"  {percent(progress):>3}%  {texts.clean(progress.text)}"
-        show.say(Text(fitting(line.rstrip(), width), "dim"))
+    for task_id, _ in tasks[:_MOST_TASKS]:
+        show.say(Text(fitting(f"  {running_line(record, task_id, width - 2)}", width), "dim"))
     if len(tasks) > _MOST_TASKS:
         show.say(Text(f"  and {len(tasks) - _MOST_TASKS:,} more", "dim"))
 

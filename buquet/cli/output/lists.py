@@ -155,7 +155,8 @@ def _show_rows(tasks: Iterable[Task], now: datetime, console: Console) -> int:
 
 
 def _header(width: int) -> str:
-    cells = [cell("ID", ID_WIDTH), cell("STATUS", STATUS_WIDTH), cell("WHEN", _WHEN)]
+    first = "ID" if width >= _ONE_LINE else "ID / TYPE"
+    cells = [cell(first, ID_WIDTH), cell("STATUS", STATUS_WIDTH), cell("WHEN", _WHEN)]
     cells += ["WAITED".rjust(_SPAN), "RAN".rjust(_SPAN)]
     if width >= _WIDE:
         cells.append(cell("DEADLINE", _TIME))

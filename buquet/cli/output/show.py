@@ -75,7 +75,7 @@ def note(line: str) -> None:
 def note_late(late: Late) -> None:
     """Say on stderr how many tasks wait for a sweep, if any do."""
     if late.notice:
-        note(f"{late.notice}\nStart a worker, or run `buquet sweep [MODULE:ATTR]`.")
+        note(f"{late.notice}\n{late.advice('`buquet sweep [MODULE:ATTR]`')}")
 
 
 def warn(line: str) -> None:

@@ -36,24 +36,24 @@ _TIMES = (
 ID_WIDTH = 36
 STATUS_WIDTH = 9
 _GAP = 2
+LONGEST_PAYLOAD = 400
 
 
 # --- one task
 
 
-def show_task(task: Task, now: datetime, progress: Progress | None = None) -> None:
-    """Show a task, one line for each field."""
+def show_task(task: Task, now: datetime, progress: Progress | None = None, limit: str = "") -> None:
+    """Show a task, one line for each field. `limit` describes the limit that it waits for."""
     _field("id", task.id)
     _field("status", show.status(task.status))
+    if limit:
+        _field("waits_for", limit)
     if progress is not None:
         _field("progress", _progress(progress, now))
     _field("type", task.task_type)
     if task.name != task.task_type:
         _field("name", task.name)
-    for name in _TIMES:
-        moment: datetime | None = getattr(task, name)
-        if moment is not None and not (name == "available_at" and moment == task.created_at):
-            _field(name, when(moment, now))
+    _show_times(task, now)
     _field("attempt", f"{task.attempt} of {task.max_retries + 1}")
     for name, value in _less_common(task).items():
         _field(name, value)
@@ -62,9 +62,23 @@ def show_task(task: Task, now: datetime, progress: Progress | None = None) -> No
         lines = (task.last_traceback or "").splitlines()
         for line in lines if len(lines) > 1 else ():  # the last is the class, which the error names
             show.say(f"  {clean(line)}")
-    _field("input", payload(task.input))
+    _field("input", _within_screen(payload(task.input)))
     if task.status is TaskStatus.COMPLETED or task.output is not None:
-        _field("output", payload(task.output))
+        _field("output", _within_screen(payload(task.output)))
+
+
+def _show_times(task: Task, now: datetime) -> None:
+    for name in _TIMES:
+        moment: datetime | None = getattr(task, name)
+        if moment is not None and not (name == "available_at" and moment == task.created_at):
+            _field(name, when(moment, now))
+
+
+def _within_screen(text: str) -> str:
+    """Cut a payload that would push the status off a terminal."""
+    if len(text) <= LONGEST_PAYLOAD or not show.terminal():
+        return text
+    return f"{text[:LONGEST_PAYLOAD]}.. ({len(text):,} characters: see --json, or use a pipe)"
 
 
 def show_result(task: Task) -> None:
@@ -204,15 +218,16 @@ def fitting(text: str, width: int) -> str:
 
 
 def squeezed(name: str, width: int) -> str:
-    """Cut the middle of a name that is too wide: names often begin alike, or end alike.
+    """Cut the middle of a name that is too wide. The function after the last dot is cut last.
 
-    >>> squeezed("app.tasks.send_reminder", 15)
-    'app.ta..eminder'
+    >>> squeezed("app.tasks.send_reminder", 18), squeezed("app.tasks.send_reminder", 13)
+    ('app..send_reminder', 'send_reminder')
     """
     width = max(width, 4)
     if cell_len(name) <= width:
         return name
-    room = width - 2
-    head = set_cell_size(name, room // 2)
-    tail = set_cell_size(name[::-1], room - room // 2)[::-1]
-    return f"{head}..{tail}"
+    room, function = width - 2, name.rpartition(".")[2]
+    if function != name and cell_len(function) > room:
+        return squeezed(function, width)
+    end = max(room - room // 2, cell_len(function) if function != name else 0)
+    return f"{set_cell_size(name, room - end)}..{set_cell_size(name[::-1], end)[::-1]}"

@@ -114,9 +114,9 @@ class Selection:
             )
         retrying, waiting = _flag(given, "retrying"), _flag(given, "waiting")
         statuses = frozenset(default if status is None else _statuses(status))
-        names = given.get("queue_name")
+        queues = given.get("queue_name")
         return cls(
-            queues=None if names is None else QueueFilter(queue_names(names), queue_by_type()),
+            queues=None if queues is None else QueueFilter(queue_names(queues), queue_by_type()),
             statuses=statuses & {TaskStatus.PENDING} if retrying or waiting else statuses,
             retrying=retrying,
             waiting=waiting,

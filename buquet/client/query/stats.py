@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain, islice, takewhile
 
 from attrs import define, evolve, field, frozen
@@ -18,7 +18,7 @@ from buquet.client.query.queue_names import QueueFilter
 from buquet.client.query.selection import Selection
 from buquet.client.query.tally import Counts, Tally, total
 from buquet.concurrency.fan_out import act_on_each
-from buquet.core import keys
+from buquet.core import keys, texts
 from buquet.core.backlog import Backlog, is_late
 from buquet.core.calls import DJANGO
 from buquet.core.index import INDEXED_STATUSES, PARKED_FOR, entry_of
@@ -106,7 +106,7 @@ class Stats:
                 parts.setdefault(name, []).append(each)
         return {name: total(name, parts[name]) for name in sorted(parts)}
 
-    @property
+    @cached_property
     def has_named_queues(self) -> bool:
         """Whether views should group by queue."""
         return bool(self.by_queue.keys() - {DEFAULT_QUEUE}) or QUEUE + DEFAULT_QUEUE in self.paused
@@ -208,6 +208,17 @@ def types_of_running(record: WorkerRecord, task_id: str, counted: Iterable[Count
     served = [each for each in record.task_types if each.startswith(DJANGO)]
     met = [each.task_type for each in counted if each.name == name and each.task_type in served]
     return met or served
+
+
+def ignoring_queue_pauses(alive: Iterable[WorkerRecord]) -> str:
+    """Return a warning of the live workers that are too old to obey the pause of a named queue."""
+    older = [each.id for each in alive if not each.queue_by_type]
+    if not older:
+        return ""
+    return (
+        f"Workers of 0.3 and earlier ignore the pause of a named queue. Alive: "
+        f"{texts.some(older, 80)}. Upgrade them, or pause the queue's types."
+    )
 
 
 def late_in(found: Stats) -> Late:

@@ -216,7 +216,7 @@ def test_a_list_fits_into_80_columns_and_is_in_colour(
 
     assert "\x1b[35mexpired" in shown
     lines = without_colours(shown).splitlines()
-    assert lines[0].startswith("ID ")
+    assert lines[0].startswith("ID / TYPE ")
     assert lines[2:4] == ["  fax", "  marked by an operator"]
     assert lines[5:] == ["  a_task_type_that_is_far_too_long_for_a_line"]
     assert max(cell_len(line) for line in lines) <= 80
@@ -272,9 +272,9 @@ def test_stats_leave_out_empty_columns_to_make_room_for_types(
     assert lines[2].startswith("billing.invoices.create_monthly_invoice ")
 
 
-@pytest.mark.parametrize(("ready", "width"), [(1_234_567, 80), (1_234_567_890_123_456, 83)])
+@pytest.mark.parametrize("ready", [1_234_567, 1_234_567_890_123_456])
 def test_stats_cut_neither_types_nor_numbers(
-    ready: int, width: int, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    ready: int, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setenv("TERM", "dumb")
@@ -291,7 +291,8 @@ def test_stats_cut_neither_types_nor_numbers(
     numbers = [f"{ready:,}", "2,500", "12,000", "1d", "8", "5", "30,000", "1,204"]
     assert lines[2] == kind
     assert lines[3].split() == numbers
-    assert len(lines[1]) == len(lines[3]) == width
+    assert len(lines[1]) == len(lines[3]) == 80
+    assert lines[1].startswith("TYPE ")
 
 
 def test_a_submit_on_a_terminal_says_by_when_the_task_must_start(
