@@ -23,8 +23,14 @@ def add_options(parser: ArgumentParser, group: type) -> None:
             parser.add_argument(flag, action="store_true", help=text)
         else:
             parse = for_argparse(option.parser or str)
+            action = "append" if hints[each.name].__origin__ == list[str] | None else "store"
             parser.add_argument(
-                flag, type=parse, metavar=option.metavar, default=each.default, help=text
+                flag,
+                action=action,
+                type=parse,
+                metavar=option.metavar,
+                default=each.default,
+                help=text,
             )
 
 

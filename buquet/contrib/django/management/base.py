@@ -65,12 +65,13 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
 
 
 def add_queue_name(parser: CommandParser) -> None:
-    """Add the option that limits a worker to some queue names."""
+    """Add the option that selects named queues. A site needs them to make its worker."""
     parser.add_argument(
         "--queue-name",
         type=names,
+        action="extend",
         metavar="NAME,...",
-        help="Serve only these queue names. @tasks.task functions are in default. [default: all]",
+        help="Only these named queues. [default: all]",
     )
 
 

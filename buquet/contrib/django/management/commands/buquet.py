@@ -12,6 +12,7 @@ from attrs import evolve
 from django.core.management.base import CommandError, CommandParser
 
 from buquet.cli.app import app, main
+from buquet.cli.options import listed
 from buquet.cli.session import Site, within
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management.base import (
@@ -59,10 +60,9 @@ class Command(QueueCommand):
             CommandError: if it fails under `call_command`, with its exit code.
         """
         arguments = tuple(self._typed) if self._called_from_command_line else arguments
-        if given["queue_name"] and "worker" not in arguments:
-            raise CommandError(
-                "--queue-name is an option of worker. To select tasks, use --type django:NAME."
-            )
+        given["queue_name"] = names = listed(given["queue_name"])
+        if names is not None:
+            arguments += (f"--queue-name={','.join(names)}",)
         queue = get_queue(given["backend"])
         if "prune" in arguments and {"--dry-run", "--help"}.isdisjoint(arguments):
             relay_before_prune(queue)

@@ -31,6 +31,7 @@ class Command(QueueCommand):
         parser.add_argument(
             "--status",
             type=names,
+            action="extend",
             metavar="STATUS,...",
             help="Only these statuses, such as completed. [default: all that have ended]",
         )

@@ -11,15 +11,16 @@ from django.core.management.base import CommandParser
 from buquet import process
 from buquet.cli.app import defaults_of
 from buquet.cli.commands.worker import WorkerOptions
+from buquet.cli.options import listed
 from buquet.cli.program import UsageError, usage_message
 from buquet.contrib.django.management.arguments import add_options
 from buquet.contrib.django.management.base import (
     WORKER,
     QueueCommand,
     export_worker,
-    names,
 )
 from buquet.contrib.django.worker import make_worker
+from buquet.core import texts
 from buquet.errors import ConfigurationError
 from buquet.process import exporter
 from buquet.store.location import url_of
@@ -38,8 +39,7 @@ class Command(QueueCommand):
     def handle(self, **given: Any) -> None:
         """Run a worker: from the command line as `buquet worker` does, else within this program."""
         own = {each.name: given[each.name] for each in fields(WorkerOptions) if each.name in given}
-        wanted = own.pop("queue_name", None)  # a site makes the handlers of the names that it gets
-        given["queue_name"] = names(wanted) if isinstance(wanted, str) else wanted
+        given["queue_name"] = listed(own.get("queue_name"))  # a site makes their handlers
         options = WorkerOptions(target=WORKER, **own)
         if self._called_from_command_line or options.is_supervised:
             export_worker(given)
@@ -49,7 +49,7 @@ class Command(QueueCommand):
         exporter.serve(options.metrics_port, options.metrics_host)
         worker = make_worker(given["backend"], given["queue_name"])
         worker.settings = evolve(worker.settings, **options.settings())
-        served = ", ".join(worker.task_types)
+        served = texts.task_types(worker.task_types)
         self.say(f"Serving {served} from {url_of(worker.queue.store)}.")
         report = worker.run(burst=options.burst)
         self.report({**report.done, "left for later": report.left})
