@@ -46,6 +46,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import datetime, timedelta
+from numbers import Number
 from typing import Any
 
 from attrs import define, field
@@ -441,21 +442,21 @@ class RetryableError(HandlerSignal):
         delay: when to retry, in seconds or as a timedelta; by default, as the retry policy says.
 
     Raises:
-        InvalidOptions: if the delay is not from 0 to a year.
+        InvalidOptions: if the delay is no duration, or more than a year.
     """
 
     def __init__(self, *args: object, delay: float | timedelta | None = None, **more: Any) -> None:
         super().__init__(*args, **more)
         if delay is not None:
-            seconds = _in_seconds(delay)
+            seconds = in_seconds(delay)
             if type(seconds) is bool or not (
-                isinstance(seconds, int | float) and 0 <= seconds <= 366 * 86400
+                isinstance(seconds, int | float) and seconds <= 366 * 86400
             ):
                 raise InvalidOptions(
-                    "The delay of a RetryableError must be seconds or a timedelta, from 0 to a "
+                    "The delay of a RetryableError must be seconds or a timedelta, of at most a "
                     f"year, not {delay!r}."
                 )
-            self._buquet_delay = seconds  # a subclass may mean something else by `delay`
+            self._buquet_delay = max(seconds, 0)  # a subclass may mean something else by `delay`
 
 
 def retry_delay(error: BaseException) -> float | None:
@@ -467,8 +468,15 @@ class PermanentError(HandlerSignal):
     """Raise it in a handler to fail the task for good, even if retries are left."""
 
 
-def _in_seconds(span: float | timedelta | None) -> Any:
-    return span.total_seconds() if isinstance(span, timedelta) else span
+def in_seconds(span: Any) -> Any:
+    """Return a timedelta as seconds, and any other value as `plain_number` does."""
+    return span.total_seconds() if isinstance(span, timedelta) else plain_number(span)
+
+
+def plain_number(value: Any) -> Any:
+    """Return a `Decimal`, a `Fraction` or the like as a float, and any other value as it is."""
+    is_other = isinstance(value, Number) and not isinstance(value, int | float | complex)
+    return float(value) if is_other else value
 
 
 @define(slots=False, repr=False)
@@ -478,9 +486,9 @@ class RescheduleError(HandlerSignal):
     Both arguments take seconds or a timedelta.
     """
 
-    delay_seconds: float = field(converter=_in_seconds)
+    delay_seconds: float = field(converter=in_seconds)
     """How much later. Less than a second counts as a second, so that other tasks get their turn."""
-    extend_expiration_seconds: float | None = field(default=None, converter=_in_seconds)
+    extend_expiration_seconds: float | None = field(default=None, converter=in_seconds)
     """By how much to extend the deadline, if there is one."""
 
     def __str__(self) -> str:

@@ -12,6 +12,9 @@ from weakref import WeakKeyDictionary, WeakSet
 class Forkable:
     """Something that must prepare for forks of its process. Register it with `watch_forks`."""
 
+    has_connections = False
+    """Whether it must also start anew after a fork without Python's hooks: see `notice_fork`."""
+
     def before_fork(self) -> None:
         """Prepare, in the parent."""
 
@@ -33,6 +36,7 @@ class Forks:
         self._forkables: WeakSet[Forkable] = WeakSet()
         self._forking: list[Forkable] = []  # keeps them alive until they have resumed
         self._gate = threading.RLock()  # a signal handler may fork, too
+        self._pid = os.getpid()
 
     def watch(self, forkable: Forkable) -> None:
         """Call the three methods of an object around each fork, for as long as it lives."""
@@ -59,7 +63,21 @@ class Forks:
             self._call_each("after_fork_in_child")
         finally:
             self._forking.clear()
-            self._gate = threading.RLock()
+            self._gate, self._pid = threading.RLock(), os.getpid()
+
+    def notice(self) -> None:
+        """Have connections start anew if C code has forked this process, as uWSGI does.
+
+        Call this before using a connection. Other state is left alone, since the caller may be in
+        the middle of using it.
+        """
+        if os.getpid() == self._pid:
+            return
+        with self._gate:
+            for each in tuple(self._forkables) if os.getpid() != self._pid else ():
+                if each.has_connections:
+                    each.after_fork_in_child()
+            self._pid = os.getpid()
 
     def _call_each(self, method: str) -> None:
         """Call a method of all, even if one raises; then raise that error."""
@@ -86,6 +104,7 @@ def _renew_locks() -> None:
 
 _forks = Forks()
 watch_forks = _forks.watch
+notice_fork = _forks.notice
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_renew_locks)

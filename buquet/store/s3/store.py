@@ -5,18 +5,19 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
 from buquet.clock import Clock, SystemClock
-from buquet.concurrency.fork import Forkable, watch_forks
+from buquet.concurrency.fork import Forkable, notice_fork, watch_forks
 from buquet.errors import (
     ConfigurationError,
     StoreError,
     StoreUnavailable,
     StoreUnclear,
     StoreUnsuitable,
+    in_seconds,
 )
 from buquet.store.base import PAGE, Change, Conflict, Listed, Store, Stored, commit_in_steps
 from buquet.store.patience import Patience, is_in_operation
@@ -72,6 +73,8 @@ class S3Store(Store, Forkable):
         on_request: called with `get`, `put`, `list` or `delete` for each request sent.
     """
 
+    has_connections = True
+
     def __init__(  # noqa: PLR0913 -- one keyword for each setting
         self,
         bucket: str,
@@ -83,7 +86,7 @@ class S3Store(Store, Forkable):
         endpoint_url: str | None = None,
         region_name: str | None = None,
         threads: int = MOST_THREADS,
-        give_up_after: float | None = None,
+        give_up_after: float | timedelta | None = None,
         clock: Clock | None = None,
         on_request: Callable[[str], None] | None = None,
     ) -> None:
@@ -95,13 +98,13 @@ class S3Store(Store, Forkable):
         self.clock: Clock = clock or SystemClock()
         self.bucket = bucket
         self.prefix = f"{prefix.strip('/')}/" if prefix.strip("/") else ""
-        self._give_up_after = give_up_after
+        self._give_up_after = in_seconds(give_up_after)
         self._on_request = on_request
         self._given = client
         self._wants_bare_etags: dict[str, bool] = {}
         """By operation, once an `If-Match` of it has succeeded."""
         self._settings = ClientSettings(
-            session, config, endpoint_url, region_name, threads, give_up_after
+            session, config, endpoint_url, region_name, threads, self._give_up_after
         )
         self._begin()
         watch_forks(self)
@@ -122,6 +125,7 @@ class S3Store(Store, Forkable):
     @property
     def client(self) -> Any:
         """The boto3 client of this process; made on first use."""
+        notice_fork()
         return self._client.hand_out()
 
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
@@ -311,6 +315,7 @@ class S3Store(Store, Forkable):
 
     def _patience(self) -> Patience:
         """Start to wait for the store. Loading boto3 comes first: it is not the store's fault."""
+        notice_fork()
         try:
             self._client.current(is_hasty=True)
         except StoreError:

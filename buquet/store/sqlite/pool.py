@@ -15,7 +15,7 @@ from typing import Any
 from weakref import finalize
 
 from buquet.clock import Clock
-from buquet.concurrency.fork import Forkable, watch_forks
+from buquet.concurrency.fork import Forkable, notice_fork, watch_forks
 from buquet.concurrency.locks import InterruptibleLock
 from buquet.errors import StoreUnavailable, StoreUnsuitable
 from buquet.store.patience import STEPS, Patience
@@ -78,6 +78,8 @@ class SqlitePool(Forkable):
     child that inherited them would take the parent's locks for its own.
     """
 
+    has_connections = True
+
     def __init__(self, path: Path, clock: Clock, give_up_after: float | None) -> None:
         self.has_wal = True
         """Whether the file has a write-ahead log, as far as a connection has seen."""
@@ -108,9 +110,9 @@ class SqlitePool(Forkable):
         Raises:
             NoQueue: if there is nothing to read.
         """
+        notice_fork()
         connection: Connection | None = None
-        files = self._files
-        is_lent, is_reusable = False, True
+        files, is_lent, is_reusable = self._files, False, True
         try:
             here = self._here()  # before the lock: nobody else need wait for the file system
             with self._lock:
@@ -218,8 +220,10 @@ class SqlitePool(Forkable):
         self._lock.release()
 
     def after_fork_in_child(self) -> None:
-        """Start anew, with a new lock."""
+        """Start anew, with a new lock. Only a fork without hooks leaves connections to close."""
         self._begin()
+        _close_all(self._idle)
+        self._lent = 0
         self._is_forking = False
 
     def _open(self, *, to_read: bool) -> Connection:

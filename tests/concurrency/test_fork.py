@@ -1,0 +1,28 @@
+"""C code may fork a process without calling Python's hooks."""
+
+import subprocess
+import sys
+
+PROGRAM = """
+import ctypes, os, sys
+from buquet.store import open_store
+
+def connections():
+    with sqlite._pool.lend() as connection:
+        return connection, s3.client
+
+sqlite = open_store(path=sys.argv[1])
+s3 = open_store("s3://bucket", endpoint_url="http://127.0.0.1:9")
+inherited = connections()
+is_child = ctypes.PyDLL(None).fork() == 0
+own = connections()
+if not is_child:
+    os.wait()
+print([new is old for new, old in zip(own, inherited)], connections() == own)
+"""
+
+
+def test_the_child_makes_its_own_connections_once_and_the_parent_keeps_its(tmp_path):
+    printed = subprocess.check_output([sys.executable, "-c", PROGRAM, tmp_path / "q.db"], text=True)
+
+    assert printed.splitlines() == ["[False, False] True", "[True, True] True"]
