@@ -22,6 +22,7 @@ from buquet.core import index, keys, lateness
 from buquet.core.backlog import Backlog, backlog_of
 from buquet.core.batch import Commit
 from buquet.core.dependencies import RECHECK_EVERY
+from buquet.core.durations import Duration, seconds
 from buquet.core.index import Standing
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import Batch, Task, TaskStatus
@@ -96,7 +97,7 @@ class Sweeper:
     """
 
     def __init__(
-        self, queue: Queue, *, threads: int = 8, prune_after: timedelta | None = None
+        self, queue: Queue, *, threads: int = 8, prune_after: Duration | None = None
     ) -> None:
         self._ledger: Ledger = queue.ledger
         self._schedules = queue.schedules
@@ -118,7 +119,7 @@ class Sweeper:
         self._listed: list[Listed] = []
         self._fleet: Collection[WorkerRecord] | None = None
 
-    def sweep_once(self, *, full: bool = False, ahead: timedelta = AHEAD) -> SweepReport:
+    def sweep_once(self, *, full: bool = False, ahead: Duration = AHEAD) -> SweepReport:
         """Expire late tasks, recover lost ones, delete stale entries, and plan schedules.
 
         With `prune_after`, it also prunes among a few thousand objects, or with `full` among all.
@@ -130,7 +131,7 @@ class Sweeper:
         Raises:
             StoreError: if the index can't be read. A batch that can't be read is only counted.
         """
-        report = self._plan_and_sweep(ahead, full=full)
+        report = self._plan_and_sweep(seconds(ahead, what="ahead"), full=full)
         if self._pruner is not None:
             try:
                 report.pruned = (self._pruner.prune() if full else self._pruner.prune_some()).tasks
@@ -199,9 +200,9 @@ class Sweeper:
             if self._ledger.now() >= self._plan_again_at:  # a sweep with much to expire takes long
                 self._plan(report, ahead)
 
-    def run(self, stop: Event, *, interval: timedelta = timedelta(seconds=60)) -> None:
+    def run(self, stop: Event, *, interval: Duration = timedelta(seconds=60)) -> None:
         """Sweep repeatedly until `stop` is set, taking turns with other sweepers."""
-        lock = Lock(self._ledger, "sweep")
+        interval, lock = seconds(interval, what="interval"), Lock(self._ledger, "sweep")
         # Another takes over after two intervals if this process dies.
         ahead = self._regular_ahead = max(3 * interval, AHEAD)
         if ahead > AHEAD:  # what is planned so far may not last until the first sweep

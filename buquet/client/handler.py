@@ -31,6 +31,7 @@ from buquet.errors import (
     InvalidOptions,
     PermanentError,
     RetryableError,
+    in_seconds,
 )
 
 TIMEOUT_SECONDS = 300.0
@@ -49,7 +50,7 @@ class HandlerOptions(SubmitOptions, total=False):
 
     aliases: Sequence[str]
     """Former names of the task type. Tasks that are stored under these run too."""
-    queue_name: str
+    queue_name: str | None
     """Selects it for `buquet worker --queue-name`; `default` unless given. It is not stored."""
     concurrency: int | None
     """How many tasks of the type a process runs at a time."""
@@ -59,13 +60,13 @@ class HandlerOptions(SubmitOptions, total=False):
     """A limit that all workers share."""
     isolate: bool
     """Whether attempts run in a child process, which can be killed."""
-    retry_on: Errors
+    retry_on: Errors | None
     """Retry an attempt only if it raised one of these. Other exceptions fail the task at once."""
-    give_up_on: Errors
+    give_up_on: Errors | None
     """Fail the task at once if an attempt raised one of these."""
-    input_schema: type | Validator
+    input_schema: type | Validator | None
     """The schema of an input: a class with fields, or an object with `validate(value)`."""
-    output_schema: type | Validator
+    output_schema: type | Validator | None
     """The schema of an output."""
 
 
@@ -114,7 +115,7 @@ class Handler:
         resolve.known(self.options, HandlerOptions)
         resolve.terms(submit_options(self.options), EPOCH)
         for name in ("retry_on", "give_up_on"):
-            _require_errors(self.options.get(name, ()), name)
+            _require_errors(self._option(name, ()), name)
         for name in ("input_schema", "output_schema"):
             schemas.require_schema(self.options.get(name), name)
         _ = self.concurrency, self.rate, self.aliases, self.queue_name  # which refuse wrong ones
@@ -123,6 +124,11 @@ class Handler:
             raise InvalidOptions(
                 f"depends_on belongs to one submit: write {self.name}.using(depends_on=…)."
             )
+
+    def _option(self, name: str, usual: Any) -> Any:
+        """Return an option. None undoes a registry's default, and so stands for the usual value."""
+        given = self.options.get(name)
+        return usual if given is None else given
 
     @property
     def name(self) -> str:
@@ -133,12 +139,12 @@ class Handler:
     @cached_property
     def aliases(self) -> tuple[str, ...]:
         """The former names of its task type."""
-        return declared_aliases(self.options.get("aliases", ()), self.task_type)
+        return declared_aliases(self._option("aliases", ()), self.task_type)
 
     @property
     def queue_name(self) -> str:
         """The name by which workers select it."""
-        given = self.options.get("queue_name", DEFAULT_QUEUE)
+        given = self._option("queue_name", DEFAULT_QUEUE)
         if not (isinstance(given, str) and re.fullmatch(r"[\w.:-]*", given)):
             raise InvalidOptions(
                 f"{given!r} is not a valid queue name. Use letters, digits, '.', '_', ':' or '-'."
@@ -148,8 +154,7 @@ class Handler:
     @property
     def timeout_seconds(self) -> float:
         """How long an attempt may run, unless its task says otherwise."""
-        given = self.options.get("timeout_seconds")
-        return TIMEOUT_SECONDS if given is None else given
+        return cast(float, in_seconds(self._option("timeout_seconds", TIMEOUT_SECONDS)))
 
     @property
     def concurrency(self) -> int | None:
@@ -196,9 +201,9 @@ class Handler:
         """Return whether to retry an attempt that raised this."""
         if isinstance(error, PermanentError | RetryableError):
             return isinstance(error, RetryableError)
-        if isinstance(error, self.options.get("give_up_on", ())):
+        if isinstance(error, self._option("give_up_on", ())):
             return False
-        return isinstance(error, self.options.get("retry_on", BaseException))
+        return isinstance(error, self._option("retry_on", BaseException))
 
     def stored_output(self, value: Any) -> Output:
         """Return a copy of what the function has returned, as JSON.

@@ -20,7 +20,7 @@ from buquet.client.submit.resolve import span
 from buquet.clock import EPOCH
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys
-from buquet.core.durations import format_duration
+from buquet.core.durations import Duration, format_duration
 from buquet.core.index import PRUNED_AFTER
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.errors import BuquetError, InvalidOptions
@@ -98,12 +98,13 @@ class Pruner:
     def __init__(
         self,
         ledger: Ledger,
-        older_than: timedelta,
+        older_than: Duration,
         selection: Selection = ALL_ENDED,
         *,
         is_dry: bool = False,
     ) -> None:
-        if span(older_than, "older_than") < PRUNED_AFTER:
+        older_than = span(older_than, "older_than")
+        if older_than < PRUNED_AFTER:
             raise InvalidOptions(
                 f"older_than must be at least a day, not {format_duration(older_than)}."
             )

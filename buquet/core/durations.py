@@ -6,15 +6,20 @@ import math
 import re
 from datetime import UTC, datetime, timedelta
 
-from buquet.errors import InvalidOptions
+from buquet.errors import InvalidOptions, in_seconds
+
+Duration = float | timedelta
+"""Seconds or a timedelta. Every argument that is a duration takes both."""
 
 _UNITS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 _PLAIN = re.compile(r"\d+(?:\.\d+)?", re.ASCII)
 _PART = re.compile(rf"({_PLAIN.pattern})\s*(ms|[smhdw])", re.ASCII)
 _WHOLE = re.compile(rf"(?:{_PART.pattern}\s*)+", re.ASCII)
 
+LIKE_A_TIMESTAMP = re.compile(r"1[5-9]\d{8}(?:\d{3})?")
 LIKE_A_TIME = re.compile(
-    r"(?:19|20)\d\d(?:0[1-9]|1[0-2])(?:0[1-9]|[12]\d|3[01])(?:\d\d){0,3}|1[5-9]\d{8}(?:\d{3})?"
+    r"(?:19|20)\d\d(?:0[1-9]|1[0-2])(?:0[1-9]|[12]\d|3[01])(?:\d\d){0,3}|"
+    + LIKE_A_TIMESTAMP.pattern
 )
 """Digits that are more likely a date or a Unix timestamp than a number of seconds."""
 
@@ -45,14 +50,17 @@ def parse_duration(text: str) -> timedelta:
     return seconds(total, what="the duration")
 
 
-def seconds(number: float, *, what: str) -> timedelta:
-    """Convert a number of seconds to a timedelta, or name the value that can't be converted.
+def seconds(given: Duration, *, what: str) -> timedelta:
+    """Return seconds or a timedelta as a timedelta, or name the value that is neither.
 
     Raises:
         InvalidOptions: if it is not a number, not finite, or too large.
     """
+    if isinstance(given, timedelta):
+        return given
+    number = in_seconds(given)
     if isinstance(number, bool) or not isinstance(number, int | float):
-        raise InvalidOptions(f"{what} must be a number of seconds, int or float, not {number!r}.")
+        raise InvalidOptions(f"{what} must be a number of seconds or a timedelta, not {given!r}.")
     try:
         if not math.isfinite(number):
             raise InvalidOptions(f"{what} must be finite, not {number!r}.")

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any
+from datetime import timedelta
+from typing import Any, cast
 
 from attrs import Attribute, field, frozen
 
 from buquet.errors import (
     ConfigurationError,
+    in_seconds,
 )
 
 LONGEST_WAIT = 366 * 86400
 """No retry policy waits longer, in seconds."""
 
 
-def _number(default: float, is_allowed: Callable[[float], bool], allowed: str) -> Any:
-    """Make a field of a `RetryPolicy` that takes only some numbers."""
+def _checker(is_allowed: Callable[[float], bool], allowed: str) -> Any:
+    """Make the validator of a field that takes only some numbers."""
 
     def check(_: object, attribute: Attribute[float], value: Any) -> None:
         is_number = isinstance(value, int | float) and not isinstance(value, bool)
@@ -26,24 +28,29 @@ def _number(default: float, is_allowed: Callable[[float], bool], allowed: str) -
                 f"RetryPolicy({attribute.name}=…) must be a number {allowed}, not {value!r}."
             )
 
-    return field(default=default, validator=check)
+    return check
 
 
-def _is_wait(seconds: float) -> bool:
-    return 0 < seconds <= LONGEST_WAIT
+def _seconds(span: float | timedelta) -> float:
+    return cast(float, in_seconds(span))
+
+
+_is_wait = _checker(lambda seconds: 0 < seconds <= LONGEST_WAIT, "above 0 and at most a year")
+_is_factor = _checker(lambda factor: 1 <= factor <= sys.float_info.max, "of at least 1")
+_is_part = _checker(lambda part: 0 <= part <= 1, "from 0 to 1")
 
 
 @frozen
 class RetryPolicy:
     """How long to wait before a retry: exponential backoff, capped, with jitter."""
 
-    initial_seconds: float = _number(1.0, _is_wait, "above 0 and at most a year")
+    initial_seconds: float = field(default=1.0, converter=_seconds, validator=_is_wait)
     """The wait before the first retry."""
-    factor: float = _number(2.0, lambda factor: 1 <= factor <= sys.float_info.max, "of at least 1")
+    factor: float = field(default=2.0, validator=_is_factor)
     """By which factor each wait is longer than the previous one."""
-    max_seconds: float = _number(3600.0, _is_wait, "above 0 and at most a year")
+    max_seconds: float = field(default=3600.0, converter=_seconds, validator=_is_wait)
     """No wait is longer than this."""
-    jitter: float = _number(0.5, lambda part: 0 <= part <= 1, "from 0 to 1")
+    jitter: float = field(default=0.5, validator=_is_part)
     """The fraction of a wait that is random: 0 for none of it, 1 for all."""
 
     extra: Mapping[str, Any] = field(factory=dict, kw_only=True, repr=False)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Mapping
+from datetime import timedelta
 from difflib import get_close_matches
 from os import PathLike
 from pathlib import Path
@@ -13,7 +14,7 @@ from typing import Any
 from attrs import evolve, frozen
 
 from buquet.clock import Clock
-from buquet.errors import ConfigurationError
+from buquet.errors import ConfigurationError, in_seconds
 from buquet.store.base import Store
 from buquet.store.memory import MemoryStore
 
@@ -64,7 +65,7 @@ def open_store(
     bucket: str | None = None,
     prefix: str | None = "",
     path: str | PathLike[str] | None = None,
-    give_up_after: float | None = None,
+    give_up_after: float | timedelta | None = None,
     clock: Clock | None = None,
     on_request: Callable[[str], None] | None = None,
     **s3_options: Any,
@@ -89,7 +90,8 @@ def open_store(
     """
     _check_options(s3_options)
     _check_texts({"url": url, "bucket": bucket, "prefix": prefix} | s3_options)
-    if give_up_after is not None and not _is_patience(give_up_after):
+    patience = in_seconds(give_up_after)
+    if patience is not None and not _is_patience(patience):
         raise ConfigurationError(
             f"give_up_after must be a number of seconds above 0 and at most {LONGEST_PATIENCE:g}, "
             f"not {give_up_after!r}."
@@ -100,7 +102,7 @@ def open_store(
 
         _check_prefix(location.prefix)
         s3_options.setdefault("endpoint_url", os.environ.get("BUQUET_ENDPOINT_URL") or None)
-        s3_options |= {"give_up_after": give_up_after, "clock": clock, "on_request": on_request}
+        s3_options |= {"give_up_after": patience, "clock": clock, "on_request": on_request}
         return S3Store(location.name, location.prefix, **s3_options)
     if location.prefix or s3_options:
         what = ", ".join(["prefix"] * bool(location.prefix) + sorted(s3_options))
@@ -113,7 +115,7 @@ def open_store(
     from buquet.store.sqlite.store import SqliteStore  # noqa: PLC0415 -- not needed for S3
 
     _check_path(location.name)
-    return SqliteStore(location.name, clock=clock, give_up_after=give_up_after)
+    return SqliteStore(location.name, clock=clock, give_up_after=patience)
 
 
 def url_of(store: Store) -> str:

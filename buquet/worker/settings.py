@@ -9,12 +9,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from attrs import frozen
+from attrs import field, frozen
 
 from buquet.client.handler import DEFAULT_QUEUE, Handler
-from buquet.core.durations import format_duration
+from buquet.core.durations import Duration, format_duration, seconds
 from buquet.core.index import PRUNED_AFTER
-from buquet.errors import ConfigurationError
+from buquet.errors import ConfigurationError, InvalidOptions
 
 THREADS = 8
 LEASE = timedelta(seconds=60)
@@ -25,18 +25,26 @@ LONGEST = timedelta(days=1)
 """The longest durations allowed."""
 
 
+def _span(given: Duration | None) -> Any:
+    """Return seconds as a timedelta. `_check_span` refuses any other value by its name."""
+    try:
+        return given if given is None else seconds(given, what="")
+    except InvalidOptions:
+        return given
+
+
 @frozen(kw_only=True)
 class Settings:
     """The settings of a worker."""
 
     id: str
     threads: int
-    lease: timedelta
-    poll_min: timedelta | None
-    poll_max: timedelta
-    sweep_interval: timedelta | None
-    prune_after: timedelta | None = None
-    grace: timedelta = GRACE
+    lease: timedelta = field(converter=_span)
+    poll_min: timedelta | None = field(converter=_span)
+    poll_max: timedelta = field(converter=_span)
+    sweep_interval: timedelta | None = field(converter=_span)
+    prune_after: timedelta | None = field(default=None, converter=_span)
+    grace: timedelta = field(default=GRACE, converter=_span)
     """How long running tasks may take to finish when the worker stops."""
     queue_names: Collection[str] | None = None
     task_types: tuple[str, ...] | None = None
@@ -86,7 +94,7 @@ class Settings:
 def _check_span(name: str, span: timedelta, least: timedelta, most: timedelta = LONGEST) -> None:
     if not isinstance(span, timedelta):
         raise ConfigurationError(
-            f"{name} must be a timedelta, not {span!r}. Write e.g. timedelta(seconds=60)."
+            f"{name} must be a number of seconds or a timedelta, not {span!r}."
         )
     if not least <= span <= most:
         given = span if span < timedelta(0) else format_duration(span)

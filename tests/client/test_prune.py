@@ -143,8 +143,8 @@ def test_younger_than_a_day_is_refused() -> None:
 
     with pytest.raises(InvalidOptions, match="older_than must be at least a day"):
         queue.prune(older_than=timedelta(hours=23))
-    with pytest.raises(InvalidOptions, match="older_than must be a timedelta"):
-        queue.prune(older_than=7)  # type: ignore[arg-type]
+    with pytest.raises(InvalidOptions, match="older_than must be at least a day, not 7s"):
+        queue.prune(older_than=7)
 
 
 class BetweenStore(FaultyStore):

@@ -57,7 +57,7 @@ def test_a_number_of_seconds_that_makes_no_duration_is_refused_by_name(number: f
         seconds(number, what="ttl_seconds")
 
 
-@pytest.mark.parametrize("number", [True, "5", None, timedelta(1)])
+@pytest.mark.parametrize("number", [True, "5", None])
 def test_a_value_that_is_not_a_number_is_refused_by_name(number: object) -> None:
     with pytest.raises(InvalidOptions, match="ttl_seconds must be a number of seconds"):
         seconds(number, what="ttl_seconds")  # type: ignore[arg-type]

@@ -87,7 +87,7 @@ def test_jitter_only_shortens_a_wait_and_by_its_part_at_most(
         ("initial_seconds", "1"),
         ("factor", None),
         ("jitter", "0.5"),
-        ("max_seconds", timedelta(1)),
+        ("max_seconds", timedelta(400)),
         ("factor", True),
     ],
 )

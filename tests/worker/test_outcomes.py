@@ -130,15 +130,15 @@ def submits_a_set(input: int) -> None:
     World().queue().submit("job", {input})
 
 
-def reschedules_into_the_past(input: int) -> None:
-    raise RescheduleError(-1)
+def reschedules_for_ever(input: int) -> None:
+    raise RescheduleError(float("inf"))
 
 
 @pytest.mark.parametrize(
     ("handler", "place"),
     [
         (returns_bytes, "returns_bytes"),
-        (reschedules_into_the_past, "reschedules_into_the_past"),
+        (reschedules_for_ever, "reschedules_for_ever"),
         (dict, "dict"),
         (partial(returns_bytes), "partial"),
         (reports_too_much, "test_outcomes.py:{}"),

@@ -103,12 +103,12 @@ def test_a_hook_may_take_whatever_comes(worker: Worker, hook: str) -> None:
 
 
 @pytest.mark.parametrize("setting", ["lease", "grace", "poll_min", "poll_max", "sweep_interval"])
-@pytest.mark.parametrize("value", [60, "1m", timedelta(seconds=-1), timedelta.max])
+@pytest.mark.parametrize("value", [10**20, "1m", timedelta(seconds=-1), timedelta.max])
 def test_a_setting_that_is_no_span_of_time_is_named(setting: str, value: Any) -> None:
     options: dict[str, Any] = {setting: value}
 
     with pytest.raises(
-        ConfigurationError, match=f"^{setting} must be (a timedelta|from 0ms|from 1)"
+        ConfigurationError, match=f"^{setting} must be (a number of seconds|from 0ms|from 1)"
     ):
         Worker(Queue(MemoryStore()), **options)
 

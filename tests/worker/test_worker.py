@@ -119,10 +119,8 @@ def test_a_permanent_error_fails_the_task_whatever_retries_are_left(world: World
 @pytest.mark.parametrize(
     "signal_",
     [
-        RescheduleError(-1),
         RescheduleError(float("nan")),
         RescheduleError(1e300),
-        RescheduleError(5, -5),
         RescheduleError("soon"),  # type: ignore[arg-type]
         RescheduleError(10**11),
     ],

@@ -136,7 +136,10 @@ def _parse(given: Any, find: Callable[[str], str]) -> Call:
     for name, value in given.items():
         if name in _OPTIONS and value is not None:
             option, parse = _OPTIONS[name]
-            options[option] = parse(str(value))
+            try:
+                options[option] = parse(str(value))
+            except typer.BadParameter as error:
+                raise InvalidOptions(f"{name}: {error.message}") from error
         elif name not in _FIELDS:
             raise InvalidOptions(f"unknown field {name!r}; valid fields: {', '.join(_FIELDS)}")
     if (ids := given.get("depends_on")) is not None:

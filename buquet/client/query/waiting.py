@@ -12,7 +12,7 @@ from buquet.concurrency.shield import shielded
 from buquet.core import keys
 from buquet.core.batch import Commit, task_in
 from buquet.core.model import Task
-from buquet.errors import InvalidOptions, WaitTimeout
+from buquet.errors import InvalidOptions, WaitTimeout, in_seconds
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import Loaded
 
@@ -36,7 +36,7 @@ def wait_for(
         WaitTimeout: if the time is up; it says which have not ended.
         InvalidOptions: if the timeout is not valid.
     """
-    span = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    span = in_seconds(timeout)
     if span is not None and not _is_span(span):
         raise InvalidOptions(
             f"timeout must be a number of seconds or a timedelta, not {timeout!r}."

@@ -13,6 +13,7 @@ from buquet.client.submit.options import CARRIED_OVER, SubmitOptions
 from buquet.clock import EPOCH
 from buquet.core import cron, keys, payload
 from buquet.core.defaults import note_of
+from buquet.core.durations import Duration
 from buquet.core.moments import moment
 from buquet.core.retry import RetryPolicy
 from buquet.core.schedule import CatchUp, Schedule
@@ -26,7 +27,7 @@ SMALLEST_STEP = timedelta(microseconds=1)
 class PeriodicOptions(TypedDict, total=False):
     """When a schedule runs, other than its cron line, and the options of its tasks."""
 
-    every: timedelta | None
+    every: Duration | None
     """The time between two runs, instead of a cron line."""
     timezone: str | tzinfo
     """The time zone of the cron line, such as `Europe/Berlin`; UTC by default."""
@@ -36,12 +37,12 @@ class PeriodicOptions(TypedDict, total=False):
     """It runs only before this time."""
     catch_up: CatchUp | str
     """Which missed runs to make up for: see `CatchUp`."""
-    ttl: timedelta | str | None
+    ttl: Duration | str | None
     """The deadline of each run, counted from when it is due; `"next"` for the time of the next."""
     priority: int
     max_retries: int
     retry_policy: RetryPolicy
-    timeout_seconds: float | None
+    timeout_seconds: Duration | None
     max_reschedules: int | None
     headers: Mapping[str, str] | None
 
@@ -72,7 +73,7 @@ def with_defaults(given: ScheduleOptions, of_submit: Mapping[str, Any]) -> Sched
     defaults: Any = {name: of_submit[name] for name in (*CARRIED_OVER, "ttl") if name in of_submit}
     if "ttl_seconds" in of_submit and defaults.get("ttl") is None:
         seconds = of_submit["ttl_seconds"]
-        defaults["ttl"] = None if seconds is None else timedelta(seconds=seconds)
+        defaults["ttl"] = None if seconds is None else resolve.span(seconds, "ttl_seconds")
     return cast(ScheduleOptions, resolve.merged(defaults, cast(SubmitOptions, given)))
 
 

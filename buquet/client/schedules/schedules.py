@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from typing import Any, Unpack
 
@@ -22,6 +22,7 @@ from buquet.client.schedules.periodic import (
 from buquet.client.schedules.planner import AHEAD, Planner
 from buquet.client.submit import build, insert, resolve
 from buquet.core import cron
+from buquet.core.durations import Duration, seconds
 from buquet.core.model import Task
 from buquet.core.schedule import Schedule
 from buquet.errors import (
@@ -190,7 +191,7 @@ class Schedules:
 
     # --- plan
 
-    def plan(self, ahead: timedelta = AHEAD, *, regularly: bool = False) -> int:
+    def plan(self, ahead: Duration = AHEAD, *, regularly: bool = False) -> int:
         """Store the runs that are due within a time, and those that were missed.
 
         Sweepers call this. Several may do so at the same time: each run is stored once.
@@ -205,7 +206,7 @@ class Schedules:
         Raises:
             StoreError: if the store can't be used; the rest is planned next time.
         """
-        return self._planner.plan_all(ahead, regularly=regularly)
+        return self._planner.plan_all(seconds(ahead, what="ahead"), regularly=regularly)
 
 
 def _with_warnings(schedule: Schedule) -> Schedule:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from datetime import datetime, timedelta
+from datetime import datetime
 from enum import StrEnum
 from typing import Any, Literal, Protocol, TypedDict
 from uuid import UUID
 
+from buquet.core.durations import Duration
 from buquet.core.retry import RetryPolicy
 
 
@@ -22,10 +23,10 @@ class HasId(Protocol):
 class Deadline(TypedDict, total=False):
     """A deadline, given in one of three ways."""
 
-    ttl: timedelta | Literal[0] | None
+    ttl: Duration | None
     """The deadline, counted from when the task is due."""
-    ttl_seconds: float | None
-    """The same in seconds."""
+    ttl_seconds: Duration | None
+    """The same."""
     expires_at: datetime | None
     """The deadline: start before this, or never."""
 
@@ -35,9 +36,9 @@ class SubmitOptions(Deadline, total=False):
 
     schedule_at: datetime | None
     """When the task is due: it does not start earlier."""
-    delay: timedelta | None
+    delay: Duration | None
     """The same, from now."""
-    timeout_seconds: float | None
+    timeout_seconds: Duration | None
     """How long one attempt may run."""
     max_retries: int
     """How many retries after the first attempt; 3 by default."""
@@ -58,13 +59,13 @@ class SubmitOptions(Deadline, total=False):
     unique: str | bool | None
     """A key: while a task with this type and key is unfinished, no second one is stored. True uses
     the input as the key."""
-    unique_for: timedelta | None
+    unique_for: Duration | None
     """How long the key stays reserved after the task has ended."""
     on_conflict: OnConflict | str
     """What to do if the task with this key has a different input: see `OnConflict`."""
     idempotency_key: str | None
     """Like `unique`, but the key stays reserved for a day after the task has ended."""
-    idempotency_ttl: timedelta | None
+    idempotency_ttl: Duration | None
     """The same as `unique_for`."""
     idempotency_scope: str | None
     """Where the key is unique: by default, among the tasks of its type."""

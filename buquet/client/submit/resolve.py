@@ -15,7 +15,7 @@ from buquet.core.model import TASK_NUMBERS, Task
 from buquet.core.moments import moment, rfc3339
 from buquet.core.retry import RetryPolicy
 from buquet.core.schedule import Schedule
-from buquet.errors import InvalidOptions, UnknownDependency
+from buquet.errors import InvalidOptions, UnknownDependency, in_seconds
 
 HEADERS_LENGTH = 16 * 1024
 """How many characters the headers of a task may have, names included."""
@@ -27,9 +27,9 @@ OUR_SPELLING = {
     "autoretry_for": "Write retry_on in the function's decorator.",
     "queue": "Did you mean 'queue_name', in the function's decorator?",
     "queue_name": "It belongs to a function, not to a call: write @tasks.task(queue_name=…).",
-    "countdown": "Write delay=timedelta(…).",
+    "countdown": "Write delay.",
     "eta": "Write schedule_at.",
-    "expires": "Write ttl=timedelta(…), or expires_at.",
+    "expires": "Write ttl, or expires_at.",
 }
 """What to write for the options that people bring from other queues."""
 
@@ -82,7 +82,7 @@ def terms(options: Mapping[str, Any], now: datetime) -> Terms:
     _check_dependency_options(given)
     available_at = _moment(given, now, "schedule_at", "delay") or now
     expires_at = _moment(given, available_at, *Deadline.__annotations__)
-    is_scheduled = given.get("schedule_at") is not None or bool(given.get("delay"))
+    is_scheduled = given.get("schedule_at") is not None or available_at > now
     if is_scheduled and expires_at is not None and available_at >= expires_at:
         raise InvalidOptions(
             f"The task could never start: it is scheduled for {rfc3339(available_at)}, "
@@ -246,31 +246,38 @@ def _moment(given: Mapping[str, Any], start: datetime, *names: str) -> datetime 
     name, value = named[0], given[named[0]]
     if name in ("schedule_at", "expires_at"):
         return moment(value, name)
-    length = durations.seconds(value, what=name) if name == "ttl_seconds" else value
-    return durations.later(start, span(length, name), what=name)
+    if name == "delay":  # like a time that has just passed, a negative one means now
+        value = max(_length(value, name), timedelta(0))
+    return durations.later(start, span(value, name), what=name)
 
 
 def span(value: Any, name: str) -> timedelta:
-    """Return a duration, if it is valid.
+    """Return seconds or a timedelta as a timedelta.
 
     Raises:
-        InvalidOptions: if it is not a timedelta, or negative.
+        InvalidOptions: if it is neither, or negative.
     """
-    if type(value) in (int, float) and value == 0:  # the only number that needs no unit
-        return timedelta(0)
-    if not isinstance(value, timedelta):
-        seconds = isinstance(value, int | float) and not isinstance(value, bool)
-        hint = f" For seconds, write timedelta(seconds={value!r})." if seconds else ""
-        raise InvalidOptions(f"{name} must be a timedelta, not {value!r}.{hint}")
-    if value < timedelta(0):
-        raise InvalidOptions(f"{name} must not be negative, but is {value.total_seconds():g} s.")
-    return value
+    length = _length(value, name)
+    if length < timedelta(0):
+        raise InvalidOptions(f"{name} must not be negative, but is {length.total_seconds():g} s.")
+    return length
+
+
+def _length(value: Any, name: str) -> timedelta:
+    length = durations.seconds(value, what=name)
+    has_unit = isinstance(value, timedelta) or name.endswith("_seconds")
+    if not has_unit and durations.LIKE_A_TIMESTAMP.fullmatch(f"{length.total_seconds():.0f}"):
+        raise InvalidOptions(
+            f"{name} must be a duration, but {value!r} looks like a time. Subtract time.time(), "
+            "or pass a timedelta."
+        )
+    return length
 
 
 def _timeout(value: Any) -> float:
     if durations.seconds(value, what="timeout_seconds") <= timedelta(0):
         raise InvalidOptions(f"timeout_seconds must be above 0, not {value!r}.")
-    return float(value)
+    return float(in_seconds(value))
 
 
 def _whole(value: Any, name: str, low: int, high: int) -> int:

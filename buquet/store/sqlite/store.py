@@ -18,7 +18,7 @@ from attrs import frozen
 from buquet.clock import EPOCH, LARGEST_CORRECTION, Clock, SystemClock
 from buquet.concurrency.group_commit import GroupCommit, PendingWrite
 from buquet.concurrency.shield import shielded
-from buquet.errors import StoreError, StoreUnclear
+from buquet.errors import StoreError, StoreUnclear, in_seconds
 from buquet.store.base import (
     COMMIT_TIME_LIMIT,
     PAGE,
@@ -57,12 +57,12 @@ class SqliteStore(Store, SqlStore):
         path: str | PathLike[str],
         *,
         clock: Clock | None = None,
-        give_up_after: float | None = None,
+        give_up_after: float | timedelta | None = None,
     ) -> None:
         self.clock: Clock = clock or SystemClock()
         self.path = Path(path).absolute()
         self._latest = EPOCH
-        self._pool = SqlitePool(self.path, self.clock, give_up_after)
+        self._pool = SqlitePool(self.path, self.clock, in_seconds(give_up_after))
         self._writes = SqliteWrites(self._pool, self.path)
 
     def __repr__(self) -> str:

@@ -6,10 +6,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, SupportsFloat
 
 from buquet.client.hooks import own
 from buquet.client.queue import Queue
+from buquet.client.typed.scalars import is_lazy_text
 from buquet.core import payload
 from buquet.core.model import Task, cached
 from buquet.core.records import Progress
@@ -17,6 +18,7 @@ from buquet.errors import (
     CancelledError,
     InvalidOptions,
     InvalidPayload,
+    plain_number,
 )
 from buquet.worker.jobs import Claim
 
@@ -24,6 +26,9 @@ Middleware = Callable[["TaskContext"], AbstractContextManager[Any]]
 """Middleware around an attempt."""
 
 attempt_context: ContextVar[TaskContext | None] = ContextVar("buquet_context", default=None)
+
+PROGRESS_SLACK = 0.001
+"""How far a sum of many steps may miss 0 or 1."""
 
 PROGRESS_TEXT_LIMIT = 200
 """How much of the text of a progress report is kept, in characters."""
@@ -102,13 +107,13 @@ class TaskContext:
         if self.is_cancellation_requested():
             raise CancelledError(self._claim.task.id)
 
-    def report_progress(self, fraction: float, text: str = "", *, data: Any = None) -> None:
+    def report_progress(self, fraction: SupportsFloat, text: str = "", *, data: Any = None) -> None:
         """Report progress. Others see it within a second on SQLite, and within three on S3.
 
         It does not wait for the store, so call it as often as you like.
 
         Args:
-            fraction: from 0 to 1.
+            fraction: from 0 to 1. A near miss is clamped.
             text: a message for people, cut off after 200 characters.
             data: JSON for programs, up to 1,024 bytes.
 
@@ -116,9 +121,11 @@ class TaskContext:
             InvalidOptions: if the fraction is out of range, or the text is not a string.
             InvalidPayload: if the data is not JSON, or too large.
         """
-        is_number = isinstance(fraction, int | float) and not isinstance(fraction, bool)
-        if not is_number or not 0 <= fraction <= 1:
+        part = plain_number(fraction)
+        is_number = isinstance(part, int | float) and not isinstance(part, bool)
+        if not is_number or not -PROGRESS_SLACK <= part <= 1 + PROGRESS_SLACK:
             raise InvalidOptions(f"fraction must be a number from 0 to 1, not {fraction!r}.")
+        text = str(text) if is_lazy_text(text) else text
         if not isinstance(text, str):
             raise InvalidOptions(f"text must be a string, not {text!r}.")
         if (size := payload.size(data, "data")) > PROGRESS_DATA_LIMIT:
@@ -129,4 +136,5 @@ class TaskContext:
             )
         # A lone surrogate in the text could not be written down.
         shown = text[:PROGRESS_TEXT_LIMIT].encode("utf-8", "replace").decode()
-        self._claim.report(Progress(float(fraction), shown, self.now(), data=payload.copy(data)))
+        clamped = min(max(float(part), 0.0), 1.0)
+        self._claim.report(Progress(clamped, shown, self.now(), data=payload.copy(data)))

@@ -242,6 +242,4 @@ def _reschedule(error: RescheduleError) -> Transition:
     extend = durations.seconds(
         error.extend_expiration_seconds or 0, what="extend_expiration_seconds"
     )
-    if min(delay, extend) < timedelta(0):
-        raise InvalidOptions(f"{error!r} has a negative number of seconds.")
-    return partial(transitions.reschedule, delay=delay, extend=extend)
+    return partial(transitions.reschedule, delay=delay, extend=max(extend, timedelta(0)))

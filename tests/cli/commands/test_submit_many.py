@@ -54,7 +54,7 @@ def test_nothing_is_stored_if_one_line_of_a_file_is_wrong(
     result = cli("submit-many", file)
 
     assert (result.exit_code, result.stdout) == (2, "")
-    assert "line 4: 'soon' is not a duration" in result.stderr
+    assert "line 4: ttl: 'soon' is not a duration" in result.stderr
     assert list(queue.list()) == []
 
 

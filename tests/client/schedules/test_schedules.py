@@ -396,11 +396,11 @@ def test_a_damaged_schedule_does_not_keep_others_from_being_planned(
     [
         ({"corn": "@daily"}, TypeError, "Unknown option 'corn'"),
         ({}, InvalidOptions, "either cron or every"),
-        ({"cron": "@daily", "ttl": 5}, InvalidOptions, "ttl must be a timedelta"),
+        ({"cron": "@daily", "ttl": "5"}, InvalidOptions, "ttl must be a number"),
         ({"cron": "@daily", "priority": 101}, InvalidOptions, "priority"),
         ({"cron": "@daily", "catch_up": "some"}, InvalidOptions, "latest, all, none"),
         ({"cron": "@daily", "starts_at": 0}, InvalidOptions, "starts_at"),
-        ({"every": 60}, InvalidOptions, "every must be a timedelta"),
+        ({"every": "60"}, InvalidOptions, "every must be a number"),
         (
             {"every": timedelta(days=1), "timezone": "Europe/Berlin"},
             InvalidOptions,

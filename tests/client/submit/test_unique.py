@@ -318,7 +318,7 @@ def test_a_batch_that_was_deleted_by_hand_frees_its_key() -> None:
         ({"idempotency_key": ""}, "idempotency_key must be a string"),
         ({"idempotency_key": "a", "idempotency_scope": b"b"}, "idempotency_scope must be a string"),
         ({"unique": "a", "idempotency_key": "b"}, "not both"),
-        ({"unique": "a", "unique_for": 60}, "must be a timedelta"),
+        ({"unique": "a", "unique_for": "60"}, "must be a number"),
         ({"unique": "a", "on_conflict": "ignore"}, "'raise', 'return', 'replace'"),
         ({"on_conflict": "return"}, "on_conflict needs a key"),
         ({"unique_for": HOUR}, "unique_for needs a key"),
