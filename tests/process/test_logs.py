@@ -2,7 +2,7 @@ import json
 import logging
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from io import StringIO
 
 import pytest
@@ -131,3 +131,19 @@ def test_a_huge_error_is_shortened_whoever_logs_it(formatter: logging.Formatter)
     assert len(text) < 11_000
     assert "ValueError: start" in text
     assert "xend" in text
+
+
+@pytest.mark.parametrize("name", ["buquet", "shop"])
+def test_a_record_that_a_handler_below_the_root_has_shown_is_not_shown_again(
+    name, capfd, monkeypatch, tmp_path
+):
+    console, file = logging.StreamHandler(), logging.FileHandler(tmp_path / "log")
+    console.setLevel(logging.WARNING)
+    monkeypatch.setattr(logging.getLogger(name), "handlers", [console, file])
+    with root_logger(), closing(file):
+        log_to_stderr(debug=False)
+        logging.getLogger(f"{name}.tasks").warning("for both")
+        logging.getLogger(f"{name}.tasks").info("for the file")
+
+    shown = capfd.readouterr().err
+    assert (shown.count("for both"), shown.count("for the file")) == (1, 1)

@@ -9,6 +9,7 @@ from typing import Any
 from attrs import frozen
 
 from buquet.core import keys
+from buquet.core.payload import PAYLOAD_LIMIT
 from buquet.store.s3.store import NO_KEY
 
 Rule = dict[str, Any]
@@ -21,6 +22,9 @@ KEPT = (keys.SCHEDULES, keys.CONTROL, NO_KEY)
 
 DELETED = (keys.READY, *FINISHED)
 WRITTEN = (*DELETED, keys.WORKERS, keys.SCHEDULES, keys.LIMITS, "locks/")
+
+LARGEST_OBJECT = PAYLOAD_LIMIT
+"""A rule for larger objects touches none of a queue."""
 
 ARCHIVES = ("GLACIER", "DEEP_ARCHIVE")
 """The storage classes whose objects can't be read until they are restored."""
@@ -78,6 +82,7 @@ class Rules:
             rule
             for rule in self.rules
             if does(rule)
+            and _terms(rule).get("ObjectSizeGreaterThan", 0) < LARGEST_OBJECT
             and (own := _prefix(rule)) is not None
             and any(start.startswith(own) or own.startswith(start) for start in starts)
         ]

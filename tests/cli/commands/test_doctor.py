@@ -200,6 +200,8 @@ ONLY_LARGE = "<Filter><ObjectSizeGreaterThan>1000</ObjectSizeGreaterThan></Filte
         ([on("tasks/", move("GLACIER"))], "lifecycle", "warn .*GLACIER"),
         ([on("payloads/", move("DEEP_ARCHIVE"))], "lifecycle", "warn .*DEEP_ARCHIVE"),
         ([move("GLACIER_IR"), move("STANDARD_IA")], "lifecycle", "ok"),
+        ([ONLY_LARGE + DAYS], "lifecycle", "fail .*have not started"),
+        ([ONLY_LARGE.replace("1000", str(10**9)) + move("GLACIER") + DAYS], "lifecycle", "ok"),
         ([on("reports/", move("DEEP_ARCHIVE") + DAYS)], "lifecycle", "ok"),
     ],
 )
