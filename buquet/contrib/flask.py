@@ -16,7 +16,9 @@ def create_app() -> Flask:
 
 from __future__ import annotations
 
+import logging
 import os
+import sys
 import threading
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -38,8 +40,12 @@ from buquet.store.location import OPTIONS, QUEUE_OPTIONS, url_of
 from buquet.testing import sandbox
 from buquet.worker import Worker
 
+logger = logging.getLogger(__name__)
+
 CONFIG = "BUQUET_"
 """The prefix of configuration keys: the rest is the name of an option of `connect`."""
+
+WORKER = "buquet.contrib.flask:worker"
 
 
 class _Connection:
@@ -174,9 +180,27 @@ def __getattr__(name: str) -> Worker:
     """Make `worker`: that of the app which `flask --app` or FLASK_APP names."""
     if name != "worker":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}", name=name)
-    is_here = has_app_context()  # not so in the processes that a supervisor starts
-    app = _current_app() if is_here else ScriptInfo(os.environ.get("FLASK_APP")).load_app()
-    return _worker_of(app)
+    if has_app_context():  # not so in the processes that a supervisor starts
+        return _worker_of(_current_app())
+    worker = _worker_of(ScriptInfo(os.environ.get("FLASK_APP")).load_app())
+    url, meant = url_of(worker.queue.store), os.environ.get("BUQUET_URL")
+    if os.environ.get("BUQUET_APP") == WORKER and meant not in (None, url):
+        logger.warning(
+            "This process has loaded an app that uses %s, but the command's app uses %s. "
+            "Set FLASK_APP to a factory that makes the same app.",
+            url,
+            meant,
+        )
+    return worker
+
+
+def _import_path(script: ScriptInfo) -> str | None:
+    """Return the command's app as FLASK_APP names it. A script may have a factory of its own."""
+    name = getattr(script.create_app, "__name__", "")
+    module = sys.modules.get(getattr(script.create_app, "__module__", ""))
+    if module is None or getattr(module, name, None) is not script.create_app:
+        return script.app_import_path
+    return f"{module.__spec__.name if module.__spec__ else module.__file__}:{name}"
 
 
 def _worker_of(app: Flask) -> Worker:
@@ -207,8 +231,8 @@ def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
     from buquet.cli.app import main  # noqa: PLC0415 -- a web process does not need it
     from buquet.cli.session import Site, within  # noqa: PLC0415
 
-    if script.app_import_path:  # for processes that are started from here
-        os.environ["FLASK_APP"] = script.app_import_path
+    if path := _import_path(script):  # for processes that are started from here
+        os.environ["FLASK_APP"] = path
     queue = current_app.extensions["buquet"].queue
     os.environ["BUQUET_URL"] = url_of(queue.store)
     options = _options_of(current_app)
@@ -218,6 +242,6 @@ def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
     ):
         if value := options.get(name):
             os.environ[variable] = value
-    os.environ["BUQUET_APP"] = "buquet.contrib.flask:worker"
-    with within(Site(queue, os.environ["BUQUET_APP"])):
+    os.environ["BUQUET_APP"] = WORKER
+    with within(Site(queue, WORKER)):
         main(arguments)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
 import threading
 from collections.abc import Iterator
@@ -10,7 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from django.core.management import call_command
 from django.db import connections, transaction
+from django.test import override_settings
+from django.test.utils import CaptureQueriesContext
 
 from buquet import Queue, TaskStatus, Worker, connect
 from buquet.contrib.django.connections import usable_connections
@@ -120,3 +124,35 @@ def test_the_transaction_of_a_test_around_a_worker_is_left_alone(
         assert connections["default"].in_atomic_block
 
     assert queue.get(task.id).result() is True
+
+
+@override_settings(DEBUG=True)
+def test_each_attempt_starts_with_an_empty_query_log(queue: Queue, worker: Worker) -> None:
+    @worker.task("query")
+    def query(input: None) -> int:
+        with connections["default"].cursor() as cursor:
+            cursor.execute("SELECT 1")
+        return len(connections["default"].queries)
+
+    tasks = queue.submit_many([("query", None)] * 2)
+    worker.drain()
+    assert [queue.get(each.id).output for each in tasks] == [1, 1]
+
+    queue.submit_many([("query", None)] * 2)
+    with CaptureQueriesContext(connections["default"]) as counted:  # as `assertNumQueries` does
+        worker.drain()
+    assert len(counted) == 2
+
+
+@pytest.mark.parametrize(
+    ("pool", "size"), [(True, 4), ({"min_size": 2}, 2), ({"max_size": 5}, None), (False, None)]
+)
+def test_a_worker_warns_of_a_pool_with_fewer_connections_than_threads(
+    database: dict[str, Any], caplog: pytest.LogCaptureFixture, pool: object, size: int | None
+) -> None:
+    database["OPTIONS"] = {"pool": pool}
+
+    call_command("buquet_worker", "--burst", "--threads=5", verbosity=0)
+
+    found = re.findall(r"has (\d+) threads, .* of database 'file' holds at most (\d+)", caplog.text)
+    assert found == ([("5", str(size))] if size else [])

@@ -1,0 +1,181 @@
+"""Every process of a Django or Flask site has the same store, defaults and handlers."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from datetime import timedelta
+
+import pytest
+
+from buquet import connect
+
+DEFAULTS = "max_retries=5, ttl_seconds=3600, retry_on=KeyError"
+
+LIBRARY = """
+from buquet import Registry
+
+def registry(name):
+    made = Registry(max_retries=7, queue_name=name)
+    made.on_startup(lambda: started.append(name))
+    return made
+
+started = []
+mail, video = registry("mail"), registry("video")
+video.task("video")(lambda: None)
+
+def describe(context):
+    from buquet.store.location import url_of
+
+    child = context.queue.submit("in_view", {}, delay=3600)
+    known = [name for name in ("in_view", "in_tags") if name in context.queue.intake.handlers]
+    return [url_of(mail.queue.store), child.max_retries, known, started]
+
+@mail.task("in_thread")
+def in_thread(context):
+    return describe(context)
+
+@mail.task("in_child", isolate=True)
+def in_child(context):
+    return describe(context)
+"""
+
+VIEWS = """
+from shop.tasks import tasks
+
+@tasks.task("in_view")
+def in_view():
+    raise ValueError
+
+@tasks.on_expired
+def tell(task):
+    print("too late:", task.id)
+
+urlpatterns = []
+"""
+
+INCLUDES = """
+from library import mail, video
+tasks.include(mail)
+tasks.include(video)
+"""
+
+TAGS = """
+from shop.tasks import tasks
+tasks.task("in_tags")(lambda: None)
+"""
+
+DJANGO = {
+    "manage.py": "from django.core.management import execute_from_command_line as run\nrun()",
+    "settings.py": f"""
+from pathlib import Path
+BASE_DIR = Path(__file__).parent
+INSTALLED_APPS = ["buquet.contrib.django", "shop"]
+ROOT_URLCONF = "shop.views"
+TEMPLATES = [{{"BACKEND": "django.template.backends.django.DjangoTemplates"}}]
+OPTIONS = dict(path=BASE_DIR / "own.db", {DEFAULTS})
+BACKEND = "buquet.contrib.django.backend.BuquetBackend"
+TASKS = {{"default": {{"BACKEND": BACKEND, "OPTIONS": OPTIONS}}}}
+""",
+    "shop/tasks.py": "from buquet.contrib.django import tasks" + INCLUDES,
+}
+
+WITHOUT_TASKS = DJANGO | {
+    "sitecustomize.py": "import sys\nsys.modules |= {'django_tasks': None, 'django.tasks': None}"
+}
+
+FLASK = {
+    "manage.py": """
+from flask import Flask
+from flask.cli import FlaskGroup
+
+def create_app():
+    from shop import tasks, views
+    from shop.templatetags import tags
+
+    app = Flask("shop")
+    app.config["BUQUET_PATH"] = "own.db"
+    tasks.tasks.init_app(app)
+    return app
+
+if __name__ == "__main__":
+    FlaskGroup(create_app=create_app)()
+""",
+    "shop/tasks.py": f"from buquet.contrib.flask import Buquet\ntasks = Buquet({DEFAULTS})"
+    + INCLUDES,
+}
+
+
+@pytest.fixture
+def manage(request, tmp_path):
+    """Write a site, and return a function that runs its `manage.py`."""
+    shared = {"library.py": LIBRARY, "shop/views.py": VIEWS, "shop/templatetags/tags.py": TAGS}
+    packages = dict.fromkeys(["shop/__init__.py", "shop/templatetags/__init__.py"], "")
+    (tmp_path / "shop/templatetags").mkdir(parents=True)
+    for name, source in (shared | packages | request.param).items():
+        (tmp_path / name).write_text(source)
+    environment = {name: value for name, value in os.environ.items() if name != "BUQUET_URL"} | {
+        "DJANGO_SETTINGS_MODULE": "settings",
+        "PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path]),
+    }
+
+    def run(*arguments, code=0):
+        done = subprocess.run(
+            [sys.executable, "manage.py", *arguments],
+            cwd=tmp_path,
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=240,
+        )
+        assert done.returncode == code, done.stderr
+        return done.stdout + done.stderr
+
+    return run
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "manage", [DJANGO, WITHOUT_TASKS, FLASK], ids=["django", "no-tasks", "flask"], indirect=True
+)
+def test_workers_children_sweeps_and_commands_see_the_same_site(manage, tmp_path):
+    types = ["in_view", "in_thread", "in_child"]
+    lines = [json.dumps({"type": name, "input": {}}) for name in types]
+    (tmp_path / "tasks.jsonl").write_text("\n".join(lines))
+    manage("buquet", "submit-many", "tasks.jsonl")
+    seen = [f"sqlite:///{tmp_path / 'own.db'}", 5, ["in_view", "in_tags"], ["mail"]]
+
+    with connect(path=tmp_path / "own.db") as queue:
+        tasks = sorted(queue.list(), key=lambda task: types.index(task.task_type))
+        assert [task.max_retries for task in tasks] == [5, 7, 7]
+        assert tasks[0].expires_at - tasks[0].available_at == timedelta(hours=1)
+
+        for flags in ([], ["--processes=2"]):
+            manage("buquet", "worker", "--burst", "--queue-name=default,mail", *flags)
+            failed, *others = (queue.get(task.id) for task in tasks)
+            assert (failed.status, failed.attempt) == ("failed", 1)
+            assert [task.output for task in others] == [seen, seen]
+            tasks = [queue.submit(name, {}) for name in types]
+
+        late = queue.submit("in_view", {}, ttl_seconds=0)
+        assert f"too late: {late.id}" in manage("buquet", "sweep")
+    assert [path.name for path in tmp_path.glob("*.db")] == ["own.db"]
+
+
+@pytest.mark.parametrize("manage", [WITHOUT_TASKS], ids=["no-tasks"], indirect=True)
+def test_a_site_without_django_tasks_has_its_settings_checked(manage, tmp_path):
+    with (tmp_path / "settings.py").open("a") as settings:
+        settings.write(
+            "OPTIONS['max_retrys'] = 1\n"
+            "TASKS['typo'] = {'BACKEND': 'buquet.contrib.django.BuquetBackend'}\n"
+            "TASKS['own'] = {'BACKEND': 'shop.Backend'}\n"
+        )
+
+    told = manage("check", code=1)
+
+    assert "Did you mean 'max_retries'?" in told
+    assert "TASKS['typo'] names the backend" in told
+    assert "TASKS['own'] has no effect" in told
