@@ -90,3 +90,40 @@ def test_plain_buquet_points_to_manage_py(
 
     assert result.exit_code == 2
     assert "put 'python ../manage.py' before this command" in result.output
+
+
+NAMED = f"""
+from buquet.contrib.django import tasks
+from {task.__module__} import task
+
+@task(queue_name="a")
+def native(): ...
+
+for name in "abc":
+    tasks.task(name, queue_name=name)(lambda: None)
+"""
+
+
+@pytest.mark.long
+def test_manage_py_takes_queue_names_for_every_command_and_more_than_once(tmp_path: Path) -> None:
+    settings = (
+        SETTINGS + 'TASKS["default"]["QUEUES"] = ["default", "a"]\nINSTALLED_APPS += ["shop"]'
+    )
+    (tmp_path / "mysite.py").write_text(settings)
+    (tmp_path / "buquet.toml").write_text('[worker]\nqueue_name = ["c"]')  # arguments win
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/tasks.py").write_text(NAMED)
+
+    def manage(arguments: str) -> list[str]:
+        command = [sys.executable, "-m", "django", *arguments.split(), "--settings", "mysite"]
+        return sorted(subprocess.check_output(command, cwd=tmp_path, text=True).split())
+
+    with connect(path=tmp_path / "queue.db") as queue:
+        manage("buquet submit -t shop.tasks.native")
+        for worker in ("buquet worker", "buquet_worker --types a --types b,django:a"):
+            queue.submit_many([(name, {}) for name in "abc"])
+            manage(f"{worker} --burst --queue-name a --queue-name b")
+            assert {task.name for task in queue.list("pending")} == {"c"}
+
+    names = manage("buquet --queue-name a list --fields name --queue-name c")
+    assert names == ["a", "a", "c", "c", "shop.tasks.native"]

@@ -276,3 +276,35 @@ def test_a_page_says_when_the_dashboard_is_gone(queue: Queue, window: Chromium) 
 
     assert "No connection. This is the last known state." in window.text
     assert "mail" in window.text
+
+
+def test_a_named_queue_is_seen_paused_and_resumed_after_a_deploy(site: Site, queue: Queue) -> None:
+    record(queue, queue_by_type={"send": "default", "resize": "video"})
+    record(queue, id="new", queue_by_type={"send": "mail"}, started_at=queue.now())
+    call = {"task": "shop.greet", "backend": "default", "args": [], "kwargs": {}}
+    for task_type, input in (("send", None), ("resize", None), ("django:mail", call)):
+        queue.submit(task_type, input)
+        queue.mark_expired(queue.submit(task_type, input).id)
+    row = "[aria-label='Tasks by queue'] tr:has(a[href$='queue=mail'])"
+
+    def link(column: str) -> list[str]:
+        found = f"""document.querySelector("{row} [data-label={column}] a")"""
+        return site.window.run(f"return [{found}.text, {found}.href]")
+
+    site.window.click("Pause all")  # any change has the overview read again
+    site.window.click("Resume all")
+    site.window.click("Pause queue mail")
+    assert list(queue.paused()) == ["queue mail"]
+    assert link("Ready")[0] == "2"
+    assert "ignore the pause" not in site.window.text
+    assert site.window.faults() == []
+    site.window.click("Resume queue mail")
+    assert queue.paused() == {}
+
+    site.window.open(link("Expired")[1])
+    shown = [name for name in ("send", "shop.greet", "resize") if name in site.window.text]
+    assert shown == ["send", "shop.greet"]
+    site.window.click("all that match the filters")
+    site.window.click("Archive")
+    site.window.click("Archive 2 tasks")
+    assert [task.task_type for task in queue.list("expired")] == ["resize"]

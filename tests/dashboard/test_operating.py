@@ -10,6 +10,8 @@ from attrs import evolve
 
 from buquet import Limit, Queue, Registry, Worker
 from buquet.cli.commands import top
+from buquet.core.keys import minute_of
+from buquet.core.records import Ended
 from buquet.dashboard.parts import short
 from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import record
@@ -168,3 +170,24 @@ def test_running_tasks_have_names_also_if_their_worker_reports_none(browser, que
     inspector.named([evolve(old, names=dict.fromkeys(ids, "job"))])
     assert not store.calls
     assert list(inspector.named([old])[0].names.values()) == [f"job{n}" for n in range(20)]
+
+
+def test_the_overview_says_what_its_chart_and_a_pause_cover(browser: Browser, queue: Queue) -> None:
+    record(queue, ended=(Ended(minute_of(queue.now()), failed=2),))
+    queue.pause(queue_name="mail")
+
+    text = browser.open("/queue").text
+
+    assert "Covers only the heartbeats of live workers" in text
+    assert "Workers of 0.3 and earlier ignore the pause" in text
+
+
+def test_a_filter_says_that_it_does_not_know_a_queue(browser: Browser, queue: Queue) -> None:
+    task = queue.submit("mail")
+
+    listed = browser.open("/queue/tasks?queue=mail")
+    changed = browser.post("/queue/change", [("do", "cancel"), ("which", "all"), ("queue", "mail")])
+
+    for answer in (listed, changed):
+        assert "which task types queue 'mail' has" in answer.text
+    assert queue.get(task.id).status == "pending"

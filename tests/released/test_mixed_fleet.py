@@ -252,3 +252,35 @@ def test_workers_of_0_2_and_new_ones_share_limits(python, tmp_path, request, on)
     assert [most_at_once(runs("keyed", key)) for key in range(3)] == [1, 1, 1]
     for first, second in (runs("rated", key) for key in range(8)):
         assert abs(first["begun"] - second["begun"]) >= 4 - 2  # less the burst
+
+
+NAMED = """
+from datetime import timedelta
+from buquet import Worker, connect
+
+worker = Worker(connect(), lease=timedelta(seconds=3), poll_max=timedelta(seconds=0.1))
+worker.task("send", queue_name="mail")(lambda input: None)
+"""
+
+
+@pytest.mark.long
+def test_0_3_ignores_and_keeps_the_pause_of_a_named_queue(versions, python, tmp_path):
+    (tmp_path / "app.py").write_text(NAMED)
+    new = versions[1]
+    old = new | {"PYTHONPATH": str(released_package("3a1502c"))}
+
+    with connect(new["BUQUET_URL"]) as queue:
+        queue.pause(queue_name="mail")
+        task = queue.submit("send")
+        with worker_process(new, "app:worker", folder=tmp_path):
+            await_true(queue.workers, 60)
+            python(old, "-m", "buquet", "pause", "other")  # it rewrites the object with the pauses
+            [seen] = json.loads(python(old, "-m", "buquet", "workers", "--json").stdout)
+            assert seen["state"] == "healthy"
+            assert queue.get(task.id).status == "pending"
+            with worker_process(old, "app:worker", folder=tmp_path):
+                assert queue.wait(task.id, timeout=60).status == "completed"
+                assert sorted(queue.paused()) == ["other", "queue mail"]
+                told = python(new, "-m", "buquet", "pause", "--queue-name=mail", "--quiet").stderr
+
+    assert "Workers of 0.3 and earlier ignore the pause" in told
