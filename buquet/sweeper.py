@@ -26,7 +26,7 @@ from buquet.core.durations import Duration, seconds
 from buquet.core.index import Standing
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import Batch, Task, TaskStatus
-from buquet.core.records import EVERYTHING, WorkerRecord
+from buquet.core.records import WorkerRecord, pauses_of
 from buquet.errors import BuquetError, DamagedObject, StoreError
 from buquet.ledger.blocked import BlockedBatches
 from buquet.ledger.dependencies import Reads
@@ -355,10 +355,11 @@ class Sweeper:
     def _is_unserved(self, entry: Entry) -> bool:
         """Return whether the tasks of an entry are paused, or no live worker has their type."""
         paused = self._ledger.control.last.paused
-        is_paused = any(name in paused for name in (entry.task_type, entry.name, EVERYTHING))
-        return is_paused or not any(
-            entry.task_type in worker.task_types and not worker.is_lapsed_at(self._begun)
-            for worker in self._read_fleet()
+        if pauses_of(paused, entry.task_type, entry.name, {}):  # without reading the fleet
+            return True
+        fleet, now = self._read_fleet(), self._begun
+        return lateness.is_paused(entry.task_type, entry.name, paused, fleet, now) or not any(
+            entry.task_type in each.task_types and not each.is_lapsed_at(now) for each in fleet
         )
 
     def _read_fleet(self) -> Collection[WorkerRecord]:
