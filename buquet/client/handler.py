@@ -20,7 +20,7 @@ from buquet.client.rate import Rate, parse_rate
 from buquet.client.submit import resolve
 from buquet.client.submit.options import SubmitOptions
 from buquet.client.task_hooks import TaskHooks
-from buquet.client.typed import round_trip, schemas
+from buquet.client.typed import schemas
 from buquet.client.typed.losses import Output
 from buquet.client.typed.schemas import Validator
 from buquet.clock import EPOCH
@@ -213,13 +213,12 @@ class Handler:
         Raises:
             InvalidPayload: if it can't be stored, or is against its schema.
         """
-        # An adapter that has converted the value itself passes its losses along.
-        value, losses = (value.value, [*value.losses]) if isinstance(value, Output) else (value, [])
+        losses: list[str] = []
         note = ""
         if payload.is_plain(value):
             payload.size(value, "output")
         else:
-            value, note = round_trip.result(value, self.parameters.returns, losses)
+            value, note = self.parameters.output(value, losses)
         schemas.check(value, self.options.get("output_schema"), "output")
         return Output(payload.copy(value), note, tuple(losses))
 

@@ -116,6 +116,7 @@ class Intake:
             new = build.item(number, task_type, input, options, path=path)
         else:
             with warning(handler.name if handler else task_type) as losses:
+                losses.extend(handler.parameters.losses(input, path) if handler else ())
                 if handler and not _is_json(input, path):
                     input = handler.parameters.stored(input, path, schema)
                 input = round_trip.untyped(input, path, losses)

@@ -81,6 +81,18 @@ class WholeInput:
                 else input
             )
 
+    def losses(self, input: Any, path: str) -> list[str]:  # noqa: ARG002 -- for subclasses
+        """Describe the classes that annotations name, and that storing an input would lose."""
+        return []
+
+    def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:
+        """Return a result that is not plain JSON as JSON and its note, and add to the losses.
+
+        Raises:
+            InvalidPayload: naming a value that can't be stored.
+        """
+        return round_trip.result(value, self.returns, losses)
+
     def call(self, input: Any, context: Any) -> Any:
         """Run the function with a stored input."""
         return self._function(input, context) if self._wants_context else self._function(input)
@@ -168,6 +180,16 @@ class Parameters(WholeInput):
         with warning(self._name) as losses:
             return self.types.stored(input, path, schema, losses)
 
+    def losses(self, input: Any, path: str) -> list[str]:
+        """Look at each argument."""
+        return list(self.types.lost_classes(input, path)) if isinstance(input, dict) else []
+
+    def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:
+        """Convert a result by the return annotation."""
+        stored = super().output(value, losses)
+        losses += self.types.lost_result_classes(value)
+        return stored
+
     def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any], schema: Any) -> dict[str, Any]:
         """Return the input that stands for a call.
 
@@ -180,6 +202,7 @@ class Parameters(WholeInput):
         if is_untyped and payload.is_plain(arguments):
             return arguments
         with warning(self._name) as losses:
+            losses.extend(self.losses(arguments, "input"))
             if is_untyped:
                 return dict(round_trip.untyped(arguments, "input", losses))
             return self.types.stored(arguments, "input", schema, losses)

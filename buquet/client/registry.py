@@ -395,7 +395,7 @@ class TaskFunction(Generic[P, R]):
             TypeError: if the function does not take these arguments.
         """
         queue = None
-        with suppress(ConfigurationError, RuntimeError):  # no queue yet, or no current Flask app
+        with suppress(Exception):  # it may have no queue yet, no settings or no current app
             queue = self._registry.queue
         return capture.prepare(queue, self._call_of(args, kwargs))
 

@@ -2,13 +2,17 @@
 
 import re
 import time
-from datetime import timedelta
+from datetime import datetime, timedelta
+from decimal import Decimal
+from itertools import permutations
 from pathlib import Path
+from types import MappingProxyType
 
 import pytest
 from django.db import transaction
 
-from buquet import BuquetError, UnknownDependency
+from buquet import BuquetError, OnConflict, RetryPolicy, UnknownDependency
+from buquet.client.submit.options import CARRIED_OVER, SubmitOptions
 from buquet.contrib.django import submit_on_commit
 from buquet.core import keys
 from buquet.testing import assert_submitted
@@ -128,6 +132,111 @@ def test_a_resubmitted_task_gets_the_deadline_of_its_function(app):
 
     assert list(map(terms, copies)) == [(1, 4, 2 * HOUR)] * 2
     assert len({task.id, *(each.id for each in copies)}) == 3
+
+
+# --- capture
+
+
+def add_tenant(app):
+    """Add submit middleware. Return the state that it reads, and what it has seen."""
+    current, seen = {}, []
+
+    @app.queue.middleware
+    def tenant(submission):
+        submission.headers["tenant"] = current.get("tenant", "nobody")
+        yield
+        seen.extend(task.id for task in submission.tasks)
+
+    return current, seen
+
+
+@over(FUNCTIONS, ["many", "commit", "outbox"])
+def test_a_call_is_captured_when_it_is_prepared(app):
+    app.deploy()
+    current, _ = add_tenant(app)
+    query, headers, steps, calls = {"pages": []}, {}, [], []
+    for page in range(3):
+        query["pages"].append(page)
+        headers["page"] = current["tenant"] = str(page)
+        calls.append(app.prepare({"n": query}, headers=headers, depends_on=steps))
+        steps.append(app.queue.submit("step"))
+    current.clear()
+
+    if app.submitted == "many":
+        stored = app.queue.submit_many(calls)
+    else:
+        stored = [app.queue.get(submit_on_commit(call)) for call in calls]
+
+    for page, task in enumerate(stored):
+        assert task.input.get("kwargs", task.input) == {"n": {"pages": [*range(page + 1)]}}
+        assert task.headers == {"page": str(page), "tenant": str(page)}
+        assert len(task.depends_on) == page
+
+
+@over(DJANGO, ["commit", "outbox"])
+def test_middleware_runs_once_and_before_the_commit(app):
+    app.deploy()
+    current, seen = add_tenant(app)
+    with transaction.atomic():
+        current["tenant"] = "a"
+        call = app.prepare({})
+        ids = [submit_on_commit(call), submit_on_commit(("by_name", 1))]
+        current["tenant"] = "b"
+        ids.append(submit_on_commit(call))
+        current.clear()
+
+    assert [app.queue.get(each).headers["tenant"] for each in ids] == ["a", "a", "b"]
+    assert seen == ids
+
+
+@over(DJANGO, ["commit", "outbox"])
+def test_every_option_of_a_submit_works_on_commit(app):
+    app.deploy(site={"unique": True})
+    step, later = app.queue.submit("step"), datetime.now() + 2 * HOUR  # noqa: DTZ005 -- local time
+    cases = [
+        {"delay": HOUR, "ttl": 60, "timeout_seconds": HOUR, "max_reschedules": 2},
+        {"delay": 0, "ttl_seconds": Decimal(60), "unique": True, "unique_for": timedelta(0)},
+        {"schedule_at": later, "expires_at": later + HOUR, "priority": -3, "max_retries": 0},
+        {"idempotency_key": "key", "idempotency_ttl": 90, "idempotency_scope": "shop"},
+        {"headers": MappingProxyType({"a": "b"}), "retry_policy": RetryPolicy(initial_seconds=7)},
+        {"unique": None, "unique_for": HOUR, "on_conflict": OnConflict.DEBOUNCE},
+        {"unique": None, "on_conflict": "replace", "depends_on": {step.id}},
+        {"depends_on": step, "on_dependency_failure": "run"},
+    ]
+    assert set().union(*cases) == SubmitOptions.__annotations__.keys()
+
+    def described(task):
+        times = (task.available_at, task.expires_at or task.created_at)
+        minutes = [round((each - task.created_at) / HOUR, 1) for each in times]
+        names = (*CARRIED_OVER, "depends_on", "on_dependency_failure", "remembered_seconds")
+        return minutes, [getattr(task, name) for name in names]
+
+    for number, options in enumerate(cases):
+        call = *app.prepare({"n": number})[:2], options
+        with transaction.atomic():
+            task_id = submit_on_commit(call)
+        stored = max(app.queue.list(), key=lambda task: task.created_at)
+        assert task_id == (stored.id if options.get("unique", True) is None else None)
+        direct = options | {"idempotency_scope": f"direct {number}"}
+        assert described(stored) == described(app.queue.submit("direct", **direct))
+
+
+@over(("registry", "django"), ("single", "many"))
+@pytest.mark.parametrize("names", [*permutations(["unique_for", "idempotency_ttl"])], ids="-".join)
+def test_a_call_overrides_an_option_of_its_function_under_its_other_name(app, names):
+    app.deploy(options=f"unique=True, {names[0]}=timedelta(minutes=1)")
+
+    assert app.submit(unique=True, **{names[1]: HOUR}).remembered_seconds == 3600
+
+
+@over(["django"], ["single", "commit"])
+def test_the_later_of_run_after_and_delay_wins(app):
+    app.deploy()
+    app.function = app.function.using(delay=HOUR).using(run_after=app.queue.now() + 5 * HOUR)
+
+    due = [app.submit().available_at, app.submit(delay=2 * HOUR).available_at]
+
+    assert [round((each - app.queue.now()) / HOUR) for each in due] == [5, 2]
 
 
 # --- arguments

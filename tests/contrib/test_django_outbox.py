@@ -535,7 +535,7 @@ def test_a_relay_takes_over_the_claims_of_a_dead_one(site, clock, monkeypatch):
     assert waited == [0, rounds.CLAIM_SECONDS, rounds.CLAIM_SECONDS]
 
 
-@pytest.mark.long
+@pytest.mark.parametrize("database", ON_SERVERS, indirect=True)
 def test_four_relays_share_the_rows(site, moto, monkeypatch):
     monkeypatch.setattr(rounds, "CLAIM_SECONDS", 60)  # a busy machine kills no relay
     for name, value in moto.env.items():
@@ -642,9 +642,11 @@ def test_a_kill_neither_loses_nor_repeats_a_task(site, steps, stored, monkeypatc
 
 
 SWEEPER = """
-import pathlib, time
+import buquet, pathlib, time
 from django.core.management import execute_from_command_line
 from buquet.contrib.django import get_queue
+
+assert pathlib.Path(buquet.__file__).parents[1] == pathlib.Path.cwd()
 
 def meet(commit):
     (pathlib.Path(FOLDER) / f"{ME}.here").touch()
@@ -657,9 +659,16 @@ execute_from_command_line(["manage.py", "buquet", "sweeper"])
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("other", ["same", "0.3"])
-def test_two_relays_at_once_submit_each_row_once(site, other):
-    package = released_package("3a1502c") if other == "0.3" else ROOT
+def test_two_relays_at_once_submit_each_row_once(site):
+    race_relays(site, ROOT)
+
+
+@pytest.mark.parametrize("database", ON_SERVERS[:1], indirect=True)
+def test_a_relay_of_version_0_3_reads_the_rows_and_may_ignore_claims(site):
+    race_relays(site, released_package("3a1502c"))
+
+
+def race_relays(site, package):
     with store_down(), site.atomic():
         for number in range(100):
             site.submit(number, unique=bool(number % 2))

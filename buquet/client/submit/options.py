@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from datetime import datetime
 from enum import StrEnum
-from typing import Any, Literal, Protocol, TypedDict
+from typing import Literal, Protocol, TypedDict
 from uuid import UUID
 
 from buquet.core.durations import Duration
@@ -69,13 +69,6 @@ class SubmitOptions(Deadline, total=False):
     """The same as `unique_for`."""
     idempotency_scope: str | None
     """Where the key is unique: by default, among the tasks of its type."""
-
-
-class WithDefaults(dict[str, Any]):
-    """The options of a call, merged with defaults that those of `submit_many` still override."""
-
-    own: SubmitOptions
-    """Those of the call alone."""
 
 
 class OnConflict(StrEnum):

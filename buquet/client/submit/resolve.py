@@ -56,9 +56,10 @@ _ABOUT_KEYS = ("unique_for", "on_conflict", "idempotency_ttl", "idempotency_scop
 _ALTERNATIVES = (
     Deadline.__annotations__.keys(),
     frozenset({"schedule_at", "delay"}),
+    frozenset({"unique_for", "idempotency_ttl"}),
     KEY_OPTIONS,
 )
-"""Options that exclude each other."""
+"""Options that stand for each other: one that is given replaces them all among defaults."""
 
 
 def check_batch_size(batch_size: int) -> int:

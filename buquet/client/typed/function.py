@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
@@ -51,6 +51,8 @@ class Annotations:
         self._names_seen = len(self._globals)
         self._hints: dict[str, Any] = {}
         """By name. `Any` stands for all that need no conversion."""
+        self._declared: dict[str, Any] = {}
+        """The same as they are written."""
         self._unresolved: dict[str, str] = {}
         """The reasons, by name."""
         for each in signature.parameters.values():
@@ -70,6 +72,7 @@ class Annotations:
             is_unpacked = getattr(get_origin(hint), "__name__", "") == "Unpack"
             found = hints.field_hints(get_args(hint)[0]) if is_unpacked else {name: hint}
             self._hints |= {key: Any if hints.is_plain(it) else it for key, it in found.items()}
+            self._declared |= found
         except Exception as error:  # noqa: BLE001 -- an annotation can be any expression
             self._hints[name], self._unresolved[name] = Any, str(error)
 
@@ -111,6 +114,16 @@ class Annotations:
                     "Define or import the type at the top level of the module",
                 ) from error
         return Flagged(document, flags) if any(flags.values()) else document
+
+    def lost_classes(self, arguments: Mapping[str, Any], path: str) -> Iterator[str]:
+        """Describe the arguments that arrive without their annotated class."""
+        for name, value in arguments.items():
+            hint = self._declared.get(name, self._declared.get(_OTHERS, Any))
+            yield from round_trip.lost_classes(value, hint, f"{path}.{name}")
+
+    def lost_result_classes(self, value: Any) -> Iterator[str]:
+        """Describe the same of a result."""
+        return round_trip.lost_classes(value, self._declared.get(_RETURN, Any), "output")
 
     def normalized(self, input: Mapping[str, Any]) -> dict[str, Any]:
         """Return a stored input so that equal calls are equal JSON, also once a class has grown."""

@@ -198,6 +198,15 @@ def reachable(hint: Any) -> list[Any]:
 
 
 @lru_cache(maxsize=1024)
+def unrestored(hint: Any) -> tuple[type, ...]:
+    """Return the subclasses of `dict` and `list` in an annotation that arrive as their base."""
+    classes = [class_of(each) for each in reachable(hint)]
+    unknown = [each for each in classes if isinstance(each, type) and form_of(each) is Form.OTHER]
+    found = [each for each in unknown if issubclass(each, dict | list | tuple)]
+    return (*found, defaultdict) if defaultdict in classes else tuple(found)
+
+
+@lru_cache(maxsize=1024)
 def members(hint: Any) -> tuple[Any, ...]:
     """Return the alternatives of a union. Any other type is its only alternative.
 

@@ -111,6 +111,25 @@ def untyped(value: Any, path: str, losses: list[str]) -> Any:
     return visit(value, path, 0)
 
 
+def lost_classes(value: Any, hint: Any, path: str) -> Iterator[str]:
+    """Describe the parts of a storable value that have an annotated class, but arrive without."""
+    kinds, seen = hints.unrestored(hint), set()
+    parts = [(value, path)] if kinds else []
+    for part, place in parts:  # which grows meanwhile
+        if id(part) in seen or hints.is_model(type(part)):  # pydantic restores its own
+            continue
+        seen.add(id(part))
+        if isinstance(part, kinds):
+            base = "dict" if isinstance(part, dict) else "list"
+            yield f"{place} is of type {type(part).__name__}, but arrives as {base}: annotate it so"
+        if has_fields(part):
+            parts += [(each, f"{place}.{name}") for name, each in attributes(part).items()]
+        elif isinstance(part, dict):
+            parts += [(each, f"{place}.*") for each in part.values()]
+        elif isinstance(part, _SEQUENCES):
+            parts += [(each, f"{place}[*]") for each in part]
+
+
 def normalized(stored: Any, hint: Any) -> Any:
     """Return JSON in the one spelling of its value, without what defaults imply.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,21 +17,18 @@ from django.core.signals import setting_changed
 
 from buquet.client.handler import TIMEOUT_SECONDS, Handler, submit_options
 from buquet.client.submit import resolve
-from buquet.client.typed import round_trip
-from buquet.client.typed.losses import Output
 from buquet.contrib.django.compat import (
     InvalidTask,
     Task,
     TaskContext,
-    normalize_json,
     send,
 )
 from buquet.contrib.django.functions import find
-from buquet.contrib.django.parameters import DjangoParameters, signature_of_task
+from buquet.contrib.django.parameters import DjangoParameters
 from buquet.contrib.django.queues import PREFIX, queue_handlers, site_hooks
-from buquet.contrib.django.results import RETURN_VALUE, is_django_task, result_of, task_of
+from buquet.contrib.django.results import is_django_task, result_of, task_of
 from buquet.core.model import Task as StoredTask
-from buquet.errors import HandlerOutdated, PermanentError
+from buquet.errors import HandlerOutdated
 from buquet.worker import TaskContext as Attempt
 
 MOMENT = 0.5
@@ -122,9 +119,8 @@ def limited_handlers(backends: Collection[str]) -> list[Handler]:
     return list(filter(None, map(handler_named, imported)))
 
 
-def _run(input: Any, context: Attempt) -> Any:
+def _run(input: Any, context: Attempt) -> Any:  # noqa: ARG001 -- the result has it
     task = _task_to_run(context.task)
-    _require_parameters(task, input, follow_wrapped=False)
     result = result_of(context.task, task)
     send("task_started", result)
     own = [BuquetContext(task_result=result, _attempt=context)] if task.takes_context else []
@@ -134,19 +130,7 @@ def _run(input: Any, context: Attempt) -> Any:
         usual = handler.timeout_seconds if handler else TIMEOUT_SECONDS
         limit = context.task.timeout_seconds or usual
         call = partial(async_to_sync(_within), limit + MOMENT, call)
-    try:
-        returned = call()
-    except TypeError as error:
-        # A decorator may use up arguments, so only the call shows whether the function takes them.
-        if str(error).startswith(f"{task.func.__qualname__}() "):
-            _require_parameters(task, input, follow_wrapped=True)
-        raise
-    losses: list[str] = []
-    try:
-        value = normalize_json(round_trip.untyped(returned, "output", losses))
-    except (TypeError, ValueError) as error:
-        raise PermanentError(f"{RETURN_VALUE} is not JSON: {error}.") from error
-    return Output(value, losses=tuple(losses)) if losses else value
+    return call()
 
 
 def _task_to_run(stored: StoredTask) -> Task:
@@ -158,16 +142,6 @@ def _task_to_run(stored: StoredTask) -> Task:
         raise HandlerOutdated(
             f"This worker can't load {stored.input['task']}: {str(error).rstrip('.')}."
         ) from error
-
-
-def _require_parameters(task: Task, input: Mapping[str, Any], *, follow_wrapped: bool) -> None:
-    signature = signature_of_task(task, follow_wrapped=follow_wrapped)
-    try:
-        signature.bind_partial(*input["args"], **input["kwargs"])
-    except TypeError as error:
-        raise HandlerOutdated(
-            f"This worker's {task.module_path} does not take the task's arguments: {error}."
-        ) from None
 
 
 async def _within(seconds: float, call: Callable[[], Awaitable[Any]]) -> Any:

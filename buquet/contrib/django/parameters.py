@@ -3,28 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from functools import lru_cache
 from inspect import Parameter, Signature
 from itertools import starmap, takewhile
 from typing import Any
 
 from buquet.client.parameters import Parameters
+from buquet.client.typed import round_trip
 from buquet.client.typed.function import signature_of
-from buquet.contrib.django.compat import Task
+from buquet.contrib.django.compat import Task, normalize_json
+from buquet.errors import HandlerOutdated, InvalidPayload
+
+RETURN_VALUE = "The return value"
 
 
 def signature_of_task(task: Task, *, follow_wrapped: bool = True) -> Signature:
     """Return the parameters that callers of `enqueue` fill: all but the context."""
-    return _signature(task.func, task.takes_context, follow_wrapped)
-
-
-@lru_cache(maxsize=1024)
-def _signature(
-    function: Callable[..., Any], takes_context: bool, follow_wrapped: bool
-) -> Signature:
-    signature = signature_of(function, follow_wrapped=follow_wrapped)
+    signature = signature_of(task.func, follow_wrapped=follow_wrapped)
     parameters = list(signature.parameters.values())
-    if takes_context and parameters[0].kind is not Parameter.VAR_POSITIONAL:
+    if task.takes_context and parameters[0].kind is not Parameter.VAR_POSITIONAL:
         del parameters[0]
     return signature.replace(parameters=parameters)
 
@@ -36,7 +32,8 @@ class DjangoParameters(Parameters):
         declared = signature_of_task(task).parameters.values()
         signature = Signature([each.replace(annotation=Any) for each in declared])
         self._take(task.func, task.name, signature)
-        self._run, self._backend = run, task.backend
+        self._run, self._backend, self._path = run, task.backend, task.module_path
+        self._outermost = signature_of_task(task, follow_wrapped=False)
         positional = [each for each in declared if each.kind <= Parameter.POSITIONAL_OR_KEYWORD]
         self._positional = [each.name for each in positional]
         self._rest = [each.name for each in declared if each.kind is Parameter.VAR_POSITIONAL]
@@ -73,5 +70,35 @@ class DjangoParameters(Parameters):
         return input
 
     def call(self, input: Any, context: Any) -> Any:
-        """Run the function as Django's own backends do."""
-        return self._run(input, context)
+        """Run the function as Django's own backends do.
+
+        Raises:
+            HandlerOutdated: if it does not take the arguments.
+        """
+        self._require_known(self._outermost, input)
+        try:
+            return self._run(input, context)
+        except TypeError as error:
+            # A decorator may use up arguments, so only the call shows whether they are taken.
+            if str(error).startswith(f"{self._function.__qualname__}() "):
+                self._require_known(self._signature, input)
+            raise
+
+    def _require_known(self, signature: Signature, input: Any) -> None:
+        try:
+            signature.bind_partial(*input["args"], **input["kwargs"])
+        except TypeError as error:
+            raise HandlerOutdated(
+                f"This worker's {self._path} does not take the task's arguments: {error}."
+            ) from None
+
+    def losses(self, input: Any, path: str) -> list[str]:  # noqa: ARG002 -- as its base
+        """Annotations promise nothing."""
+        return []
+
+    def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:
+        """Convert a result by Django's rules."""
+        try:
+            return normalize_json(round_trip.untyped(value, "output", losses)), ""
+        except (TypeError, ValueError) as error:
+            raise InvalidPayload(RETURN_VALUE, f"is not JSON: {error}") from error

@@ -16,13 +16,12 @@ from django.utils import timezone
 
 from buquet.contrib.django.compat import Task, TaskError, TaskResult, TaskResultStatus
 from buquet.contrib.django.functions import find
+from buquet.contrib.django.parameters import RETURN_VALUE
 from buquet.contrib.django.queues import PREFIX
 from buquet.core.calls import is_call
 from buquet.core.model import Task as StoredTask
 from buquet.core.model import TaskStatus
 from buquet.errors import TaskCancelled, TaskExpired, TaskFailed, TaskNotCompleted
-
-RETURN_VALUE = "The return value"
 
 _BAD_RETURN_VALUE = re.compile(f"(PermanentError|InvalidPayload): {RETURN_VALUE} is not JSON")
 """Workers up to 0.3 store the second name."""

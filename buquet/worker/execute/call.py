@@ -26,19 +26,27 @@ def call_handler(
         BaseException: whatever the handler or the middleware raises.
     """
 
-    def call() -> Any:
+    def stored(value: Any) -> Output | InvalidPayload:
+        try:
+            return handler.stored_output(value)
+        except InvalidPayload as error:  # the work is done, and middleware must not undo it
+            return error
+
+    def call() -> Output | InvalidPayload:
         current_task.set(claim.task)
         context = TaskContext(claim, queue)
         attempt_context.set(context)
+        output = None
         with ExitStack() as stack:
             for surround in (*middleware, *handler.hooks.middleware):
                 stack.enter_context(surround(context))
             # A copy: changes that the handler makes must not reach the store.
-            return handler(handler.input_of(claim.task), context)
+            value = handler(handler.input_of(claim.task), context)
+            output = stored(value)  # within the middleware, which may set a lazy string's language
+        return stored(None) if output is None else output  # middleware may swallow an exception
 
     # In its own context: the next task on this thread does not see what this one sets.
     output = copy_context().run(call)
-    try:
-        return handler.stored_output(output)
-    except InvalidPayload as error:
-        raise PermanentError(str(error)) from error
+    if isinstance(output, InvalidPayload):
+        raise PermanentError(str(output)) from output
+    return output
