@@ -4,7 +4,7 @@ import pytest
 from django.http import QueryDict
 from django.utils import translation
 
-from buquet import LossyValueWarning
+from buquet import InvalidPayload, LossyValueWarning
 from tests.contract.ways import RUN, over
 
 IN_CODE = ("single", "many", "name", "commit", "outbox", "schedule")
@@ -51,6 +51,14 @@ def test_a_lazy_string_is_translated_and_a_form_warns_of_its_repeated_values(app
     assert str(warning.message).startswith(("job: ", "handle: "))
     assert "n[*].tags has several values" in str(warning.message)
     assert warning.filename.endswith("contract/app.py")
+
+
+@over(["django"], ["name"])
+def test_a_call_by_name_converts_nothing_for_a_function_of_django(app):
+    app.deploy(parameters="n: date")
+
+    with pytest.raises(InvalidPayload, match="is of type date"):
+        app.submit({"n": app.module.date(2030, 1, 31)})
 
 
 @over(("registry", "django"), ["single"], RUN)

@@ -195,7 +195,7 @@ def check(result: Any, args: list[str]) -> None:
 
 
 @given(typed=st.one_of(*WORDS.values()), stdin=st.sampled_from([b"", b"null", b"{", b"\xff"]))
-@examples(60)
+@examples(100)
 def test_whatever_is_typed_it_is_done_or_refused_in_words(
     place: Place, typed: list[str], stdin: bytes
 ) -> None:
@@ -210,7 +210,7 @@ def test_whatever_is_typed_it_is_done_or_refused_in_words(
 
 @pytest.mark.parametrize("name", sorted(ENDLESS))
 @given(typed=st.lists(TYPED, min_size=1, max_size=3))
-@examples(5)
+@examples(10)
 def test_what_goes_on_for_a_while_does_not_begin_with_a_wrong_word(
     place: Place, name: str, typed: list[str]
 ) -> None:

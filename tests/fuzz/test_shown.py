@@ -57,7 +57,7 @@ def look(queue: Queue, what: str, way: str) -> Any:
 
 
 @given(body=damaged(*BATCHES), what=st.sampled_from(sorted(LOOKS)), way=WAYS)
-@examples(30)
+@examples(50)
 def test_whatever_a_batch_has_become_it_is_shown_or_damaged(
     queue: Queue, body: bytes, what: str, way: str
 ) -> None:
@@ -72,7 +72,7 @@ def test_whatever_a_batch_has_become_it_is_shown_or_damaged(
     what=st.sampled_from(["workers", "status of another", "stats", "sweep"]),
     way=WAYS,
 )
-@examples(20)
+@examples(40)
 def test_whatever_a_workers_record_has_become_it_is_shown_or_passed_over(
     queue: Queue, body: bytes, what: str, way: str
 ) -> None:

@@ -136,12 +136,12 @@ def test_a_task_is_never_both_cancelled_and_run() -> None:
         assert not (refused and found.status is TaskStatus.CANCELLED)
 
 
-@pytest.mark.parametrize("kind", ["memory", "sqlite", "moto"])
+@pytest.mark.parametrize(("kind", "size"), [("memory", 100), ("sqlite", 100), ("moto", 24)])
 def test_eight_workers_on_one_batch_run_each_task_once(
-    kind: str, request: pytest.FixtureRequest
+    kind: str, size: int, request: pytest.FixtureRequest
 ) -> None:
     store: Store = request.getfixturevalue(f"{kind}_store")
-    tasks = Queue(store).submit_many([("count", number) for number in range(24)])
+    tasks = Queue(store).submit_many([("count", number) for number in range(size)])
     runs: list[int] = []
     workers = []
     for _ in range(8):
@@ -151,7 +151,7 @@ def test_eight_workers_on_one_batch_run_each_task_once(
 
     at_once(*(worker.drain for worker in workers))
 
-    assert sorted(runs) == list(range(24))
+    assert sorted(runs) == list(range(size))
     found = Queue(store).wait([task.id for task in tasks], timeout=10)
     assert {task.status for task in found} == {TaskStatus.COMPLETED}
 

@@ -10,10 +10,9 @@ from buquet import Queue, Worker, connect
 from buquet.core import keys
 from buquet.store.sqlite import SqliteStore
 from buquet.worker.scheduler import table
-from tests.helpers import World, wait_until, without_moto
+from tests.helpers import World, wait_until
 
 
-@without_moto
 def test_seeking_misses_no_entry_of_either_format(store):
     chance, entries = random.Random(1), []
     for _ in range(90):
@@ -41,7 +40,7 @@ def test_a_drain_keeps_the_order_of_many_lanes_in_a_small_table(monkeypatch, see
     monkeypatch.setattr(table, "KEPT", 12)
     world, chance, tasks = World(), random.Random(seed), []
     queue = world.queue()
-    for _ in range(100):
+    for _ in range(200):
         ttl = chance.choice([None, timedelta(days=1), timedelta(days=9)])
         task_type = chance.choice(["ok", "email"])
         tasks.append(queue.submit(task_type, priority=chance.randint(-2, 2), ttl=ttl))
