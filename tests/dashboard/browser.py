@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterable
-from functools import cached_property
 from html.parser import HTMLParser
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode, urljoin, urlsplit
@@ -48,17 +47,16 @@ class Answer:
         return [
             attributes
             | {each: urljoin(self.url, attributes[each]) for each in LINKS & attributes.keys()}
-            for name, attributes in self._parsed.elements
+            for name, attributes in self._read().elements
             if name in names
         ]
 
     @property
     def text(self) -> str:
         """All text, with one blank between the pieces."""
-        return " ".join(" ".join(self._parsed.words).split())
+        return " ".join(" ".join(self._read().words).split())
 
-    @cached_property
-    def _parsed(self) -> _Reader:
+    def _read(self) -> _Reader:
         reader = _Reader()
         reader.feed(self.html.replace("<wbr>", ""))
         return reader
