@@ -83,7 +83,7 @@ def test_a_producer_imports_neither_the_worker_nor_the_metrics(python):
 
 @pytest.mark.parametrize(
     ("command", "expected"),
-    [("list --status expired", {"tasks", "stats", "workers"}), ("sweep", {"sweep", "stats"})],
+    [("list --status expired", {"tasks", "stats"}), ("sweep", {"sweep", "stats"})],
 )
 def test_a_command_for_cron_imports_only_itself(python, queue, tmp_path, command, expected):
     queue.submit("job")
