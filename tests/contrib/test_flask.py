@@ -199,6 +199,9 @@ def test_the_command_line_of_flask_runs_the_tasks_of_an_app_factory(tmp_path: Pa
 
     done = [json.loads(flask("buquet", "--json", "status", task_id)) for task_id in submitted]
     assert [task["output"] for task in done] == ["Hi Ada", "Hi Bob"]
+    assert sorted(flask("buquet", "list", "--queue-name=default", "--fields=id").split()) == sorted(
+        submitted
+    )
     assert "buquet" in flask("--help")
     assert "nightly" in flask("buquet", "schedule", "sync")
 
