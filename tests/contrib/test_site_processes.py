@@ -179,3 +179,12 @@ def test_a_site_without_django_tasks_has_its_settings_checked(manage, tmp_path):
     assert "Did you mean 'max_retries'?" in told
     assert "TASKS['typo'] names the backend" in told
     assert "TASKS['own'] has no effect" in told
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("manage", [DJANGO], ids=["django"], indirect=True)
+def test_a_command_names_the_first_error_of_a_module_that_it_imports_twice(manage, tmp_path):
+    with (tmp_path / "shop/tasks.py").open("a") as module:
+        module.write("tasks.task('first')(lambda: None)\nimport missing_module")
+
+    assert "No module named 'missing_module'" in manage("buquet", "list", "--skip-checks", code=1)

@@ -8,10 +8,9 @@ from typing import Any
 from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-from django.utils.module_loading import autodiscover_modules
 
 from buquet.contrib.django.config import QueueConfig
-from buquet.contrib.django.loading import import_urls
+from buquet.contrib.django.loading import import_tasks, import_urls
 from buquet.contrib.django.site import backend_of, entries, tasks
 
 _UTC = ("UTC", "GMT", "UCT", "Universal", "Zulu")
@@ -40,9 +39,9 @@ def check_time_zones(**_: Any) -> list[checks.CheckMessage]:
     zone = settings.TIME_ZONE
     if not zone or zone.removeprefix("Etc/") in _UTC:
         return []
+    import_urls()  # Django's own check of them may come later
     with suppress(Exception):  # a module that only workers can import must not block `migrate`
-        autodiscover_modules("tasks")
-        import_urls()
+        import_tasks()
     return [
         checks.Warning(
             f"Schedule {each.name!r} runs at {line!r} in UTC, but TIME_ZONE is {zone!r}.",

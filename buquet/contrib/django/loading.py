@@ -17,6 +17,8 @@ logger = logging.getLogger(__name__)
 has_run_checks = threading.Event()
 """Set once Django's system checks have run in this process, or have begun to."""
 
+_first_error: list[Exception] = []
+
 
 def load_site() -> None:
     """Load the settings, the apps, and all modules in which the site may declare tasks or hooks.
@@ -29,7 +31,7 @@ def load_site() -> None:
     """
     if not apps.apps_ready:
         django.setup()
-    autodiscover_modules("tasks")
+    import_tasks()
     # An app may make a worker in its `ready`, when the others can't be checked yet.
     if has_run_checks.is_set() or not apps.ready:
         return
@@ -43,6 +45,25 @@ def load_site() -> None:
             "are sure to be known: %r. Run manage.py check to see why.",
             error,
         )
+
+
+def import_tasks() -> None:
+    """Import the `tasks` module of each app.
+
+    Raises:
+        Exception: whatever one raised first. A module that has failed halfway fails differently
+            the next time, since some of its tasks are declared already.
+    """
+    try:
+        autodiscover_modules("tasks")
+    except Exception as error:
+        if not _first_error:
+            _first_error.append(error)
+            raise
+    else:
+        _first_error.clear()
+    if _first_error:
+        raise _first_error[0]
 
 
 def import_urls() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from argparse import REMAINDER, ArgumentParser
 from collections.abc import Sequence
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import redirect_stderr, redirect_stdout, suppress
 from typing import Any
 
 from attrs import evolve
@@ -63,6 +63,9 @@ class Command(QueueCommand):
         given["queue_name"] = names = listed(given["queue_name"])
         if names is not None:
             arguments += (f"--queue-name={','.join(names)}",)
+        if {"worker", "--help"}.isdisjoint(arguments):  # a worker's processes load it themselves
+            with suppress(Exception):  # `import_tasks` raises it again, where it is explained
+                load_site()  # first, since a `tasks` module may bind the site to a queue
         queue = get_queue(given["backend"])
         if "prune" in arguments and {"--dry-run", "--help"}.isdisjoint(arguments):
             relay_before_prune(queue)

@@ -65,6 +65,8 @@ def _service(options: WorkerOptions, given: Mapping[str, Any]) -> process.Servic
         session.quiet |= not given["verbosity"]
         session.debug |= given["traceback"]
         session.export()
-        return evolve(options, **{name: defaults[name] for name in unset}).service(session)
+        # An option that may be repeated is parsed as () if nothing sets it.
+        found = {name: defaults[name] for name in unset if defaults[name] != ()}
+        return evolve(options, **found).service(session)
     except UsageError as error:
         raise ConfigurationError(usage_message(error)) from error
