@@ -95,4 +95,4 @@ def some(names: Sequence[str], width: int = 160) -> str:
 def task_types(names: Sequence[str]) -> str:
     """Write the types that a worker serves, or their number if they would fill the screen."""
     every = ", ".join(names) or "nothing"
-    return every if len(every) <= 120 else count(len(names), "task type")
+    return every if len(every) <= 200 else count(len(names), "task type")

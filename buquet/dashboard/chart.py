@@ -29,7 +29,7 @@ def chart(minutes: Sequence[Ended]) -> Markup:
     most = max(sum(_numbers(each)) for each in minutes)
     if not most:
         return tag.p(
-            f"Live workers report no tasks that ended in the last {len(minutes)} minutes.",
+            f"Workers report no tasks that ended in the last {len(minutes)} minutes. {COVERS}",
             class_="empty",
         )
     bars = [

@@ -91,6 +91,7 @@ def _pause_many(view: View, found: Snapshot) -> Markup | None:
         [
             button(f"Pause {name}", name="type", value=name)
             for name in sorted(queues.difference(found.stats.paused))
+            if not found.stats.has_named_queues  # whose table has these buttons
         ],
         to="pause",
     )

@@ -201,7 +201,7 @@ def test_a_list_can_be_json_lines(cli: Cli, failed: list[str]) -> None:
 
 
 def test_a_table_can_be_asked_for_in_a_pipe(cli: Cli, failed: list[str]) -> None:
-    assert cli("list", "--format", "table").stdout.startswith("ID  ")
+    assert cli("list", "--format", "table").stdout.startswith("ID / TYPE  ")
 
 
 @pytest.mark.parametrize("width", [80, 200])

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from buquet import InvalidOptions, Registry, Worker
+from buquet import InvalidOptions, Registry, Worker, connect
 from tests.cli.commands.test_workers import record
 from tests.helpers import World
 
@@ -127,3 +127,15 @@ def test_a_sweep_blames_the_pause_and_prune_deletes_only_one_queue(world, queue)
     world.clock.advance(days=2)
     queue.prune(older_than=timedelta(days=1), queue_name="mail")
     assert sorted(task.task_type for task in queue.list()) == ["django:video", "resize"]
+
+
+def test_eager_mode_obeys_the_pause_of_a_queue():
+    queue = connect("memory:", immediate="eager")
+    worker = Worker(queue)
+    for task_type, name in QUEUES.items():
+        worker.task(task_type, queue_name=name)(lambda input: None)
+    queue.pause(queue_name="mail")
+
+    submitted = [queue.submit(task_type, delay=timedelta(hours=1)) for task_type in QUEUES]
+
+    assert [task.status for task in submitted] == ["pending", "completed"]

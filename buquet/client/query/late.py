@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from itertools import chain, islice, zip_longest
 from operator import attrgetter
 
-from attrs import frozen
+from attrs import field, frozen
 
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import texts
@@ -22,7 +22,7 @@ class Late:
     number: int = 0
     is_estimate: bool = False
     is_cut: bool = False
-    has_workers: bool | None = None
+    has_workers: bool | None = field(default=None, eq=False)
     """Whether any worker is alive; None if their records were not read."""
 
     def advice(self, command: str) -> str:
