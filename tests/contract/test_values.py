@@ -67,3 +67,41 @@ def test_a_loss_in_a_result_is_logged_if_warnings_are_errors(app, caplog):
 
     assert app.run(app.submit())[0].result() == {"tags": 2}
     assert caplog.text.count("LossyValueWarning: job: output.tags has several values") == 1
+
+
+COUNTS = """
+from collections import defaultdict
+
+class Bag(list): ...
+
+@dataclass
+class Tally:
+    bags: list[Bag]
+"""
+
+
+@over(("registry", "site", "flask"), IN_CODE)
+def test_an_annotated_container_that_arrives_as_its_base_is_a_loss(app, caplog):
+    parameters = "n: defaultdict[str, int], m: Tally, plain: dict"
+    app.deploy(
+        "return defaultdict(int)", above=COUNTS, parameters=parameters, returns=" -> defaultdict"
+    )
+    counts, tally = app.module.defaultdict(int, a=1), app.module.Tally([app.module.Bag()])
+
+    with pytest.warns(LossyValueWarning) as told:
+        task = app.submit({"n": counts, "m": tally, "plain": counts})
+    app.run(task)
+
+    assert [str(each.message).rpartition("input")[2] for each in told] == [
+        ".n is of type defaultdict, but arrives as dict: annotate it so.",
+        ".m.bags[*] is of type Bag, but arrives as list: annotate it so.",
+    ]
+    assert "output is of type defaultdict" in caplog.text
+
+
+@over(submit=["single"])
+def test_a_lazy_result_is_translated_in_the_language_that_middleware_sets(app):
+    app.deploy("return [gettext_lazy('Yes')]", above="from django.utils.translation import *")
+    app.worker.middleware(lambda _: translation.override("de"))
+
+    assert app.run(app.submit())[0].output == ["Ja"]
