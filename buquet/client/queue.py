@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable, Mapping
-from datetime import timedelta
 from functools import partial
 from typing import Any, Literal, Self
 
@@ -23,6 +22,7 @@ from buquet.client.reporter import Reporter
 from buquet.client.schedules.schedules import Schedules
 from buquet.client.submit.coalesce import Coalescer
 from buquet.core import keys
+from buquet.core.durations import Duration
 from buquet.core.records import EVERYTHING, QUEUE, Control, Pause, queue_names
 from buquet.errors import ConfigurationError, InvalidOptions
 from buquet.ledger.ledger import Ledger
@@ -154,7 +154,7 @@ class Queue(ChangeMethods):
     def prune(
         self,
         *,
-        older_than: timedelta,
+        older_than: Duration,
         status: StatusName | Iterable[StatusName] | None = None,
         task_type: str | None = None,
         queue_name: str | Iterable[str] | None = None,

@@ -23,6 +23,7 @@ from buquet.client.registry import Registry, with_included
 from buquet.client.reporter import WorkerHooks
 from buquet.client.schedule_sync import Declaration, sync_schedules
 from buquet.client.task_hooks import HookDecorators, TaskHooks, hooks_of
+from buquet.core.durations import Duration
 from buquet.core.schedule import Schedule
 from buquet.errors import ConfigurationError
 from buquet.ledger.identity import host_name
@@ -77,12 +78,12 @@ class Worker(HookDecorators):
         *registries: Registry,
         queue_names: Collection[str] | None = None,
         threads: int = THREADS,
-        lease: timedelta = LEASE,
-        grace: timedelta = GRACE,
-        poll_min: timedelta | None = None,
-        poll_max: timedelta = POLL_MAX,
-        sweep_interval: timedelta | None = timedelta(seconds=60),
-        prune_after: timedelta | None = None,
+        lease: Duration = LEASE,
+        grace: Duration = GRACE,
+        poll_min: Duration | None = None,
+        poll_max: Duration = POLL_MAX,
+        sweep_interval: Duration | None = timedelta(seconds=60),
+        prune_after: Duration | None = None,
         check: bool = True,
     ) -> None:
         if not (isinstance(queue, Queue) and all(isinstance(one, Registry) for one in registries)):

@@ -46,14 +46,19 @@ def terminal() -> Console | None:
 
 def _is_terminal(stream: Any) -> bool:
     """Return whether a stream is a terminal. FORCE_COLOR is no sign of one: CI systems set it."""
-    return stream is not None and (stream.isatty() or os.environ.get("TTY_COMPATIBLE") == "1")
+    return stream is not None and (stream.isatty() or bool(_forced()))
+
+
+def _forced() -> bool | None:
+    """Return what TTY_COMPATIBLE says, which rich reads itself only from version 14."""
+    return {"0": False, "1": True}.get(os.environ.get("TTY_COMPATIBLE", ""))
 
 
 def console() -> Console:
     """Return a console that writes to stdout, even if that is no terminal."""
     from rich.console import Console
 
-    return Console(file=sys.stdout, highlight=False, soft_wrap=True)
+    return Console(file=sys.stdout, force_terminal=_forced(), highlight=False, soft_wrap=True)
 
 
 def say(line: str | Text = "", *, wrap: bool = False) -> None:
@@ -98,7 +103,7 @@ def progress(total: int | None) -> Iterator[Callable[[int], None]]:
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 
-    screen = Console(stderr=True)
+    screen = Console(stderr=True, force_terminal=_forced())
     parts = (BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     with Progress(
         *parts, console=screen, disable=_is_quiet or not _is_terminal(sys.stderr), transient=True
