@@ -2,108 +2,164 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple, Protocol
 
+from buquet.client import order
 from buquet.client.hooks import current_task
-from buquet.client.immediate import Immediate
-from buquet.core.batch import Commit
-from buquet.core.model import Task, TaskStatus
+from buquet.client.order import Place
+from buquet.core.batch import AttemptError, Commit
+from buquet.core.model import Revision, Task, TaskStatus
 from buquet.errors import TaskFailed
 
 MOST_REPEATS = 1000
 """How often one submit lets a task be put off, or functions submit themselves."""
 
 
-class Eager(Immediate):
-    """Runs what a submit leads to, whenever it is due.
+class Changes(Protocol):
+    """What eager mode needs of a queue."""
 
-    Args:
-        change: `Queue.change_many`.
+    def get(self, task_id: str, /) -> Task:
+        """See `Queue.get`."""
+
+    def change_many(self, action: str, ids: Iterable[str], /, *, reason: str = ...) -> object:
+        """See `Queue.change_many`."""
+
+
+class _Tracked(NamedTuple):
+    queue: Changes
+    callers: frozenset[str]
+    """Its name, and those of the tasks that led to it."""
+    is_own: bool
+    """Whether the outermost submit has led to it, and not a task that was left from earlier."""
+
+
+class Eager:
+    """The tasks that one loop has submitted to eager queues.
+
+    They run by a time of their own, which stands still while any is due and then jumps to the next.
+    So the order is that of a worker, however long the handlers take.
     """
 
-    def __init__(self, change: Callable[..., object]) -> None:
-        super().__init__()
-        self._change = change
-        self._submit = _Submit()
+    def __init__(self) -> None:
+        self.is_own_turn = True
+        """Whether the task that began last is one of the outermost submit."""
+        self.is_behind = False
+        """Whether a task is due by this time, and not yet by the store's."""
+        self._now = 0  # in epoch microseconds, like the due times
+        self._tracked: dict[str, _Tracked] = {}
+        self._due: dict[str, int] = {}
+        self._later: dict[str, Task] = {}
+        self._repeats = 0
+        self._errors: list[BaseException] = []
 
-    def run(self, submitted: Sequence[Task] = ()) -> None:
-        """Run these tasks, and those that they submit.
-
-        Raises:
-            BaseException: the last one of the first task that has failed.
-            RecursionError: if the tasks would never end.
-        """
-        submit, parent = self._submit, current_task.get()
+    def add(self, queue: Changes, submitted: Sequence[Task], *, is_nested: bool) -> None:
+        """Take tasks that have been submitted; nested ones by a handler or a hook."""
+        parent = current_task.get()
         # Hooks have no current task. Whatever they submit may lead back to them.
-        is_hook = parent is None and submit.has_begun
-        callers = submit.callers.get(parent.id if parent else "", frozenset())
+        is_hook = parent is None and is_nested
+        known = self._tracked.get(parent.id if parent else "")
+        callers = known.callers if known else frozenset()
         for task in submitted:
-            submit.callers[task.id] = callers | {task.name}
-            submit.repeats += is_hook or task.name in callers
-            submit.later[task.id] = task
-            if submit.repeats > MOST_REPEATS:
+            self._now = self._now or order.micros(task.updated_at)
+            is_own = self.is_own_turn or (task.id in self._tracked and self._is_own(task))
+            self._tracked[task.id] = _Tracked(queue, callers | {task.name}, is_own)
+            self._repeats += is_hook or task.name in callers
+            if task.status is TaskStatus.PENDING and task.id not in self._due:
+                self._put_off(task)
+            if self._repeats > MOST_REPEATS:
                 self._stop(task)
-        super().run()
 
     def observe(self, commit: Commit) -> None:
-        """Note the tasks that this thread puts off, and why others fail."""
-        submit = self._submit
-        for task, revision in commit.revisions if submit.has_begun else ():
-            error = commit.errors.get(task.id)
-            if task.status.is_final:
-                submit.later.pop(task.id, None)
-                if error and error.is_failure:
-                    submit.errors.append(error.exception)
-                elif revision.event == "failed":
-                    submit.errors.append(TaskFailed(task.id, task.last_error or ""))
-            elif task.id in submit.callers and revision.event != "brought forward":
-                submit.later[task.id] = task
+        """Note the tasks that the loop puts off, and why others fail."""
+        for task, revision in commit.revisions:
+            if revision.event == "claimed":
+                self.is_own_turn = self._is_own(task)
+            elif task.id not in self._tracked:
+                continue
+            elif task.status.is_final:
+                self._end(task, revision, commit.errors.get(task.id))
+            elif revision.event == "unblocked":
+                self._due[task.id] = max(self._due.get(task.id, 0), self._now)
+                self._note_if_later(task)
+            elif revision.event == "brought forward":
+                self._later.pop(task.id, None)
+                self._due[task.id] = self._now
+            elif task.status is TaskStatus.PENDING:
+                self._put_off(task)
 
-    def _drain(self) -> None:
-        submit = self._submit
-        submit.has_begun = True
-        try:
-            super()._drain()
-            while self._bring_forward():
-                self._here.has_more = True
-                super()._drain()
-            if submit.errors:
-                raise submit.errors[0]
-        finally:
-            submit.clear()
+    def _end(self, task: Task, revision: Revision, error: AttemptError | None) -> None:
+        self._later.pop(task.id, None)
+        self._due.pop(task.id, None)
+        if error and error.is_failure and self._is_own(task):
+            self._errors.append(error.exception)
+        elif revision.event == "failed" and self._is_own(task):
+            self._errors.append(TaskFailed(task.id, task.last_error or ""))
 
-    def _bring_forward(self) -> bool:
-        """Make the tasks due that are for later. Return whether there were any."""
-        later, self._submit.later = self._submit.later.values(), {}
-        pending = (task for task in later if task.status is TaskStatus.PENDING)
-        waiting = [task for task in pending if task.available_at > task.updated_at]
-        for task in sorted(waiting, key=lambda each: each.available_at):
+    def _is_own(self, task: Task) -> bool:
+        return task.id in self._tracked and self._tracked[task.id].is_own
+
+    def _put_off(self, task: Task) -> None:
+        due = order.micros(task.available_at)
+        if not order.has_fixed_time(task):
+            due += self._now - order.micros(task.updated_at)
+        self._due[task.id] = max(due, self._now)
+        self._note_if_later(task)
+
+    def _note_if_later(self, task: Task) -> None:
+        if task.available_at > task.updated_at:
+            self._later[task.id] = task
+            self.is_behind |= self._due[task.id] <= self._now
+
+    def place_of(self, task: Task) -> Place:
+        """Return the place of a pending task."""
+        place = order.place_of(task)
+        if not self._now:
+            return place
+        return place._replace(due=self._due.get(task.id, min(place.due, self._now)))
+
+    def best_place(self, place: Place) -> Place:
+        """Return the best place that a task may have, given its place by the store's time."""
+        return place._replace(due=0) if self._now else place
+
+    def is_early(self, place: Place) -> bool:
+        """Return whether a task has to wait for others, though the store's clock says it is due."""
+        return 0 < self._now < place.due
+
+    def jump(self) -> bool:
+        """Jump to the next due time. Return whether there was one."""
+        if not self._later:
+            return False
+        self._now = max(self._now, min(self._due[each] for each in self._later))
+        self.bring_forward()
+        return True
+
+    def bring_forward(self) -> None:
+        """Make the tasks due in the store whose time has come."""
+        self.is_behind = False
+        for task in [each for each in self._later.values() if self._due[each.id] <= self._now]:
+            queue = self._tracked[task.id].queue
             if task.retry_count + task.reschedule_count > MOST_REPEATS:
                 self._stop(task)
-            else:
-                self._change("run_now", [task.id])
-        return bool(waiting)
+            elif not (task.has_dependencies and queue.get(task.id).is_waiting):
+                queue.change_many("run_now", [task.id])
+            self._later.pop(task.id, None)
 
     def _stop(self, task: Task) -> None:
-        self._change("cancel", [task.id], reason="it repeats for ever in eager mode")
+        queue = self._tracked[task.id].queue
+        queue.change_many("cancel", [task.id], reason="it repeats for ever in eager mode")
         error = RecursionError(
             f"{task.name} was submitted or put off more than {MOST_REPEATS:,} times within one "
             "eager submit, and was cancelled. Give it an end, or test it with immediate=True."
         )
-        self._submit.errors.insert(0, error)
+        self._errors.insert(0, error)
 
+    def raise_error(self) -> None:
+        """End the loop.
 
-class _Submit(threading.local):
-    """Per thread: what its outermost submit has led to."""
-
-    def __init__(self) -> None:
-        self.clear()
-
-    def clear(self) -> None:
-        self.has_begun = False
-        self.callers: dict[str, frozenset[str]] = {}
-        """By task id: its name, and those of the tasks that led to it."""
-        self.repeats = 0
-        self.later: dict[str, Task] = {}
-        self.errors: list[BaseException] = []
+        Raises:
+            BaseException: the last one of the first task that has failed, of the submit's own.
+            RecursionError: if the tasks would never end.
+        """
+        if self._errors:
+            raise self._errors[0]

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import atexit
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
+from buquet.client.eager import Changes
+from buquet.client.loop import Join, Loop, current_loop
+from buquet.core.batch import Commit
 from buquet.core.model import Task
 from buquet.errors import ConfigurationError
 
@@ -15,14 +17,19 @@ class Immediate:
     """Runs what has been submitted before `submit` returns.
 
     Otherwise everything is as usual: the same JSON, the same deadlines, the same handlers.
+
+    Args:
+        eager: the queue, if it is eager.
     """
 
-    def __init__(self) -> None:
-        self.workers: list[Callable[[], object]] = []
-        """One for each worker of this process: runs what is due."""
-        self.fallbacks: list[Callable[[], object]] = []
+    def __init__(self, eager: Changes | None = None) -> None:
+        self.workers: list[Join] = []
+        """One for each worker of this process."""
+        self.fallbacks: list[Join] = []
         """Those of sites, which run what the others leave."""
-        self._here = _Here()
+        self.started: list[Callable[..., object]] = []
+        """The startup hooks that `workers` have called. A fallback does not call them again."""
+        self._eager = eager
         self._closing = ExitStack()
 
     def on_close(self, stop: Callable[[], object]) -> None:
@@ -33,47 +40,44 @@ class Immediate:
     def close(self) -> None:
         """Stop the workers that submits have started."""
         atexit.unregister(self.close)
+        self.started.clear()
         self._closing.close()
 
     @contextmanager
-    def held_back(self) -> Iterator[None]:
-        """Run what this thread submits within the block only at its end."""
-        was_running, self._here.is_running = self._here.is_running, True
-        try:
-            yield
-        finally:
-            self._here.is_running = was_running
-        self.run()
+    def held_back(self) -> Iterator[Loop]:
+        """Run what is submitted within the block at its end, and keep other threads from it.
 
-    def run(self, submitted: Sequence[Task] = ()) -> None:  # noqa: ARG002 -- for eager mode
-        """Run what is due. Inside a handler, only note that there is more to run.
+        Within a handler or a hook, it runs when its turn comes in the loop that is under way.
+        """
+        if loop := current_loop():
+            yield loop
+            return
+        loop = Loop()
+        with loop.collecting():
+            yield loop
+            loop.run()
+
+    def run(self, submitted: Sequence[Task] = ()) -> None:
+        """Run these tasks and all else that is due: at once, unless they are held back.
 
         Raises:
             ConfigurationError: if there is no worker.
+            BaseException: in eager mode, see `Eager.raise_error`.
         """
         if not (self.workers or self.fallbacks):
             raise ConfigurationError(
                 "Immediate mode needs a worker in the same process, and there is none. "
                 "Import the module that creates the Worker for this queue."
             )
-        self._here.has_more = True
-        if self._here.is_running:
-            return
-        self._here.is_running = True
-        try:
-            self._drain()
-        finally:
-            self._here.is_running = False
+        with self.held_back() as loop:
+            loop.call(self._all_workers)
+            if self._eager is not None:
+                loop.eager.add(self._eager, submitted, is_nested=loop.has_begun)
 
-    def _drain(self) -> None:
-        while self._here.has_more:
-            self._here.has_more = False
-            for drain in (*self.workers, *self.fallbacks):
-                drain()
+    def _all_workers(self) -> list[Join]:
+        return [*self.workers, *self.fallbacks]
 
-
-class _Here(threading.local):
-    """Per thread: whether it is running tasks."""
-
-    is_running = False
-    has_more = False
+    def observe(self, commit: Commit) -> None:
+        """Tell the loop of an eager submit what becomes of its tasks."""
+        if loop := current_loop():
+            loop.eager.observe(commit)

@@ -10,7 +10,6 @@ from typing import Any, Literal, Self
 from attrs import evolve
 
 from buquet.client import lazy_metrics
-from buquet.client.eager import Eager
 from buquet.client.hooks import Hook, Hooks, register, register_middleware
 from buquet.client.immediate import Immediate
 from buquet.client.intake import Intake
@@ -64,9 +63,8 @@ class Queue(ChangeMethods):
             self.ledger.observers.append(metrics.observe_commit)
         self.ledger.observers.append(self.reporter.observe_commit)
         self.inspector = Inspector(self.ledger, partial(_queue_by_type, self.intake))
-        self.immediate = Immediate() if immediate else None
-        if immediate == "eager":
-            self.immediate = Eager(self.change_many)
+        self.immediate = Immediate(self if immediate == "eager" else None) if immediate else None
+        if self.immediate and immediate == "eager":
             self.ledger.observers.append(self.immediate.observe)
         self.schedules = Schedules(self.ledger, self.intake, self.hooks)
         """Recurring tasks."""

@@ -17,7 +17,7 @@ from buquet.client.hooks import Hook, Hooks, about
 from buquet.client.task_hooks import TaskHooks
 from buquet.core.batch import AttemptError, Commit
 from buquet.core.durations import format_duration
-from buquet.core.model import Revision, Task, expiry_error
+from buquet.core.model import Revision, Task, changed, expiry_error
 from buquet.errors import HandlerOutdated
 
 # Users filter their logs by these names.
@@ -77,7 +77,8 @@ class Reporter:
                     error.exception,
                 )
         if event == "retried":
-            collect(author.retry + self._of_registry(task, author).retry, task)
+            hooks = author.retry + self._of_registry(task, author).retry
+            collect(hooks, _as_retried(task, revision, error))
         elif event in _ENDS:
             self._report_end(task, revision, author, error)
 
@@ -156,6 +157,23 @@ class Reporter:
                 logger.log(level, line, *args, extra=extra, **more)
 
         self._hooks.call_later([log])
+
+
+def _as_retried(task: Task, retry: Revision, error: AttemptError | None) -> Task:
+    """Return a task as its retry left it: without a delay, the same commit may claim it again."""
+    if task.version == retry.version or error is None:
+        return task
+    return changed(
+        task,
+        status=retry.status,
+        version=retry.version,
+        history=tuple(each for each in task.history if each.version <= retry.version),
+        attempt=error.task.attempt,
+        started_at=error.task.started_at,
+        expired_at=None,
+        lease_id=None,
+        lease_expires_at=None,
+    )
 
 
 def _has_run(task: Task, end: Revision) -> bool:

@@ -16,7 +16,7 @@ from buquet.core.model import Task
 from buquet.ledger.ledger import Ledger
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.jobs import CallHooks, Claim, Lease, must_be_alone
-from buquet.worker.messages import Candidate, LimitRequest, Reservation
+from buquet.worker.messages import Candidate, LimitRequest, Reservation, Turns
 from buquet.worker.scheduler import Scheduler
 from buquet.worker.settings import Settings
 from buquet.worker.timer import Backoff, Timer
@@ -42,7 +42,7 @@ class Dispatcher:
         registry: HandlerRegistry,
         lease: Lease,
         *,
-        gathers: bool,
+        turns: Turns | None,
         rechecks: bool,
     ) -> None:
         self._clock, self._now = ledger.store.clock, ledger.now()
@@ -59,7 +59,8 @@ class Dispatcher:
             self._now.timestamp(),
             salt=int(ledger.digits(8), 16),
             is_remote=not ledger.store.shares_commits,
-            gathers=gathers,
+            gathers=turns is None,
+            order=turns.place_of_batch if turns else None,
         )
         # These queries only look up a value, so they need neither the lock nor the time.
         self.has_peers, self.was_dropped = scheduler.has_peers, scheduler.was_dropped

@@ -1,25 +1,66 @@
-"""A run without threads, for tests and scripts."""
+"""A run without threads, for tests and scripts. A `Loop` tells it when to do a job."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from operator import itemgetter
 
+from buquet.client.loop import Bid, Loop
+from buquet.client.order import Place, first_place
+from buquet.client.queue import Queue
+from buquet.client.reporter import WorkerHooks
+from buquet.core import index, keys
+from buquet.core.batch import Commit
+from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.slots import BLOCK
 from buquet.worker.events import RunReport
+from buquet.worker.handlers import HandlerRegistry
+from buquet.worker.messages import Candidate
 from buquet.worker.run import STORE_AGAIN, Run
+from buquet.worker.settings import Settings
+
+FIRST, LAST = Place(-(10**9), 0, 0, 0), Place(10**9, 0, 0, 0)
+"""The places of jobs that can't wait for a task, and of those that can."""
 
 
 class Drain(Run):
-    """Follows the same plan as any run, in the calling thread."""
+    """Follows the same plan as any run, in the calling thread and in an exact order.
+
+    Args:
+        retries: whether to wait for tasks that this run postpones.
+    """
 
     has_pool = False
 
-    def drain(self, *, retries: bool = False) -> RunReport:
-        """Do everything that is due in the calling thread, without timeouts or long waits.
+    def __init__(
+        self,
+        queue: Queue,
+        settings: Settings,
+        registry: HandlerRegistry,
+        hooks: WorkerHooks,
+        *,
+        loop: Loop,
+        retries: bool,
+    ) -> None:
+        self._loop, self._retries = loop, retries
+        self._places: dict[str, Place] = {}  # of the batches that have been read, by entry key
+        self._set_aside: dict[str, Candidate] = {}
+        self._delayed: dict[str, float] = {}  # when entries are due, if it waits for retries
+        self._expected, self._rank = LAST, 0
+        self._rival: Bid | None = None
+        self._has_worked = False
+        self.errors: dict[str, BaseException] = {}
+        """The first exception of each task that it has run, by id."""
+        self.failed: set[str] = set()
+        """The tasks that have failed for good."""
+        super().__init__(queue, settings, registry, hooks, turns=self)
+        self._observers = (self._observe, *self._observers)
 
-        Args:
-            retries: whether to wait for tasks that this run postpones.
+    @contextmanager
+    def started(self) -> Iterator[Drain]:
+        """Be at work within the block, without timeouts or long waits.
 
         Raises:
             StoreError: if the store can't be reached.
@@ -27,26 +68,172 @@ class Drain(Run):
         with self._at_work(self.heartbeat.beat):
             try:
                 self.poller.poll_once()
-                while (
-                    self._do_what_there_is()
-                    or self._just_submitted.wait()
-                    or (retries and self._wait_for_later())
-                ):
-                    self._write_what_is_left()
-                    self.poller.poll_once()
+                yield self
                 self.poller.raise_problem()
             finally:
                 self._end_claims()
+
+    def report(self) -> RunReport:
+        """Return what it has done, and left."""
         with self.dispatcher.scheduling() as scheduler:
             return self._report(scheduler.count_due())
 
+    # --- for the loop
+
+    def next_place(self) -> Place:
+        """Return the place of its next job."""
+        if not self.lease.allows_claims(self._ledger.now()):
+            self.heartbeat.beat()
+        self._expected = LAST
+        if self.dispatcher.next_claim():
+            return FIRST
+        self.poller.step()
+        if self._has_checks():
+            return FIRST
+        with self.dispatcher.scheduling() as scheduler:
+            while (first := scheduler.first()) and self._must_wait(first):
+                self._set_aside[first.entry.key] = first._replace(loaded=None)
+                scheduler.batch_seen(first._replace(not_before=math.inf))
+        self._expected = self.place_of_batch(first) if first else LAST
+        return self._expected
+
+    def step(self, rank: int, rival: Bid | None) -> bool:
+        """Do a job, but claim no task behind the rival's. Return whether there was one."""
+        self._rank, self._rival = rank, rival
+        dispatcher = self.dispatcher
+        job = None if dispatcher.next_claim() else dispatcher.take_chore(math.inf)
+        job = job or dispatcher.next(block=False)
+        if job is None:
+            return False
+        self.do(job)
+        self._queue.hooks.run_pending()
+        self._has_worked = True
+        return True
+
+    def look_again(self) -> bool:
+        """Poll if it has worked since the last time. Return whether there may be more to do."""
+        free = [each for each in self._set_aside.values() if not self._must_wait(each)]
+        for each in free:
+            self.dispatcher.offer(self._set_aside.pop(each.entry.key), math.inf)
+        if free or not self._has_worked or self._rate_opens_in() <= BLOCK:
+            return bool(free)
+        self._poll()
+        return True
+
+    def wait(self) -> bool:
+        """Wait for a rate, a task that is nearly due, or a retry. Return whether there is one."""
+        if (seconds := self._rate_opens_in()) <= BLOCK:  # it spaces even the first few
+            if seconds > -math.inf:
+                self._ledger.store.clock.sleep(seconds + 0.0001)
+            return True
+        has_more = self._just_submitted.wait() or (self._retries and self._wait_for_later())
+        if has_more:
+            self._poll()
+        return has_more
+
+    # --- for the scheduler and the claims
+
+    def place_of(self, task: Task) -> Place:
+        """Return the place of a pending task."""
+        return self._loop.eager.place_of(task)
+
+    def place_of_batch(self, candidate: Candidate) -> Place:
+        """Return the place of a batch's next task; until it is read, the best that it may have."""
+        known = self._places.get(candidate.entry.key)
+        return known or self._loop.eager.best_place(
+            first_place(candidate.entry, candidate.modified)
+        )
+
+    def is_next(self, batch: Batch, *, with_result: bool) -> bool:
+        """Return whether the write of a batch may claim its next task."""
+        place = self._note(batch)
+        if self._has_checks() or self._loop.eager.is_behind or self._is_held_back(batch.id, place):
+            return False
+        if with_result and (batch.marks or self._has_hooks() or not self._loop.is_alone):
+            return False  # dependents, hooks or other workers may have a more urgent task by then
+        if not with_result and place == self._expected:
+            return True
+        with self.dispatcher.scheduling() as scheduler:
+            first = scheduler.first()
+        if first and first.entry.batch_id != batch.id and self.place_of_batch(first) < place:
+            return False
+        return self._rival is None or (place, self._rank) < self._rival
+
+    def note_keys(self, ready: Iterable[str]) -> None:
+        """Remember when entries are due, so that the wait for a retry passes none."""
+        for entry in map(keys.parse_entry, ready if self._retries else ()):
+            if entry and not entry.is_waiting and entry.task_type in self._registry.handlers:
+                self._delayed[entry.key] = entry.due
+
+    def _observe(self, commit: Commit) -> None:
+        for task, revision in commit.revisions:
+            error = commit.errors.get(task.id) if revision.by == self._settings.id else None
+            if error and error.is_failure:
+                self.errors.setdefault(task.id, error.exception)
+            if revision.event == "failed":
+                self.failed.add(task.id)
+        for key in commit.dropped:
+            self._places.pop(key, None)
+            self._delayed.pop(key, None)
+        if commit.new.unfinished:
+            self._note(commit.new)
+            self.note_keys([index.entry_of(commit.new).key])
+
+    def _note(self, batch: Batch) -> Place:
+        pending = (each for each in batch.active if each.status is TaskStatus.PENDING)
+        place = min(map(self.place_of, pending), default=LAST)
+        self._places[index.entry_of(batch).key] = place
+        return place
+
+    def _must_wait(self, candidate: Candidate) -> bool:
+        return self._is_held_back(candidate.entry.batch_id, self.place_of_batch(candidate))
+
+    def _is_held_back(self, batch_id: str, place: Place) -> bool:
+        is_theirs = self._queue.immediate and self._loop.leaves_to_another(batch_id)
+        return is_theirs or self._loop.eager.is_early(place)
+
+    def _has_checks(self) -> bool:
+        """Return whether dependents wait to be unblocked."""
+        return self.dispatcher.wakes.due_at() < math.inf
+
+    def _has_hooks(self) -> bool:
+        owners = (self._hooks, *(each.hooks for each in self._registry.handlers.values()))
+        return bool(self._queue.reporter.finished or self._queue.hooks.expired) or any(
+            each.start or each.success or each.retry or each.failed or each.error or each.expired
+            for each in owners
+        )
+
+    # --- waiting
+
+    def _poll(self) -> None:
+        self._has_worked = False
+        while self.claims.count_unwritten():
+            if problem := self.claims.problem(only_hopeless=True):
+                raise problem
+            self._ledger.store.clock.sleep(STORE_AGAIN)
+            self.claims.write_ready()
+        self.poller.poll_once()
+
+    def _rate_opens_in(self) -> float:
+        """Return in how many seconds a shared rate lets a task start."""
+        if self.claims.problem():
+            return math.inf
+        with self.dispatcher.scheduling() as scheduler:
+            if scheduler.first() or scheduler.needs_refill():  # it just has
+                return -math.inf
+            return scheduler.next_start_in()
+
     def _wait_for_later(self) -> bool:
-        """Wait until the first postponed task is due. Return whether there is one."""
+        """Wait for the first postponed task, or another before it. Return whether there is one."""
         if not self._events.later:
             return False
         task_id, due = min(self._events.later.items(), key=itemgetter(1))
-        wait = (due - self._ledger.now()).total_seconds()
-        if wait <= 0:  # it is due, and may be held back by a shared rate
+        now = self._ledger.now()
+        wait = (due - now).total_seconds()
+        if wait > 0:
+            others = (each - now.timestamp() for each in tuple(self._delayed.values()))
+            wait = min([wait, *(each for each in others if each > 5e-7)])
+        else:  # it is due, and may be held back by a shared rate
             with self.dispatcher.scheduling() as scheduler:
                 wait = scheduler.next_start_in() + 0.0001
         if 0 < wait < math.inf:
@@ -55,38 +242,3 @@ class Drain(Run):
             del self._events.later[task_id]
         self.heartbeat.beat()
         return True
-
-    def _do_what_there_is(self) -> bool:
-        has_worked = False
-        while True:
-            if not self.lease.allows_claims(self._ledger.now()):
-                self.heartbeat.beat()
-            if self.dispatcher.next_claim() is None:
-                self.poller.step()
-            job = self.dispatcher.next(block=False) or self.dispatcher.take_chore(math.inf)
-            if job is None:
-                if self._wait_for_rate():
-                    continue
-                return has_worked
-            self.do(job)
-            self._queue.hooks.run_pending()
-            has_worked = True
-
-    def _wait_for_rate(self) -> bool:
-        """Wait if a shared rate is about to let a task start: it spaces even the first few."""
-        if self.claims.problem():
-            return False
-        with self.dispatcher.scheduling() as scheduler:
-            if scheduler.first() or scheduler.needs_refill():  # it just has
-                return True
-            seconds = scheduler.next_start_in()
-        if seconds <= BLOCK:
-            self._ledger.store.clock.sleep(seconds + 0.0001)
-        return seconds <= BLOCK
-
-    def _write_what_is_left(self) -> None:
-        while self.claims.count_unwritten():
-            if problem := self.claims.problem(only_hopeless=True):
-                raise problem
-            self._ledger.store.clock.sleep(STORE_AGAIN)
-            self.claims.write_ready()

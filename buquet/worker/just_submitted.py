@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
 
@@ -12,6 +12,7 @@ from buquet.core import keys, timing
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import OF_ONE_BATCH, Loaded
 from buquet.store import Listed
+from buquet.worker.messages import Turns
 
 
 class JustSubmitted:
@@ -21,8 +22,8 @@ class JustSubmitted:
     further ahead may be delayed, or due by its writer's clock. Only its batch tells which.
     """
 
-    def __init__(self, ledger: Ledger) -> None:
-        self._ledger = ledger
+    def __init__(self, ledger: Ledger, turns: Turns | None = None) -> None:
+        self._ledger, self._turns = ledger, turns
         latest, now = ledger.latest(), ledger.now()  # in this order, an exact clock has no lead
         self._until = now.timestamp() + WELL_KNOWN if latest > now else 0.0
         self._polled_at = math.inf
@@ -37,8 +38,10 @@ class JustSubmitted:
         finally:
             self._polled_at = math.inf
 
-    def note_page(self, page: Iterable[Listed]) -> None:
+    def note_page(self, page: Sequence[Listed]) -> None:
         """Remember the entries that lie just ahead."""
+        if self._turns:
+            self._turns.note_keys(each.key for each in page)
         for listed in page if self._polled_at < self._until else ():
             entry = keys.parse_entry(listed.key)
             if entry and not entry.is_waiting and self._polled_at < entry.due <= self._until:

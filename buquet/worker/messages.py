@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from buquet.client.limit import Limit
+from buquet.client.order import Place
 from buquet.core import index
 from buquet.core.calls import kind_of
 from buquet.core.keys import Entry
@@ -103,6 +104,22 @@ class Candidate(NamedTuple):
             is_own=True,
             is_taken=not pending,
         )
+
+
+class Turns(Protocol):
+    """The exact order of a drain, which takes the place of the order of a worker."""
+
+    def place_of(self, task: Task) -> Place:
+        """Return the place of a pending task."""
+
+    def place_of_batch(self, candidate: Candidate) -> Place:
+        """Return the place of a batch's next task; until it is read, the best that it may have."""
+
+    def is_next(self, batch: Batch, *, with_result: bool) -> bool:
+        """Return whether the write of a batch may claim its next task."""
+
+    def note_keys(self, ready: Iterable[str]) -> None:
+        """Take keys that a scan has listed."""
 
 
 class Reservation(NamedTuple):

@@ -38,7 +38,7 @@ from buquet.worker.health import HealthFile
 from buquet.worker.heartbeat import Heartbeat
 from buquet.worker.jobs import Claim, Lease, Outcome, released
 from buquet.worker.just_submitted import JustSubmitted
-from buquet.worker.messages import Candidate
+from buquet.worker.messages import Candidate, Turns
 from buquet.worker.poller import Poller
 from buquet.worker.settings import Settings
 from buquet.worker.threads import Threads
@@ -72,6 +72,7 @@ class Run(Forkable):
         hooks: its hooks.
         burst: whether it ends when nothing is due.
         children: the processes for isolated handlers. Without them, these run like any other.
+        turns: the order of a drain.
     """
 
     has_pool = True
@@ -85,6 +86,7 @@ class Run(Forkable):
         *,
         burst: bool = False,
         children: ChildPool | None = None,
+        turns: Turns | None = None,
     ) -> None:
         queue_by_type = {key: each.queue_name for key, each in registry.handlers.items()}
         if settings.task_types is not None:
@@ -107,7 +109,7 @@ class Run(Forkable):
         pool = settings if self.has_pool else evolve(settings, threads=1)
         sweeps = self.has_pool and not burst and settings.sweep_interval is not None
         self.dispatcher = Dispatcher(
-            ledger, pool, registry, self.lease, gathers=self.has_pool, rechecks=not sweeps
+            ledger, pool, registry, self.lease, turns=turns, rechecks=not sweeps
         )
         record = evolve(_record(settings, registry, ledger), queue_by_type=queue_by_type)
         self.timer = self.dispatcher.timer
@@ -120,10 +122,11 @@ class Run(Forkable):
             limits=SharedLimits(ledger, self.dispatcher),
             record=record,
             gathers=self.has_pool,
+            turns=turns,
             ends_when_idle=burst or not self.has_pool,
         )
         self.claims = Claims(shared)
-        self._just_submitted = JustSubmitted(ledger)
+        self._just_submitted = JustSubmitted(ledger, turns)
         self.poller = Poller(
             worker_id=settings.id,
             ledger=ledger,

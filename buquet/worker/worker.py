@@ -18,6 +18,7 @@ from attrs import evolve
 from buquet.client.handler import Handler, HandlerOptions
 from buquet.client.hooks import register
 from buquet.client.immediate import Immediate
+from buquet.client.loop import Join, Loop
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry, with_included
 from buquet.client.reporter import WorkerHooks
@@ -116,7 +117,7 @@ class Worker(HookDecorators):
         self._adopt()
         self._stop = queue.store.clock.event()
         if queue.immediate is not None:
-            queue.immediate.workers.append(self.drain)
+            queue.immediate.workers.append(self._join)
         self._run: Run | None = None
         self._started: list[Callable[..., object]] = []
         """In immediate mode, the startup hooks that have been called."""
@@ -295,6 +296,9 @@ class Worker(HookDecorators):
     def drain(self, *, retries: bool = False, raise_errors: bool = False) -> RunReport:
         """Run everything that is due in the calling thread, then return. For tests and scripts.
 
+        Tasks run one at a time: by priority, then due time, then order of submit. They don't see
+        the caller's context variables.
+
         Without `retries`, it does not wait for tasks that are due later. It waits for a shared rate
         if the next start is within a second. Other tasks that a limit holds back stay pending.
 
@@ -315,30 +319,41 @@ class Worker(HookDecorators):
             ConfigurationError: if there are no handlers.
             StoreError: if the store can't be reached.
         """
+        loop = Loop()
+        with loop.collecting():
+            with self._join(loop, retries=retries) as run:
+                loop.drain(self._join, run)
+            loop.run()  # what shutdown hooks have submitted in immediate mode
+        for task_id, error in run.errors.items() if raise_errors else ():
+            if task_id in run.failed or not retries:
+                raise error
+        return run.report()
+
+    @contextmanager
+    def _join(self, loop: Loop, *, retries: bool = False) -> Iterator[Drain]:
+        """Take part in a loop within the block."""
         self._require_handlers()
         self._try_store()
-        errors: dict[str, BaseException] = {}
-        failed: set[str] = set()
-        hooks = evolve(
-            self._hooks_for(self.task_types),
-            error=[*self._hooks.error, lambda task, error: errors.setdefault(task.id, error)],
-            failed=[*self._hooks.failed, lambda task: failed.add(task.id)],
-        )
+        hooks = self._hooks_for(self.task_types)
         if self.queue.immediate is not None and hooks.startup:
             self._start_once(self.queue.immediate)
             hooks = evolve(hooks, startup=[], shutdown=[])
         with self._taking_turn() as is_alone:
-            run = self._new_drain(hooks, is_alone=is_alone)
-            report = run.drain(retries=retries)
-        for task_id, error in errors.items() if raise_errors else ():
-            if task_id in failed or not retries:
-                raise error
-        return report
+            # Two runs with one id would take back each other's claims.
+            settings = self.settings if is_alone else evolve(self.settings, id=self._new_id())
+            settings = self._with_types(settings)
+            run = Drain(self.queue, settings, self._registry, hooks, loop=loop, retries=retries)
+            if is_alone:
+                self._run = run
+            with run.started():
+                yield run
 
     def _start_once(self, immediate: Immediate) -> None:
         """Call the startup hooks once for all submits, and keep what they open until the end."""
+        is_fallback = self._join not in immediate.workers
         for hook in self._hooks_for(self.task_types).startup:
-            if hook not in self._started:
+            if hook not in self._started and not (is_fallback and hook in immediate.started):
+                immediate.started += [] if is_fallback else [hook]
                 self._started.append(hook)  # first, since it may submit a task
                 immediate.on_close(self._shut_down)
                 try:
@@ -398,14 +413,6 @@ class Worker(HookDecorators):
         self._run = Run(self.queue, settings, self._registry, hooks, burst=burst, children=children)
         return self._run
 
-    def _new_drain(self, hooks: WorkerHooks, *, is_alone: bool) -> Drain:
-        # Two runs with one id would take back each other's claims.
-        settings = self.settings if is_alone else evolve(self.settings, id=self._new_id())
-        run = Drain(self.queue, self._with_types(settings), self._registry, hooks)
-        if is_alone:
-            self._run = run
-        return run
-
     @contextmanager
     def _signals(self) -> Iterator[None]:
         """Stop on SIGTERM and SIGINT, and at once on a second one, if this is the main thread."""
@@ -426,6 +433,11 @@ class Worker(HookDecorators):
 
         with answering((signal.SIGTERM, signal.SIGINT), on_signal):
             yield
+
+
+def join_of(worker: Worker) -> Join:
+    """Return what makes a worker take part in a loop. Not a method, as it is not public."""
+    return worker._join  # noqa: SLF001
 
 
 def parts_of(worker: Worker, task_types: Collection[str] | None = None) -> Parts:

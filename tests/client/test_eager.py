@@ -81,7 +81,7 @@ def test_runs_of_a_schedule_keep_their_times(tasks):
 
 @pytest.mark.parametrize("delay", ["60", True, float("nan"), timedelta(days=400)])
 def test_a_wrong_delay_is_refused(delay):
-    with pytest.raises(InvalidOptions, match="from 0 to a year"):
+    with pytest.raises(InvalidOptions, match="at most a year"):
         RetryableError("busy", delay=delay)
 
 

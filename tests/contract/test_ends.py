@@ -651,7 +651,7 @@ def test_a_log_handler_runs_after_the_write(caplog):
 @pytest.mark.parametrize("how", ["cancel here", "cancel elsewhere", "pause"])
 def test_no_prefetched_task_starts_once_the_worker_knows_better(how):
     world, started = World(), []
-    worker = world.worker()
+    worker = world.worker(threads=1)
     worker.on_start(started.append)
     worker._registry.usage.note_duration("job", 0.0001)
     ids = [task.id for task in world.queue().submit_many([("job", n) for n in range(50)])]
@@ -668,7 +668,7 @@ def test_no_prefetched_task_starts_once_the_worker_knows_better(how):
             world.queue(seed=2).cancel_many(ids)
             worker._run.claims.refresh()
 
-    worker.drain()
+    worker.run(burst=True)
 
     assert (world.runs, len(started)) == ([50], 1)
     rest = {(task.status, task.attempt) for task in map(worker.queue.get, ids[1:])}

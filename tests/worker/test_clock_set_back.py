@@ -20,18 +20,18 @@ def world() -> World:
 
 
 def test_a_worker_finds_what_is_submitted_after_the_clock_was_set_back(world: World) -> None:
-    world.worker().drain()
     worker = world.worker()
+
+    @worker.task("set_back")
+    def set_back(_: None) -> None:
+        world.clock.skew = timedelta(0)
+        world.queue().submit("ok")
+
+    world.queue().submit("set_back")
+
     worker.drain()
-    run = worker._run
-    assert run is not None
-    world.clock.skew = timedelta(0)
-    task = world.queue().submit("ok")
 
-    run.heartbeat.beat()
-    run.drain()
-
-    assert world.queue().get(task.id).status is TaskStatus.COMPLETED
+    assert [task.status for task in world.queue().list()] == [TaskStatus.COMPLETED] * 2
 
 
 def test_a_sweeper_finds_what_is_late_after_the_clock_was_set_back(world: World) -> None:

@@ -50,10 +50,10 @@ def test_a_claimed_task_whose_deadline_passes_before_it_has_a_thread_never_runs(
         world.clock.advance(seconds=5)
 
     tasks = world.queue().submit_many([("job", "first"), ("job", "claimed too")], ttl_seconds=2)
-    worker = worker_with(world, handler)
+    worker = worker_with(world, handler, threads=1)
     worker._registry.usage.note_duration("job", 0.001)  # short tasks are claimed ahead
 
-    worker.drain()
+    worker.run(burst=True)
 
     assert ran == ["first"]
     found = world.queue().get(tasks[1].id)

@@ -188,10 +188,10 @@ def claims_while_running(world: World, worker: Worker, task_type: str = "job") -
 
 def test_short_tasks_are_claimed_ahead(world: World) -> None:
     world.queue().submit_many([("job", number) for number in range(10)])
-    worker = Worker(world.queue(seed=2), check=False)
+    worker = Worker(world.queue(seed=2), check=False, threads=1)
     seen = claims_while_running(world, worker)
 
-    worker.drain()
+    worker.run(burst=True)
 
     assert max(seen) == 10
 

@@ -238,17 +238,19 @@ class ChangeMethods(SubmitMethods):
         resolve.terms(own, self.now())
         ids = self._chosen(task_ids, filters, "resubmit")
         of_each = cast(SubmitOptions, own)
-        with self._submitting(of_each) as submission:
-            report = resubmit.resubmit_many(
-                self.ledger,
-                ids,
-                lambda task, number: self.intake.copy_of(task, of_each, number),
-                batch_size=batch_size,
-                archive=archive or task_ids is None,
-                by=by,
-            )
-            submission.tasks = report.changed
-        return evolve(report, changed=tuple(self._run_now(report.changed)))
+        with self._held_back():
+            with self._submitting(of_each) as submission:
+                report = resubmit.resubmit_many(
+                    self.ledger,
+                    ids,
+                    lambda task, number: self.intake.copy_of(task, of_each, number),
+                    batch_size=batch_size,
+                    archive=archive or task_ids is None,
+                    by=by,
+                )
+                submission.tasks = report.changed
+            self._run(report.changed)
+        return evolve(report, changed=tuple(self._as_run(report.changed)))
 
     def archive(self, task_id: str, *, by: str | None = None) -> Task:
         """Set aside a task that has ended: it leaves the lists of failed and expired tasks.

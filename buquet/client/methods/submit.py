@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Unpack
 
-from buquet.client.hooks import Hooks
+from buquet.client.hooks import Hooks, current_task
 from buquet.client.immediate import Immediate
 from buquet.client.intake import Intake, NewTask, Submission
+from buquet.client.loop import current_loop
 from buquet.client.methods.read import ReadMethods
+from buquet.client.reporter import Reporter
 from buquet.client.submit import insert, resolve
+from buquet.client.submit.build import Item
 from buquet.client.submit.coalesce import Coalescer
 from buquet.client.submit.options import SubmitOptions
 from buquet.core.model import Task, changed
@@ -22,6 +25,7 @@ class SubmitMethods(ReadMethods):
 
     hooks: Hooks
     intake: Intake
+    reporter: Reporter
     immediate: Immediate | None
     _coalescer: Coalescer
     _batching: set[object]
@@ -45,15 +49,22 @@ class SubmitMethods(ReadMethods):
             SubmitUnclear: if it is unclear whether the task is stored.
             StoreError: if the task is not stored.
         """
+        with self._held_back():
+            tasks = self._store_one(task_type, input, options)
+            self._run(tasks)
+        return self._as_run(tasks)[0]
+
+    def _store_one(self, task_type: str, input: Any, options: SubmitOptions) -> Sequence[Task]:
         with self._submitting(options, task_type) as submission:
             item = self.intake.item(
                 task_type, input, self.intake.options(task_type, input, options)
             )
-            if self._batching and not (item.is_unique or item.needs):
+            # In immediate mode each thread runs its own batches.
+            if self._batching and not (item.is_unique or item.needs or self.immediate):
                 submission.tasks = [self._coalescer.store(item)]
             else:
                 submission.tasks = one_operation(insert.store)(self.ledger, [item])
-        return self._run_now(submission.tasks)[0]
+        return submission.tasks
 
     @contextmanager
     def _submitting(
@@ -66,16 +77,35 @@ class SubmitMethods(ReadMethods):
         with self.intake.submission(options, task_type) as submission, self.hooks.called_after():
             yield submission
 
-    def _run_now(self, tasks: Sequence[Task]) -> Sequence[Task]:
-        """Run new tasks in immediate mode, and return them with their results."""
+    def _held_back(self) -> AbstractContextManager[object]:
+        """In immediate mode, run the tasks that the block passes to `_run` at its end."""
+        return self.immediate.held_back() if self.immediate else nullcontext()
+
+    def _run(self, tasks: Sequence[Task]) -> None:
+        if self.immediate and not self._are_for_the_caller(tasks):
+            self.immediate.run(tasks)
+
+    def _as_run(self, tasks: Sequence[Task]) -> Sequence[Task]:
+        """Return new tasks; in immediate mode, with their results."""
         if self.immediate is None:
             return tasks
-        self.immediate.run(tasks)
         found = [self.get(task.id) for task in tasks]
         return [
             changed(now, is_duplicate=True) if task.is_duplicate else now
             for task, now in zip(tasks, found, strict=True)
         ]
+
+    def _are_for_the_caller(self, tasks: Sequence[Task]) -> bool:
+        """Return whether a handler of `Worker.run` has submitted tasks that its worker will run."""
+        parent = current_task.get()
+        worker = self.reporter.running.get(parent.worker_id or "") if parent else None
+        loop = current_loop()
+        if worker is None or (loop and loop.has_begun):
+            return False
+        return all(
+            task.task_type in worker.handlers and task.available_at <= task.updated_at
+            for task in tasks
+        )
 
     @contextmanager
     def batching(self) -> Iterator[None]:
@@ -119,10 +149,12 @@ class SubmitMethods(ReadMethods):
         resolve.check_batch_size(batch_size)
         now = self.now()
         resolve.terms(options, now)
-        with self._submitting(options) as submission:
-            items = list(self.intake.items(tasks, options, now))
-            submission.tasks = insert.store_all(self.ledger, items, batch_size)
-        return list(self._run_now(submission.tasks))
+        with self._held_back():
+            with self._submitting(options) as submission:
+                items = list(self.intake.items(tasks, options, now))
+                submission.tasks = insert.store_all(self.ledger, items, batch_size)
+            self._run(submission.tasks)
+        return list(self._as_run(submission.tasks))
 
     def submit_stream(
         self,
@@ -147,7 +179,18 @@ class SubmitMethods(ReadMethods):
         resolve.terms(options, now)
         with self.intake.submission(options):  # it ends before the first task is stored
             items = self.intake.items(tasks, options, now)
+        if self.immediate is not None:
+            return self._run_each(items)
         return self._streamed(insert.store_stream(self.ledger, items, batch_size))
+
+    def _run_each(self, items: Iterable[Item]) -> Iterator[Task]:
+        """Store none ahead: it would run before its turn, as a task that was left from earlier."""
+        for item in items:
+            with self._held_back():
+                with self.hooks.called_after():
+                    tasks = insert.store_all(self.ledger, [item], 1)
+                self._run(tasks)
+            yield from self._as_run(tasks)
 
     def _streamed(self, tasks: Iterator[Task]) -> Iterator[Task]:
         while True:
@@ -155,4 +198,4 @@ class SubmitMethods(ReadMethods):
                 task = next(tasks, None)
             if task is None:
                 return
-            yield from self._run_now([task])
+            yield task

@@ -6,6 +6,7 @@ from typing import cast
 
 from attrs import evolve, frozen
 
+from buquet.client import order
 from buquet.client.submit import build, grouping, resolve
 from buquet.client.submit.build import Item
 from buquet.client.submit.resolve import Terms
@@ -100,6 +101,7 @@ class _Alike(GroupCommit[Submit]):
         items = [write.what.item for write in writes]
         agreed = [write.what.terms for write in writes]
         batch = build.batch(items, agreed, facts, self._ledger.chance.getrandbits(128))
+        order.Submit().note(batch.id, items, facts.now)
         # Ctrl-C and the like are meant for this thread. The others can't know what it has done.
         cause = StoreUnclear("the thread that was writing it was interrupted.")
         try:

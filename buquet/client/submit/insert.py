@@ -9,6 +9,7 @@ from typing import NoReturn
 
 from attrs import define, field
 
+from buquet.client.order import Submit
 from buquet.client.submit import build, grouping, marks, resolve, unique
 from buquet.client.submit.build import Item
 from buquet.concurrency.fan_out import act_on_each
@@ -30,7 +31,7 @@ def store(ledger: Ledger, group: list[Item]) -> list[Task]:
         UniqueConflict: if there is another task with its key.
         UnknownDependency: if a dependency does not exist.
     """
-    write = _Write(group)
+    write = _Write(group, Submit())
     _mark(ledger, [write])
     return _store(ledger, write)
 
@@ -60,12 +61,16 @@ def _batch(ledger: Ledger, group: list[Item], facts: Facts) -> Batch:
 def _store(ledger: Ledger, write: _Write) -> list[Task]:
     created = None
     if write.group[0].is_unique:
+        write.submit.note(str(write.key()), write.group, None)
         tasks = [unique.store(ledger, write.group[0], write.marked)]
+        if not tasks[0].is_duplicate:
+            write.submit.note(tasks[0].batch_id, write.group, tasks[0].created_at)
     else:
         facts = ledger.facts()
         if write.marked:
             write.marked.require_fresh(facts)
         batch = write.batch or _batch(ledger, write.group, facts)
+        write.submit.note(batch.id, write.group, batch.tasks[0].created_at)
         created = ledger.create(batch, facts)
         tasks = list(created.batch.tasks)
     if write.marked:  # whoever has ended a dependency until now found nobody to wake
@@ -80,7 +85,8 @@ def store_all(ledger: Ledger, items: list[Item], batch_size: int) -> list[Task]:
         SubmitManyError: if it fails halfway; it says what is stored.
     """
     writes: list[_Write] = []
-    groups = list(map(_Write, grouping.groups(items, batch_size)))
+    submit = Submit()
+    groups = [_Write(each, submit) for each in grouping.groups(items, batch_size)]
     _mark(ledger, groups)
     with _storing(ledger, groups, writes, total=len(items)) as done:
         for _ in done:
@@ -95,9 +101,10 @@ def store_stream(ledger: Ledger, items: Iterable[Item], batch_size: int) -> Iter
         SubmitManyError: if the store fails; `stored` are those that were not yielded.
     """
     writes: deque[_Write] = deque()
+    submit = Submit()
 
     def marked(group: list[Item]) -> _Write:
-        write = _Write(group)
+        write = _Write(group, submit)
         _mark(ledger, [write])
         return write
 
@@ -112,6 +119,7 @@ class _Write:
     """A group of items, and what is known of them once they have been sent to the store."""
 
     group: list[Item]
+    submit: Submit
     tasks: list[Task] = field(factory=list)
     unclear: tuple[str, ...] = ()
     batch: Batch | None = None

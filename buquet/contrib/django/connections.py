@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import count
 from typing import Any
 from weakref import finalize
 
@@ -15,6 +16,7 @@ from django.db import connections
 logger = logging.getLogger(__name__)
 
 _thread = threading.local()
+_savepoints = count()
 
 
 @contextmanager
@@ -22,8 +24,8 @@ def usable_connections() -> Iterator[None]:
     """Within this block, make this thread use only database connections that still work.
 
     A connection belongs to a thread, and those of a worker live for long. Django looks after them
-    before and after a request, and there is none here. One that is in a transaction already is left
-    alone: that is the one of a test around it. The log of queries that `DEBUG` keeps starts empty.
+    before and after a request, and there is none here. One that is in a transaction already stays
+    open: that is the one of a test around it. The log of queries that `DEBUG` keeps starts empty.
     """
     in_use = {each.alias for each in _opened() if each.in_atomic_block}
     for each in _opened():
@@ -32,12 +34,49 @@ def usable_connections() -> Iterator[None]:
         if each.alias not in in_use:
             _renew(each)
     try:
-        yield
+        with ExitStack() as stack:
+            for alias in in_use:
+                stack.enter_context(_kept_usable(connections[alias]))
+            yield
     finally:
         for each in _opened():
             if each.alias not in in_use:
                 _leave(each)
                 _kept()[each.alias] = each
+
+
+@contextmanager
+def _kept_usable(connection: Any) -> Iterator[None]:
+    """Roll back the block if it breaks the transaction around it, so that a retry can run.
+
+    `atomic` would also undo any other failed attempt, count in `assertNumQueries`, and make a
+    durable block in a task fail.
+    """
+    name = f"buquet_{next(_savepoints)}"
+
+    def execute(sql_for: Callable[[str], str]) -> bool:
+        with suppress(connection.Database.Error), closing(connection.connection.cursor()) as cursor:
+            cursor.execute(sql_for(name))
+            return True
+        return False
+
+    def is_open() -> bool:
+        return connection.connection is not None and not connection.closed_in_transaction
+
+    ops, may_save = connection.ops, connection.features.uses_savepoints
+    is_saved = may_save and is_open() and not connection.needs_rollback
+    is_saved = is_saved and execute(ops.savepoint_create_sql)
+    try:
+        yield
+    finally:
+        # After an error in raw SQL, only PostgreSQL itself knows, and refuses the release.
+        is_saved = is_saved and is_open()
+        is_broken = is_saved and (
+            connection.needs_rollback or not execute(ops.savepoint_commit_sql)
+        )
+        if is_broken and execute(ops.savepoint_rollback_sql):
+            execute(ops.savepoint_commit_sql)
+            connection.set_rollback(False)
 
 
 def warn_of_small_pools(threads: int) -> None:

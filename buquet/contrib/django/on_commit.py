@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import nullcontext
 from typing import Any
 
 from django.db import transaction
@@ -83,12 +84,13 @@ def submit_on_commit(task: NewTask, *, using: str | None = None) -> str | None:
 
 
 def _store(queue: Queue, item: Item) -> None:
-    with queue.hooks.called_after():
-        stored = one_operation(insert.store)(queue.ledger, [item])
-    if is_call(item.task_type, item.input):
-        announce(stored[0])
-    if queue.immediate:
-        queue.immediate.run(stored)
+    with queue.immediate.held_back() if queue.immediate else nullcontext():
+        with queue.hooks.called_after():
+            stored = one_operation(insert.store)(queue.ledger, [item])
+        if is_call(item.task_type, item.input):
+            announce(stored[0])
+        if queue.immediate:
+            queue.immediate.run(stored)
 
 
 def _promise_ids(*, queue: Queue, **_: Any) -> None:

@@ -18,7 +18,7 @@ from buquet.core.model import Batch, Task, TaskStatus
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.jobs import Claim
-from buquet.worker.messages import Candidate
+from buquet.worker.messages import Candidate, Turns
 from buquet.worker.scheduler import Scheduler
 
 MIXED_AGAIN = 1.0
@@ -31,6 +31,7 @@ class Choice:
 
     _registry: HandlerRegistry
     _dispatcher: Dispatcher
+    _turns: Turns | None = None
     _limits: dict[tuple[str, int], LimitKey] = field(factory=dict, init=False)
     """By the id and version of a task."""
 
@@ -44,6 +45,8 @@ class Choice:
         """
         registry = self._registry
         tasks = [task for task in batch.active if task.is_available_at(now)]
+        if self._turns:
+            tasks.sort(key=self._turns.place_of)
         if tasks and batch.task_type.startswith(DJANGO):
             registry.find(tasks[0].kind)  # it may be an alias of a paused function
             with self._dispatcher.scheduling() as scheduler:
@@ -61,6 +64,8 @@ class Choice:
         freed, kind = {claim.limit for claim in ending}, tasks[0].kind
         with self._dispatcher.scheduling() as scheduler:
             full = {each for each in by_key if scheduler.verdict(kind, each.key).reason}
+        if self._turns:  # the first that may start
+            freed |= {each.key for each in by_key if each not in full}
         best = min(by_key, key=lambda each: (each.key not in freed, each in full))
         return by_key[best], best
 

@@ -15,6 +15,7 @@ import math
 import threading
 from collections.abc import Generator, Iterable, Sequence
 from functools import partial
+from itertools import chain
 from typing import TypeVar
 
 from attrs import evolve, frozen
@@ -36,7 +37,7 @@ from buquet.worker.claim.shared_limits import SharedLimits
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.jobs import AHEAD_IN_BATCH, Claim, Lease, Outcome, released
-from buquet.worker.messages import LimitRequest, Reservation
+from buquet.worker.messages import LimitRequest, Reservation, Turns
 from buquet.worker.timer import Backoff
 
 logger = logging.getLogger(__name__)
@@ -82,6 +83,8 @@ class Shared:
     """Whether results may wait for others. That needs a poll loop, which writes them in time."""
     ends_when_idle: bool
     """Whether the run is a burst or a drain."""
+    turns: Turns | None
+    """The order of a drain, which claims one task at a time."""
 
     @property
     def combines(self) -> bool:
@@ -103,7 +106,7 @@ class ClaimedBatch:
         """Set if another worker was here first. Then this one claims half of what is due."""
         self.must_check = False
         """Whether the next write has to check the dependencies of its waiting tasks."""
-        self.choice = Choice(shared.registry, shared.dispatcher)
+        self.choice = Choice(shared.registry, shared.dispatcher, shared.turns)
         self._checks = False
         self._shared = shared
         self._lock = threading.Lock()
@@ -292,7 +295,9 @@ class ClaimedBatch:
             BuquetError: if the results could not be written.
         """
         tries = TRIES if may_claim else TRIES_IN_PASSING
-        for number in self._shared.ledger.tries(tries):
+        # A first entry may be outdated without any race, and a pause would move a test's clock.
+        free = [0] if self._shared.turns and self.loaded.etag is None else []
+        for number in chain(free, self._shared.ledger.tries(tries)):
             may_claim = may_claim and number < TRIES // 2
             try:
                 if (yield from self._try_to_write(outcomes, may_claim=may_claim, is_next=is_next)):
@@ -342,11 +347,15 @@ class ClaimedBatch:
         """Return whether the results were written, or dropped with their claims."""
         shared = self._shared
         facts = shared.ledger.facts(shared.worker_id)
+        if shared.turns:  # jitter would give retries another order in each run
+            facts = evolve(facts, chance=0.0)
         batch = edits.with_outcomes(self.batch, outcomes, self._lease_ids(), facts)
         if self._checks:
             batch = shared.ledger.dependencies.check(batch, facts)
         batch = shared.ledger.settle(batch, facts, but=shared.worker_id, why_late=self._why_late)
         ending = [each.claim for each in self._unwritten(outcomes)]
+        if shared.turns and may_claim:
+            may_claim = shared.turns.is_next(batch, with_result=not is_next)
         tasks, limit = self.choice.claimable(batch, facts.now, ending) if may_claim else ([], None)
         tasks = tasks[: (len(tasks) + 1) // 2] if self.contended_until else tasks
         key = limit.key if limit else ""
@@ -355,6 +364,7 @@ class ClaimedBatch:
             if shared.limits.ask(request):
                 again = self._try_to_write(outcomes, may_claim=True, is_next=True, may_ask=False)
                 return (yield from again)  # time has passed
+        tasks = tasks[:1] if shared.turns else tasks
         reserved = shared.dispatcher.reserve(
             self.entry.key, tasks, key, is_next=is_next, ending=ending, at=facts.now.timestamp()
         )

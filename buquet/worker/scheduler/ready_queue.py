@@ -9,6 +9,7 @@ from heapq import heapify, heappop, heappush
 from typing import NamedTuple
 from zlib import crc32
 
+from buquet.client.order import Place
 from buquet.core.keys import Position
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.roster import Roster
@@ -53,7 +54,7 @@ class _Place(NamedTuple):
     negated_priority: int
     rank: float
     """The tier; among tasks at risk, the deadline."""
-    age: float
+    age: float | Place
     position: Position
     ticket: int
     candidate: Candidate
@@ -61,12 +62,14 @@ class _Place(NamedTuple):
 
 _Heaps = dict[LaneKey, list[_Place]]
 MayStart = Callable[[Candidate], bool]
+Order = Callable[[Candidate], Place]
 
 
 class ReadyQueue:
-    """The candidates that are due, in order within each lane."""
+    """The candidates that are due, in order within each lane: that of a worker, or a given one."""
 
-    def __init__(self, roster: Roster, salt: int) -> None:
+    def __init__(self, roster: Roster, salt: int, order: Order | None = None) -> None:
+        self._order = order
         self._roster = roster
         self._salt = salt
         self._last_ticket = 0
@@ -151,12 +154,15 @@ class ReadyQueue:
             age = age // 60 + chance
             deadline += chance * MARGIN + (0 if tier == OVERTAKEN else deadline - now + MARGIN)
         place = _Place(-entry.priority, tier, age, entry.position, ticket, candidate)
+        if self._order:
+            place = place._replace(rank=OWN, age=self._order(candidate))
         if candidate.deadline <= now:
             heappush(self._by_age.setdefault(LATE, []), place)
         if lane is LATE:
             return
         heappush(self._by_age.setdefault(lane, []), place)
-        if candidate.deadline <= max(self._risky_until.get(entry.priority, 0), now + MARGIN):
+        risky_until = max(self._risky_until.get(entry.priority, 0), now + MARGIN)
+        if candidate.deadline <= risky_until and not self._order:
             heappush(self._at_risk.setdefault(lane, []), place._replace(rank=deadline))
 
     def _tier(self, candidate: Candidate, now: float) -> int:

@@ -36,7 +36,15 @@ from buquet.worker.messages import (
 )
 from buquet.worker.scheduler.grants import Demand, Grants
 from buquet.worker.scheduler.pace import Pace
-from buquet.worker.scheduler.ready_queue import LATE, MARGIN, WAITING, Cost, LaneKey, ReadyQueue
+from buquet.worker.scheduler.ready_queue import (
+    LATE,
+    MARGIN,
+    WAITING,
+    Cost,
+    LaneKey,
+    Order,
+    ReadyQueue,
+)
 from buquet.worker.scheduler.roster import Roster
 from buquet.worker.scheduler.scans import Scans
 from buquet.worker.scheduler.table import Row, Table, ttl_class
@@ -73,6 +81,7 @@ class Scheduler:
         salt: a random number, which sets its order apart from that of its peers.
         is_remote: whether requests cost money and a round trip.
         gathers: whether a poll loop lets results wait for each other.
+        order: gives the place of a batch, for a drain. Then nothing is prefetched.
     """
 
     def __init__(
@@ -84,6 +93,7 @@ class Scheduler:
         salt: int,
         is_remote: bool,
         gathers: bool,
+        order: Order | None = None,
     ) -> None:
         self._threads = settings.threads
         self._poll_max = settings.poll_max.total_seconds()
@@ -91,7 +101,8 @@ class Scheduler:
         self._is_remote, self._saves_writes = is_remote, is_remote and gathers
         self._usage = usage
         self._roster = Roster(settings.id, now)
-        self._queue = ReadyQueue(self._roster, salt)
+        self._queue = ReadyQueue(self._roster, salt, order)
+        self._prefetches = order is None
         self._table = Table(self._queue, self._roster, self._classify, self._cost)
         self._scans = Scans(self._table, self._queue, self._roster, self._poll_max, is_remote)
         self._pace = Pace(settings, self._scans, self._roster, now)
@@ -240,6 +251,8 @@ class Scheduler:
 
     def prefetch(self, kind: str, left: int = 1) -> int:
         """Return how many of the tasks `left` in a batch may be claimed before a thread is free."""
+        if not self._prefetches:
+            return 0
         seconds = max(self._usage.durations.get(kind, math.inf), 1e-6)
         is_large = self._saves_writes and left > 2 * self._threads and seconds <= AHEAD_IN_BATCH
         return self._threads * max(int(min(AHEAD_SECONDS / seconds, AHEAD_PER_THREAD)), is_large)

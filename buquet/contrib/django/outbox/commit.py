@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import logging
 from concurrent.futures import wait
+from contextlib import nullcontext
 from functools import cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from django.db import connections, transaction
 
+from buquet.client.queue import Queue
 from buquet.client.submit.build import Item
 from buquet.clock import SystemClock
 from buquet.contrib.django.outbox import table, threads
@@ -82,7 +84,12 @@ class _Transaction:
         self.is_committed = True
         if backend in self._failed_backends:
             return
-        queue, database = get_queue(backend), self._database
+        queue = get_queue(backend)
+        with queue.immediate.held_back() if queue.immediate else nullcontext():
+            self._submit(queue, backend, batch_id, pk, raises=raises)
+
+    def _submit(self, queue: Queue, backend: str, batch_id: str, pk: int, *, raises: bool) -> None:
+        database = self._database
         has_no_workers = queue.immediate or url_of(queue.store) == "memory:"
         relay = Relay(database)
         if not has_no_workers:

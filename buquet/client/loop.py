@@ -1,0 +1,141 @@
+"""The loop that runs tasks in the calling thread, for `drain`, immediate and eager mode.
+
+It runs one task at a time, in the order of `order.Place`, whichever worker or queue the task
+belongs to. A submit inside the loop only adds to its work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextvars import Context, copy_context
+from typing import Protocol
+
+from buquet.client import order
+from buquet.client.eager import Eager
+from buquet.client.order import Place
+
+Bid = tuple[Place, int]
+"""The place of a worker's next task, and its rank: of two that have the task, the first wins."""
+
+
+class Member(Protocol):
+    """A worker while it takes part in a loop."""
+
+    def next_place(self) -> Place:
+        """Return the place of its next job."""
+
+    def step(self, rank: int, rival: Bid | None) -> bool:
+        """Do a job, but claim no task behind the rival's. Return whether there was one."""
+
+    def look_again(self) -> bool:
+        """Look for more work, now that no worker has any. Return whether there may be some."""
+
+    def wait(self) -> bool:
+        """Wait for a task that is nearly due. Return whether there may be one."""
+
+
+Join = Callable[["Loop"], AbstractContextManager[Member]]
+"""Starts a worker for a loop, and stops it afterwards."""
+
+
+class Loop:
+    """One `drain`, or one submit in immediate mode, with all that it leads to."""
+
+    def __init__(self) -> None:
+        self.eager = Eager()
+        self.has_begun = False
+        self.is_open = False
+        self._outer = current_loop()
+        self._workers: dict[Callable[[], Iterable[Join]], None] = {}
+        self._has_news = False
+        self._members: dict[Join, Member] = {}
+
+    @contextmanager
+    def collecting(self) -> Iterator[None]:
+        """Receive the submits of this context, and of those that are copied from it."""
+        token, self.is_open = order.submitter.set(self), True
+        try:
+            yield
+        finally:
+            self.is_open = False
+            order.submitter.reset(token)
+            # The order of submits refers to this loop for long.
+            self.eager, self._workers, self._members, self._outer = Eager(), {}, {}, None
+
+    def call(self, workers: Callable[[], Iterable[Join]]) -> None:
+        """Have the workers of a queue take part, since a task has been submitted to it."""
+        self._workers[workers] = None
+        self._has_news = True
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether one worker does all the work."""
+        others = (join for workers in tuple(self._workers) for join in workers())
+        return len({*self._members, *others}) == 1
+
+    def leaves_to_another(self, batch_id: str) -> bool:
+        """Return whether a batch belongs to a loop that is under way in another thread."""
+        owner, loop = order.owner_of(batch_id), self
+        while loop is not owner and loop._outer:  # a handler may call `drain`
+            loop = loop._outer
+        return isinstance(owner, Loop) and owner is not loop and owner.is_open
+
+    def drain(self, join: Join, member: Member) -> None:
+        """Run what is due for a worker that has been started, and all that this leads to."""
+        self.eager.is_own_turn = False
+        self._members, self._has_news = {join: member}, True
+        try:
+            self.run()
+        finally:
+            self._members = {}
+
+    def run(self) -> None:
+        """Run what has been submitted, and all that this leads to.
+
+        Raises:
+            BaseException: see `Eager.raise_error`.
+        """
+        self.has_begun, started = True, self._members
+        while self._has_news or self.eager.jump():
+            # Workers start anew, and so learn of the handlers and pauses that tasks have added.
+            self._has_news, self._members = False, dict(started)
+            with ExitStack() as stack:
+                while self._advance(self._joined(stack)):
+                    pass
+        self.eager.raise_error()
+
+    def _joined(self, stack: ExitStack) -> Sequence[Member]:
+        for join in [join for workers in tuple(self._workers) for join in workers()]:
+            if join not in self._members:
+                self._members[join] = stack.enter_context(join(self))
+        return list(self._members.values())
+
+    def _advance(self, members: Sequence[Member]) -> bool:
+        if self.eager.is_behind:
+            self.eager.bring_forward()
+        bids = sorted((each.next_place(), rank) for rank, each in enumerate(members))
+        for (_, rank), rival in zip(bids, [*bids[1:], None], strict=True):
+            if self._fresh_context().run(members[rank].step, rank, rival):
+                return True
+        may_have_more = [each.look_again() for each in members]
+        return any(may_have_more) or any(each.wait() for each in members)
+
+    def _fresh_context(self) -> Context:
+        """Return a context as empty as that of a worker's thread.
+
+        Only Flask's application context is kept, without its request: a script that drains within
+        one has no other way to hand it to the tasks of a plain `Worker`.
+        """
+        fresh = Context()
+        fresh.run(order.submitter.set, self)
+        for variable, value in copy_context().items():
+            if variable.name == "flask.app_ctx" and not getattr(value, "has_request", False):
+                fresh.run(variable.set, value)
+        return fresh
+
+
+def current_loop() -> Loop | None:
+    """Return the loop that is under way in this context."""
+    loop = order.submitter.get()
+    return loop if isinstance(loop, Loop) and loop.is_open else None

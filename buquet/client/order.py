@@ -1,0 +1,124 @@
+"""The order in which a drain runs tasks: by priority, then due time, then order of submit.
+
+The store can't tell the last. A fake clock gives many submits one time, and `submit_many` writes
+its batches side by side. So the process remembers the order of its latest submits.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import OrderedDict
+from collections.abc import Mapping, Sequence
+from contextvars import ContextVar
+from datetime import datetime, timedelta
+from itertools import count
+from typing import Any, NamedTuple, Protocol
+
+from attrs import define, field
+
+from buquet.clock import EPOCH
+from buquet.core import keys
+from buquet.core.model import Task
+
+KEPT = 5000
+"""Of how many batches the order is remembered: as many as a worker keeps in its table."""
+
+submitter: ContextVar[object] = ContextVar("buquet_loop", default=None)
+"""The loop that is to run the tasks which this context submits."""
+
+_serials = count(1)
+
+
+class Place(NamedTuple):
+    """Where a task stands. The least is next."""
+
+    negated_priority: int
+    due: int
+    """In epoch microseconds."""
+    serial: int
+    """That of its submit; 0 if that is unknown."""
+    number: int
+    """Its position in its submit; if that is unknown, when it was stored."""
+
+
+class _Item(Protocol):
+    @property
+    def number(self) -> int: ...
+    @property
+    def options(self) -> Mapping[str, Any]: ...
+
+
+@define(eq=False)
+class Submit:
+    """One call that stores tasks. It is created in the caller's context."""
+
+    serial: int = field(factory=_serials.__next__)
+    owner: object = field(factory=submitter.get)
+    _began: datetime | None = None
+
+    def lag(self, created_at: datetime) -> int:
+        """Return how many microseconds after the call's first batch another was made."""
+        self._began = self._began or created_at
+        return micros(created_at) - micros(self._began)
+
+    def note(self, batch_id: str, items: Sequence[_Item], created_at: datetime | None) -> None:
+        """Remember a batch. Without a time, it may turn out to be that of another submit."""
+        if created_at is None and batch_id in _known:
+            return
+        fixed = tuple(n for n, each in enumerate(items) if each.options.get("schedule_at"))
+        numbers = array("I", [each.number for each in items])
+        _known[batch_id] = _Batch(self, numbers, fixed, self.lag(created_at) if created_at else 0)
+        if len(_known) > KEPT:
+            _known.popitem(last=False)  # atomic, where an iterator would not be
+
+
+class _Batch(NamedTuple):
+    submit: Submit
+    numbers: Sequence[int]
+    fixed: tuple[int, ...]
+    """The positions of the tasks with `schedule_at`."""
+    lag: int
+
+    def position(self, task: Task) -> int:
+        """The batch of a unique task has others before it, and only the last is remembered."""
+        return min(keys.task_number(task.id), len(self.numbers) - 1)
+
+
+_known: OrderedDict[str, _Batch] = OrderedDict()
+
+
+def place_of(task: Task) -> Place:
+    """Return the place of a pending task. Those of one call count as submitted at one time."""
+    due, known = micros(max(task.available_at, task.created_at)), _known.get(task.batch_id)
+    if known is None:
+        return Place(-task.priority, due, 0, micros(task.created_at))
+    if task.version == 1 and not has_fixed_time(task):
+        due -= known.submit.lag(task.created_at)
+    return Place(-task.priority, due, known.submit.serial, known.numbers[known.position(task)])
+
+
+def first_place(entry: keys.Entry, modified: datetime) -> Place:
+    """Return the best place that a task may have in a batch that has not been read."""
+    due, known = round(entry.due * 1e6), _known.get(entry.batch_id)
+    if known is None:
+        return Place(-entry.priority, due, 0, micros(modified))
+    lag = max(known.lag, 0) if known.fixed or not entry.is_first else known.lag
+    return Place(-entry.priority, due - lag, known.submit.serial, known.numbers[0])
+
+
+def has_fixed_time(task: Task) -> bool:
+    """Return whether a task waits for the `schedule_at` of its submit, and not for a delay."""
+    known = _known.get(task.batch_id)
+    is_waiting = task.available_at > task.created_at and not task.attempt + task.reschedule_count
+    return is_waiting and known is not None and known.position(task) in known.fixed
+
+
+def owner_of(batch_id: str) -> object:
+    """Return the loop within which a batch was submitted, if any."""
+    known = _known.get(batch_id)
+    return known.submit.owner if known else None
+
+
+def micros(moment: datetime) -> int:
+    """Return a moment in epoch microseconds, which compare exactly."""
+    return (moment - EPOCH) // timedelta.resolution
