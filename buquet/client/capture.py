@@ -82,7 +82,7 @@ def _capture(
         )
         now, task_id = queue.store.clock.now(), None  # the store's own time may take a request
         terms = resolve.terms(item.options, now)
-        if item.is_unique:
+        if item.is_unique and _has_own_key(queue, task_type, input, own):
             unique.key_of(item)
         elif key:
             item = _with_key(item, key)
@@ -94,6 +94,12 @@ def _capture(
     if "depends_on" in item.options:
         item.options["depends_on"] = resolve.Needs(item.needs)
     return Captured(item, task_id), headers
+
+
+def _has_own_key(queue: Queue, task_type: str, input: Any, own: SubmitOptions) -> bool:
+    """Return whether a call or its function has a key. A site's key gives way to a promised id."""
+    handler = queue.intake.handler(task_type, input)
+    return bool(resolve.KEY_OPTIONS & {*own, *(handler.defaults if handler else ())})
 
 
 def _with_key(item: Item, key: str) -> Item:

@@ -216,7 +216,8 @@ def test_every_option_of_a_submit_works_on_commit(app):
         with transaction.atomic():
             task_id = submit_on_commit(call)
         stored = max(app.queue.list(), key=lambda task: task.created_at)
-        assert task_id == (stored.id if options.get("unique", True) is None else None)
+        has_key = options.get("unique") or options.get("idempotency_key")  # the site's gives way
+        assert task_id == (None if has_key else stored.id)
         direct = options | {"idempotency_scope": f"direct {number}"}
         assert described(stored) == described(app.queue.submit("direct", **direct))
 

@@ -16,6 +16,7 @@ from django.utils import timezone, translation
 
 from buquet import InvalidOptions, InvalidPayload, Queue, Task, TaskNotFound, TaskStatus
 from buquet.contrib.django import get_queue, submit_on_commit, tasks
+from buquet.contrib.django.backend import BuquetBackend
 from buquet.contrib.django.worker import make_worker
 from buquet.testing import FakeClock
 from tests.contrib.django_site.settings import BACKEND
@@ -66,6 +67,20 @@ def test_what_is_submitted_on_commit_is_stored_then_under_the_id_that_was_told(
     assert queue.get(task_id).status is TaskStatus.PENDING
     make_worker(check=False).drain()
     assert queue.get(task_id).result() == {"image": 7, "width": 120}
+
+
+class AuditingBackend(BuquetBackend):
+    def enqueue(self, task, args, kwargs):
+        return super().enqueue(task.using(headers={"audited": "yes"}), args, kwargs)
+
+
+def test_a_commit_goes_through_the_enqueue_of_a_subclass(monkeypatch) -> None:
+    monkeypatch.setattr("tests.contrib.Auditing", AuditingBackend, raising=False)
+    backend = {"BACKEND": "tests.contrib.Auditing", "OPTIONS": {"url": "memory:"}}
+    with override_settings(TASKS={"default": backend}):
+        task_id = submit_on_commit(note.prepare(1))
+
+        assert get_queue().get(task_id).headers == {"audited": "yes"}
 
 
 def test_after_a_rollback_there_is_no_task(queue: Queue) -> None:

@@ -97,7 +97,7 @@ KEYWORD = re.compile(r"\b(\w+)=(?!=)")
 CODE = re.compile(r"`([^`\n]+)`")
 COMMAND = re.compile(r"(?:^|\| |\S=\S+ |exec |CMD |bin/|xargs )buquet ([a-z][^|`\n]*)", re.M)
 EXEC_FORM = re.compile(r"^CMD (\[.*\])$", re.MULTILINE)
-MAKE = re.compile(r"^make ([a-z]+)", re.MULTILINE)
+MAKE = re.compile(r"^make ([a-z-]+)", re.MULTILINE)
 VARIABLE = re.compile(r"\b(?:AWS|BUQUET)_[A-Z_]+\b")
 
 DATED = ROOT / "CHANGELOG.md"

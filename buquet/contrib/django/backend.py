@@ -101,7 +101,7 @@ class BuquetBackend(QueueConfig, BaseTaskBackend):  # type: ignore[misc]
 
 
 def enqueue_prepared(task_type: str, input: Mapping[str, Any], options: SubmitOptions) -> None:
-    """Enqueue what `prepare` has returned, with a backend that is not buquet's."""
+    """Enqueue what `prepare` has returned, with a backend whose `enqueue` is not buquet's."""
     own, others = split(options)
     task = with_options(
         find(input["task"]),

@@ -16,7 +16,14 @@ from buquet.client.submit.build import Item
 from buquet.contrib.django.outbox import commit
 from buquet.contrib.django.outbox.relay import announce
 from buquet.contrib.django.queues import queue_opened
-from buquet.contrib.django.site import DEFAULT, get_queue, tasks, usable_backends
+from buquet.contrib.django.site import (
+    DEFAULT,
+    HAS_DJANGO_TASKS,
+    backend_of,
+    get_queue,
+    tasks,
+    usable_backends,
+)
 from buquet.core.calls import is_call
 from buquet.errors import InvalidOptions, UniqueConflict, UnknownDependency
 from buquet.store.patience import one_operation
@@ -66,7 +73,7 @@ def submit_on_commit(task: NewTask, *, using: str | None = None) -> str | None:
 
     def store() -> None:
         try:
-            if is_foreign:
+            if is_foreign or (is_django and HAS_DJANGO_TASKS and _overrides_enqueue(backend)):
                 from buquet.contrib.django.backend import enqueue_prepared  # noqa: PLC0415 -- it needs them
 
                 enqueue_prepared(item.task_type, item.flagged, item.options)
@@ -81,6 +88,12 @@ def submit_on_commit(task: NewTask, *, using: str | None = None) -> str | None:
 
     transaction.on_commit(store, using=using)
     return task_id
+
+
+def _overrides_enqueue(alias: str) -> bool:
+    from buquet.contrib.django.backend import BuquetBackend  # noqa: PLC0415 -- it needs them
+
+    return getattr(type(backend_of(alias)), "enqueue", None) is not BuquetBackend.enqueue
 
 
 def _store(queue: Queue, item: Item) -> None:
