@@ -127,8 +127,8 @@ def _due_tasks(queue: Queue) -> Iterator[Finding]:
     )
     is_late = now - oldest > LONG_DUE
     yield judged("due tasks", fault if is_late else "", "No task is long overdue.")
-    if notice := late_in(found).notice:
-        yield judged("deadlines", f"{notice} Run buquet sweep, or start a worker.", "")
+    if (late := late_in(found)).notice:
+        yield judged("deadlines", f"{late.notice} {late.advice('buquet sweep')}", "")
 
 
 def _index(queue: Queue) -> Iterator[Finding]:
@@ -162,8 +162,7 @@ def _schedules(queue: Queue) -> Iterator[Finding]:
     if late := [
         each.name for each in schedules if (each.next_run(each.planned_until) or now) < now
     ]:
-        faults.append(
-            f"Runs of {', '.join(late)} are overdue. Start a worker, or `buquet sweeper`."
-        )
+        advice = "Let the workers sweep, or start" if served else "Start a worker, or"
+        faults.append(f"Runs of {', '.join(late)} are overdue. {advice} `buquet sweeper`.")
     for fault in faults or [""]:
         yield judged("schedules", fault, "No orphaned or overdue schedules.")
