@@ -97,6 +97,13 @@ def place_of(task: Task) -> Place:
     return Place(-task.priority, due, known.submit.serial, known.numbers[known.position(task)])
 
 
+def of_submit(task: Task) -> tuple[int, int, int]:
+    """Return a key that sorts tasks in the order of their submits."""
+    known = _known.get(task.batch_id)
+    lag = known.submit.lag(task.created_at) if known else 0
+    return micros(task.created_at) - lag, *place_of(task)[2:]
+
+
 def first_place(entry: keys.Entry, modified: datetime) -> Place:
     """Return the best place that a task may have in a batch that has not been read."""
     due, known = round(entry.due * 1e6), _known.get(entry.batch_id)

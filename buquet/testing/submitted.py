@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
+from buquet.client import order
 from buquet.client.queue import Queue
 from buquet.client.registry import TaskFunction
 from buquet.client.typed.encode import matches
@@ -39,7 +40,7 @@ def assert_submitted(
         wanted = task_type.task_type
     else:
         wanted = task_type if isinstance(task_type, str) else task_type.module_path
-    found = sorted(queue.list(), key=lambda task: task.created_at, reverse=True)
+    found = sorted(queue.list(), key=order.of_submit, reverse=True)
     for task in found:
         given = task.input if task.task_type == wanted else _arguments(queue, task)
         if wanted in (task.task_type, task.name) and _fits(given, input):

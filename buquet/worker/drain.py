@@ -56,7 +56,7 @@ class Drain(Run):
         self.failed: set[str] = set()
         """The tasks that have failed for good."""
         super().__init__(queue, settings, registry, hooks, turns=self)
-        self._observers = (self._observe, *self._observers)
+        self._observers.insert(0, self._observe)  # the claims ask for places
 
     @contextmanager
     def started(self) -> Iterator[Drain]:
@@ -101,8 +101,8 @@ class Drain(Run):
         """Do a job, but claim no task behind the rival's. Return whether there was one."""
         self._rank, self._rival = rank, rival
         dispatcher = self.dispatcher
-        job = None if dispatcher.next_claim() else dispatcher.take_chore(math.inf)
-        job = job or dispatcher.next(block=False)
+        chore = None if dispatcher.next_claim() else dispatcher.take_chore(math.inf)
+        job = chore or dispatcher.next(block=False)
         if job is None:
             return False
         self.do(job)

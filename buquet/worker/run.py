@@ -151,7 +151,7 @@ class Run(Forkable):
         )
         self.threads = Threads(clock, self.timer)
         self._events = Events(settings.id, queue, self.heartbeat, shared.ends_when_idle)
-        self._observers = (self.claims.observe, self._events.observe)
+        self._observers = [self.claims.observe, self._events.observe]
 
     def work(self, stop: Event) -> RunReport:
         """Work on threads until `stop` is set or, in a burst, until nothing is due.

@@ -18,7 +18,7 @@ from unittest.mock import patch
 import pytest
 from botocore.httpsession import URLLib3Session
 from django.core.management import call_command
-from django.db import connections, transaction
+from django.db import IntegrityError, connections, transaction
 from django.db.models import F, signals
 from django.test import TestCase, override_settings
 
@@ -316,6 +316,29 @@ def test_in_a_test_case_only_captured_callbacks_submit(site, immediate):
             make_worker().drain()
 
         assert [task.output for task in get_queue().list()] == [3]
+        transaction.set_rollback(True, site.database)
+
+
+@pytest.mark.parametrize("how", ["orm", "sql"])
+def test_eager_retries_in_a_test_case_end_with_the_error_of_the_database(site, how):
+    connection, attempts = connections[site.database], []
+
+    def duplicate(_):
+        attempts.append(site.rows.count())
+        if how == "orm":
+            site.rows.get().save(force_insert=True)
+        name = site.rows.model._meta.db_table
+        with connection.cursor() as cursor:
+            cursor.execute(f"INSERT INTO {name} SELECT * FROM {name}")
+
+    with backends(default={"url": "memory:", "immediate": "eager"}), site.atomic():
+        site.submit("a row that only this transaction has")
+        make_worker().task("duplicate")(duplicate)
+
+        with pytest.raises(IntegrityError):
+            get_queue().submit("duplicate", max_retries=2)
+
+        assert (attempts, site.rows.count()) == ([1, 1, 1], 1)
         transaction.set_rollback(True, site.database)
 
 

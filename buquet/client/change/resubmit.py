@@ -18,6 +18,7 @@ from buquet.client.change.update import (
     require_ended,
     results_of,
 )
+from buquet.client.order import Submit
 from buquet.client.submit import build, grouping, insert
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import dependencies, id_runs, keys, transitions
@@ -57,12 +58,13 @@ def resubmit_many(
     old = [task for task in map(results.__getitem__, ids) if isinstance(task, Task)]
     new: Results = {}
     not_archived: dict[str, BuquetError] = {}
+    submit = Submit()
 
     def store(group: list[build.Item]) -> None:
         originals = [old[item.number] for item in group]
         old_ids = [task.id for task in originals]
         try:
-            copies = insert.store(ledger, group)
+            copies = insert.store(ledger, group, submit)
         except (InvalidOptions, SubmitUnclear, TaskNotFound, UniqueConflict) as error:
             new.update(dict.fromkeys(old_ids, error))
             return

@@ -22,7 +22,7 @@ BATCH_SIZE = 100
 """How many tasks share a write at most, by default."""
 
 
-def store(ledger: Ledger, group: list[Item]) -> list[Task]:
+def store(ledger: Ledger, group: list[Item], submit: Submit | None = None) -> list[Task]:
     """Store a group of items as one batch. An item that is unique is a group of its own.
 
     Raises:
@@ -31,7 +31,7 @@ def store(ledger: Ledger, group: list[Item]) -> list[Task]:
         UniqueConflict: if there is another task with its key.
         UnknownDependency: if a dependency does not exist.
     """
-    write = _Write(group, Submit())
+    write = _Write(group, submit or Submit())
     _mark(ledger, [write])
     return _store(ledger, write)
 
