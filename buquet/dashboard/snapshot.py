@@ -93,8 +93,8 @@ class Latest:
             queue = Queue(cast(Store, store))
         try:
             workers = queue.inspector.named(queue.workers())
-            queue_by_type = self._queue.inspector.queue_by_type(workers)  # it knows the functions
-            found = stats.count(queue.ledger, workers, queue_by_type, is_quick=True)
+            known = self._queue.inspector.queue_by_type(workers)  # only it knows the functions
+            found = queue.inspector.stats(workers, known=known)
             now = queue.now()
             ended = stats.ended_lately(self._remembered(workers, now), now, minutes=MINUTES)
             return Snapshot(now, workers, ended, found), store.spent

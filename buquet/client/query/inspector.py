@@ -156,14 +156,17 @@ class Inspector:
         workers: Collection[WorkerRecord],
         only: QueueFilter | None = None,
         *,
+        known: Mapping[str, str] | None = None,
         is_quick: bool = True,
     ) -> Stats:
         """Count tasks with heartbeats that have been read; for a live view, with few requests.
 
+        `known` has the queue names of types, if they have been looked up.
+
         Raises:
             InvalidOptions: if the types of a wanted queue are not known, unless the count is quick.
         """
-        known = only.queue_by_type if only else self.queue_by_type(workers)
+        known = only.queue_by_type if only else known or self.queue_by_type(workers)
         found = stats.count(self._ledger, workers, known, only, is_quick=is_quick)
         if only and not is_quick:
             only.require_known()
