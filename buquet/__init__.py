@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from buquet.client.query.stats import Stats
     from buquet.client.query.tally import Counts
     from buquet.client.queue import Queue, connect
-    from buquet.client.registry import Registry, TaskFunction
+    from buquet.client.registry import Registry
     from buquet.client.schedules.schedules import (
         Periodic,
         PeriodicOptions,
@@ -73,6 +73,7 @@ if TYPE_CHECKING:
         Schedules,
     )
     from buquet.client.submit.options import Deadline, HasId, OnConflict, SubmitOptions
+    from buquet.client.task_function import TaskFunction
     from buquet.client.typed.schemas import Validator
     from buquet.clock import Clock, Event
     from buquet.core.backlog import Backlog
@@ -99,7 +100,8 @@ else:
             "client.query.stats": ["Stats"],
             "client.query.tally": ["Counts"],
             "client.queue": ["Queue", "connect"],
-            "client.registry": ["Registry", "TaskFunction"],
+            "client.registry": ["Registry"],
+            "client.task_function": ["TaskFunction"],
             "client.schedules.schedules": [
                 "Periodic",
                 "PeriodicOptions",

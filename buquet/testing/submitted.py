@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 from buquet.client import order
 from buquet.client.queue import Queue
-from buquet.client.registry import TaskFunction
+from buquet.client.task_function import TaskFunction
 from buquet.client.typed.encode import matches
 from buquet.core.model import Task
 

@@ -17,10 +17,11 @@ from django.core.signals import setting_changed
 
 from buquet.client.handler import Handler, HandlerOptions
 from buquet.client.queue import Queue
-from buquet.client.registry import P, R, Registry, TaskFunction
+from buquet.client.registry import Registry
 from buquet.client.schedule_sync import Declaration
 from buquet.client.schedules.periodic import PeriodicOptions
 from buquet.client.submit.options import SubmitOptions
+from buquet.client.task_function import P, R, TaskFunction
 from buquet.contrib.django.config import BACKEND, QueueConfig
 from buquet.contrib.django.queues import (
     PREFIX,

@@ -11,9 +11,9 @@ from typing import Any, cast
 from buquet.client import capture
 from buquet.client.handler import HANDLER_ONLY
 from buquet.client.intake import Prepared
-from buquet.client.registry import no_attribute
 from buquet.client.submit import resolve
 from buquet.client.submit.options import SubmitOptions
+from buquet.client.task_function import no_attribute
 from buquet.client.typed import round_trip
 from buquet.client.typed.losses import warning
 from buquet.contrib.django.compat import (
