@@ -53,6 +53,11 @@ class Eager:
         self._repeats = 0
         self._errors: list[BaseException] = []
 
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a task has been submitted to an eager queue."""
+        return bool(self._now)
+
     def add(self, queue: Changes, submitted: Sequence[Task], *, is_nested: bool) -> None:
         """Take tasks that have been submitted; nested ones by a handler or a hook."""
         parent = current_task.get()

@@ -18,6 +18,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, TypeVar
 
+from buquet.client.order import Owner, submitter
 from buquet.client.typed.function import signature_of
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core import payload
@@ -40,9 +41,15 @@ F = TypeVar("F", bound=Hook)
 
 
 class Hooks(Forkable):
-    """The hooks of a queue, and the pending calls."""
+    """The hooks of a queue, and the pending calls.
 
-    def __init__(self) -> None:
+    Args:
+        by_loop: whether each loop makes the calls that it has caused, as in immediate mode.
+    """
+
+    def __init__(self, *, by_loop: bool = False) -> None:
+        self._by_loop = by_loop
+        self._of_loops: dict[Owner, deque[Callable[[], object]]] = {}
         self.expired: list[Hook] = []
         self.contexts: list[Callable[[], AbstractContextManager[object]]] = []
         """Make what surrounds each call to a hook, such as the application context of a site."""
@@ -53,6 +60,7 @@ class Hooks(Forkable):
     def after_fork_in_child(self) -> None:
         """Leave pending calls to the parent, and make those of the child in its own thread."""
         self._pending.clear()
+        self._of_loops.clear()
         self._hosts.clear()
 
     def collect(self, hooks: Sequence[Hook], *arguments: Any) -> None:
@@ -62,7 +70,8 @@ class Hooks(Forkable):
 
     def call_later(self, calls: Sequence[Callable[[], object]]) -> None:
         """Queue calls of our own, which take their place among those to hooks."""
-        self._pending.extend(calls)
+        loop = submitter.get() if self._by_loop else None
+        (self._of_loops.setdefault(loop, deque()) if loop else self._pending).extend(calls)
         for wake in tuple(self._hosts) if calls else ():
             wake()
 
@@ -90,12 +99,12 @@ class Hooks(Forkable):
 
     def run_pending(self) -> None:
         """Make the pending calls. Hold no lock here, since this may block."""
-        while self._pending:
-            try:
-                call = self._pending.popleft()
-            except IndexError:  # another thread was faster
-                return
-            call()
+        for loop, calls in tuple(self._of_loops.items()):
+            if not loop.is_open:
+                self._of_loops.pop(loop, None)
+            if not loop.is_open or loop is submitter.get():
+                _call_each(calls)
+        _call_each(self._pending)
 
     def call(self, hook: Hook, *arguments: Any) -> None:
         """Call a hook within its contexts."""
@@ -119,6 +128,15 @@ class Hooks(Forkable):
             )
             if isinstance(error, TaskTimeout) or is_ctrl_c(error):
                 raise
+
+
+def _call_each(calls: deque[Callable[[], object]]) -> None:
+    while calls:
+        try:
+            call = calls.popleft()
+        except IndexError:  # another thread was faster
+            return
+        call()
 
 
 def about(task: Task) -> dict[str, str]:

@@ -79,7 +79,7 @@ class Loop:
         owner, loop = order.owner_of(batch_id), self
         while loop is not owner and loop._outer:  # a handler may call `drain`
             loop = loop._outer
-        return isinstance(owner, Loop) and owner is not loop and owner.is_open
+        return owner is not None and owner is not loop
 
     def drain(self, join: Join, member: Member) -> None:
         """Run what is due for a worker that has been started, and all that this leads to."""

@@ -23,7 +23,14 @@ from buquet.core.model import Task
 KEPT = 5000
 """Of how many batches the order is remembered: as many as a worker keeps in its table."""
 
-submitter: ContextVar[object] = ContextVar("buquet_loop", default=None)
+
+class Owner(Protocol):
+    """A loop, which runs the tasks that are submitted within it."""
+
+    is_open: bool
+
+
+submitter: ContextVar[Owner | None] = ContextVar("buquet_loop", default=None)
 """The loop that is to run the tasks which this context submits."""
 
 _serials = count(1)
@@ -53,7 +60,7 @@ class Submit:
     """One call that stores tasks. It is created in the caller's context."""
 
     serial: int = field(factory=_serials.__next__)
-    owner: object = field(factory=submitter.get)
+    owner: Owner | None = field(factory=submitter.get)
     _began: datetime | None = None
 
     def lag(self, created_at: datetime) -> int:
@@ -63,17 +70,21 @@ class Submit:
 
     def note(self, batch_id: str, items: Sequence[_Item], created_at: datetime | None) -> None:
         """Remember a batch. Without a time, it may turn out to be that of another submit."""
-        if created_at is None and batch_id in _known:
+        if created_at is None and (known := _known.get(batch_id)):
+            if owner_of(batch_id) is None:
+                _known[batch_id] = known._replace(owner=self.owner)
             return
         fixed = tuple(n for n, each in enumerate(items) if each.options.get("schedule_at"))
         numbers = array("I", [each.number for each in items])
-        _known[batch_id] = _Batch(self, numbers, fixed, self.lag(created_at) if created_at else 0)
+        lag = self.lag(created_at) if created_at else 0
+        _known[batch_id] = _Batch(self, self.owner, numbers, fixed, lag)
         if len(_known) > KEPT:
             _known.popitem(last=False)  # atomic, where an iterator would not be
 
 
 class _Batch(NamedTuple):
     submit: Submit
+    owner: Owner | None
     numbers: Sequence[int]
     fixed: tuple[int, ...]
     """The positions of the tasks with `schedule_at`."""
@@ -120,10 +131,10 @@ def has_fixed_time(task: Task) -> bool:
     return is_waiting and known is not None and known.position(task) in known.fixed
 
 
-def owner_of(batch_id: str) -> object:
-    """Return the loop within which a batch was submitted, if any."""
+def owner_of(batch_id: str) -> Owner | None:
+    """Return the loop within which a batch was submitted, while that is under way."""
     known = _known.get(batch_id)
-    return known.submit.owner if known else None
+    return known.owner if known and known.owner and known.owner.is_open else None
 
 
 def micros(moment: datetime) -> int:

@@ -11,10 +11,12 @@ from buquet.client.loop import Bid, Loop
 from buquet.client.order import Place, first_place
 from buquet.client.queue import Queue
 from buquet.client.reporter import WorkerHooks
+from buquet.clock import EPOCH
 from buquet.core import index, keys
 from buquet.core.batch import Commit
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.slots import BLOCK
+from buquet.store.location import url_of
 from buquet.worker.events import RunReport
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.messages import Candidate
@@ -27,6 +29,9 @@ FIRST, LAST = Place(-(10**9), 0, 0, 0), Place(10**9, 0, 0, 0)
 
 class Drain(Run):
     """Follows the same plan as any run, in the calling thread and in an exact order.
+
+    On S3, it saves the requests that only serve the order: it stays with a batch that it has
+    begun, claims with a result, and checks a large join no more often than a worker does.
 
     Args:
         retries: whether to wait for tasks that this run postpones.
@@ -45,6 +50,8 @@ class Drain(Run):
         retries: bool,
     ) -> None:
         self._loop, self._retries = loop, retries
+        self._is_exact = bool(queue.immediate) or not url_of(queue.store).startswith("s3:")
+        self._task_places: dict[str, tuple[Task, Place]] = {}  # each write asks for a whole batch
         self._places: dict[str, Place] = {}  # of the batches that have been read, by entry key
         self._set_aside: dict[str, Candidate] = {}
         self._delayed: dict[str, float] = {}  # when entries are due, if it waits for retries
@@ -101,8 +108,9 @@ class Drain(Run):
         """Do a job, but claim no task behind the rival's. Return whether there was one."""
         self._rank, self._rival = rank, rival
         dispatcher = self.dispatcher
-        chore = None if dispatcher.next_claim() else dispatcher.take_chore(math.inf)
-        job = chore or dispatcher.next(block=False)
+        is_chore_first = self._is_exact and not dispatcher.next_claim()
+        chore = dispatcher.take_chore(math.inf) if is_chore_first else None
+        job = chore or dispatcher.next(block=False) or dispatcher.take_chore(math.inf)
         if job is None:
             return False
         self.do(job)
@@ -135,7 +143,14 @@ class Drain(Run):
 
     def place_of(self, task: Task) -> Place:
         """Return the place of a pending task."""
-        return self._loop.eager.place_of(task)
+        known = self._task_places.get(task.id)
+        if known and known[0] is task:
+            return known[1]
+        place = self._loop.eager.place_of(task)
+        # The place of a unique or an eager task is settled only after its commit.
+        if not (self._loop.eager.is_in_use or keys.is_named(task.id)):
+            self._task_places[task.id] = task, place
+        return place
 
     def place_of_batch(self, candidate: Candidate) -> Place:
         """Return the place of a batch's next task; until it is read, the best that it may have."""
@@ -149,7 +164,8 @@ class Drain(Run):
         place = self._note(batch)
         if self._has_checks() or self._loop.eager.is_behind or self._is_held_back(batch.id, place):
             return False
-        if with_result and (batch.marks or self._has_hooks() or not self._loop.is_alone):
+        may_change = with_result and self._is_exact
+        if may_change and (batch.marks or self._has_hooks() or not self._loop.is_alone):
             return False  # dependents, hooks or other workers may have a more urgent task by then
         if not with_result and place == self._expected:
             return True
@@ -170,6 +186,7 @@ class Drain(Run):
             error = commit.errors.get(task.id) if revision.by == self._settings.id else None
             if error and error.is_failure:
                 self.errors.setdefault(task.id, error.exception)
+            self._task_places.pop(task.id, None)
             if revision.event == "failed":
                 self.failed.add(task.id)
         for key in commit.dropped:
@@ -182,7 +199,10 @@ class Drain(Run):
     def _note(self, batch: Batch) -> Place:
         pending = (each for each in batch.active if each.status is TaskStatus.PENDING)
         place = min(map(self.place_of, pending), default=LAST)
-        self._places[index.entry_of(batch).key] = place
+        entry = index.entry_of(batch)
+        if not self._is_exact and place.serial:
+            place = place._replace(number=first_place(entry, EPOCH).number)
+        self._places[entry.key] = place
         return place
 
     def _must_wait(self, candidate: Candidate) -> bool:
@@ -194,7 +214,7 @@ class Drain(Run):
 
     def _has_checks(self) -> bool:
         """Return whether dependents wait to be unblocked."""
-        return self.dispatcher.wakes.due_at() < math.inf
+        return self._is_exact and self.dispatcher.wakes.due_at() < math.inf
 
     def _has_hooks(self) -> bool:
         owners = (self._hooks, *(each.hooks for each in self._registry.handlers.values()))

@@ -24,6 +24,7 @@ from buquet.client.registry import Registry, with_included
 from buquet.client.reporter import WorkerHooks
 from buquet.client.schedule_sync import Declaration, sync_schedules
 from buquet.client.task_hooks import HookDecorators, TaskHooks, hooks_of
+from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.core.durations import Duration
 from buquet.core.schedule import Schedule
 from buquet.errors import ConfigurationError
@@ -114,6 +115,8 @@ class Worker(HookDecorators):
         self._adopted: set[Handler] = set()
         self._adopted_hooks = TaskHooks()
         """The startup and shutdown hooks that it has from its registries."""
+        self._lock = threading.RLock()  # in immediate mode, several threads may start it at once
+        renew_lock_after_fork(self, threading.RLock)
         self._adopt()
         self._stop = queue.store.clock.event()
         if queue.immediate is not None:
@@ -184,7 +187,8 @@ class Worker(HookDecorators):
     @property
     def task_types(self) -> tuple[str, ...]:
         """The task types that it serves."""
-        self._adopt()
+        with self._lock:
+            self._adopt()
         return selected_types(self._registry.handlers, self.settings)
 
     @property
@@ -336,7 +340,8 @@ class Worker(HookDecorators):
         self._try_store()
         hooks = self._hooks_for(self.task_types)
         if self.queue.immediate is not None and hooks.startup:
-            self._start_once(self.queue.immediate)
+            with self._lock:
+                self._start_once(self.queue.immediate)
             hooks = evolve(hooks, startup=[], shutdown=[])
         with self._taking_turn() as is_alone:
             # Two runs with one id would take back each other's claims.
