@@ -46,6 +46,7 @@ class Loop:
         self.eager = Eager()
         self.has_begun = False
         self.is_open = False
+        self.batches: list[str] = []
         self._outer = current_loop()
         self._workers: dict[Callable[[], Iterable[Join]], None] = {}
         self._has_news = False
@@ -62,6 +63,7 @@ class Loop:
             order.submitter.reset(token)
             # The order of submits refers to this loop for long.
             self.eager, self._workers, self._members, self._outer = Eager(), {}, {}, None
+            self.batches = []
 
     def call(self, workers: Callable[[], Iterable[Join]]) -> None:
         """Have the workers of a queue take part, since a task has been submitted to it."""

@@ -28,6 +28,8 @@ class Owner(Protocol):
     """A loop, which runs the tasks that are submitted within it."""
 
     is_open: bool
+    batches: list[str]
+    """The ids of those that have been submitted within it."""
 
 
 submitter: ContextVar[Owner | None] = ContextVar("buquet_loop", default=None)
@@ -70,6 +72,8 @@ class Submit:
 
     def note(self, batch_id: str, items: Sequence[_Item], created_at: datetime | None) -> None:
         """Remember a batch. Without a time, it may turn out to be that of another submit."""
+        if self.owner and created_at:
+            self.owner.batches.append(batch_id)
         if created_at is None and (known := _known.get(batch_id)):
             if owner_of(batch_id) is None:
                 _known[batch_id] = known._replace(owner=self.owner)

@@ -53,6 +53,8 @@ class Drain(Run):
         self._is_exact = bool(queue.immediate) or not url_of(queue.store).startswith("s3:")
         self._task_places: dict[str, tuple[Task, Place]] = {}  # each write asks for a whole batch
         self._places: dict[str, Place] = {}  # of the batches that have been read, by entry key
+        self._observed: set[str] = set()  # ids of batches
+        self._checked = len(loop.batches)
         self._set_aside: dict[str, Candidate] = {}
         self._delayed: dict[str, float] = {}  # when entries are due, if it waits for retries
         self._expected, self._rank = LAST, 0
@@ -94,6 +96,9 @@ class Drain(Run):
         self._expected = LAST
         if self.dispatcher.next_claim():
             return FIRST
+        if self._has_missed_a_submit():
+            self._checked = len(self._loop.batches)
+            self.poller.poll_once()
         self.poller.step()
         if self._has_checks():
             return FIRST
@@ -162,7 +167,8 @@ class Drain(Run):
     def is_next(self, batch: Batch, *, with_result: bool) -> bool:
         """Return whether the write of a batch may claim its next task."""
         place = self._note(batch)
-        if self._has_checks() or self._loop.eager.is_behind or self._is_held_back(batch.id, place):
+        is_outdated = self._has_checks() or self._has_missed_a_submit()
+        if is_outdated or self._loop.eager.is_behind or self._is_held_back(batch.id, place):
             return False
         may_change = with_result and self._is_exact
         if may_change and (batch.marks or self._has_hooks() or not self._loop.is_alone):
@@ -193,6 +199,7 @@ class Drain(Run):
             self._places.pop(key, None)
             self._delayed.pop(key, None)
         if commit.new.unfinished:
+            self._observed.add(commit.new.id)
             self._note(commit.new)
             self.note_keys([index.entry_of(commit.new).key])
 
@@ -215,6 +222,13 @@ class Drain(Run):
     def _has_checks(self) -> bool:
         """Return whether dependents wait to be unblocked."""
         return self._is_exact and self.dispatcher.wakes.due_at() < math.inf
+
+    def _has_missed_a_submit(self) -> bool:
+        """Return whether a task has submitted through another `Queue`, perhaps to this store."""
+        batches = self._loop.batches
+        while self._checked < len(batches) and batches[self._checked] in self._observed:
+            self._checked += 1
+        return self._is_exact and self._checked < len(batches)
 
     def _has_hooks(self) -> bool:
         owners = (self._hooks, *(each.hooks for each in self._registry.handlers.values()))

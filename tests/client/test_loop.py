@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 from flask import Flask, current_app, has_request_context
 
-from buquet import RetryableError, Worker, connect
+from buquet import Queue, RetryableError, Worker, connect
 from buquet.contrib.flask import Buquet
 from buquet.testing import FakeClock, assert_submitted
 
@@ -57,16 +57,23 @@ def test_tasks_drain_in_the_order_of_their_submits(way, clock):
     queue = connect("memory:", **options)
     SUBMITS[way](queue)
 
-    serving(type(queue)(queue.store), a=ran.append, b=ran.append).drain()
+    serving(Queue(queue.store), a=ran.append, b=ran.append).drain()
 
     assert ran == TWELVE
     assert assert_submitted(queue, "a").input >= 10
 
 
-def test_a_task_that_a_hook_submits_passes_the_rest_of_a_batch(buquet_queue):
+@pytest.mark.parametrize("by", ["hook", "another connection"])
+def test_an_urgent_task_passes_the_rest_of_a_batch(buquet_queue, by):
+    def job(number):
+        ran.append(number)
+        if by != "hook" and not number:
+            Queue(buquet_queue.store).submit("job", 9, priority=1)
+
     ran = []
-    worker = serving(buquet_queue, job=ran.append)
-    worker.on_success(lambda task: task.input or buquet_queue.submit("job", 9, priority=1))
+    worker = serving(buquet_queue, job=job)
+    if by == "hook":
+        worker.on_success(lambda task: task.input or buquet_queue.submit("job", 9, priority=1))
     buquet_queue.submit_many([("job", n) for n in range(3)])
 
     worker.drain()
