@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from inspect import CO_GENERATOR
 from types import FrameType
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from attrs import define, field
@@ -25,6 +26,7 @@ from buquet.core.model import Batch, Task
 from buquet.core.transitions import Facts
 from buquet.store import Listed, MemoryStore, Store, walk
 from buquet.testing import FakeClock
+from buquet.worker.run import Run
 
 CRASH_POINTS = "crash points"
 """The property of a test that says at how many points an act was broken; the summary lists them."""
@@ -195,3 +197,10 @@ def wait_until(holds: Callable[[], bool], seconds: float = 30.0) -> None:
         never.wait(pause)
         seconds, pause = seconds - pause, min(2 * pause, 0.01)
     raise AssertionError("It did not come about.")
+
+
+def drain_with_prefetch(worker: Worker) -> None:
+    """Drain in the calling thread, but claim tasks as a pool thread does."""
+    init = Run.__init__
+    with patch.object(Run, "__init__", lambda *given, **_: init(*given)):
+        worker.drain()

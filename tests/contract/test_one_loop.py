@@ -13,6 +13,7 @@ from attrs import define, field
 
 from buquet import Registry, RetryableError, RetryPolicy, Worker, connect
 from buquet.testing import FakeClock
+from tests.contract.ways import over
 
 TYPES = ("a", "b", "c")
 BACKOFF = RetryPolicy(initial_seconds=10)
@@ -184,3 +185,23 @@ def test_all_modes_agree(seed, tmp_path):
 @pytest.mark.parametrize("seed", range(4, 40))
 def test_all_modes_agree_on_more_programs(seed, tmp_path):
     check(seed, tmp_path)
+
+
+@over(["registry"], ["single"], ["drain", "thread"])
+def test_only_a_worker_prefers_a_near_deadline(app):
+    app.deploy()
+    app.serve(threads=1)
+
+    older, urgent = app.run(app.submit(), app.submit(ttl_seconds=9))
+
+    assert (urgent.started_at < older.started_at) == app.keeps("a near deadline goes first")
+
+
+@over(["registry"], ["single"], ["drain", "immediate", "thread"])
+def test_only_a_worker_spreads_retries(app):
+    app.deploy("raise OSError", "retry_policy=RetryPolicy(initial_seconds=3600)")
+
+    [task] = app.run(app.submit())
+
+    wait = task.available_at - task.updated_at
+    assert (wait < timedelta(hours=1)) == app.keeps("retries are spread")

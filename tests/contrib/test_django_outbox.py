@@ -320,7 +320,8 @@ def test_in_a_test_case_only_captured_callbacks_submit(site, immediate):
 
 
 @pytest.mark.parametrize("how", ["orm", "sql"])
-def test_eager_retries_in_a_test_case_end_with_the_error_of_the_database(site, how):
+def test_eager_retries_in_a_test_case_end_with_the_error_of_the_database(site, how, monkeypatch):
+    monkeypatch.setattr(commit, "_transactions", {})  # this one is never committed
     connection, attempts = connections[site.database], []
 
     def duplicate(_):

@@ -21,7 +21,7 @@ from buquet import (
 )
 from buquet.core.model import Task
 from buquet.testing import Crash, FaultyStore
-from tests.helpers import CRASH_POINTS, World
+from tests.helpers import CRASH_POINTS, World, drain_with_prefetch
 
 Prepare = Callable[[World, Queue], list[Task]]
 Act = Callable[[World, Queue, list[Task]], list[Task] | None]
@@ -165,7 +165,7 @@ def parked(world: World, queue: Queue, tasks: list[Task]) -> None:
             run.claims.refresh()
         raise ValueError("again")
 
-    worker.drain()
+    drain_with_prefetch(worker)
     world.clock.advance(minutes=1)
     worker.drain()
 

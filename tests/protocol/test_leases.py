@@ -9,7 +9,7 @@ from typing import Any
 from buquet import Sweeper, TaskStatus, Worker
 from buquet.core import transitions
 from buquet.worker.jobs import Claim, Outcome
-from tests.helpers import World
+from tests.helpers import World, drain_with_prefetch
 
 
 def test_a_worker_that_was_seen_alive_is_read_again_when_its_lease_should_have_lapsed() -> None:
@@ -116,7 +116,7 @@ def test_a_task_whose_claim_is_lost_while_it_waits_for_a_thread_is_not_begun() -
             run.claims.refresh()
         return input
 
-    worker.drain()
+    drain_with_prefetch(worker)
 
     assert runs == [1]
     assert world.queue().get(second.id).status is TaskStatus.PENDING
