@@ -17,7 +17,7 @@ from buquet.testing import FaultyStore
 from buquet.worker.claim.claimed_batch import GATHER_SECONDS
 from buquet.worker.jobs import Claim, Outcome
 from buquet.worker.run import Run
-from tests.helpers import World, change_task
+from tests.helpers import World, change_task, drain_with_prefetch
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def test_without_a_poll_loop_results_wait_for_nothing(world: World) -> None:
     def look(input: int) -> None:
         seen.append(world.statuses()[first.id])
 
-    worker.drain()
+    drain_with_prefetch(worker)
 
     assert seen == [TaskStatus.RUNNING, TaskStatus.COMPLETED]
 
@@ -179,7 +179,7 @@ def test_a_limit_is_kept_also_when_claims_are_lost(world: World) -> None:
         return change_task(batch, tasks[0].id, facts, lambda task: transitions.recover(task, facts))
 
     worker._registry.usage.note_duration("ok", 0.001)
-    worker.drain()
+    drain_with_prefetch(worker)
 
     assert len(running) >= 4
     assert max(running) == 1

@@ -28,7 +28,7 @@ from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.jobs import Claim
 from buquet.worker.scheduler.usage import LocalLimit
-from tests.helpers import World
+from tests.helpers import World, drain_with_prefetch
 
 T = TypeVar("T")
 
@@ -282,7 +282,7 @@ def test_a_task_that_must_not_die_with_others_is_not_claimed_ahead(world: World,
     worker = Worker(world.queue(seed=2), check=False)
     seen = claims_while_running(world, worker)
 
-    worker.drain()
+    drain_with_prefetch(worker)
 
     assert max(seen) == 1
     assert len(seen) == 10
