@@ -81,7 +81,7 @@ def add(a: int, b: int = 1) -> int:
         (lambda queue: queue.cancel_many(limit=3), "A limit alone is not enough"),
         (lambda queue: queue.replay_many(state="failed"), "Valid options: .*limit.*status.*ttl"),
         (lambda queue: queue.submit({"a": 1}, "ok"), "{'a': 1} is not a task type"),
-        (lambda queue: queue.submit_many([("ok", 1), ("ok", 2, {"ttl": 3})]), r"^tasks\[1\]: ttl"),
+        (lambda queue: queue.submit_many([("ok", 1), ("ok", 2, {"ttl": ""})]), r"^tasks\[1\]: ttl"),
         (
             lambda queue: queue.submit("ok", idempotency_key=True),
             "idempotency_key must be a string",

@@ -358,6 +358,7 @@ def test_a_transaction_waits_once_for_a_store_that_is_down(site, hangs, monkeypa
         with (
             backends(default={"url": "s3://bucket", "endpoint_url": endpoint, "give_up_after": 1}),
             patch.object(commit, "WAIT_SECONDS", 0.1),
+            patch.object(commit, "_transactions", {}),  # an earlier rollback leaves its allowance
             patch.object(commit, "wait", wraps=commit.wait) as wait,
         ):
             with site.atomic():

@@ -71,14 +71,6 @@ def test_text_in_the_place_of_a_time_is_refused_with_the_remedy(option: str) -> 
         queue.submit("ok", **{option: "2026-12-24T17:00:00Z"})  # type: ignore[misc]
 
 
-@pytest.mark.parametrize("option", ["ttl", "delay"])
-def test_a_number_in_the_place_of_a_span_is_refused_with_the_remedy(option: str) -> None:
-    queue = Queue(MemoryStore())
-
-    with pytest.raises(InvalidOptions, match=rf"{option} must be .* timedelta\(seconds=5\)"):
-        queue.submit("ok", **{option: 5})  # type: ignore[misc]
-
-
 def test_a_task_that_expired_after_an_attempt_says_what_that_died_of() -> None:
     never = str(TaskExpired("id", datetime(2026, 1, 1, tzinfo=UTC)))
     after = str(TaskExpired("id", datetime(2026, 1, 1, tzinfo=UTC), "ValueError: no"))

@@ -17,6 +17,7 @@ MODULES = {"pickle", "cPickle", "shelve", "marshal", "dill", "yaml", "code", "co
 CALLS = {"eval", "exec", "compile", "__import__", "system", "popen", "import_module"}
 LOADERS = {
     "buquet/contrib/django/compat.py": {"import_module"},  # Django's own, by fixed names
+    "buquet/contrib/django/loading.py": {"import_module"},  # ROOT_URLCONF of the settings
     "buquet/lazy.py": {"import_module"},  # only modules of this package
     "buquet/process/loading.py": {"import_module"},
     "buquet/process/rebuilding.py": {"import_module"},
