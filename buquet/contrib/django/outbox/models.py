@@ -22,5 +22,6 @@ class Row(models.Model):  # type: ignore[misc]  # Django has no types
     class Meta:
         """Settings of the model."""
 
+        app_label = "buquet_outbox"  # imported without its app, it would join the enclosing one
         db_table = "buquet_outbox"
         default_permissions = ()
