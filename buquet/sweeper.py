@@ -102,6 +102,7 @@ class Sweeper:
         self._ledger: Ledger = queue.ledger
         self._schedules = queue.schedules
         self._hooks = queue.hooks
+        self._declared_queues = queue.inspector.declared_queues
         self._threads = threads
         self._seen: dict[str, tuple[datetime, int]] = {}
         """For batches already read: when there is next something to do, and how many of the tasks
@@ -346,7 +347,9 @@ class Sweeper:
         return current.batch, []
 
     def _why_late(self, task: Task) -> str:
-        return lateness.why_late(task, self._ledger.control.last.paused, self._read_fleet())
+        paused = self._ledger.control.last.paused
+        declared = self._declared_queues() if paused else {}
+        return lateness.why_late(task, paused, self._read_fleet(), declared)
 
     def _is_left_to_workers(self, entry: Entry) -> bool:
         """Return whether a batch may be waiting for a limit. Workers settle it in its turn."""

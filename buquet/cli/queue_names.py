@@ -15,20 +15,29 @@ from buquet.process.loading import load_worker
 
 
 def select(session: Session, queue: Queue, filters: Filters) -> Selection:
-    """Check filters. For a queue that no live worker knows, import the configured `app`.
-
-    Only then, since it may not be importable where the command runs.
-    """
+    """Check filters, and look up the types of their queues."""
     wanted = queue.inspector.select(filters)
-    if not (wanted.queues and wanted.queues.unknown and session.app) or session.site:
-        return wanted
+    if wanted.queues and wanted.queues.unknown and learn_from_app(session, queue):
+        return queue.inspector.select(filters)
+    return wanted
+
+
+def learn_from_app(session: Session, queue: Queue) -> bool:
+    """Import the configured `app`, and tell a queue its functions. Return whether there is one.
+
+    Call this only if no live worker knows the answer: `app` may not be importable here.
+    """
+    if session.site or not session.app:
+        return False
     try:
         session.export()
         with redirect_stdout(sys.stderr):
-            queue.intake.handlers.maps += load_worker(session.app).queue.intake.handlers.maps
+            known = load_worker(session.app).queue.intake
+        queue.intake.handlers.maps += known.handlers.maps
+        queue.intake.on_site = known.on_site
     except BuquetError as error:
         show.warn(f"Could not read the queue names of {session.app}: {error}")
-    return queue.inspector.select(filters)
+    return True
 
 
 def warn_of_unknown(wanted: Selection) -> None:

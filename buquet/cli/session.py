@@ -141,7 +141,11 @@ class Session:
             if url_of(queue.store) == "memory:" and is_test_run():
                 return queue
             _refuse_memory(url_of(queue.store))
-            return queue.opener(**options) if options and queue.opener else queue
+            if not (options and queue.opener):
+                return queue
+            own = queue.opener(**options)
+            own.intake.handlers, own.intake.on_site = queue.intake.handlers, queue.intake.on_site
+            return own
         if self.url is None:
             _point_to_manage_py("No store specified.", "pass --url")
         _refuse_memory(self.url)

@@ -243,4 +243,4 @@ def _pausable(task_type: str | None, queue_name: str | Iterable[str] | None) -> 
 
 def _queue_by_type(intake: Intake) -> dict[str, str]:
     known = (each for handlers in intake.handlers.maps for each in tuple(handlers.items()))
-    return {task_type: handler.queue_name for task_type, handler in known}
+    return {task_type: intake.on_site(handler).queue_name for task_type, handler in known}

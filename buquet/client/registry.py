@@ -176,6 +176,8 @@ class Registry(HookDecorators):
         root = self._root()
         if root is self:
             self._bind(queue, unless_bound=unless_bound)
+            if self._includers and not unless_bound:  # none of them has a queue yet
+                self._includers[-1].bind(queue)
         elif unless_bound:
             Registry._bind(self, queue, unless_bound=True)
         elif not (root._has_queue() and root.queue is queue):  # noqa: SLF001

@@ -3,10 +3,14 @@
 import json
 
 import pytest
+from attrs import evolve
 
+from buquet import Registry
 from buquet.cli.commands.top import _screen
+from buquet.cli.session import Session, Site
 from tests.cli.commands.test_workers import claim, record
 from tests.cli.terminal import on_terminal, without_colours
+from tests.helpers import wait_until
 
 SEND, RESIZE = "bookwyrm.emailing.send_email", "bookwyrm.preview_images.generate_preview_image_task"
 QUEUES = {SEND: "mail", RESIZE: "video"}
@@ -100,3 +104,27 @@ def test_fields_can_be_repeated(cli, queue):
     result = cli("list", "--json", "--fields", "status,name", "--fields", "attempt")
 
     assert json.loads(result.stdout) == [{"status": "pending", "name": "a", "attempt": 0}]
+
+
+def test_without_a_live_worker_the_application_knows_what_is_paused(command, queue, tmp_path):
+    (tmp_path / "jobs.py").write_text(APP.replace("queue_name=name", "queue_name=name * 2"))
+    (tmp_path / "buquet.toml").write_text('app = "jobs:worker"')
+    task = queue.submit("a", ttl=0.05)
+
+    assert command("pause", "aa").exit_code == 2
+    assert "spelling" not in command("pause", "--queue-name", "aa").stderr
+    assert "`buquet resume --queue-name aa`" in command("status", task.id).stderr
+    wait_until(lambda: queue.now() > task.expires_at)
+    command("sweep", "jobs:worker")
+    assert queue.get(task.id).expiry_reason == "paused"
+
+
+def test_a_command_that_opens_its_own_queue_knows_the_functions_and_defaults_of_its_site(queue):
+    tasks = Registry()
+    tasks.task("a")(lambda: None)
+    tasks.bind(queue)
+    queue.intake.on_site = lambda handler: evolve(handler, options={"queue_name": "video"})
+
+    with Session(site=Site(queue, "")).queue(is_new=True, give_up_after=1) as own:
+        assert own is not queue
+        assert own.inspector.queue_by_type() == {"a": "video"}

@@ -427,3 +427,13 @@ def test_each_queue_of_a_worker_knows_the_options_of_its_tasks(tasks: Registry) 
 
     assert (task.expires_at, task.max_retries) == (START + HOUR, 0)
     assert tasks.queue is first
+
+
+def test_bind_reaches_the_includer_after_a_worker_has_bound_the_included_registry():
+    top, mail, queue = Registry(), Registry(), World().queue()
+    top.include(mail)
+    Worker(queue, mail)
+
+    mail.bind(queue)
+
+    assert top.queue is queue

@@ -104,3 +104,8 @@ def test_none_undoes_the_default_of_a_registry(buquet_queue):
     worker.drain(retries=True)
 
     assert buquet_queue.get(task.id).attempt == 2
+
+
+@pytest.mark.parametrize("ttl", [-0.001, -MINUTE], ids=str)
+def test_a_computed_ttl_that_has_passed_is_a_past_deadline(buquet_queue, ttl):
+    assert buquet_queue.submit("job", ttl=ttl).expires_at == buquet_queue.now()

@@ -139,8 +139,8 @@ def _index(queue: Queue) -> Iterator[Finding]:
 
 def _pauses(queue: Queue) -> Iterator[Finding]:
     paused = queue.paused()
-    what = "Everything" if EVERYTHING in paused else ", ".join(paused)
-    fault = f"{what} is paused. Workers skip these tasks until you run buquet resume."
+    what = "everything" if EVERYTHING in paused else ", ".join(paused)
+    fault = f"Paused: {what}. Workers skip these tasks until you run buquet resume."
     yield judged("pauses", fault if paused else "", "Nothing is paused.")
 
 

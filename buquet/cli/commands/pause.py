@@ -10,6 +10,7 @@ import typer
 
 from buquet.cli.options import QueueNames, listed
 from buquet.cli.output import show
+from buquet.cli.queue_names import learn_from_app
 from buquet.cli.session import Session
 from buquet.client.query.stats import ignoring_queue_pauses
 from buquet.client.queue import Queue
@@ -37,21 +38,24 @@ def pause(session: Session, *, task_type: AnyType = None, queue_name: QueueNames
         alive = [each for each in workers if not each.is_lapsed_at(now)]
         served = {name for each in alive for name in each.task_types}
         queues = queue.inspector.queue_by_type(alive)
-        if task_type in set(queues.values()) - queues.keys() - served:
+        is_unknown = {task_type, *(names or ())} - {None, EVERYTHING, *served, *queues.values()}
+        if is_unknown and learn_from_app(session, queue):
+            queues = queue.inspector.queue_by_type(alive)
+        found = queue.inspector.stats(workers)
+        waiting = {*found.unfinished, *(each.name for each in found.by_name)}
+        known = {*queues.values(), *map(found.queue_of, found.unfinished)} - {None}
+        if task_type in known - queues.keys() - served - waiting:
             raise InvalidOptions(
                 f"{task_type!r} is a queue, not a task type. Run: buquet pause --queue-name "
                 f"{task_type}"
             )
         queue.pause(task_type, queue_name=names)
-        found = queue.inspector.stats(workers)
     if is_created:
         show.warn(f"Created the file {str(path)!r} to store the pause.")
     _report(session, "paused", _keys(task_type, names))
-    waiting = {*found.unfinished, *(each.name for each in found.by_name)}
     if task_type not in {None, EVERYTHING, *served, *queues, *waiting}:
         show.note("Check the spelling. No task with this name is waiting.")
         show.note(f"If it is a queue, run: buquet pause --queue-name {task_type}")
-    known = {*queues.values(), *map(found.queue_of, found.unfinished)}
     if unknown := [name for name in names or () if name not in known]:
         show.note(f"Check the spelling. No live worker knows the queue {', '.join(unknown)}.")
     if names and (notice := ignoring_queue_pauses(alive)):

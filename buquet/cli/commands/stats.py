@@ -130,7 +130,9 @@ def note_pauses(paused: Collection[str]) -> None:
     """Say on stderr what is paused, if anything is: it explains why tasks wait."""
     if paused:
         what = "everything" if EVERYTHING in paused else ", ".join(map(texts.clean, paused))
-        show.note(f"Paused: {what}. Workers skip these tasks until you run `buquet resume`.")
+        only = "" if EVERYTHING in paused or len(paused) > 1 else f" {what}"
+        command = f"buquet resume{only.replace(QUEUE, '--queue-name ')}"
+        show.note(f"Paused: {what}. Workers skip these tasks until you run `{command}`.")
 
 
 def _numbers(found: Stats) -> Iterator[tuple[str, str, int]]:

@@ -20,7 +20,7 @@ from buquet.cli.output.lists import Layout, parse_fields
 from buquet.cli.output.report import code_of_many
 from buquet.cli.output.tree import show_tree, tree_as_json
 from buquet.cli.parsers import one_of
-from buquet.cli.queue_names import select, warn_of_unknown
+from buquet.cli.queue_names import learn_from_app, select, warn_of_unknown
 from buquet.cli.session import Session
 from buquet.cli.which import Which
 from buquet.client.query.ended import KEPT_BATCHES
@@ -33,7 +33,7 @@ from buquet.core.backlog import is_late
 from buquet.core.batch import task_in
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.moments import json_values
-from buquet.core.records import WorkerRecord, pauses_of
+from buquet.core.records import QUEUE, WorkerRecord, pauses_of, queue_of
 from buquet.errors import InvalidOptions, TaskNotFound, WaitTimeout
 from buquet.process import stdout
 from buquet.process.exits import DONE, FAILED
@@ -53,13 +53,16 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
             told = [_as_json(queue, task, alive) for task in tasks]
             is_one = len(task_ids) == 1 and task_ids != ["-"]
             show.say_json(told[0] if is_one else told)
-        paused = cache(queue.paused)
+        paused, learn = cache(queue.paused), cache(partial(learn_from_app, session, queue))
         for number, task in enumerate(() if session.as_json else tasks):
             if number:
                 show.say()
             _show(queue, task, alive)
             if task.status is TaskStatus.PENDING:
                 queues = queue.inspector.queue_by_type(alive())
+                may_be_paused = any(key.startswith(QUEUE) for key in paused())
+                if may_be_paused and not queue_of(task.task_type, queues) and learn():
+                    queues = queue.inspector.queue_by_type(alive())
                 note_pauses(pauses_of(paused(), task.task_type, task.name, queues))
                 if not any(task.task_type in each.task_types for each in alive()):
                     show.note(f"No running worker has a handler for {texts.clean(task.task_type)}.")

@@ -35,7 +35,7 @@ class Inspector:
     """Reads a queue in smaller steps than `Queue` does, so that a tool reads nothing twice."""
 
     _ledger: Ledger
-    _declared: Callable[[], Mapping[str, str]] = dict
+    declared_queues: Callable[[], Mapping[str, str]] = dict
     """Returns the queue names of the types whose functions this process knows."""
     _opened_at: float = field(init=False)
 
@@ -52,7 +52,7 @@ class Inspector:
         records = self._ledger.workers.all() if workers is None else workers
         alive = [each for each in records if not each.is_lapsed_at(now)]
         newer = (each for each in alive if (now - each.started_at).total_seconds() <= age)
-        return {**reported_queues(alive), **self._declared(), **reported_queues(newer)}
+        return {**reported_queues(alive), **self.declared_queues(), **reported_queues(newer)}
 
     def select(
         self, given: Filters, default: Collection[TaskStatus] = tuple(TaskStatus)

@@ -247,7 +247,8 @@ def _moment(given: Mapping[str, Any], start: datetime, *names: str) -> datetime 
     name, value = named[0], given[named[0]]
     if name in ("schedule_at", "expires_at"):
         return moment(value, name)
-    if name == "delay":  # like a time that has just passed, a negative one means now
+    # A computed one may have just passed. But a `ttl` of -1 means "never" in other queues.
+    if name == "delay" or not isinstance(value, int):
         value = max(_length(value, name), timedelta(0))
     return durations.later(start, span(value, name), what=name)
 

@@ -94,8 +94,8 @@ def test_none_means_no_deadline_and_zero_does_not() -> None:
 LATE = datetime(9999, 12, 31, tzinfo=UTC)
 
 REFUSED: list[tuple[dict[str, Any], str]] = [
-    ({"ttl": timedelta(seconds=-5)}, "ttl must not be negative"),
-    ({"ttl_seconds": -0.001}, "ttl_seconds must not be negative"),
+    ({"ttl": -1}, "ttl must not be negative"),
+    ({"ttl_seconds": -1}, "ttl_seconds must not be negative"),
     ({"ttl_seconds": float("nan")}, "ttl_seconds must be finite"),
     ({"ttl_seconds": float("inf")}, "ttl_seconds must be finite"),
     ({"ttl_seconds": 1e300}, "ttl_seconds is too long"),
