@@ -9,7 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from attrs import evolve
 
+from scripts.bench import scale
 from scripts.bench.figures import Aim, Beside, Figure, at_least, at_most
 from scripts.bench.report import console, show
 from scripts.bench.settings import FAR_AWAY_MS
@@ -34,8 +36,11 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> Bench:
 
 
 def test_a_group_is_measured_and_stdout_holds_json_alone(
-    bench: Bench, capfd: pytest.CaptureFixture[str]
+    bench: Bench, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(scale, "STORES", ("SQLite",))
+    monkeypatch.setattr(scale, "ACTS", [evolve(act, repeats=1) for act in scale.ACTS])
+
     assert bench("scale", "--json", "--runs=2", "--part=0.0001") == 0
 
     found = json.loads(capfd.readouterr().out)

@@ -95,6 +95,7 @@ def test_a_worker_is_found_from_any_folder_below_that_of_the_file(
     assert "Serving good, bad from sqlite:///" in caplog.text
 
 
+@pytest.mark.long
 def test_the_processes_of_a_worker_have_its_profile(
     process: Cli, configured: Path, worker_module: str
 ) -> None:

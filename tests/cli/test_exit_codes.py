@@ -131,6 +131,7 @@ def test_a_file_that_is_no_queue_is_unsuitable(command: Cli, tmp_path: Path) -> 
     assert len(result.stderr.splitlines()) == 1
 
 
+@pytest.mark.long
 def test_a_server_that_is_not_there_is_unreachable(process: Cli) -> None:
     (port,) = free_ports(1)
 
@@ -192,9 +193,9 @@ def test_an_exit_code_does_not_depend_on_stderr(
 @pytest.mark.parametrize(
     ("line", "full", "code", "lines"),
     [
-        ("list --limit many", "stderr", 2, 0),
+        pytest.param("list --limit many", "stderr", 2, 0, marks=pytest.mark.long),
         ("list", "stdout", 1, 1),
-        ("submit -t a", "stdout", 1, 1),
+        pytest.param("submit -t a", "stdout", 1, 1, marks=pytest.mark.long),
     ],
 )
 def test_python_adds_no_error_of_its_own_when_it_flushes_a_full_stream_at_exit(

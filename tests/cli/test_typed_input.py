@@ -141,7 +141,11 @@ for line in sys.argv[1:]:
 @pytest.mark.parametrize(
     ("name", "commands"),
     [
-        ("big", ["submit -t a -i @big", "submit -t a -i -", "submit-many big", "cancel -"]),
+        pytest.param(
+            "big",
+            ["submit -t a -i @big", "submit -t a -i -", "submit-many big", "cancel -"],
+            marks=pytest.mark.long,
+        ),
         ("buquet.toml", ["list"]),
     ],
 )

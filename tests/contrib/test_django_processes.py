@@ -70,6 +70,7 @@ def test_a_change_of_the_source_restarts_the_worker_and_releases_its_tasks(tmp_p
         assert events[:4] == ["created", "claimed", "released", "claimed"]
 
 
+@pytest.mark.long
 def test_manage_py_checks_the_settings_of_a_site_that_has_imported_no_tasks(tmp_path: Path) -> None:
     (tmp_path / "shop.py").touch()
     (tmp_path / "settings.py").write_text(SETTINGS + MISSPELT)
@@ -177,8 +178,20 @@ def test_the_processes_of_a_worker_serve_the_store_of_the_site_whatever_the_shel
     ("flags", "variables", "code", "expected"),
     [
         ([], {"BUQUET_WORKER_THREADS": "5"}, 0, "with 5 threads"),
-        (["--threads=7", "--processes=1"], {"BUQUET_WORKER_THREADS": "5"}, 0, "with 7 threads"),
-        ([], {"BUQUET_WORKER_THREADS": "x"}, 2, "buquet: Invalid value for BUQUET_WORKER_THREADS"),
+        pytest.param(
+            ["--threads=7", "--processes=1"],
+            {"BUQUET_WORKER_THREADS": "5"},
+            0,
+            "with 7 threads",
+            marks=pytest.mark.long,
+        ),
+        pytest.param(
+            [],
+            {"BUQUET_WORKER_THREADS": "x"},
+            2,
+            "buquet: Invalid value for BUQUET_WORKER_THREADS",
+            marks=pytest.mark.long,
+        ),
     ],
 )
 def test_a_worker_has_the_defaults_of_the_command_line(

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 from weakref import ref
 
 import pytest
@@ -206,26 +207,19 @@ def test_the_command_line_of_flask_runs_the_tasks_of_an_app_factory(tmp_path: Pa
     assert "nightly" in flask("buquet", "schedule", "sync")
 
 
-def test_the_command_line_of_flask_looks_for_a_bucket_where_the_app_does(tmp_path: Path) -> None:
-    place = {"BUQUET_ENDPOINT_URL": "http://127.0.0.1:1", "BUQUET_REGION_NAME": "fr-par"}
-    (tmp_path / "app.py").write_text(
-        "from flask import Flask\n"
-        "from buquet.contrib.flask import Buquet\n"
-        "app = Flask('shop')\n"
-        f"app.config.from_mapping(BUQUET_URL='s3://my-bucket', **{place})\n"
-        "Buquet(app)\n"
+def test_the_command_line_of_flask_looks_for_a_bucket_where_the_app_does() -> None:
+    app = Flask("shop")
+    app.config.from_mapping(
+        BUQUET_URL="s3://my-bucket",
+        BUQUET_ENDPOINT_URL="http://127.0.0.1:1",
+        BUQUET_REGION_NAME="fr-par",
     )
+    Buquet(app)
     keys = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test"}
 
-    done = subprocess.run(
-        [sys.executable, "-m", "flask", "buquet", "list"],
-        cwd=tmp_path,
-        env={**os.environ, **keys, "PYTHONPATH": os.pathsep.join(sys.path)},
-        capture_output=True,
-        check=False,
-        text=True,
-        timeout=60,
-    )
+    # A command exports its settings to the environment.
+    with patch.dict(os.environ, keys), app.app_context():
+        done = app.test_cli_runner().invoke(args=["buquet", "list"])
 
     assert "(region 'fr-par', endpoint 'http://127.0.0.1:1') can't be reached" in done.stderr
 

@@ -155,7 +155,7 @@ def python(site: Path, *arguments: str, settings: str = "") -> str:
     ("runner", "summary"),
     [
         ("django test", "\nOK\n"),
-        ("pytest -p buquet.testing.plugin", " 12 passed"),
+        pytest.param("pytest -p buquet.testing.plugin", " 12 passed", marks=pytest.mark.long),
         pytest.param("unittest", "\nOK\n", marks=pytest.mark.long),
         pytest.param("django test --parallel 2", "\nOK\n", marks=pytest.mark.long),
     ],
@@ -173,11 +173,16 @@ def test_each_test_has_an_empty_queue_in_memory(tmp_path: Path, runner: str, sum
     ("arguments", "settings"),
     [
         (["-c", "from test_cases import *; mail.outbox = []; add.enqueue(0, 0)"], ""),
-        (
+        pytest.param(
             ["-m", "django", "test", "test_cases.TestUnchangedSettings.test_bind"],
             "BUQUET_REAL_QUEUE_IN_TESTS = True",
+            marks=pytest.mark.long,
         ),
-        (["-m", "unittest", "test_cases.TestUnchangedSettings.test_bind"], ""),
+        pytest.param(
+            ["-m", "unittest", "test_cases.TestUnchangedSettings.test_bind"],
+            "",
+            marks=pytest.mark.long,
+        ),
     ],
     ids=["outside of tests", "on request", "beside the real database"],
 )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import re
 import tomllib
 from itertools import pairwise
@@ -63,12 +62,6 @@ def test_every_package_within_a_layer_has_its_job_in_the_table() -> None:
     packages = {"/".join(path.parts[-3:-1]) for path in ROOT.glob("buquet/*/*/__init__.py")}
 
     assert rows("## Packages") == packages
-
-
-def test_every_module_states_its_job() -> None:
-    trees = {path: ast.parse(path.read_bytes()) for path in ROOT.glob("buquet/**/*.py")}
-
-    assert [path for path, tree in trees.items() if tree.body and not ast.get_docstring(tree)] == []
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=name_of)

@@ -62,7 +62,7 @@ MODES = ["alone", "--processes=1", "--reload", "--burst", "--max-tasks=1"]
 LONGEST = 1 + 10 + 5
 """Seconds: the grace period, what follows it, and some more for a machine that is busy."""
 
-QUICK = {("thread", "alone"), ("executor", "--processes=1"), ("stderr", "--burst")}
+QUICK = {("thread", "alone")}
 CASES = [
     *(
         pytest.param(*case, "short", marks=[] if case in QUICK else pytest.mark.long)

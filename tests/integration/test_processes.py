@@ -50,6 +50,7 @@ def queue(environment: dict[str, str]) -> Iterator[Queue]:
 # --- stopping
 
 
+@pytest.mark.long
 def test_a_task_that_outlasts_the_grace_period_is_released_at_once(
     environment: dict[str, str], queue: Queue
 ) -> None:
@@ -68,6 +69,7 @@ def test_a_task_that_outlasts_the_grace_period_is_released_at_once(
     assert queue.get(task.id).output == 7
 
 
+@pytest.mark.long
 def test_a_worker_that_was_held_beyond_its_lease_changes_nothing_of_what_another_did(
     environment: dict[str, str], queue: Queue
 ) -> None:
@@ -113,6 +115,7 @@ def test_a_task_that_takes_its_process_down_fails_alone(
     assert "exited with code 9; another will replace it in 0.5 s." in told
 
 
+@pytest.mark.long
 def test_processes_stop_when_their_supervisor_is_killed(
     environment: dict[str, str], queue: Queue
 ) -> None:
@@ -208,7 +211,11 @@ def test_forked_children_with_the_worker_of_their_parent_are_two_workers(
 # --- as process 1
 
 
-@pytest.mark.parametrize("more", [[], ["--processes=1"]], ids=["alone", "supervisor"])
+@pytest.mark.parametrize(
+    "more",
+    [[], pytest.param(["--processes=1"], marks=pytest.mark.long)],
+    ids=["alone", "supervisor"],
+)
 def test_process_1_takes_signals_and_reaps_what_handlers_left_behind(
     environment: dict[str, str], queue: Queue, more: list[str]
 ) -> None:

@@ -41,7 +41,7 @@ def test_classes_that_pickle_cannot_carry(queue: Queue, is_isolated: bool) -> No
     assert isinstance(inner.exceptions[0], KeyError)
 
 
-@pytest.mark.parametrize("is_isolated", [False, True])
+@pytest.mark.parametrize("is_isolated", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_huge_messages_are_shortened_for_any_formatter(
     queue: Queue, caplog: pytest.LogCaptureFixture, is_isolated: bool
 ) -> None:

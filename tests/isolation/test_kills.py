@@ -39,7 +39,7 @@ def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
         pytest.param("fork and exit", "exited with code 3", marks=pytest.mark.long),
         pytest.param("exec", "closed its connection", marks=pytest.mark.long),
         pytest.param("raise", "no luck", marks=pytest.mark.long),
-        ("return", None),
+        pytest.param("return", None, marks=pytest.mark.long),
     ],
 )
 def test_a_handler_costs_only_its_attempt(

@@ -50,7 +50,9 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("command", ["shop/jobs.py", "-m shop.jobs"])
+@pytest.mark.parametrize(
+    "command", ["shop/jobs.py", pytest.param("-m shop.jobs", marks=pytest.mark.long)]
+)
 def test_a_script(queue: Queue, tmp_path: Path, command: str) -> None:
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop/jobs.py").write_text(SCRIPT)
@@ -104,6 +106,7 @@ def test_a_local_function_is_refused(queue: Queue, worker: Worker) -> None:
     assert not queue.workers()
 
 
+@pytest.mark.long
 def test_local_middleware_is_refused(worker: Worker) -> None:
     worker.middleware(lambda _: nullcontext())
     with pytest.raises(ConfigurationError, match="can't import the middleware"):

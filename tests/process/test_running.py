@@ -164,6 +164,7 @@ def test_a_sweep_expires_what_is_late_and_tells_how_many(cli: Cli, queue: Queue)
     assert {queue.get(task.id).status for task in tasks} == {TaskStatus.EXPIRED}
 
 
+@pytest.mark.long
 def test_sweeps_that_overlap_expire_each_task_once(
     environment: dict[str, str], url: str, tmp_path: Path
 ) -> None:
@@ -222,6 +223,7 @@ def test_a_sweeper_sweeps_and_plans_at_once_serves_metrics_and_stops_when_asked_
     assert len(list(queue.list("pending"))) >= 10  # well beyond its next sweep
 
 
+@pytest.mark.long
 def test_a_sweeper_goes_on_sweeping(
     environment: dict[str, str], queue: Queue, tmp_path: Path
 ) -> None:

@@ -105,6 +105,7 @@ def test_waking_the_main_thread_is_no_request() -> None:
         assert numbers.get(timeout=10) == signal.SIGHUP
 
 
+@pytest.mark.long
 def test_a_group_that_is_signalled_while_the_supervisor_passes_it_on_keeps_its_grace(
     environment: dict[str, str], folder: Path, queue: Queue
 ) -> None:
@@ -120,7 +121,9 @@ def test_a_group_that_is_signalled_while_the_supervisor_passes_it_on_keeps_its_g
     assert "Stopping at once" not in told
 
 
-@pytest.mark.parametrize("mode", [[], ["--processes=1"]], ids=str)
+@pytest.mark.parametrize(
+    "mode", [[], pytest.param(["--processes=1"], marks=pytest.mark.long)], ids=str
+)
 def test_a_worker_that_stops_says_what_it_waits_for_and_releases_it_at_a_second_signal(
     environment: dict[str, str], folder: Path, queue: Queue, mode: list[str]
 ) -> None:
@@ -233,7 +236,8 @@ def test_a_third_signal_ends_a_worker_at_once(environment: dict[str, str], folde
 # --- exit codes
 
 
-@pytest.mark.parametrize("code", [2, pytest.param(5, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("code", [2, 5])
 def test_a_handler_that_ends_its_process_is_taken_for_a_crash(
     environment: dict[str, str], folder: Path, queue: Queue, code: int
 ) -> None:
@@ -309,7 +313,11 @@ def test_a_handler_that_closes_stdout_fails_no_worker_unless_json_is_asked_for(
 # --- its surroundings
 
 
-@pytest.mark.parametrize("mode", [["--burst"], ["--burst", "--processes=1"]], ids=str)
+@pytest.mark.parametrize(
+    "mode",
+    [["--burst"], pytest.param(["--burst", "--processes=1"], marks=pytest.mark.long)],
+    ids=str,
+)
 def test_modules_that_are_named_like_those_of_python_do_no_harm(
     environment: dict[str, str], folder: Path, queue: Queue, mode: list[str]
 ) -> None:
@@ -332,6 +340,7 @@ def test_modules_that_are_named_like_those_of_python_do_no_harm(
     assert queue.get(task.id).status is TaskStatus.COMPLETED
 
 
+@pytest.mark.long
 def test_a_worker_that_starts_in_a_folder_that_was_removed_says_so(
     environment: dict[str, str], tmp_path: Path
 ) -> None:

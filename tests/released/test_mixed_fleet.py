@@ -95,6 +95,7 @@ def test_a_mixed_fleet_runs_each_task_once(versions, python, tmp_path, request, 
     assert json.loads(python(old, "-c", read).stdout) == [task.output for task in of_old]
 
 
+@pytest.mark.long
 def test_old_housekeeping_changes_nothing_of_format_3(versions, python, tmp_path):
     store = SqliteStore(tmp_path / "queue.db", clock=FakeClock(datetime.now(UTC) - timedelta(9)))
 

@@ -11,7 +11,6 @@ from unittest.mock import patch
 import pytest
 
 from buquet import Queue, TaskStatus, Worker, connect
-from buquet.store.base import PAGE
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock
 from tests.cli.commands.test_workers import claim, record
@@ -207,14 +206,16 @@ def test_list_says_when_there_is_more_than_the_usual_number(cli: Cli, queue: Que
     assert two.stderr == every.stderr == exact.stderr == ""
 
 
-def test_list_reads_every_page(cli: Cli, queue: Queue) -> None:
+def test_list_reads_every_page(cli: Cli, queue: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("store.base", "store.sqlite.store", "client.query.candidates"):
+        monkeypatch.setattr(f"buquet.{module}.PAGE", 20)
     past = queue.now() - timedelta(minutes=1)
-    queue.submit_many([("a", None) for _ in range(PAGE + 45)], batch_size=1, expires_at=past)
+    queue.submit_many([("a", None) for _ in range(45)], batch_size=1, expires_at=past)
     assert cli("sweep").exit_code == 0
 
     result = cli("list", "--status", "expired", "--all", "--json")
 
-    assert len({task["id"] for task in json.loads(result.stdout)}) == PAGE + 45
+    assert len({task["id"] for task in json.loads(result.stdout)}) == 45
 
 
 def test_cancel_shows_what_became_of_the_task(cli: Cli, queue: Queue) -> None:

@@ -125,7 +125,11 @@ worker = Worker(connect(), tasks, threads=1)
 """
 
 
-@pytest.mark.parametrize("arguments", [("worker", "--burst"), ("schedule", "sync")], ids=" ".join)
+@pytest.mark.parametrize(
+    "arguments",
+    [("worker", "--burst"), pytest.param(("schedule", "sync"), marks=pytest.mark.long)],
+    ids=" ".join,
+)
 def test_with_json_what_a_module_prints_goes_to_stderr(
     process: Cli, queue: Queue, tmp_path: Path, arguments: tuple[str, ...]
 ) -> None:
@@ -139,6 +143,7 @@ def test_with_json_what_a_module_prints_goes_to_stderr(
     assert ("talking" in result.stderr) == ("--burst" in arguments)
 
 
+@pytest.mark.long
 def test_processes_in_a_burst_leave_when_nothing_is_due_and_print_only_their_count_as_json(
     process: Cli, queue: Queue, tmp_path: Path
 ) -> None:
@@ -205,7 +210,9 @@ def test_a_worker_whose_threads_are_stuck_has_its_own_exit_code() -> None:
     assert code_of(TooManyLostThreads(3)) == 6
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize(
+    "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)]
+)
 def test_a_worker_that_is_stopped_during_its_import_ends_in_order(
     environment: dict[str, str], tmp_path: Path, number: signal.Signals
 ) -> None:

@@ -104,7 +104,7 @@ def test_a_pipe_gets_plain_lines_with_tabs_and_whole_fields(
     ]
 
 
-@pytest.mark.parametrize("unbuffered", ["", "1"])
+@pytest.mark.parametrize("unbuffered", ["", pytest.param("1", marks=pytest.mark.long)])
 def test_a_reader_that_leaves_early_is_no_error(
     environment: dict[str, str], queue: Queue, unbuffered: str
 ) -> None:
@@ -128,27 +128,35 @@ def test_a_reader_that_leaves_early_is_no_error(
     assert code in (0, 141)
 
 
+@pytest.mark.parametrize(
+    ("line", "code", "told"),
+    [
+        ("{program} sweep >&-", 0, [""]),
+        pytest.param("{program} cancel {id} 2>&-", 4, [""], marks=pytest.mark.long),
+        # The way of a pipe whose reader has gone before the first byte.
+        pytest.param(
+            "({program} --help; echo $? >&2) | true", 0, ["0\n", "141\n"], marks=pytest.mark.long
+        ),
+    ],
+    ids=["stdout", "stderr", "pipe"],
+)
 def test_a_closed_stdout_or_stderr_is_no_surprise(
-    environment: dict[str, str], queue: Queue
+    environment: dict[str, str], queue: Queue, line: str, code: int, told: list[str]
 ) -> None:
     task = queue.submit("a", ttl_seconds=0)
     program = f"{shlex.quote(sys.executable)} -m buquet"
 
-    def run(line: str) -> tuple[int, str, str]:
-        done = subprocess.run(
-            ["/bin/sh", "-c", line],
-            capture_output=True,
-            text=True,
-            check=False,
-            env=environment,
-            timeout=60,
-        )
-        return done.returncode, done.stdout, done.stderr
+    done = subprocess.run(
+        ["/bin/sh", "-c", line.format(program=program, id=task.id)],
+        capture_output=True,
+        text=True,
+        check=False,
+        env=environment,
+        timeout=60,
+    )
 
-    assert run(f"{program} sweep >&-") == (0, "", "")
-    assert run(f"{program} cancel {task.id} 2>&-") == (4, "", "")
-    # The way of a pipe whose reader has gone before the first byte.
-    assert run(f"({program} --help; echo $? >&2) | true") in [(0, "", "0\n"), (0, "", "141\n")]
+    assert (done.returncode, done.stdout) == (code, "")
+    assert done.stderr in told
 
 
 def test_input_from_a_closed_stdin_is_refused(

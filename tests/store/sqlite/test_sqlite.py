@@ -671,6 +671,7 @@ for name in range(8):
 """
 
 
+@pytest.mark.long
 def test_eight_processes_commit_without_lock_errors(tmp_path: Path) -> None:
     command = [sys.executable, "-c", COMMITTING, f"sqlite:///{tmp_path / 'queue.db'}"]
 
