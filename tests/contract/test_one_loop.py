@@ -205,3 +205,13 @@ def test_only_a_worker_spreads_retries(app):
 
     wait = task.available_at - task.updated_at
     assert (wait < timedelta(hours=1)) == app.keeps("retries are spread")
+
+
+@over(["registry"], ["single"], ["eager"])
+def test_the_waits_of_eager_mode_use_up_no_deadline(app):
+    policy = "retry_policy=RetryPolicy(initial_seconds=40, factor=1, jitter=0)"
+    app.deploy("if context.attempt < 3: raise OSError", policy)
+
+    task = app.submit(ttl=60)
+
+    assert (task.status == "expired") == app.keeps("waits use up a deadline")

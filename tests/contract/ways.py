@@ -23,6 +23,7 @@ IN_THE_MANUAL = {
     "plain `buquet submit`": "plain command",
     "`drain`": "drain",
     "immediate mode": "immediate",
+    "eager mode": "eager",
 }
 
 
