@@ -19,6 +19,8 @@ django_tests=(
     tests/store/{test_interrupted,sqlite/test_sqlite}.py
     tests/worker/test_{error_reports,timeouts,watchdog}.py
 )
+# Their long tests too, which start processes but no servers.
+process_tests=(tests/{isolation,process} tests/contrib/test_{django_processes,site_tests}.py)
 # Where our code meets a dependency.
 lowest_tests=(
     tests/{contrib,core}
@@ -49,6 +51,11 @@ install() {
     uv pip install --python "$folder" --exact --requirement "$folder/pins.txt" --editable .
 }
 
+run() {
+    ".matrix/$1/bin/python" -m pytest -m "$2" "${@:3}" --quiet \
+        --numprocesses logical --maxprocesses 4 --dist worksteal
+}
+
 failed=()
 for name; do
     echo "--- $name"
@@ -59,8 +66,8 @@ for name; do
         continue
     fi
     install "$python" "$versions" ".matrix/$name"
-    ".matrix/$name/bin/python" -m pytest -m 'not long' "${tests[@]}" --quiet \
-        --numprocesses logical --maxprocesses 4 --dist worksteal || failed+=("$name")
+    run "$name" 'not long' "${tests[@]}" || failed+=("$name")
+    [[ $versions == lowest ]] || run "$name" long "${process_tests[@]}" || failed+=("$name: long")
 done
 
 if ((${#failed[@]})); then
