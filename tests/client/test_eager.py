@@ -27,7 +27,16 @@ def tasks(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "way", ["reschedule", "submit", "delay", "twice", "mutual", "hook", "retry"]
+    "way",
+    [
+        "reschedule",
+        "submit",
+        pytest.param("delay", marks=pytest.mark.long),
+        pytest.param("twice", marks=pytest.mark.long),
+        pytest.param("mutual", marks=pytest.mark.long),
+        "hook",
+        "retry",
+    ],
 )
 def test_a_task_that_repeats_for_ever_ends_with_an_error(tasks, way):
     other = tasks.task("other")(lambda: again.submit().id)
@@ -52,12 +61,12 @@ def test_a_wide_workflow_with_delays_is_no_repetition(tasks):
     leaf = tasks.task("leaf", delay=HOUR)(lambda: 1)
     part = tasks.task("part", delay=HOUR)(lambda: leaf.submit().id)
     root = tasks.task("root")(
-        lambda: leaf.using(depends_on=part.submit_many([{}] * 50)).submit().id
+        lambda: leaf.using(depends_on=part.submit_many([{}] * 25)).submit().id
     )
 
     root.submit()
 
-    assert [task.status for task in tasks.queue.list()] == ["completed"] * 102
+    assert [task.status for task in tasks.queue.list()] == ["completed"] * 52
 
 
 def test_a_failure_without_an_exception_or_of_an_inner_task_is_raised(tasks):

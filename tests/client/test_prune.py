@@ -455,12 +455,12 @@ def test_payloads_of_pruned_tasks_do_not_count_as_left_over(
 
 def test_pruning_takes_a_read_and_a_delete_for_each_batch_and_few_requests_more() -> None:
     world = World()
-    ended(world, 1000, batch_size=10)
+    ended(world, 200, batch_size=2)
     world.clock.advance(days=2)
     young = ended(world, 50, batch_size=1)
     store = FaultyStore(world.store)
 
-    assert Queue(store).prune(older_than=DAY).tasks == 1000
+    assert Queue(store).prune(older_than=DAY).tasks == 200
 
     calls = Counter(call.op for call in store.calls)
     assert calls == {"get": 3 + 100, "delete": 4 + 100 + 1, "list": 4, "put": 2}

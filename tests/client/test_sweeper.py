@@ -178,8 +178,11 @@ def test_tasks_of_a_type_that_nobody_handles_expire_all_the_same(
     assert queue.get(task.id).attempt == 0
 
 
-def test_late_tasks_far_behind_the_oldest_thousand_are_met(world: World, queue: Queue) -> None:
-    for number in range(1200):
+def test_late_tasks_far_behind_the_oldest_thousand_are_met(
+    world: World, queue: Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shrink_pages(monkeypatch)  # a hundred stand for the thousand
+    for number in range(120):
         queue.submit("ok", number)
     world.clock.advance(minutes=1)
     late = queue.submit("ok", -1, ttl_seconds=1)
@@ -187,11 +190,11 @@ def test_late_tasks_far_behind_the_oldest_thousand_are_met(world: World, queue: 
 
     report = world.sweeper(queue).sweep_once()
 
-    assert (report.expired, report.visited) == (1, 1001)
+    assert (report.expired, report.visited) == (1, 101)
     assert queue.get(late.id).status is TaskStatus.EXPIRED
 
 
-@pytest.mark.parametrize("kind", ["memory", "sqlite"])
+@pytest.mark.parametrize("kind", ["memory", pytest.param("sqlite", marks=pytest.mark.long)])
 def test_parallel_sweeps_over_five_hundred_share_them(
     kind: str, world: World, request: pytest.FixtureRequest
 ) -> None:

@@ -512,8 +512,17 @@ def counts():
     )
 
 
+LONG = {"last submit_killed run", "last submit lose later unclear cron", "ttl submit later cron"}
+"""Scripts that start a process or collect all garbage, in rows that have quicker scripts."""
+
+
 @pytest.mark.parametrize(
-    ("end", "script"), [pytest.param(end, each, id=each) for end in TABLE for each in end.scripts]
+    ("end", "script"),
+    [
+        pytest.param(end, each, id=each, marks=pytest.mark.long if each in LONG else ())
+        for end in TABLE
+        for each in end.scripts
+    ],
 )
 def test_an_end_is_reported_once(scene, end, script, caplog):
     caplog.set_level(logging.INFO, "buquet")

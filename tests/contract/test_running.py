@@ -95,7 +95,11 @@ def test_a_shared_limit_holds_for_each_value(app):
 
 @over(run=("drain", "immediate"))
 @pytest.mark.parametrize(
-    ("limit", "started"), [("rate='1/h'", 1), ("limit=Limit('api', rate='1/h', per='n')", 2)]
+    ("limit", "started"),
+    [
+        pytest.param("rate='1/h'", 1, marks=pytest.mark.long),
+        ("limit=Limit('api', rate='1/h', per='n')", 2),
+    ],
 )
 def test_a_rate_holds_tasks_back(app, limit, started):
     app.deploy(options=limit)

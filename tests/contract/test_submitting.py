@@ -364,8 +364,8 @@ def test_a_key_belongs_to_one_function(app):
     [
         {"unique": True},
         {"idempotency_key": "key"},
-        {"unique": True, "idempotency_scope": "shop"},
-        {"unique": "key", "on_conflict": "debounce"},
+        pytest.param({"unique": True, "idempotency_scope": "shop"}, marks=pytest.mark.long),
+        pytest.param({"unique": "key", "on_conflict": "debounce"}, marks=pytest.mark.long),
     ],
     ids=["input", "key", "scope", "debounce"],
 )

@@ -33,6 +33,7 @@ from tests.core.making import (
     make_running,
     make_task,
 )
+from tests.fuzz.effort import for_examples
 from tests.helpers import change_task
 
 KEY = keys.batch_key(BATCH_ID)
@@ -299,8 +300,7 @@ def test_a_payload_may_be_as_large_as_the_limit_and_no_larger() -> None:
 # --- documents
 
 
-@given(BATCHES)
-@settings(max_examples=30)
+@for_examples(30, BATCHES)
 def test_a_batch_comes_back_as_it_was_written(batch: Batch) -> None:
     assert round_trip(batch) == batch
 
@@ -311,8 +311,7 @@ def test_a_workers_record_comes_back_as_it_was_written(record: WorkerRecord) -> 
     assert codec.decode_worker(codec.encode_record(record), "workers/w.json") == record
 
 
-@given(BATCHES)
-@settings(max_examples=30)
+@for_examples(30, BATCHES)
 def test_what_is_shown_of_a_task_agrees_with_what_is_written(batch: Batch) -> None:
     written = json.loads(codec.encode_batch(batch))["tasks"]
 
@@ -657,8 +656,7 @@ ODDITIES = st.sampled_from(
 ) | PAYLOADS  # fmt: skip
 
 
-@given(damaged_documents())
-@settings(max_examples=300)
+@for_examples(300, damaged_documents())
 def test_whatever_is_wrong_with_a_batch_it_is_read_or_reported_as_damaged(document: Any) -> None:
     try:
         batch = codec.decode_batch(dumped(document), KEY)
@@ -671,8 +669,7 @@ def test_whatever_is_wrong_with_a_batch_it_is_read_or_reported_as_damaged(docume
     transitions.settle(batch, facts(100), {})
 
 
-@given(st.binary(max_size=40), st.integers(0, 400), st.integers(0, 40))
-@settings(max_examples=200)
+@for_examples(200, st.binary(max_size=40), st.integers(0, 400), st.integers(0, 40))
 def test_bytes_that_were_cut_or_overwritten_are_read_or_reported_as_damaged(
     noise: bytes, start: int, length: int
 ) -> None:

@@ -6,9 +6,14 @@ from collections.abc import Callable
 from datetime import datetime, timedelta
 
 from attrs import evolve
-from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    rule,
+    run_state_machine_as_test,
+)
 
 from buquet import InvalidTransition, RetryPolicy, TaskStatus
 from buquet.core import codec, index, keys, transitions
@@ -17,6 +22,7 @@ from buquet.core.model import Batch, Task
 from buquet.core.transitions import Facts
 from buquet.testing.clock import START
 from tests.core.making import BATCH_ID, LEASE, make_batch, make_task
+from tests.fuzz.effort import examples, sizes
 from tests.helpers import change_task
 
 SECONDS = st.sampled_from([0, 1, 30, 59, 60, 61, 90, 600, 4000])
@@ -263,5 +269,6 @@ class Lives(RuleBasedStateMachine):
         assert (index.next_event(self.batch, {}) is None) == (not self.batch.unfinished)
 
 
-Lives.TestCase.settings = settings(max_examples=60, stateful_step_count=40)
-TestLives = Lives.TestCase
+@sizes(60)
+def test_lives(count: int) -> None:
+    run_state_machine_as_test(Lives, settings=examples(count, stateful_step_count=40))

@@ -41,11 +41,9 @@ def kept_as_placed(monkeypatch):
     return agrees
 
 
-@pytest.mark.parametrize(
-    "seeds", [range(8), pytest.param(range(14), marks=pytest.mark.long)], ids=str
-)
-def test_kept_places_are_right_beside_limits_pauses_and_crashes(kept_as_placed, seeds):
-    for seed in seeds:
+@pytest.mark.long
+def test_kept_places_are_right_beside_limits_pauses_and_crashes(kept_as_placed):
+    for seed in range(14):
         assert run_seed(seed, "progress").violation is None
 
     assert kept_as_placed.keys() == {True}

@@ -63,7 +63,9 @@ def kill_after_a_write_of(fleet, task_id, status):
 
 
 @pytest.mark.parametrize("waited", [250, pytest.param(370, marks=long)])
-@pytest.mark.parametrize("options", [{}, {"delay": LATER}], ids=["no worker", "delayed"])
+@pytest.mark.parametrize(
+    "options", [pytest.param({}, marks=long), {"delay": LATER}], ids=["no worker", "delayed"]
+)
 @pytest.mark.parametrize("end", ["completed", "cancelled"])
 def test_a_crash_delays_a_wake_up_by_four_minutes_at_most(fleet, end, options, waited):
     (parent, child), *_ = pairs(fleet, MANY, "other", **options)

@@ -12,7 +12,7 @@ LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
 @pytest.mark.parametrize(
     ("workers", "rate", "takes", "seconds"),
     [
-        (1, 5, 0.25, 20),
+        pytest.param(1, 5, 0.25, 20, marks=LONG),
         (4, 5, 0.25, 30),
         pytest.param(16, 5, 0.25, 60, marks=LONG),
         pytest.param(16, 5, 8, 60, marks=LONG),
@@ -38,7 +38,8 @@ def test_not_everybody_wakes_for_a_delayed_task():
 
 
 @pytest.mark.parametrize(
-    ("workers", "rate", "most"), [(1, 0, 4), (4, 0.2, 32), pytest.param(16, 0, 62, marks=LONG)]
+    ("workers", "rate", "most"),
+    [(1, 0, 4), pytest.param(4, 0.2, 32, marks=LONG), pytest.param(16, 0, 62, marks=LONG)],
 )
 def test_a_quiet_month(workers, rate, most):
     assert measure(workers, rate=rate, seconds=300)["month"] <= most
@@ -68,7 +69,7 @@ def test_empty_tasks_take_three_puts_alone_and_next_to_none_in_batches():
     assert measure(1, batches=8, takes=0)["put"] <= 0.04
 
 
-@pytest.mark.parametrize(("poll_min", "seconds"), [(0.1, 2), (2, 6)])
+@pytest.mark.parametrize(("poll_min", "seconds"), [(0.1, 2), pytest.param(2, 6, marks=LONG)])
 def test_a_poll_min_is_honoured_beside_peers(fleet, poll_min, seconds):
     fleet.start(poll_min=timedelta(seconds=poll_min))
     fleet.start(3)

@@ -10,7 +10,9 @@ from buquet.worker.scheduler.table import Table, _digest
 from tests.fleet.test_order import CLAIM, POLL_MAX
 
 
-@pytest.mark.parametrize(("rate", "seconds"), [(0.3, 30), (4, 10)])
+@pytest.mark.parametrize(
+    ("rate", "seconds"), [(0.3, 30), pytest.param(4, 10, marks=pytest.mark.long)]
+)
 @pytest.mark.parametrize("half_is", ["killed", "busy", "serving other types"])
 def test_with_half_the_fleet_away(fleet, half_is, rate, seconds):
     fleet.start(4, threads=1, types=["other"] if half_is.startswith("serv") else ["work", "other"])
@@ -53,7 +55,10 @@ def old_minutes_take(fleet, seconds):
     fleet.on_request = on_request
 
 
-@pytest.mark.parametrize("seconds", [0, 25, 600])
+@pytest.mark.parametrize(
+    "seconds",
+    [pytest.param(0, marks=pytest.mark.long), pytest.param(25, marks=pytest.mark.long), 600],
+)
 def test_recent_tasks_run_whatever_becomes_of_the_look_back(fleet, seconds):
     old = fleet.submit(0)
     fleet.run(3600)

@@ -30,7 +30,7 @@ def test_half_an_hour_of_backlog_runs_before_its_deadlines(fleet):
     assert len(fleet.waits) == 3000
 
 
-@pytest.mark.parametrize("apart", [0, 0.3])
+@pytest.mark.parametrize("apart", [pytest.param(0, marks=pytest.mark.long), 0.3])
 @pytest.mark.usefixtures("small_table")
 def test_a_backlog_runs_oldest_first(fleet, apart):
     ids = []
@@ -116,7 +116,9 @@ def test_a_limit_puts_a_task_at_risk(fleet):
     assert task in fleet.waits
 
 
-@pytest.mark.parametrize("phase", [0, 2, 4])
+@pytest.mark.parametrize(
+    "phase", [0, pytest.param(2, marks=pytest.mark.long), pytest.param(4, marks=pytest.mark.long)]
+)
 @pytest.mark.parametrize("in_a_batch", [True, False])
 def test_nothing_expires_behind_a_long_task_beside_an_idle_worker(fleet, phase, in_a_batch):
     fleet.start(2, threads=1)
@@ -133,6 +135,7 @@ def test_nothing_expires_behind_a_long_task_beside_an_idle_worker(fleet, phase, 
     assert fleet.ended == fleet.submitted
 
 
+@pytest.mark.long
 def test_the_share_of_a_stuck_worker_is_not_left_behind(fleet):
     fleet.start(threads=1)
     fleet.submit(3600)

@@ -82,7 +82,8 @@ def test_each_key_runs_one_task_at_a_time_and_keys_run_side_by_side(fleet, limit
 
 
 @pytest.mark.parametrize(
-    ("concurrency", "count"), [(1, 40), (3, 60), pytest.param(10, 120, marks=LONG)]
+    ("concurrency", "count"),
+    [pytest.param(1, 40, marks=LONG), (3, 60), pytest.param(10, 120, marks=LONG)],
 )
 def test_under_a_backlog_slots_are_handed_on_without_a_write(fleet, limited, concurrency, count):
     limited.declare(Limit("db", concurrency=concurrency))
@@ -170,7 +171,12 @@ def test_limits_work_on_a_store_that_takes_a_second(fleet, limited, limit):
 
 
 @pytest.mark.parametrize(
-    "terms", [{"concurrency": 1}, {"rate": "9/s"}, {"concurrency": 5, "rate": "30/m"}]
+    "terms",
+    [
+        pytest.param({"concurrency": 1}, marks=LONG),
+        pytest.param({"rate": "9/s"}, marks=LONG),
+        {"concurrency": 5, "rate": "30/m"},
+    ],
 )
 def test_without_contention_a_task_costs_at_most_two_more_writes(fleet, limited, terms):
     limited.declare(Limit("sync", **terms))

@@ -20,7 +20,9 @@ def count_writes(fleet):
     return writes
 
 
-@pytest.mark.parametrize(("workers", "takes"), [(1, 0.25), (4, 0.25), (2, 60)])
+@pytest.mark.parametrize(
+    ("workers", "takes"), [(1, 0.25), (4, 0.25), pytest.param(2, 60, marks=pytest.mark.long)]
+)
 def test_a_step_of_a_chain_costs_five_writes_and_needs_no_poll(workers, takes):
     with new_fleet() as fleet:
         writes, ids = count_writes(fleet), []

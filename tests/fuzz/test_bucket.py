@@ -8,7 +8,13 @@ from datetime import timedelta
 from typing import Any
 
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from buquet import (
     DamagedObject,
@@ -24,7 +30,7 @@ from buquet.store import Store
 from buquet.worker.messages import Candidate
 from tests.core.making import BATCH_ID
 from tests.fuzz.documents import BATCHES, DOCUMENTS, LOCK, ODD_TEXTS, WORKER, damaged
-from tests.fuzz.effort import examples
+from tests.fuzz.effort import examples, sizes
 from tests.fuzz.test_keys import KEYS, near_entries
 from tests.helpers import World
 
@@ -248,5 +254,6 @@ class Bucket(RuleBasedStateMachine):
             assert stored.body == body, key
 
 
-Bucket.TestCase.settings = examples(12, stateful_step_count=30)
-TestBucket = Bucket.TestCase
+@sizes(12)
+def test_bucket(count: int) -> None:
+    run_state_machine_as_test(Bucket, settings=examples(count, stateful_step_count=30))

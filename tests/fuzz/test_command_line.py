@@ -25,7 +25,7 @@ from buquet.cli.app import app
 from buquet.store.sqlite import SqliteStore
 from tests.cli.command_tree import commands_of
 from tests.fuzz.documents import ODD_TEXTS
-from tests.fuzz.effort import examples
+from tests.fuzz.effort import examples, for_examples
 
 DOCUMENTED = {0, 1, 2, 3, 4, 5, 6}
 NOT_OURS = "Run it with --debug to see the traceback."
@@ -194,8 +194,9 @@ def check(result: Any, args: list[str]) -> None:
         assert result.stdout.isascii()
 
 
-@given(typed=st.one_of(*WORDS.values()), stdin=st.sampled_from([b"", b"null", b"{", b"\xff"]))
-@examples(100)
+@for_examples(
+    100, typed=st.one_of(*WORDS.values()), stdin=st.sampled_from([b"", b"null", b"{", b"\xff"])
+)
 def test_whatever_is_typed_it_is_done_or_refused_in_words(
     place: Place, typed: list[str], stdin: bytes
 ) -> None:
@@ -222,16 +223,16 @@ def test_what_goes_on_for_a_while_does_not_begin_with_a_wrong_word(
     assert result.exit_code == 2
 
 
-@given(typed=st.lists(TYPED | st.sampled_from(sorted(WORDS)), max_size=4))
-@examples(30)
+@for_examples(30, typed=st.lists(TYPED | st.sampled_from(sorted(WORDS)), max_size=4))
 def test_words_that_are_no_command_are_refused_in_words(place: Place, typed: list[str]) -> None:
     result = run(typed)
 
     check(result, typed)
 
 
-@given(typed=TYPED, look=st.sampled_from([["list"], ["stats"], ["workers"], ["status", "0123"]]))
-@examples(20)
+@for_examples(
+    20, typed=TYPED, look=st.sampled_from([["list"], ["stats"], ["workers"], ["status", "0123"]])
+)
 def test_whatever_is_named_as_the_store_it_is_opened_or_refused(
     place: Place, typed: str, look: list[str]
 ) -> None:

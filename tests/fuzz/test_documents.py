@@ -18,7 +18,7 @@ from buquet.store import MemoryStore
 from buquet.testing import FakeClock
 from tests.core.making import facts
 from tests.fuzz.documents import BATCH_KEY, BATCHES, LOCK, WORKER, WORKER_KEY, at, damaged, places
-from tests.fuzz.effort import examples
+from tests.fuzz.effort import examples, for_examples
 
 SPAN = timedelta(seconds=60)
 
@@ -38,8 +38,7 @@ def write_batch(batch: Batch) -> bytes | None:
         return None
 
 
-@given(damaged(*BATCHES))
-@examples(100)
+@for_examples(100, damaged(*BATCHES))
 def test_bytes_are_a_batch_that_can_be_written_again_or_damaged(body: bytes) -> None:
     batch = read_batch(body)
 
@@ -49,8 +48,7 @@ def test_bytes_are_a_batch_that_can_be_written_again_or_damaged(body: bytes) -> 
         assert json.loads(written)["tasks"] is not None
 
 
-@given(damaged(*BATCHES), st.sampled_from([0, 59, 61, 3600, 10**6]))
-@examples(40)
+@for_examples(40, damaged(*BATCHES), st.sampled_from([0, 59, 61, 3600, 10**6]))
 def test_a_batch_that_can_be_read_can_be_settled_and_then_written(body: bytes, late: int) -> None:
     batch = read_batch(body)
     assume(batch is not None)
@@ -64,8 +62,7 @@ def test_a_batch_that_can_be_read_can_be_settled_and_then_written(body: bytes, l
     index.entries(changed)
 
 
-@given(damaged(WORKER))
-@examples(60)
+@for_examples(60, damaged(WORKER))
 def test_bytes_are_a_workers_record_that_can_be_written_again_or_damaged(body: bytes) -> None:
     try:
         record: WorkerRecord = codec.decode_worker(body, WORKER_KEY)
@@ -102,8 +99,7 @@ def newer(draw: st.DrawFn, documents: list[bytes]) -> tuple[bytes, tuple[str | i
     return json.dumps(document).encode(), (*path, name)
 
 
-@given(newer(BATCHES))
-@examples(30)
+@for_examples(30, newer(BATCHES))
 def test_a_field_of_a_later_version_is_kept_wherever_it_stands(
     found: tuple[bytes, tuple[str | int, ...]],
 ) -> None:

@@ -5,14 +5,13 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Any
 
-from hypothesis import given
 from hypothesis import strategies as st
 
 from buquet import BuquetError, InvalidOptions, TaskNotFound, TaskStatus
 from buquet.core import keys
 from tests.core.making import BATCH_ID
 from tests.fuzz.documents import ODD_TEXTS
-from tests.fuzz.effort import examples
+from tests.fuzz.effort import for_examples
 
 PARTS = st.sampled_from(
     [
@@ -43,8 +42,7 @@ def near_entries(draw: st.DrawFn) -> str:
     return "/".join(draw(PARTS) if index == wrong else part for index, part in enumerate(right))
 
 
-@given(KEYS | near_entries())
-@examples(120)
+@for_examples(120, KEYS | near_entries())
 def test_the_key_of_an_entry_is_read_as_it_is_written_or_not_at_all(text: str) -> None:
     entry = keys.parse_entry(text)
 
@@ -53,8 +51,9 @@ def test_the_key_of_an_entry_is_read_as_it_is_written_or_not_at_all(text: str) -
         assert isinstance(keys.start_of(entry.minute), datetime)
 
 
-@given(KEYS | st.tuples(PARTS, PARTS, PARTS).map(lambda parts: "/".join(["ended", *parts])))
-@examples(120)
+@for_examples(
+    120, KEYS | st.tuples(PARTS, PARTS, PARTS).map(lambda parts: "/".join(["ended", *parts]))
+)
 def test_the_key_of_what_has_ended_is_read_as_it_is_written_or_not_at_all(text: str) -> None:
     ended = keys.parse_ended(text)
 
@@ -62,16 +61,14 @@ def test_the_key_of_what_has_ended_is_read_as_it_is_written_or_not_at_all(text: 
     assert ended is None or ended.status in TaskStatus
 
 
-@given(KEYS | st.tuples(PARTS, PARTS).map("/".join))
-@examples(60)
+@for_examples(60, KEYS | st.tuples(PARTS, PARTS).map("/".join))
 def test_the_key_of_a_batch_is_read_as_it_is_written_or_not_at_all(text: str) -> None:
     batch_id = keys.batch_id_of(text)
 
     assert batch_id is None or keys.batch_key(batch_id) == text
 
 
-@given(KEYS | PARTS)
-@examples(60)
+@for_examples(60, KEYS | PARTS)
 def test_any_text_is_the_id_of_a_worker_or_refused(text: str) -> None:
     try:
         key = keys.worker_key(text)
@@ -81,10 +78,10 @@ def test_any_text_is_the_id_of_a_worker_or_refused(text: str) -> None:
     assert "/" not in text
 
 
-@given(
-    KEYS | PARTS | ODD_TEXTS.map(BATCH_ID.__add__) | st.sampled_from([None, 5, b"x", [BATCH_ID]])
+@for_examples(
+    60,
+    KEYS | PARTS | ODD_TEXTS.map(BATCH_ID.__add__) | st.sampled_from([None, 5, b"x", [BATCH_ID]]),
 )
-@examples(60)
 def test_whatever_is_given_for_an_id_is_one_or_leads_to_no_task(given_id: Any) -> None:
     try:
         task_id = keys.check_task_id(given_id)
@@ -96,8 +93,7 @@ def test_whatever_is_given_for_an_id_is_one_or_leads_to_no_task(given_id: Any) -
     assert keys.task_id(batch_id, int(task_id[-4:], 16)) == task_id
 
 
-@given(KEYS | PARTS | st.sampled_from([None, 5, b"email", ["email"]]))
-@examples(60)
+@for_examples(60, KEYS | PARTS | st.sampled_from([None, 5, b"email", ["email"]]))
 def test_whatever_is_given_for_a_task_type_makes_the_key_of_an_entry_or_is_refused(
     given_type: Any,
 ) -> None:

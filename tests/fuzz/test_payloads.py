@@ -15,14 +15,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from buquet import InvalidPayload, Queue, Worker, connect
 from buquet.core.payload import MAX_DIGITS
 from buquet.testing.clock import START
 from tests.fuzz.documents import ODD_TEXTS, ODD_VALUES
-from tests.fuzz.effort import examples
+from tests.fuzz.effort import for_examples
 
 
 class Level(enum.IntEnum):
@@ -123,8 +122,7 @@ def queue(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         yield queue
 
 
-@given(value=ANYTHING)
-@examples(50)
+@for_examples(50, value=ANYTHING)
 def test_any_value_comes_back_as_it_was_given_or_is_refused_with_its_path(
     queue: Queue, value: Any
 ) -> None:
@@ -139,8 +137,7 @@ def test_any_value_comes_back_as_it_was_given_or_is_refused_with_its_path(
     assert arrives_as(value, queue.get(task.id).input)
 
 
-@given(value=ANYTHING)
-@examples(20)
+@for_examples(20, value=ANYTHING)
 def test_any_value_that_a_handler_returns_comes_back_or_fails_the_task(value: Any) -> None:
     queue = connect("memory:")
     worker = Worker(queue, check=False)

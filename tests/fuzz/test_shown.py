@@ -7,13 +7,12 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from buquet import Queue, connect
 from tests.core.making import BATCH_ID
 from tests.fuzz.documents import BATCH_KEY, BATCHES, WORKER, WORKER_KEY, damaged
-from tests.fuzz.effort import examples
+from tests.fuzz.effort import for_examples
 from tests.fuzz.test_command_line import NOT_OURS, run
 
 LOOKS = {
@@ -56,8 +55,7 @@ def look(queue: Queue, what: str, way: str) -> Any:
         assert all(part.isprintable() for part in line.split("\t"))
 
 
-@given(body=damaged(*BATCHES), what=st.sampled_from(sorted(LOOKS)), way=WAYS)
-@examples(50)
+@for_examples(50, body=damaged(*BATCHES), what=st.sampled_from(sorted(LOOKS)), way=WAYS)
 def test_whatever_a_batch_has_become_it_is_shown_or_damaged(
     queue: Queue, body: bytes, what: str, way: str
 ) -> None:
@@ -67,12 +65,12 @@ def test_whatever_a_batch_has_become_it_is_shown_or_damaged(
     look(queue, what, way)
 
 
-@given(
+@for_examples(
+    40,
     body=damaged(WORKER),
     what=st.sampled_from(["workers", "status of another", "stats", "sweep"]),
     way=WAYS,
 )
-@examples(40)
 def test_whatever_a_workers_record_has_become_it_is_shown_or_passed_over(
     queue: Queue, body: bytes, what: str, way: str
 ) -> None:

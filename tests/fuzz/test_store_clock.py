@@ -5,12 +5,11 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 
 from attrs import frozen
-from hypothesis import given
 from hypothesis import strategies as st
 
 from buquet.clock import EPOCH, LARGEST_CORRECTION, StoreClock
 from buquet.testing import FakeClock
-from tests.fuzz.effort import examples
+from tests.fuzz.effort import for_examples
 
 SPANS = st.floats(0, 3) | st.sampled_from([0.0, 0.001, 60.0, 3600.0])
 TICK = timedelta(microseconds=2)
@@ -64,8 +63,7 @@ class Watched:
         return self.local.monotonic() - sent
 
 
-@given(OFFSETS, st.lists(ANSWERS, min_size=1, max_size=12))
-@examples(80)
+@for_examples(80, OFFSETS, st.lists(ANSWERS, min_size=1, max_size=12))
 def test_time_goes_back_by_more_than_a_correction_or_not_at_all(
     offset: float, answers: list[Answer]
 ) -> None:
@@ -81,8 +79,7 @@ def test_time_goes_back_by_more_than_a_correction_or_not_at_all(
         last = now
 
 
-@given(OFFSETS, st.lists(ANSWERS, min_size=1, max_size=12))
-@examples(80)
+@for_examples(80, OFFSETS, st.lists(ANSWERS, min_size=1, max_size=12))
 def test_after_any_answers_the_time_is_within_the_last_ones_bounds_or_shown_before(
     offset: float, answers: list[Answer]
 ) -> None:
@@ -99,8 +96,7 @@ def test_after_any_answers_the_time_is_within_the_last_ones_bounds_or_shown_befo
         shown = now
 
 
-@given(OFFSETS, st.lists(ANSWERS, min_size=1, max_size=12))
-@examples(80)
+@for_examples(80, OFFSETS, st.lists(ANSWERS, min_size=1, max_size=12))
 def test_the_latest_is_not_before_the_time_of_the_server_that_answered_last(
     offset: float, answers: list[Answer]
 ) -> None:
@@ -113,8 +109,7 @@ def test_the_latest_is_not_before_the_time_of_the_server_that_answered_last(
             assert watched.clock.latest() >= watched.true_now() - TICK
 
 
-@given(OFFSETS, st.lists(ANSWERS, min_size=1, max_size=12), st.lists(SPANS, max_size=5))
-@examples(40)
+@for_examples(40, OFFSETS, st.lists(ANSWERS, min_size=1, max_size=12), st.lists(SPANS, max_size=5))
 def test_between_answers_time_goes_as_the_local_one_does(
     offset: float, answers: list[Answer], pauses: list[float]
 ) -> None:

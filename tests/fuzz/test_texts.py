@@ -8,7 +8,6 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from buquet import ConfigurationError, InvalidOptions, Queue, RetryPolicy, Worker, connect
@@ -17,7 +16,7 @@ from buquet.core.durations import format_duration, parse_duration
 from buquet.store.location import Location, parse_url
 from buquet.testing import FakeClock
 from tests.fuzz.documents import ODD_NUMBERS, ODD_TEXTS, ODD_VALUES
-from tests.fuzz.effort import examples
+from tests.fuzz.effort import for_examples
 
 DIGITS = st.sampled_from(
     ["0", "1", "007", "1.5", ".5", "5.", "-1", "1e9", "\u0665", "9" * 30, "9" * 400]
@@ -36,8 +35,7 @@ URLS = st.lists(
 ).map("".join)
 
 
-@given(AMOUNTS | st.text(max_size=12))
-@examples(100)
+@for_examples(100, AMOUNTS | st.text(max_size=12))
 def test_any_text_is_a_duration_or_no_duration(text: str) -> None:
     try:
         span = parse_duration(text)
@@ -48,8 +46,9 @@ def test_any_text_is_a_duration_or_no_duration(text: str) -> None:
     assert parse_duration(format_duration(span)) <= span
 
 
-@given(st.tuples(DIGITS, st.sampled_from("/,"), UNITS).map("".join) | st.text() | ODD_VALUES)
-@examples(60)
+@for_examples(
+    60, st.tuples(DIGITS, st.sampled_from("/,"), UNITS).map("".join) | st.text() | ODD_VALUES
+)
 def test_any_value_is_a_rate_or_no_rate(value: Any) -> None:
     try:
         rate = parse_rate(value)
@@ -63,8 +62,7 @@ def test_any_value_is_a_rate_or_no_rate(value: Any) -> None:
     )
 
 
-@given(URLS)
-@examples(100)
+@for_examples(100, URLS)
 def test_any_text_names_a_store_or_none(url: str) -> None:
     try:
         location = parse_url(url)
@@ -85,11 +83,11 @@ def environment() -> Iterator[pytest.MonkeyPatch]:
         yield patch
 
 
-@given(
+@for_examples(
+    30,
     url=URLS.filter(lambda text: "\0" not in text) | st.just("s3://bucket"),
     endpoint=st.sampled_from(["", "x", "http://", "http://[", "http://a b", "://", "é", "ftp://x"]),
 )
-@examples(30)
 def test_whatever_is_in_the_environment_opens_a_queue_or_is_refused(
     environment: pytest.MonkeyPatch, url: str, endpoint: str
 ) -> None:
@@ -118,8 +116,7 @@ SUBMITS = st.dictionaries(st.sampled_from(sorted(OPTIONS)), st.none(), max_size=
 )
 
 
-@given(SUBMITS)
-@examples(80)
+@for_examples(80, SUBMITS)
 def test_whatever_is_asked_of_a_submit_is_kept_to_or_refused(options: dict[str, Any]) -> None:
     clock = FakeClock()
     queue = connect("memory:", clock=clock)
@@ -141,14 +138,14 @@ def test_whatever_is_asked_of_a_submit_is_kept_to_or_refused(options: dict[str, 
     assert ended.status.is_final or ended.available_at > queue.now()
 
 
-@given(
+@for_examples(
+    60,
     st.dictionaries(
         st.sampled_from(["initial_seconds", "factor", "max_seconds", "jitter"]), ODD_VALUES
     ),
     st.integers(-1, 2**63),
     st.floats(0, 1, exclude_max=True),
 )
-@examples(60)
 def test_any_policy_waits_for_at_most_its_longest_or_is_refused(
     settings: dict[str, Any], retry: int, chance: float
 ) -> None:

@@ -136,7 +136,10 @@ def test_a_task_is_never_both_cancelled_and_run() -> None:
         assert not (refused and found.status is TaskStatus.CANCELLED)
 
 
-@pytest.mark.parametrize(("kind", "size"), [("memory", 100), ("sqlite", 100), ("moto", 24)])
+@pytest.mark.parametrize(
+    ("kind", "size"),
+    [("memory", 100), ("sqlite", 100), pytest.param("moto", 24, marks=pytest.mark.long)],
+)
 def test_eight_workers_on_one_batch_run_each_task_once(
     kind: str, size: int, request: pytest.FixtureRequest
 ) -> None:
@@ -242,7 +245,7 @@ class HourOff(SystemClock):
         return super().now() + self._skew
 
 
-@pytest.mark.parametrize("hours", [1, -1])
+@pytest.mark.parametrize("hours", [1, pytest.param(-1, marks=pytest.mark.long)])
 def test_a_machine_whose_clock_is_an_hour_off_is_like_any_other(
     hours: int, moto: S3Server, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -151,7 +151,10 @@ def test_claiming_and_finishing_short_tasks_in_batches_takes_a_tenth_of_a_put(
     assert counted["list"] < 0.01 * total
 
 
-@pytest.mark.parametrize(("by", "size"), [("worker", 100), ("sweeper", 1)])
+@pytest.mark.parametrize(
+    ("by", "size"),
+    [("worker", 10), pytest.param("worker", 100, marks=pytest.mark.long), ("sweeper", 1)],
+)
 def test_expiring_on_the_way_takes_two_puts_and_a_get_a_batch(
     meter: Meter, size: int, by: str
 ) -> None:

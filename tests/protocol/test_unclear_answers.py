@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from itertools import cycle
 
 import pytest
 
@@ -67,8 +68,16 @@ FAULTS: dict[str, tuple[type[FaultyStore], Callable[[FaultyStore, int], None]]] 
 }
 
 
-@pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("act", [act for act in SCENES if act != "heartbeat"])
+@pytest.mark.parametrize(
+    ("act", "fault"),
+    [
+        # `make test` takes each act with one of the faults, in turn.
+        pytest.param(act, fault, marks=() if fault == quick else pytest.mark.long)
+        for act, quick in zip(SCENES, cycle(FAULTS))
+        if act != "heartbeat"
+        for fault in FAULTS
+    ],
+)
 def test_an_unclear_answer_changes_nothing_about_how_an_act_ends(act: str, fault: str) -> None:
     store_type, plant = FAULTS[fault]
     expected = outcome(play(SCENES[act](), lambda store: None, FaultyStore))

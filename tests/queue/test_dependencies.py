@@ -360,6 +360,11 @@ def replaying(site, queue):
     return act, {"completed"}
 
 
+SCENES = [submitting, running, running_with_a_limit, failing, expiring, replaying]
+QUICK = [(submitting, False), (running_with_a_limit, False), (expiring, True), (replaying, True)]
+"""The cases that `make test` runs."""
+
+
 def perform(scene, last_call=0):
     """Play a scene in a process that dies after a call. Return the statuses that must follow."""
     site = Site()
@@ -374,9 +379,8 @@ def perform(scene, last_call=0):
 @pytest.mark.parametrize(
     ("scene", "sweeps"),
     [
-        *product([submitting, running_with_a_limit, failing, expiring, replaying], [False, True]),
-        (running, False),
-        pytest.param(running, True, marks=pytest.mark.long),
+        pytest.param(*case, marks=() if case in QUICK else pytest.mark.long)
+        for case in product(SCENES, [False, True])
     ],
 )
 def test_a_crash_at_any_call_only_delays(scene, sweeps):

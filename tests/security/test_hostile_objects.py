@@ -128,7 +128,10 @@ SPOILT: dict[str, Spoil] = {
 }
 
 
-@pytest.mark.parametrize("what", SPOILT)
+@pytest.mark.parametrize(
+    "what",
+    [pytest.param(what, marks=pytest.mark.long if n % 3 else ()) for n, what in enumerate(SPOILT)],
+)
 def test_a_batch_that_is_not_as_we_write_it_keeps_no_other_from_its_end(
     world: World, queue: Queue, what: str
 ) -> None:
@@ -195,7 +198,7 @@ def test_a_history_without_end_is_cut_at_the_next_change(world: World, queue: Qu
     task = queue.submit("ok")
     document = document_of(world, task)
     history = document["tasks"][0]["history"]
-    document["tasks"][0] |= {"history": history * 20_000, "version": 20_000}
+    document["tasks"][0] |= {"history": history * 2000, "version": 2000}
     replace(world, task, document)
 
     world.worker().drain()

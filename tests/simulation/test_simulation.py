@@ -19,6 +19,8 @@ from tests.simulation.shrink import shrink
 
 REPO = Path(__file__).parents[2]
 KEPT = sorted((Path(__file__).parent / "kept").glob("*.json"))
+QUICK = {"seed-85", "features-151", "progress-12007"}
+"""The kept plans that `make test` runs: one of each kind."""
 
 DIGEST = """
 import hashlib, sys
@@ -39,7 +41,7 @@ def test_every_guarantee_holds(seeds: range) -> None:
         assert run_seed(seed).violation is None, f"python -m tests.simulation --first {seed}"
 
 
-@pytest.mark.parametrize("seeds", [range(36), *long_chunks(36, 150, 38)], ids=str)
+@pytest.mark.parametrize("seeds", [range(4), *long_chunks(4, 150, 73)], ids=str)
 def test_limits_and_dependencies_are_exercised_and_hold(seeds: range) -> None:
     seen: Counter[str] = Counter()
     for seed in seeds:
@@ -50,7 +52,7 @@ def test_limits_and_dependencies_are_exercised_and_hold(seeds: range) -> None:
     assert seen.keys() >= {"limited starts", "evictions", "unblocks", "cascades", "replayed"}
 
 
-@pytest.mark.parametrize("seeds", [range(20), *long_chunks(20, 120, 50)], ids=str)
+@pytest.mark.parametrize("seeds", [range(6), *long_chunks(6, 120, 64)], ids=str)
 def test_tasks_start_when_they_can_and_by_priority(seeds: range) -> None:
     seen: Counter[str] = Counter()
     for seed in seeds:
@@ -61,18 +63,28 @@ def test_tasks_start_when_they_can_and_by_priority(seeds: range) -> None:
     assert seen.keys() >= {"limited starts", "expiries", "unblocks", "starts after a pause"}
 
 
-@pytest.mark.parametrize("path", KEPT, ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "path",
+    [pytest.param(path, marks=() if path.stem in QUICK else pytest.mark.long) for path in KEPT],
+    ids=lambda path: path.stem,
+)
 def test_what_once_broke_a_guarantee_no_longer_does(path: Path) -> None:
     assert run(Plan.from_json(path.read_text())).violation is None
 
 
-@pytest.mark.parametrize("seed", [17, pytest.param(3, marks=pytest.mark.long)])
-def test_a_seed_gives_the_same_run_in_any_process(seed: int) -> None:
+@pytest.mark.parametrize(
+    ("seed", "hash_seed"),
+    [
+        (17, "1"),
+        *(pytest.param(*case, marks=pytest.mark.long) for case in [(17, "2"), (3, "1"), (3, "2")]),
+    ],
+)
+def test_a_seed_gives_the_same_run_in_any_process(seed: int, hash_seed: str) -> None:
     here = hashlib.sha256("\n".join(run_seed(seed).trace).encode()).hexdigest()
 
-    found = [_run("-c", DIGEST, str(seed), hash_seed=hash_seed) for hash_seed in ("1", "2")]
+    found = _run("-c", DIGEST, str(seed), hash_seed=hash_seed)
 
-    assert [each.stdout.strip() for each in found] == [here, here]
+    assert found.stdout.strip() == here
 
 
 def test_a_plan_that_was_written_down_is_the_same_when_it_is_read() -> None:

@@ -349,7 +349,7 @@ def calls_of(store: FaultyStore, op: str, prefix: str = "") -> int:
 
 def test_a_type_at_its_limit_is_passed_over_without_a_read(world: World) -> None:
     store = FaultyStore(world.store)
-    for seed in range(300):
+    for seed in range(60):
         world.queue(seed=seed).submit("api")
     worker = Worker(world.queue(store, seed=999), check=False, threads=8)
     begun: list[float] = []

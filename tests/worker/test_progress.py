@@ -226,7 +226,10 @@ def a_minute_of(report, *, is_local=False):
     return calls, seen
 
 
-@pytest.mark.parametrize(("is_local", "seconds", "puts"), [(False, 2, 30), (True, 0.25, 240)])
+@pytest.mark.parametrize(
+    ("is_local", "seconds", "puts"),
+    [(False, 2, 30), pytest.param(True, 0.25, 240, marks=pytest.mark.long)],
+)
 def test_changing_progress_is_fresh_and_adds_only_writes(is_local, seconds, puts):
     data = {}
 

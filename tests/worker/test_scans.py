@@ -13,6 +13,14 @@ from buquet.worker.scheduler import table
 from tests.helpers import World, wait_until
 
 
+@pytest.fixture(
+    params=["memory", "sqlite", pytest.param("moto", marks=pytest.mark.long), "seaweed"]
+)
+def store(request):
+    """An empty store of each kind. Moto takes long over so many requests."""
+    return request.getfixturevalue(f"{request.param}_store")
+
+
 def test_seeking_misses_no_entry_of_either_format(store):
     chance, entries = random.Random(1), []
     for _ in range(90):
@@ -35,7 +43,7 @@ def test_seeking_misses_no_entry_of_either_format(store):
     assert listed_in_all < 5 * len(entries)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 2))])
 def test_a_drain_keeps_the_order_of_many_lanes_in_a_small_table(monkeypatch, seed):
     monkeypatch.setattr(table, "KEPT", 12)
     world, chance, tasks = World(), random.Random(seed), []

@@ -219,7 +219,11 @@ worker.run()
 
 @pytest.mark.parametrize(
     ("occasion", "number"),
-    [("startup", signal.SIGTERM), ("success", signal.SIGINT), ("shutdown", signal.SIGTERM)],
+    [
+        ("startup", signal.SIGTERM),
+        pytest.param("success", signal.SIGINT, marks=pytest.mark.long),
+        pytest.param("shutdown", signal.SIGTERM, marks=pytest.mark.long),
+    ],
 )
 def test_a_second_signal_ends_a_worker_whose_hook_hangs(
     occasion: str, number: signal.Signals

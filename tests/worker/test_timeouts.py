@@ -248,15 +248,16 @@ def test_a_worker_with_too_many_stuck_threads_gives_up(queue: Queue) -> None:
     gate.set()
 
 
-def test_short_tasks_never_meet_the_timeout_of_another(queue: Queue) -> None:
+@pytest.mark.parametrize("count", [200, pytest.param(800, marks=pytest.mark.long)])
+def test_short_tasks_never_meet_the_timeout_of_another(queue: Queue, count: int) -> None:
     worker = Worker(queue, threads=4, check=False)
     worker.task("job", timeout_seconds=0.5)(lambda input: input)
-    tasks = queue.submit_many([("job", number) for number in range(800)], max_retries=0)
+    tasks = queue.submit_many([("job", number) for number in range(count)], max_retries=0)
 
     with at_work(worker):
         found = queue.wait([task.id for task in tasks], timeout=60)
 
-    assert [task.output for task in found] == list(range(800))
+    assert [task.output for task in found] == list(range(count))
 
 
 def waiting_worker(queue: Queue, gate: threading.Event, **settings: Any) -> Worker:

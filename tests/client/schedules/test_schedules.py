@@ -75,6 +75,11 @@ def test_a_run_is_planned_ahead_and_starts_on_time_without_a_sweep() -> None:
     assert done.history[0].by == "schedule report"
 
 
+@pytest.mark.parametrize(
+    "store",
+    ["memory", "sqlite", pytest.param("moto", marks=pytest.mark.long), "seaweed"],
+    indirect=True,
+)
 def test_planners_that_race_make_one_task_of_each_run(store: Store) -> None:
     Queue(store).schedules.save("often", "ok", every=timedelta(hours=1))
 
@@ -274,7 +279,7 @@ def test_no_run_outlives_its_schedule_though_who_planned_it_died_before_noting_i
     assert runs(world.queue()) == []
 
 
-@pytest.mark.parametrize("by", ["disable", "plan"])
+@pytest.mark.parametrize("by", [pytest.param("disable", marks=pytest.mark.long), "plan"])
 def test_what_a_process_that_died_left_planned_is_cancelled_by_the_next(by: str) -> None:
     def disable(die_at: int | None, *, after: bool = False) -> tuple[World, int]:
         world = World()

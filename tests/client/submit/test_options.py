@@ -20,6 +20,7 @@ from buquet.core import index, keys
 from buquet.core.payload import PAYLOAD_LIMIT
 from buquet.testing.clock import START
 from tests.core.making import facts, make_any, make_task
+from tests.fuzz.effort import for_examples
 
 MINUTE = timedelta(minutes=1)
 
@@ -160,7 +161,8 @@ def test_an_option_that_does_not_exist_is_refused_where_a_new_deadline_is_given(
     assert resolve.deadline({"ttl": MINUTE}, START) == START + MINUTE
 
 
-@given(
+@for_examples(
+    50,
     st.fixed_dictionaries(
         {},
         optional={
@@ -173,7 +175,7 @@ def test_an_option_that_does_not_exist_is_refused_where_a_new_deadline_is_given(
             | st.datetimes(timezones=st.none() | st.timezones())
             for name in SubmitOptions.__annotations__
         },
-    )
+    ),
 )
 def test_any_options_are_agreed_to_or_refused(options: dict[str, Any]) -> None:
     try:

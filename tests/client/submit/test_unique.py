@@ -385,6 +385,7 @@ print(*found)
 """
 
 
+@pytest.mark.long
 def test_many_threads_and_processes_that_submit_one_key_store_one_task(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path / 'queue.db'}"
     command = [sys.executable, "-c", SUBMITS, url]

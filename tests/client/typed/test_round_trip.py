@@ -8,11 +8,11 @@ from typing import NamedTuple, TypedDict
 from uuid import UUID
 
 import attrs
-from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
 
 from buquet import Registry, connect
 from tests.client.typed.shop import BERLIN, Customer, Level, Right, Size, Vat, echo, finished
+from tests.fuzz.effort import for_examples
 
 ZONES = st.sampled_from([None, UTC, BERLIN, timezone(-timedelta(hours=3.5))])
 HASHABLE = [
@@ -78,9 +78,7 @@ def exactly(value):
     return type(value), str(value), getattr(value, "tzinfo", None)
 
 
-@seed(1)
-@settings(max_examples=100, deadline=None, database=None, suppress_health_check=list(HealthCheck))
-@given(st.data())
+@for_examples(100, st.data())
 def test_nested_values_keep_their_exact_types(data):
     hint, values = data.draw(types())
     value, tasks = data.draw(values), Registry()
