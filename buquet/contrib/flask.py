@@ -28,7 +28,7 @@ from weakref import ReferenceType, WeakKeyDictionary, WeakSet, ref
 import click
 from attrs import evolve
 from flask import Flask, current_app, has_app_context
-from flask.cli import ScriptInfo
+from flask.cli import ScriptInfo, with_appcontext
 
 from buquet.client.handler import HandlerOptions
 from buquet.client.queue import Queue, connect
@@ -147,7 +147,10 @@ class Buquet(Registry):
             raise ConfigurationError(f"App {app.name!r} has no queue. Call init_app(app) first.")
         connection = self._connections[app]
         with self._lock:
-            queue = self._redirect.instead_of(connection.queue(app))
+            configured = connection.queue(app)
+            queue = self._redirect.instead_of(configured)
+            if queue is not configured and sandbox.is_test_run():
+                sandbox.copy_hooks(configured, queue)
             if queue not in connection.attached:
                 connection.attached.add(queue)
                 queue.hooks.contexts.append(partial(_context_of, ref(app)))
@@ -183,6 +186,7 @@ def __getattr__(name: str) -> Worker:
     if has_app_context():  # not so in the processes that a supervisor starts
         return _worker_of(_current_app())
     worker = _worker_of(ScriptInfo(os.environ.get("FLASK_APP")).load_app())
+    sandbox.require_store_of_test(worker.queue, "set FLASK_APP to an app with the test's store")
     url, meant = url_of(worker.queue.store), os.environ.get("BUQUET_URL")
     if os.environ.get("BUQUET_APP") == WORKER and meant not in (None, url):
         logger.warning(
@@ -226,14 +230,16 @@ def _current_app() -> Flask:
 )
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @click.pass_obj
+@with_appcontext  # `app.test_cli_runner()` has none
 def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
     """Run the tasks of this app, and look after them: see flask buquet --help."""
     from buquet.cli.app import main  # noqa: PLC0415 -- a web process does not need it
     from buquet.cli.session import Site, within  # noqa: PLC0415
 
+    queue = current_app.extensions["buquet"].queue
+    click.get_current_context().with_resource(sandbox.confined_to(queue))
     if path := _import_path(script):  # for processes that are started from here
         os.environ["FLASK_APP"] = path
-    queue = current_app.extensions["buquet"].queue
     os.environ["BUQUET_URL"] = url_of(queue.store)
     options = _options_of(current_app)
     for name, variable in (

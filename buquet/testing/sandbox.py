@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import inspect
+import os
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from functools import lru_cache
 from types import FrameType
 from typing import Any, TypeVar
@@ -13,9 +15,11 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from attrs import define, evolve, field
 
+from buquet.client.hooks import Hook
 from buquet.client.queue import Queue
+from buquet.errors import ConfigurationError
 from buquet.store import MemoryStore
-from buquet.store.location import S3_OPTIONS
+from buquet.store.location import S3_OPTIONS, url_of
 
 PLACE = ("url", "bucket", "prefix", "path")
 """The options of `connect` that say where a store is."""
@@ -23,6 +27,8 @@ PLACE = ("url", "bucket", "prefix", "path")
 _T = TypeVar("_T")
 
 _RUNNERS = ("_pytest.", "unittest.suite", "django.test.runner")
+
+_STORE_OF_TEST = "BUQUET_STORE_OF_TEST"
 
 
 @define(eq=False)
@@ -32,6 +38,7 @@ class Sandbox:
     queue: Queue | None = None
     """The fixture `buquet_queue`, if the test uses it."""
     bound: dict[Redirect, Queue] = field(factory=dict)
+    cleanups: ExitStack = field(factory=ExitStack)
 
 
 _of_pytest: list[Sandbox] = []
@@ -75,7 +82,53 @@ def one_test(queue: Queue | None = None) -> Iterator[None]:
     try:
         yield
     finally:
-        _of_pytest.pop()
+        ended = _of_pytest.pop()
+        if not _of_pytest:
+            ended.cleanups.close()
+
+
+def after_test(cleanup: Callable[[], object]) -> bool:
+    """Call a function when the current test ends. Return False if no test is running."""
+    if sandbox := _current():
+        sandbox.cleanups.callback(cleanup)
+    return sandbox is not None
+
+
+def is_importing() -> bool:
+    """Return whether this thread is importing a module, as the first test that needs it does."""
+    frame = inspect.currentframe()
+    while frame is not None and not _module(frame).startswith(_RUNNERS):
+        if frame.f_code.co_name == "<module>" and _module(frame) != "__main__":
+            return True
+        frame = frame.f_back
+    return False
+
+
+@contextmanager
+def confined_to(queue: Queue) -> Iterator[None]:
+    """In a test, tell the processes that a command starts which store they may serve."""
+    if not is_test_run():
+        yield
+        return
+    from unittest.mock import patch  # noqa: PLC0415 -- only tests need it
+
+    with patch.dict(os.environ, {_STORE_OF_TEST: url_of(queue.store)}):
+        yield
+
+
+def require_store_of_test(queue: Queue, advice: str) -> None:
+    """Keep a process that a test has started from serving another store, such as the real one.
+
+    Raises:
+        ConfigurationError: if the queue is not the test's.
+    """
+    meant, url = os.environ.get(_STORE_OF_TEST), url_of(queue.store)
+    if meant and (meant != url or meant == "memory:") and not is_test_run():
+        own = "a separate queue in memory" if url == "memory:" else url
+        raise ConfigurationError(
+            f"The test uses {meant}, but its worker process would serve {own}. "
+            f"Run the worker without processes, or {advice}."
+        )
 
 
 def once_per_test(make: Callable[[], _T]) -> Callable[[], _T]:
@@ -97,9 +150,16 @@ def in_memory(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def copy_hooks(source: Queue, target: Queue) -> None:
     """Give a queue the hooks and middleware of the one that it replaces."""
-    target.hooks.expired += source.hooks.expired
-    target.reporter.standby += source.reporter.standby
-    target.intake.middleware += source.intake.middleware
+    add_missing(source.hooks.expired, target.hooks.expired)
+    add_missing(source.intake.middleware, target.intake.middleware)
+    standby = target.reporter.standby
+    standby += [each for each in source.reporter.standby if each not in standby]
+
+
+def add_missing(hooks: Iterable[Hook], target: list[Any]) -> None:
+    """Put the hooks that a list lacks before its own, which were registered later."""
+    known = list(map(inspect.unwrap, target))  # middleware is wrapped anew for each queue
+    target[:0] = [each for each in hooks if inspect.unwrap(each) not in known]
 
 
 def _current() -> Sandbox | None:
@@ -117,6 +177,7 @@ def _sandbox_of(test: Any) -> Sandbox:
         if test not in _of_unittest:
             _of_unittest[test] = Sandbox()
             _empty_stores()
+            test.addCleanup(_of_unittest[test].cleanups.close)
             test.addCleanup(_empty_stores)  # the next test may drain before it asks
         return _of_unittest[test]
 

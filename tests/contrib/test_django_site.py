@@ -110,7 +110,7 @@ def test_what_can_not_be_stored_is_refused_before_the_commit(queue: Queue) -> No
         with pytest.raises(InvalidPayload):
             submit_on_commit(("send", {1, 2}))
         with pytest.raises(InvalidOptions, match="ttl"):
-            submit_on_commit(("send", 1, {"ttl": timedelta(-1)}))
+            submit_on_commit(("send", 1, {"ttl": -1}))
         with pytest.raises(InvalidOptions, match="key must be"):
             submit_on_commit(("send", 1, {"unique": 7}))
         with pytest.raises(TypeError, match=r"takes what prepare returns, not <task .*thumbnail>"):

@@ -100,15 +100,40 @@ class TestImmediate(SimpleTestCase):
     test_once_more = test_once
 
 
+class TestHooks(SimpleTestCase):
+    def test_a_plain_test(self):
+        import hooks  # as a view is imported: by the first test that needs it
+
+        hooks.expired.clear()
+        task = thumbnail.using(delay=60).submit(1)
+        get_queue().mark_expired(task.id)
+        assert (task.headers, len(hooks.expired)) == ({"stamps": "x"}, 1)
+        get_queue().middleware(hooks.stamp)
+        assert thumbnail.submit(1).headers == {"stamps": "xx"}
+
+    @override_settings(TASKS={"default": IMMEDIATE})
+    def test_other_settings(self):
+        self.test_a_plain_test()
+
+    test_plain_again = test_a_plain_test
+
+    def test_bind(self):
+        tasks.bind(connect("memory:"))
+        self.test_a_plain_test()
+
+
 class TestFlask(TestCase):
     apps = [create_app(BUQUET_URL="memory:"), create_app(TESTING=True)]
     immediate = create_app(BUQUET_IMMEDIATE=True)
 
     def test_bind(self):
+        from hooks import stamp
+
         queue = connect("memory:")
-        buquet.bind(queue)
         with create_app().app_context():
-            assert queue.get(paint.submit().id)
+            buquet.queue.middleware(stamp)
+            buquet.bind(queue)
+            assert queue.get(paint.submit().id).headers == {"stamps": "x"}
 
     def test_once(self):
         for app in self.apps:
@@ -129,12 +154,28 @@ def test_the_fixture(buquet_queue):
     with create_app().app_context():
         ids = {paint.submit().id, add.enqueue(1, 2).id, thumbnail.submit(1).id}
     assert {task.id for task in buquet_queue.list()} == ids
+    TestHooks().test_a_plain_test()
 """
 
 
-def python(site: Path, *arguments: str, settings: str = "") -> str:
+HOOKS = """
+from buquet.contrib.django import get_queue
+
+expired = []
+get_queue().on_expired(expired.append)
+
+
+@get_queue().middleware
+def stamp(submission):
+    submission.headers["stamps"] = submission.headers.get("stamps", "") + "x"
+    yield
+"""
+
+
+def python(site: Path, *arguments: str, settings: str = "", cases: str = CASES) -> str:
     (site / "settings.py").write_text(SETTINGS + settings)
-    (site / "test_cases.py").write_text(CASES)
+    (site / "test_cases.py").write_text(cases)
+    (site / "hooks.py").write_text(HOOKS)
     environment = {
         "DJANGO_SETTINGS_MODULE": "settings",
         "PYTHONPATH": os.pathsep.join([str(ROOT), *sys.path]),
@@ -155,7 +196,7 @@ def python(site: Path, *arguments: str, settings: str = "") -> str:
     ("runner", "summary"),
     [
         ("django test", "\nOK\n"),
-        pytest.param("pytest -p buquet.testing.plugin", " 12 passed", marks=pytest.mark.long),
+        pytest.param("pytest -p buquet.testing.plugin", " 16 passed", marks=pytest.mark.long),
         pytest.param("unittest", "\nOK\n", marks=pytest.mark.long),
         pytest.param("django test --parallel 2", "\nOK\n", marks=pytest.mark.long),
     ],
@@ -191,3 +232,46 @@ def test_the_real_queue_is_used(tmp_path: Path, arguments: list[str], settings: 
 
     with connect(path=tmp_path / "real.db") as queue:
         assert [task.input["args"] for task in queue.list()] == [[0, 0]], output
+
+
+PROCESSES = """
+from django.core.management import CommandError, call_command
+from django.test import SimpleTestCase, override_settings
+from flask import Flask
+
+from buquet.contrib.flask import Buquet
+from settings import BACKEND
+
+app = Flask("shop")
+app.config["BUQUET_PATH"] = "real.db"
+Buquet(app).task("paint")(lambda: None)
+
+
+class Test(SimpleTestCase):
+    def test_in_memory(self):
+        with self.assertRaises(CommandError):
+            call_command("buquet", "worker", "--burst", "--processes=1")
+
+    @override_settings(TASKS={"default": {"BACKEND": BACKEND, "OPTIONS": {"path": "other.db"}}})
+    def test_another_store(self):
+        with self.assertRaises(SystemExit) as end:
+            call_command("buquet_worker", burst=True, processes=1)
+        assert end.exception.code
+
+    def test_flask(self):
+        app.testing = True
+        command = ["buquet", "worker", "--burst", "--processes=1"]
+        assert app.test_cli_runner().invoke(args=command).exit_code
+"""
+
+
+@pytest.mark.long
+def test_worker_processes_refuse_another_store_than_that_of_the_test(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("FLASK_APP", "test_cases:app")
+    output = python(tmp_path, "-m", "django", "test", cases=PROCESSES)
+
+    assert "\nOK\n" in output, output
+    assert output.count("The test uses") == 3, output
+    assert not (tmp_path / "real.db").exists()

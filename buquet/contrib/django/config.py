@@ -63,7 +63,7 @@ class QueueConfig:
             raise ConfigurationError(
                 f"Unknown option {name!r}. {resolve.OUR_SPELLING.get(name, hint)}"
             )
-        return open_queue(self._options(STORE_OPTIONS))
+        return open_queue(self._options(STORE_OPTIONS), self.alias)
 
     @property
     def defaults(self) -> SubmitOptions:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from django.conf import settings
 from django.core import mail
@@ -18,6 +18,7 @@ from django.core.signals import setting_changed
 from django.dispatch import Signal
 
 from buquet.client.handler import Handler
+from buquet.client.hooks import Hook
 from buquet.client.queue import Queue, connect
 from buquet.client.task_hooks import TaskHooks
 from buquet.concurrency.fork import renew_lock_after_fork
@@ -28,6 +29,9 @@ from buquet.testing import sandbox
 
 DEFAULT_FILE = "queue.db"
 """Where the tasks are unless a setting says otherwise: a file in `BASE_DIR`."""
+
+DEFAULT = "default"
+"""The backend in `TASKS` that is meant unless another is named."""
 
 PREFIX = DJANGO
 """What the type of a task of `django.tasks` begins with; the name of its queue follows."""
@@ -47,28 +51,75 @@ _announced: WeakSet[Queue] = WeakSet()
 _opened: list[tuple[dict[str, Any], Queue]] = []
 _stand_ins: dict[Queue, Queue] = {}
 """What tests use in place of the real queues."""
+_aliases: WeakKeyDictionary[Queue, set[str]] = WeakKeyDictionary()
+"""The backends that each queue has served, by `_first_alias`."""
+_lasting: dict[tuple[str, str], list[Hook]] = {}
+"""What the site has registered on its queues, by backend and kind. The queues of tests get it."""
+_overrides = 0
+"""How many overrides of the settings that name stores are in force."""
 _lock = threading.RLock()
 renew_lock_after_fork(sys.modules[__name__], threading.RLock)
 
 
-def open_queue(options: Mapping[str, Any]) -> Queue:
+class _Registered(list[Any]):
+    """A queue's hooks of one kind. The site's outlast the queue, and a test's end with the test."""
+
+    def __init__(self, hooks: Iterable[Hook], kind: str, aliases: set[str]) -> None:
+        super().__init__(hooks)
+        self._kind, self._aliases = kind, aliases
+
+    def append(self, hook: Hook) -> None:
+        super().append(hook)
+        if sandbox.is_importing() or not (
+            sandbox.after_test(partial(self._discard, hook)) or _overrides
+        ):
+            for alias in tuple(self._aliases):
+                _lasting.setdefault((alias, self._kind), []).append(hook)
+
+    def _discard(self, hook: Hook) -> None:
+        with suppress(ValueError):
+            self.remove(hook)
+
+
+def open_queue(options: Mapping[str, Any], alias: str = DEFAULT) -> Queue:
     """Return the queue that options of `connect` name. Nothing is sent or opened yet.
 
-    Tests get a queue in memory in place of a real one.
+    Tests get a queue in memory in place of a real one, with the hooks of the backend `alias`.
 
     Raises:
         ConfigurationError: as `connect` does.
     """
     with _lock:
         queue = _connect(options)
-        if sandbox.is_test_run() and _is_off_limits(queue, options):
+        is_test_run = sandbox.is_test_run()
+        if is_test_run and _is_off_limits(queue, options):
             queue = _stand_in(queue, options)
         queue = redirect.instead_of(queue)
+        _share_hooks(queue, _first_alias(alias), is_test_run=is_test_run)
         if queue not in _announced:
             _announced.add(queue)
             queue.intake.handlers.maps.append(queue_handlers)
             queue_opened.send(None, queue=queue)
     return queue
+
+
+def _share_hooks(queue: Queue, alias: str, *, is_test_run: bool) -> None:
+    if queue not in _aliases:
+        aliases = _aliases[queue] = set()
+        queue.hooks.expired = _Registered(queue.hooks.expired, "expired", aliases)
+        queue.intake.middleware = _Registered(queue.intake.middleware, "middleware", aliases)
+    _aliases[queue].add(alias)
+    if is_test_run:
+        sandbox.add_missing(_lasting.get((alias, "expired"), ()), queue.hooks.expired)
+        sandbox.add_missing(_lasting.get((alias, "middleware"), ()), queue.intake.middleware)
+
+
+def _first_alias(alias: str) -> str:
+    """Return the first backend in the site's real settings that has the store of this one."""
+    places = _real_backends()
+    if alias not in places:
+        return next(iter(places), alias) if alias == DEFAULT else alias
+    return next(other for other, place in places.items() if place == places[alias])
 
 
 def is_of_site(queue: Queue) -> bool:
@@ -95,13 +146,17 @@ def configured_backends() -> dict[str, Mapping[str, Any]]:
 @cache
 def real_places() -> list[dict[str, Any]]:
     """Return where the site's stores are. Call it at startup, before a test changes settings."""
-    configured = [each.get("OPTIONS", {}) for each in configured_backends().values()]
-    places = [
-        {name: options[name] for name in sandbox.PLACE if name in options}
-        for options in [dict[str, Any](), *configured]
-        if isinstance(options, Mapping)
-    ]
+    places = [{}, *_real_backends().values()]
     return [_default_store(each) | each or {"url": os.environ.get("BUQUET_URL")} for each in places]
+
+
+@cache
+def _real_backends() -> dict[str, dict[str, Any]]:
+    return {
+        alias: {name: options[name] for name in sandbox.PLACE if name in options}
+        for alias, each in configured_backends().items()
+        if isinstance(options := each.get("OPTIONS", {}), Mapping)
+    }
 
 
 @cache
@@ -149,10 +204,12 @@ def _default_store(options: Mapping[str, Any]) -> dict[str, Path]:
     return {} if is_named or base is None else {"path": Path(base) / DEFAULT_FILE}
 
 
-def _forget(*, setting: str, **_: Any) -> None:
+def _forget(*, setting: str, enter: bool = False, **_: Any) -> None:
     """Open queues anew once a test has changed the settings."""
+    global _overrides  # noqa: PLW0603 -- as the settings are
     if setting in ("TASKS", "BASE_DIR"):
         with _lock:
+            _overrides = max(0, _overrides + (1 if enter else -1))
             for _options, queue in _opened:
                 queue.close()
             for queue in _stand_ins.values():

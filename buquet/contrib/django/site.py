@@ -23,6 +23,7 @@ from buquet.client.schedules.periodic import PeriodicOptions
 from buquet.client.submit.options import SubmitOptions
 from buquet.client.task_function import P, R, TaskFunction
 from buquet.contrib.django.config import BACKEND, QueueConfig
+from buquet.contrib.django.queues import DEFAULT as DEFAULT  # noqa: PLC0414 -- exported
 from buquet.contrib.django.queues import (
     PREFIX,
     configured_backends,
@@ -39,9 +40,6 @@ from buquet.errors import ConfigurationError
 logger = logging.getLogger(__name__)
 
 _Task = TypeVar("_Task")
-
-DEFAULT = "default"
-"""The backend in `TASKS` that is meant unless another is named."""
 
 HAS_DJANGO_TASKS = any(map(find_spec, ("django.tasks", "django_tasks")))
 """Whether this is Django 6, or the package `django-tasks` is installed."""

@@ -31,6 +31,7 @@ from buquet.contrib.django.queues import PREFIX, queue_handlers, share_store, si
 from buquet.contrib.django.site import DEFAULT, HAS_DJANGO_TASKS, get_queue, tasks, usable_backends
 from buquet.contrib.immediate import site_drain
 from buquet.errors import ConfigurationError
+from buquet.testing.sandbox import require_store_of_test
 from buquet.worker import RunReport, TaskContext, Worker
 from buquet.worker.execute.interpreter import importing
 
@@ -55,7 +56,11 @@ def make_worker(
     """
     load_site()
     _log_once()
-    worker = _worker_of(get_queue(alias), queue_names, **settings)
+    queue = get_queue(alias)
+    require_store_of_test(
+        queue, "name a store in a settings module for tests, with BUQUET_REAL_QUEUE_IN_TESTS = True"
+    )
+    worker = _worker_of(queue, queue_names, **settings)
     worker.settings = evolve(worker.settings, factory=partial(make_worker, alias, queue_names))
     return worker
 

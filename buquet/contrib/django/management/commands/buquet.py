@@ -25,6 +25,7 @@ from buquet.contrib.django.management.base import (
 )
 from buquet.contrib.django.outbox.backlog import Backlog, examine
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue
+from buquet.testing.sandbox import confined_to
 
 _OPTIONS = ("--backend", "--queue-name", "--settings", "--pythonpath")
 _FLAGS = ("--traceback", "--skip-checks", "--no-color")
@@ -83,7 +84,7 @@ class Command(QueueCommand):
             from buquet.contrib.django.management.calls import translator  # noqa: PLC0415
 
             site = evolve(site, stored_call=translator(given["backend"]))
-        with within(site):
+        with within(site), confined_to(queue):
             if self._called_from_command_line:
                 main(["--debug", *arguments] if given["traceback"] else arguments)
             with (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import nullcontext
 from typing import Any
 
 from attrs import evolve, fields
@@ -19,11 +20,13 @@ from buquet.contrib.django.management.base import (
     QueueCommand,
     export_worker,
 )
+from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
 from buquet.core import texts
 from buquet.errors import ConfigurationError
 from buquet.process import exporter
 from buquet.store.location import url_of
+from buquet.testing.sandbox import confined_to, is_test_run
 
 
 class Command(QueueCommand):
@@ -42,10 +45,11 @@ class Command(QueueCommand):
         given["queue_name"] = listed(own.get("queue_name"))  # a site makes their handlers
         options = WorkerOptions(target=WORKER, **own)
         if self._called_from_command_line or options.is_supervised:
-            export_worker(given)
-            process.run_and_exit(
-                lambda: process.serve(_service(options, given)), debug=given["traceback"]
-            )
+            with confined_to(get_queue(given["backend"])) if is_test_run() else nullcontext():
+                export_worker(given)
+                process.run_and_exit(
+                    lambda: process.serve(_service(options, given)), debug=given["traceback"]
+                )
         exporter.serve(options.metrics_port, options.metrics_host)
         worker = make_worker(given["backend"], given["queue_name"])
         worker.settings = evolve(worker.settings, **options.settings())
