@@ -73,7 +73,7 @@ class LastResort:
 
 
 last_resort = LastResort()
-"""The one of this process. Only `main` starts it, so tests can call commands safely."""
+"""The one of this process. `run_and_exit` starts it, but not within a test."""
 
 
 def _report() -> None:

@@ -26,6 +26,7 @@ from buquet.errors import (
 from buquet.process import lifeline, stderr, stdout
 from buquet.process.ending import EXIT_SECONDS, last_resort
 from buquet.process.stdout import OutputLost
+from buquet.testing.sandbox import is_test_run
 
 DONE = 0
 FAILED = 1
@@ -97,7 +98,8 @@ def explain(error: Exception, *, debug: bool) -> int:
 
 def run_and_exit(main: Callable[[], object], *, debug: bool = False) -> NoReturn:
     """Run the main function of a process, and exit on time even if threads or children are left."""
-    last_resort.start()
+    if not is_test_run():  # the process is not ours, as under Flask's `test_cli_runner`
+        last_resort.start()
     stdout.escape_unencodable()
     status: str | int | None = DONE
     try:

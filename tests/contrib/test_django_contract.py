@@ -105,7 +105,7 @@ def test_a_result_is_read_through_the_function_that_it_is_of() -> None:
         {"run_after": datetime(2030, 1, 1)},  # noqa: DTZ001
         {"queue_name": "unknown"},
         {"max_retries": -1},
-        {"ttl": timedelta(-1)},
+        {"ttl": -1},
         {"ttl": timedelta(1), "expires_at": NOON},
     ],
 )

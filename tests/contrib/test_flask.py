@@ -7,6 +7,7 @@ import json
 import os
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -222,6 +223,8 @@ def test_the_command_line_of_flask_looks_for_a_bucket_where_the_app_does() -> No
         done = app.test_cli_runner().invoke(args=["buquet", "list"])
 
     assert "(region 'fr-par', endpoint 'http://127.0.0.1:1') can't be reached" in done.stderr
+    # That thread would end pytest a few seconds later.
+    assert "buquet-last-resort" not in [each.name for each in threading.enumerate()]
 
 
 def test_the_dashboard_is_mounted_as_its_page_says(

@@ -276,7 +276,7 @@ def test_a_deadline_in_the_past_is_stored_and_expires_at_the_first_look(world: W
     "options",
     [
         {"ttl_seconds": -5},
-        {"ttl": timedelta(seconds=-1)},
+        {"ttl": -1},
         {"ttl_seconds": float("nan")},
         {"ttl_seconds": 1e300},
         {"ttl": timedelta.max},

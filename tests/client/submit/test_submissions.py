@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -89,7 +88,7 @@ def test_a_middleware_can_not_swallow_that_nothing_was_stored(world: World) -> N
     queue.middleware(lambda _: suppress(Exception))
 
     with pytest.raises(InvalidOptions, match="ttl"):
-        queue.submit("ok", ttl=timedelta(seconds=-1))
+        queue.submit("ok", ttl=-1)
 
 
 @pytest.mark.parametrize(
