@@ -28,7 +28,7 @@ _T = TypeVar("_T")
 
 _RUNNERS = ("_pytest.", "unittest.suite", "django.test.runner")
 
-_STORE_OF_TEST = "BUQUET_STORE_OF_TEST"
+STORE_OF_TEST = "BUQUET_STORE_OF_TEST"
 
 
 @define(eq=False)
@@ -112,7 +112,7 @@ def confined_to(queue: Queue) -> Iterator[None]:
         return
     from unittest.mock import patch  # noqa: PLC0415 -- only tests need it
 
-    with patch.dict(os.environ, {_STORE_OF_TEST: url_of(queue.store)}):
+    with patch.dict(os.environ, {STORE_OF_TEST: url_of(queue.store)}):
         yield
 
 
@@ -122,7 +122,7 @@ def require_store_of_test(queue: Queue, advice: str) -> None:
     Raises:
         ConfigurationError: if the queue is not the test's.
     """
-    meant, url = os.environ.get(_STORE_OF_TEST), url_of(queue.store)
+    meant, url = os.environ.get(STORE_OF_TEST), url_of(queue.store)
     if meant and (meant != url or meant == "memory:") and not is_test_run():
         own = "a separate queue in memory" if url == "memory:" else url
         raise ConfigurationError(

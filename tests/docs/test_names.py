@@ -41,6 +41,7 @@ from buquet.process.supervisor import PATH_VARIABLE
 from buquet.store.location import open_store
 from buquet.store.memory import MemoryStore
 from buquet.store.s3 import S3Store
+from buquet.testing.sandbox import STORE_OF_TEST
 from tests.cli.command_tree import commands_of
 from tests.docs.reading import DOCUMENTS, README, ROOT, blocks, languages, name_of
 
@@ -242,4 +243,5 @@ def test_environment_variables_that_are_named_are_read() -> None:
         LIFELINE,
         METRICS,
         PATH_VARIABLE,
+        STORE_OF_TEST,
     }
