@@ -1,7 +1,8 @@
 """The order in which a drain runs tasks: by priority, then due time, then order of submit.
 
 The store can't tell the last. A fake clock gives many submits one time, and `submit_many` writes
-its batches side by side. So the process remembers the order of its latest submits.
+its batches side by side. So the process remembers the order of its latest submits, unless their
+times tell it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
 from datetime import datetime, timedelta
 from itertools import count
-from typing import Any, NamedTuple, Protocol
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 from attrs import define, field
 
@@ -63,7 +64,11 @@ class Submit:
 
     serial: int = field(factory=_serials.__next__)
     owner: Owner | None = field(factory=submitter.get)
+    is_timed: bool = False
+    """Whether it stores a single task by the machine's clock, which usually tells its place."""
     _began: datetime | None = None
+    _latest: ClassVar[datetime] = EPOCH
+    """When the last such task was created. Tests can freeze the machine's clock, too."""
 
     def lag(self, created_at: datetime) -> int:
         """Return how many microseconds after the call's first batch another was made."""
@@ -79,11 +84,21 @@ class Submit:
                 _known[batch_id] = known._replace(owner=self.owner)
             return
         fixed = tuple(n for n, each in enumerate(items) if each.options.get("schedule_at"))
+        if self.is_timed and not (self.owner or fixed) and self._is_latest(created_at):
+            _known.pop(batch_id, None)
+            return
         numbers = array("I", [each.number for each in items])
         lag = self.lag(created_at) if created_at else 0
         _known[batch_id] = _Batch(self, self.owner, numbers, fixed, lag)
         if len(_known) > KEPT:
             _known.popitem(last=False)  # atomic, where an iterator would not be
+
+    @classmethod
+    def _is_latest(cls, created_at: datetime | None) -> bool:
+        if created_at is None:
+            return True
+        is_latest, cls._latest = created_at > cls._latest, created_at
+        return is_latest
 
 
 class _Batch(NamedTuple):

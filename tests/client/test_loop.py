@@ -4,11 +4,14 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 from flask import Flask, current_app, has_request_context
 
 from buquet import Queue, RetryableError, Worker, connect
+from buquet.client import order
+from buquet.clock import SystemClock
 from buquet.contrib.flask import Buquet
 from buquet.testing import FakeClock, assert_submitted
 
@@ -220,3 +223,18 @@ def test_on_retry_gets_the_attempt_that_failed(buquet_queue, run):
     worker.drain() if run == "drain" else worker.run(burst=True)
 
     assert seen == [("pending", 1, "retried"), ("pending", 2, "retried")]
+
+
+def test_single_submits_keep_their_order_on_a_frozen_system_clock_and_cost_no_memory_otherwise():
+    queue, ran = connect("memory:"), []
+    worker = Worker(queue)
+    worker.task("job")(ran.append)
+    timed = [queue.submit("job", number) for number in range(3)]
+    with patch.object(SystemClock, "now", return_value=queue.now()):
+        for number in range(3, 15):
+            queue.submit("job", number)
+
+    worker.drain()
+
+    assert ran == list(range(15))
+    assert not any(task.batch_id in order._known for task in timed[1:])

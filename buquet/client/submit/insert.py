@@ -12,6 +12,7 @@ from attrs import define, field
 from buquet.client.order import Submit
 from buquet.client.submit import build, grouping, marks, resolve, unique
 from buquet.client.submit.build import Item
+from buquet.clock import SystemClock
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core.model import Batch, Task
 from buquet.core.transitions import Facts
@@ -31,7 +32,8 @@ def store(ledger: Ledger, group: list[Item], submit: Submit | None = None) -> li
         UniqueConflict: if there is another task with its key.
         UnknownDependency: if a dependency does not exist.
     """
-    write = _Write(group, submit or Submit())
+    is_timed = len(group) == 1 and isinstance(ledger.store.clock, SystemClock)
+    write = _Write(group, submit or Submit(is_timed=is_timed))
     _mark(ledger, [write])
     return _store(ledger, write)
 
