@@ -22,7 +22,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import TypeVar
 
-from buquet.errors import StoreError
+from buquet.errors import StoreError, StoreUnclear
 from buquet.store import Change, Conflict, Store, check_store
 from buquet.store.base import COMMIT_TIME_LIMIT, PAGE
 
@@ -379,13 +379,20 @@ def new_change(
     return Change(key, body, if_match, add, drop, begun=store.clock.monotonic())
 
 
-def commit_all(store: Store, changes: list[Change]) -> list[str | Conflict | StoreError]:
+def commit_all(store: Store, changes: list[Change]) -> list[str | Conflict]:
     """Commit several changes. Raise an error among the outcomes, which is no wrong answer."""
-    outcomes = store.commit_many(changes)
-    for outcome in outcomes:
-        if isinstance(outcome, StoreError):
-            raise outcome
-    return outcomes
+    pairs = zip(changes, store.commit_many(changes), strict=True)
+    return [_settled(store, change, outcome) for change, outcome in pairs]
+
+
+def _settled(store: Store, change: Change, outcome: str | Conflict | StoreError) -> str | Conflict:
+    """Send an unclear change again, as a queue does: MinIO may hang up after a conflict."""
+    if isinstance(outcome, StoreUnclear):
+        outcome, stored = store.commit(change), store.get(change.key)
+        return stored.etag if stored and stored.body == change.body else outcome
+    if isinstance(outcome, StoreError):
+        raise outcome
+    return outcome
 
 
 def written(outcome: str | Conflict) -> str:

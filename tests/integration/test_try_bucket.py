@@ -121,19 +121,21 @@ def test_a_store_that_ignores_a_condition_fails(moto, header):
     assert re.match(rf"fails: .*\({header}", verdict(done))
 
 
+@pytest.mark.parametrize("drops", [1, 2])
 def test_a_commit_without_a_clear_response_is_repeated_not_failed(
-    moto, proxy_for, capsys, monkeypatch
+    moto, proxy_for, capsys, monkeypatch, drops
 ):
     """MinIO closes the connection after a refusal, and the next write may be sent on it."""
     monkeypatch.setattr(conformance, "new_key", iter(["first", "second"]).__next__)
     proxy = proxy_for(moto)
-    proxy.drop_request("PUT", "/first/c")
+    for _ in range(drops):
+        proxy.drop_request("PUT", "/first/c")
     with closing(proxy.server.store()) as store:
         trial = Trial("", store, REPO)
 
         assert trial._passes("test_several_commits_are_each_on_their_own_condition")
 
-    assert "repeating" in capsys.readouterr().out
+    assert ("repeating" in capsys.readouterr().out) == (drops == 2)  # else only that commit is
 
 
 class Racy(Proxy):
