@@ -84,7 +84,7 @@ class Submit:
                 _known[batch_id] = known._replace(owner=self.owner)
             return
         fixed = tuple(n for n, each in enumerate(items) if each.options.get("schedule_at"))
-        if self.is_timed and not (self.owner or fixed) and self._is_latest(created_at):
+        if self.is_timed and not (self.owner or fixed) and self._has_clock_moved(created_at):
             _known.pop(batch_id, None)
             return
         numbers = array("I", [each.number for each in items])
@@ -94,11 +94,11 @@ class Submit:
             _known.popitem(last=False)  # atomic, where an iterator would not be
 
     @classmethod
-    def _is_latest(cls, created_at: datetime | None) -> bool:
+    def _has_clock_moved(cls, created_at: datetime | None) -> bool:
         if created_at is None:
             return True
-        is_latest, cls._latest = created_at > cls._latest, created_at
-        return is_latest
+        has_moved, cls._latest = created_at != cls._latest, created_at  # threads pass each other
+        return has_moved
 
 
 class _Batch(NamedTuple):
