@@ -706,3 +706,8 @@ def test_text_that_python_takes_for_json_and_others_do_not_is_refused(
 ) -> None:
     with pytest.raises(ValueError, match=words):
         codec.loads(text)
+
+
+def test_a_batch_that_requires_an_unknown_feature_asks_for_a_newer_version() -> None:
+    with pytest.raises(DamagedObject, match="newer version of buquet that supports 'teleport'"):
+        codec.decode_batch(b'{"requires": ["teleport"]}', "tasks/batch")
