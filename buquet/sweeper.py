@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import datetime, timedelta
 from itertools import takewhile
 from typing import TypeVar
@@ -36,6 +36,7 @@ from buquet.ledger.reader import ListedEntry, Loaded
 from buquet.ledger.watermark import Watermark, recent
 from buquet.store import Listed, walk
 from buquet.store.check import PREFIX as CHECK_PREFIX
+from buquet.store.patience import without_retries
 
 logger = logging.getLogger(__name__)
 
@@ -222,6 +223,8 @@ class Sweeper:
                     self._pruner.prune_some()
             except BuquetError as error:
                 logger.warning("A sweep failed; the next one will retry: %s", error)
+        with suppress(BuquetError):  # it lapses by itself
+            without_retries(lock.release)
 
     # --- what to visit
 

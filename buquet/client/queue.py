@@ -37,6 +37,7 @@ class Queue(ChangeMethods):
         store: where the tasks are.
         by: the author of changes, recorded in histories; the default is the user and host.
         coalesce: whether tasks that threads submit at the same time share writes.
+        doorbell: whether submits ring the doorbell, and workers read it. See `connect`.
         immediate: whether `submit` runs the task before it returns: for tests.
         chance: the source of random ids and jitter, for tests.
     """
@@ -47,6 +48,7 @@ class Queue(ChangeMethods):
         *,
         by: str | None = None,
         coalesce: bool = False,
+        doorbell: bool = True,
         immediate: bool | Literal["eager"] = False,
         chance: random.Random | None = None,
     ) -> None:
@@ -57,6 +59,7 @@ class Queue(ChangeMethods):
         metrics = lazy_metrics.load()
         on_lost_race = metrics.count_lost_race if metrics else lambda _: None
         self.ledger = Ledger(with_defaults(store), by=by, chance=chance, on_lost_race=on_lost_race)
+        self.ledger.doorbell.is_rung = doorbell
         self.intake = Intake()
         self.reporter = Reporter(self.hooks, self.intake.handlers)
         if metrics:
@@ -198,6 +201,7 @@ def connect(
     *,
     by: str | None = None,
     coalesce: bool = False,
+    doorbell: bool = True,
     immediate: bool | Literal["eager"] = False,
     **options: Any,
 ) -> Queue:
@@ -209,6 +213,8 @@ def connect(
         by: the author of changes, recorded in histories; the default is the user and host.
         coalesce: whether tasks that threads submit at the same time share writes: see
             `Queue.batching`.
+        doorbell: whether a submit tells idle workers on S3 of its task, with up to two more
+            requests. Without it, a worker polls at least once per `poll_max`.
         immediate: whether `submit` runs each task before it returns, with the workers that this
             process has created for the queue. For tests. `"eager"` also runs delayed tasks and
             retries at once, and raises the last exception of a task that fails.
@@ -217,7 +223,8 @@ def connect(
     Raises:
         ConfigurationError: saying what to set.
     """
-    for name, given in {"coalesce": coalesce, "immediate": immediate}.items():
+    switches = {"coalesce": coalesce, "doorbell": doorbell, "immediate": immediate}
+    for name, given in switches.items():
         hint = " It may also be 'eager'." if name == "immediate" else ""
         # "False", from the environment, would count as true.
         if not isinstance(given, bool) and not (hint and given == "eager"):
@@ -225,8 +232,8 @@ def connect(
     if metrics := lazy_metrics.load():
         options.setdefault("on_request", metrics.count_request)
     store = open_store(url, **options)
-    queue = Queue(store, by=by, coalesce=coalesce, immediate=immediate)
-    queue.opener = partial(connect, url, by=by, coalesce=coalesce, **options)
+    queue = Queue(store, by=by, coalesce=coalesce, doorbell=doorbell, immediate=immediate)
+    queue.opener = partial(connect, url, by=by, coalesce=coalesce, doorbell=doorbell, **options)
     return queue
 
 

@@ -13,6 +13,7 @@ from buquet.core import codec, keys
 from buquet.core.moments import rfc3339
 from buquet.ledger.compare_and_set import put_if_unchanged
 from buquet.ledger.ledger import Ledger
+from buquet.store import Stored
 
 
 class Lock:
@@ -33,6 +34,9 @@ class Lock:
         Raises:
             StoreError: if the store can't be reached, or refuses the write.
         """
+        if self._etag and not self._is_mine and self._until <= self._ledger.now():
+            # Its holder has probably renewed it, and a read costs a twelfth of a refused write.
+            self._note(self._ledger.store.get(self._key), span)
         for _ in range(2):
             now = self._ledger.now()
             # If it is further ahead than the span, the clock has been set back since.
@@ -45,6 +49,15 @@ class Lock:
                 return True
         return False
 
+    def release(self) -> None:
+        """Let another process acquire the lock at once, if this one holds it.
+
+        Raises:
+            StoreError: if the store can't be reached, or refuses the write.
+        """
+        if self._is_mine and (now := self._ledger.now()) < self._until:
+            self._write(now, timedelta(0))
+
     def _write(self, until: datetime, span: timedelta) -> bool:
         body = json.dumps({"by": self._ledger.by, "until": rfc3339(until)}).encode()
         result = put_if_unchanged(
@@ -53,15 +66,18 @@ class Lock:
         self._is_mine = isinstance(result, str)
         if isinstance(result, str):
             self._etag, self._until = result, until
-        elif result.current is None:
-            self._etag, self._until = None, EPOCH
         else:
-            now = self._ledger.now()
-            # Nobody may hold it for longer than `span`: a process that does the chore once a day,
-            # or had a wrong clock, must not keep out those that do it each minute.
-            self._etag = result.current.etag
-            self._until = min(_until(result.current.body, now), now + span)
+            self._note(result.current, span)
         return self._is_mine
+
+    def _note(self, current: Stored | None, span: timedelta) -> None:
+        if current is None:
+            self._etag, self._until = None, EPOCH
+            return
+        now = self._ledger.now()
+        # Nobody may hold it for longer than `span`: a process that does the chore once a day,
+        # or had a wrong clock, must not keep out those that do it each minute.
+        self._etag, self._until = current.etag, min(_until(current.body, now), now + span)
 
 
 def _until(body: bytes, now: datetime) -> datetime:

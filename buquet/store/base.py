@@ -80,6 +80,9 @@ class Store(Protocol):
     """Whether `commit_many` is much cheaper than single commits, so that it pays to collect
     them."""
 
+    give_up_after: float | None = None
+    """How many seconds an operation may wait for the store; None if there is no such limit."""
+
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
         """Read an object; None if there is none, or if its etag is `unless`."""
 
@@ -141,7 +144,8 @@ class Store(Protocol):
     def revision(self) -> object:
         """Return a value that changes whenever anybody writes; None if asking would cost anything.
 
-        An idle worker asks forty times a second, and polls when it has changed. It never raises.
+        It takes the place of the doorbell: an idle worker asks forty times a second, and polls
+        when it has changed. It never raises.
         """
         return None
 

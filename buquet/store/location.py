@@ -35,7 +35,7 @@ MOST_THREADS = 10_000
 S3_OPTIONS = ("client", "config", "endpoint_url", "region_name", "session", "threads")
 TEXTS = {"url", "bucket", "prefix", "endpoint_url", "region_name"}
 OPTIONS = ("bucket", "clock", "give_up_after", "on_request", "path", "prefix", *S3_OPTIONS)
-QUEUE_OPTIONS = ("by", "coalesce", "immediate", "url")
+QUEUE_OPTIONS = ("by", "coalesce", "doorbell", "immediate", "url")
 """What `connect` takes besides: people misspell these, too."""
 
 EXAMPLES = (

@@ -9,6 +9,7 @@ from typing import TypeVar
 from attrs import frozen
 
 from buquet.clock import Clock
+from buquet.core.keys import DOORBELL
 from buquet.store import Change, Conflict, Listed, Store, Stored
 from buquet.store.base import PAGE, commit_in_steps
 from buquet.store.defaults import with_defaults
@@ -43,7 +44,8 @@ class FaultyStore(Store):
     """Wraps a store, with faults at the calls that a test chooses.
 
     A commit is done in its steps, so that each is a call. Calls are numbered from 1; asking for the
-    time, `flush` and `close` are not calls. After a crash every call crashes: the process is dead.
+    time, `flush`, `close` and requests for the doorbell, which depend on timing, are not calls.
+    After a crash every call crashes: the process is dead.
 
     Example:
         >>> from buquet.store import MemoryStore
@@ -60,6 +62,7 @@ class FaultyStore(Store):
         self.store = store = with_defaults(store)
         self.clock: Clock = store.clock
         self.shares_commits = store.shares_commits
+        self.give_up_after = store.give_up_after
         self.calls: list[Call] = []
         self.is_dead = False
         self._faults: dict[int, Fault] = {}
@@ -133,6 +136,8 @@ class FaultyStore(Store):
 
     def _call(self, op: str, key: str, act: Callable[[], T]) -> T:
         self._crash_if_dead()
+        if key == DOORBELL:
+            return act()
         self.calls.append(Call(op, key))
         fault = self._faults.pop(len(self.calls), None)
         if fault is None:

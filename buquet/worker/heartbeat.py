@@ -104,6 +104,7 @@ class Heartbeat:
             claim.has_new_progress = False
         with self._dispatcher.scheduling() as scheduler:
             limits, held_back = scheduler.held_limits(), scheduler.held_back()
+            unrung_at = scheduler.unrung_at()
         self._record = evolve(
             self._record,
             heartbeat_at=now,
@@ -113,6 +114,7 @@ class Heartbeat:
             progress={claim.task.id: claim.progress for claim in claims if claim.progress},
             limits=limits,
             held_back=held_back,
+            unrung_at=unrung_at,
             counters=dict(self.counters),
             ended=self._lately_ended(now),
             recent=self._recent_batches(),

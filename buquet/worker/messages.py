@@ -157,8 +157,9 @@ class Plan(NamedTuple):
     read_roster: bool
     scans: tuple[ScanKind, ...]
     wake_at: float
+    read_doorbell_at: float
     watch_every: float
-    """How often to ask the store until then whether anybody has written."""
+    """How often to read the store's revision until it wakes."""
 
 
 class LimitRequest(NamedTuple):

@@ -11,6 +11,7 @@ from attrs import define, field
 
 from buquet.core import keys
 from buquet.errors import BuquetError
+from buquet.ledger.doorbell import Reading
 from buquet.ledger.ledger import Ledger
 from buquet.worker.claim.claims import Claims
 from buquet.worker.dispatcher import Dispatcher
@@ -33,13 +34,15 @@ class Poller:
     _dispatcher: Dispatcher
     _claims: Claims
     _health_file: HealthFile | None
-    """Touched after each poll that the store has answered."""
+    """Touched after each poll that the store has answered, and each read of the doorbell."""
     _just_submitted: JustSubmitted
+    _stays: bool
+    """Whether the run waits for new tasks. If not, the doorbell is not worth a request."""
     problems: dict[ScanKind, BuquetError] = field(factory=dict, init=False)
     """Why the last scan of a kind has failed, if it has."""
     _should_stop: Callable[[], bool] = field(default=bool, init=False)
-    _revision: object = field(default=None, init=False)
-    _has_changed: bool | None = field(default=None, init=False)
+    _reading: Reading | None = field(default=None, init=False)
+    _read_doorbell_at: float = field(default=0.0, init=False)
     _known_types: set[str] = field(factory=set)
     """Those that need no warning: it was given, or the worker was told not to serve them."""
 
@@ -58,32 +61,45 @@ class Poller:
             self._dispatcher.timer.wait(
                 max(plan.wake_at - self._ledger.now().timestamp(), 0.001),
                 plan.watch_every,
-                lambda: self._ledger.store.revision() != self._revision,
+                self._has_new_revision,
             )
+
+    def _has_new_revision(self) -> bool:
+        return self._ledger.doorbell.revision() != self._reading
 
     def step(self, spawn: Spawn = lambda scan: scan()) -> Plan:
         """Do what the scheduler says, and return its plan."""
         self._dispatcher.release_idle_slots()
         flush_in = self._claims.flush_in()
-        if not self._has_changed:  # once it has, it stays so until the next poll
-            revision = self._ledger.store.revision()
-            self._has_changed = None if revision is None else revision != self._revision
+        if self._ledger.now().timestamp() >= self._read_doorbell_at:
+            self._read_doorbell()
         pause = min(flush_in, self._dispatcher.backoff.left() or math.inf)
         wake_at = self._ledger.now().timestamp() + pause
         with self._dispatcher.scheduling() as scheduler:
-            scheduler.store_watched(has_changed=self._has_changed)
             plan = scheduler.plan()
+        self._read_doorbell_at = 0 if plan.watch_every < math.inf else plan.read_doorbell_at
         if flush_in <= 0:
             self._claims.flush()
         for kind in plan.scans:
             if kind is ScanKind.POLL:
-                self._revision, self._has_changed = self._ledger.store.revision(), False
+                if (
+                    self._reading and self._reading.ring is None
+                ):  # this poll is for all writes so far
+                    self._read_doorbell()
                 self._list(self._begin(kind))
             else:
                 spawn(partial(self._list, self._begin(kind)))
         if plan.read_roster:
             self._read_roster()
         return plan._replace(wake_at=min(plan.wake_at, wake_at))
+
+    def _read_doorbell(self) -> None:
+        doorbell, begun = self._ledger.doorbell, self._ledger.now().timestamp()
+        reading = self._reading = doorbell.read() if self._stays else doorbell.revision()
+        with self._dispatcher.scheduling() as scheduler:
+            scheduler.doorbell_read(reading, begun)
+        if reading and reading.ring and self._health_file and ScanKind.POLL not in self.problems:
+            self._health_file.touch()
 
     def poll_once(self) -> None:
         """List all that is due, whatever the plan.
@@ -157,6 +173,7 @@ class Poller:
                 scheduler.look_back_within(recheck_in)
                 unknown = scheduler.page_listed(kind, page)
                 request = scheduler.next_page(kind)
+                dispatcher.expiry_timer.wake(scheduler.next_deadline_in())
             self._warn_of_unknown(unknown)
 
     def _read_roster(self) -> None:

@@ -33,6 +33,7 @@ from buquet.worker.execute.isolation.pool import ChildPool
 from buquet.worker.execute.process_exit import end_if_forked
 from buquet.worker.execute.runner import Runner
 from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
+from buquet.worker.expiry import Expiry
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.health import HealthFile
 from buquet.worker.heartbeat import Heartbeat
@@ -108,9 +109,7 @@ class Run(Forkable):
         self.lease = Lease(settings.lease, ledger.now())
         pool = settings if self.has_pool else evolve(settings, threads=1)
         sweeps = self.has_pool and not burst and settings.sweep_interval is not None
-        self.dispatcher = Dispatcher(
-            ledger, pool, registry, self.lease, turns=turns, rechecks=not sweeps
-        )
+        self.dispatcher = Dispatcher(ledger, pool, registry, self.lease, turns=turns, sweeps=sweeps)
         record = evolve(_record(settings, registry, ledger), queue_by_type=queue_by_type)
         self.timer = self.dispatcher.timer
         shared = Shared(
@@ -133,6 +132,7 @@ class Run(Forkable):
             dispatcher=self.dispatcher,
             claims=self.claims,
             just_submitted=self._just_submitted,
+            stays=not shared.ends_when_idle,
             known_types=set(queue_by_type),
             health_file=HealthFile(settings.health_file) if settings.health_file else None,
         )
@@ -152,6 +152,9 @@ class Run(Forkable):
         self.threads = Threads(clock, self.timer)
         self._events = Events(settings.id, queue, self.heartbeat, shared.ends_when_idle)
         self._observers = [self.claims.observe, self._events.observe]
+        self._expiry = Expiry(ledger, self.dispatcher, self.threads, record)
+        if sweeps:
+            self._observers.append(self._expiry.observe)
 
     def work(self, stop: Event) -> RunReport:
         """Work on threads until `stop` is set or, in a burst, until nothing is due.
@@ -280,12 +283,16 @@ class Run(Forkable):
         if interval is not None and not self._burst:
             sweeper = Sweeper(self._queue, threads=1, prune_after=self._settings.prune_after)
             start("sweeper", partial(sweeper.run, over, interval=interval), over.set)
+            start("expiry", self._expiry.run, self._expiry.stop)
+            self.threads.start_in_pool(partial(self._expiry.call_hooks, self._run_hooks), "hooks")
 
     def _end(self) -> None:
         """Stop in order: new work, the pool, and last the heartbeat, which guards the claims."""
         self._settings.on_ending()
         try:
-            self.claims.release(self.dispatcher.close())
+            unstarted = self.dispatcher.close()
+            self._expiry.stop()
+            self.claims.release(unstarted)
             is_over = self.threads.join_pool(self._settings.grace)
             if not is_over and (running := len(self.claims.all())):
                 logger.warning("No longer waiting for running tasks. Released: %d.", running)
@@ -341,10 +348,13 @@ class Run(Forkable):
     def _serve(self) -> None:
         """Do jobs until the dispatcher closes. Each pool thread runs this."""
         while self._do_next():
-            try:
-                self._queue.hooks.run_pending()
-            finally:
-                end_if_forked(self._pid)
+            self._run_hooks()
+
+    def _run_hooks(self) -> None:
+        try:
+            self._queue.hooks.run_pending()
+        finally:
+            end_if_forked(self._pid)
 
     def _do_next(self) -> bool:
         """Do the next job; return whether there may be more for this thread.

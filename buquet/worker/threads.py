@@ -65,8 +65,12 @@ class Threads:
         for thread in (*(each for each, _ in self._services), *self._scans):
             thread.join(within)
 
-    def start_in_pool(self, serve: Callable[[], None]) -> None:
-        """Start a thread of the pool.
+    def is_in_pool(self) -> bool:
+        """Return whether the calling thread is one of the pool."""
+        return threading.current_thread() in self._pool
+
+    def start_in_pool(self, serve: Callable[[], None], name: str = "") -> None:
+        """Start a thread that runs users' code, and so gets the grace period to end.
 
         Raises:
             RuntimeError: if the system has no more threads.
@@ -76,7 +80,7 @@ class Threads:
             self._guard(serve)
             self._leave_pool(threading.current_thread())
 
-        thread = _daemon(f"pool-{next(self._numbers)}", run)
+        thread = _daemon(name or f"pool-{next(self._numbers)}", run)
         with self._lock:
             self._pool.add(thread)
         try:

@@ -13,8 +13,9 @@ from functools import partial
 
 from attrs import evolve
 
-from buquet import Queue, Worker
+from buquet import Queue, StoreAccessDenied, Worker
 from buquet.client.submit import build, insert
+from buquet.core.keys import DOORBELL
 from buquet.store import Conflict, MemoryStore, Store
 from buquet.store.base import commit_in_steps
 from buquet.store.s3.store import Drops
@@ -28,15 +29,18 @@ MONTH = 30 * 86400
 class Remote(Store):
     """One process's view of the bucket. It counts requests, and drops entries as on S3."""
 
-    def __init__(self, fleet, process, latency):
-        self.fleet, self.latency = fleet, latency
+    def __init__(self, fleet, process, latency, denied=()):
+        self.fleet, self.latency, self.denied = fleet, latency, denied
         self.clock = SimClock(process)
         self._drops = Drops(self.delete, self.clock)
 
     def _send(self, operation, *arguments, **options):
         self.fleet.calls[operation] += 1
+        self.fleet.calls[f"doorbell {operation}"] += arguments[0] == DOORBELL
         self._travel()
         self.fleet.on_request(self, operation, *arguments, **options)
+        if arguments[0] == DOORBELL and operation in self.denied:
+            raise StoreAccessDenied(f"The store denies the {operation} of the doorbell.")
         response = getattr(self.fleet.bucket, operation)(*arguments, **options)
         self._travel()
         self.fleet.calls["refused"] += isinstance(response, Conflict)
@@ -85,15 +89,27 @@ class Fleet:
         self.latency = 0.02
         self.handler = self.handle
         self.processes, self.workers = [], []
+        self.producers = []
+        """Processes 20 ms away. If there are any, they submit the traffic."""
         self.waits = {}
         """By task id, in the order of their starts."""
         self.ran_on = Counter()
         self.submitted = self.ended = 0
 
+    def add_producers(self, count=1, *, doorbell=True, denied=()):
+        """Add producers. `denied` has the requests for the doorbell that their policy lacks."""
+        for _ in range(count):
+            process = Process(self.engine, f"producer-{len(self.producers)}")
+            store = Remote(self, process, self.latency, denied)
+            queue = Queue(store, chance=random.Random(process.name), doorbell=doorbell)
+            self.producers.append((process, queue))
+
     def start(self, count=1, *, types=("work",), limits=None, burst=False, **settings):
+        doorbell = settings.pop("doorbell", True)
         for _ in range(count):
             process = Process(self.engine, f"worker-{self.chance.getrandbits(32):08x}")
-            queue = Queue(Remote(self, process, self.latency), chance=random.Random(process.name))
+            store = Remote(self, process, self.latency)
+            queue = Queue(store, chance=random.Random(process.name), doorbell=doorbell)
             worker = Worker(queue, check=False, **settings)
             worker.settings = evolve(worker.settings, id=process.name)
             for task_type in types:
@@ -141,9 +157,18 @@ class Fleet:
         end, ids = self.engine.time + seconds, []
         while rate and self.engine.time + (pause := self.chance.expovariate(rate)) < end:
             self.run(pause)
-            ids.append(self.submit(self.vary(takes), **options))
+            if self.producers:
+                self._submit_from_afar(ids, self.vary(takes), **options)
+            else:
+                ids.append(self.submit(self.vary(takes), **options))
         self.run(end - self.engine.time)
         return ids
+
+    def _submit_from_afar(self, ids, takes, task_type="work", **options):
+        process, queue = self.chance.choice(self.producers)
+        self.submitted += 1
+        submit = partial(queue.submit, task_type, takes, **options)
+        self.engine.start(process, "submit", lambda: ids.append(submit().id))
 
 
 @contextmanager
@@ -153,9 +178,16 @@ def new_fleet(seed=1):
 
 
 def measure(workers, *, rate=0, seconds=60, takes=0.25, delay=0, backlog=0, batches=0, **options):
-    """Return what a workload costs, submits included. Traffic is measured once it is flowing."""
+    """Return what a workload costs, submits included. Traffic is measured once it is flowing.
+
+    It begins `warm` seconds after the workers. Its `producers` may lack the `doorbell`, or have
+    some requests for it `denied`.
+    """
     with new_fleet(options.pop("seed", 1)) as fleet:
         fleet.latency = options.pop("latency", fleet.latency)
+        warm, doorbell = options.pop("warm", 65), options.pop("doorbell", True)
+        denied, lead = options.pop("denied", ()), options.pop("lead", 5)
+        fleet.add_producers(options.pop("producers", 0), doorbell=doorbell, denied=denied)
         poll_max = timedelta(seconds=options.pop("poll_max", 5))
         for _ in range(backlog):
             fleet.submit(fleet.vary(takes), **options)
@@ -165,8 +197,8 @@ def measure(workers, *, rate=0, seconds=60, takes=0.25, delay=0, backlog=0, batc
         begun, ids = fleet.engine.time, None
         if not fleet.submitted:
             options["delay"] = timedelta(seconds=delay)
-            fleet.run(65)
-            fleet.traffic(rate, 5 + delay + takes, takes, **options)
+            fleet.run(warm)
+            fleet.traffic(rate, lead + delay + takes, takes, **options)
             fleet.calls.clear()
             ids = fleet.traffic(rate, seconds, takes, **options)
         calls = fleet.calls if ids is None else fleet.calls.copy()

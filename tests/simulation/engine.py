@@ -232,8 +232,8 @@ class Fiber(greenlet):
             raise error
 
     def join(self, timeout: float | None = None) -> None:
-        """Wait in another thread until it has ended."""
-        while not self.is_over:
+        """Wait in another thread until it has ended, or for so many seconds."""
+        if not self.is_over:
             self._over.wait(timeout)
 
     def _live(self) -> None:
@@ -271,6 +271,23 @@ class SimLock:
         self._holder = None
 
     __enter__, __exit__ = acquire, release
+
+
+class SimWaitingLock:
+    """A `threading.Lock` that may be held during a request."""
+
+    def __init__(self) -> None:
+        self._is_held = False
+        self._released = SimCondition()
+
+    def __enter__(self) -> None:
+        while self._is_held:
+            self._released.wait()
+        self._is_held = True
+
+    def __exit__(self, *_: object) -> None:
+        self._is_held = False
+        self._released.notify_all()
 
 
 class SimRLock:
@@ -391,12 +408,15 @@ class SimThread:
 
     def start(self) -> None:
         parent = current()
+        if not isinstance(parent, Fiber):  # a test that acts between two turns: it can't wait
+            self._target()
+            return
         self._fiber = parent.engine.start(parent.process, self._name, self._target)
         self._fiber.thread = self
 
     def join(self, timeout: float | None = None) -> None:
-        assert self._fiber is not None
-        self._fiber.join(timeout)
+        if self._fiber is not None:
+            self._fiber.join(timeout)
 
     def is_alive(self) -> bool:
         return self._fiber is not None and not self._fiber.is_over

@@ -31,7 +31,9 @@ from tests.simulation.engine import (
     SimExecutor,
     SimLocal,
     SimRLock,
+    SimThread,
     SimThreading,
+    SimWaitingLock,
     Stuck,
     current,
     sleep_until,
@@ -67,6 +69,7 @@ STAND_INS = {
     "concurrency.shield._raise_in": Fiber.interrupt,
     # A shield holds its lock for a few statements, none of which can wait.
     "concurrency.shield.threading": SimpleNamespace(Lock=threading.Lock, get_ident=current),
+    "ledger.doorbell.threading": SimpleNamespace(Lock=SimWaitingLock, Thread=SimThread),
     "worker.execute.runner.TimedAttempt": lambda claim: TimedAttempt(claim, current().thread),
 }
 

@@ -98,13 +98,13 @@ class S3Store(Store, Forkable):
         self.clock: Clock = clock or SystemClock()
         self.bucket = bucket
         self.prefix = f"{prefix.strip('/')}/" if prefix.strip("/") else ""
-        self._give_up_after = in_seconds(give_up_after)
+        self.give_up_after = in_seconds(give_up_after)
         self._on_request = on_request
         self._given = client
         self._wants_bare_etags: dict[str, bool] = {}
         """By operation, once an `If-Match` of it has succeeded."""
         self._settings = ClientSettings(
-            session, config, endpoint_url, region_name, threads, self._give_up_after
+            session, config, endpoint_url, region_name, threads, self.give_up_after
         )
         self._begin()
         watch_forks(self)
@@ -322,10 +322,10 @@ class S3Store(Store, Forkable):
             raise
         except Exception as error:
             raise explain(error, judge(error), self._place(), "a client") from error
-        patience = Patience(self.clock, self._give_up_after)
+        patience = Patience(self.clock, self.give_up_after)
         if patience.is_over:
             raise StoreUnavailable(
-                f"The {self._place()} took more than {self._give_up_after} seconds for one "
+                f"The {self._place()} took more than {self.give_up_after} seconds for one "
                 "operation. Try again later, or raise give_up_after."
             )
         return patience

@@ -1,40 +1,64 @@
-"""When a worker polls: soon while that wins it tasks, and at least once per `poll_max`."""
+"""When a worker reads the doorbell, and when it polls."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import NamedTuple
 
 from buquet.worker.messages import Candidate
-from buquet.worker.scheduler.roster import Roster
+from buquet.worker.scheduler.rings import Rings
+from buquet.worker.scheduler.roster import Roster, Seat
 from buquet.worker.scheduler.scans import Scans
 from buquet.worker.settings import Settings
 
 WATCH_EVERY = 0.025
-"""Seconds between two checks of a store that tells for free whether anybody has written."""
+"""Seconds between two reads of a store's revision, which are free."""
 
 KEYS_A_SECOND = 5000
 """How many keys the polls of such a store may go through: that takes a few percent of a core."""
+
+READS = 10
+"""How often an idle worker reads the doorbell per `poll_max`. Each peer adds one for the fleet."""
+
+SHORTEST_READ_PAUSE = 0.1
+
+QUIET_POLLS = 6
+"""While the doorbell is silent and reliable, polls are this many times `poll_max` apart."""
+
+PROBATION = 600.0
+"""For how many seconds a new worker that has heard no ring polls once per `poll_max`."""
+
+
+class Times(NamedTuple):
+    """When to poll, and when to read the doorbell."""
+
+    poll_at: float
+    read_at: float = math.inf
+    watch_every: float = math.inf
+    """How often to read a store's revision until the next plan."""
 
 
 class Pace:
     """What a worker's polls have won it, and so when the next is due."""
 
-    def __init__(self, settings: Settings, scans: Scans, roster: Roster, now: float) -> None:
-        self.has_changed: bool | None = None
-        """Whether anybody has written since the last poll; None if the store does not tell."""
+    def __init__(
+        self, settings: Settings, scans: Scans, roster: Roster, rings: Rings, now: float
+    ) -> None:
         self.won_at = now
         """When the last poll began that led to a claim."""
         self._won_type = ""
         self._poll_min = settings.poll_min.total_seconds() if settings.poll_min else None
         self._poll_max = settings.poll_max.total_seconds()
+        self._probation_until = now + PROBATION
         self._scans = scans
         self._roster = roster
+        self._rings = rings
 
-    def poll_at(
+    def times(
         self, known: int, *, has_next: bool, is_free: bool, is_full: Callable[[], bool]
-    ) -> float:
-        """Return when to poll.
+    ) -> Times:
+        """Return when to poll, and when to read the doorbell.
 
         Args:
             known: how many candidates the worker has.
@@ -44,28 +68,59 @@ class Pace:
         """
         scans, longest = self._scans, self._poll_max
         if not scans.polled_at:
-            return math.inf  # the look-back comes first
+            return Times(math.inf)  # the look-back comes first
         if scans.is_starting:
-            return self._after(longest / 2)  # only the whole backlog tells what is first
+            return Times(self._after(longest / 2))  # only the whole backlog tells what is first
         if has_next:  # listing each shard of a long backlog takes time
-            return self._after(longest * (0.8 if scans.is_long else 1))
-        if self.has_changed is not None:
-            pause = (known + scans.poll_size) / KEYS_A_SECOND
-            return self._after(pause if self.has_changed and is_free else longest)
-        # Only work that it has won makes a worker poll sooner; each empty poll adds half.
-        pause = (scans.polled_at - self.won_at) / 2 if is_free and not is_full() else longest
-        if self._poll_min is not None:
-            return self._after(pause)
-        return self._roster.seat(self._won_type).next_turn(scans.polled_at, pause, longest)
+            return Times(self._after(longest * (0.8 if scans.is_long else 1)))
+        if not self._rings.is_revision:
+            is_idle = is_free and not is_full()
+            return self._when_idle() if is_idle else Times(self._next_poll(longest))
+        if not is_free:
+            return Times(self._after(longest))
+        if self._rings.has_news:
+            return Times(self._after((known + scans.poll_size) / KEYS_A_SECOND))
+        return Times(self._after(longest), watch_every=self._poll_min or WATCH_EVERY)
+
+    def _when_idle(self) -> Times:
+        scans, rings = self._scans, self._rings
+        polled_at = scans.polled_at
+        if rings.has_news:
+            return Times(polled_at + (self._poll_min or 0))
+        unaided = self._next_poll(self._since_win(polled_at))
+        if scans.is_long or not rings.is_reliable_after(polled_at):
+            poll_at = unaided
+        elif polled_at < self._probation_until and not rings.has_rung:
+            poll_at = self._next_poll(self._poll_max)
+        else:
+            poll_at = polled_at + QUIET_POLLS * self._poll_max
+        return Times(min(poll_at, max(unaided, scans.needed_at)), self._next_read())
+
+    def _since_win(self, moment: float) -> float:
+        """Return a pause that is short after a win. Each empty poll adds half."""
+        return (moment - self.won_at) / 2
+
+    def _next_poll(self, pause: float) -> float:
+        seat = self._roster.seat(self._won_type)
+        return self._next_turn(seat, self._scans.polled_at, pause, self._poll_max)
+
+    def _next_read(self) -> float:
+        rings, seat = self._rings, self._roster.seat("")
+        if not rings.is_readable:
+            return rings.read_at + self._poll_max
+        reads = (READS + seat.size - 1) / seat.size
+        longest = max(self._poll_max / reads, SHORTEST_READ_PAUSE)
+        last = max(rings.read_at, rings.covered_until)
+        return self._next_turn(seat, last, self._since_win(last), longest)
+
+    def _next_turn(self, seat: Seat, last: float, pause: float, longest: float) -> float:
+        if self._poll_min is None:
+            return seat.next_turn(last, pause, longest)
+        return last + max(min(pause, longest), self._poll_min)
 
     def _after(self, pause: float) -> float:
         shortest = self._poll_min or WATCH_EVERY
         return self._scans.polled_at + min(max(pause, shortest), self._poll_max)
-
-    def watch_every(self, *, is_free: bool) -> float:
-        """Return how often to ask the store whether anybody has written."""
-        watches = self.has_changed is False and is_free
-        return (self._poll_min or WATCH_EVERY) if watches else math.inf
 
     def note_win(self, candidate: Candidate) -> bool:
         """Note that a read has led to a claim. Return whether the next poll may come sooner."""

@@ -7,6 +7,7 @@ requests, never a task.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Collection, Mapping
 
 from attrs import define, field, frozen
@@ -21,6 +22,8 @@ ROSTER_EVERY, SETTLED_AFTER = 60.0, 10.0
 """Seconds between two reads of the roster while there is work. A worker reads it more often in its
 first seconds, since a deploy starts others at the same time."""
 
+IDLE_ROSTER_EVERY = 3600.0
+
 
 @frozen(order=True)
 class Seat:
@@ -31,8 +34,12 @@ class Seat:
 
     def owns(self, batch_id: str) -> bool:
         """Return whether a batch is in this worker's share."""
+        return self.size == 1 or self.place_in_line(batch_id) == 0
+
+    def place_in_line(self, batch_id: str) -> int:
+        """Return how many ranks this worker is behind the one in whose share a batch is."""
         # Not by the first digits: those order the batches that are due at the same time.
-        return self.size == 1 or int(batch_id[4:8], 16) % self.size == self.rank
+        return (self.rank - int(batch_id[4:8], 16)) % self.size
 
     def next_turn(self, polled_at: float, pause: float, poll_max: float) -> float:
         """Return the last turn within a pause, or else the first one after it.
@@ -63,9 +70,12 @@ class Roster:
     peers: frozenset[str] = frozenset()
     """Those that have a type in common with this one."""
     _seats: Mapping[str, Seat] = field(factory=dict)
+    _servers: Counter[str] = field(factory=Counter)
+    """How many others serve each type."""
+    _seat_among_all: Seat = field(factory=Seat)
     read_at: float = 0.0
     is_needed: bool = False
-    """Whether the worker has read a batch since then."""
+    """Whether the worker has read a batch since then, or seen a new deadline."""
     is_stale: bool = False
     """Whether it has since seen a claim of a worker that is not on the roster."""
 
@@ -76,7 +86,8 @@ class Roster:
             return self.read_at + max(3 * uptime, 1)
         if self.is_stale:
             return self.read_at + poll_max
-        return self.read_at + ROSTER_EVERY if self.read_at and self.is_needed else math.inf
+        pause = ROSTER_EVERY if self.is_needed else IDLE_ROSTER_EVERY
+        return self.read_at + pause if self.read_at else math.inf
 
     def update(
         self, types: Collection[str], live: Collection[WorkerRecord] | None, now: float
@@ -91,7 +102,19 @@ class Roster:
             ids = [each.id for each in peers if name in each.task_types and each.takes_turns]
             seats[name] = Seat(len(ids) + 1, sum(each < self._worker_id for each in ids))
         self.peers, self._seats = frozenset(each.id for each in peers), seats
+        self._servers = Counter(name for each in self.records.values() for name in each.task_types)
+        rank = sum(each < self._worker_id for each in self.records)
+        self._seat_among_all = Seat(len(self.records) + 1, rank)
         return seats != before
+
+    def place_in_line(self, entry: Entry) -> int:
+        """Return how many workers see to a late batch before this one.
+
+        Those that serve its type come first: they have its hooks, and know why it is late.
+        """
+        if seat := self._seats.get(entry.task_type):
+            return seat.place_in_line(entry.batch_id)
+        return self._servers[entry.task_type] + self._seat_among_all.place_in_line(entry.batch_id)
 
     def owns(self, entry: Entry) -> bool:
         """Return whether an entry is in this worker's share."""

@@ -14,6 +14,7 @@ from attrs import define, field
 
 from buquet.core import index, keys
 from buquet.core.keys import Entry, Position
+from buquet.ledger.reader import ListedEntry
 from buquet.ledger.watermark import LOOK_BACK_EVERY
 from buquet.store import PAGE, Listed
 from buquet.worker.messages import Candidate, PageRequest, ScanKind
@@ -62,6 +63,8 @@ class Scans:
     """Whether requests cost money. Then only the owner of a delayed batch wakes for it."""
     polled_at: float = 0.0
     look_back_at: float = 0.0
+    needed_at: float = math.inf
+    """From when on polls are needed without a ring: for entries that were seen, and not kept."""
     poll_size: int = 0
     """How many keys the last poll has listed."""
     _under_way: dict[ScanKind, _Scan] = field(factory=dict)
@@ -135,6 +138,7 @@ class Scans:
             scan.limit = min(2 * self._size + SHORT_PAGE, PAGE)
         if kind is ScanKind.POLL or not self.polled_at:
             self.polled_at = self._arranged_at = now
+            self.needed_at = math.inf
         entries = (row.candidate.entry for row in table.rows.values())
         scan.unseen |= {each.key for each in entries if each.position >= scan.since}
         scan.after = keys.seek("", scan.since, scan.until)
@@ -156,19 +160,24 @@ class Scans:
             scan.until = max(scan.until, end if lane.cut else lane.last or end)
             lane.cut, lane.needed_at, lane.is_refilling = None, math.inf, True
 
-    def merge(self, kind: ScanKind, page: Sequence[Listed], now: float) -> set[str]:
-        """Enter a page into the table, and find where to go on. Return the types that are due."""
-        scan, table, types = self._under_way[kind], self._table, set()
+    def merge(self, kind: ScanKind, page: Sequence[Listed], now: float) -> list[ListedEntry]:
+        """Enter a page into the table, and find where to go on. Return the entries that are due."""
+        scan, table, found = self._under_way[kind], self._table, []
         polled_at = scan.begun if kind is ScanKind.POLL else 0.0
         end = keys.ready_after(int(now + self._poll_max) // 60 + 1)
         for listed in page:
             if listed.key >= end:
-                break
+                if later := keys.parse_entry(listed.key):
+                    self.expect(later.minute * 60)
+                    break
+                continue
             scan.size += 1
-            if not keys.only_waits(listed.key):
-                entry = self._enter(scan, listed, polled_at, now)
-                if entry and entry.due <= scan.begun:
-                    types.add(entry.task_type)
+            if not keys.only_waits(listed.key) and (
+                entry := self._enter(scan, listed, polled_at, now)
+            ):
+                found.append(ListedEntry(entry, listed.modified))
+        if len(page) >= scan.limit and page[-1].key < end:  # it may skip entries that are not due
+            self.expect(now)
         if scan.is_whole:  # so far
             self._size = max(self._size, scan.size)
         for name, lane in table.lanes.items() if scan.is_whole or scan.lanes else ():
@@ -177,7 +186,11 @@ class Scans:
         if polled_at and scan.after and now - self._arranged_at > self._poll_max / 2:
             self._arranged_at = now
             table.arrange(now)  # threads don't wait for the end of a long poll
-        return types
+        return found
+
+    def expect(self, due: float) -> None:
+        """Note that an entry will be due that is not in the table."""
+        self.needed_at = min(self.needed_at, due - self._poll_max)
 
     def _enter(self, scan: _Scan, listed: Listed, polled_at: float, now: float) -> Entry | None:
         """Add a listed entry to the table if it is new, and count its tasks."""
@@ -195,12 +208,13 @@ class Scans:
     def _parse(self, key: str, now: float) -> Entry | None:
         """Return the entry of a key, unless a later poll is early enough for it."""
         entry = keys.parse_entry(key)
-        if entry is None or entry.due > now + self._poll_max:
-            return None
-        if entry.due <= now:
+        if entry is None or entry.due <= now:
             return entry
         is_for_others = self._is_remote and not self._roster.owns(entry)
-        return None if is_for_others or len(self._table.rows) > 2 * PAGE else entry
+        if is_for_others or entry.due > now + self._poll_max or len(self._table.rows) > 2 * PAGE:
+            self.expect(entry.due)
+            return None
+        return entry
 
     def _turn_page(self, scan: _Scan, page: Sequence[Listed]) -> None:
         if scan.lanes and WAITING not in scan.lanes:  # its front is anywhere in the index

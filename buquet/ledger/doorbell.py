@@ -1,0 +1,139 @@
+"""Tells workers that there is something new to list.
+
+A store with a `revision` does that by itself. In any other, writers overwrite one small object.
+That is only a hint: if a ring is lost, workers find its tasks later.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections.abc import Callable
+from contextvars import copy_context
+from typing import NamedTuple
+
+from buquet.concurrency.fork import renew_lock_after_fork
+from buquet.core import doorbell, keys
+from buquet.core.doorbell import Ring
+from buquet.errors import StoreError, StoreUnavailable
+from buquet.store import Store
+from buquet.store.patience import begin_operation, without_retries
+
+logger = logging.getLogger(__name__)
+
+RING_WITHIN = 0.8
+"""How many seconds a writer waits for its ring."""
+
+REFUSED_PAUSE = 600.0
+"""For how many seconds a request that the store has refused is not made again."""
+
+FAILED_PAUSE = 10
+"""After any other failure, the pause is this many times as long as the request took."""
+
+
+class Reading(NamedTuple):
+    """What the doorbell says."""
+
+    version: object
+    """Changes with each ring."""
+    ring: Ring | None = None
+    """None for a store's revision: it costs nothing to read, and each write changes it."""
+
+
+class Doorbell:
+    """The doorbell of a queue, as one process uses it. No method raises an error of the store."""
+
+    def __init__(self, store: Store) -> None:
+        self.is_rung = True
+        """Whether it is an object that writers ring: not if it is off, or a store's revision."""
+        self._store = store
+        self._last = Ring()
+        self._paused_until = {"read": 0.0, "ring": 0.0}  # in monotonic seconds
+        self._lock = threading.Lock()
+        renew_lock_after_fork(self)
+
+    def revision(self) -> Reading | None:
+        """Return the store's revision; None if it has none."""
+        revision = self._store.revision()
+        self.is_rung &= revision is None
+        return None if revision is None else Reading(revision)
+
+    def read(self) -> Reading | None:
+        """Read the doorbell; None if it is off, or can't be read."""
+        if (revision := self.revision()) or not self.is_rung:
+            return revision
+        return self._try("read", self._read)
+
+    def _read(self) -> Reading:
+        stored = self._store.get(keys.DOORBELL)
+        if stored is None:
+            return Reading(None, Ring())
+        return Reading(stored.etag, doorbell.decode(stored.body, self._now()))
+
+    def ring(self) -> None:
+        """Ring for an entry that has just been written, unless the last ring covers it."""
+        if self.revision() or self._is_paused("ring") or self._is_covered():
+            return
+        clock, limit = self._store.clock, self._store.give_up_after or math.inf
+        seconds = min(RING_WITHIN, begin_operation(clock) + limit - clock.monotonic())
+        if not _ends_within(seconds, self._ring) and seconds == RING_WITHIN:
+            self._fail("ring", StoreUnavailable(f"no response in {seconds} s."), seconds)
+
+    def _ring(self) -> None:
+        with self._lock:  # the ring of one thread may cover the others
+            if self._is_paused("ring") or self._is_covered():
+                return
+            reading = self._try("read", self._read)
+            self._try("ring", lambda: self._write(reading.ring if reading else None))
+
+    def _write(self, last: Ring | None) -> None:
+        now = self._now()
+        if last is None or not last.covers(now):
+            last = doorbell.next_ring(last, now)
+            self._store.put(keys.DOORBELL, doorbell.encode(last))
+        self._last = last
+
+    def _is_covered(self) -> bool:
+        try:
+            return self._last.covers(self._now())
+        except StoreError:  # the time is unknown after a jump of the clock
+            return False
+
+    def _now(self) -> float:
+        """Err on the late side, so that no writer relies on a cover that has ended."""
+        return self._store.latest().timestamp()
+
+    def _try(self, action: str, request: Callable[[], Reading | None]) -> Reading | None:
+        if self._is_paused(action):
+            return None
+        begun = self._store.clock.monotonic()
+        try:
+            return without_retries(request)
+        except Exception as error:  # noqa: BLE001 -- a hint must not fail a write that is stored
+            self._fail(action, error, self._store.clock.monotonic() - begun)
+            return None
+
+    def _fail(self, action: str, error: Exception, seconds: float) -> None:
+        may_pass = isinstance(error, StoreUnavailable)
+        pause = FAILED_PAUSE * seconds if may_pass else REFUSED_PAUSE
+        self._paused_until[action] = self._store.clock.monotonic() + min(pause, REFUSED_PAUSE)
+        # A producer needs no right to read it.
+        level = logging.WARNING if action == "ring" and not may_pass else logging.DEBUG
+        logger.log(level, "Could not %s the doorbell, so tasks may start later: %s", action, error)
+
+    def _is_paused(self, action: str) -> bool:
+        return self._store.clock.monotonic() < self._paused_until[action]
+
+
+def _ends_within(seconds: float, action: Callable[[], None]) -> bool:
+    """Wait for an action in another thread: timeouts of requests don't cover every way to hang."""
+    context = copy_context()
+    thread = threading.Thread(target=lambda: context.run(action), name="buquet-ring", daemon=True)
+    try:
+        thread.start()
+    except RuntimeError:  # the system has no more threads, or Python is shutting down
+        action()
+        return True
+    thread.join(max(seconds, 0))
+    return not thread.is_alive()

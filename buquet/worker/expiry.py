@@ -1,0 +1,153 @@
+"""Expires tasks at their deadlines and calls their hooks, also while all pool threads are busy."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from datetime import datetime
+from functools import partial
+
+from attrs import define, field
+
+from buquet.clock import Event
+from buquet.concurrency.fan_out import act_on_each
+from buquet.core import index, lateness
+from buquet.core.batch import Commit
+from buquet.core.index import Standing
+from buquet.core.model import Batch, Task, TaskStatus
+from buquet.core.records import WorkerRecord
+from buquet.errors import BuquetError
+from buquet.ledger.ledger import Ledger
+from buquet.ledger.reader import OF_ONE_BATCH, ListedEntry, Loaded
+from buquet.worker.dispatcher import Dispatcher
+from buquet.worker.threads import Threads
+
+logger = logging.getLogger(__name__)
+
+REMOTE_THREADS = 32
+"""How many batches are expired at a time on S3: a thousand then take under three seconds."""
+
+LOCAL_THREADS = 4
+
+TRIES = 10
+
+FLEET_KEPT = 5.0
+"""For how many seconds the records of workers are reused for the reasons of expiries."""
+
+LONGEST_WAIT = 60.0
+"""Seconds after which the time of the next deadline is checked again: clocks may be set."""
+
+
+@define(eq=False)
+class Expiry:
+    """Two threads of a worker that sweeps. A long sweep or a slow hook delays no expiry."""
+
+    _ledger: Ledger
+    _dispatcher: Dispatcher
+    _threads: Threads
+    _record: WorkerRecord
+    """The worker's own, as at its start."""
+    _has_hooks: Event = field(init=False)
+    _fleet: tuple[WorkerRecord, ...] = field(default=(), init=False)
+    _fleet_until: float = field(default=0.0, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._has_hooks = self._ledger.store.clock.event()
+
+    def run(self) -> None:
+        """Expire tasks until the dispatcher closes."""
+        dispatcher = self._dispatcher
+        while not dispatcher.is_closed:
+            with dispatcher.scheduling() as scheduler:
+                late, next_in = scheduler.take_late(), scheduler.next_deadline_in()
+            if not late:
+                dispatcher.expiry_timer.wait(min(max(next_in, 0.001), LONGEST_WAIT))
+                continue
+            try:
+                self._expire_all(late)
+            except (BuquetError, RuntimeError) as error:  # the system may have no more threads
+                logger.warning("Could not expire late tasks; trying again: %s", error)
+
+    def call_hooks(self, run_pending: Callable[[], None]) -> None:
+        """Call the hooks of expired tasks until the dispatcher closes."""
+        while not self._dispatcher.is_closed:
+            self._has_hooks.wait()
+            self._has_hooks.clear()
+            run_pending()
+
+    def observe(self, commit: Commit) -> None:
+        """Have hooks called after an expiry. A pool thread calls those of its own writes."""
+        has_expired = any(each.event == "expired" for _, each in commit.revisions)
+        if has_expired and not self._threads.is_in_pool():
+            self._has_hooks.set()
+
+    def stop(self) -> None:
+        """Wake both threads, once the dispatcher is closed."""
+        self._dispatcher.expiry_timer.wake()
+        self._has_hooks.set()
+
+    def _expire_all(self, late: list[ListedEntry]) -> None:
+        store = self._ledger.store
+        if any(each.entry.task_type not in self._record.task_types for each in late):
+            self._read_fleet()
+        threads = LOCAL_THREADS if store.shares_commits else REMOTE_THREADS
+        for _ in act_on_each(self._visit, late, name="expiry", threads=threads):
+            if self._dispatcher.is_closed:
+                break
+        store.flush()  # so that the next worker in line need not read them
+
+    def _read_fleet(self) -> None:
+        """The roster may be too old to tell whether any worker has a type."""
+        now = self._ledger.store.clock.monotonic()
+        if now >= self._fleet_until:
+            self._fleet, self._fleet_until = tuple(self._ledger.workers.all()), now + FLEET_KEPT
+
+    def _visit(self, listed: ListedEntry) -> None:
+        entry, deadline = listed.entry, math.inf
+        try:
+            found = self._ledger.read_entry(entry, listed.modified, tidy=False)
+            batch = self._expire(found) if isinstance(found, Loaded) else None
+        except BuquetError as error:
+            self._ledger.pass_over(entry.batch_id, error)
+            if not isinstance(error, OF_ONE_BATCH):
+                return
+        else:
+            if found is Standing.EARLY:
+                return
+            deadline = _next_deadline(batch, self._ledger.now()) if batch else math.inf
+        with self._dispatcher.scheduling() as scheduler:
+            scheduler.deadline_moved(entry.key, deadline)
+
+    def _expire(self, current: Loaded) -> Batch | None:
+        """Expire the late tasks of a batch, and return it."""
+        ledger, worker_id = self._ledger, self._record.id
+        why_late = partial(self._why_late, index.entry_of(current.batch).limit)
+        for _ in ledger.tries(TRIES):
+            facts = ledger.facts(worker_id)
+            batch = ledger.dependencies.check(current.batch, facts)
+            batch = ledger.settle(batch, facts, but=worker_id, why_late=why_late)
+            result = current if batch is current.batch else ledger.commit(current, batch, facts)
+            if isinstance(result, Loaded):
+                return result.batch
+            if result.current is None:
+                return None
+            current = result.current
+        return current.batch
+
+    def _why_late(self, limit: str, task: Task) -> str:
+        if task.task_type not in self._record.task_types:
+            paused = self._ledger.control.last.paused
+            return lateness.why_late(task, paused, self._fleet, self._record.queue_by_type)
+        with self._dispatcher.scheduling() as scheduler:
+            return scheduler.why_late(task, limit, self._record, self._ledger.latest())
+
+
+def _next_deadline(batch: Batch, now: datetime) -> float:
+    """Return when a task may next expire. A running task may be pending again by its deadline."""
+    deadlines = (
+        task.expires_at.timestamp()
+        for task in batch.unfinished
+        if task.expires_at and (task.status is TaskStatus.PENDING or task.expires_at > now)
+    )
+    return min(deadlines, default=math.inf)

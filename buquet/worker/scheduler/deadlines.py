@@ -1,0 +1,96 @@
+"""The deadlines that listings have shown, and when it is this worker's turn to see to each."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from heapq import nsmallest
+
+from attrs import define, field
+
+from buquet.ledger.reader import ListedEntry
+from buquet.store import Listed
+from buquet.worker.messages import PageRequest
+from buquet.worker.scheduler.roster import Roster
+
+KEPT = 2000
+"""How many entries are kept, or up to twice as many. Sweeps and idle threads expire the others."""
+
+AT_ONCE = 250
+"""How many late batches are handed out together."""
+
+EARLY = 0.2
+"""A key shows a deadline rounded up to a second. Its batch is read this much sooner, so that a task
+expires within a second."""
+
+IN_LINE = 8
+"""How many workers see to a late batch, one after another within twice `poll_max`. All but the
+first usually find it done."""
+
+
+@define(eq=False)
+class _Alarm:
+    listed: ListedEntry
+    deadline: float
+    """The next one in its batch. The key may show an earlier one."""
+
+
+@define(eq=False)
+class Deadlines:
+    """The entries with a deadline, whether or not this worker could run their tasks."""
+
+    _roster: Roster
+    _poll_max: float
+    next_at: float = math.inf
+    """No batch is worth a read before then."""
+    _alarms: dict[str, _Alarm] = field(factory=dict)
+
+    def add(self, listed: ListedEntry, deadline: float) -> None:
+        """Keep an entry, unless it is known."""
+        if listed.entry.key in self._alarms:
+            return
+        self._alarms[listed.entry.key] = _Alarm(listed, deadline - EARLY)
+        self.next_at = min(self.next_at, deadline - EARLY)
+        self._roster.is_needed = True
+        if len(self._alarms) > 2 * KEPT:
+            kept = nsmallest(KEPT, self._alarms.values(), key=self._turn_at)
+            self._alarms = {each.listed.entry.key: each for each in kept}
+
+    def remove(self, key: str) -> None:
+        """Forget an entry."""
+        self._alarms.pop(key, None)
+
+    def keep_listed(self, request: PageRequest, page: Sequence[Listed]) -> None:
+        """Forget the entries that a page would show if they were still there."""
+        if self._alarms:
+            last = page[-1].key if len(page) >= request.limit else "~"
+            unlisted = self._alarms.keys() - {each.key for each in page}
+            for key in unlisted:
+                if request.after < key <= last:
+                    del self._alarms[key]
+
+    def take_late(self, now: float) -> list[ListedEntry]:
+        """Return the entries whose turn has come. Each comes again, unless `move` follows."""
+        if now < self.next_at:
+            return []
+        late = [each for each in self._alarms.values() if each.deadline <= now]
+        turns = {each: self._turn_at(each) for each in late}
+        taken = nsmallest(
+            AT_ONCE, (each for each in late if turns[each] <= now), key=turns.__getitem__
+        )
+        for each in taken:
+            each.deadline = turns[each] = now + self._poll_max
+        times = (turns.get(each, each.deadline) for each in self._alarms.values())
+        # The roster may give this worker an earlier turn by then.
+        self.next_at = min(*times, math.inf, now + self._poll_max if late else math.inf)
+        return [each.listed for each in taken]
+
+    def move(self, key: str, deadline: float) -> None:
+        """Take the next deadline that a read has found in a batch; infinite if there is none."""
+        if alarm := self._alarms.get(key):
+            alarm.deadline, self.next_at = deadline, min(self.next_at, deadline)
+
+    def _turn_at(self, alarm: _Alarm) -> float:
+        place = self._roster.place_in_line(alarm.listed.entry)
+        wait = place / IN_LINE * 2 * self._poll_max
+        return alarm.deadline + wait if place < IN_LINE else math.inf

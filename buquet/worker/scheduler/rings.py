@@ -1,0 +1,108 @@
+"""What a worker has heard of the doorbell, and whether silence means that there is nothing new."""
+
+from __future__ import annotations
+
+import math
+from datetime import datetime
+from typing import NamedTuple
+
+from attrs import define, field
+
+from buquet.core import doorbell
+from buquet.core.doorbell import BUSY_GAP, RUNG_WITHIN, Ring
+from buquet.core.keys import Entry
+from buquet.ledger.doorbell import Reading
+
+DOUBTED_FOR = 86400.0
+"""For how many seconds a worker does not rely on the doorbell after an entry without a ring."""
+
+BUSY_AFTER = 4.0
+"""After so many seconds of covers, a ring only renews the cover, and polls keep their pace."""
+
+
+class _Silence(NamedTuple):
+    """A time in which nobody has rung, and which no ring covers."""
+
+    since: float = math.inf
+    until: float = 0.0
+
+    def proves_unrung(self, written_at: float) -> bool:
+        return self.since < written_at < self.until - RUNG_WITHIN
+
+
+@define(eq=False)
+class Rings:
+    """The readings of one worker."""
+
+    has_news: bool = False
+    """Whether the doorbell has rung since the last poll began."""
+    has_rung: bool = False
+    """Whether it has since the worker began."""
+    read_at: float = 0.0
+    unrung_at: float = 0.0
+    """When the last entry was written for which nobody has rung."""
+    is_readable: bool = False
+    is_revision: bool = False
+    _version: object = None
+    _ring: Ring = field(factory=Ring)
+    _busy_since: float = math.inf
+    """Since when each reading has found a cover."""
+    _silence: _Silence = field(factory=_Silence)
+    _last_silence: _Silence = field(factory=_Silence)
+    """The silence that the last ring has ended. The poll for that ring may find older entries."""
+    _awaited_at: float = math.inf
+    """When the first entry was written whose ring may still come."""
+
+    @property
+    def covered_until(self) -> float:
+        """Until when writers don't ring, since the last ring covers their entries."""
+        return self._ring.until if self._ring.cover else 0.0
+
+    def is_reliable_after(self, moment: float) -> bool:
+        """Return whether a ring will announce each entry that is written after a moment."""
+        is_doubted = self._awaited_at < math.inf or moment < self.unrung_at + DOUBTED_FOR
+        return self.is_readable and not is_doubted and moment > self.covered_until
+
+    def note_reading(self, reading: Reading | None, now: float, polled_at: float) -> None:
+        """Take what the doorbell says; None if it could not be read."""
+        self.read_at, self.is_readable = now, reading is not None
+        self.is_revision = reading is not None and reading.ring is None
+        if reading is None:
+            return
+        is_new, self._version = reading.version != self._version, reading.version
+        if reading.ring is None:
+            self.has_news |= is_new
+            return
+        self._note_ring(
+            reading.ring, now, is_new=is_new, is_unlisted=polled_at < self.covered_until
+        )
+
+    def _note_ring(self, ring: Ring, now: float, *, is_new: bool, is_unlisted: bool) -> None:
+        is_covered = ring.cover and now < ring.until + BUSY_GAP
+        self._busy_since = min(self._busy_since, ring.at) if is_covered else math.inf
+        if (is_new or is_unlisted) and ring.until < self._busy_since + BUSY_AFTER:
+            self.has_news = True
+        if is_new:
+            self.has_rung |= self._silence.since < math.inf
+            self._last_silence, self._awaited_at = self._silence, math.inf
+        self._ring, self._silence = ring, _Silence(ring.until, now)
+        if self._silence.proves_unrung(self._awaited_at):
+            self.unrung_at, self._awaited_at = max(self.unrung_at, self._awaited_at), math.inf
+
+    def start_over(self, now: float) -> None:
+        """Forget the times that lie ahead, after the store's clock was set back."""
+        self.read_at, self.unrung_at = now, min(self.unrung_at, now)
+        self._ring, self._silence, self._last_silence = Ring(), _Silence(), _Silence()
+        self._awaited_at = self._busy_since = math.inf
+
+    def note_entry(self, entry: Entry, modified: datetime) -> None:
+        """Take a listed entry whose writer should have rung, unless its tasks are for later."""
+        if self.is_revision or not self.is_readable:
+            return
+        written_at = modified.timestamp()
+        if not doorbell.is_rung_for(entry, written_at - RUNG_WITHIN):
+            return
+        if self._silence.proves_unrung(written_at) or self._last_silence.proves_unrung(written_at):
+            self.unrung_at = max(self.unrung_at, written_at)
+        elif written_at > self._silence.since:
+            self._awaited_at = min(self._awaited_at, written_at)
