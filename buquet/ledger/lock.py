@@ -34,9 +34,10 @@ class Lock:
         Raises:
             StoreError: if the store can't be reached, or refuses the write.
         """
-        if self._etag and not self._is_mine and self._until <= self._ledger.now():
-            # Its holder has probably renewed it, and a read costs a twelfth of a refused write.
-            self._note(self._ledger.store.get(self._key), span)
+        is_due = self._etag and not self._is_mine and self._until <= self._ledger.now()
+        # Its holder has probably renewed it, and a read costs a twelfth of a refused write.
+        if is_due and (renewed := self._ledger.store.get(self._key, unless=self._etag)):
+            self._note(renewed, span)
         for _ in range(2):
             now = self._ledger.now()
             # If it is further ahead than the span, the clock has been set back since.
