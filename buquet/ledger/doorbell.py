@@ -129,11 +129,21 @@ class Doorbell:
 def _ends_within(seconds: float, action: Callable[[], None]) -> bool:
     """Wait for an action in another thread: timeouts of requests don't cover every way to hang."""
     context = copy_context()
-    thread = threading.Thread(target=lambda: context.run(action), name="buquet-ring", daemon=True)
+    raised: list[BaseException] = []
+
+    def run() -> None:
+        try:
+            context.run(action)
+        except BaseException as error:  # noqa: BLE001 -- such as the `Crash` of a test: the caller's
+            raised.append(error)
+
+    thread = threading.Thread(target=run, name="buquet-ring", daemon=True)
     try:
         thread.start()
     except RuntimeError:  # the system has no more threads, or Python is shutting down
         action()
         return True
     thread.join(max(seconds, 0))
+    if raised:
+        raise raised[0]
     return not thread.is_alive()
