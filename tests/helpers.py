@@ -21,7 +21,7 @@ from buquet import Queue, Sweeper, TaskStatus, Worker
 from buquet.core import transitions
 from buquet.core.codec import decode_batch
 from buquet.core.index import entries
-from buquet.core.keys import BATCHES, ENDED, READY, batch_key, first_prefixes
+from buquet.core.keys import BATCHES, DOORBELL, ENDED, READY, batch_key, first_prefixes
 from buquet.core.model import Batch, Task
 from buquet.core.transitions import Facts
 from buquet.store import Listed, MemoryStore, Store, walk
@@ -121,7 +121,8 @@ class World:
         return [each.key for each in self._listed(READY)]
 
     def _listed(self, prefix: str) -> list[Listed]:
-        return list(walk(self.store, prefix))
+        """Leaves out the doorbell, which lies among the entries and belongs to no batch."""
+        return [each for each in walk(self.store, prefix) if each.key != DOORBELL]
 
     def missing_entries(self) -> set[str]:
         """The keys that batches want and that are not there: there must never be any."""

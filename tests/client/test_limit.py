@@ -100,4 +100,4 @@ def test_a_new_rate_applies_at_once_and_prune_removes_an_idle_limit():
     world.clock.advance(days=2)
     world.queue().prune(older_than=timedelta(days=1))
 
-    assert world.store.list("") == []
+    assert [each.key for each in world.store.list("")] == [keys.DOORBELL]

@@ -32,7 +32,7 @@ from buquet import (
     Worker,
     connect,
 )
-from buquet.core.keys import BATCHES, ENDED, READY, batch_key, new_batch_id, task_id
+from buquet.core.keys import BATCHES, ENDED, batch_key, new_batch_id, task_id
 from buquet.store import Change, Conflict
 from buquet.testing import FaultyStore
 from buquet.testing.clock import START
@@ -697,4 +697,4 @@ def test_no_act_leaves_a_task_without_its_entries(world: World, queue: Queue) ->
     queue.submit("ok", 1)
 
     assert world.missing_entries() == set()
-    assert len(world.store.list(READY)) == 1
+    assert len(world.ready()) == 1

@@ -641,12 +641,15 @@ def test_of_many_sweepers_one_sweeps_each_interval() -> None:
         loop.end()
 
 
-def test_when_the_sweeper_in_turn_dies_another_takes_over() -> None:
+@pytest.mark.parametrize(("dies", "sweeps"), [(True, 2), (False, 3)], ids=["dies", "stops"])
+def test_when_the_sweeper_in_turn_goes_another_takes_over(dies: bool, sweeps: int) -> None:
     world = World(FakeClock(sleeping_advances=False))
     first = Loop(world, seed=1)
     world.clock.await_waiters(1)
     world.clock.advance(seconds=60)
     world.clock.await_waiters(1)
+    if dies:  # it can't give up its lock
+        first.store.fail_before(len(first.store.calls) + 1, StoreUnavailable("It is gone."))
     first.end()
     second = Loop(world, seed=2)
 
@@ -655,8 +658,21 @@ def test_when_the_sweeper_in_turn_dies_another_takes_over() -> None:
         world.clock.advance(seconds=60)
     world.clock.await_waiters(1)
 
-    assert (first.sweeps(), second.sweeps()) == (1, 2)
+    assert (first.sweeps(), second.sweeps()) == (1, sweeps)
     second.end()
+
+
+def test_a_sweeper_that_stops_leaves_the_lock_of_another_alone() -> None:
+    world = World(FakeClock(sleeping_advances=False))
+    loop = Loop(world, seed=1)
+    world.clock.await_waiters(1)
+    world.clock.advance(seconds=60)
+    world.clock.await_waiters(1)
+    world.store.put(lock_key("sweep"), taken := b'{"until": "2026-01-01T12:03:00Z"}')
+
+    loop.end()
+
+    assert world.store.get(lock_key("sweep")).body == taken
 
 
 def test_a_sweeper_that_sweeps_rarely_does_not_keep_others_from_it() -> None:
@@ -824,7 +840,7 @@ def test_the_backlog_is_what_a_sweep_has_left(world: World, queue: Queue) -> Non
 
 def test_a_sweep_calls_hooks_as_it_goes(world: World, queue: Queue) -> None:
     left: list[int] = []
-    queue.on_expired(lambda task: left.append(len(queue.store.list(READY))))
+    queue.on_expired(lambda task: left.append(len(world.ready())))
     for number in range(3):
         queue.submit("mail", number, ttl_seconds=5)
     world.clock.advance(60)

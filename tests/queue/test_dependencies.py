@@ -276,7 +276,7 @@ def test_prune_keeps_what_an_unfinished_task_needs(site, queue):
     site.worker().drain()
     site.clock.advance(days=2)
     queue.prune(older_than=DAY)
-    assert site.store.list("") == []
+    assert [each.key for each in site.store.list("")] == [keys.DOORBELL]
 
 
 def test_newer_tasks_with_its_key_do_not_displace_a_dependency(site, queue):

@@ -13,6 +13,7 @@ import boto3
 from attrs import field, frozen
 from botocore.awsrequest import AWSPreparedRequest, AWSResponse, HeadersDict
 
+from buquet.core.keys import DOORBELL
 from buquet.store.s3 import S3Store
 from buquet.testing.clock import START, FakeClock
 from tests.s3_servers import share_models
@@ -96,6 +97,11 @@ class Stub:
         """Return a store that gets its answers from here."""
         defaults = {"session": self.session, "clock": self.clock, "endpoint_url": ENDPOINT}
         return S3Store("bucket", **defaults | options)
+
+    def count(self, operation: str) -> int:
+        """Return how often an operation was sent, other than for the doorbell."""
+        sent = zip(self.operations, self.requests, strict=True)
+        return sum(name == operation and not each.url.endswith(DOORBELL) for name, each in sent)
 
     def sent(self, header: str) -> list[str | None]:
         """Return what each request had in a header."""

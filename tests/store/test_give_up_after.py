@@ -83,7 +83,7 @@ def test_each_submit_may_use_nearly_all_of_the_time(slow, coalesce):
     queue.submit("job")
     queue.submit("job")
 
-    assert slow.operations.count("PutObject") == 2
+    assert slow.count("PutObject") == 2
 
 
 OPERATIONS = {

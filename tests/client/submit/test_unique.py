@@ -26,7 +26,7 @@ from buquet import (
 )
 from buquet.client.submit.unique import KEPT_TASKS
 from buquet.core import transitions
-from buquet.core.keys import READY, parse_entry
+from buquet.core.keys import parse_entry
 from buquet.testing import Crash, FaultyStore
 from tests.helpers import World, change_task
 
@@ -82,10 +82,10 @@ def test_a_task_is_not_cancelled_for_the_type_that_had_its_key_before() -> None:
     queue = world.queue()
     shared: Any = {"unique": "key", "idempotency_scope": "shop"}
     first = queue.submit("ok", **shared)
-    (entry,) = world.store.list(READY)
+    (entry,) = world.ready()
     queue.cancel(first.id)
     second = queue.submit("email", **shared)
-    world.store.put(entry.key, b"")  # its deletion is still under way
+    world.store.put(entry, b"")  # its deletion is still under way
 
     queue.cancel_by_type("ok")
 

@@ -82,7 +82,7 @@ def test_a_store_that_is_merely_slow_works_and_costs_one_more_request_at_most(st
     for _ in range(5):
         queue.submit("job")
 
-    assert stub.operations.count("PutObject") <= 6
+    assert stub.count("PutObject") <= 6
 
 
 def test_the_first_submit_to_a_slow_store_works(stub):
@@ -90,7 +90,7 @@ def test_the_first_submit_to_a_slow_store_works(stub):
 
     Queue(stub.store(give_up_after=8)).submit("job")
 
-    assert stub.operations.count("PutObject") == 1
+    assert stub.count("PutObject") == 1
 
 
 def test_listings_that_are_always_slow_are_not_always_sent_twice(stub):
@@ -128,7 +128,7 @@ def test_hooks_on_the_client_of_a_store_see_every_request(stub):
 
     Queue(store).submit("job")
 
-    assert len(seen) == len(stub.requests) == 3
+    assert len(seen) == len(stub.requests) == 3 + 2  # the ring takes two
 
 
 @pytest.mark.parametrize("limit", [None, 8, 120])
