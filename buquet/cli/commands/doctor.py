@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from itertools import chain, starmap
 
 import typer
@@ -19,6 +19,7 @@ from buquet.client.query.stats import late_in
 from buquet.client.queue import Queue
 from buquet.client.schedule_sync import describe_orphans, orphans
 from buquet.core import texts
+from buquet.core.keys import DOORBELL
 from buquet.core.records import EVERYTHING
 from buquet.errors import BuquetError
 from buquet.process.exits import FAILED
@@ -29,6 +30,9 @@ LONG_DUE = timedelta(minutes=5)
 
 ENTRIES_READ = 50
 """How many index entries are compared with their batches, oldest first."""
+
+UNRUNG_FOR = timedelta(days=1)
+"""For how long `doctor` warns of a task that was submitted without a ring."""
 
 STYLES = {Level.OK: "green", Level.WARN: "yellow", Level.FAIL: "bold red"}
 
@@ -74,6 +78,7 @@ def examine(queue: Queue) -> Iterator[Finding]:
         "workers": _workers,
         "handlers": _handlers,
         "due tasks": _due_tasks,
+        "doorbell": _doorbell,
         "index": _index,
         "pauses": _pauses,
         "schedules": _schedules,
@@ -129,6 +134,21 @@ def _due_tasks(queue: Queue) -> Iterator[Finding]:
     yield judged("due tasks", fault if is_late else "", "No task is long overdue.")
     if (late := late_in(found)).notice:
         yield judged("deadlines", f"{late.notice} {late.advice('buquet sweep')}", "")
+
+
+def _doorbell(queue: Queue) -> Iterator[Finding]:
+    now = queue.now()
+    unrung_at = queue.inspector.unrung_at((now - UNRUNG_FOR).timestamp())
+    if unrung_at is None:
+        return
+    written = datetime.fromtimestamp(min(unrung_at, now.timestamp()), UTC)
+    fault = (
+        f"A producer did not ring the doorbell for a task of {texts.when(written, now)}. Such "
+        "tasks may wait up to poll_max for an idle worker, and the first of a day six times that. "
+        "Upgrade producers of 0.3 or earlier, remove doorbell=False, or allow them s3:PutObject "
+        f"on {DOORBELL}."
+    )
+    yield judged("doorbell", fault if unrung_at else "", "No task was found without a ring.")
 
 
 def _index(queue: Queue) -> Iterator[Finding]:

@@ -17,7 +17,7 @@ from buquet.client.query.queue_names import QueueFilter
 from buquet.client.query.selection import Filters, Selection
 from buquet.client.query.stats import Stats
 from buquet.client.query.tree import Node, TreeReader
-from buquet.core import index, keys
+from buquet.core import doorbell, index, keys
 from buquet.core.index import Standing
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import Progress, WorkerRecord, reported_queues
@@ -100,6 +100,27 @@ class Inspector:
             index.standing(each, self.batch(each.batch_id)) is Standing.STALE for each in entries
         )
 
+    def unrung_at(self, since: float) -> float | None:
+        """Return when the last entry without a ring was written after a time; 0 if none is known.
+
+        Live workers tell, and one page of the index. None if the queue uses no doorbell.
+        """
+        ledger = self._ledger
+        now = ledger.now()  # before the reading, which then shows the rings of older entries
+        reading = ledger.doorbell.read()
+        if not ledger.doorbell.is_rung:
+            return None
+        times = [each.unrung_at for each in ledger.workers.all() if not each.is_lapsed_at(now)]
+        if reading and reading.ring:
+            silent_since = max(reading.ring.until, since)
+            after = keys.ready_after(int(silent_since // 60) - 1)
+            for each in ledger.store.list(keys.READY, after=after):
+                entry, written_at = keys.parse_entry(each.key), each.modified.timestamp()
+                is_in_silence = silent_since < written_at < now.timestamp() - doorbell.RUNG_WITHIN
+                if is_in_silence and entry and _has_needed_ring(entry, written_at):
+                    times.append(written_at)
+        return max((each for each in times if each > since), default=0.0)
+
     def tasks(self, wanted: Selection, most_requests: float = math.inf) -> listing.Search:
         """Search for the selected tasks, last changed first."""
         return listing.Search(self._ledger, wanted, most_requests)
@@ -179,3 +200,9 @@ class Inspector:
             lambda commit: events.update(revision.event for _, revision in commit.revisions)
         )
         return events
+
+
+def _has_needed_ring(entry: keys.Entry, written_at: float) -> bool:
+    """Only a first entry is sure to have had pending tasks."""
+    is_soon = doorbell.is_rung_for(entry, written_at - doorbell.RUNG_WITHIN)
+    return entry.is_first and not entry.is_waiting and is_soon
