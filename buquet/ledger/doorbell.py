@@ -22,8 +22,8 @@ from buquet.store.patience import begin_operation, without_retries
 
 logger = logging.getLogger(__name__)
 
-RING_WITHIN = 0.8
-"""How many seconds a writer waits for its ring."""
+RING_WITHIN = 0.75
+"""How many seconds a writer waits for its ring. The next coalesced write waits a quarter more."""
 
 REFUSED_PAUSE = 600.0
 """For how many seconds a request that the store has refused is not made again."""
@@ -76,8 +76,9 @@ class Doorbell:
         if self.revision() or self._is_paused("ring") or self._is_covered():
             return
         clock, limit = self._store.clock, self._store.give_up_after or math.inf
-        seconds = min(RING_WITHIN, begin_operation(clock) + limit - clock.monotonic())
-        if not _ends_within(seconds, self._ring) and seconds == RING_WITHIN:
+        longest = min(RING_WITHIN, limit / 2)  # writes that wait for this one need time too
+        seconds = min(longest, begin_operation(clock) + limit - clock.monotonic())
+        if not _ends_within(seconds, self._ring) and seconds == longest:
             self._fail("ring", StoreUnavailable(f"no response in {seconds} s."), seconds)
 
     def _ring(self) -> None:
