@@ -71,9 +71,11 @@ class Expiry:
 
     def call_hooks(self, run_pending: Callable[[], None]) -> None:
         """Call the hooks of expired tasks until the dispatcher closes."""
-        while not self._dispatcher.is_closed:
+        while True:
             self._has_hooks.wait()
             self._has_hooks.clear()
+            if self._dispatcher.is_closed:  # the run calls the rest: this thread may be cut off
+                return
             run_pending()
 
     def observe(self, commit: Commit) -> None:
