@@ -110,7 +110,7 @@ def test_an_empty_key_is_refused_and_does_not_pass_for_none(queue: Queue, option
         queue.submit("ok", **{option: ""})  # type: ignore[misc]
 
 
-@pytest.mark.parametrize("option", ["immediate", "coalesce"])
+@pytest.mark.parametrize("option", ["immediate", "coalesce", "doorbell"])
 def test_false_as_a_text_from_the_environment_does_not_pass_for_true(option: str) -> None:
     with pytest.raises(ConfigurationError, match=f"{option} must be True or False, not 'False'"):
         connect("memory:", **{option: "False"})

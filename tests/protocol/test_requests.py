@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -9,6 +10,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
 from http.server import BaseHTTPRequestHandler
+from itertools import cycle
 from typing import Any
 
 import pytest
@@ -16,19 +18,37 @@ import pytest
 from buquet import Queue, RetryPolicy, Sweeper, Worker, connect
 from buquet.cli.commands.top import _screen
 from buquet.core.batch import Commit
+from buquet.core.keys import DOORBELL
 from buquet.ledger import reader
+from buquet.ledger.lock import Lock
+from buquet.store import Store
+from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import TASK, record
 from tests.helpers import World
 from tests.s3_servers import S3Server
 
 
-class Meter:
-    """Counts the requests of a queue on S3."""
+class Counted(FaultyStore):
+    """Counts all calls to a store, those for the doorbell too."""
 
-    def __init__(self, server: S3Server, clock: FakeClock | None = None) -> None:
+    def __init__(self, store: Store) -> None:
+        super().__init__(store)
         self.counted: Counter[str] = Counter()
-        self.queue = Queue(server.store(on_request=self._count, clock=clock))
+
+    def _call(self, op: str, key: str, act: Callable[[], Any]) -> Any:
+        self.counted[op] += 1
+        return super()._call(op, key, act)
+
+
+class Meter:
+    """Counts the requests of a queue on S3. Those for the doorbell have tests of their own."""
+
+    def __init__(
+        self, server: S3Server, clock: FakeClock | None = None, *, doorbell: bool = False
+    ) -> None:
+        self.counted: Counter[str] = Counter()
+        self.queue = Queue(server.store(on_request=self._count, clock=clock), doorbell=doorbell)
         self.queue.now()  # a process asks for the time once, before its first write
 
     def _count(self, operation: str) -> None:
@@ -49,12 +69,28 @@ class Meter:
 
 
 @pytest.fixture
-def meter(moto: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Meter]:
+def clock(monkeypatch: pytest.MonkeyPatch) -> FakeClock:
     """Time stands still, in the server too: as it passes, a worker polls and deletes more."""
     clock = FakeClock(datetime.now(UTC))
-    date = format_datetime(clock.now(), usegmt=True)
-    monkeypatch.setattr(BaseHTTPRequestHandler, "date_time_string", lambda *_: date)
+    monkeypatch.setattr(
+        BaseHTTPRequestHandler,
+        "date_time_string",
+        lambda *_: format_datetime(clock.now(), usegmt=True),
+    )
+    return clock
+
+
+@pytest.fixture
+def meter(moto: S3Server, clock: FakeClock) -> Iterator[Meter]:
     meter = Meter(moto, clock)
+    yield meter
+    meter.queue.close()
+
+
+@pytest.fixture
+def ringing(moto: S3Server, clock: FakeClock, monkeypatch: pytest.MonkeyPatch) -> Iterator[Meter]:
+    monkeypatch.setattr("buquet.ledger.doorbell.RING_WITHIN", 30)  # the machine may be busy
+    meter = Meter(moto, clock, doorbell=True)
     yield meter
     meter.queue.close()
 
@@ -67,11 +103,86 @@ def live_meter(moto: S3Server) -> Iterator[Meter]:
     meter.queue.close()
 
 
-def test_submitting_one_task_takes_one_put(meter: Meter) -> None:
+RING = Counter(get=1, put=1)
+
+
+def test_submitting_one_task_takes_one_put_without_the_doorbell(meter: Meter) -> None:
     with meter.counting() as counted:
         meter.queue.submit("job", 1)
 
     assert counted == {"put": 1}
+
+
+def test_a_submit_to_a_quiet_queue_takes_a_put_and_a_ring(ringing: Meter, clock: FakeClock) -> None:
+    for _ in range(3):
+        with ringing.counting() as counted:
+            ringing.queue.submit("job", 1)
+        assert counted == Counter(put=1) + RING
+        clock.advance(seconds=10)
+
+
+def test_a_task_for_over_an_hour_later_takes_no_ring(ringing: Meter) -> None:
+    with ringing.counting() as counted:
+        ringing.queue.submit("job", 1, delay=timedelta(minutes=63))
+
+    assert counted == {"put": 1}
+
+
+def test_submitting_many_at_once_takes_two_rings(ringing: Meter) -> None:
+    with ringing.counting() as counted:
+        ringing.queue.submit_many([("job", number) for number in range(10)], batch_size=1)
+
+    assert counted == Counter(put=10) + RING + RING
+
+
+@pytest.mark.parametrize("producers", [1, 16])
+def test_a_busy_queue_takes_two_puts_a_minute_for_rings_and_two_gets_a_producer(
+    producers: int,
+) -> None:
+    world = World()
+    store = Counted(world.store)
+    queues = cycle([world.queue(store, seed=seed) for seed in range(producers)])
+
+    for _ in range(2):  # the cover grows in the first minute
+        store.counted.clear()
+        for _ in range(240):
+            next(queues).submit("job")
+            world.clock.advance(seconds=0.25)
+
+    assert store.counted == {"put": 240 + 2, "get": 2 * producers}
+
+
+def test_a_submit_on_sqlite_takes_no_ring(sqlite_store: SqliteStore) -> None:
+    Queue(sqlite_store).submit("job", 1)
+
+    assert sqlite_store.get(DOORBELL) is None
+
+
+def test_a_retry_takes_one_ring(ringing: Meter, meter: Meter, clock: FakeClock) -> None:
+    for each in (ringing, meter):
+        each.queue.submit("job", 1, retry_policy=RetryPolicy(initial_seconds=60))
+    clock.advance(seconds=10)
+
+    for each in (ringing, meter):
+        with each.counting():
+            each.worker(lambda input: 1 / 0).drain()
+
+    assert ringing.counted == meter.counted + RING
+
+
+def test_a_sweeper_that_does_not_hold_the_lock_takes_a_get_every_other_minute() -> None:
+    world, turn = World(), timedelta(minutes=1)
+    store = Counted(world.store)
+    holder, other = (
+        Lock(each.ledger, "sweep") for each in (world.queue(seed=2), world.queue(store))
+    )
+
+    for _ in range(10):
+        assert holder.try_acquire(1.9 * turn)
+        assert not other.try_acquire(1.9 * turn)
+        world.clock.advance(turn)
+
+    assert store.counted == {"put": 1, "get": 5}  # at first it does not know of the holder
 
 
 @pytest.mark.parametrize(("size", "puts"), [(1, 10), (10, 1)], ids=["single", "batched"])
@@ -108,7 +219,7 @@ def test_a_unique_submit_takes_a_get_and_two_puts_and_a_get_when_it_is_there(met
 
 def test_a_process_asks_for_the_time_once_before_its_first_write(moto: S3Server) -> None:
     counted: Counter[str] = Counter()
-    queue = Queue(moto.store(on_request=lambda operation: counted.update([operation])))
+    queue = Queue(moto.store(on_request=lambda name: counted.update([name])), doorbell=False)
 
     queue.submit("job", 1)
     queue.submit("job", 2)
@@ -305,9 +416,17 @@ def test_in_the_process_that_submitted_it_a_task_takes_three_puts_and_no_read() 
     assert set(calls[3:]) <= {("delete", "ready")}
 
 
-def test_an_idle_worker_takes_three_puts_three_gets_and_twelve_lists_a_minute() -> None:
-    per_minute = {"put": 3, "get": 3, "list": 12}
-    assert idle(minutes=10, sweep_interval=None) == {op: 10 * n for op, n in per_minute.items()}
+@pytest.mark.parametrize(
+    ("doorbell", "per_minute"),
+    [(True, {"put": 3, "get": 3 + 120, "list": 2}), (False, {"put": 3, "get": 3, "list": 12})],
+    ids=["that has heard a ring", "without the doorbell"],
+)
+def test_the_requests_a_minute_of_an_idle_worker(
+    per_minute: dict[str, int], *, doorbell: bool
+) -> None:
+    calls = idle(minutes=5, sweep_interval=None, doorbell=doorbell)
+
+    assert calls == {op: 5 * n for op, n in per_minute.items()}
 
 
 def dollars_a_month(calls: Counter[str], *, minutes: int) -> float:
@@ -317,15 +436,15 @@ def dollars_a_month(calls: Counter[str], *, minutes: int) -> float:
 
 
 def test_an_idle_worker_costs_less_than_four_dollars_a_month() -> None:
-    calls = idle(minutes=10, sweep_interval=timedelta(minutes=1))
+    calls = idle(minutes=5, sweep_interval=timedelta(minutes=1))
 
-    assert dollars_a_month(calls, minutes=10) < 4
+    assert dollars_a_month(calls, minutes=5) < 4
 
 
 def test_an_idle_worker_with_ten_schedules_costs_at_most_a_fifth_of_a_dollar_more() -> None:
-    calls = idle(minutes=10, sweep_interval=timedelta(minutes=1), schedules=10)
+    calls = idle(minutes=5, sweep_interval=timedelta(minutes=1), schedules=10)
 
-    assert dollars_a_month(calls, minutes=10) <= 4.20
+    assert dollars_a_month(calls, minutes=5) <= 4.20
 
 
 def test_planning_takes_two_puts_a_run_and_one_for_the_schedule(meter: Meter) -> None:
@@ -392,30 +511,35 @@ def test_what_waits_for_a_busy_thread_is_not_polled_for_again_and_again() -> Non
     assert calls["list"] <= 12 * minutes
 
 
-def idle(minutes: int, *, sweep_interval: timedelta | None, schedules: int = 0) -> Counter[str]:
-    """Let a worker be idle for minutes of a fake clock, and count its calls."""
+def idle(
+    minutes: int, *, sweep_interval: timedelta | None, schedules: int = 0, doorbell: bool = True
+) -> Counter[str]:
+    """Let a worker that has heard a ring be idle for minutes of a fake clock; count its calls."""
     world = World()
     for number in range(schedules):
         world.queue().schedules.save(f"s{number}", "job", cron="@yearly")
     world.queue().submit("job", 1, delay=timedelta(days=1))
-    store = FaultyStore(world.store)
-    worker = Worker(world.queue(store), check=False, sweep_interval=sweep_interval)
+    store = Counted(world.store)
+    queue = Queue(store, chance=random.Random(1), doorbell=doorbell)
+    worker = Worker(queue, check=False, sweep_interval=sweep_interval)
     worker.task("job")(lambda input: None)
     thread = threading.Thread(target=worker.run)
     thread.start()
-    loops = 3 if sweep_interval is None else 4  # poller, heartbeat, watchdog, sweeper
-    pass_time(world, 60, loops)  # until the pauses between polls have grown to the ceiling
-    before = len(store.calls)
-    pass_time(world, 60 * minutes, loops)
-    calls = [call.op for call in store.calls[before:]]
+    loops = 3 if sweep_interval is None else 6  # also the sweeper, expiry and hooks
+    pass_time(world, 5, loops)
+    world.queue().ledger.doorbell.ring()
+    pass_time(world, 55, loops)  # until the pauses have grown to the ceiling
+    store.counted.clear()
+    pass_time(world, 60 * minutes, loops, step=0.5)  # so often it reads the doorbell
+    calls = store.counted.copy()
     worker.stop()
     thread.join(30)
-    return Counter(calls)
+    return calls
 
 
-def pass_time(world: World, seconds: int, loops: int) -> None:
-    """Let so many seconds pass, one after another, and let all loops come to rest after each."""
-    for _ in range(seconds):
+def pass_time(world: World, seconds: int, loops: int, step: float = 1) -> None:
+    """Let so many seconds pass in steps, and let all loops come to rest after each."""
+    for _ in range(round(seconds / step)):
         world.clock.await_waiters(loops)
-        world.clock.advance(seconds=1)
+        world.clock.advance(seconds=step)
     world.clock.await_waiters(loops)

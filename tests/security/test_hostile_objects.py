@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import threading
 from collections.abc import Callable
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,10 +14,15 @@ from attrs import define
 
 from buquet import DamagedObject, Queue, Sweeper, Task, TaskStatus
 from buquet.core.codec import DOCUMENT_DEPTH
-from buquet.core.keys import READY, batch_key, lock_key, new_batch_id, task_id, worker_key
+from buquet.core.doorbell import decode
+from buquet.core.keys import DOORBELL, READY, batch_key, lock_key, new_batch_id, task_id, worker_key
+from buquet.dashboard import Dashboard
 from buquet.ledger.lock import Lock
 from buquet.store import Change
-from tests.helpers import World
+from buquet.store.sqlite import SqliteStore
+from buquet.testing.clock import START
+from tests.dashboard.browser import Browser
+from tests.helpers import World, wait_until
 
 Spoil = Callable[[Any], None]
 
@@ -270,6 +277,92 @@ def test_thousands_of_entries_that_lead_nowhere_keep_no_task_from_its_end(
     world.worker().run(burst=True)
 
     assert queue.get(task.id).status is TaskStatus.COMPLETED
+
+
+# --- the doorbell
+
+
+def ring(at: object = START.timestamp(), cover: object = 0) -> bytes:
+    return json.dumps({"at": at, "cover": cover}).encode()
+
+
+RINGS = {
+    "nothing": b"",
+    "not JSON": b"\x00\xff",
+    "no object": b"[1, 2]",
+    "no fields": b"{}",
+    "brackets without end": b"[" * 1_000_000,
+    "megabytes of spaces": ring() + b" " * 8_000_000,
+    "fields of the wrong kind": ring([], None),
+    "NaN": ring(float("nan"), float("nan")),
+    "NaN as a text": ring(cover="nan"),
+    "thousands of digits": ring(DIGITS),
+    "a time below zero": ring(-1e308, 30),
+    "a cover below zero": ring(cover=-1e308),
+    "a cover without end": ring(cover=1e308),
+    "a time in the far future": ring(1e18, 30),
+}
+
+
+@pytest.mark.parametrize("what", RINGS)
+def test_a_doorbell_of_any_content_is_rung_and_heard(what: str, caplog: Any) -> None:
+    world = World()
+    world.store.put(DOORBELL, RINGS[what])
+    worker = world.worker(threads=1, sweep_interval=None)
+    thread = threading.Thread(target=worker.run)
+    thread.start()
+    try:
+        for _ in range(4):
+            world.clock.await_waiters(3)  # poller, heartbeat, watchdog
+            world.clock.advance(seconds=3)
+        world.clock.await_waiters(3)
+        task = world.queue().submit("ok")
+        now = world.clock.now().timestamp()
+        assert decode(world.store.get(DOORBELL).body, now) == (now, 0)
+
+        world.clock.advance(seconds=1)  # long before the next poll
+        wait_until(lambda: world.runs == [task.id])
+    finally:
+        worker.stop()
+        thread.join(30)
+
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("kind", ["memory", "sqlite"])
+def test_no_reader_of_the_index_takes_the_doorbell_for_an_entry(
+    kind: str, tmp_path: Path, caplog: Any
+) -> None:
+    """A file has a doorbell if it is the copy of a bucket. This one holds a batch, to mislead."""
+    world = World()
+    if kind == "sqlite":
+        world.store = SqliteStore(tmp_path / "queue.db", clock=world.clock)
+    with Queue(world.store, doorbell=False) as queue:
+        queue.submit("ok")
+        world.worker(queue).drain()
+        task = queue.submit("ok", ttl_seconds=600)
+        queue.submit("ok", delay=timedelta(hours=1))
+        browser = Browser(Dashboard(queue, token="token", is_local=True))
+        browser.send("GET", "/?token=token")
+
+        def look() -> list[object]:
+            return [
+                queue.stats(),
+                *([each.id for each in queue.list(status)] for status in (None, *TaskStatus)),
+                *(queue.inspector.batch_ids(start) for start in ("", "d", "~", task.id[:4])),
+                list(queue.inspector.unfinished_batches()),
+                queue.inspector.count_stale_entries(10),
+                world.sweeper(queue).sweep_once(full=True),
+                queue.prune(older_than=timedelta(days=1)),
+                *(browser.open(f"/queue{path}").text for path in ("", "/tasks?status=pending")),
+            ]
+
+        without = look()
+        world.store.put(DOORBELL, body := world.store.get(world.place_of(task)).body)
+
+        assert look() == without
+        assert world.store.get(DOORBELL).body == body
+    assert not caplog.records
 
 
 # --- records of workers
