@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import json
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from copy import deepcopy
 from datetime import timedelta
 from pathlib import Path
+from time import monotonic
 
 import pytest
 from botocore.exceptions import ClientError
@@ -20,10 +24,11 @@ from buquet import (
     WaitTimeout,
     Worker,
 )
-from buquet.core.keys import EndedKey, new_batch_id
+from buquet.core.keys import DOORBELL, READY, EndedKey, new_batch_id
+from buquet.store import walk
 from buquet.store.s3 import S3Store
 from tests.docs.reading import ROOT, blocks
-from tests.helpers import World, place_of
+from tests.helpers import World, place_of, wait_until
 from tests.s3_servers import ACCESS_KEY, REGION, SECRET_KEY, missing
 from tests.security import guarded
 from tests.security.guarded import BUCKET, Guarded, Policy, run_guarded
@@ -60,7 +65,8 @@ LESS = {
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guarded]:
     if reason := missing("minio"):
         pytest.skip(reason)
-    with run_guarded(tmp_path_factory.mktemp("guarded"), DOCUMENTED | LESS | NARROW) as server:
+    policies = DOCUMENTED | LESS | NARROW | RINGERS
+    with run_guarded(tmp_path_factory.mktemp("guarded"), policies) as server:
         yield server
 
 
@@ -89,6 +95,23 @@ def narrowed(policy: Policy) -> Policy:
 
 LISTERS = ("worker", "reader")
 NARROW = {f"{role}-narrowed": narrowed(DOCUMENTED[role]) for role in LISTERS}
+
+BELL = f"arn:aws:s3:::{BUCKET}/prefix/{DOORBELL}"
+
+
+def without_resource(policy: Policy, resource: str) -> Policy:
+    less = deepcopy(policy)
+    for statement in less["Statement"]:
+        statement["Resource"] = [each for each in statement["Resource"] if each != resource]
+    return less
+
+
+NO_RING = {"Effect": "Deny", "Action": ["s3:PutObject"], "Resource": [BELL]}
+PRODUCER = DOCUMENTED["producer"]
+RINGERS = {
+    "producer-of-0.3": without_resource(PRODUCER, BELL),
+    "producer-denied": PRODUCER | {"Statement": [*PRODUCER["Statement"], NO_RING]},
+}
 
 
 LARGE = "x" * 70_000
@@ -229,6 +252,88 @@ def test_a_producer_reads_lists_changes_and_deletes_nothing(
     for act in acts:
         with pytest.raises(StoreAccessDenied):
             act()
+
+
+@pytest.fixture
+def watched(server: Guarded) -> Iterator[Callable[[str], tuple[Queue, list[str]]]]:
+    """Empty the index. Open the queue as an identity, with a list of its doorbell requests."""
+    with server.queue(guarded.ROOT) as root:
+        root.store.delete([each.key for each in walk(root.store, READY)])
+    with ExitStack() as stack:
+
+        def open_as(name: str) -> tuple[Queue, list[str]]:
+            session, sent = server.session(name), []
+
+            def note(params, model, **_) -> None:
+                if params.get("Key", "").endswith(DOORBELL):
+                    sent.append(model.name)
+
+            session.events.register("provide-client-params.s3", note)
+            store = S3Store(BUCKET, "prefix", session=session, endpoint_url=server.endpoint)
+            return stack.enter_context(Queue(store)), sent
+
+        yield open_as
+
+
+def submit_steadily(queue: Queue, seconds: float) -> float:
+    """Submit about ten tasks a second; return for how many seconds."""
+    begun = monotonic()
+    while monotonic() < begun + seconds:
+        queue.submit("produced")
+        threading.Event().wait(0.1)
+    return monotonic() - begun
+
+
+def test_a_producer_that_may_not_read_the_doorbell_rings_at_most_once_a_second(watched) -> None:
+    producer, sent = watched("producer-of-0.3")
+
+    seconds = submit_steadily(producer, 4)
+
+    assert 3 <= sent.count("PutObject") <= seconds + 1
+    assert sent.count("GetObject") == 1
+
+
+def test_a_producer_that_may_read_the_doorbell_rings_ever_less_often(watched) -> None:
+    producer, sent = watched("producer")
+    submit_steadily(producer, 5)  # the covers grow to one, three and seven seconds
+    sent.clear()
+
+    submit_steadily(producer, 4)
+
+    assert sent in ([], ["GetObject", "PutObject"])
+
+
+@pytest.mark.parametrize("name", ["producer", "producer-of-0.3"])
+def test_the_ring_of_a_producer_starts_its_task(watched, name: str) -> None:
+    (queue, reads), (producer, _) = watched("worker"), watched(name)
+    # Without a ring, it would not list again within this test.
+    worker = Worker(queue, poll_max=timedelta(hours=1), check=False)
+    worker.task("rung")(lambda input: input)
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(worker.run)
+        try:
+            wait_until(lambda: len(reads) >= 3)
+            task = producer.submit("rung", 7)
+
+            assert queue.wait(task.id, timeout=30).result() == 7
+        finally:
+            worker.stop()
+        running.result(30)
+
+
+def test_a_producer_that_may_not_ring_submits_all_the_same_and_is_told_once(
+    watched, queue_of: Callable[[str], Queue], caplog: pytest.LogCaptureFixture
+) -> None:
+    root, (producer, sent) = queue_of(guarded.ROOT), watched("producer-denied")
+
+    tasks = submit(producer)
+
+    assert [root.get(task.id).status for task in tasks] == OUTCOMES["producer"]
+    assert root.store.get(DOORBELL) is None
+    assert sent.count("PutObject") == 1
+    (warning,) = caplog.messages
+    assert "doorbell" in warning
+    assert "s3:PutObject" in warning
 
 
 def test_a_producer_can_write_over_a_task_whose_key_it_knows_until_it_begins(
