@@ -3,6 +3,7 @@
 python -m tests.simulation --seeds 20000
 python -m tests.simulation --seeds 20000 --features
 python -m tests.simulation --seeds 20000 --progress
+python -m tests.simulation --seeds 20000 --prompt
 python -m tests.simulation --keep tests/simulation/kept --first 1234 --seeds 1
 python -m tests.simulation --fault "strays are left" --first 10 --seeds 1
 python -m tests.simulation --renew
@@ -83,6 +84,7 @@ def _parser() -> argparse.ArgumentParser:
     for family, text in (
         ("features", "short plans that all use Limit and depends_on"),
         ("progress", "short plans that check progress and order"),
+        ("prompt", "quiet plans that check when tasks start and expire"),
     ):
         parser.add_argument(
             f"--{family}", action="store_const", dest="family", const=family, help=text

@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from attrs import define, evolve, field
@@ -45,6 +46,9 @@ QUICK = RetryPolicy(initial_seconds=0.5, factor=2, max_seconds=5, jitter=0.5)
 ONCE = {"replay": "replayed", "mark_expired": "expired", "archive": "archived"}
 """The acts that are refused the second time, and what the history calls them."""
 
+RINGS_WITHIN = 1.0
+"""For how many seconds a ring may hold up its writer."""
+
 
 @define
 class Part:
@@ -64,7 +68,23 @@ class Part:
 
     def __attrs_post_init__(self) -> None:
         chance = random.Random(f"{self.store.seed}/{self.plan.name}")
-        self.queue = Queue(self.store, chance=chance, by=self.plan.name)
+        self.queue = Queue(
+            self.store, chance=chance, by=self.plan.name, doorbell=self.plan.doorbell
+        )
+        self.queue.on_expired(self.progress.see_hook)
+        doorbell = self.queue.ledger.doorbell
+        doorbell.ring = partial(self._ring, doorbell.ring)
+
+    def _ring(self, ring: Callable[[], None]) -> None:
+        """See that a ring neither fails a write that is stored, nor holds it up for long."""
+        engine = self.process.engine
+        begun = engine.time
+        try:
+            ring()
+        except StoreError as error:
+            report(f"ring: a write of {self.plan.name} is stored, and fails with {error!r}")
+        if (held := engine.time - max(begun, self.process.paused_until)) > RINGS_WITHIN:
+            report(f"ring: {self.plan.name} has waited {held:.1f} s for the doorbell")
 
     def live(self) -> None:
         """Do what it is here for."""
@@ -124,7 +144,10 @@ class Part:
             inputs = inputs[:1]
         item = self.queue.intake.item
         # The first labels the batch. Labels are only hints, so they may be wrong for the rest.
-        group = [item(act.task_type, each, options, number=n) for n, each in enumerate(inputs)]
+        group = [
+            item(act.task_type, each, options | _own_ttl(act, n), number=n)
+            for n, each in enumerate(inputs)
+        ]
         try:
             with self._keys_of_ended_tasks_are_free() as answers:
                 tasks = insert.store(self.queue.ledger, group)
@@ -362,6 +385,10 @@ class Part:
         }
         if ending in ends:
             raise ends[ending]()
+
+
+def _own_ttl(act: Act, number: int) -> dict[str, float]:
+    return {} if act.ttl is None else {"ttl_seconds": act.ttl + number * act.ttl_step}
 
 
 def _options(act: Act) -> Any:

@@ -31,6 +31,11 @@ CONSTANTS = {
     "small join": ["core.dependencies.SAVED_AFTER"],
     "join reads": ["core.dependencies.MOST_READS"],
     "tasks per key": ["client.submit.unique.KEPT_TASKS"],
+    "reads": ["worker.scheduler.pace.READS"],
+    "probation": ["worker.scheduler.pace.PROBATION"],
+    "cover": ["core.doorbell.LONGEST_COVER"],
+    "deadlines": ["worker.scheduler.deadlines.KEPT"],
+    "late at once": ["worker.scheduler.deadlines.AT_ONCE"],
 }
 """Where each is defined or imported. Plans use only the names, so they survive a move."""
 
@@ -46,6 +51,7 @@ def shrunk(plan: Plan) -> Iterator[None]:
         "spent keys": 4 * plan.kept,
         "misses": 50 if plan.checks_progress else 2,  # from then on, priorities may be passed
         "watch": 0.2,  # each look costs a thread switch
+        "reads": plan.reads,
         "recheck": timedelta(seconds=plan.recheck),
         "large payload": plan.large,
         **plan.constants,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
@@ -12,6 +13,7 @@ from typing import Any, TypeVar
 from attrs import define, field
 
 from buquet.clock import StoreClock
+from buquet.core.keys import DOORBELL
 from buquet.errors import StoreRefused, StoreUnavailable, StoreUnclear
 from buquet.ledger import control
 from buquet.store import Change, Conflict, Listed, Store, Stored
@@ -25,6 +27,8 @@ from tests.simulation.witness import Witness, report
 
 GIVES_UP_AFTER = 10.0
 """Seconds after which a sender waits no longer."""
+
+GARBLED = (b"", b"\xff", b"[]", b'{"at": NaN, "cover": 5}', b'{"at": 1, "cover": 1e999}')
 
 T = TypeVar("T")
 
@@ -51,9 +55,13 @@ class SimStore(Store):
     fates: Mapping[tuple[str, int], Fate]
     trace: Callable[[Process, str, str, str], None]
     shares_commits: bool = False
+    denied: tuple[str, ...] = ()
+    """The operations that it may not use on the doorbell."""
     calls: int = 0
+    """Without those for the doorbell."""
+    doorbell_calls: int = 0
     gets: int = 0
-    """Without those of what is paused: each heartbeat and each sweep has one."""
+    """Without those of the doorbell, or of what is paused: each heartbeat and sweep has one."""
     lists: int = 0
     has_had_trouble: bool = False
     """Whether a fate has met any of its calls, also one of before the calm."""
@@ -72,6 +80,8 @@ class SimStore(Store):
         self._drops = Drops(self.delete, self.clock)
 
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
+        if key == DOORBELL:
+            return self._call_doorbell("get", b"")
         self.gets += key not in (NO_KEY, control.KEY)
         try:
             self.last_look = self._call("get", key, partial(self.server.get, key, unless=unless))
@@ -83,6 +93,8 @@ class SimStore(Store):
     def put(
         self, key: str, body: bytes, *, if_match: str | None = None, if_absent: bool = False
     ) -> str | Conflict:
+        if key == DOORBELL:
+            return self._call_doorbell("put", body)
         change = self._changes.get(current())
         begun = change.begun if change is not None and change.key == key else None
         if self._is_late(begun):
@@ -168,24 +180,60 @@ class SimStore(Store):
         fate = self.fates.get(("", self.calls)) or self.fates.get((among, self._alike[among]))
         if fate is not None and fate.kind == "full" and op in ("get", "list"):
             fate = None
-        self.has_had_trouble |= fate is not None
-        there, back = self._latency()
-        kind = fate.kind if fate else ""
         # The key of a store check is random, and a seed gives the same trace each time.
         shown = CHECKS if key.startswith(CHECKS) else key
         self.trace(self.process, op, shown, f"{fate.kind} {fate.seconds:g} s" if fate else "")
-        call = Call(act, is_write)
-        if fate is None:
-            return self._answered(call, there, back)
+        if fate is not None:
+            self._disturb(fate)
+        return self._send(Call(act, is_write), fate, *self._latency(self.calls))
+
+    def _disturb(self, fate: Fate) -> None:
+        self.has_had_trouble = True
         lasts = timedelta(seconds=fate.seconds + GIVES_UP_AFTER)
         self.server.calm_since = max(self.server.calm_since, self.server.now() + lasts)
+
+    def _call_doorbell(self, op: str, body: bytes) -> Any:
+        """Make a request for the doorbell. It is sent once, and shifts no other call's number."""
+        if self.process.is_dead:
+            raise Crash
+        self.doorbell_calls += 1
+        among = f"{op} doorbell"
+        self._alike[among] += 1
+        fate = self.fates.get((among, self._alike[among]))
+        if op in self.denied:
+            fate = Fate(self.process.name, 0, "rejected")
+            self.server.counts[f"denied {op}s of the doorbell"] += 1
+        elif fate is not None:
+            self.server.see_doorbell_fate(fate)
+            if fate.kind.startswith(("die", "pause")):
+                self._disturb(fate)
+        self.trace(self.process, op, DOORBELL, f"{fate.kind} {fate.seconds:g} s" if fate else "")
+        act = partial(self.server.get, DOORBELL) if op == "get" else partial(self._ring, body, fate)
+        return self._send(Call(act, op == "put"), fate, *self._latency(-self.doorbell_calls))
+
+    def _ring(self, body: bytes, fate: Fate | None) -> str | Conflict:
+        kind = fate.kind if fate else ""
+        if kind == "lost":
+            return '"lost"'
+        if kind == "damaged":
+            body = GARBLED[int(fate.seconds) % len(GARBLED)]
+        if kind in ("ahead", "behind"):
+            ring = json.loads(body)
+            ring["at"] += fate.seconds if kind == "ahead" else -fate.seconds
+            body = json.dumps(ring).encode()
+        return self.server.put(DOORBELL, body)
+
+    def _send(self, call: Call, fate: Fate | None, there: float, back: float) -> Any:
+        if fate is None:
+            return self._answered(call, there, back)
+        kind = fate.kind
         if kind == "die_before":
             self.process.die()
             raise Crash
         if kind == "pause_before":
             self.process.pause(fate.seconds)
             sleep_until(self.process.engine.time)
-        if kind in ("refused", "cut", "late", "full", "rejected"):
+        if kind in ("refused", "cut", "late", "full", "rejected", "hung"):
             return self._failed(call, fate, there)
         if kind == "slow":
             there += fate.seconds
@@ -226,8 +274,8 @@ class SimStore(Store):
             raise StoreUnclear(f"the write was {fate.kind}")
         raise StoreUnavailable(f"the request was {fate.kind}")
 
-    def _latency(self) -> tuple[float, float]:
-        draw = zlib.crc32(f"{self.seed}/{self.process.name}/{self.calls}".encode())
+    def _latency(self, number: int) -> tuple[float, float]:
+        draw = zlib.crc32(f"{self.seed}/{self.process.name}/{number}".encode())
         return 0.002 + (draw & 0xFFFF) / 0xFFFF * 0.04, 0.002 + (draw >> 16) / 0xFFFF * 0.04
 
 
@@ -257,6 +305,6 @@ class LocalStore(SimStore):
     def revision(self) -> object:
         return self.server.writes
 
-    def _latency(self) -> tuple[float, float]:
-        there, back = super()._latency()
+    def _latency(self, number: int) -> tuple[float, float]:
+        there, back = super()._latency(number)
         return there / 25, back / 25

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import random
 from collections.abc import Iterator
 from typing import Any
@@ -32,6 +33,16 @@ SPANS = {
     "pause_before": (1.0, 90.0),
     "pause_after": (1.0, 90.0),
 }
+RING_SPANS = {
+    "lost": (0.0, 0.0),
+    "damaged": (0.0, 9.0),
+    "ahead": (1.0, 20.0),
+    "behind": (1.0, 20.0),
+    "hung": (30.0, 200.0),
+}
+"""What only befalls the doorbell. A ring is answered and has no effect, is garbled, or has a time
+that is wrong by so many seconds; or a request gets no answer for that long."""
+
 A_DAY = 86400.0
 """After which what has ended may be pruned."""
 
@@ -49,10 +60,12 @@ class Fate:
     kind: str
     """One of `SPANS`: slow; refused, with no effect; cut off behind the effect; late, when the
     sender has given up; doubled, with the second answer; or the process dies or is paused. Or
-    `full`: refused if it is a write. Or `rejected`, as if for good, with `StoreRefused`."""
+    `full`: refused if it is a write. Or `rejected`, as if for good, with `StoreRefused`. Or
+    one of `RING_SPANS`."""
     seconds: float = 0.0
     among: str = ""
-    """Which calls count, as in `put limits`: an operation and a folder. By default, all."""
+    """Which calls count, as in `put limits`: an operation and a folder. By default, all but
+    those for the doorbell, which count only as `get doorbell` and `put doorbell`."""
 
 
 @frozen
@@ -84,6 +97,8 @@ class Act:
     policy: str = "cancel"
     """Their `on_dependency_failure`."""
     priority: int = 0
+    ttl_step: float = 0.0
+    """By how many seconds each task of a `submit` outlives the one before it."""
 
 
 @frozen
@@ -118,6 +133,16 @@ class Actor:
     concurrency: int | None = None
     rate: str | None = None
     """With `concurrency`, its own limit for the type `render`."""
+    dies: float | None = None
+    """When it is killed; None if never."""
+    doorbell: bool = True
+    denied: tuple[str, ...] = ()
+    """Which of `get` and `put` the store refuses it for the doorbell."""
+
+    @property
+    def leaves(self) -> float:
+        """When it is told to stop, or is killed."""
+        return min(each for each in (self.stops, self.dies, math.inf) if each is not None)
 
     @property
     def sweep_interval(self) -> float:
@@ -161,6 +186,11 @@ class Plan:
     def workers(self) -> list[Actor]:
         """The actors that are workers."""
         return [each for each in self.actors if each.kind == "worker"]
+
+    @property
+    def reads(self) -> int:
+        """How often a lone idle worker reads the doorbell per `poll_max`. Each read takes time."""
+        return self.constants.get("reads", 10 if self.checks_progress else 1)
 
     def actor(self, name: str | None) -> Actor:
         """Return the actor with a name."""
@@ -982,6 +1012,6 @@ def _less(actor: Actor) -> Iterator[Actor]:
                 less = evolve(act, scripts=scripts)
                 yield evolve(actor, acts=(*actor.acts[:index], less, *actor.acts[index + 1 :]))
     plain = Actor(actor.name, actor.kind)
-    for name in ("offset", "drift", "stops", "threads", "begins"):
+    for name in ("offset", "drift", "stops", "threads", "begins", "dies", "doorbell", "denied"):
         if getattr(actor, name) != getattr(plain, name):
             yield evolve(actor, **{name: getattr(plain, name)})

@@ -16,6 +16,7 @@ from attrs import define, field, frozen
 
 from buquet import Task, TaskStatus
 from tests.simulation.engine import START
+from tests.simulation.hearing import Hearing
 from tests.simulation.plan import Actor, Plan
 from tests.simulation.witness import Rules, Violation, Witness
 
@@ -28,8 +29,14 @@ REQUEST = {"s3": 0.05, "sqlite": 0.002}
 SLACK = {"s3": 1.5, "sqlite": 0.5}
 """What a bound leaves out: the requests of a claim, and the error of the clock."""
 
+PROMPTER = {"s3": 0.5, "sqlite": 0.1}
+"""How much less that is for a task without a limit on an idle worker."""
+
 HELD_BY_PEER = 1.0
 """For how long a worker may keep a slot or a start that it does not use."""
+
+ROSTERS_AGREE_AT = 5.0
+"""From when on workers that have begun together know each other."""
 
 HORIZON = 15.0
 """A run does not wait for what is further ahead."""
@@ -60,8 +67,11 @@ class ProgressRules(Rules):
 
     _server: Witness
     _plan: Plan
+    hearing: Hearing = field(init=False)
     _workers: list[Actor] = field(factory=list)
-    """Those that are alive."""
+    """Those that are alive, and were not told to stop."""
+    _unhooked: dict[str, tuple[Task, Actor, float]] = field(factory=dict)
+    """Expired tasks whose hook is still to be called: by whom, and by when."""
     _pending: dict[str, Task] = field(factory=dict)
     _stored_at: dict[str, float] = field(factory=dict)
     _claims: dict[str, _Limit | None] = field(factory=dict)
@@ -71,8 +81,13 @@ class ProgressRules(Rules):
     _ends: dict[str, list[float]] = field(factory=lambda: defaultdict(list))
     _busy_until: dict[str, float] = field(factory=lambda: defaultdict(float))
     _passed: list[tuple[float, Task, _Limit | None, str]] = field(factory=list)
+    _leavers: list[Actor] = field(init=False)
     _backlog: int = 0
     """The most batches that were pending at once."""
+
+    def __attrs_post_init__(self) -> None:
+        self.hearing = Hearing(self._server, self._plan)
+        self._leavers = [each for each in self._plan.workers if each.leaves < math.inf]
 
     # --- the model
 
@@ -101,7 +116,12 @@ class ProgressRules(Rules):
     def _calm_since(self, worker: Actor) -> float:
         """Return since when a worker has run undisturbed, and dead peers have held nothing."""
         faults = _seconds(self._server.calm_since)
+        faults = max([faults, *(each.dies or 0 for each in self._gone())])
         return max(worker.begins, faults and faults + worker.lease + worker.poll)
+
+    def _gone(self) -> list[Actor]:
+        """Return the workers that the plan has stopped or killed."""
+        return [each for each in self._leavers if each.leaves <= self._now]
 
     def _may_start_at(self, task: Task, worker: Actor, granted: _Limit | None = None) -> float:
         """Return from when on a task lacks only a thread, given room in the limit `granted`."""
@@ -110,7 +130,7 @@ class ProgressRules(Rules):
         limit = self._limit(task, worker)
         return max(
             self._calm_since(worker),
-            self._stored_at[task.id],
+            self._stored_at[task.id] + self.hearing.delay(task, worker),
             _seconds(task.available_at),
             self._paused_until.get(task.task_type, -math.inf) + worker.lease / 3,  # a heartbeat
             self._closed_until[limit] if limit and limit != granted else 0.0,
@@ -154,6 +174,8 @@ class ProgressRules(Rules):
         if old and old.id in self._pending and new.status is TaskStatus.EXPIRED:
             self._server.counts["expiries"] += 1
             self._check_missed(old)
+        if new.status is TaskStatus.EXPIRED and not (old and old.status.is_final):
+            self._await_hook(new, old if new.id in self._pending else None)
         self._pending.pop(new.id, None)
         self._claims.pop(new.id, None)
         if new.status is TaskStatus.PENDING:
@@ -162,13 +184,28 @@ class ProgressRules(Rules):
             worker = self._plan.actor(new.worker_id)
             limit = self._claims[new.id] = self._limit(new, worker)
             self._note_passed(new, worker, limit)
+            if new.id in self._stored_at and self._was_idle_since(self._stored_at[new.id], worker):
+                self.hearing.see_found(new, worker)
             self._server.counts["starts after a pause"] += new.task_type in self._paused_until
             if limit and limit.rate:
                 self._close(limit, self._now + limit.spacing)
 
+    def _was_idle_since(self, moment: float, worker: Actor) -> bool:
+        return max(self._busy_until[worker.name], self._calm_since(worker)) + worker.poll < moment
+
+    def _await_hook(self, task: Task, pending: Task | None) -> None:
+        if not _seconds(self._server.calm_since):  # a write without an answer may go unreported
+            due = max(self._expires_by(pending) if pending else 0, self._now + self._slack())
+            self._unhooked[task.id] = task, self._plan.actor(self._server.caller), due
+
+    def see_hook(self, task: Task) -> None:
+        """Take a call of the hook for expired tasks."""
+        self._server.counts["hooks"] += 1
+        self._unhooked.pop(task.id, None)
+
     def tick(self, workers: list[Actor]) -> None:
         """Check the rules, given the workers that are alive."""
-        self._workers = workers
+        self._workers = workers = [each for each in workers if self._now < each.leaves]
         self._backlog = max(self._backlog, len({each.batch_id for each in self._pending.values()}))
         self._close_full_limits()
         for task_type in {name for each in workers for name in each.types}:
@@ -177,14 +214,18 @@ class ProgressRules(Rules):
         for worker in workers:
             self._note_threads(worker)
             self._check_idle(worker)
+            self._check_prompt(worker)
         self._check_passed()
         self._check_overdue()
+        self._check_hooks()
 
     def is_settled(self) -> bool:
         """Return whether nothing runs, and nothing is to start, wake or expire soon."""
         soon = self._now + HORIZON
         return not self._workers or not (
-            self._claims or any(self._moves_before(each, soon) for each in self._pending.values())
+            self._claims
+            or self._unhooked
+            or any(self._moves_before(each, soon) for each in self._pending.values())
         )
 
     def _moves_before(self, task: Task, soon: float) -> bool:
@@ -192,7 +233,10 @@ class ProgressRules(Rules):
             return True
         if task.is_waiting:
             return self._pending.keys().isdisjoint(task.depends_on)
-        starts = (self._may_start_at(task, worker) for worker in self._workers)
+        starts = (
+            self._may_start_at(task, each) - self.hearing.delay(task, each)
+            for each in self._workers
+        )
         return min(starts) < soon and not self._server.paused_since(task.task_type)
 
     # --- the rules
@@ -209,6 +253,41 @@ class ProgressRules(Rules):
         for task in self._pending.values():
             if (idle := self._idle_for(task, worker)) > bound:
                 raise Violation(f"idle: {worker.name} left {_name(task)} for {idle:.1f} s")
+
+    def _check_prompt(self, worker: Actor) -> None:
+        """An idle worker starts a task as soon as it can have heard of it, and the task is due."""
+        slack = self._slack() + self._refills() - PROMPTER[self._plan.store]
+        free_at = max(self._busy_until[worker.name], self._calm_since(worker)) + worker.poll
+        for task in self._pending.values() if self._now > free_at + slack else ():
+            if self._limit(task, worker) or self._may_start_at(task, worker) == math.inf:
+                continue
+            stored_at, due = self._stored_at[task.id], _seconds(task.available_at)
+            bounds = {
+                "prompt": stored_at + self.hearing.within(task, worker),
+                "punctual": due + worker.poll * self._may_leave_to_peer(task, worker),
+                "idle": self._paused_until.get(task.task_type, -math.inf)
+                + worker.lease / 3
+                + 2 * worker.poll,
+            }
+            if due < stored_at + slack:
+                del bounds["punctual"]
+            rule, since = max(bounds.items(), key=lambda each: each[1])
+            if min(self._now, _seconds(task.expires_at)) > max(since, due, free_at) + slack:
+                waited = self._now - max(stored_at, due)
+                raise Violation(f"{rule}: {worker.name} left {_name(task)} for {waited:.1f} s")
+
+    def _may_leave_to_peer(self, task: Task, worker: Actor) -> bool:
+        """Return whether a delayed task may be in the share of a worker that can't start it."""
+        due, stored_at = _seconds(task.available_at), self._stored_at[task.id]
+        return any(
+            each.begins > 0
+            or each.leaves < self._now
+            or max(self._busy_until[each.name], self._calm_since(each)) + each.poll > due
+            or stored_at + self.hearing.within(task, each) > due
+            or stored_at < ROSTERS_AGREE_AT
+            for each in self._plan.workers
+            if each is not worker and task.task_type in each.types
+        )
 
     def _check_missed(self, task: Task) -> None:
         """A task does not expire if it could have had a free thread for `poll_max`."""
@@ -245,13 +324,39 @@ class ProgressRules(Rules):
             if not (is_served or (limit and self._closed_until[limit] >= at)):
                 raise Violation(f"priority: at {at:.1f} s, {text}")
 
+    def _expires_by(self, task: Task) -> float:
+        """Return by when a pending task must have expired, whatever holds it back.
+
+        That is `poll_max` and a second after its deadline, and `poll_max` later if a worker has
+        gone. Of more than a worker lists or remembers, it is the next sweep.
+        """
+        plan, workers, stored_at = self._plan, self._plan.workers, self._stored_at[task.id]
+        poll = max(each.poll for each in workers)
+        heard_at = stored_at + max(self.hearing.delay(task, each) for each in workers)
+        since = max(_seconds(task.expires_at), heard_at, *(each.begins for each in workers))
+        has_faults = self._server.calm_since > START
+        if has_faults:
+            since = max(since, *map(self._calm_since, workers))
+        if 2 * self._backlog >= min(plan.page, 2 * plan.constants.get("deadlines", math.inf)):
+            return since + 2 * workers[0].sweep_interval + self._slack()  # so long a lock lasts
+        rounds = self._backlog // plan.constants.get("late at once", math.inf)
+        requests = self._slack() + 5 * rounds * REQUEST[plan.store]
+        return since + poll * (1 + bool(has_faults or self._gone())) + 1 + requests
+
     def _check_overdue(self) -> None:
-        """A late task expires by the next sweep, whose lock lasts up to two intervals."""
+        """A late task expires on time."""
         for task in self._pending.values() if self._workers else ():
-            if task.expires_at:
-                since = max(_seconds(task.expires_at), *map(self._calm_since, self._workers))
-                if self._now - since > 2 * self._workers[0].sweep_interval + self._slack():
-                    raise Violation(f"overdue: {_name(task)} is past its deadline, and pending")
+            late = self._now - _seconds(task.expires_at)
+            if late > 0 and self._now > self._expires_by(task):
+                raise Violation(f"overdue: {_name(task)} is {late:.1f} s late, and pending")
+
+    def _check_hooks(self) -> None:
+        """Its hook is called within the same time, unless the process that has expired it fails."""
+        for task, actor, due in list(self._unhooked.values()):
+            if self._server.calm_since > START or (actor.dies or math.inf) <= self._now:
+                del self._unhooked[task.id]
+            elif self._now > due:
+                raise Violation(f"hook: {actor.name} has expired {_name(task)}, and tells nobody")
 
 
 def _name(task: Task) -> str:

@@ -20,7 +20,7 @@ from buquet.ledger.worker_records import WorkerRecords
 from buquet.sweeper import Sweeper
 from buquet.worker.execute.watchdog import TimedAttempt
 from buquet.worker.scheduler import table
-from tests.simulation import feature_plans, progress_plans
+from tests.simulation import doorbell_plans, feature_plans, progress_plans, prompt_plans
 from tests.simulation.actors import Part
 from tests.simulation.constants import shrunk
 from tests.simulation.dependency_rules import DependencyRules
@@ -44,7 +44,12 @@ from tests.simulation.plan import A_DAY, CLOSER, Actor, Plan, make
 from tests.simulation.progress_rules import TICK, ProgressRules
 from tests.simulation.witness import KEPT, Violation, Witness
 
-FAMILIES = {"seed": make, "features": feature_plans.make, "progress": progress_plans.make}
+FAMILIES = {
+    "seed": make,
+    "features": feature_plans.make,
+    "progress": progress_plans.make,
+    "prompt": prompt_plans.make,
+}
 
 THREADED = (
     "clock",
@@ -126,7 +131,7 @@ def run(plan: Plan) -> Outcome:
         plan,
         violation,
         tuple(world.trace),
-        sum(part.store.calls for part in world.parts),
+        sum(part.store.calls + part.store.doorbell_calls for part in world.parts),
         len({task.id for task in world.server.tasks()} | world.server.deleted.keys()),
         world.server.counts,
     )
@@ -134,7 +139,7 @@ def run(plan: Plan) -> Outcome:
 
 def run_seed(seed: int, family: str = "seed") -> Outcome:
     """Run the plan that a family draws for a seed."""
-    return run(FAMILIES[family](seed))
+    return run(doorbell_plans.vary(FAMILIES[family](seed)))
 
 
 @contextmanager
@@ -189,7 +194,7 @@ class _World:
             return found if actor().roster == "true" else []
 
         def as_it_tells(own):
-            everything = (table._digest(each.key) for each in self.server.list(READY))
+            everything = map(table._digest, self.server.keys_under(READY))
             return " ".join(everything) if actor().lies else taken(own)
 
         with (
@@ -203,10 +208,12 @@ class _World:
         for actor in self.plan.actors:
             part = self._part(actor)
             self.engine.start(part.process, "main", part.live)
+            if actor.dies is not None:
+                self.engine.at(actor.dies, part.process.die)
 
     def play_until_settled(self) -> None:
         """Check progress and order until all that is left has to wait for long."""
-        self.server.rules.append(self.progress)
+        self.server.rules += [self.progress, self.progress.hearing]
         self._start()
         workers = [part for part in self.parts if part.plan.kind == "worker"]
         clients = [part for part in self.parts if part.plan.acts]
@@ -234,6 +241,7 @@ class _World:
         kind = LocalStore if self.plan.store == "sqlite" else SimStore
         shares_commits = kind is LocalStore if self.plan.store else self.plan.seed % 2 == 1
         store = kind(process, self.server, self.plan.seed, fates, self._note, shares_commits)
+        store.denied = actor.denied
         part = Part(
             actor, process, store, self.server, self.limits, self.dependencies, self.progress
         )
@@ -373,7 +381,7 @@ class _World:
         sleep_until(engine.time + 7200)
         Sweeper(closer.queue, threads=1).sweep_once(full=True)
         closer.store.flush()
-        if left := [each.key for each in self.server.list(READY)]:
+        if left := self.server.keys_under(READY):
             raise Violation(f"index: {left[0]} is of no use, and stays")
         self._check_leftovers(closer)
         if not self.plan.limited:  # the queue is empty by now, so the other plans cover that
@@ -386,8 +394,8 @@ class _World:
         closer.queue.prune(older_than=timedelta(days=1))
         closer.store.flush()
         for prefix in (keys.BATCHES, keys.READY, keys.ENDED, keys.PAYLOADS, keys.LIMITS):
-            if left := self.server.list(prefix):
-                raise Violation(f"index: {left[0].key} was not pruned, and stays for ever")
+            if left := self.server.keys_under(prefix):
+                raise Violation(f"index: {left[0]} was not pruned, and stays for ever")
 
     def _check_deadlines(self) -> None:
         now = self.engine.now()

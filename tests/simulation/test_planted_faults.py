@@ -9,7 +9,7 @@ from buquet.core import index, keys
 from buquet.ledger import ledger
 from tests.simulation import seeds
 from tests.simulation.__main__ import main
-from tests.simulation.faults import FAULTS, features, progress, protocol
+from tests.simulation.faults import CATALOGS, FAULTS
 from tests.simulation.faults.planting import Fault, SimulatedFault, altered, returns
 from tests.simulation.run import run_seed
 from tests.simulation.seeds import RENEW, Seeds, is_found, run_planted
@@ -23,6 +23,7 @@ QUICK = {
     "the slots of others are not counted",
     "a result wakes nobody",
     "tasks with a near deadline are given up",
+    "no ring after a submit",
 }
 """The faults that `make test` plants: of each family, and of each kind of target."""
 
@@ -37,7 +38,7 @@ def test_a_planted_fault_is_found(name):
 
 
 def test_every_fault_can_be_planted_and_has_a_seed():
-    faults = [fault for each in (protocol, features, progress) for fault in each.catalog.faults]
+    faults = [fault for each in CATALOGS for fault in each.faults]
     for fault in faults:
         with fault.planted():
             pass

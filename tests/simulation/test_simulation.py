@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation import feature_plans
-from tests.simulation.plan import Plan, make
+from tests.simulation import doorbell_plans, feature_plans, prompt_plans
+from tests.simulation.plan import RING_SPANS, Act, Actor, Fate, Plan, make
 from tests.simulation.run import Outcome, run, run_seed
 from tests.simulation.seeds import RENEW, TROUBLE, Seeds, trouble_in
 from tests.simulation.shrink import shrink
@@ -63,6 +63,31 @@ def test_tasks_start_when_they_can_and_by_priority(seeds: range) -> None:
     assert seen.keys() >= {"limited starts", "expiries", "unblocks", "starts after a pause"}
 
 
+@pytest.mark.parametrize("seeds", [range(5), *long_chunks(5, 125, 60)], ids=str)
+def test_tasks_start_and_expire_on_time(seeds: range) -> None:
+    seen: Counter[str] = Counter()
+    for seed in seeds:
+        outcome = run_seed(seed, "prompt")
+        assert outcome.violation is None, f"python -m tests.simulation --prompt --first {seed}"
+        seen += outcome.counts
+
+    assert seen.keys() >= {"rings", "expiries", "hooks"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", [*RING_SPANS, "slow", "late", "rejected"])
+def test_a_fate_reaches_the_ring_of_a_submit_and_its_task_still_starts(kind: str) -> None:
+    submit = Act(5.0, "submit", scripts=((("ok", 0.1),),))
+    actors = Actor("producer", "producer", acts=(submit,)), Actor("worker", "worker", poll=2.0)
+    fate = Fate("producer", 1, kind, 5.0, "put doorbell")
+    plan = Plan(0, actors, (fate,), constants={"probation": 0}, store="s3", checks_progress=True)
+
+    outcome = run(plan)
+
+    assert outcome.violation is None
+    assert trouble_in(outcome) >= {kind, "completed"}
+
+
 @pytest.mark.parametrize(
     "path",
     [pytest.param(path, marks=() if path.stem in QUICK else pytest.mark.long) for path in KEPT],
@@ -88,7 +113,11 @@ def test_a_seed_gives_the_same_run_in_any_process(seed: int, hash_seed: str) -> 
 
 
 def test_a_plan_that_was_written_down_is_the_same_when_it_is_read() -> None:
-    plans = [draw(seed) for draw in (make, feature_plans.make) for seed in range(9)]
+    plans = [
+        doorbell_plans.vary(draw(seed))
+        for draw in (make, feature_plans.make, prompt_plans.make)
+        for seed in range(9)
+    ]
 
     assert [Plan.from_json(plan.to_json()) for plan in plans] == plans
 

@@ -25,6 +25,7 @@ from buquet.ledger import control
 from buquet.store import Conflict, MemoryStore
 from buquet.testing import Crash
 from tests.simulation.engine import START, Process, current
+from tests.simulation.plan import Fate
 
 UNSURE = timedelta(seconds=1.2)
 """How far a process's idea of the store's time may be from it: dates come in whole seconds."""
@@ -113,6 +114,12 @@ class Rules:
     def see_heartbeat(self, record: WorkerRecord) -> None:
         """A worker is alive, so this is the time to look for what it should have done."""
 
+    def see_ring(self, body: bytes) -> None:
+        """The doorbell was written."""
+
+    def see_doorbell_fate(self, fate: Fate) -> None:
+        """A request for the doorbell is being sent, and will go wrong."""
+
 
 @define(eq=False)
 class Witness(MemoryStore):
@@ -180,22 +187,7 @@ class Witness(MemoryStore):
         answer = super().put(key, body, if_match=if_match, if_absent=if_absent)
         if isinstance(answer, str):
             self.writes += 1
-            if key.startswith(keys.BATCHES):
-                self._see_batch(decode_batch(body, key))
-            elif key.startswith(keys.SCHEDULES):
-                self._see_schedule(decode_schedule(body, key))
-            elif key == control.KEY:
-                self.switched_at = self.now()
-            elif key.startswith(keys.WORKERS):
-                record = decode_worker(body, key)
-                self.records[record.id] = record
-                self._signs[record.id].append(Sign(self.now(), record.lease_expires_at))
-                for rules in self.rules:
-                    rules.see_heartbeat(record)
-            elif key.startswith(keys.LIMITS):
-                self._see_limit(key)
-            elif entry := keys.parse_entry(key):
-                self._see_entry(entry, body)
+            self._see_write(key, body)
         return answer
 
     def delete(self, keys_: Iterable[str]) -> None:
@@ -214,6 +206,16 @@ class Witness(MemoryStore):
                 self._see_limit(key)
             if key == keys.worker_key(self.caller):
                 self._signs[self.caller].append(Sign(self.now(), None))
+
+    def see_doorbell_fate(self, fate: Fate) -> None:
+        """Take note of a request for the doorbell that will go wrong."""
+        self.counts[f"{fate.kind} {'rings' if fate.among.startswith('put') else 'readings'}"] += 1
+        for rules in self.rules:
+            rules.see_doorbell_fate(fate)
+
+    def keys_under(self, prefix: str) -> list[str]:
+        """Return the keys in a folder, but for the doorbell: it stays for ever."""
+        return [each.key for each in self.list(prefix) if each.key != keys.DOORBELL]
 
     def task(self, task_id: str) -> Task:
         """Return a task as it is, or as it was when it was deleted."""
@@ -258,6 +260,31 @@ class Witness(MemoryStore):
         )
 
     # --- the rules
+
+    def _see_write(self, key: str, body: bytes) -> None:
+        if key.startswith(keys.BATCHES):
+            self._see_batch(decode_batch(body, key))
+        elif key.startswith(keys.SCHEDULES):
+            self._see_schedule(decode_schedule(body, key))
+        elif key == control.KEY:
+            self.switched_at = self.now()
+        elif key.startswith(keys.WORKERS):
+            record = decode_worker(body, key)
+            self.records[record.id] = record
+            self._signs[record.id].append(Sign(self.now(), record.lease_expires_at))
+            for rules in self.rules:
+                rules.see_heartbeat(record)
+        elif key.startswith(keys.LIMITS):
+            self._see_limit(key)
+        elif key == keys.DOORBELL:
+            self._see_ring(body)
+        elif entry := keys.parse_entry(key):
+            self._see_entry(entry, body)
+
+    def _see_ring(self, body: bytes) -> None:
+        self.counts["rings"] += 1
+        for rules in self.rules:
+            rules.see_ring(body)
 
     def _see_limit(self, key: str) -> None:
         for rules in self.rules:

@@ -1,7 +1,6 @@
 """Planted faults test the simulation itself: it must find each of them."""
 
-from tests.simulation.faults import features, progress, protocol
+from tests.simulation.faults import features, progress, prompt, protocol
 
-FAULTS = {
-    fault.name: fault for each in (protocol, features, progress) for fault in each.catalog.faults
-}
+CATALOGS = [each.catalog for each in (protocol, features, progress, prompt)]
+FAULTS = {fault.name: fault for each in CATALOGS for fault in each.faults}

@@ -12,7 +12,7 @@ add, wrap = catalog.add, catalog.wrap
 SCHEDULER = "worker.scheduler.scheduler.Scheduler"
 
 
-@wrap("idle", "batches of a spent rate keep their room", f"{SCHEDULER}._classify")
+@wrap("idle|prompt", "batches of a spent rate keep their room", f"{SCHEDULER}._classify")
 def _(classify, scheduler, candidate):
     row = classify(scheduler, candidate)
     if row and row.lane is WAITING:

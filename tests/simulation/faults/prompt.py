@@ -1,0 +1,125 @@
+"""Planted faults of the doorbell and of expiry: a task starts, or expires, later than it must."""
+
+import json
+import math
+
+from buquet.core import doorbell, keys
+from buquet.core.doorbell import Ring
+from tests.simulation.faults.planting import Catalog, returns, skip, with_altered
+
+catalog = Catalog("prompt")
+add, wrap = catalog.add, catalog.wrap
+
+RINGS = "worker.scheduler.rings.Rings"
+DEADLINES = "worker.scheduler.deadlines"
+
+# --- writers
+
+
+def _no_ring_after(event):
+    def needs_ring(real, commit):
+        return real(commit) and all(each.event != event for _, each in commit.revisions)
+
+    return needs_ring
+
+
+for name, event in {
+    "a submit": "created",
+    "a retry": "retried",
+    "a release": "released",
+    "a replay": "replayed",
+    "an unblocking": "unblocked",
+    "run_now": "brought forward",
+}.items():
+    add(
+        "prompt|punctual",
+        f"no ring after {name}",
+        "core.doorbell.needs_ring",
+        _no_ring_after(event),
+    )
+
+add("prompt|punctual", "no ring for a delayed task", "core.doorbell.HORIZON", 1.5)
+
+
+@wrap("ring", "a failed ring fails the submit", "ledger.doorbell.Doorbell.ring")
+def _(_ring, bell):
+    bell._store.put(keys.DOORBELL, doorbell.encode(Ring(bell._now())))
+
+
+add("ring", "the writer waits for a hanging ring", "ledger.doorbell.RING_WITHIN", 60.0)
+
+
+@wrap("prompt", "a writer relies on a cover that has ended", "core.doorbell.Ring.covers")
+def _(covers, ring, now):
+    return covers(ring, min(now, ring.at))
+
+
+# --- workers that listen
+
+add("prompt", "no poll after a cover's end", f"{RINGS}.covered_until", returns(0.0))
+
+
+@wrap("prompt", "a ring from the future is believed", "core.doorbell.decode")
+def _(decode, body, _now):
+    return decode(body, math.inf)
+
+
+@wrap("prompt", "a damaged ring makes the doorbell unreadable", "core.doorbell.decode")
+def _(decode, body, now):
+    json.loads(body)["at"]
+    return decode(body, now)
+
+
+add("prompt", "no safety poll", "worker.scheduler.pace.QUIET_POLLS", 100)
+add("prompt", "an unrung entry raises no doubt", f"{RINGS}.note_entry", skip)
+add(
+    "prompt",
+    "a doorbell that can't be read is relied on",
+    f"{RINGS}.is_reliable_after",
+    with_altered("is_readable", True),
+)
+add(
+    "prompt",
+    "a new worker relies on a doorbell that has never rung",
+    "worker.scheduler.pace.Pace._when_idle",
+    with_altered("_probation_until", 0),
+)
+add(
+    "punctual",
+    "a seen delayed entry is not polled for",
+    "worker.scheduler.scans.Scans.expect",
+    skip,
+)
+add(
+    "prompt",
+    "the revision is not watched",
+    "worker.poller.Poller._has_new_revision",
+    returns(False),
+)
+
+# --- expiry
+
+add("overdue", "no expiry thread", "worker.expiry.Expiry.run", skip)
+add("overdue", "only the first in line ever expires", f"{DEADLINES}.IN_LINE", 1)
+add("hook", "hooks wait for the pool", "worker.expiry.Expiry.observe", skip)
+add(
+    "overdue",
+    "a batch's later deadlines are forgotten",
+    "worker.expiry._next_deadline",
+    returns(math.inf),
+)
+
+
+@wrap("overdue", "the deadline of a waiting task is not kept", f"{DEADLINES}.Deadlines.add")
+def _(add_alarm, deadlines, listed, deadline):
+    if not listed.entry.is_waiting:
+        add_alarm(deadlines, listed, deadline)
+
+
+@wrap(
+    "overdue",
+    "nobody is in line for a type without a handler",
+    "worker.scheduler.roster.Roster.place_in_line",
+)
+def _(place_in_line, roster, entry):
+    return place_in_line(roster, entry) if entry.task_type in roster._seats else math.inf
