@@ -181,19 +181,20 @@ def measure(workers, *, rate=0, seconds=60, takes=0.25, delay=0, backlog=0, batc
     """Return what a workload costs, submits included. Traffic is measured once it is flowing.
 
     It begins `warm` seconds after the workers. Its `producers` may lack the `doorbell`, or have
-    some requests for it `denied`.
+    some requests for it `denied`. Unless a worker `listens`, it has no doorbell either.
     """
     with new_fleet(options.pop("seed", 1)) as fleet:
         fleet.latency = options.pop("latency", fleet.latency)
         warm, doorbell = options.pop("warm", 65), options.pop("doorbell", True)
         denied, lead = options.pop("denied", ()), options.pop("lead", 5)
+        listens = options.pop("listens", True)
         fleet.add_producers(options.pop("producers", 0), doorbell=doorbell, denied=denied)
         poll_max = timedelta(seconds=options.pop("poll_max", 5))
         for _ in range(backlog):
             fleet.submit(fleet.vary(takes), **options)
         for _ in range(batches):
             fleet.submit_batch([fleet.vary(takes) for _ in range(100)], **options)
-        fleet.start(workers, poll_max=poll_max)
+        fleet.start(workers, poll_max=poll_max, doorbell=listens)
         begun, ids = fleet.engine.time, None
         if not fleet.submitted:
             options["delay"] = timedelta(seconds=delay)

@@ -37,12 +37,9 @@ def test_not_everybody_wakes_for_a_delayed_task():
     assert found["p99"] <= 0.5
 
 
-@pytest.mark.parametrize(
-    ("workers", "rate", "most"),
-    [(1, 0, 4), pytest.param(4, 0.2, 32, marks=LONG), pytest.param(16, 0, 62, marks=LONG)],
-)
-def test_a_quiet_month(workers, rate, most):
-    assert measure(workers, rate=rate, seconds=300)["month"] <= most
+@LONG
+def test_a_trickle_for_a_small_fleet():
+    assert measure(4, rate=0.2, seconds=300)["month"] <= 32
 
 
 @pytest.mark.parametrize(("workers", "tasks"), [(4, 250), pytest.param(16, 3000, marks=HEAVY)])

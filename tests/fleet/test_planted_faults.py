@@ -11,6 +11,8 @@ from buquet.worker.scheduler import ready_queue
 from tests.fleet import (
     test_backlog_work,
     test_cost,
+    test_doorbell,
+    test_expiry,
     test_finding,
     test_order,
     test_shared_limits,
@@ -23,12 +25,14 @@ ROSTER = "worker.scheduler.roster"
 QUEUE = "worker.scheduler.ready_queue"
 TABLE = "worker.scheduler.table.Table"
 SCANS = "worker.scheduler.scans.Scans"
+RINGS = "worker.scheduler.rings"
 SCHEDULER = "worker.scheduler.scheduler"
 
 # The fixtures of the tests below.
 kept_as_placed = test_backlog_work.kept_as_placed
 limited = test_shared_limits.limited
 limited_in_a_small_table = test_waiting.limited
+quiet = test_doorbell.quiet
 small_table = test_order.small_table
 RENAMED = {(test_waiting.__name__, "limited"): "limited_in_a_small_table"}
 
@@ -66,6 +70,11 @@ def _for_ever(apply_claim_hints, table, hints, now, until):
 
 def _twice_as_often(wait_for_slot, grants, *rest):
     return wait_for_slot(altered(grants, "_poll_max", grants._poll_max / 2), *rest)
+
+
+def _with_no_earlier_silence(note_entry, rings, *rest):
+    rings._last_silence = rings._silence
+    note_entry(rings, *rest)
 
 
 def noticed(name, target, replacement, test, **case):
@@ -206,6 +215,52 @@ FAULTS = [
         f"{TABLE}._trim_waiting",
         with_altered("_cost", returns(ready_queue.Cost(0, 0))),
         test_waiting.test_the_backlog_of_one_slow_key_is_not_listed_for_each_start,
+    ),
+    noticed(
+        "an idle worker does not rely on the doorbell",
+        f"{RINGS}.Rings.is_reliable_after",
+        returns(False),
+        test_doorbell.test_an_idle_month,
+        workers=1,
+    ),
+    noticed(
+        "no ring covers later entries",
+        "core.doorbell.LONGEST_COVER",
+        0,
+        test_doorbell.test_rings_cost_a_busy_queue_next_to_nothing,
+    ),
+    noticed(
+        "each ring on a busy queue makes all workers poll",
+        f"{RINGS}.BUSY_AFTER",
+        math.inf,
+        test_doorbell.test_steady_traffic_of_producers_that_do_not_ring_or_cannot_read,
+        workers=4,
+        producer={"denied": ["get"]},
+    ),
+    noticed(
+        "a denied ring is repeated",
+        "ledger.doorbell.REFUSED_PAUSE",
+        0,
+        test_doorbell.test_steady_traffic_of_producers_that_do_not_ring_or_cannot_read,
+        producer={"denied": ["get", "put"], "producers": 16},
+    ),
+    noticed(
+        "a ring excuses all entries before it",
+        f"{RINGS}.Rings.note_entry",
+        _with_no_earlier_silence,
+        test_doorbell.test_a_ring_does_not_hide_an_older_task_without_one,
+    ),
+    noticed(
+        "all workers expire a batch at the same time",
+        f"{ROSTER}.Roster.place_in_line",
+        returns(0),
+        test_expiry.test_many_that_expire_together_delay_no_start_and_are_written_once,
+    ),
+    noticed(
+        "the deadlines of entries that are gone are kept",
+        "worker.scheduler.deadlines.Deadlines.keep_listed",
+        returns(None),
+        test_expiry.test_the_deadline_of_a_task_that_has_ended_costs_no_read,
     ),
     noticed(
         "a handler has no shared limit",

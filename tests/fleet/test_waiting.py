@@ -67,7 +67,7 @@ def test_spent_rates_hold_up_nothing_are_not_read_and_lose_no_turn(
     fleet.run(2 * POLL_MAX)
     fleet.calls.clear()
     fleet.run(100)
-    assert fleet.calls["get"] <= 6 * workers  # the pause state
+    assert fleet.calls["get"] - fleet.calls["doorbell get"] <= 6 * workers  # the pause state
     assert fleet.calls["list"] <= 23 * workers
     assert len(fleet.workers[0]._run.dispatcher._scheduler._table.rows) <= table.KEPT // 5
 
@@ -104,7 +104,10 @@ def test_many_full_keys_are_read_at_a_bounded_pace_until_they_are_free(fleet, li
 
     assert not fleet.waits
     assert limited.limit_writes == KEYS  # those of the holder
-    assert fleet.calls["get"] <= 1.2 * grants.LOOKS_PER_POLL * 20 / POLL_MAX
+    assert (
+        fleet.calls["get"] - fleet.calls["doorbell get"]
+        <= 1.2 * grants.LOOKS_PER_POLL * 20 / POLL_MAX
+    )
     fleet.finish(within=10 + KEYS / grants.LOOKS_PER_POLL * POLL_MAX)
 
 
@@ -160,7 +163,7 @@ def test_a_burst_does_not_wait_for_limited_tasks_that_others_run(fleet, limited,
     running = limited.submit(limit.concurrency or 1, 200)
     limited.start(1)
     fleet.run(2)
-    assert list(fleet.waits) == running
+    assert sorted(fleet.waits) == sorted(running)
 
     limited.start(1, burst=True)
     burst = fleet.processes[-1].name

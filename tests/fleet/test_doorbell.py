@@ -1,0 +1,234 @@
+"""How soon a quiet fleet starts a task, with rings and without, and what that costs."""
+
+from datetime import timedelta
+
+import pytest
+
+from buquet import RetryPolicy
+from buquet.worker.scheduler.pace import PROBATION
+from tests.fleet.fleet import measure
+from tests.fleet.test_order import CLAIM, POLL_MAX
+
+LONG = pytest.mark.long
+DAY = 86400
+WARM = PROBATION + 10
+
+
+@pytest.fixture
+def quiet(fleet):
+    """Start workers that rely on the doorbell: they have heard a ring, and then nothing."""
+
+    def start(workers=1, **settings):
+        fleet.start(workers, **settings)
+        fleet.run(17)
+        fleet.submit(0)
+        fleet.run(20)
+        return fleet
+
+    return start
+
+
+def submit_unrung(fleet):
+    fleet.queue.ledger.doorbell.is_rung = False
+    task = fleet.submit(0)
+    fleet.queue.ledger.doorbell.is_rung = True
+    return task
+
+
+@pytest.mark.parametrize(
+    ("workers", "poll_max", "most"),
+    [(1, 5, 4), (1, 60, 2), pytest.param(4, 5, 9, marks=LONG), pytest.param(16, 5, 28, marks=LONG)],
+)
+def test_an_idle_month(workers, poll_max, most):
+    assert measure(workers, poll_max=poll_max, warm=WARM, seconds=360)["month"] <= most
+
+
+@LONG
+@pytest.mark.parametrize(
+    ("workers", "a_day", "hours", "most"), [(1, 1000, 4, 5), (4, 1000, 2, 11), (1, 10_000, 1, 13)]
+)
+def test_a_quiet_queue_is_prompt_and_cheap(workers, a_day, hours, most):
+    found = measure(workers, rate=a_day / DAY, seconds=hours * 3600, warm=WARM, producers=1)
+
+    assert found["p50"] <= 0.4
+    assert found["p99"] <= 0.8
+    assert found["month"] <= most
+
+
+@pytest.mark.parametrize(
+    ("workers", "rate", "seconds"),
+    [(1, 5, 15), *(pytest.param(*each, marks=LONG) for each in [(4, 5, 90), (16, 5, 90)])],
+)
+def test_rings_cost_a_busy_queue_next_to_nothing(workers, rate, seconds):
+    case = {"rate": rate, "seconds": seconds, "producers": 16, "lead": 15, "warm": 20}
+
+    without = measure(workers, doorbell=False, listens=False, **case)
+
+    assert measure(workers, **case)["million"] <= 1.05 * without["million"]
+
+
+@LONG
+@pytest.mark.parametrize(
+    ("workers", "rate", "seconds", "producer"),
+    [
+        (1, 5, 60, {"doorbell": False}),
+        (1, 1, 400, {"doorbell": False}),
+        (4, 1, 400, {"doorbell": False}),
+        (4, 5, 60, {"denied": ["get", "put"], "producers": 16}),
+        (1, 5, 60, {"denied": ["get"]}),
+        (4, 5, 60, {"denied": ["get"]}),
+    ],
+    ids=str,
+)
+def test_steady_traffic_of_producers_that_do_not_ring_or_cannot_read(
+    workers, rate, seconds, producer
+):
+    case = {"rate": rate, "seconds": seconds, "lead": 40, "warm": WARM, "producers": 1}
+
+    without = measure(workers, doorbell=False, listens=False, **case)
+    found = measure(workers, **case | producer)
+
+    assert found["million"] <= 1.2 * without["million"]
+    assert found["list"] <= 1.2 * without["list"]
+    assert found["p50"] <= 1.2 * without["p50"]
+
+
+@pytest.mark.parametrize("workers", [1, pytest.param(4, marks=LONG)])
+@pytest.mark.parametrize("apart", [0.1, 0.9])
+def test_each_task_of_a_short_run_starts_soon(quiet, workers, apart):
+    fleet, ids = quiet(workers, types=["work", "other"]), []
+
+    for task_type in ("work", "work", "other"):
+        ids.append(fleet.submit(0, task_type))
+        fleet.run(apart)
+    fleet.run(3)
+
+    assert max(fleet.waits.get(each, 99) for each in ids) <= 1.6
+
+
+def test_a_covered_task_starts_when_the_cover_ends(quiet):
+    fleet = quiet()
+    fleet.submit(0, "other")
+    fleet.submit(0, "other")
+    fleet.run(0.7)
+
+    task = fleet.submit(0)
+    fleet.run(1.2)
+
+    assert task in fleet.waits
+
+
+def test_the_busy_traffic_of_other_types_costs_an_idle_worker_few_polls(quiet):
+    fleet = quiet(types=["mail"], sweep_interval=None)
+    fleet.start(sweep_interval=None)
+    fleet.traffic(5, 10)
+    polls = []
+    idle = fleet.workers[0].queue.store
+    fleet.on_request = lambda store, operation, *_, **__: polls.append((store, operation))
+
+    fleet.traffic(5, 30)
+
+    assert polls.count((idle, "list")) <= 30 / POLL_MAX + 1
+
+
+@pytest.mark.parametrize("phase", [0, 9, 9.9, 20])
+def test_only_the_first_task_without_a_ring_waits_longer_than_poll_max(quiet, phase):
+    fleet = quiet()
+    fleet.run(phase)
+
+    first = submit_unrung(fleet)
+    fleet.run(6 * POLL_MAX + CLAIM)
+    assert first in fleet.waits
+
+    for pause in (3, 61, 200):
+        fleet.submit(0)  # other producers ring
+        fleet.run(pause)
+        later = submit_unrung(fleet)
+        fleet.run(POLL_MAX + CLAIM)
+        assert later in fleet.waits
+
+
+def test_a_ring_does_not_hide_an_older_task_without_one(quiet):
+    fleet = quiet()
+    submit_unrung(fleet)
+    fleet.run(5)
+    fleet.submit(0)
+    fleet.run(2)
+
+    later = submit_unrung(fleet)
+    fleet.run(POLL_MAX + CLAIM)
+
+    assert later in fleet.waits
+
+
+def test_a_worker_relies_on_the_doorbell_again_after_a_day(quiet, monkeypatch):
+    monkeypatch.setattr("buquet.worker.scheduler.rings.DOUBTED_FOR", 100)
+    fleet = quiet(sweep_interval=None)
+    submit_unrung(fleet)
+    fleet.run(110)
+    fleet.calls.clear()
+
+    fleet.run(120)
+
+    assert fleet.calls["list"] <= 120 / (6 * POLL_MAX) + 1
+
+
+@pytest.mark.parametrize("settings", [{}, {"doorbell": False}], ids=["new", "without a doorbell"])
+def test_a_worker_that_has_heard_no_ring_finds_a_task_within_poll_max(fleet, settings):
+    fleet.start(**settings)
+    fleet.run(WARM + 1 if settings else 31)
+
+    task = submit_unrung(fleet)
+    fleet.run(POLL_MAX + CLAIM)
+
+    assert task in fleet.waits
+    assert bool(fleet.calls["doorbell get"]) != bool(settings)
+
+
+@pytest.mark.parametrize("workers", [1, pytest.param(4, marks=LONG)])
+@pytest.mark.parametrize(("poll_max", "delay"), [(5, 2), (5, 12), (5, 100), (60, 200)])
+def test_delayed_tasks_and_retries_start_on_time(quiet, workers, poll_max, delay):
+    def fail_once(seconds, context):
+        if context.task.attempt == 1:
+            raise ValueError("again")
+        handle(seconds, context)
+
+    fleet = quiet(workers, poll_max=poll_max)
+    handle = fleet.handler
+    policy = RetryPolicy(initial_seconds=delay, max_seconds=delay, jitter=0)
+    for worker in fleet.workers:
+        worker.task("flaky")(fail_once)
+    fleet.run(poll_max + 20)  # until their peers know of the type
+
+    ids = [fleet.submit(0, delay=timedelta(seconds=delay + poll_max / 5))]
+    fleet.run(delay + poll_max)
+    ids.append(fleet.submit(0, "flaky", retry_policy=policy))
+    fleet.run(delay + poll_max)
+
+    assert max(fleet.waits.get(each, 99) for each in ids) <= 0.2
+
+
+def test_the_runs_of_a_schedule_start_on_time(quiet):
+    fleet = quiet()
+    before = len(fleet.waits)
+
+    fleet.queue.schedules.save("often", "work", 0, every=timedelta(seconds=47))
+    fleet.run(300)
+
+    waits = list(fleet.waits.values())[before:]
+    assert len(waits) >= 6
+    assert max(waits[1:]) <= 0.2
+
+
+@pytest.mark.parametrize(("poll_min", "poll_max"), [(0.05, 5), (None, 60)])
+def test_a_worker_that_has_just_had_work_is_quicker_than_an_idle_one(quiet, poll_min, poll_max):
+    fleet = quiet(poll_min=poll_min, poll_max=poll_max)
+    fleet.submit(0)
+    fleet.finish()
+    pause = 0.1 if poll_min else 1.2
+    fleet.run(pause)
+
+    task = fleet.submit(0)
+    fleet.run(pause + CLAIM)
+
+    assert task in fleet.waits

@@ -1,0 +1,174 @@
+"""A late task expires on time while all threads are busy, and one worker pays for that."""
+
+from datetime import timedelta
+
+import pytest
+
+from buquet.client.submit import build, insert
+from tests.fleet.test_order import POLL_MAX
+
+LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
+
+
+class Busy:
+    """Workers with one thread each, which has a long task. They note when hooks are called."""
+
+    def __init__(self, fleet, workers, **settings):
+        self.fleet, self.late_by = fleet, {}
+        fleet.start(workers, threads=1, **settings)
+        for worker in fleet.workers:
+            worker.on_expired(self._note)
+        fleet.run(17)
+        for _ in range(workers):
+            fleet.submit(3000, priority=100)
+        fleet.run(2 * POLL_MAX)
+        assert len(fleet.waits) == workers
+
+    def _note(self, task):
+        assert task.id not in self.late_by
+        self.late_by[task.id] = (self.fleet.engine.now() - task.expires_at).total_seconds()
+
+    def latest(self, ids):
+        return max(self.late_by.get(each, 999) for each in ids)
+
+
+@pytest.mark.parametrize("workers", [1, pytest.param(3, marks=LONG)])
+def test_whatever_a_task_waits_for(fleet, workers):
+    fleet.queue.pause("paused")
+    busy = Busy(fleet, workers, types=["work", "paused"])
+    fleet.run(0.3)
+
+    reasons = {
+        fleet.submit(0, ttl_seconds=7): "backlog",
+        fleet.submit(0, "paused", ttl_seconds=7.5): "paused",
+        fleet.submit(0, "unknown", ttl_seconds=8.25): "no worker",
+        fleet.submit(0, depends_on=min(fleet.waits), ttl_seconds=9): "waiting for dependencies",
+        fleet.submit(0, delay=timedelta(seconds=11), ttl_seconds=6.6): "backlog",
+    }
+    fleet.run(20)
+
+    assert busy.latest(reasons) <= 1
+    assert {each: fleet.queue.get(each).expiry_reason for each in reasons} == reasons
+
+
+def test_a_task_that_waits_for_a_limit(fleet):
+    busy = Busy(fleet, 1, limits={"concurrency": 1})
+
+    task = fleet.submit(0, ttl_seconds=7)
+    fleet.run(8)
+
+    assert busy.latest([task]) <= 1
+    assert fleet.queue.get(task).expiry_reason == "at its limit"
+
+
+def test_a_deadline_that_comes_before_the_next_poll(fleet):
+    busy, ids = Busy(fleet, 1), []
+
+    for _ in range(6):
+        ids.append(fleet.submit(0, ttl_seconds=0.01))
+        fleet.run(1)
+    fleet.run(POLL_MAX + 1)
+
+    assert busy.latest(ids) <= POLL_MAX + 1
+
+
+def test_each_deadline_of_a_batch(fleet):
+    busy = Busy(fleet, 1)
+    ttls = (7, 9.5, 30)
+    items = [build.item(n, "work", 0, {"ttl_seconds": ttl}) for n, ttl in enumerate(ttls)]
+
+    tasks = insert.store(fleet.queue.ledger, items)
+    fleet.run(31)
+
+    assert busy.latest([task.id for task in tasks]) <= 1
+
+
+def test_an_entry_that_polls_have_left_behind(fleet):
+    busy = Busy(fleet, 1)
+
+    task = fleet.submit(0, "unknown", ttl_seconds=600)
+    fleet.run(601)
+
+    assert busy.latest([task]) <= 1
+
+
+@pytest.mark.parametrize("task_type", ["work", "unknown"])
+@pytest.mark.parametrize("workers", [2, pytest.param(16, marks=LONG)])
+@pytest.mark.parametrize("end", ["killed", "stopped"])
+def test_after_a_worker_has_gone(fleet, workers, task_type, end):
+    busy = Busy(fleet, workers, grace=0)
+    ids = [fleet.submit(0, task_type, ttl_seconds=7) for _ in range(4 * workers)]
+    fleet.run(6)
+
+    if end == "killed":
+        fleet.processes[0].die()
+    else:
+        fleet.engine.start(fleet.processes[0], "stop", fleet.workers[0].stop)
+    fleet.run(1 + POLL_MAX)
+
+    assert busy.latest(ids) <= POLL_MAX
+
+
+@LONG
+def test_during_a_long_sweep_and_with_nearly_a_thousand_batches(fleet):
+    busy = Busy(fleet, 1)
+    deadline = fleet.engine.now() + timedelta(seconds=65 - fleet.engine.time)
+
+    ids = [fleet.submit(0, expires_at=deadline) for _ in range(998)]
+    fleet.run(65 + POLL_MAX + 1 - fleet.engine.time)
+
+    assert busy.latest(ids) <= POLL_MAX + 1
+
+
+def test_a_slow_hook_delays_no_expiry(fleet):
+    Busy(fleet, 1)
+    fleet.workers[0].on_expired(lambda _: fleet.bucket.clock.sleep(100))
+
+    ids = [fleet.submit(0, ttl_seconds=ttl) for ttl in (7, 10)]
+    fleet.run(11)
+
+    assert [fleet.queue.get(each).status for each in ids] == ["expired"] * 2
+
+
+@pytest.mark.parametrize(
+    ("batches", "size"),
+    [
+        pytest.param(100, 100, marks=LONG),
+        pytest.param(600, 1, marks=LONG),
+        pytest.param(10_000, 1, marks=HEAVY),
+    ],
+)
+def test_many_that_expire_together_delay_no_start_and_are_written_once(fleet, batches, size):
+    fleet.queue.pause("work")
+    fleet.start(16, types=["work", "other"])
+    fleet.run(17)
+    deadline = fleet.engine.now() + timedelta(seconds=15)
+    for _ in range(batches):
+        fleet.submit_batch([0] * size, expires_at=deadline)
+    fleet.run((deadline - fleet.engine.now()).total_seconds() - 1)
+    writes, ids = [], []
+    fleet.on_request = lambda _, operation, key, *__, **___: writes.append((operation, key))
+
+    for _ in range(12):
+        ids.append(fleet.submit(0, "other"))
+        fleet.run(1.25)
+
+    puts = sum(op == "put" and key.startswith(("tasks/", "ended/")) for op, key in writes)
+    assert len(fleet.bucket.list("ready/")) == 1  # the doorbell
+    assert puts - 2 * len(ids) <= 1.2 * 2 * batches
+    assert max(fleet.waits[each] for each in ids) <= 0.8
+
+
+def test_the_deadline_of_a_task_that_has_ended_costs_no_read(fleet):
+    Busy(fleet, 1)
+    task = fleet.submit(0, ttl_seconds=20)
+    fleet.run(POLL_MAX + 1)
+    fleet.queue.cancel(task)
+    fleet.queue.store.flush()
+    keys = []
+    fleet.on_request = lambda _, operation, key, *__, **___: keys.append(key)
+
+    fleet.run(20)
+
+    assert "ready/" in keys
+    assert not any(task in key for key in keys)
