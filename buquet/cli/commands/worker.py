@@ -71,7 +71,8 @@ class WorkerOptions:
         timedelta | None, duration("Shortest pause between two polls.  [default: automatic]")
     ] = None
     poll_max: Annotated[
-        timedelta | None, duration(f"Longest pause, when nothing is due.{_default(POLL_MAX)}")
+        timedelta | None,
+        duration(f"Longest wait for a new task; longer is cheaper.{_default(POLL_MAX)}"),
     ] = None
     prune_after: Annotated[
         timedelta | None,
@@ -103,7 +104,7 @@ class WorkerOptions:
     health_file: Annotated[
         Path | None,
         typer.Option(
-            parser=Path, metavar="PATH", help="Touch this file after each successful poll."
+            parser=Path, metavar="PATH", help="Touch this file after each look for tasks."
         ),
     ] = None
     metrics_port: MetricsPort = None
