@@ -111,8 +111,10 @@ class Inspector:
         if not ledger.doorbell.is_rung:
             return None
         times = [each.unrung_at for each in ledger.workers.all() if not each.is_lapsed_at(now)]
-        if reading and reading.ring:
-            silent_since = max(reading.ring.until, since)
+        if reading and (ring := reading.ring):
+            # A producer that can't read the doorbell may have overwritten a longer cover.
+            cover = doorbell.LONGEST_COVER if ring.cover == doorbell.BUSY_GAP else ring.cover
+            silent_since = max(ring.at + cover, since)
             after = keys.ready_after(int(silent_since // 60) - 1)
             for each in ledger.store.list(keys.READY, after=after):
                 entry, written_at = keys.parse_entry(each.key), each.modified.timestamp()

@@ -13,6 +13,8 @@ from rich.cells import cell_len
 from buquet import Queue, connect
 from buquet.cli.commands.doctor import _doorbell
 from buquet.cli.commands.store_checks import Level, _check_conditional_deletes, _check_settings
+from buquet.core.doorbell import encode, next_ring
+from buquet.core.keys import DOORBELL
 from buquet.store import walk
 from buquet.testing import FakeClock, FaultyStore
 from buquet.version import VERSION
@@ -106,6 +108,20 @@ def test_tasks_that_a_ring_covers_or_that_need_none_are_not_warned_of():
     queue.submit("email", delay=timedelta(hours=2))
     Queue(world.store, doorbell=False).submit("email", depends_on=first.id, ttl_seconds=600)
     world.clock.advance(minutes=1)
+    assert doorbell_levels(world) == ["ok"]
+
+
+def test_a_task_under_a_cover_that_a_producer_could_not_read_is_not_warned_of():
+    world = World()
+    queue = world.queue()
+    for _ in range(60):
+        queue.submit("email")
+        world.clock.advance(seconds=0.5)
+    world.store.put(DOORBELL, encode(next_ring(None, world.clock.now().timestamp())))
+    world.clock.advance(seconds=10)
+    queue.submit("email")
+    world.clock.advance(minutes=1)
+
     assert doorbell_levels(world) == ["ok"]
 
 
