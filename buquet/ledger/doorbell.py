@@ -25,6 +25,10 @@ logger = logging.getLogger(__name__)
 RING_WITHIN = 0.75
 """How many seconds a writer waits for its ring. The next coalesced write waits a quarter more."""
 
+QUIET_GAP, QUIET_FOR = 10.0, 600.0
+"""A writer that has found the doorbell silent for the first number of seconds takes the queue for
+quiet during the second. Then it rings without a read, unless it has just rung itself."""
+
 REFUSED_PAUSE = 600.0
 """For how many seconds a request that the store has refused is not made again."""
 
@@ -49,6 +53,7 @@ class Doorbell:
         """Whether it is an object that writers ring: not if it is off, or a store's revision."""
         self._store = store
         self._last = Ring()
+        self._quiet_until = 0.0
         self._paused_until = {"read": 0.0, "ring": 0.0}  # in monotonic seconds
         self._lock = threading.Lock()
         renew_lock_after_fork(self)
@@ -85,8 +90,17 @@ class Doorbell:
         with self._lock:  # the ring of one thread may cover the others
             if self._is_paused("ring") or self._is_covered():
                 return
-            reading = self._try("read", self._read)
-            self._try("ring", lambda: self._write(reading.ring if reading else None))
+            self._try("ring", lambda: self._write(self._last_ring()))
+
+    def _last_ring(self) -> Ring | None:
+        """Return the last ring; None if it can't be read. On a quiet queue, any old one will do."""
+        now = self._now()
+        if self._last.until + QUIET_GAP < now < self._quiet_until:
+            return self._last
+        reading = self._try("read", self._read)
+        last = reading.ring if reading else None
+        self._quiet_until = now + QUIET_FOR if last and last.until + QUIET_GAP < now else 0.0
+        return last
 
     def _write(self, last: Ring | None) -> None:
         now = self._now()

@@ -1,10 +1,13 @@
 """How soon a quiet fleet starts a task, with rings and without, and what that costs."""
 
+import math
 from datetime import timedelta
 
 import pytest
 
 from buquet import RetryPolicy
+from buquet.core import doorbell
+from buquet.core.keys import DOORBELL
 from buquet.worker.scheduler.pace import PROBATION
 from tests.fleet.fleet import measure
 from tests.fleet.test_order import CLAIM, POLL_MAX
@@ -116,6 +119,29 @@ def test_a_covered_task_starts_when_the_cover_ends(quiet):
     fleet.run(1.2)
 
     assert task in fleet.waits
+
+
+def test_a_cover_that_is_overwritten_before_a_worker_has_seen_it(quiet):
+    fleet = quiet()
+    fleet.traffic(5, 8, task_type="other")
+    last = doorbell.decode(fleet.bucket.get(DOORBELL).body, math.inf)
+    fleet.run(last.until - fleet.engine.now().timestamp() + 0.01)
+    fleet.submit(0, "other")
+    fleet.bucket.put(DOORBELL, doorbell.encode(doorbell.Ring(fleet.engine.now().timestamp())))
+    fleet.run(POLL_MAX + 1)
+
+    task = fleet.submit(0)
+    fleet.run(POLL_MAX + CLAIM)
+
+    assert task in fleet.waits
+
+
+def test_most_rings_on_a_quiet_queue_take_one_request(fleet):
+    fleet.add_producers()
+
+    tasks = len(fleet.traffic(1000 / DAY, 7200))
+
+    assert fleet.calls["doorbell put"] + fleet.calls["doorbell get"] <= 1.4 * tasks
 
 
 def test_the_busy_traffic_of_other_types_costs_an_idle_worker_few_polls(quiet):

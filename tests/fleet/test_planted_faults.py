@@ -251,6 +251,12 @@ FAULTS = [
         test_doorbell.test_a_ring_does_not_hide_an_older_task_without_one,
     ),
     noticed(
+        "a worker counts on seeing each cover",
+        f"{RINGS}.Rings.is_reliable_after",
+        with_altered("_next_cover_until", 0),
+        test_doorbell.test_a_cover_that_is_overwritten_before_a_worker_has_seen_it,
+    ),
+    noticed(
         "all workers expire a batch at the same time",
         f"{ROSTER}.Roster.place_in_line",
         returns(0),

@@ -47,6 +47,8 @@ class Rings:
     _ring: Ring = field(factory=Ring)
     _busy_since: float = math.inf
     """Since when each reading has found a cover."""
+    _next_cover_until: float = 0.0
+    """When the cover after a long one would end. A ring without a read may overwrite it unseen."""
     _silence: _Silence = field(factory=_Silence)
     _last_silence: _Silence = field(factory=_Silence)
     """The silence that the last ring has ended. The poll for that ring may find older entries."""
@@ -61,7 +63,8 @@ class Rings:
     def is_reliable_after(self, moment: float) -> bool:
         """Return whether a ring will announce each entry that is written after a moment."""
         is_doubted = self._awaited_at < math.inf or moment < self.unrung_at + DOUBTED_FOR
-        return self.is_readable and not is_doubted and moment > self.covered_until
+        may_be_covered = moment <= max(self.covered_until, self._next_cover_until)
+        return self.is_readable and not (is_doubted or may_be_covered)
 
     def note_reading(self, reading: Reading | None, now: float, polled_at: float) -> None:
         """Take what the doorbell says; None if it could not be read."""
@@ -82,6 +85,8 @@ class Rings:
         self._busy_since = min(self._busy_since, ring.at) if is_covered else math.inf
         if (is_new or is_unlisted) and ring.until < self._busy_since + BUSY_AFTER:
             self.has_news = True
+        if ring.cover > BUSY_GAP:
+            self._next_cover_until = doorbell.next_ring(ring, ring.until).until + BUSY_GAP
         if is_new:
             self.has_rung |= self._silence.since < math.inf
             self._last_silence, self._awaited_at = self._silence, math.inf
@@ -94,6 +99,7 @@ class Rings:
         self.read_at, self.unrung_at = now, min(self.unrung_at, now)
         self._ring, self._silence, self._last_silence = Ring(), _Silence(), _Silence()
         self._awaited_at = self._busy_since = math.inf
+        self._next_cover_until = 0.0
 
     def note_entry(self, entry: Entry, modified: datetime) -> None:
         """Take a listed entry whose writer should have rung, unless its tasks are for later."""
