@@ -195,7 +195,8 @@ class ProgressRules(Rules):
 
     def _await_hook(self, task: Task, pending: Task | None) -> None:
         if not _seconds(self._server.calm_since):  # a write without an answer may go unreported
-            due = max(self._expires_by(pending) if pending else 0, self._now + self._slack())
+            is_late = pending and _seconds(pending.expires_at) <= self._now
+            due = max(self._expires_by(pending) if is_late else 0, self._now + self._slack())
             self._unhooked[task.id] = task, self._plan.actor(self._server.caller), due
 
     def see_hook(self, task: Task) -> None:
@@ -269,7 +270,7 @@ class ProgressRules(Rules):
                 + worker.lease / 3
                 + 2 * worker.poll,
             }
-            if due < stored_at + slack:
+            if task.available_at <= task.updated_at:
                 del bounds["punctual"]
             rule, since = max(bounds.items(), key=lambda each: each[1])
             if min(self._now, _seconds(task.expires_at)) > max(since, due, free_at) + slack:

@@ -32,6 +32,8 @@ def make(seed: int) -> Plan:
     )
     store = chance.choice(["s3", "s3", "s3", "sqlite"])
     plan = Plan(seed, workers, limited=("job",), concurrency=1, store=store, checks_progress=True)
+    if seed % (4 * len(SCENES)) == 16:
+        return _newcomers(plan, chance)
     return SCENES[seed % len(SCENES)](plan, chance)
 
 
@@ -45,6 +47,15 @@ def _trickle(plan: Plan, chance: Random) -> Plan:
         at = acts[-1].at + 5
         acts += [_task(at := at + chance.uniform(0.2, 1.2)) for _ in range(chance.randint(3, 7))]
     return _with(plan, _client(chance, "producer", acts))
+
+
+def _newcomers(plan: Plan, chance: Random) -> Plan:
+    """One worker is busy, and processes that know the time only roughly submit a task each."""
+    first = evolve(plan.workers[0], threads=1)
+    workers = first, *(plan.workers[1:] or [evolve(first, name="peer")])
+    acts = [_task(0.5, seconds=20), *map(_task, _times(chance, 3, 5))]
+    clients = (_client(chance, f"producer-{n}", [act]) for n, act in enumerate(acts))
+    return evolve(plan, actors=(*clients, *workers), store="s3")
 
 
 def _second_writes(plan: Plan, chance: Random) -> Plan:

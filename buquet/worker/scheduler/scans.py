@@ -25,6 +25,9 @@ from buquet.worker.scheduler.table import Lane, Table
 OVERLAP = 5.0
 """Seconds by which polls of the newest keys overlap: an entry is written after its due time."""
 
+CLOCK_ERROR = 0.5
+"""By how many seconds a process that has just connected may be ahead of the store's time."""
+
 SHORT_PAGE = 100
 """How many keys to ask for where few are of use: parsing the others takes time."""
 
@@ -196,7 +199,7 @@ class Scans:
         """Add a listed entry to the table if it is new, and count its tasks."""
         scan.unseen.discard(listed.key)
         row = self._table.rows.get(listed.key)
-        entry = row.candidate.entry if row else self._parse(listed.key, now)
+        entry = row.candidate.entry if row else self._parse(listed, now)
         if entry is None:
             return None
         row = row or self._table.add(Candidate.listed(entry, listed.modified, polled_at), now)
@@ -205,10 +208,10 @@ class Scans:
             scan.tasks[row.lane] += row.candidate.tasks
         return entry
 
-    def _parse(self, key: str, now: float) -> Entry | None:
+    def _parse(self, listed: Listed, now: float) -> Entry | None:
         """Return the entry of a key, unless a later poll is early enough for it."""
-        entry = keys.parse_entry(key)
-        if entry is None or entry.due <= now:
+        entry = keys.parse_entry(listed.key)
+        if entry is None or entry.due <= now or _only_seems_delayed(entry, listed, now):
             return entry
         is_for_others = self._is_remote and not self._roster.owns(entry)
         if is_for_others or entry.due > now + self._poll_max or len(self._table.rows) > 2 * PAGE:
@@ -258,3 +261,8 @@ class Scans:
             del self._under_way[kind]
             self._size = max(self._size, PAGE)
         self._table.arrange(now)
+
+
+def _only_seems_delayed(entry: Entry, listed: Listed, now: float) -> bool:
+    """Return whether an entry may have been due when it was written. Listings round times down."""
+    return entry.due <= min(now, listed.modified.timestamp() + 1) + CLOCK_ERROR

@@ -70,6 +70,12 @@ def _(decode, body, now):
     return decode(body, now)
 
 
+add(
+    "prompt",
+    "a task from a clock that is ahead is left to a busy peer",
+    "worker.scheduler.scans.CLOCK_ERROR",
+    0.0,
+)
 add("prompt", "no safety poll", "worker.scheduler.pace.QUIET_POLLS", 100)
 add("prompt", "an unrung entry raises no doubt", f"{RINGS}.note_entry", skip)
 add(
