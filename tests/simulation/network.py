@@ -72,6 +72,8 @@ class SimStore(Store):
     """What the last read gave, or the error that it ended with."""
     clock: SimClock = field(init=False)
     _store_clock: StoreClock = field(init=False)
+    _told: tuple[float | None, datetime] = (None, START)
+    """When `now` was last asked, and its answer. A thread asks many times in each turn."""
     _drops: Drops = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -155,9 +157,11 @@ class SimStore(Store):
         )
 
     def now(self) -> datetime:
-        while not self._store_clock.has_answer:
-            self.get(NO_KEY)
-        return self._store_clock.now()
+        if self._told[0] != self.process.engine.time:
+            while not self._store_clock.has_answer:
+                self.get(NO_KEY)
+            self._told = self.process.engine.time, self._store_clock.now()
+        return self._told[1]
 
     def latest(self) -> datetime:
         self.now()
@@ -256,6 +260,7 @@ class SimStore(Store):
         sleep_until(date + back)
         shown = START + timedelta(seconds=int(date))  # in whole seconds, as HTTP has it
         self._store_clock.observe(shown, sent, self.clock.monotonic())
+        self._told = None, START
         return call.answer
 
     def _failed(self, call: Call, fate: Fate, there: float) -> Any:
