@@ -567,7 +567,7 @@ def _mixed(seed: int, chance: random.Random) -> Plan:
 
 def _strays(seed: int, chance: random.Random) -> Plan:
     """Draw a plan in which entries that a dead worker left are tidied while others move to them."""
-    seconds, writes_entry_at = chance.choice([(0.5, 13), (2.0, 18)])
+    seconds = chance.choice([0.5, 2.0])
     far, near = (("far", 0.0),), (("ok", seconds),)
     submit = Act(1.0, "submit", scripts=(far, near), retries=0)
     later = 3700.0
@@ -584,7 +584,7 @@ def _strays(seed: int, chance: random.Random) -> Plan:
         for call in range(1, 13)
         if chance.random() < 0.5
     )
-    death = Fate("worker-0", writes_entry_at, "die_after")
+    death = Fate("worker-0", 1, "die_after", among="put ready")
     return Plan(seed, actors, (death, *slow), calm_at=later + 60)
 
 
