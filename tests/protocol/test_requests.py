@@ -114,11 +114,15 @@ def test_submitting_one_task_takes_one_put_without_the_doorbell(meter: Meter) ->
 
 
 def test_a_submit_to_a_quiet_queue_takes_a_put_and_a_ring(ringing: Meter, clock: FakeClock) -> None:
-    for _ in range(3):
+    """For ten minutes after it has found the queue quiet, a producer rings without a read."""
+    unread = Counter(put=1)
+
+    for seconds, ring in [(0, RING), (60, unread), (60, unread), (500, RING), (5, RING)]:
+        clock.advance(seconds=seconds)
+        ringing.queue.now()
         with ringing.counting() as counted:
             ringing.queue.submit("job", 1)
-        assert counted == Counter(put=1) + RING
-        clock.advance(seconds=10)
+        assert counted == Counter(put=1) + ring, seconds
 
 
 def test_a_task_for_over_an_hour_later_takes_no_ring(ringing: Meter) -> None:
