@@ -12,6 +12,7 @@ from unittest import mock
 
 from attrs import asdict, define
 
+from buquet.core.keys import DOORBELL
 from tests.simulation import engine
 from tests.simulation.faults import FAULTS
 from tests.simulation.plan import SPANS
@@ -66,8 +67,9 @@ def is_found(name: str, outcome: Outcome) -> bool:
 
 
 def trouble_in(outcome: Outcome) -> set[str]:
-    """Return the fates of store calls and the events of tasks in a run."""
-    fates = {line.split()[-3] for line in outcome.trace if line.endswith(" s")}
+    """Return the fates of store calls, rings aside, and the events of tasks in a run."""
+    calls = (line for line in outcome.trace if DOORBELL not in line)
+    fates = {line.split()[-3] for line in calls if line.endswith(" s")}
     return fates | {line.split()[3] for line in outcome.trace if " task " in line}
 
 

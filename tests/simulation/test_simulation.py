@@ -85,7 +85,8 @@ def test_a_fate_reaches_the_ring_of_a_submit_and_its_task_still_starts(kind: str
     outcome = run(plan)
 
     assert outcome.violation is None
-    assert trouble_in(outcome) >= {kind, "completed"}
+    assert outcome.counts[f"{kind} rings"] == 1
+    assert "completed" in trouble_in(outcome)
 
 
 @pytest.mark.parametrize(
