@@ -82,8 +82,8 @@ class WorkerRecord:
     """The kinds of tasks that a limit has lately kept from its free threads."""
     queue_by_type: Mapping[str, str] = field(factory=dict, repr=False)
     """The queue name of each type that it knows, served or not. Workers of 0.3 report none."""
-    unrung_at: float = field(default=0.0, repr=False)
-    """When the last entry was written that it found without a ring, in epoch seconds; or 0."""
+    unrung_at: datetime | None = field(default=None, validator=aware, repr=False)
+    """When the last entry was written that it found without a ring of the doorbell."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
     @property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, deque
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from attrs import define, evolve, field
@@ -114,7 +114,7 @@ class Heartbeat:
             progress={claim.task.id: claim.progress for claim in claims if claim.progress},
             limits=limits,
             held_back=held_back,
-            unrung_at=unrung_at,
+            unrung_at=datetime.fromtimestamp(unrung_at, UTC) if unrung_at else None,
             counters=dict(self.counters),
             ended=self._lately_ended(now),
             recent=self._recent_batches(),

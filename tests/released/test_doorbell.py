@@ -113,5 +113,5 @@ def test_a_new_worker_runs_the_task_of_a_0_3_producer_and_reports_the_missing_ri
         running.result(30)
 
     assert task.result() == "new"
-    assert task.created_at.timestamp() - 2 <= record.unrung_at <= task.started_at.timestamp() + 1
+    assert -2 <= (record.unrung_at - task.created_at).total_seconds() <= 1
     assert levels["doorbell"] == "warn"

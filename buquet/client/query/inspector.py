@@ -110,7 +110,8 @@ class Inspector:
         reading = ledger.doorbell.read()
         if not ledger.doorbell.is_rung:
             return None
-        times = [each.unrung_at for each in ledger.workers.all() if not each.is_lapsed_at(now)]
+        live = (each for each in ledger.workers.all() if not each.is_lapsed_at(now))
+        times = [each.unrung_at.timestamp() for each in live if each.unrung_at]
         if reading and (ring := reading.ring):
             # A producer that can't read the doorbell may have overwritten a longer cover.
             cover = doorbell.LONGEST_COVER if ring.cover == doorbell.BUSY_GAP else ring.cover

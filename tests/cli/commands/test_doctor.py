@@ -130,7 +130,7 @@ def test_a_task_under_a_cover_that_a_producer_could_not_read_is_not_warned_of():
 )
 def test_a_live_worker_tells_of_a_task_without_a_ring(hours_ago, is_alive, level):
     world = World()
-    record(world.queue(), unrung_at=(world.clock.now() - timedelta(hours=hours_ago)).timestamp())
+    record(world.queue(), unrung_at=world.clock.now() - timedelta(hours=hours_ago))
     world.clock.advance(minutes=0 if is_alive else 5)
 
     assert doorbell_levels(world) == [level]
