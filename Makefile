@@ -72,6 +72,7 @@ simulate: $(READY) ## Run SEEDS=2000 simulated fleets; no promise may break
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --features
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --progress
+	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --keep tests/simulation/kept --prompt
 
 .PHONY: seeds
 seeds: $(READY) ## Renew the seeds that find the planted faults
