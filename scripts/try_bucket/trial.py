@@ -8,15 +8,20 @@ import sys
 import traceback
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import timedelta
 from pathlib import Path
+from queue import Empty, SimpleQueue
 from statistics import median
 from time import perf_counter
 from typing import TypeVar
 
 from attrs import asdict, define, field
 
-from buquet import BuquetError, StoreUnclear, StoreUnsuitable, Worker, connect
+from buquet import BuquetError, Queue, StoreUnclear, StoreUnsuitable, Worker, connect
+from buquet.core.doorbell import BUSY_GAP
+from buquet.core.keys import DOORBELL
 from buquet.store import Store, check_store, open_store
 from buquet.store.check import check_conditional_deletes, check_missing_objects
 from buquet.testing.conformance import THREADS, StoreConformance, written
@@ -41,6 +46,10 @@ SAMPLES = 20
 TRIES = 5
 """How often a test begins, with fresh keys, while a write of it gets no clear response."""
 
+RINGS = 5
+POLL_MAX = 5.0
+"""The default, in seconds. Without the doorbell, a task waits for half of it on average."""
+
 SOAK = Settings(seconds=15, lease=5, producers=1)
 
 
@@ -55,7 +64,8 @@ class Trial:
 
     def run(self) -> None:
         """Take each step, up to the first that fails."""
-        for step in (self.conformance, self.races, self.latencies, self.requests, self.soak):
+        steps = (self.conformance, self.races, self.latencies, self.requests, self.doorbell)
+        for step in (*steps, self.soak):
             say(f"{step.__name__} ...")
             try:
                 step()
@@ -95,18 +105,43 @@ class Trial:
                 written(timed("conditional PUT", store.put, key, b"1" * 1000, if_match=etag))
             timed("LIST", store.list, "latencies/")
             timed("DELETE", store.delete, [key])
-        self.result.latencies = [
-            f"{name} {median(each):.0f} ms ({max(each):.0f})" for name, each in samples.items()
-        ]
+        self.result.latencies = [_spread(name, each) for name, each in samples.items()]
 
     def requests(self) -> None:
-        """Count the requests with which tasks are submitted, and run by one worker."""
+        """Count the requests with which tasks are submitted, rung for, and run by one worker."""
         for name, batches, size in (("singly", 50, 1), ("in batches of 100", 5, 100)):
             tasks, counts = batches * size, self._count_requests(batches, size)
             kinds = (
                 f"{counts[kind] / tasks:.2f} {kind.upper()}" for kind in ("put", "get", "list")
             )
             self.result.requests.append(f"{', '.join(kinds)} {name}")
+
+    def doorbell(self) -> None:
+        """Submit to an idle worker: each ring must be seen, and start its task soon."""
+        url, sent, starts = f"{self.url}/doorbell", list[str](), SimpleQueue[float]()
+        with (
+            connect(url) as queue,
+            connect(url, on_request=sent.append) as producer,
+            ThreadPoolExecutor(1) as pool,
+        ):
+            worker = Worker(queue, check=False, poll_max=timedelta(seconds=POLL_MAX))
+            worker.task("note")(lambda input: starts.put(perf_counter()))  # noqa: ARG005
+            running = pool.submit(worker.run)
+            try:
+                producer.now()
+                sent.clear()
+                waits = [
+                    _wait_after_ring(producer.store, queue.store, starts) for _ in range(RINGS)
+                ]
+            finally:
+                worker.stop()
+            running.result()
+        counts = Counter(sent)
+        kinds = (f"{counts[kind] / RINGS:.2g} {kind.upper()}" for kind in ("put", "get"))
+        self.result.requests.append(f"{', '.join(kinds)} for a lone submit with its ring")
+        self.result.latencies.append(_spread("start on an idle worker", waits))
+        if median(waits) > 1000 * POLL_MAX / 2:
+            self._fail("doorbell", f"an idle worker starts a task after {median(waits):.0f} ms")
 
     def soak(self) -> None:
         """Kill, stop and suspend workers while tasks are submitted."""
@@ -160,6 +195,25 @@ class Trial:
     def _fail(self, what: str, why: str) -> None:
         say(f"  FAILED {what}: {why}")
         self.result.failures.append(f"{what} ({why.rstrip('.')})")
+
+
+def _wait_after_ring(writer: Store, reader: Store, starts: SimpleQueue[float]) -> float:
+    """Submit a task to a quiet queue; return the milliseconds until it starts."""
+    reader.clock.sleep(1.5 * BUSY_GAP)
+    last = reader.get(DOORBELL)
+    Queue(writer).submit("note")  # a new queue rings even if the last ring was slow
+    submitted = perf_counter()
+    try:
+        started = starts.get(timeout=12 * POLL_MAX)
+    except Empty:
+        raise AssertionError("an idle worker does not start a task") from None
+    if reader.get(DOORBELL, unless=last.etag if last else None) is None:
+        raise AssertionError(f"a reader sees no new etag of {DOORBELL} after a submit")
+    return max(started - submitted, 0) * 1000
+
+
+def _spread(name: str, milliseconds: list[float]) -> str:
+    return f"{name} {median(milliseconds):.0f} ms ({max(milliseconds):.0f})"
 
 
 def _described(error: Exception) -> str:

@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from buquet.core.keys import DOORBELL
 from buquet.testing import conformance
 from scripts.soak import REPO
 from scripts.try_bucket.cleanup import remove_all
@@ -88,6 +89,7 @@ def test_seaweedfs_passes_and_other_objects_stay(seaweed):
     assert re.search(r"\$0\.\d\d", first)
     assert verdict(done) == "passes conformance, races and the soak."
     assert re.fullmatch(r"\| [A-Z ]+ \| passes .* GET \d+ ms .* 3\.\d\d PUT, [^|]* \|", row)
+    assert re.search(r"idle worker \d+ ms .* 2 PUT, 1 GET for a lone submit", row)
 
 
 def test_the_two_gaps_of_minio_are_named_and_no_version_is_left(versioned_minio):
@@ -136,6 +138,28 @@ def test_a_commit_without_a_clear_response_is_repeated_not_failed(
         assert trial._passes("test_several_commits_are_each_on_their_own_condition")
 
     assert ("repeating" in capsys.readouterr().out) == (drops == 2)  # else only that commit is
+
+
+class Cached(Proxy):
+    """Keeps the first doorbell that it reads, as a cache in front of a bucket may."""
+
+    kept = None
+
+    def forward(self, method, path, headers, body):
+        if method != "GET" or not path.endswith(DOORBELL):
+            return super().forward(method, path, headers, body)
+        answer = self.kept or super().forward(method, path, headers, body)
+        self.kept = answer if answer[0] == 200 else None
+        return answer
+
+
+def test_a_store_whose_doorbell_keeps_its_etag_fails(moto, monkeypatch):
+    monkeypatch.setattr("scripts.try_bucket.trial.POLL_MAX", 1.0)
+    with closing(Cached(moto)) as proxy:
+        monkeypatch.setenv("BUQUET_ENDPOINT_URL", proxy.server.endpoint)
+
+        with pytest.raises(AssertionError, match="no new etag of ready/~doorbell"):
+            Trial(moto.url(), None, REPO).doorbell()
 
 
 class Racy(Proxy):
