@@ -51,11 +51,13 @@ def test_the_floor_makes_the_requests_of_single_tasks_and_no_more(far: Site) -> 
     tasks = 6
 
     ours = drain(far, tasks, batch_size=1, threads=4)
-    submit = raw_submit(far, tasks, body_of(far, ours.keys[0]))
+    submit = raw_submit(far, tasks, body_of(far, ours.keys[0]), like=ours.submit)
     run = raw_drain(far, ours.keys, puts=2, threads=4)
 
     heartbeat = 1
-    assert ours.submit.requests == submit.requests == {"put": tasks}
+    rings = ours.submit.requests["get"]
+    assert 1 <= rings < tasks
+    assert ours.submit.requests == submit.requests == {"put": tasks + rings, "get": rings}
     assert run.requests == {"put": 2 * tasks, "get": tasks}
     assert ours.drain.requests["put"] == 2 * tasks + heartbeat + 1  # its last tasks, for lists
     assert ours.drain.requests["get"] == tasks + heartbeat + 1
@@ -100,15 +102,18 @@ def test_a_single_slow_request_makes_no_start_seem_shorter(far: Site) -> None:
 def test_each_act_is_counted_with_its_own_requests_and_not_those_before_it(far: Site) -> None:
     counted = {act.what: act.requests for act in acts_on_one(far)}
 
-    assert counted["replay"] == {"put": 2, "get": 1}
+    assert counted["replay"] == {"put": 3, "get": 2}  # with its ring
     assert counted["archive"] == {"put": 1, "get": 1}
     assert counted["cancel"] == counted["mark_expired"]
     assert counted["cancel"] == {"put": 2, "get": 2, "delete": 1}
 
 
-def test_an_idle_hour_costs_lists_and_heartbeats() -> None:
+def test_an_idle_hour_costs_lists_heartbeats_and_reads_of_the_doorbell() -> None:
     hour = idle_hour()
 
     assert hour["put"] >= 3 * 60
-    assert hour["get"] <= hour["put"]  # each heartbeat and sweep reads what is paused
+    reads = 2 * 3600
+    # Each heartbeat and sweep reads what is paused, and a sweep reads its lock at most.
+    assert reads <= hour["get"] <= reads + hour["put"]
+    assert 2 * 60 <= hour["list"] <= 6 * 60  # two polls a minute, the sweep and the roster
     assert put_class(hour) + hour["get"] == hour.total()

@@ -48,7 +48,7 @@ WORKLOADS = (
     Workload("batches", 1, 1.5, backlog=500, batch_size=100),
     Workload("trickle", 4, 32, rate=0.2),
     Workload("steady", 4, 18, rate=5),
-    Workload("idle", 16, 62),
+    Workload("idle", 16, 28),
     Workload("steady", 16, 18, rate=5),
     Workload("brisk", 16, 18, rate=20),
     Workload("busy", 16, 18, rate=40),
@@ -105,7 +105,9 @@ def measure(settings: Settings) -> Iterator[Figure]:
     with site(settings.latency_ms) as place:
         for workers in sorted({each.workers for each in WORKLOADS}):
             with fleet_on(place, workers) as fleet:
-                Event().wait(SETTLING)
+                Event().wait(SETTLING / 2)
+                fleet.queue.submit("noop", 0)  # new workers poll more until they hear a ring
+                Event().wait(SETTLING / 2)
                 for load in WORKLOADS:
                     if load.workers == workers:
                         run = _backlog if load.backlog else _steady

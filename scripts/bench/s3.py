@@ -127,7 +127,7 @@ def _single(place: Site, settings: Settings) -> Iterator[Figure]:
         f"submit of single tasks, {SUBMITTERS} threads / the raw requests",
         "x",
         _ours("tasks/s", [tasks / run.ours.submit.seconds for run in runs]),
-        _beside_raw("tasks/s", [tasks / run.raw_submit.seconds for run in runs], "1 PUT"),
+        _beside_raw("tasks/s", [tasks / run.raw_submit.seconds for run in runs], "1 PUT, rings"),
     )
     drained, submitted = [run.ours.drain for run in runs], [run.ours.submit for run in runs]
     yield _cpu("drain", drained, [run.raw_drain for run in runs])
@@ -142,12 +142,13 @@ def _submits(place: Site, settings: Settings) -> Iterator[Figure]:
     body = body_of(place, drain(place, 1, batch_size=1, threads=1).keys[0])
     one, raw_one, many, raw_many = [], [], [], []
     for _ in range(settings.runs):
-        one.append(submits(place, alone, threads=1).seconds)
-        raw_one.append(raw_submit(place, alone, body, threads=1).seconds)
+        ours = submits(place, alone, threads=1)
+        one.append(ours.seconds)
+        raw_one.append(raw_submit(place, alone, body, threads=1, like=ours).seconds)
         many.append(submits(place, together, threads=COALESCED, coalesce=True).seconds)
         raw_many.append(raw_submit(place, together, body).seconds)
     yield _ratio(
-        "time of a submit / of a raw PUT, one thread",
+        "time of a submit / of the raw requests, one thread",
         "x",
         _ours("ms", [1000 * seconds / alone for seconds in one]),
         _beside_raw("ms", [1000 * seconds / alone for seconds in raw_one]),
@@ -165,7 +166,7 @@ def _run_single(place: Site, tasks: int) -> Single:
     body = body_of(place, ours.keys[0])
     return Single(
         ours,
-        raw_submit(place, tasks, body),
+        raw_submit(place, tasks, body, like=ours.submit),
         raw_drain(place, ours.keys, puts=2, threads=SINGLE_THREADS),
     )
 

@@ -28,7 +28,7 @@ class Act:
 
 def acts(site: Site) -> Iterator[Act]:
     """Do each act on a queue of its own."""
-    yield _act(site, "submit", lambda queue, _: queue.submit("job"))
+    yield _act(site, "submit to a quiet queue", lambda queue, _: queue.submit("job"))
     yield _act(site, "submit_many, 100 tasks", lambda queue, _: _submit(queue, 100, 100))
     yield from acts_on_one(site)
     yield from _acts_on_many(site)

@@ -6,7 +6,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from time import perf_counter
 from typing import Any
 
@@ -14,6 +14,7 @@ from attrs import frozen
 
 from buquet import Queue, Task, Worker
 from buquet.core import keys
+from buquet.core.doorbell import Ring, encode
 from scripts.bench.s3_site import Site, Spent, spent_on
 from tests.s3_servers import new_prefix
 
@@ -107,12 +108,25 @@ def submits(site: Site, tasks: int, *, threads: int, coalesce: bool = False) -> 
         )
 
 
-def raw_submit(site: Site, tasks: int, body: bytes, *, threads: int = SUBMITTERS) -> Spent:
-    """Make the request that each submit takes: PUT an object with a body."""
+def raw_submit(
+    site: Site, tasks: int, body: bytes, *, threads: int = SUBMITTERS, like: Spent | None = None
+) -> Spent:
+    """Make the request that each submit takes: PUT an object with a body.
+
+    The doorbell is read and overwritten as often as in the submits of `like`.
+    """
     client, bucket, prefix = site.raw_client(), site.server.bucket, new_prefix()
+    rings = like.requests["get"] if like else 0
+    ringers, lock = {ring * tasks // rings for ring in range(rings)}, threading.Lock()
+    doorbell = {"Bucket": bucket, "Key": f"{prefix}/{keys.DOORBELL}"}
 
     def submit(number: int) -> None:
         client.put_object(Bucket=bucket, Key=f"{prefix}/ready/{number}", Body=body)
+        if number in ringers:
+            with lock:
+                with suppress(client.exceptions.NoSuchKey):
+                    client.get_object(**doorbell)["Body"].read()
+                client.put_object(**doorbell, Body=encode(Ring(number)))
 
     return _spent_on_each(site, client, submit, range(tasks), threads)
 

@@ -8,10 +8,15 @@ from datetime import timedelta
 
 from buquet import Queue, Worker
 from buquet.store import MemoryStore
-from buquet.testing import FakeClock, FaultyStore
+from buquet.testing import FakeClock
+from buquet.worker.scheduler.pace import PROBATION
+from scripts.bench.counting import CountingStore
 
-LOOPS = 4
-"""Poller, heartbeat, watchdog, sweeper: they rest together, and then time may pass."""
+LOOPS = 6
+"""Poller, heartbeat, watchdog, sweeper, expiry, hooks: when they all rest, time may pass."""
+
+STEP = 0.5
+"""Seconds between two reads of the doorbell. A longer step of the clock would skip some."""
 
 HOUR = 3600
 MONTH = 30 * 24
@@ -24,17 +29,17 @@ def idle_hour() -> Counter[str]:
     Each of them is one request on S3.
     """
     clock = FakeClock()
-    store = FaultyStore(MemoryStore(clock))
+    store = CountingStore(MemoryStore(clock))
     queue = Queue(store)
     queue.submit("job", delay=timedelta(days=1))
     worker = Worker(queue)
     worker.task("job")(_do_nothing)
     working = threading.Thread(target=worker.run)
     working.start()
-    _pass(clock, 60)  # until the pauses between polls have grown to the ceiling
-    before = len(store.calls)
+    _pass(clock, PROBATION + 60)  # until it relies on the doorbell
+    before = store.requests()
     _pass(clock, HOUR)
-    calls = Counter(call.op for call in store.calls[before:])
+    calls = store.requests() - before
     worker.stop()
     working.join()
     return calls
@@ -44,8 +49,8 @@ def _do_nothing(input: None) -> None:
     pass
 
 
-def _pass(clock: FakeClock, seconds: int) -> None:
-    for _ in range(seconds):
+def _pass(clock: FakeClock, seconds: float) -> None:
+    for _ in range(round(seconds / STEP)):
         clock.await_waiters(LOOPS)
-        clock.advance(seconds=1)
+        clock.advance(seconds=STEP)
     clock.await_waiters(LOOPS)

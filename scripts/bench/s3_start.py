@@ -25,7 +25,7 @@ PATIENCE = 60
 """Seconds that a worker gets to begin a task."""
 
 CEILING = timedelta(seconds=1)
-"""How long a worker that has nothing to do pauses between two polls."""
+"""The `poll_max` of the idle worker, which reads the doorbell ten times as often."""
 
 UNTIL_IDLE = 4.0
 """Seconds after which its pauses have grown to the ceiling."""
