@@ -134,6 +134,8 @@ def test_a_cover_that_is_overwritten_before_a_worker_has_seen_it(quiet):
     fleet.run(POLL_MAX + CLAIM)
 
     assert task in fleet.waits
+    fleet.run(25)
+    assert not fleet.queue.workers()[0].unrung_at
 
 
 def test_most_rings_on_a_quiet_queue_take_one_request(fleet):

@@ -106,7 +106,8 @@ class Rings:
         if self.is_revision or not self.is_readable:
             return
         written_at = modified.timestamp()
-        if not doorbell.is_rung_for(entry, written_at - RUNG_WITHIN):
+        may_be_covered = written_at <= self._next_cover_until
+        if may_be_covered or not doorbell.is_rung_for(entry, written_at - RUNG_WITHIN):
             return
         if self._silence.proves_unrung(written_at) or self._last_silence.proves_unrung(written_at):
             self.unrung_at = max(self.unrung_at, written_at)
