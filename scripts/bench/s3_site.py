@@ -39,9 +39,11 @@ class Site:
     near: S3Server
     """The same without the wire."""
 
-    def queue(self, prefix: str | None = None, *, coalesce: bool = False) -> Queue:
+    def queue(
+        self, prefix: str | None = None, *, coalesce: bool = False, doorbell: bool = True
+    ) -> Queue:
         """Return a queue; without a prefix, one that is empty."""
-        return Queue(self.server.store(prefix), coalesce=coalesce)
+        return Queue(self.server.store(prefix), coalesce=coalesce, doorbell=doorbell)
 
     def raw_client(self, *, past_the_wire: bool = False) -> Any:
         """Return a boto3 client of the settings of buquet's own, with nothing around it."""

@@ -129,7 +129,7 @@ def starts_here(site: Site, times: int) -> list[StartHere]:
     begun: list[float] = []
     has_begun = threading.Semaphore(0)
     client, starts = site.raw_client(), []
-    with site.queue() as queue:
+    with site.queue(doorbell=False) as queue:  # the task would start while the submit rings
         worker = Worker(queue, check=False)
 
         @worker.task("report")

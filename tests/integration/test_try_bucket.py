@@ -148,9 +148,10 @@ class Cached(Proxy):
     def forward(self, method, path, headers, body):
         if method != "GET" or not path.endswith(DOORBELL):
             return super().forward(method, path, headers, body)
-        answer = self.kept or super().forward(method, path, headers, body)
-        self.kept = answer if answer[0] == 200 else None
-        return answer
+        status, fields, content = self.kept or super().forward(method, path, headers, body)
+        undated = [each for each in fields if each[0].lower() != "date"]  # or clocks would stop
+        self.kept = (status, undated, content) if status == 200 else None
+        return status, undated, content
 
 
 def test_a_store_whose_doorbell_keeps_its_etag_fails(moto, monkeypatch):
