@@ -85,7 +85,7 @@ class Drain(Run):
     def report(self) -> RunReport:
         """Return what it has done, and left."""
         with self.dispatcher.scheduling() as scheduler:
-            return self._report(scheduler.count_due())
+            return self._report(scheduler.backlog().due)
 
     # --- for the loop
 
@@ -127,7 +127,8 @@ class Drain(Run):
         """Poll if it has worked since the last time. Return whether there may be more to do."""
         free = [each for each in self._set_aside.values() if not self._must_wait(each)]
         for each in free:
-            self.dispatcher.offer(self._set_aside.pop(each.entry.key), math.inf)
+            with self.dispatcher.scheduling() as scheduler:
+                scheduler.batch_seen(self._set_aside.pop(each.entry.key))
         if free or not self._has_worked or self._rate_opens_in() <= BLOCK:
             return bool(free)
         self._poll()
@@ -253,9 +254,9 @@ class Drain(Run):
         if self.claims.problem():
             return math.inf
         with self.dispatcher.scheduling() as scheduler:
-            if scheduler.first() or scheduler.needs_refill():  # it just has
+            if scheduler.first() or (backlog := scheduler.backlog()).needs_refill:  # it just has
                 return -math.inf
-            return scheduler.next_start_in()
+            return backlog.next_start_in
 
     def _wait_for_later(self) -> bool:
         """Wait for the first postponed task, or another before it. Return whether there is one."""
@@ -269,7 +270,7 @@ class Drain(Run):
             wait = min([wait, *(each for each in others if each > 5e-7)])
         else:  # it is due, and may be held back by a shared rate
             with self.dispatcher.scheduling() as scheduler:
-                wait = scheduler.next_start_in() + 0.0001
+                wait = scheduler.backlog().next_start_in + 0.0001
         if 0 < wait < math.inf:
             self._ledger.store.clock.sleep(wait)
         else:  # the last poll skipped it, so it is no longer ours; one more poll makes sure

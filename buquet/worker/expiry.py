@@ -49,6 +49,8 @@ class Expiry:
     _record: WorkerRecord
     """The worker's own, as at its start."""
     _has_hooks: Event = field(init=False)
+    _next_deadlines: dict[str, float] = field(factory=dict, init=False)
+    """For the batches that were just read, by the keys of their entries."""
     _fleet: tuple[WorkerRecord, ...] = field(default=(), init=False)
     _fleet_until: float = field(default=0.0, init=False)
 
@@ -60,7 +62,8 @@ class Expiry:
         dispatcher = self._dispatcher
         while not dispatcher.is_closed:
             with dispatcher.scheduling() as scheduler:
-                late, next_in = scheduler.take_late(), scheduler.next_deadline_in()
+                late, next_in = scheduler.take_late(self._next_deadlines)
+            self._next_deadlines = {}
             if not late:
                 dispatcher.expiry_timer.wait(min(max(next_in, 0.001), LONGEST_WAIT))
                 continue
@@ -118,8 +121,7 @@ class Expiry:
             if found is Standing.EARLY:
                 return
             deadline = _next_deadline(batch, self._ledger.now()) if batch else math.inf
-        with self._dispatcher.scheduling() as scheduler:
-            scheduler.deadline_moved(entry.key, deadline)
+        self._next_deadlines[entry.key] = deadline
 
     def _expire(self, current: Loaded) -> Batch | None:
         """Expire the late tasks of a batch, and return it."""

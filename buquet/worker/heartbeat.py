@@ -103,8 +103,7 @@ class Heartbeat:
         for claim in claims:  # before their progress is read, so that no report is missed
             claim.has_new_progress = False
         with self._dispatcher.scheduling() as scheduler:
-            limits, held_back = scheduler.held_limits(), scheduler.held_back()
-            unrung_at = scheduler.unrung_at()
+            status = scheduler.status()
         self._record = evolve(
             self._record,
             heartbeat_at=now,
@@ -112,9 +111,9 @@ class Heartbeat:
             running=tuple(claim.task.id for claim in claims),
             names={claim.task.id: claim.task.name for claim in claims},
             progress={claim.task.id: claim.progress for claim in claims if claim.progress},
-            limits=limits,
-            held_back=held_back,
-            unrung_at=datetime.fromtimestamp(unrung_at, UTC) if unrung_at else None,
+            limits=status.limits,
+            held_back=status.held_back,
+            unrung_at=datetime.fromtimestamp(status.unrung_at, UTC) if status.unrung_at else None,
             counters=dict(self.counters),
             ended=self._lately_ended(now),
             recent=self._recent_batches(),

@@ -73,6 +73,8 @@ class Candidate(NamedTuple):
     """Until when another worker counts as working through it."""
     needs_thread: bool = False
     """Whether its tasks are claimed only for free threads."""
+    was_dropped: bool = False
+    """Whether its entry has been found stale before, and is still there."""
     waits_for: Reason | None = None
     """What ends at `not_before`, if its tasks have different limit keys and all are full."""
 
@@ -130,6 +132,8 @@ class Reservation(NamedTuple):
     limit: str = ""
     starts: Sequence[float] = ()
     lapses: int = 0
+    is_limited: bool = False
+    """Whether the tasks have a shared limit, or a limit per process."""
 
 
 class ScanKind(Enum):
@@ -149,6 +153,48 @@ class PageRequest(NamedTuple):
 
     after: str
     limit: int
+
+
+class PageResult(NamedTuple):
+    """What follows from a page of a scan."""
+
+    next_page: PageRequest | None
+    """None at the end of the scan."""
+    unhandled_types: set[str]
+    """The types that are due in the page, and have no handler."""
+    next_deadline_in: float
+
+
+class WorkerState(NamedTuple):
+    """The time, and what a worker's lease and threads allow."""
+
+    now: float
+    monotonic: float
+    may_claim: bool
+    idle: int
+    """How many threads wait for a task, or soon will."""
+    unstarted: int
+    """How many claims wait for a thread."""
+
+
+class Backlog(NamedTuple):
+    """The work that a worker knows of."""
+
+    due: int
+    """About how many tasks are due that the worker could run, limits aside."""
+    is_listing: bool
+    """Whether a scan under way may find more."""
+    needs_refill: bool
+    next_start_in: float
+    """In how many seconds a shared rate may let a due task start."""
+
+
+class Status(NamedTuple):
+    """The fields of a worker's record that its scheduler knows."""
+
+    limits: tuple[str, ...]
+    held_back: tuple[str, ...]
+    unrung_at: float
 
 
 class Plan(NamedTuple):

@@ -17,7 +17,7 @@ from buquet.worker.claim.claims import Claims
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.health import HealthFile
 from buquet.worker.just_submitted import JustSubmitted
-from buquet.worker.messages import Plan, ScanKind
+from buquet.worker.messages import PageRequest, Plan, ScanKind
 
 logger = logging.getLogger(__name__)
 
@@ -86,9 +86,9 @@ class Poller:
                     self._reading and self._reading.ring is None
                 ):  # this poll is for all writes so far
                     self._read_doorbell()
-                self._list(self._begin(kind))
+                self._list(kind, self._begin(kind))
             else:
-                spawn(partial(self._list, self._begin(kind)))
+                spawn(partial(self._list, kind, self._begin(kind)))
         if plan.read_roster:
             self._read_roster()
         return plan._replace(wake_at=min(plan.wake_at, wake_at))
@@ -111,9 +111,9 @@ class Poller:
             looks_back = ScanKind.LOOK_BACK in scheduler.plan().scans
         with self._just_submitted.polling():
             if looks_back:
-                self._list(self._begin(ScanKind.LOOK_BACK))
+                self._list(ScanKind.LOOK_BACK, self._begin(ScanKind.LOOK_BACK))
             if not looks_back or self.problems:
-                self._list(self._begin(ScanKind.POLL, whole=True))
+                self._list(ScanKind.POLL, self._begin(ScanKind.POLL, whole=True))
         if ScanKind.POLL in self.problems:
             raise self.problems[ScanKind.POLL]
 
@@ -140,16 +140,17 @@ class Poller:
         if not self._dispatcher.is_idle() or self._claims.count_unwritten():
             return False
         with self._dispatcher.scheduling() as scheduler:
-            return self._dispatcher.is_idle() and not scheduler.has_work()
+            backlog = scheduler.backlog()
+            return self._dispatcher.is_idle() and not (backlog.due or backlog.is_listing)
 
-    def _begin(self, kind: ScanKind, *, whole: bool = False) -> ScanKind:
+    def _begin(self, kind: ScanKind, *, whole: bool = False) -> PageRequest | None:
         with self._dispatcher.scheduling() as scheduler:
-            scheduler.scan_begun(kind, whole=whole)
-        return kind
+            return scheduler.scan_begun(kind, whole=whole)
 
-    def _list(self, kind: ScanKind) -> None:
+    def _list(self, kind: ScanKind, request: PageRequest | None) -> None:
         try:
-            self._list_pages(kind)
+            while request and not (self._dispatcher.is_closed or self._should_stop()):
+                request = self._list_page(kind, request)
         except BuquetError as error:
             logger.warning("A poll failed; trying again: %s", error)
             self.problems[kind] = error
@@ -161,20 +162,17 @@ class Poller:
             scheduler.scan_ended(kind, has_failed=kind in self.problems)
         self._dispatcher.timer.wake()
 
-    def _list_pages(self, kind: ScanKind) -> None:
+    def _list_page(self, kind: ScanKind, request: PageRequest) -> PageRequest | None:
+        """List a page of a scan, and return the next."""
         dispatcher = self._dispatcher
+        page = self._ledger.store.list(keys.READY, after=request.after, limit=request.limit)
+        self._just_submitted.note_page(page)
+        look_back_in = dispatcher.wakes.note_page(page, is_look_back=kind is ScanKind.LOOK_BACK)
         with dispatcher.scheduling() as scheduler:
-            request = scheduler.next_page(kind)
-        while request and not (dispatcher.is_closed or self._should_stop()):
-            page = self._ledger.store.list(keys.READY, after=request.after, limit=request.limit)
-            self._just_submitted.note_page(page)
-            recheck_in = dispatcher.wakes.note_page(page, is_look_back=kind is ScanKind.LOOK_BACK)
-            with dispatcher.scheduling() as scheduler:
-                scheduler.look_back_within(recheck_in)
-                unknown = scheduler.page_listed(kind, page)
-                request = scheduler.next_page(kind)
-                dispatcher.expiry_timer.wake(scheduler.next_deadline_in())
-            self._warn_of_unknown(unknown)
+            result = scheduler.page_listed(kind, page, look_back_in)
+        dispatcher.expiry_timer.wake(result.next_deadline_in)
+        self._warn_of_unknown(result.unhandled_types)
+        return result.next_page
 
     def _read_roster(self) -> None:
         live = None

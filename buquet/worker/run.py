@@ -24,8 +24,9 @@ from buquet.ledger.identity import host_name
 from buquet.ledger.ledger import Ledger
 from buquet.sweeper import Sweeper
 from buquet.version import VERSION
-from buquet.worker.claim.claimed_batch import Shared
+from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatches
 from buquet.worker.claim.claims import Claims
+from buquet.worker.claim.read import read_and_claim
 from buquet.worker.claim.shared_limits import SharedLimits
 from buquet.worker.dispatcher import Chore, Dispatcher, Job
 from buquet.worker.events import Events, RunReport
@@ -37,7 +38,7 @@ from buquet.worker.expiry import Expiry
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.health import HealthFile
 from buquet.worker.heartbeat import Heartbeat
-from buquet.worker.jobs import Claim, Lease, Outcome, released
+from buquet.worker.jobs import Claim, Lease, Outcome, must_be_alone, released
 from buquet.worker.just_submitted import JustSubmitted
 from buquet.worker.messages import Candidate, Turns
 from buquet.worker.poller import Poller
@@ -112,19 +113,20 @@ class Run(Forkable):
         self.dispatcher = Dispatcher(ledger, pool, registry, self.lease, turns=turns, sweeps=sweeps)
         record = evolve(_record(settings, registry, ledger), queue_by_type=queue_by_type)
         self.timer = self.dispatcher.timer
-        shared = Shared(
+        context = self._context = ClaimContext(
             worker_id=settings.id,
             ledger=ledger,
             dispatcher=self.dispatcher,
             registry=registry,
             lease=self.lease,
             limits=SharedLimits(ledger, self.dispatcher),
+            batches=ClaimedBatches(),
             record=record,
             gathers=self.has_pool,
             turns=turns,
             ends_when_idle=burst or not self.has_pool,
         )
-        self.claims = Claims(shared)
+        self.claims = Claims(context)
         self._just_submitted = JustSubmitted(ledger, turns)
         self.poller = Poller(
             worker_id=settings.id,
@@ -132,7 +134,7 @@ class Run(Forkable):
             dispatcher=self.dispatcher,
             claims=self.claims,
             just_submitted=self._just_submitted,
-            stays=not shared.ends_when_idle,
+            stays=not context.ends_when_idle,
             known_types=set(queue_by_type),
             health_file=HealthFile(settings.health_file) if settings.health_file else None,
         )
@@ -150,7 +152,7 @@ class Run(Forkable):
             children=children,
         )
         self.threads = Threads(clock, self.timer)
-        self._events = Events(settings.id, queue, self.heartbeat, shared.ends_when_idle)
+        self._events = Events(settings.id, queue, self.heartbeat, context.ends_when_idle)
         self._observers = [self.claims.observe, self._events.observe]
         self._expiry = Expiry(ledger, self.dispatcher, self.threads, record)
         if sweeps:
@@ -195,20 +197,10 @@ class Run(Forkable):
         if isinstance(job, Claim):
             return self._run_task(job)
         if isinstance(job, Candidate):
-            self._read(job)
+            read_and_claim(self._context, job)
         elif isinstance(job, Chore):
-            self.claims.do(job, may_claim=True)
+            self.claims.chores.do(job, may_claim=True)
         return True
-
-    def _read(self, candidate: Candidate) -> None:
-        together = [candidate]
-        if self._ledger.store.shares_commits:
-            with self.dispatcher.scheduling() as scheduler:
-                together += scheduler.take_alike(candidate)
-        try:
-            self.claims.read(*together)
-        finally:
-            self.dispatcher.done_reading(together)
 
     def _run_task(self, claim: Claim) -> bool:
         number, most = next(self._begun), self._settings.max_tasks
@@ -229,7 +221,10 @@ class Run(Forkable):
         try:
             self.claims.finish(outcome)
         finally:
-            self.dispatcher.done(outcome.claim.task)
+            if must_be_alone(outcome.claim.task):
+                with self.dispatcher.scheduling() as scheduler:
+                    scheduler.attempt_ended(outcome.claim.task)
+                self.timer.wake()
 
     # --- begin and end
 
@@ -316,7 +311,7 @@ class Run(Forkable):
         unwritten = self.claims.count_unwritten()
         self.claims.forget()
         if not unwritten:  # else the store is unavailable
-            self.claims.finish_chores()
+            self.claims.chores.finish()
         if unwritten:
             logger.error(
                 "Worker %s stopped with unsaved results; those tasks may run again after its "

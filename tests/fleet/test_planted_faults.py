@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from buquet.core import keys
+from buquet.core import index, keys
 from buquet.worker.scheduler import ready_queue
 from tests.fleet import (
     test_backlog_work,
@@ -47,15 +47,15 @@ def _whatever_the_deadline(keep_settled, queue, now):
         keep_settled(altered(queue, "_risky_until", {}), now)
 
 
-def _from_the_present(lift_cuts, scans, scan):
-    present = scan.until
-    lift_cuts(scans, scan)
-    scan.since = present
+def _from_the_present(begin_refill, table, now):
+    lanes, _, until = begin_refill(table, now)
+    return lanes, (now, "z"), until
 
 
-def _as_already_held(read, claims, candidate, first):
-    held = claims._by_batch.get(candidate.entry.batch_id)
-    return read(claims, candidate._replace(entry=held.entry) if held else candidate, first)
+def _as_already_held(read, context, candidate, *rest, **options):
+    if held := context.batches.get(candidate.entry.batch_id):
+        candidate = candidate._replace(entry=index.entry_of(held.batch))
+    return read(context, candidate, *rest, **options)
 
 
 def _beyond_older_keys(seek, after, since, until):
@@ -149,7 +149,7 @@ FAULTS = [
     ),
     noticed(
         "a refill does not begin at the cut",
-        f"{SCANS}._lift_cuts",
+        f"{TABLE}.begin_refill",
         _from_the_present,
         test_order.test_a_backlog_runs_oldest_first,
         apart=0.3,
@@ -175,7 +175,7 @@ FAULTS = [
     ),
     noticed(
         "a batch that is held is not read again for a new entry",
-        "worker.claim.claims.Claims._read",
+        "worker.claim.read._read",
         _as_already_held,
         test_finding.test_a_replay_in_a_batch_that_the_worker_holds,
     ),
@@ -213,7 +213,7 @@ FAULTS = [
     noticed(
         "all batches of a slow key are needed at once",
         f"{TABLE}._trim_waiting",
-        with_altered("_cost", returns(ready_queue.Cost(0, 0))),
+        with_altered("_rules.cost", returns(ready_queue.Cost(0, 0))),
         test_waiting.test_the_backlog_of_one_slow_key_is_not_listed_for_each_start,
     ),
     noticed(

@@ -148,8 +148,10 @@ class Bucket(RuleBasedStateMachine):
         run.poller.poll_once()
         while isinstance(job := run.dispatcher.next(block=False), Candidate):
             if job.entry.batch_id == batch_id:
-                run.claims.read(job)
-            run.dispatcher.done_reading([job])
+                run.do(job)
+            else:
+                with run.dispatcher.scheduling() as scheduler:
+                    scheduler.reads_ended([job])
         if is_told:
             run.heartbeat.beat()
 

@@ -56,7 +56,6 @@ THREADED = (
     "concurrency.group_commit",
     "store.s3.store",
     "worker.claim.claimed_batch",
-    "worker.claim.claims",
     "worker.dispatcher",
     "worker.execute.isolation.pool",
     "worker.execute.watchdog",

@@ -153,14 +153,12 @@ def test_a_result_that_is_waiting_is_not_undone_when_its_task_is_released(world:
 
 def test_a_batch_that_was_let_go_of_is_not_claimed_in_once_more(world: World) -> None:
     run, [first] = claimed(world, 1)
-    [held] = run.claims._held()
+    [held] = run._context.batches.all()
     end(run, first)
     world.queue(seed=4).archive(first.task.id)
 
-    with pytest.raises(StopIteration) as end_of_claim:
-        next(held.write(is_next=True))
-    assert end_of_claim.value.value is False  # it is closed
-    assert run.claims._held() == []
+    assert held.begin_write() is None
+    assert run._context.batches.all() == []
 
 
 def test_a_limit_is_kept_also_when_claims_are_lost(world: World) -> None:
@@ -171,7 +169,7 @@ def test_a_limit_is_kept_also_when_claims_are_lost(world: World) -> None:
 
     @worker.task("ok", concurrency=1)
     def work(input: int) -> None:
-        running.append(worker._run.dispatcher._scheduler._local_limit("ok")._claims)
+        running.append(worker._run.dispatcher._scheduler._rules.local_limit("ok")._claims)
         if input == 0 and len(running) == 1:
             queue.ledger.change(tasks[0].batch_id, take_back)
 

@@ -228,7 +228,7 @@ def test_a_batch_that_was_deleted_under_its_worker_is_let_go_of(
             run.do(job)
 
     assert [call.op for call in store.calls if call.key == key] == ["put", "get", "get"]
-    assert not run.claims.is_held(claim.task.batch_id)
+    assert not run._context.batches.get(claim.task.batch_id)
 
 
 def test_a_batch_that_cannot_be_written_costs_the_tasks_of_others_no_lease(

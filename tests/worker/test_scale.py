@@ -132,7 +132,7 @@ def test_a_backlog_that_a_worker_can_not_run_hides_no_other_tasks_and_costs_one_
         queue.pause("other")
     run.heartbeat.beat()
     if because_of == "limit":
-        run.dispatcher._scheduler._local_limit("other").take(1, world.clock.monotonic())
+        run.dispatcher._scheduler._rules.local_limit("other").take(1, world.clock.monotonic())
 
     for _ in range(4):
         run.poller.poll_once()

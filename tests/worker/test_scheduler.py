@@ -18,8 +18,8 @@ from buquet.core.records import WorkerRecord
 from buquet.core.slots import Holder, LimitRecord
 from buquet.store import Listed
 from buquet.worker.jobs import Claim
-from buquet.worker.messages import LimitRequest, Reason, ScanKind
-from buquet.worker.scheduler import Scheduler, Usage, table
+from buquet.worker.messages import LimitRequest, Reason, ScanKind, WorkerState
+from buquet.worker.scheduler import Mode, Scheduler, Usage, table
 from buquet.worker.settings import Settings
 from tests.helpers import World
 
@@ -53,10 +53,10 @@ class Driver:
             poll_max=minute / 12,
             sweep_interval=None,
         )
-        self.scheduler = Scheduler(settings, Usage(), NOW, salt=1, is_remote=True, gathers=True)
+        self.usage = Usage()
+        self.scheduler = Scheduler(settings, self.usage, NOW, Mode(is_remote=True), salt=1)
         self.index, self.claims, self._numbers = [], [], count()
         self.at(0)
-        self.scheduler.threads_counted(2, 0)
         self.scheduler.handlers_changed(
             {kind: Handler(kind, task, each) for kind, each in OPTIONS.items()}
         )
@@ -64,7 +64,7 @@ class Driver:
             getattr(self, name)(*arguments)
 
     def at(self, seconds, may_claim=True):
-        self.scheduler.time_passed(NOW + seconds, seconds, may_claim=may_claim)
+        self.scheduler.update(WorkerState(NOW + seconds, seconds, may_claim, idle=2, unstarted=0))
 
     def pause(self, *names):
         self.scheduler.pauses_read(names)
@@ -79,18 +79,16 @@ class Driver:
         self.index.append(entry.key)
 
     def scan(self, kind=ScanKind.LOOK_BACK):
-        self.scheduler.scan_begun(kind)
-        while request := self.scheduler.next_page(kind):
+        request = self.scheduler.scan_begun(kind)
+        while request:
             page = [Listed(key, MOMENT) for key in self.index if key > request.after]
-            self.scheduler.page_listed(kind, page[: request.limit])
+            request = self.scheduler.page_listed(kind, page[: request.limit]).next_page
         self.scheduler.scan_ended(kind)
 
     def ask(self, kind, key, record):
         request = LimitRequest(key, OPTIONS[kind]["limit"], kind, tasks=1)
         assert self.scheduler.limit_wanted(request)
-        if write := self.scheduler.limit_read(request, record, 0):
-            self.scheduler.limit_written(request, write)
-        self.scheduler.limit_left(request)
+        self.scheduler.limit_left(request, self.scheduler.limit_read(request, record, 0))
 
     def claim(self, kind, key="", *, wins=1):
         if key:
@@ -228,8 +226,8 @@ def test_a_result_passes_its_slot_on_within_the_batch_only_if_that_is_first(
     ],
 )
 def test_how_many_tasks_two_free_threads_claim(seconds, fields, claims):
-    scheduler = Driver().scheduler
-    scheduler.attempt_timed("plain", seconds)
+    scheduler = (driver := Driver()).scheduler
+    driver.usage.note_duration("plain", seconds)
 
     assert (
         len(scheduler.reserve("", 20 * [evolve(task("plain"), **fields)], is_next=True).tasks)
@@ -247,11 +245,11 @@ def test_the_waiting_lane_is_refilled_when_an_entry_beyond_its_cut_may_start(
         driver.submit("hourly", f",l={number}")
     driver.submit()
     driver.scan()
-    assert (driver.order(), driver.scheduler.count_due()) == ([30], 30)
+    assert (driver.order(), driver.scheduler.backlog().due) == ([30], 30)
     driver.index.pop()
 
     driver.at(2729)
-    assert (driver.order(), driver.scheduler.needs_refill()) == ([28, 29], False)
+    assert (driver.order(), driver.scheduler.backlog().needs_refill) == ([28, 29], False)
     driver.at(2730)
     assert ScanKind.REFILL in driver.scheduler.plan().scans
     driver.scan(ScanKind.REFILL)
@@ -267,9 +265,8 @@ def test_queries_change_nothing():
     scheduler = driver.scheduler
     before = pickle.dumps(scheduler)
 
-    scheduler.first(driver.claims), scheduler.next_read(), scheduler.plan(), scheduler.has_work()
-    scheduler.verdict("locked", "new"), scheduler.next_start_in(), scheduler.needs_refill()
-    scheduler.held_back(), scheduler.held_limits(), scheduler.claim_hints()
+    scheduler.first(driver.claims), scheduler.next_read(), scheduler.plan(), scheduler.backlog()
+    scheduler.verdict("locked", "new"), scheduler.status(), scheduler.claim_hints()
 
     assert pickle.dumps(scheduler) == before
 
@@ -277,7 +274,7 @@ def test_queries_change_nothing():
 def test_nothing_else_touches_its_state():
     """import-linter keeps its parts private, but does not see attributes."""
     methods = {name for name in vars(Scheduler) if not name.startswith("_")}
-    allowed, used = {"scheduler": methods, "usage": set()}, set()
+    allowed, used = {"scheduler": methods}, set()
     for path in Path(buquet.__file__).parent.glob("worker/**/*.py"):
         for node in (
             () if path.parent.name == "scheduler" else ast.walk(ast.parse(path.read_bytes()))
@@ -288,5 +285,6 @@ def test_nothing_else_touches_its_state():
                 used.add(node.attr)
 
     assert used == methods
+    assert len(methods) <= 35
     assert all(name.startswith("_") for name in vars(Driver().scheduler))
     assert all(callable(vars(Scheduler)[name]) for name in methods)

@@ -246,28 +246,21 @@ def test_a_second_signal_ends_a_worker_whose_hook_hangs(
     assert "KeyboardInterrupt" in errors
 
 
-def test_what_is_claimed_after_the_stop_waits_for_no_thread():
-    world = World()
-    task = world.queue().submit("ok")
-    run = world.worker()._new_run()
-    run.heartbeat.beat()
-    chosen = run.dispatcher.reserve("", [task], is_next=True)
-    run.dispatcher.close()
-    claim = Claim(chosen.tasks[0], claimed_at=0.0)
-
-    assert run.dispatcher.assign(chosen, [claim]) == [claim]
-    assert run.dispatcher.close() == []
-
-
 def test_a_withdrawn_claim_that_had_to_run_alone_blocks_no_other():
     world = World()
     task = world.queue().submit("ok")
     run = world.worker()._new_run()
     run.heartbeat.beat()
-    chosen = run.dispatcher.reserve("", [evolve(task, lost_count=2)], is_next=True)
-    run.dispatcher.assign(chosen, [alone := Claim(chosen.tasks[0], claimed_at=0.0)])
-    assert not run.dispatcher.reserve("", [task], is_next=True).tasks
+    dispatcher = run.dispatcher
+    dispatcher.begin_write()
+    with dispatcher.scheduling() as scheduler:
+        chosen = scheduler.reserve("", [evolve(task, lost_count=2)], is_next=True)
+        scheduler.claimed(chosen, 1)
+    dispatcher.end_write([alone := Claim(chosen.tasks[0], claimed_at=0.0)])
+    with dispatcher.scheduling() as scheduler:
+        assert scheduler.verdict("ok").reason
 
-    assert run.dispatcher.withdraw(5.0) == [alone]
+    assert dispatcher.withdraw(5.0) == [alone]
 
-    assert run.dispatcher.reserve("", [task], is_next=True).tasks == [task]
+    with dispatcher.scheduling() as scheduler:
+        assert not scheduler.verdict("ok").reason

@@ -120,7 +120,8 @@ def test_a_page_of_strange_keys_hides_nothing_from_later_polls(world: World, que
         run.poller.poll_once()
         candidate = run.dispatcher.next(block=False)
         assert isinstance(candidate, Candidate)
-        run.dispatcher.done_reading([candidate])
+        with run.dispatcher.scheduling() as scheduler:
+            scheduler.reads_ended([candidate])
         found.append(candidate.entry.batch_id)
 
     assert found == [task.batch_id] * 2

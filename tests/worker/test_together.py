@@ -87,7 +87,7 @@ def test_single_short_tasks_are_claimed_with_one_call_and_ended_with_one(world: 
     assert world.shared.sizes == [20, 20]
     assert set(world.statuses().values()) == {TaskStatus.COMPLETED}
     assert run.claims.all() == []
-    assert not any(run.claims.is_held(batch.id) for batch in world.batches())
+    assert not any(run._context.batches.get(batch.id) for batch in world.batches())
 
 
 def test_no_more_than_a_hundred_are_claimed_together(world: Shop) -> None:
@@ -241,7 +241,7 @@ def test_an_error_of_the_store_puts_results_off_with_growing_pauses(
             run.claims.write_all()
             run.claims.write_ready()
             world.clock.advance(seconds=0.1)
-        held = run.claims._held()
+        held = run._context.batches.all()
         assert [each.backoff.failures for each in held] == [4, 4]
 
     world.clock.advance(seconds=10)

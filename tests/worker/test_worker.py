@@ -689,7 +689,8 @@ def test_a_claim_that_fails_keeps_no_result_of_its_batch_back(world: World) -> N
         if input == "first":
             candidate = run.dispatcher._scheduler.first()
             store.fail_before(len(store.calls) + 1, StoreUnavailable("No route."))
-            run.claims.read(candidate)
+            run.dispatcher._scheduler.read_begun(candidate)
+            run.do(candidate)
         return input
 
     worker.drain()

@@ -18,7 +18,7 @@ from buquet.core.model import Batch, Task, TaskStatus
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.jobs import Claim
-from buquet.worker.messages import Candidate, Turns
+from buquet.worker.messages import Candidate, Reason, Turns
 from buquet.worker.scheduler import Scheduler
 
 MIXED_AGAIN = 1.0
@@ -50,7 +50,7 @@ class Choice:
         if tasks and batch.task_type.startswith(DJANGO):
             registry.find(tasks[0].kind)  # it may be an alias of a paused function
             with self._dispatcher.scheduling() as scheduler:
-                tasks = [task for task in tasks if not scheduler.is_paused(task.kind)]
+                tasks = [task for task in tasks if not _is_paused(scheduler, task)]
             tasks = [task for task in tasks if task.kind == tasks[0].kind]
         handler = registry.find(tasks[0].kind) if tasks else None
         if handler is None or handler.limit is None:
@@ -73,7 +73,7 @@ class Choice:
         """Return a candidate with what its tasks wait for, as far as `claimable` has found out."""
         now = candidate.modified
         pending = [task for task in batch.active if task.status is TaskStatus.PENDING]
-        pending = [task for task in pending if not scheduler.is_paused(task.kind)]
+        pending = [task for task in pending if not _is_paused(scheduler, task)]
         if not pending:
             return candidate
         due = [task for task in pending if task.is_available_at(now)]
@@ -102,3 +102,7 @@ class Choice:
         """Return the limit key of a task, if `claimable` has found one."""
         limit = self._limits.get((task.id, task.version))
         return limit.key if limit else ""
+
+
+def _is_paused(scheduler: Scheduler, task: Task) -> bool:
+    return scheduler.verdict(task.kind).reason is Reason.PAUSED

@@ -12,7 +12,7 @@ from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.limit_records import SavedLimit
 from buquet.worker.dispatcher import Dispatcher
-from buquet.worker.messages import LOOK_AGAIN, LimitRequest
+from buquet.worker.messages import LOOK_AGAIN, LimitRequest, LimitWrite
 
 logger = logging.getLogger(__name__)
 
@@ -50,9 +50,13 @@ class SharedLimits:
             self._looks = {key: each for key, each in self._looks.items() if now < each.fresh_until}
             look = self._looks.pop(request.key, None)
         saved, pause = look.saved if look and request.tasks else None, LOOK_AGAIN
+        written = None
         try:
             for _ in self._ledger.tries(TRIES):
-                if self._try(request, saved or self._ledger.limits.read(request.key)):
+                is_done, written = self._try(
+                    request, saved or self._ledger.limits.read(request.key)
+                )
+                if is_done:
                     pause = 0
                     break
                 saved = None
@@ -64,12 +68,12 @@ class SharedLimits:
             logger.warning("Could not give back unused slots of a limit: %s", error)
         finally:
             with self._dispatcher.scheduling() as scheduler:
-                scheduler.limit_left(request, pause)
+                scheduler.limit_left(request, written, pause)
             self._dispatcher.timer.wake()
         return True
 
-    def _try(self, request: LimitRequest, saved: SavedLimit) -> bool:
-        """Return False after a lost race."""
+    def _try(self, request: LimitRequest, saved: SavedLimit) -> tuple[bool, LimitWrite | None]:
+        """Return whether the request is done, or has lost a race, and what it has written."""
         ledger, key, record = self._ledger, request.key, saved.record
         if record.holders:
             with self._dispatcher.scheduling() as scheduler:
@@ -82,10 +86,8 @@ class SharedLimits:
                 if not (request.tasks or scheduler.verdict(request.kind, key).is_lasting):
                     fresh_until = ledger.store.clock.monotonic() + FRESH_FOR
                     self._looks[key] = _Look(SavedLimit(record, saved.etag), fresh_until)
-                return True
+                return True, None
         new = evolve(write.record, write=ledger.digits(12))
         if ledger.limits.write(key, saved, new).record is not new:
-            return False
-        with self._dispatcher.scheduling() as scheduler:
-            scheduler.limit_written(request, write._replace(record=new))
-        return True
+            return False, None
+        return True, write._replace(record=new)

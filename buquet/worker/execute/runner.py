@@ -39,6 +39,7 @@ from buquet.worker.execute.tracebacks import describe, exc_info, traceback_of
 from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.jobs import Claim, Lease, Outcome, released
+from buquet.worker.messages import Reason
 
 logger = logging.getLogger(__name__)
 
@@ -118,11 +119,7 @@ class Runner:
             return Outcome(claim, transitions.release)
         if task.is_expired_at(latest):
             return Outcome(claim, partial(transitions.expire, reason=NO_THREAD, cause="backlog"))
-        if (
-            claim.lease_lost
-            or self._lease.has_lapsed(latest)
-            or self._dispatcher.is_paused(claim.kind)
-        ):
+        if claim.lease_lost or self._lease.has_lapsed(latest) or self._is_paused(claim):
             return released(claim)
         self._queue.hooks.collect(
             self._on_start + self._registry.handler_of(task).hooks.start, task
@@ -133,6 +130,10 @@ class Runner:
         # No variable here may hold an error: its traceback leads back to this frame, and all that
         # the handler had in its hands would have to wait for the garbage collector.
         return self._end(attempt, call(attempt), clock.monotonic() - begun)
+
+    def _is_paused(self, claim: Claim) -> bool:
+        with self._dispatcher.scheduling() as scheduler:
+            return scheduler.verdict(claim.kind).reason is Reason.PAUSED
 
     def _end(
         self, attempt: TimedAttempt, result: Transition | BaseException, seconds: float
@@ -152,7 +153,7 @@ class Runner:
                 task.name,
             )
             return None
-        self._dispatcher.note_duration(task.kind, seconds)
+        self._registry.usage.note_duration(task.kind, seconds)
         if attempt.is_interrupted:
             return self.timed_out(claim)
         if isinstance(result, BaseException):

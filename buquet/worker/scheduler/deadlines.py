@@ -51,7 +51,7 @@ class Deadlines:
             return
         self._alarms[listed.entry.key] = _Alarm(listed, deadline - EARLY)
         self.next_at = min(self.next_at, deadline - EARLY)
-        self._roster.is_needed = True
+        self._roster.note_use()
         if len(self._alarms) > 2 * KEPT:
             kept = nsmallest(KEPT, self._alarms.values(), key=self._turn_at)
             self._alarms = {each.listed.entry.key: each for each in kept}

@@ -264,8 +264,9 @@ class Grants:
         is_overdue = grant.stored is None and now > grant.refused_at + CONFIRM_EVERY
         if is_overdue and holder:
             known = self._roster.records.get(holder)
-            self._roster.is_stale |= known is None
-            if known and request.kind.partition(" ")[0] not in known.task_types:
+            if known is None:
+                self._roster.note_stranger()
+            elif request.kind.partition(" ")[0] not in known.task_types:
                 return self._write(grant, record, 0, now)
         return None
 

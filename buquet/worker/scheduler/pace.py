@@ -122,6 +122,10 @@ class Pace:
         shortest = self._poll_min or WATCH_EVERY
         return self._scans.polled_at + min(max(pause, shortest), self._poll_max)
 
+    def start_over(self, now: float) -> None:
+        """Count from now, after the store's clock was set back."""
+        self.won_at = now
+
     def note_win(self, candidate: Candidate) -> bool:
         """Note that a read has led to a claim. Return whether the next poll may come sooner."""
         is_news = candidate.polled_at > self.won_at

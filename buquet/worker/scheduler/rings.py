@@ -94,6 +94,10 @@ class Rings:
         if self._silence.proves_unrung(self._awaited_at):
             self.unrung_at, self._awaited_at = max(self.unrung_at, self._awaited_at), math.inf
 
+    def note_poll(self) -> None:
+        """Note that a poll begins, which finds the entries of all rings so far."""
+        self.has_news = False
+
     def start_over(self, now: float) -> None:
         """Forget the times that lie ahead, after the store's clock was set back."""
         self.read_at, self.unrung_at = now, min(self.unrung_at, now)

@@ -89,6 +89,18 @@ class Roster:
         pause = ROSTER_EVERY if self.is_needed else IDLE_ROSTER_EVERY
         return self.read_at + pause if self.read_at else math.inf
 
+    def note_use(self) -> None:
+        """Have the roster read again within a minute."""
+        self.is_needed = True
+
+    def note_stranger(self) -> None:
+        """Have the roster read again soon: a worker is at work that is not on it."""
+        self.is_stale = True
+
+    def start_over(self, now: float) -> None:
+        """Count from now, after the store's clock was set back."""
+        self.read_at = now
+
     def update(
         self, types: Collection[str], live: Collection[WorkerRecord] | None, now: float
     ) -> bool:

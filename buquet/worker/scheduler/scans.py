@@ -20,7 +20,7 @@ from buquet.store import PAGE, Listed
 from buquet.worker.messages import Candidate, PageRequest, ScanKind
 from buquet.worker.scheduler.ready_queue import WAITING, LaneKey, ReadyQueue
 from buquet.worker.scheduler.roster import Roster
-from buquet.worker.scheduler.table import Lane, Table
+from buquet.worker.scheduler.table import Table
 
 OVERLAP = 5.0
 """Seconds by which polls of the newest keys overlap: an entry is written after its due time."""
@@ -42,8 +42,8 @@ class _Scan:
     limit: int
     is_whole: bool = True
     """Whether it covers all that is due and of use."""
-    lanes: dict[LaneKey, Lane] = field(factory=dict)
-    """Those that it refills."""
+    lanes: frozenset[LaneKey] = frozenset()
+    """The lanes that it refills."""
     unseen: set[str] = field(factory=set)
     """The candidates in its range that it has not come across: at its end, they are gone."""
     after: str | None = None
@@ -65,7 +65,7 @@ class Scans:
     _is_remote: bool
     """Whether requests cost money. Then only the owner of a delayed batch wakes for it."""
     polled_at: float = 0.0
-    look_back_at: float = 0.0
+    _look_back_at: float = 0.0
     needed_at: float = math.inf
     """From when on polls are needed without a ring: for entries that were seen, and not kept."""
     poll_size: int = 0
@@ -99,15 +99,13 @@ class Scans:
         if kind in self._under_way:
             return self._under_way[kind].resume_at
         if kind is ScanKind.LOOK_BACK:
-            return self.look_back_at
+            return self._look_back_at
         if kind is ScanKind.REFILL:
             return min((lane.refill_at for lane in lanes), default=math.inf)
         if not self.is_long:
             return math.inf
         pause = self._size / PAGE * self._poll_max  # so that it costs no more than idle polls
-        stays_long = WAITING in self._table.lanes or any(
-            lane.cut or lane.is_refilling for lane in lanes
-        )
+        stays_long = WAITING in self._table.lanes or any(lane.is_partial for lane in lanes)
         return self._reviewed_at + (pause if stays_long else min(pause, 60))
 
     def is_refill_stuck(self, now: float) -> bool:
@@ -132,9 +130,10 @@ class Scans:
         scan = self._under_way[kind] = _Scan(min([(watermark, ""), *fronts]), (now, "z"), now, PAGE)
         if kind is ScanKind.LOOK_BACK:
             scan.since, scan.unseen = (0, ""), set(table.unlabelled)
-            self.look_back_at = now + LOOK_BACK_EVERY.total_seconds()
+            self._look_back_at = now + LOOK_BACK_EVERY.total_seconds()
         elif kind is ScanKind.REFILL:
-            self._lift_cuts(scan)
+            lanes, scan.since, scan.until = table.begin_refill(now)
+            scan.lanes, scan.is_whole = frozenset(lanes), False
         elif kind is ScanKind.POLL and self.is_long and not whole:
             scan.since, scan.is_whole = (self._seen_until - OVERLAP, ""), False
         elif kind is ScanKind.POLL:
@@ -146,22 +145,13 @@ class Scans:
         scan.unseen |= {each.key for each in entries if each.position >= scan.since}
         scan.after = keys.seek("", scan.since, scan.until)
 
-    def _lift_cuts(self, scan: _Scan) -> None:
-        """Make a scan refill the lanes that need it.
+    def look_back_by(self, moment: float) -> None:
+        """Bring the next look-back forward."""
+        self._look_back_at = min(self._look_back_at, moment)
 
-        The lanes of limit keys are refilled together: they may be hundreds, in the same pages.
-        """
-        lanes, end = self._table.lanes, scan.until
-        due = [name for name in lanes if lanes[name].refill_at <= scan.begun]
-        if any(name.limit for name in due):
-            due += [name for name in lanes if name.limit and lanes[name].cut]
-        scan.lanes = {name: lanes[name] for name in due}
-        scan.since, scan.until, scan.is_whole = end, (0, ""), False
-        for lane in scan.lanes.values():
-            first = lane.first if self._roster.peers else None  # only peers change what is kept
-            scan.since = min(scan.since, lane.cut or end, first or end)
-            scan.until = max(scan.until, end if lane.cut else lane.last or end)
-            lane.cut, lane.needed_at, lane.is_refilling = None, math.inf, True
+    def start_over(self, now: float) -> None:
+        """Poll and look back at once, after the store's clock was set back."""
+        self.polled_at, self._look_back_at = now - self._poll_max, 0
 
     def merge(self, kind: ScanKind, page: Sequence[Listed], now: float) -> list[ListedEntry]:
         """Enter a page into the table, and find where to go on. Return the entries that are due."""
@@ -183,8 +173,8 @@ class Scans:
             self.expect(now)
         if scan.is_whole:  # so far
             self._size = max(self._size, scan.size)
-        for name, lane in table.lanes.items() if scan.is_whole or scan.lanes else ():
-            lane.tasks = max(lane.tasks, scan.tasks[name])
+        if scan.is_whole or scan.lanes:
+            table.count_at_least(scan.tasks)
         self._turn_page(scan, page)
         if polled_at and scan.after and now - self._arranged_at > self._poll_max / 2:
             self._arranged_at = now
@@ -221,7 +211,7 @@ class Scans:
 
     def _turn_page(self, scan: _Scan, page: Sequence[Listed]) -> None:
         if scan.lanes and WAITING not in scan.lanes:  # its front is anywhere in the index
-            cuts = (lane.cut or scan.until for lane in scan.lanes.values())
+            cuts = (self._table.lanes[name].cut or scan.until for name in scan.lanes)
             scan.until = min(scan.until, max(cuts))
         if len(page) < scan.limit:
             scan.after = None
@@ -234,15 +224,10 @@ class Scans:
     def finish(self, kind: ScanKind, now: float) -> None:
         """Remove the candidates that are gone, and put the others in order."""
         scan, table = self._under_way.pop(kind), self._table
-        for key in scan.unseen:
-            if key not in table.rows or table.rows[key].candidate.entry.position < scan.until:
-                table.remove(key)
-                table.unlabelled.pop(key, None)
-        for name, lane in table.lanes.items():
-            if kind is not ScanKind.REFILL:
-                lane.tasks = scan.tasks[name] + (0 if scan.is_whole else lane.tasks)
-            if name in scan.lanes or (scan.is_whole and not (lane.cut or lane.is_refilling)):
-                lane.reads_left, lane.is_refilling = math.inf, False
+        table.remove_unlisted(scan.unseen, scan.until)
+        if kind is not ScanKind.REFILL:
+            table.recount(scan.tasks, is_whole=scan.is_whole)
+        table.end_refill(scan.lanes, is_whole=scan.is_whole)
         self._note_end(kind, scan)
         table.arrange(now)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable
+from collections.abc import Collection, Mapping
 from heapq import heappop, heappush
 from operator import attrgetter
 from typing import NamedTuple
@@ -18,8 +18,9 @@ from attrs import define
 
 from buquet.core.keys import Position
 from buquet.worker.messages import Candidate
-from buquet.worker.scheduler.ready_queue import LATE, WAITING, Cost, LaneKey, ReadyQueue
+from buquet.worker.scheduler.ready_queue import LATE, WAITING, LaneKey, ReadyQueue
 from buquet.worker.scheduler.roster import Roster
+from buquet.worker.scheduler.rules import Rules
 
 KEPT = 5000
 """How many due candidates are kept, in all lanes together. The waiting lane gets a fifth more."""
@@ -63,6 +64,11 @@ class Lane:
     is_refilling: bool = False
 
     @property
+    def is_partial(self) -> bool:
+        """Whether some of its entries may not be in memory."""
+        return self.cut is not None or self.is_refilling
+
+    @property
     def refill_at(self) -> float:
         """When to list its front again."""
         return 0 if self.reads_left <= 0 else self.needed_at
@@ -74,15 +80,16 @@ class _Alarm(NamedTuple):
 
 
 class Table:
-    """The candidates, by the keys of their entries. It keeps the ready queue in step with them."""
+    """The candidates, by the keys of their entries. It keeps the ready queue in step with them.
 
-    def __init__(
-        self,
-        queue: ReadyQueue,
-        roster: Roster,
-        classify: Callable[[Candidate], Row | None],
-        cost: Callable[[Candidate], Cost],
-    ) -> None:
+    Args:
+        queue: the ready queue.
+        roster: the worker's peers.
+        rules: the verdicts, which decide the lane of a candidate.
+        late_after: for how many seconds after its deadline a batch is left to the expiry threads.
+    """
+
+    def __init__(self, queue: ReadyQueue, roster: Roster, rules: Rules, late_after: float) -> None:
         self.rows: dict[str, Row] = {}
         self.lanes: defaultdict[LaneKey, Lane] = defaultdict(Lane)
         self.dropped: OrderedDict[str, float] = OrderedDict()
@@ -90,8 +97,8 @@ class Table:
         """The limit keys of entries that were cut off, if it took a read to learn them."""
         self._queue = queue
         self._roster = roster
-        self._classify = classify
-        self._cost = cost
+        self._rules = rules
+        self._late_after = late_after
         self._by_limit: dict[str, dict[str, Row]] = {}
         self._hints: dict[str, str] = {}  # the digests of taken entries, by their keys
         self._alarms: list[_Alarm] = []  # a heap
@@ -102,10 +109,10 @@ class Table:
         entry = candidate.entry
         if candidate.is_unread and entry.key in self.unlabelled:
             candidate = candidate._replace(limit=self.unlabelled[entry.key])
-        was_known, row = (
-            entry.key in self.rows and self.remove(entry.key),
-            self._classify(candidate),
-        )
+        if entry.key in self.dropped:
+            candidate = candidate._replace(was_dropped=True)
+        was_known = entry.key in self.rows and self.remove(entry.key)
+        row = self._classify(candidate, now)
         if row is None or self.dropped.get(entry.key, 0) > now:
             return None
         # Most lanes of a limit key last for one read, so they get a record only when arranged.
@@ -120,6 +127,24 @@ class Table:
             if len(self.rows) > self._trim_at:
                 self._trim(now)
         return row
+
+    def _classify(self, candidate: Candidate, now: float) -> Row | None:
+        """Give a candidate its lane. Return None if it is not worth keeping."""
+        entry, kind, not_before = candidate.entry, candidate.kind, candidate.not_before
+        verdict = self._rules.verdict(kind, candidate.limit, is_waiting=entry.is_waiting)
+        if candidate.deadline <= now and (verdict.is_lasting or candidate.tasks == 1):
+            return Row(candidate, LATE, max(not_before, candidate.deadline + self._late_after))
+        if verdict.is_lasting and verdict.until < math.inf:
+            return Row(candidate, WAITING, max(not_before, verdict.until))
+        if verdict.is_lasting:  # the row is kept only if that saves reading the batch again
+            is_put_off = not_before > max(now, entry.due)
+            return Row(candidate, LATE, not_before) if is_put_off else None
+        if not (candidate.limit or self._rules.is_limited(kind)):
+            return Row(candidate, LaneKey(entry.priority, ttl_class(candidate)), not_before)
+        name = LaneKey(entry.priority, ttl_class(candidate), kind, candidate.limit)
+        lane = self.lanes.get(name)
+        is_apart = self._rules.is_key_in_use(candidate.limit) or (lane and lane.is_partial)
+        return Row(candidate, name if is_apart else name._replace(limit=""), not_before)
 
     def offer(self, candidate: Candidate, now: float) -> Row | None:
         """Add or replace a candidate, and queue it without waiting for `arrange`."""
@@ -159,6 +184,11 @@ class Table:
             if not self._by_limit[limit]:
                 del self._by_limit[limit]
         return True
+
+    def remove_late(self) -> None:
+        """Remove the candidates that are kept only to be expired."""
+        for key in [key for key, row in self.rows.items() if row.lane is LATE]:
+            self.remove(key)
 
     def drop(self, key: str, now: float) -> None:
         """Remove a candidate, and ignore its entry: that is deleted later, in bulk."""
@@ -203,11 +233,11 @@ class Table:
         """Arrange the table after a change that may give any candidate another lane."""
         self._queue.clear()
         for row in tuple(self.rows.values()):
-            self._update(row)
+            self._update(row, now)
         self.arrange(now)
 
-    def _update(self, row: Row) -> None:
-        if new := row if row.is_being_read else self._classify(row.candidate):
+    def _update(self, row: Row, now: float) -> None:
+        if new := row if row.is_being_read else self._classify(row.candidate, now):
             row.lane, row.ready_at = new.lane, new.ready_at
         else:
             self.remove(row.candidate.entry.key)
@@ -216,7 +246,7 @@ class Table:
         """Put all due candidates in order, and work out when each lane must be listed again."""
         for row in tuple(self.rows.values()):
             if row.lane.kind or row.candidate.deadline <= now:  # time moves no other
-                self._update(row)
+                self._update(row, now)
         due, backlog = self._trim(now), []
         for name, lane in tuple(self.lanes.items()):
             kept = [row.candidate for row in due.get(name, ())]
@@ -225,7 +255,7 @@ class Table:
                 hidden = max(lane.tasks - sum(each.tasks for each in kept), 0)
                 kept[-1] = kept[-1]._replace(tasks=kept[-1].tasks + hidden)
             backlog += [] if name is LATE else kept
-        self._queue.assess(backlog, self._cost, now)
+        self._queue.assess(backlog, self._rules.cost, now)
         self._queue.keep_settled(now)
         self._alarms = []
         for key, row in self.rows.items():
@@ -237,7 +267,7 @@ class Table:
         own = sum(roster.owns(each.entry) for each in kept) if roster.peers else len(kept)
         lane.first = kept[0].entry.position if kept else None
         lane.last = kept[-1].entry.position if kept else None
-        if not (kept or lane.cut or lane.is_refilling):
+        if not (kept or lane.is_partial):
             del self.lanes[name]
         elif name is not WAITING and (lane.cut or len(kept) - own > 4 * WORTH_A_LISTING):
             # Before the worker's share runs out: peers have taken much of the rest by then.
@@ -281,7 +311,7 @@ class Table:
                 # With a deadline it may be at risk, and go before the older ones of its key.
                 turn = f"{each.limit} {ttl_class(each)}"
                 needed_at[row] = min(row.ready_at + ahead[turn], each.deadline)
-                ahead[turn] += self._cost(each).limit
+                ahead[turn] += self._rules.cost(each).limit
         for row in sorted(needed_at, key=needed_at.__getitem__)[room:]:
             lane.needed_at = min(lane.needed_at, needed_at[row])
             self._cut(lane, row.candidate)
@@ -293,6 +323,49 @@ class Table:
         lane.cut = min(lane.cut or entry.position, entry.position)
         if candidate.limit != entry.limit:
             self.unlabelled[entry.key] = candidate.limit
+
+    # --- What scans change
+
+    def begin_refill(self, now: float) -> tuple[list[LaneKey], Position, Position]:
+        """Lift the cuts of the lanes that need a refill. Return them, and the range to list.
+
+        The lanes of limit keys are refilled together: they may be hundreds, in the same pages.
+        """
+        due = [name for name, lane in self.lanes.items() if lane.refill_at <= now]
+        if any(name.limit for name in due):
+            due += [name for name, lane in self.lanes.items() if name.limit and lane.cut]
+        due = list(dict.fromkeys(due))
+        end: Position = (now, "z")
+        since, until = end, (0.0, "")
+        for lane in (self.lanes[name] for name in due):
+            first = lane.first if self._roster.peers else None  # only peers change what is kept
+            since = min(since, lane.cut or end, first or end)
+            until = max(until, end if lane.cut else lane.last or end)
+            lane.cut, lane.needed_at, lane.is_refilling = None, math.inf, True
+        return due, since, until
+
+    def count_at_least(self, tasks: Mapping[LaneKey, int]) -> None:
+        """Take how many tasks a scan has found in each lane so far."""
+        for name, lane in self.lanes.items():
+            lane.tasks = max(lane.tasks, tasks.get(name, 0))
+
+    def recount(self, tasks: Mapping[LaneKey, int], *, is_whole: bool) -> None:
+        """Take how many tasks a scan has found in each lane: all, or the new ones."""
+        for name, lane in self.lanes.items():
+            lane.tasks = tasks.get(name, 0) + (0 if is_whole else lane.tasks)
+
+    def end_refill(self, refilled: Collection[LaneKey], *, is_whole: bool) -> None:
+        """Note that a scan has listed the front of some lanes, or if `is_whole`, all entries."""
+        for name, lane in self.lanes.items():
+            if name in refilled or (is_whole and not lane.is_partial):
+                lane.reads_left, lane.is_refilling = math.inf, False
+
+    def remove_unlisted(self, keys: Collection[str], until: Position) -> None:
+        """Remove the candidates that a scan up to a position has not come across."""
+        for key in keys:
+            if key not in self.rows or self.rows[key].candidate.entry.position < until:
+                self.remove(key)
+                self.unlabelled.pop(key, None)
 
     # --- A listing does not show that an entry is taken. Each claim names those that its worker
     # knows of, so that one read spares the next worker all the others.

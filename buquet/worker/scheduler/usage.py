@@ -50,7 +50,7 @@ class LocalLimit:
 
 
 class Usage:
-    """A worker passes this to the scheduler of each of its runs, and never looks into it."""
+    """The measurements and limits of a worker, which the schedulers of all its runs share."""
 
     def __init__(self) -> None:
         self.durations: dict[str, float] = {}

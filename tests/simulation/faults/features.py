@@ -128,8 +128,8 @@ add("leak", "unused slots are kept", f"{GRANTS}.idle_times", with_altered("_writ
 add(
     "leak",
     "a stopping worker keeps its slots for its grace period",
-    "worker.claim.claims.Claims.finish_chores",
-    with_altered("_dispatcher.release_idle_slots", skip),
+    "worker.claim.chores.Chores.finish",
+    with_altered("_context.dispatcher.release_idle_slots", skip),
 )
 
 
@@ -238,8 +238,8 @@ add(
 add(
     "wake",
     "a result wakes nobody",
-    "worker.claim.claimed_batch.ClaimedBatch._commit",
-    with_altered("_shared.dispatcher.wakes.add", skip),
+    "worker.claim.write._conclude",
+    with_altered("dispatcher.wakes.add", skip),
 )
 add("wake", "an operator's change wakes nobody", f"{LEDGER}.commit", with_altered("wake", skip))
 add(

@@ -12,9 +12,13 @@ add, wrap = catalog.add, catalog.wrap
 SCHEDULER = "worker.scheduler.scheduler.Scheduler"
 
 
-@wrap("idle|prompt", "batches of a spent rate keep their room", f"{SCHEDULER}._classify")
-def _(classify, scheduler, candidate):
-    row = classify(scheduler, candidate)
+@wrap(
+    "idle|prompt",
+    "batches of a spent rate keep their room",
+    "worker.scheduler.table.Table._classify",
+)
+def _(classify, table, candidate, now):
+    row = classify(table, candidate, now)
     if row and row.lane is WAITING:
         return Row(candidate, LaneKey(candidate.entry.priority), candidate.not_before)
     return row

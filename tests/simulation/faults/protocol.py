@@ -288,25 +288,24 @@ def _(close, held):
     return close(altered(altered(held, "_claims", {}), "outcomes", []))
 
 
-@wrap("G2", "a result that could not be written is dropped", f"{CLAIMED}._end_write")
+@wrap("G2", "a result that could not be written is dropped", f"{CLAIMED}.end_write")
 def _(end_write, held, outcomes):
     end_write(held, [])
 
 
-@wrap("result", "a result that is refused once fails its attempt", f"{CLAIMED}._write_apart")
-def _(write_apart, held, outcomes, error, refusals):
-    return write_apart(held, outcomes, error, 3)
-
-
 @wrap(
+    "result", "a result that is refused once fails its attempt", "worker.claim.write._write_apart"
+)
+def _(write_apart, *arguments, refusals):
+    return write_apart(*arguments, refusals=3)
+
+
+add(
     "result",
     "a result is blamed although the store refuses its batch without it, too",
-    f"{CLAIMED}._write_apart",
+    "worker.claim.write._write_unchanged",
+    skip,
 )
-def _(write_apart, held, outcomes, error, refusals):
-    if refusals == 2 and not outcomes[0].is_refused:
-        return held._write(outcomes, may_claim=False, refusals=refusals)
-    return write_apart(held, outcomes, error, refusals)
 
 
 @wrap("G3", "claims are kept when a worker stops", "worker.claim.claims.Claims.release")
@@ -333,8 +332,8 @@ def _(work, run, stop):
 
 
 @wrap("G2", "a poll that fails ends the worker", "worker.poller.Poller._list")
-def _(scan, poller, kind):
-    scan(poller, kind)
+def _(scan, poller, *rest):
+    scan(poller, *rest)
     poller.raise_problem()
 
 
@@ -362,10 +361,10 @@ def _(next_turn, seat, *arguments):
 
 @wrap("G2", "a worker does not hear that a task type was resumed", f"{SCHEDULER}.pauses_read")
 def _(pauses_read, scheduler, paused):
-    pauses_read(scheduler, {*scheduler._paused, *paused})
+    pauses_read(scheduler, {*scheduler._rules.paused, *paused})
 
 
-add("pause", "a pause is not obeyed", f"{SCHEDULER}.is_paused", returns(False))
+add("pause", "a pause is not obeyed", "worker.scheduler.rules.Rules._is_paused", returns(False))
 add(
     "G2",
     "what was cut off a lane is not listed again",

@@ -1,0 +1,75 @@
+"""Does the small jobs that other tasks wait for: checks of dependents, give-backs and deletes."""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+
+from attrs import define, field
+
+from buquet.errors import BuquetError
+from buquet.ledger.reader import Loaded
+from buquet.worker.claim.claimed_batch import ClaimContext
+from buquet.worker.claim.write import Write, write_group
+from buquet.worker.dispatcher import CHORE_WITHIN, Chore
+from buquet.worker.messages import LimitRequest
+
+TIDY_SECONDS, TIDY_ALONE_SECONDS = 0.2, 1.0
+"""How long the entries of finished batches wait for a bulk delete: beside peers, which would read
+them, and alone."""
+
+LAST_CHORES_WITHIN = 2.0
+"""For how many seconds a stopping worker begins chores. Sweeps and leases see to the rest."""
+
+
+@define(eq=False)
+class Chores:
+    """The chores of a run."""
+
+    _context: ClaimContext
+    tidy_at: float = field(default=math.inf, init=False)
+    """When to delete the entries that commits have dropped, in monotonic seconds."""
+
+    def do(self, chore: Chore, *, may_claim: bool = False) -> None:
+        """Do a chore. Only a pool thread may claim."""
+        if isinstance(chore, LimitRequest):
+            self._context.limits.ask(chore)
+        else:
+            self._context.dispatcher.wakes.do(chore, self._check_and_claim if may_claim else None)
+
+    def _check_and_claim(self, loaded: Loaded) -> bool:
+        """Unblock and claim the tasks of a batch in one write. Return False if it is not next."""
+        context = self._context
+        with context.dispatcher.scheduling() as scheduler:
+            is_next = not (scheduler.verdict(loaded.batch.task_type).reason or scheduler.first())
+        if not is_next or context.batches.get(loaded.batch.id):
+            return False
+        write = Write(context.batches.open(context, loaded), is_next=True, checks_dependencies=True)
+        write_group(context, [write])
+        if write.error:
+            raise write.error
+        return write.has_begun
+
+    def tidy_soon(self, *, has_peers: bool) -> None:
+        """Have the poll loop delete the entries that commits have dropped."""
+        seconds = TIDY_SECONDS if has_peers else TIDY_ALONE_SECONDS
+        self.tidy_at = min(self.tidy_at, self._context.ledger.store.clock.monotonic() + seconds)
+        self._context.dispatcher.timer.wake(seconds)
+
+    def do_overdue(self, now: float) -> None:
+        """Do a chore that no pool thread has taken in time, and the deletes that are due."""
+        context = self._context
+        if context.gathers and (chore := context.dispatcher.take_chore(now - CHORE_WITHIN)):
+            self.do(chore)
+        if self.tidy_at <= now:
+            self.tidy_at = math.inf
+            with suppress(BuquetError):  # the next reader deletes them
+                context.ledger.store.flush()
+
+    def finish(self) -> None:
+        """Do the chores that a stopping worker has left, and give back its slots."""
+        clock, dispatcher = self._context.ledger.store.clock, self._context.dispatcher
+        end = clock.monotonic() + LAST_CHORES_WITHIN
+        dispatcher.release_idle_slots(at_once=True)
+        while clock.monotonic() < end and (chore := dispatcher.take_chore(math.inf)):
+            self.do(chore)

@@ -1,0 +1,194 @@
+"""Reads the batches that the scheduler names, and claims tasks in them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+
+from buquet.core import index
+from buquet.core.model import Batch, TaskStatus
+from buquet.errors import BuquetError
+from buquet.ledger.compare_and_set import Lost
+from buquet.ledger.reader import OF_ONE_BATCH, Loaded
+from buquet.store import COMMIT_TIME_LIMIT
+from buquet.worker.claim import edits
+from buquet.worker.claim.choice import Choice
+from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch
+from buquet.worker.claim.requeue import DAMAGED_AGAIN, offer, postpone, requeue
+from buquet.worker.claim.write import Write, write_group
+from buquet.worker.messages import LOOK_AGAIN, Candidate, LimitRequest
+
+LEFT_TO_PEER = 60.0
+"""For how many seconds after a peer's last claim in a batch other batches come first."""
+
+COMMIT_GRACE_SECONDS = 0.1
+"""How long a commit may take from writing its entry to writing its batch."""
+
+
+def read_and_claim(context: ClaimContext, first: Candidate) -> None:
+    """Read a batch, and any that can share its commit. Claim as many tasks as there is room for."""
+    dispatcher, candidates = context.dispatcher, [first]
+    won: Sequence[Candidate] = ()
+    try:
+        with dispatcher.scheduling() as scheduler:
+            candidates += scheduler.take_alike(first)
+            is_alone = not scheduler.has_peers()
+        won = _claim(context, _read_all(context, candidates, is_alone=is_alone))
+    finally:
+        with dispatcher.scheduling() as scheduler:
+            if scheduler.reads_ended(candidates, won):
+                dispatcher.timer.wake()
+
+
+def _read_all(
+    context: ClaimContext, candidates: Sequence[Candidate], *, is_alone: bool
+) -> list[tuple[Candidate, ClaimedBatch]]:
+    """Return the batches that are worth a write. The others are back in the scheduler's table."""
+    firsts, found, now = {}, [], context.ledger.now()
+    if len(candidates) > 1 and is_alone:
+        unread = ((each.entry, each.modified) for each in candidates if each.is_unread)
+        firsts = context.ledger.read_firsts(unread)
+    for candidate in candidates:
+        try:
+            if held := _read(
+                context, candidate, firsts.get(candidate.entry.key), now, is_alone=is_alone
+            ):
+                found.append((candidate, held))
+        except BuquetError as error:
+            _pass_over(context, candidate, error)
+    return found
+
+
+def _claim(
+    context: ClaimContext, found: Sequence[tuple[Candidate, ClaimedBatch]]
+) -> list[Candidate]:
+    """Write claims to batches. Return the candidates in whose batches this worker has won any."""
+    writes, won = [Write(held, is_next=True) for _, held in found], []
+    write_group(context, writes)
+    for (candidate, _), write in zip(found, writes, strict=True):
+        claimers = {task.worker_id for task in write.held.batch.tasks if task.worker_id}
+        if write.error:
+            _pass_over(context, candidate, write.error)
+        elif context.worker_id in claimers:
+            won.append(candidate)
+        elif claimers:
+            with context.dispatcher.scheduling() as scheduler:
+                for worker_id in claimers:
+                    scheduler.peer_seen(worker_id)
+    return won
+
+
+def _pass_over(context: ClaimContext, candidate: Candidate, error: BuquetError) -> None:
+    context.ledger.pass_over(candidate.entry.batch_id, error)
+    postpone(context, candidate, DAMAGED_AGAIN if isinstance(error, OF_ONE_BATCH) else LOOK_AGAIN)
+
+
+def _read(
+    context: ClaimContext,
+    candidate: Candidate,
+    first: Loaded | None,
+    now: datetime,
+    *,
+    is_alone: bool,
+) -> ClaimedBatch | None:
+    """Read and open the batch of a candidate, unless its tasks have to wait or a peer is in it."""
+    if candidate.limit and not _has_room(context, candidate, now.timestamp()):
+        offer(context, candidate._replace(not_before=candidate.due))
+        return None
+    if held := context.batches.get(candidate.entry.batch_id):
+        if candidate.entry.generation > held.batch.generation:
+            refresh(context, held)  # another process has made a task available
+        return held
+    loaded = first or _load(context, candidate, now, is_alone=is_alone)
+    if loaded is None:
+        return None
+    contended_until = _note_peer_claims(context, loaded.batch, now)
+    is_news = contended_until > now.timestamp() >= candidate.contended_until
+    if is_news and any(task.is_available_at(now) for task in loaded.batch.active):
+        requeue(context, loaded, contended_until, Choice(context.registry, context.dispatcher))
+        return None
+    held = context.batches.open(context, loaded)
+    held.contended_until = contended_until
+    return held
+
+
+def _has_room(context: ClaimContext, candidate: Candidate, now: float) -> bool:
+    """Look at the shared limit of a batch, so that the batch is not read while it has to wait."""
+    handler = context.registry.find(candidate.kind)
+    if not (handler and handler.limit) or candidate.deadline <= now:
+        return True
+    if context.ends_when_idle and candidate.is_unread:
+        return True  # its own tasks may be filling the limit, and then nothing is left to wait for
+    context.limits.ask(LimitRequest(candidate.limit, handler.limit, candidate.kind))
+    with context.dispatcher.scheduling() as scheduler:
+        return not scheduler.verdict(candidate.kind, candidate.limit).reason
+
+
+def _load(
+    context: ClaimContext, candidate: Candidate, now: datetime, *, is_alone: bool
+) -> Loaded | None:
+    """Return the batch of a candidate. Return None if its entry leads nowhere, or not yet."""
+    # Beside peers a batch may have changed, and a GET costs a twelfth of a refused PUT.
+    age = (now - candidate.modified).total_seconds()
+    if candidate.loaded and age < (COMMIT_TIME_LIMIT / 2 if is_alone else COMMIT_GRACE_SECONDS):
+        return candidate.loaded
+    found = context.ledger.read_entry(
+        candidate.entry,
+        candidate.modified,
+        optimistic=is_alone and candidate.is_unread,
+        tidy=is_alone or candidate.was_dropped,
+    )
+    if isinstance(found, Loaded):
+        return found
+    if found is index.Standing.STALE:
+        with context.dispatcher.scheduling() as scheduler:
+            scheduler.entry_dropped(candidate.entry.key)
+    else:  # for as long again as the entry has existed: its commit is slow, or was abandoned
+        postpone(context, candidate, min(max(age, COMMIT_GRACE_SECONDS), LOOK_AGAIN))
+    return None
+
+
+def _note_peer_claims(context: ClaimContext, batch: Batch, now: datetime) -> float:
+    """Learn from the claims of live peers in a batch. Return until when it is theirs, or 0."""
+    if not batch.writes:  # nobody has claimed in it yet
+        return 0.0
+    leases = context.ledger.workers.leases(batch, now)
+    theirs = [
+        task
+        for task in batch.unfinished
+        if task.status is TaskStatus.RUNNING
+        and task.worker_id != context.worker_id
+        and index.held_until(task, leases) > now
+    ]
+    if not theirs:
+        return 0.0
+    with context.dispatcher.scheduling() as scheduler:
+        scheduler.peer_seen(theirs[0].worker_id or "", batch.taken)
+    return max(task.updated_at for task in theirs).timestamp() + LEFT_TO_PEER
+
+
+def refresh(context: ClaimContext, held: ClaimedBatch) -> None:
+    """Read an open batch again if it has changed, since there may be a cancel request.
+
+    This also releases claims in this worker's name that no thread knows of, and parks the entry if
+    only long-running tasks are left.
+
+    Raises:
+        BuquetError: if the store refuses or fails.
+    """
+    if held.begin_write(takes_results=False) is None:
+        return
+    ledger = context.ledger
+    try:
+        held.refreshed_at = ledger.now()
+        if current := ledger.load(held.batch.id, unless=held.loaded):
+            held.see(current)
+        facts, lease_ids = ledger.facts(context.worker_id), held.lease_ids()
+        batch = edits.with_outcomes(held.batch, [], lease_ids, facts)
+        if not held.outcomes and all(task.id in lease_ids for task in batch.active):
+            batch = index.parked(batch, facts.now, facts.tail) or batch
+        if batch is not held.batch:
+            answer = ledger.commit(held.loaded, batch, facts)
+            held.see(answer.current if isinstance(answer, Lost) else answer)
+    finally:
+        held.end_write([])

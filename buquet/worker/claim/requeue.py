@@ -1,0 +1,97 @@
+"""Tells the scheduler when a batch is next worth a read, after a worker has read or written it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+
+from buquet.core import index
+from buquet.core.slots import BLOCK
+from buquet.errors import BuquetError
+from buquet.ledger.reader import Loaded
+from buquet.worker.claim.choice import Choice
+from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch
+from buquet.worker.messages import LOOK_AGAIN, Candidate, Reason
+from buquet.worker.scheduler import Scheduler
+
+DAMAGED_AGAIN = 600.0
+"""After how many seconds to read a damaged batch again."""
+
+
+def offer(context: ClaimContext, candidate: Candidate) -> None:
+    """Enter a candidate into the scheduler's table, and have the poll loop wake for it."""
+    with context.dispatcher.scheduling() as scheduler:
+        scheduler.batch_seen(candidate)
+    if (seconds := candidate.not_before - context.ledger.now().timestamp()) > 0:
+        context.dispatcher.timer.wake(seconds)
+
+
+def postpone(context: ClaimContext, candidate: Candidate, seconds: float) -> None:
+    """Have a batch read again after a pause."""
+    not_before = context.ledger.now().timestamp() + seconds
+    offer(context, candidate._replace(not_before=not_before, loaded=None, is_taken=False))
+
+
+def let_go(context: ClaimContext, batches: Sequence[ClaimedBatch]) -> None:
+    """Enter what is left of batches into the table, and close those without claims."""
+    ended, taken = [], []
+    for held in batches:
+        if held.outcomes:
+            context.dispatcher.timer.wake(held.flush_in())
+        if not context.batches.close(held):
+            taken.append(held)
+        elif held.batch.unfinished:
+            requeue(context, held.loaded, held.contended_until, held.choice)
+        else:
+            ended.append(index.entry_of(held.batch).key)
+    if not (ended or taken):
+        return
+    # Under the first lock, no older state of a batch is entered after a newer one.
+    with context.batches.lock, context.dispatcher.scheduling() as scheduler:
+        for key in ended:  # another process may have ended the batch
+            scheduler.entry_dropped(key)
+        now = context.ledger.now()
+        for held in taken:
+            if not (held.is_closed or held.is_writing):
+                _offer_rest(context, scheduler, held, now)
+
+
+def _offer_rest(
+    context: ClaimContext, scheduler: Scheduler, held: ClaimedBatch, now: datetime
+) -> None:
+    """Enter the unclaimed tasks of a batch in which this worker has claims."""
+    candidate = Candidate.of(held.batch, now)
+    if not candidate.is_taken:
+        not_before = max(candidate.not_before, now.timestamp() + held.backoff.left())
+        candidate = candidate._replace(not_before=not_before, contended_until=held.contended_until)
+        candidate = held.choice.describe(scheduler, candidate, held.batch)
+        if candidate.not_before > now.timestamp():
+            context.dispatcher.timer.wake(candidate.not_before - now.timestamp())
+    scheduler.batch_seen(candidate)
+
+
+def requeue(context: ClaimContext, loaded: Loaded, contended_until: float, choice: Choice) -> None:
+    """Have a batch without claims of this worker read again when there is something to do in it."""
+    batch, now = loaded.batch, context.ledger.now()
+    candidate = Candidate.of(batch, now)
+    if candidate.entry.is_waiting and not candidate.entry.has_expired_at(now):
+        return  # whoever unblocks the batch moves its entry
+    try:
+        leases = context.ledger.workers.leases(batch, now)
+    except BuquetError:
+        postpone(context, candidate, LOOK_AGAIN)
+        return
+    with context.dispatcher.scheduling() as scheduler:
+        reasons = [scheduler.verdict(kind).reason for kind in {each.kind for each in batch.active}]
+        served = [each not in (Reason.PAUSED, Reason.NO_HANDLER) for each in reasons]
+        moment = (index.next_event if all(served) else index.next_settling)(batch, leases)
+        not_before = moment.timestamp() if moment else now.timestamp() + DAMAGED_AGAIN
+        if any(served) and not all(served):
+            not_before = now.timestamp() + LOOK_AGAIN
+        contended_until = 0.0 if candidate.is_taken else contended_until
+        candidate = candidate._replace(not_before=not_before, contended_until=contended_until)
+        candidate = choice.describe(scheduler, candidate, batch)
+        kept_for = BLOCK if candidate.waits_for is Reason.SHARED_RATE else 0
+        if candidate.not_before <= now.timestamp() + kept_for:
+            candidate = candidate._replace(loaded=loaded)
+        offer(context, candidate)

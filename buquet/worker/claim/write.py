@@ -1,0 +1,336 @@
+"""Writes a group of batches: each commit stores results, settles its batch, and claims more tasks.
+
+A store that shares commits gets the whole group in one call. On S3 a group has one batch.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from functools import partial
+from itertools import chain
+
+from attrs import define, evolve, field
+
+from buquet.core import dependencies, index, transitions
+from buquet.core.batch import AttemptError, Errors
+from buquet.core.model import Batch, Task, changed
+from buquet.core.transitions import Facts
+from buquet.errors import BuquetError, Contention, StoreRefused
+from buquet.ledger.compare_and_set import Lost
+from buquet.ledger.reader import OF_ONE_BATCH, Loaded
+from buquet.worker.claim import edits
+from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch, logger
+from buquet.worker.claim.requeue import let_go
+from buquet.worker.jobs import Claim, Outcome, released
+from buquet.worker.messages import LimitRequest, Reservation
+
+claims_logger = logging.getLogger("buquet.worker.claim.claims")  # users filter by this name
+
+TRIES = 20
+"""How often a pool thread tries a write while others keep winning the race."""
+
+TRIES_IN_PASSING = 3
+"""How often any other thread tries, since it has more to do."""
+
+
+@define(eq=False)
+class Write:
+    """One batch of a group: what to write, and how that ended."""
+
+    held: ClaimedBatch
+    may_claim: bool = True
+    """Only a pool thread may, since it will soon be free."""
+    is_next: bool = False
+    """Whether the thread has taken the batch from the ready queue, to claim tasks."""
+    checks_dependencies: bool = False
+    outcomes: Sequence[Outcome] = ()
+    has_begun: bool = False
+    """False if another thread was writing the batch."""
+    error: BuquetError | None = None
+    """Why a write without results has failed. Results are kept for another try."""
+
+
+@define(eq=False)
+class _Draft:
+    """One try of a write."""
+
+    write: Write
+    facts: Facts
+    batch: Batch
+    ending: Sequence[Claim]
+    """The claims whose results it stores."""
+    claimable: Sequence[Task]
+    limit: str
+    reserved: Reservation = field(factory=Reservation)
+    claims: Sequence[Claim] = ()
+    has_lost_race: bool = False
+
+    @property
+    def lease_id(self) -> str:
+        return f"{self.facts.by}/{self.facts.tail}"
+
+
+def write_group(context: ClaimContext, writes: Sequence[Write]) -> None:
+    """Write batches, then the results that have come meanwhile, and let go of each batch."""
+    while writes:
+        begun: list[Write] = []
+        try:
+            begun.extend(write for write in writes if _begin(context, write))
+            _commit(context, begun)
+            for write in begun:
+                _handle_error(context, write)
+        finally:
+            for write in begun:
+                write.held.end_write(write.outcomes)
+        writes = _let_go_or_continue(context, writes)
+
+
+def _begin(context: ClaimContext, write: Write) -> bool:
+    """Become the only writer of a batch, and take its results. Return whether that worked."""
+    if not (write.is_next or write.held.outcomes):
+        return False
+    while (outcomes := write.held.begin_write()) is None:
+        if not (write.is_next and write.held.is_closed):
+            return False
+        closed = write.held  # by another thread, since the read
+        write.held = context.batches.open(context, closed.loaded)
+        write.held.contended_until = closed.contended_until
+    write.outcomes, write.has_begun = outcomes, True
+    return True
+
+
+def _let_go_or_continue(context: ClaimContext, writes: Sequence[Write]) -> list[Write]:
+    """Return the writes for batches with new results, and let go of the other batches."""
+    more, done = [], []
+    for write in writes:
+        if write.error:
+            context.batches.close(write.held)
+        elif write.held.is_ready():
+            more.append(Write(write.held, may_claim=write.may_claim))
+        else:
+            done.append(write.held)
+    let_go(context, done)
+    return more
+
+
+def _commit(context: ClaimContext, writes: Sequence[Write]) -> None:
+    """Commit batches, and those that lose a race again. A write that fails gets its `error`."""
+    writes = [write for write in writes if write.is_next or write.outcomes]
+    if not writes:
+        return
+    tries = TRIES if writes[0].may_claim else TRIES_IN_PASSING
+    # A first entry may be outdated without any race, and a pause would move a test's clock.
+    free_try = [0] if context.turns and writes[0].held.loaded.etag is None else []
+    for number in chain(free_try, context.ledger.tries(tries)):
+        writes = _try(context, writes, may_claim=number < TRIES // 2)
+        if not writes:
+            return
+    for write in writes:
+        write.error = Contention(write.held.batch.id, tries) if write.outcomes else None
+
+
+def _try(context: ClaimContext, writes: Sequence[Write], *, may_claim: bool) -> list[Write]:
+    """Commit batches with one call of the store. Return the writes that have lost a race."""
+    drafts = []
+    for write in writes:
+        try:
+            drafts.append(_draft(context, write, may_claim=may_claim and write.may_claim))
+        except BuquetError as error:
+            write.error = error
+    context.dispatcher.begin_write()
+    try:
+        _reserve(context, drafts)
+        sent = [draft for draft in drafts if draft.batch is not draft.write.held.batch]
+        changes = [_change_of(draft) for draft in sent]
+        answers = dict(zip(sent, context.ledger.commit_many(changes), strict=True)) if sent else {}
+        for draft in drafts:
+            _conclude(context, draft, answers.get(draft))
+    finally:
+        _hand_over(context, drafts)
+    return [draft.write for draft in drafts if draft.has_lost_race]
+
+
+def _draft(context: ClaimContext, write: Write, *, may_claim: bool, may_ask: bool = True) -> _Draft:
+    """Apply results to a batch, settle it, and find the tasks that could be claimed."""
+    ledger, held, turns = context.ledger, write.held, context.turns
+    facts = ledger.facts(context.worker_id)
+    if turns:  # jitter would give retries another order in each run
+        facts = evolve(facts, chance=0.0)
+    batch = edits.with_outcomes(held.batch, write.outcomes, held.lease_ids(), facts)
+    if write.checks_dependencies:
+        batch = ledger.dependencies.check(batch, facts)
+    why_late = partial(_why_late, context, held)
+    batch = ledger.settle(batch, facts, but=context.worker_id, why_late=why_late)
+    ending = [each.claim for each in held.unwritten(write.outcomes)]
+    if turns and may_claim:
+        may_claim = turns.is_next(batch, with_result=not write.is_next)
+    tasks, limit = held.choice.claimable(batch, facts.now, ending) if may_claim else ([], None)
+    if held.contended_until:
+        tasks = tasks[: (len(tasks) + 1) // 2]
+    if limit and write.is_next and may_ask:
+        request = LimitRequest(limit.key, limit.limit, tasks[0].kind, len(tasks), limit.value)
+        if context.limits.ask(request):  # time has passed
+            return _draft(context, write, may_claim=True, may_ask=False)
+    return _Draft(
+        write, facts, batch, ending, tasks[:1] if turns else tasks, limit.key if limit else ""
+    )
+
+
+def _why_late(context: ClaimContext, held: ClaimedBatch, task: Task) -> str:
+    limit = held.choice.key_of(task) or index.entry_of(held.batch).limit
+    with context.dispatcher.scheduling() as scheduler:
+        return scheduler.why_late(task, limit, context.record, context.ledger.latest())
+
+
+def _reserve(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
+    """Have the scheduler choose among the claimable tasks, and claim those in the drafts."""
+    hints = ""
+    if claiming := [draft for draft in drafts if draft.claimable]:
+        with context.dispatcher.scheduling() as scheduler:
+            for draft in claiming:
+                draft.reserved = scheduler.reserve(
+                    index.entry_of(draft.write.held.batch).key,
+                    draft.claimable,
+                    draft.limit,
+                    is_next=draft.write.is_next,
+                    ending=draft.ending,
+                    at=draft.facts.now.timestamp(),
+                )
+            hints = scheduler.claim_hints()
+    for draft in drafts:
+        batch, chosen = draft.batch, draft.reserved.tasks
+        if chosen:
+            until = context.lease.expires_at
+            batch = edits.with_claims(
+                batch, chosen, draft.facts, lease_id=draft.lease_id, until=until
+            )
+        has_ended = not batch.unfinished and batch is not draft.write.held.batch
+        taken = hints if chosen else "" if has_ended else batch.taken
+        draft.batch = batch if taken == batch.taken else changed(batch, taken=taken)
+
+
+def _change_of(draft: _Draft) -> tuple[Loaded, Batch, Facts, Errors]:
+    held, outcomes = draft.write.held, draft.write.outcomes
+    has_errors = any(each.error for each in outcomes)
+    errors = edits.errors_of(held.unwritten(outcomes)) if has_errors else {}
+    return held.loaded, draft.batch, draft.facts, errors
+
+
+def _conclude(
+    context: ClaimContext, draft: _Draft, answer: Loaded | Lost[Loaded] | BuquetError | None
+) -> None:
+    """Take the ledger's answer to a draft; None if there was nothing to write."""
+    held = draft.write.held
+    if isinstance(answer, BuquetError):
+        draft.write.error = answer
+    elif isinstance(answer, Lost):
+        held.see(answer.current)
+        draft.has_lost_race = answer.current is not None
+    else:
+        held.forget(draft.ending)
+        if answer is not None:
+            for batch_id, failures in dependencies.woken(held.batch, draft.batch).items():
+                context.dispatcher.wakes.add(batch_id, failures)
+            held.see(answer)
+            if draft.reserved.tasks:
+                draft.claims = held.add_claims(draft.lease_id, draft.reserved)
+
+
+def _hand_over(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
+    """End the reservations, and give the claims to the pool. A stopping worker releases them."""
+    dispatcher = context.dispatcher
+    reserving = [draft for draft in drafts if draft.reserved.tasks]
+    with dispatcher.scheduling() as scheduler:
+        for draft in reserving:
+            has_slots = scheduler.claimed(draft.reserved, len(draft.claims))
+            for claim in draft.claims:
+                claim.lease_lost |= not has_slots
+        is_open = dispatcher.end_write([claim for each in reserving for claim in each.claims])
+    if any(draft.reserved.is_limited for draft in reserving):
+        dispatcher.timer.wake()
+    for draft in () if is_open else reserving:
+        draft.write.held.add(released(claim) for claim in draft.claims)
+
+
+# --- errors
+
+
+def _handle_error(context: ClaimContext, write: Write) -> None:
+    """After a failure, pause the results of the batch, or without results, all claims."""
+    held, backoff = write.held, context.dispatcher.backoff
+    if isinstance(write.error, StoreRefused):
+        write.error = _write_apart(context, held, write.outcomes, write.error, refusals=1)
+    if write.error is None:
+        held.backoff.succeed()
+    elif write.outcomes:
+        logger.warning(
+            "Results of batch %s could not be written (%d); trying again in %.0f s: %s",
+            held.batch.id,
+            len(held.unwritten(write.outcomes)),
+            held.backoff.fail(write.error),
+            write.error,
+        )
+        write.error = None
+    else:
+        if not isinstance(write.error, OF_ONE_BATCH):
+            if not backoff.failures:
+                claims_logger.warning(
+                    "The store is not accepting claims; this worker is waiting: %s", write.error
+                )
+            backoff.fail(write.error)
+        context.dispatcher.timer.wake()
+    if write.is_next and write.error is None:
+        backoff.succeed()
+
+
+def _write_apart(
+    context: ClaimContext,
+    held: ClaimedBatch,
+    outcomes: Sequence[Outcome],
+    error: StoreRefused,
+    *,
+    refusals: int,
+) -> BuquetError | None:
+    """Write results that the store refuses together in halves, down to the result at fault.
+
+    A refusal may pass, so a single result is sent again. It is at fault only if the store takes the
+    batch without it, and then refuses it once more. That attempt counts as failed, with the store's
+    message.
+
+    Returns:
+        The error that has kept a result from being written, if any.
+    """
+    again = partial(_write_results, context, held)
+    if len(outcomes) > 1:
+        middle = len(outcomes) // 2
+        return again(outcomes[:middle]) or again(outcomes[middle:])
+    if not outcomes or outcomes[0].is_refused:
+        return error
+    if refusals == 1:
+        return again(outcomes, refusals=refusals)
+    if refusals == 2:
+        return _write_unchanged(context, held) or again(outcomes, refusals=refusals)
+    claim = outcomes[0].claim
+    refusal = AttemptError(claim.task, error, (type(error), error, None), logger.name)
+    transition = partial(transitions.retry, error=f"its result could not be stored: {error}")
+    return again([Outcome(claim, transition, is_refused=True, error=refusal)])
+
+
+def _write_results(
+    context: ClaimContext, held: ClaimedBatch, outcomes: Sequence[Outcome], refusals: int = 0
+) -> BuquetError | None:
+    write = Write(held, may_claim=False, outcomes=outcomes)
+    _commit(context, [write])
+    if isinstance(write.error, StoreRefused):
+        return _write_apart(context, held, outcomes, write.error, refusals=refusals + 1)
+    return write.error
+
+
+def _write_unchanged(context: ClaimContext, held: ClaimedBatch) -> BuquetError | None:
+    facts = context.ledger.facts(context.worker_id)
+    [answer] = context.ledger.commit_many([(held.loaded, held.batch, facts, {})])
+    if isinstance(answer, BuquetError):
+        return answer
+    held.see(answer.current if isinstance(answer, Lost) else answer)
+    return None

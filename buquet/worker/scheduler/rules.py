@@ -1,0 +1,179 @@
+"""Whether a task may start, how many may be prefetched, and how long each keeps the fleet busy."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from buquet.client.handler import Handler
+from buquet.core.model import Task
+from buquet.core.records import EVERYTHING, QUEUE
+from buquet.worker.jobs import AHEAD_IN_BATCH, AHEAD_SECONDS, Claim, must_be_alone
+from buquet.worker.messages import Candidate, Reason, Verdict
+from buquet.worker.scheduler.grants import Grants
+from buquet.worker.scheduler.ready_queue import MARGIN, Cost
+from buquet.worker.scheduler.roster import Roster
+from buquet.worker.scheduler.usage import LocalLimit, Usage
+
+AHEAD_PER_THREAD = 64
+"""How many tasks a worker prefetches for each thread at most. If it died, more would be held up."""
+
+_UNLIMITED = Verdict(room=math.inf)
+
+
+class Mode(NamedTuple):
+    """What kind of run a scheduler serves."""
+
+    is_remote: bool
+    """Whether requests cost money and a round trip."""
+    prefetches: bool = True
+    """False for a drain, which claims one task at a time."""
+    sweeps: bool = False
+    """Whether a thread outside the pool expires tasks on time."""
+
+
+class Rules:
+    """The handlers, pauses and limits of a worker, and the verdicts that follow from them."""
+
+    def __init__(
+        self, threads: int, mode: Mode, usage: Usage, roster: Roster, grants: Grants
+    ) -> None:
+        self.handlers: Mapping[str, Handler] = {}
+        """By kind. Django functions are added as they come up."""
+        self.paused: frozenset[str] = frozenset()
+        self._threads, self._mode = threads, mode
+        self._usage, self._roster, self._grants = usage, roster, grants
+        self._local_limits: dict[str, LocalLimit] = {}
+        self._limited_kinds: set[str] = set()
+        self._now, self._monotonic, self._may_claim = 0.0, 0.0, False
+        self._lone_task_id: str | None = None  # no other task may start beside this one
+
+    def verdict(
+        self,
+        kind: str,
+        limit: str = "",
+        *,
+        is_waiting: bool = False,
+        ending: Collection[Claim] = (),
+        reading: Collection[Candidate] = (),
+        at: float | None = None,
+    ) -> Verdict:
+        """Return whether a due task may start, and if not, why and until when.
+
+        Args:
+            kind: the task's kind.
+            limit: the key of its shared limit, if it has one.
+            is_waiting: whether it waits for dependencies.
+            ending: claims that end with the write that would claim it, and leave it their room.
+            reading: batches that other threads are reading. Each needs room for one task.
+            at: the time that its claim will carry, if that is not the present.
+        """
+        if is_waiting:
+            return Verdict(Reason.DEPENDENCIES, is_lasting=True)
+        if self.paused and self._is_paused(kind):
+            return Verdict(Reason.PAUSED, is_lasting=True)
+        if kind not in self.handlers and kind.partition(" ")[0] not in self.handlers:
+            return Verdict(Reason.NO_HANDLER, is_lasting=True)
+        verdict = _UNLIMITED
+        if limit:
+            freed = [each.limit for each in ending].count(limit)
+            needed = [each.limit for each in reading].count(limit)
+            verdict = self._grants.verdict(limit, at or self._now, freed, needed)
+            if verdict.reason:
+                return verdict
+        if self._local_limits and (local := self.local_limit(kind)):
+            freed = sum(self.local_limit(each.kind) is local for each in ending)
+            needed = sum(self.local_limit(each.kind) is local for each in reading)
+            room = local.room(self._monotonic, freed) - needed
+            if room <= 0:
+                return Verdict(Reason.LOCAL_LIMIT, self._now + local.opens_in(self._monotonic))
+            verdict = Verdict(room=min(room, verdict.room))
+        may_claim = self._may_claim and not self._lone_task_id
+        return verdict if may_claim else Verdict(Reason.NOT_CLAIMING)
+
+    def _is_paused(self, kind: str) -> bool:
+        """Return whether a type or a Django function is paused: by any name, or by its queue."""
+        names = kind.split(" ")
+        handler, of_type = self.handlers.get(kind), self.handlers.get(names[0])
+        pauses = [*names, handler.task_type if handler else kind, EVERYTHING]
+        if of_type:  # a task of a Django function stays in the queue to which it was submitted
+            pauses.append(QUEUE + of_type.queue_name)
+        return not self.paused.isdisjoint(pauses)
+
+    def is_limited(self, kind: str) -> bool:
+        """Return whether a kind has a shared limit, or a limit per process."""
+        return kind in self._limited_kinds or (" " in kind and self.local_limit(kind) is not None)
+
+    def is_key_in_use(self, limit: str) -> bool:
+        """Return whether the worker uses a key of a shared limit, or is asking for it."""
+        return limit in self._grants
+
+    def local_limit(self, kind: str) -> LocalLimit | None:
+        """Return the limit per process of a kind."""
+        limits = self._local_limits
+        return limits.get(kind) or limits.get(kind.partition(" ")[0]) if limits else None
+
+    def prefetch(self, kind: str, left: int = 1) -> int:
+        """Return how many of the tasks `left` in a batch may be claimed before a thread is free."""
+        if not self._mode.prefetches:
+            return 0
+        seconds = max(self._usage.durations.get(kind, math.inf), 1e-6)
+        is_large = self._mode.is_remote and left > 2 * self._threads and seconds <= AHEAD_IN_BATCH
+        return self._threads * max(int(min(AHEAD_SECONDS / seconds, AHEAD_PER_THREAD)), is_large)
+
+    def needs_thread(self, task: Task) -> bool:
+        """Return whether a task must not be prefetched.
+
+        It may kill its worker, can't be retried, or could expire here while a peer is free.
+        """
+        is_pressing = bool(self._roster.peers) and deadline_of(task) < self._now + MARGIN
+        return task.lost_count > 0 or task.max_retries == 0 or is_pressing
+
+    def cost(self, candidate: Candidate) -> Cost:
+        """Estimate for how long a task of a batch keeps the fleet, and its limit, busy."""
+        kind, workers = candidate.kind, self._roster.seat(candidate.entry.task_type).size
+        # A second for a type that has not run yet, and something for the requests of a batch.
+        seconds = self._usage.durations.get(kind, 1.0)
+        seconds += (0.1 if self._mode.is_remote else 0.01) / max(candidate.entry.count, 1)
+        local, handler = self.local_limit(kind), self.handlers.get(kind)
+        spacing = local.spacing(seconds) / workers if local else 0.0
+        if candidate.limit and handler and (shared := handler.limit):
+            spacing = max(spacing, shared.spacing, seconds / (shared.concurrency or math.inf))
+        return Cost(seconds / self._threads / workers, spacing)
+
+    # --- events
+
+    def set_time(self, now: float, monotonic: float, *, may_claim: bool) -> None:
+        """Take the time, and whether the worker's lease and state allow claims."""
+        self._now, self._monotonic, self._may_claim = now, monotonic, may_claim
+
+    def set_handlers(self, handlers: Mapping[str, Handler]) -> None:
+        """Take the handlers by kind."""
+        self.handlers = dict(handlers)
+        limits = {kind: self._usage.limit_of(handler) for kind, handler in handlers.items()}
+        self._local_limits = {kind: limit for kind, limit in limits.items() if limit}
+        self._limited_kinds = {
+            kind for kind, each in handlers.items() if each.limit or limits[kind]
+        }
+
+    def set_paused(self, paused: Collection[str]) -> None:
+        """Take the paused types, functions and queues."""
+        self.paused = frozenset(paused)
+
+    def take_room(self, first: Task, count: int) -> None:
+        """Count tasks of one kind against its limit per process. A negative count is a refund."""
+        if local := self.local_limit(first.kind):
+            local.take(count, self._monotonic)
+        if count > 0:
+            self._lone_task_id = first.id if must_be_alone(first) else None
+
+    def end_attempt(self, task: Task) -> None:
+        """Let other tasks start again, if this one had to run alone."""
+        if self._lone_task_id == task.id:
+            self._lone_task_id = None
+
+
+def deadline_of(task: Task) -> float:
+    """Return the deadline of a task in epoch seconds; infinite if it has none."""
+    return task.expires_at.timestamp() if task.expires_at else math.inf
