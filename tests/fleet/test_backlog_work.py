@@ -33,7 +33,7 @@ def kept_as_placed(monkeypatch):
         self._alarms = []
         for row in self.rows.values():
             lane = row.lane if row.lane.kind or row.is_being_read else None
-            row.lane = lane or self._classify(row.candidate).lane
+            row.lane = lane or self._classify(row.candidate, now).lane
             self._enqueue(row, now)
         agrees[kept == places(self._queue)] += len(kept[0])
 
