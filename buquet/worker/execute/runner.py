@@ -132,6 +132,8 @@ class Runner:
         return self._end(attempt, call(attempt), clock.monotonic() - begun)
 
     def _is_paused(self, claim: Claim) -> bool:
+        if not self._queue.ledger.control.last.paused:
+            return False
         with self._dispatcher.scheduling() as scheduler:
             return scheduler.verdict(claim.kind).reason is Reason.PAUSED
 
