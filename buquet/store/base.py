@@ -41,7 +41,7 @@ class Conflict:
     """A conditional write was refused: the object is not as the writer expected."""
 
 
-@frozen
+@frozen(slots=False)
 class Change:
     """One commit: entries to add, one put, entries to drop."""
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import chain
 
-from attrs import define, evolve, field
+from attrs import define, evolve
 
 from buquet.core import dependencies, index, transitions
 from buquet.core.batch import AttemptError, Errors
@@ -32,6 +32,9 @@ TRIES = 20
 
 TRIES_IN_PASSING = 3
 """How often any other thread tries, since it has more to do."""
+
+
+NOTHING_RESERVED = Reservation()
 
 
 @define(eq=False)
@@ -60,9 +63,9 @@ class _Draft:
     batch: Batch
     ending: Sequence[Claim]
     """The claims whose results it stores."""
-    claimable: Sequence[Task]
-    limit: str
-    reserved: Reservation = field(factory=Reservation)
+    claimable: Sequence[Task] = ()
+    limit: str = ""
+    reserved: Reservation = NOTHING_RESERVED
     claims: Sequence[Claim] = ()
     has_lost_race: bool = False
 
@@ -165,7 +168,9 @@ def _draft(context: ClaimContext, write: Write, *, may_claim: bool, may_ask: boo
     ending = [each.claim for each in held.unwritten(write.outcomes)]
     if turns and may_claim:
         may_claim = turns.is_next(batch, with_result=not write.is_next)
-    tasks, limit = held.choice.claimable(batch, facts.now, ending) if may_claim else ([], None)
+    if not (may_claim and batch.unfinished):
+        return _Draft(write, facts, batch, ending)
+    tasks, limit = held.choice.claimable(batch, facts.now, ending)
     if held.contended_until:
         tasks = tasks[: (len(tasks) + 1) // 2]
     if limit and write.is_next and may_ask:
