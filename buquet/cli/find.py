@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from buquet.cli.id_lists import read_ids
+from buquet.cli.task_ids import read_ids
 from buquet.client.query.ids import whole_id
 from buquet.client.queue import Queue
 from buquet.errors import BuquetError, InvalidOptions, StoreError

@@ -19,7 +19,7 @@ from buquet.core.moments import rfc3339
 from buquet.dashboard import filters
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page, Redirect
-from buquet.dashboard.parts import View, button, facts, hidden, label_of, notice, short
+from buquet.dashboard.widgets import View, button, facts, hidden, label_of, notice, short
 from buquet.errors import BuquetError, InvalidOptions, StoreError
 
 AT_A_TIME = 250

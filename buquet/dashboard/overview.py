@@ -17,9 +17,9 @@ from buquet.dashboard.chart import chart
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.order import Order
 from buquet.dashboard.page import Page
-from buquet.dashboard.parts import View, ago, bar, button, hidden, notice, short, table, wrappable
 from buquet.dashboard.snapshot import LOOK_EVERY, Snapshot
 from buquet.dashboard.summary import summary
+from buquet.dashboard.widgets import View, ago, bar, button, hidden, notice, short, table, wrappable
 
 MOST_TASKS = 20
 """How many running tasks of a worker are shown."""

@@ -15,12 +15,12 @@ from buquet.dashboard.changes import Form, change, confirmation
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.overview import overview
 from buquet.dashboard.page import Page, Redirect, Request
-from buquet.dashboard.parts import View, wrappable
 from buquet.dashboard.queues import queues
 from buquet.dashboard.schedules import change_schedule, schedules
 from buquet.dashboard.snapshot import LOOK_EVERY, Latest
 from buquet.dashboard.task import task
 from buquet.dashboard.tasks import tasks
+from buquet.dashboard.widgets import View, wrappable
 from buquet.errors import (
     BuquetError,
     ConfigurationError,

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from buquet.core.model import TaskStatus
 from buquet.dashboard.markup import markup, tag
 from buquet.dashboard.page import Page
-from buquet.dashboard.parts import View, ago, number, table
 from buquet.dashboard.snapshot import LOOK_EVERY
+from buquet.dashboard.widgets import View, ago, number, table
 from buquet.errors import BuquetError
 
 COLUMNS = ("Ready", "Late", "Oldest", "Running", "Workers", "Completed", "Failed", "Expired")

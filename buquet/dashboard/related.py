@@ -7,7 +7,7 @@ from itertools import islice
 from buquet.client.query.tree import Node
 from buquet.core.model import Task
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.parts import View, short, state, wrappable
+from buquet.dashboard.widgets import View, short, state, wrappable
 
 MOST_DEPENDENTS = 20
 

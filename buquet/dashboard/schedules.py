@@ -9,7 +9,7 @@ from buquet.core.timing import last_active
 from buquet.dashboard.changes import Form
 from buquet.dashboard.markup import Markup, tag
 from buquet.dashboard.page import Page, Redirect
-from buquet.dashboard.parts import View, ago, badge, button, hidden, table, wrappable
+from buquet.dashboard.widgets import View, ago, badge, button, hidden, table, wrappable
 from buquet.errors import InvalidOptions
 
 

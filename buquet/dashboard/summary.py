@@ -6,8 +6,8 @@ from buquet.client.query.stats import Stats, late_in
 from buquet.core import texts
 from buquet.core.model import TaskStatus
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.parts import View, ago, late_warning
 from buquet.dashboard.snapshot import Snapshot
+from buquet.dashboard.widgets import View, ago, late_warning
 
 NOBODY = "Tasks are ready, but no worker is alive. Start one to run them."
 

@@ -18,7 +18,9 @@ from buquet.core.model import (
 from buquet.dashboard.changes import deadline_field, dependents_field
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page
-from buquet.dashboard.parts import (
+from buquet.dashboard.related import dependencies, dependents
+from buquet.dashboard.snapshot import LOOK_EVERY
+from buquet.dashboard.widgets import (
     LONGEST_TEXT,
     View,
     as_json,
@@ -32,8 +34,6 @@ from buquet.dashboard.parts import (
     short,
     when,
 )
-from buquet.dashboard.related import dependencies, dependents
-from buquet.dashboard.snapshot import LOOK_EVERY
 
 LONGEST_DETAIL = 500
 """How many characters of an error, or of another detail of a change, are shown."""

@@ -27,7 +27,7 @@ from buquet.dashboard import filters
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.order import Order
 from buquet.dashboard.page import Page, Redirect
-from buquet.dashboard.parts import (
+from buquet.dashboard.widgets import (
     View,
     ago,
     button,

@@ -18,7 +18,6 @@ from buquet.core.records import Progress
 from buquet.errors import BuquetError, TaskTimeout
 from buquet.process.rebuilding import rebuild
 from buquet.worker.execute.call import call_handler
-from buquet.worker.execute.interpreter import current_folder
 from buquet.worker.execute.isolation.blueprint import Blueprint, Parts
 from buquet.worker.execute.isolation.channel import (
     STOP_SIGNALS,
@@ -30,6 +29,7 @@ from buquet.worker.execute.isolation.channel import (
 )
 from buquet.worker.execute.isolation.failures import Failure
 from buquet.worker.execute.process_exit import end_if_forked, flush_output
+from buquet.worker.execute.processes import current_folder
 from buquet.worker.execute.tracebacks import describe
 from buquet.worker.jobs import Claim
 from buquet.worker.signals import answering

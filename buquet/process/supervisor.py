@@ -35,8 +35,8 @@ from buquet.process.exits import DONE, FAILED, INTERRUPTED, LEFT, NO_STORE, REPL
 from buquet.process.lifeline import Lifeline
 from buquet.process.stopping import AT_ONCE, GRACEFULLY, HINT, StopRequests, hearing
 from buquet.worker import health
-from buquet.worker.execute.interpreter import python_command
 from buquet.worker.execute.process_exit import ending
+from buquet.worker.execute.processes import python_command
 
 logger = logging.getLogger(__name__)
 

@@ -27,7 +27,7 @@ from buquet.process.service import Service
 from buquet.process.stopping import AT_ONCE, GRACEFULLY, HINT, WAKE, StopRequests, hearing
 from buquet.store.location import open_store, url_of
 from buquet.worker import RunReport, Worker
-from buquet.worker.execute.interpreter import current_folder
+from buquet.worker.execute.processes import current_folder
 
 logger = logging.getLogger(__name__)
 

@@ -4,7 +4,7 @@ from typing import Any
 import pytest
 
 from buquet import Queue, TaskStatus
-from buquet.dashboard.parts import short
+from buquet.dashboard.widgets import short
 
 Cli = Callable[..., Any]
 

@@ -12,7 +12,7 @@ from buquet import Limit, Queue, Registry, Worker
 from buquet.cli.commands import top
 from buquet.core.keys import minute_of
 from buquet.core.records import Ended
-from buquet.dashboard.parts import short
+from buquet.dashboard.widgets import short
 from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import record
 from tests.dashboard.browser import Browser

@@ -18,8 +18,8 @@ from buquet.cli.output.report import (
     report_new,
 )
 from buquet.cli.parsers import parse_reason
+from buquet.cli.selection import Which
 from buquet.cli.session import Session
-from buquet.cli.which import Which
 from buquet.client.change.actions import ACTIONS
 from buquet.client.change.cancel import CancelReport
 from buquet.client.change.update import ChangeReport

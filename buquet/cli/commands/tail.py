@@ -15,8 +15,8 @@ from buquet.cli.output import show
 from buquet.cli.output.report import code_of_many
 from buquet.cli.output.tables import cell, squeezed, status_cell
 from buquet.cli.queue_names import select, warn_of_unknown
+from buquet.cli.selection import Which
 from buquet.cli.session import Session
-from buquet.cli.which import Which
 from buquet.client.query.selection import Selection
 from buquet.client.queue import Queue
 from buquet.clock import Clock, SystemClock

@@ -21,8 +21,8 @@ from buquet.cli.output.report import code_of_many
 from buquet.cli.output.tree import show_tree, tree_as_json
 from buquet.cli.parsers import one_of
 from buquet.cli.queue_names import learn_from_app, select, warn_of_unknown
+from buquet.cli.selection import Which
 from buquet.cli.session import Session
-from buquet.cli.which import Which
 from buquet.client.query.ended import KEPT_BATCHES
 from buquet.client.query.ids import or_first, whole_id
 from buquet.client.query.late import Late

@@ -33,7 +33,7 @@ from buquet.contrib.immediate import site_drain
 from buquet.errors import ConfigurationError
 from buquet.testing.sandbox import require_store_of_test
 from buquet.worker import RunReport, TaskContext, Worker
-from buquet.worker.execute.interpreter import importing
+from buquet.worker.execute.processes import importing
 
 logger = logging.getLogger(__name__)
 

@@ -16,7 +16,6 @@ from typing import Any
 from buquet.clock import SystemClock
 from buquet.core.records import Progress
 from buquet.errors import CancelledError, ConfigurationError, RetryableError, TaskTimeout
-from buquet.worker.execute.interpreter import python_command
 from buquet.worker.execute.isolation import guard
 from buquet.worker.execute.isolation.blueprint import Blueprint
 from buquet.worker.execute.isolation.channel import (
@@ -29,6 +28,7 @@ from buquet.worker.execute.isolation.channel import (
 )
 from buquet.worker.execute.isolation.logs import Logged
 from buquet.worker.execute.process_exit import ending
+from buquet.worker.execute.processes import python_command
 from buquet.worker.execute.watchdog import TimedAttempt
 from buquet.worker.handlers import HandlerRegistry
 

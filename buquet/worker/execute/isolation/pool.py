@@ -8,9 +8,9 @@ from functools import partial
 
 from buquet.clock import SystemClock
 from buquet.errors import ConfigurationError
-from buquet.worker.execute.interpreter import current_folder
 from buquet.worker.execute.isolation.blueprint import Blueprint, Parts
 from buquet.worker.execute.isolation.child import Child
+from buquet.worker.execute.processes import current_folder
 from buquet.worker.settings import Settings
 
 SHUTDOWN_SECONDS = 3.0
