@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -16,13 +17,15 @@ from attrs import NOTHING, define, fields, frozen, has
 
 from buquet.cli.output import show
 from buquet.cli.settings import is_typed, overridden
-from buquet.cli.url_checks import check_url, warn_if_missing
 from buquet.client.queue import Queue, connect
 from buquet.client.submit.options import SubmitOptions
-from buquet.errors import ConfigurationError
+from buquet.core import keys
+from buquet.errors import ConfigurationError, StoreAccessDenied
 from buquet.process import starting
 from buquet.process.loading import EXAMPLE, load_worker, require_current_folder
+from buquet.store import Store
 from buquet.store.location import url_of
+from buquet.store.sqlite.pool import is_missing
 from buquet.testing.sandbox import is_test_run
 
 Url = Annotated[
@@ -279,3 +282,39 @@ def _parameter(name: str, annotation: Any, default: Any) -> inspect.Parameter:
     return inspect.Parameter(
         name, inspect.Parameter.KEYWORD_ONLY, annotation=annotation, default=default
     )
+
+
+# --- URLs that probably name the wrong queue
+
+_VARIABLE = re.compile(r"\$\{[^{}]*\}|\$\(?[A-Z_]\w*\)?|%[A-Z_]{3,}%|\{\{[^{}]*\}\}")
+_SIGNS_OF_USE = (keys.BATCHES, keys.READY, keys.WORKERS, keys.CONTROL, "locks/")
+
+
+def check_url(url: str | None) -> None:
+    """Warn of a variable in a URL. A queue may already exist under that very name.
+
+    Raises:
+        ConfigurationError: if a file of that name would be created.
+    """
+    if url is None or not (variable := _VARIABLE.search(url.rpartition("@")[2])):
+        return
+    hint = (
+        f"buquet does not expand {variable[0]} in a URL. Write the value itself, or set BUQUET_URL "
+        "in your shell."
+    )
+    path = Path(url.removeprefix("sqlite:///"))
+    is_folder = variable[0] not in path.name and not is_missing(path.parent)
+    if url.startswith("sqlite:") and is_missing(path) and not is_folder:
+        raise ConfigurationError(hint)
+    show.warn(hint)
+
+
+def warn_if_missing(store: Store) -> None:
+    """Warn if a store holds no queue, since a mistyped name looks like an empty one."""
+    if isinstance(path := getattr(store, "path", None), Path):
+        if is_missing(path):
+            show.warn(f"There is no file {str(path)!r} yet, so the queue is empty.")
+        return
+    with suppress(StoreAccessDenied):  # the command itself may need no permission to list
+        if not any(store.list(prefix, limit=1) for prefix in _SIGNS_OF_USE):
+            show.warn(f"No queue found at {url_of(store)}. Check the bucket and the prefix.")

@@ -1,4 +1,4 @@
-"""Reads task ids from stdin: plain lines, the output of `buquet list`, or CSV."""
+"""Resolves the task ids that were typed, or piped in as lines, `buquet list` output or CSV."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from collections.abc import Iterable, Iterator
 
 from buquet.cli import reading
 from buquet.cli.output import show
-from buquet.errors import InvalidOptions
+from buquet.client.query.ids import whole_id
+from buquet.client.queue import Queue
+from buquet.errors import BuquetError, InvalidOptions, StoreError
 
 _WHOLE = re.compile(r"(?:[0-9a-f]-?){32}", re.IGNORECASE)
 _SHORT = re.compile(r"[0-9a-f]{4}[0-9a-f-]{0,31}", re.IGNORECASE)
@@ -59,3 +61,34 @@ def _rows(text: str) -> Iterator[list[str]]:
             yield [cell.strip().strip("'") for cell in row]
     except csv.Error as error:
         raise InvalidOptions(f"Can't read the ids on stdin: {error}. Pass one per line.") from error
+
+
+def find_ids(queue: Queue, typed: Iterable[str]) -> tuple[list[str], list[BuquetError]]:
+    """Return the whole ids, and an error for each task that was not found.
+
+    A `-` stands for the ids on stdin.
+
+    Raises:
+        StoreError: if the store can't be used.
+    """
+    found: list[str] = []
+    errors: list[BuquetError] = []
+    for each in read_ids(typed):
+        try:
+            found.append(whole_id(queue.inspector, each))
+        except StoreError:
+            raise
+        except BuquetError as error:
+            errors.append(error)
+    return found, errors
+
+
+def find_dependencies(queue: Queue, typed: Iterable[str]) -> list[str]:
+    """Return the whole ids of `--depends-on`.
+
+    Raises:
+        InvalidOptions: if there are none: the command before the pipe may have failed.
+    """
+    if found := [whole_id(queue.inspector, each) for each in read_ids(typed)]:
+        return found
+    raise InvalidOptions("--depends-on found no ids on stdin. Nothing was submitted.")

@@ -34,11 +34,11 @@ from buquet.client.handler import HandlerOptions
 from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
 from buquet.concurrency.fork import renew_lock_after_fork
-from buquet.contrib.immediate import site_drain
 from buquet.errors import ConfigurationError
 from buquet.store.location import OPTIONS, QUEUE_OPTIONS, url_of
 from buquet.testing import sandbox
 from buquet.worker import Worker
+from buquet.worker.worker import join_of
 
 logger = logging.getLogger(__name__)
 
@@ -156,8 +156,10 @@ class Buquet(Registry):
                 queue.hooks.contexts.append(partial(_context_of, ref(app)))
                 super()._bind(queue, unless_bound=False)
                 if queue.immediate is not None:
-                    make = partial(self._worker_on, queue, app)
-                    queue.immediate.fallbacks.append(site_drain(queue.immediate, make))
+                    join = sandbox.worker_per_test(
+                        queue.immediate, lambda: join_of(self._worker_on(queue, app))
+                    )
+                    queue.immediate.fallbacks.append(join)
         return queue
 
     def worker(self, app: Flask, **settings: Any) -> Worker:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
-from buquet.client.query.stats import Stats, ignoring_queue_pauses
+from buquet.client.query.stats import Stats, ignoring_queue_pauses, late_in
 from buquet.client.query.tally import Counts
 from buquet.core import texts
 from buquet.core.backlog import Backlog
@@ -15,11 +15,21 @@ from buquet.core.records import EVERYTHING, QUEUE, WorkerRecord
 from buquet.dashboard import filters
 from buquet.dashboard.chart import chart
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.order import Order
 from buquet.dashboard.page import Page
 from buquet.dashboard.snapshot import LOOK_EVERY, Snapshot
-from buquet.dashboard.summary import summary
-from buquet.dashboard.widgets import View, ago, bar, button, hidden, notice, short, table, wrappable
+from buquet.dashboard.widgets import (
+    Order,
+    View,
+    ago,
+    bar,
+    button,
+    hidden,
+    late_warning,
+    notice,
+    short,
+    table,
+    wrappable,
+)
 
 MOST_TASKS = 20
 """How many running tasks of a worker are shown."""
@@ -278,3 +288,53 @@ def _running(view: View, record: WorkerRecord) -> Markup | None:
     ]
     left = len(record.running) - len(shown)
     return tag.ul(shown, tag.li(f"and {texts.count(left, 'more', 'more')}") if left else None)
+
+
+# --- the summary
+
+NOBODY = "Tasks are ready, but no worker is alive. Start one to run them."
+
+
+def summary(view: View, found: Snapshot) -> Markup:
+    """Return the numbers of all types together. Each leads to its tasks."""
+    waiting, workers = found.stats.unfinished.values(), found.stats.workers
+    ready = sum(each.ready for each in waiting)
+    near = sum(each.near_expiration for each in waiting)
+    oldest = min((each.oldest_due_at for each in waiting if each.oldest_due_at), default=None)
+
+    def tile(name: str, value: int, note: object, status: TaskStatus, **query: str) -> Markup:
+        text = found.stats.marked(value, status)
+        return tag.div(
+            tag.dt(name),
+            tag.dd(
+                tag.a(text, href=view.link("tasks", status=status, **query)),
+                class_=status if value else None,
+            ),
+            tag.dd(note, class_="note"),
+        )
+
+    def lately(status: TaskStatus) -> Markup:
+        ended = sum(found.stats.ended.get(status, {}).values())
+        return tile(status.capitalize(), ended, "in the last day", status)
+
+    since = markup("oldest: ", ago(oldest, found.now)) if oldest else None
+    by = f"on {texts.count(workers, 'worker')}"
+    return markup(
+        _worker_warning(found.stats),
+        late_warning(late_in(found.stats)),
+        tag.dl(
+            tile("Ready", ready, since, TaskStatus.PENDING),
+            tile("Deadline near", near, "within 5 minutes", TaskStatus.PENDING, sort="Deadline"),
+            tile("Running", found.stats.running, by, TaskStatus.RUNNING),
+            lately(TaskStatus.FAILED),
+            lately(TaskStatus.EXPIRED),
+            class_="tiles",
+        ),
+    )
+
+
+def _worker_warning(stats: Stats) -> Markup | None:
+    if not stats.workers and any(each.ready for each in stats.unfinished.values()):
+        return tag.p(NOBODY, class_="warning")
+    text = f"No running worker has a handler for {texts.some(stats.unserved, 400)}."
+    return tag.p(text, class_="warning") if stats.unserved else None

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import datetime
+from itertools import islice
 
 from buquet.client.change.actions import ACTIONS
+from buquet.client.query.tree import Node
 from buquet.core import keys, texts, timing
 from buquet.core.batch import task_in
 from buquet.core.durations import count_seconds, format_duration
@@ -18,7 +20,6 @@ from buquet.core.model import (
 from buquet.dashboard.changes import deadline_field, dependents_field
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page
-from buquet.dashboard.related import dependencies, dependents
 from buquet.dashboard.snapshot import LOOK_EVERY
 from buquet.dashboard.widgets import (
     LONGEST_TEXT,
@@ -32,7 +33,9 @@ from buquet.dashboard.widgets import (
     hidden,
     label_of,
     short,
+    state,
     when,
+    wrappable,
 )
 
 LONGEST_DETAIL = 500
@@ -158,3 +161,45 @@ def _detail(name: str, value: object) -> Markup:
     text = str(value)[:LONGEST_DETAIL]
     label = name.replace("_", " ")
     return tag.div(f"{label}: {text}", class_="error" if name == "error" else None)
+
+
+# --- dependencies and dependents
+
+MOST_DEPENDENTS = 20
+
+
+def dependencies(view: View, task: Task) -> Markup | None:
+    """Return the tree of a task's dependencies."""
+    root = view.queue.inspector.tree(task)
+    if not root.total:
+        return None
+    done = tag.progress(value=root.completed, max=root.total, aria_label="Dependencies completed")
+    return markup(tag.h2("Depends on"), tag.p(done, " ", root.progress), _branches(view, root))
+
+
+def dependents(view: View, task: Task) -> Markup | None:
+    """Return the first tasks that depend on a task."""
+    found = view.queue.inspector.dependents(task.id)
+    items = [tag.li(_link(view, each)) for each in islice(found, MOST_DEPENDENTS)]
+    more = tag.li("and more") if next(found, None) else None
+    return markup(tag.h2("Needed by"), tag.ul(items, more, class_="tree")) if items else None
+
+
+def _branches(view: View, node: Node) -> Markup | None:
+    items = [
+        tag.li(
+            _link(view, each.task) if each.task else f"{short(each.id)} is gone",
+            tag.span(f" {each.progress}", class_="note") if each.children else None,
+            _branches(view, each),
+        )
+        for each in node.children
+    ]
+    more = tag.li(f"{node.hidden:,} more", class_="note") if node.hidden else None
+    return tag.ul(items, more, class_="tree") if node.total else None
+
+
+def _link(view: View, task: Task) -> Markup:
+    name = wrappable(view.request.name_of(task))
+    return markup(
+        state(task), " ", tag.a(name, f" {short(task.id)}", href=view.link("tasks", task.id))
+    )

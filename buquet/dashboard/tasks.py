@@ -25,9 +25,9 @@ from buquet.core.model import (
 )
 from buquet.dashboard import filters
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.order import Order
 from buquet.dashboard.page import Page, Redirect
 from buquet.dashboard.widgets import (
+    Order,
     View,
     ago,
     button,

@@ -17,7 +17,7 @@ from buquet.core.model import Task
 from buquet.core.records import Progress
 from buquet.errors import BuquetError, TaskTimeout
 from buquet.process.rebuilding import rebuild
-from buquet.worker.execute.call import call_handler
+from buquet.worker.execute.context import call_handler
 from buquet.worker.execute.isolation.blueprint import Blueprint, Parts
 from buquet.worker.execute.isolation.channel import (
     STOP_SIGNALS,
@@ -28,8 +28,7 @@ from buquet.worker.execute.isolation.channel import (
     Started,
 )
 from buquet.worker.execute.isolation.failures import Failure
-from buquet.worker.execute.process_exit import end_if_forked, flush_output
-from buquet.worker.execute.processes import current_folder
+from buquet.worker.execute.processes import current_folder, end_if_forked, flush_output
 from buquet.worker.execute.tracebacks import describe
 from buquet.worker.jobs import Claim
 from buquet.worker.signals import answering

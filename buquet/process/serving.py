@@ -6,8 +6,7 @@ import signal
 import sys
 
 from buquet.process import exporter, lifeline, starting, stdout
-from buquet.process.ending import Leave
-from buquet.process.exits import DONE
+from buquet.process.exits import DONE, Leave
 from buquet.process.loading import require_current_folder
 from buquet.process.service import Service
 from buquet.process.supervisor import Plan, Supervisor

@@ -22,7 +22,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from buquet.clock import Clock, Event, SystemClock
-from buquet.process.ending import TIDY_SECONDS, last_resort
+from buquet.process.exits import TIDY_SECONDS, last_resort
 from buquet.process.lifeline import NOW, Lifeline
 from buquet.worker.signals import answering
 

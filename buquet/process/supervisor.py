@@ -30,13 +30,22 @@ from attrs import define, field, frozen
 from buquet.clock import Clock, SystemClock
 from buquet.concurrency.backoff import backoff_seconds
 from buquet.process import lifeline
-from buquet.process.ending import AT_ONCE_SECONDS, EXIT_SECONDS, TIDY_SECONDS
-from buquet.process.exits import DONE, FAILED, INTERRUPTED, LEFT, NO_STORE, REPLACE, USAGE
+from buquet.process.exits import (
+    AT_ONCE_SECONDS,
+    DONE,
+    EXIT_SECONDS,
+    FAILED,
+    INTERRUPTED,
+    LEFT,
+    NO_STORE,
+    REPLACE,
+    TIDY_SECONDS,
+    USAGE,
+)
 from buquet.process.lifeline import Lifeline
 from buquet.process.stopping import AT_ONCE, GRACEFULLY, HINT, StopRequests, hearing
 from buquet.worker import health
-from buquet.worker.execute.process_exit import ending
-from buquet.worker.execute.processes import python_command
+from buquet.worker.execute.processes import ending, python_command
 
 logger = logging.getLogger(__name__)
 

@@ -18,8 +18,18 @@ from buquet.core import texts
 from buquet.core.durations import format_duration
 from buquet.errors import BuquetError, ConfigurationError
 from buquet.process import exporter, lifeline, stderr, stdout
-from buquet.process.ending import AT_ONCE_SECONDS, EXIT_SECONDS, TIDY_SECONDS, Leave, last_resort
-from buquet.process.exits import DONE, FAILED, LEFT, REPLACE, one_line
+from buquet.process.exits import (
+    AT_ONCE_SECONDS,
+    DONE,
+    EXIT_SECONDS,
+    FAILED,
+    LEFT,
+    REPLACE,
+    TIDY_SECONDS,
+    Leave,
+    last_resort,
+    one_line,
+)
 from buquet.process.lifeline import Lifeline
 from buquet.process.loading import load_worker
 from buquet.process.reload import SourceWatcher, culprits

@@ -10,12 +10,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import lru_cache
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from attrs import define, evolve, field
 
 from buquet.client.hooks import Hook
+from buquet.client.immediate import Immediate
+from buquet.client.loop import Join
 from buquet.client.queue import Queue
 from buquet.errors import ConfigurationError
 from buquet.store import MemoryStore
@@ -24,7 +26,6 @@ from buquet.store.location import S3_OPTIONS, url_of
 PLACE = ("url", "bucket", "prefix", "path")
 """The options of `connect` that say where a store is."""
 
-_T = TypeVar("_T")
 
 _RUNNERS = ("_pytest.", "unittest.suite", "django.test.runner")
 
@@ -131,10 +132,16 @@ def require_store_of_test(queue: Queue, advice: str) -> None:
         )
 
 
-def once_per_test(make: Callable[[], _T]) -> Callable[[], _T]:
-    """Return a function that remembers what it has made until another test begins."""
-    cached = lru_cache(maxsize=1)(lambda _sandbox: make())
-    return lambda: cached(_current())
+def worker_per_test(immediate: Immediate, make: Callable[[], Join]) -> Join:
+    """Return a site's worker for immediate mode. Each test gets a new one, with unused rates."""
+
+    @lru_cache(maxsize=1)
+    def worker_of(_: Sandbox | None) -> Join:
+        join = make()
+        immediate.workers.remove(join)  # where it would outlast the test
+        return join
+
+    return lambda loop: worker_of(_current())(loop)  # noqa: PLW0108 -- made on first use
 
 
 def is_test_run() -> bool:

@@ -29,8 +29,8 @@ from buquet.worker.claim.claims import Claims
 from buquet.worker.claim.shared_limits import SharedLimits
 from buquet.worker.dispatcher import Chore, Dispatcher, Job
 from buquet.worker.events import Events, RunReport
-from buquet.worker.execute.isolation.pool import ChildPool
-from buquet.worker.execute.process_exit import end_if_forked
+from buquet.worker.execute.isolation.children import ChildPool
+from buquet.worker.execute.processes import end_if_forked
 from buquet.worker.execute.runner import Runner
 from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
 from buquet.worker.expiry import Expiry

@@ -33,7 +33,7 @@ from buquet.store.check import check_store
 from buquet.worker.drain import Drain
 from buquet.worker.events import RunReport
 from buquet.worker.execute.isolation.blueprint import Parts
-from buquet.worker.execute.isolation.pool import ChildPool
+from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.execute.processes import importing
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.run import Run, once_there

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from buquet import Queue, RetryPolicy, Worker
-from buquet.worker.execute.isolation import child
+from buquet.worker.execute.isolation import children
 from tests.helpers import wait_until
 from tests.integration.processes import as_process_1, end, worker_process
 from tests.isolation import app
@@ -25,7 +25,7 @@ needs_waitid = pytest.mark.skipif(not hasattr(os, "waitid"), reason="This Python
 
 @pytest.fixture
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(child, "REACTION_SECONDS", 0)
+    monkeypatch.setattr(children, "REACTION_SECONDS", 0)
 
 
 @pytest.mark.usefixtures("_impatient")

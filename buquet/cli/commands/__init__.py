@@ -30,7 +30,7 @@ COMMANDS = {
     "pause": "pause:pause",
     "resume": "pause:resume",
     "prune": "prune:prune",
-    "compact": "compact:compact",
+    "compact": "prune:compact",
     "worker": "worker:worker",
     "sweep": "sweep:sweep",
     "sweeper": "sweeper:sweeper",

@@ -8,8 +8,17 @@ from typing import Annotated, Any
 import typer
 from attrs import asdict, field, frozen
 
-from buquet.cli.find import find_dependencies, find_ids
-from buquet.cli.options import Delay, DependsOn, DryRun, ExpiresAt, NewTtl, ScheduleAt, TaskIds, Ttl
+from buquet.cli.options import (
+    Delay,
+    DependsOn,
+    DryRun,
+    ExpiresAt,
+    NewTtl,
+    ScheduleAt,
+    TaskIds,
+    Ttl,
+    parse_reason,
+)
 from buquet.cli.output import lists, show
 from buquet.cli.output.report import (
     code_of_many,
@@ -17,9 +26,9 @@ from buquet.cli.output.report import (
     named_if_output_is_lost,
     report_new,
 )
-from buquet.cli.parsers import parse_reason
 from buquet.cli.selection import Which
 from buquet.cli.session import Session
+from buquet.cli.task_ids import find_dependencies, find_ids
 from buquet.client.change.actions import ACTIONS
 from buquet.client.change.cancel import CancelReport
 from buquet.client.change.update import ChangeReport

@@ -18,10 +18,9 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 import typer
 from attrs import evolve
 
+from buquet.cli.options import whole
 from buquet.cli.output import show
-from buquet.cli.parsers import whole
-from buquet.cli.session import Session
-from buquet.cli.url_checks import warn_if_missing
+from buquet.cli.session import Session, warn_if_missing
 from buquet.client.queue import Queue
 from buquet.clock import SystemClock
 from buquet.errors import ConfigurationError, StoreError

@@ -10,7 +10,7 @@ import typer
 
 from buquet.cli.options import QueueNames, listed
 from buquet.cli.output import show
-from buquet.cli.queue_names import learn_from_app
+from buquet.cli.selection import learn_from_app
 from buquet.cli.session import Session
 from buquet.client.query.stats import ignoring_queue_pauses
 from buquet.client.queue import Queue

@@ -1,4 +1,4 @@
-"""The command `prune`."""
+"""The commands that free space: `prune` and `compact`."""
 
 from __future__ import annotations
 
@@ -10,10 +10,13 @@ from attrs import asdict
 
 from buquet.cli.options import QueueNames, Statuses, duration, listed
 from buquet.cli.output import show
-from buquet.cli.queue_names import select
+from buquet.cli.selection import select
 from buquet.cli.session import Session
 from buquet.core.texts import count
+from buquet.errors import ConfigurationError
 from buquet.process.exits import FAILED
+from buquet.store.sqlite import SqliteStore
+from buquet.store.sqlite.compact import compact as compact_file
 
 _WHY_KEPT = {
     "kept": "a batch is deleted as a whole, and other tasks in it are unfinished or do not match",
@@ -65,3 +68,23 @@ def prune(
     if report.errors:
         show.error("Some batches could not be read. The log above names them.")
         raise typer.Exit(FAILED)
+
+
+def compact(session: Session) -> None:
+    """Shrink a SQLite file that is not in use.
+
+    It also converts a file of version 0.2 or earlier to the smaller layout.
+
+    Example: buquet compact --url sqlite:///queue.db
+    """
+    with session.queue() as queue:
+        store = queue.store
+    if not isinstance(store, SqliteStore):
+        raise ConfigurationError("Only a SQLite file can be compacted. On S3, use buquet prune.")
+    store.close()
+    compact_file(store.path)
+    size = store.path.stat().st_size
+    if session.as_json:
+        show.say_json({"bytes": size})
+    else:
+        show.say(f"bytes: {size}")

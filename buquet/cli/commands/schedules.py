@@ -18,12 +18,13 @@ from buquet.cli.options import (
     Timeout,
     WorkerTarget,
     duration,
+    one_of,
+    parse_span,
     time,
 )
 from buquet.cli.output import lists, show
 from buquet.cli.output.report import named_if_output_is_lost
 from buquet.cli.output.tables import detail, show_columns
-from buquet.cli.parsers import one_of, parse_span
 from buquet.cli.reading import read_input
 from buquet.cli.session import Session
 from buquet.cli.settings import settings_of

@@ -13,7 +13,7 @@ from rich.text import Text
 from buquet.cli.options import QueueNames, listed
 from buquet.cli.output import show
 from buquet.cli.output.tables import cell, fitting, squeezed
-from buquet.cli.queue_names import select, warn_of_unknown
+from buquet.cli.selection import select, warn_of_unknown
 from buquet.cli.session import Session
 from buquet.client.query.stats import Stats, late_in
 from buquet.client.query.tally import Counts, total

@@ -6,7 +6,6 @@ from typing import Annotated
 
 import typer
 
-from buquet.cli.find import find_dependencies
 from buquet.cli.options import (
     Delay,
     DependsOn,
@@ -23,6 +22,7 @@ from buquet.cli.output import show
 from buquet.cli.output.report import named_if_output_is_lost, report_new
 from buquet.cli.reading import read_input
 from buquet.cli.session import Session
+from buquet.cli.task_ids import find_dependencies
 from buquet.client.submit.options import SubmitOptions
 from buquet.errors import InvalidOptions
 

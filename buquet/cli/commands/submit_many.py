@@ -2,20 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Annotated, BinaryIO
+import re
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
+from typing import Annotated, Any, BinaryIO, cast
 
 import typer
 from attrs import define, field
 
-from buquet.cli.commands.task_file import Portion, TaskFile
+from buquet.cli import reading
+from buquet.cli.options import parse_moment, parse_span, whole
 from buquet.cli.output import show
 from buquet.cli.output.report import named_if_output_is_lost
-from buquet.cli.session import Session
+from buquet.cli.session import Call, Session
+from buquet.client.query.ids import whole_id
 from buquet.client.queue import Queue
-from buquet.core import texts
+from buquet.client.submit.grouping import OPEN_BYTES
+from buquet.client.submit.options import SubmitOptions
+from buquet.core import payload, texts
 from buquet.core.model import Task
-from buquet.errors import SubmitManyError, UniqueConflict, shortened
+from buquet.errors import (
+    BuquetError,
+    InvalidOptions,
+    StoreError,
+    SubmitManyError,
+    UniqueConflict,
+    shortened,
+)
 from buquet.process.exits import INTERRUPTED, NOT_ALLOWED
 from buquet.process.stopping import until_told_to_stop
 
@@ -122,3 +135,134 @@ def _check_all(session: Session, queue: Queue, source: BinaryIO) -> int:
     total = sum(map(len, TaskFile(queue, source, session.stored_call).portions(PORTION)))
     source.seek(begin)
     return total
+
+
+# --- reading the file: JSON Lines, or one JSON array
+
+FAULTS_SHOWN = 10
+
+_OPTIONS: dict[str, tuple[str, Callable[[str], Any]]] = {
+    "key": ("idempotency_key", str),
+    "ttl": ("ttl", parse_span),
+    "expires_at": ("expires_at", parse_moment),
+    "delay": ("delay", parse_span),
+    "schedule_at": ("schedule_at", parse_moment),
+    "priority": ("priority", whole(-100, 100)),
+    "max_retries": ("max_retries", whole(0, 1_000_000)),
+    "timeout": ("timeout_seconds", lambda text: parse_span(text).total_seconds()),
+    "on_dependency_failure": ("on_dependency_failure", str),
+}
+"""The other fields that a line may have: the option of `submit` and the parser of each."""
+
+_FIELDS = ("type", "input", "depends_on", *_OPTIONS)
+
+_OF_TASK = re.compile(r"^tasks\[0\](\.|: )")
+"""The start of an error that says which of many tasks is wrong."""
+
+Portion = dict[int, Call]
+"""Tasks by the numbers of their lines or items."""
+
+
+@define
+class TaskFile:
+    """One pass over a file of tasks."""
+
+    queue: Queue
+    source: BinaryIO
+    stored_call: Callable[[Call], Call]
+    unit: str = "line"
+    """What the numbers count, for messages."""
+    is_partly_submitted: bool = False
+    _keys: dict[tuple[str, str], tuple[int, int]] = field(factory=dict, init=False)
+    """For each type and key, its first line and the hash of that line's input."""
+    _ids: dict[str, str] = field(factory=dict, init=False)
+    """The dependencies that have been looked up, as they were typed and in full."""
+
+    def portions(self, most: int) -> Iterator[Portion]:
+        """Yield checked tasks, up to `most` at a time.
+
+        Raises:
+            InvalidOptions: if some of a portion are not valid; says which, and why.
+        """
+        lines: dict[int, bytes] = {}
+        size = 0
+        for number, line in self._lines():
+            lines[number] = line
+            size += len(line)
+            if len(lines) == most or size > OPEN_BYTES:
+                yield self._checked(lines)
+                lines, size = {}, 0
+        if lines:
+            yield self._checked(lines)
+
+    def _lines(self) -> Iterator[tuple[int, bytes]]:
+        rest, start = reading.chunks(self.source), b""
+        for chunk in rest:
+            start += chunk
+            if start.strip() or len(start) > reading.MIB:
+                break
+        chunks = chain([start], rest)
+        if not start.lstrip().startswith(b"["):
+            return ((number, line) for number, line in reading.lines(chunks) if line.strip())
+        self.unit = "item"
+        items = reading.parse_json(reading.joined(chunks, "The array"), "The array")
+        return enumerate(map(payload.dumps, items), 1)
+
+    def _checked(self, lines: dict[int, bytes]) -> Portion:
+        tasks: Portion = {}
+        faults: list[str] = []
+        now = self.queue.now()
+        for number, line in lines.items():
+            try:
+                task = _parse(reading.parse_json(line, "it"), self._whole_id)
+                tasks[number] = self.stored_call(task)
+                next(self.queue.intake.items([tasks[number]], {}, now))
+                self._check_key(number, task)
+            except StoreError:
+                raise
+            except (BuquetError, typer.BadParameter) as error:
+                text = _OF_TASK.sub("", shortened(str(error))).rstrip(".")
+                faults.append(f"{self.unit} {number:,}: {text}")
+        if faults:
+            hidden = len(faults) - FAULTS_SHOWN
+            more = f"; and {hidden:,} more" if hidden > 0 else ""
+            start = f" from {self.unit} {min(lines):,} on" if self.is_partly_submitted else ""
+            raise InvalidOptions(
+                f"Fix {'; '.join(faults[:FAULTS_SHOWN])}{more}. Nothing{start} was submitted."
+            )
+        return tasks
+
+    def _whole_id(self, typed: str) -> str:
+        if typed not in self._ids:
+            self._ids[typed] = whole_id(self.queue.inspector, typed)
+        return self._ids[typed]
+
+    def _check_key(self, number: int, task: Call) -> None:
+        task_type, input, options = task
+        if (key := options.get("idempotency_key")) is not None:
+            digest = hash(payload.canonical(input))
+            first, known = self._keys.setdefault((task_type, key), (number, digest))
+            if known != digest:
+                raise InvalidOptions(
+                    f"{self.unit} {first:,} has the key {key!r} with a different input"
+                )
+
+
+def _parse(given: Any, find: Callable[[str], str]) -> Call:
+    if not isinstance(given, dict) or "type" not in given:
+        raise InvalidOptions('not an object with a "type"')
+    options: dict[str, Any] = {}
+    for name, value in given.items():
+        if name in _OPTIONS and value is not None:
+            option, parse = _OPTIONS[name]
+            try:
+                options[option] = parse(str(value))
+            except typer.BadParameter as error:
+                raise InvalidOptions(f"{name}: {error.message}") from error
+        elif name not in _FIELDS:
+            raise InvalidOptions(f"unknown field {name!r}; valid fields: {', '.join(_FIELDS)}")
+    if (ids := given.get("depends_on")) is not None:
+        options["depends_on"] = [
+            find(str(each)) for each in (ids if isinstance(ids, list) else [ids])
+        ]
+    return given["type"], given.get("input"), cast(SubmitOptions, options)

@@ -10,13 +10,12 @@ import typer
 from attrs import define, evolve, field
 from rich.text import Text
 
-from buquet.cli.find import find_ids
 from buquet.cli.output import show
 from buquet.cli.output.report import code_of_many
 from buquet.cli.output.tables import cell, squeezed, status_cell
-from buquet.cli.queue_names import select, warn_of_unknown
-from buquet.cli.selection import Which
+from buquet.cli.selection import Which, select, warn_of_unknown
 from buquet.cli.session import Session
+from buquet.cli.task_ids import find_ids
 from buquet.client.query.selection import Selection
 from buquet.client.queue import Queue
 from buquet.clock import Clock, SystemClock

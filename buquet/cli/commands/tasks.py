@@ -13,16 +13,14 @@ import typer
 from attrs import evolve
 
 from buquet.cli.commands.stats import note_pauses
-from buquet.cli.find import find_ids
-from buquet.cli.options import TaskId, TaskIds, duration
+from buquet.cli.options import TaskId, TaskIds, duration, one_of
 from buquet.cli.output import lists, show, tables
 from buquet.cli.output.lists import Layout, parse_fields
 from buquet.cli.output.report import code_of_many
-from buquet.cli.output.tree import show_tree, tree_as_json
-from buquet.cli.parsers import one_of
-from buquet.cli.queue_names import learn_from_app, select, warn_of_unknown
-from buquet.cli.selection import Which
+from buquet.cli.output.tables import show_tree, tree_as_json
+from buquet.cli.selection import Which, learn_from_app, select, warn_of_unknown
 from buquet.cli.session import Session
+from buquet.cli.task_ids import find_ids
 from buquet.client.query.ended import KEPT_BATCHES
 from buquet.client.query.ids import or_first, whole_id
 from buquet.client.query.late import Late

@@ -28,7 +28,7 @@ from buquet.cli.commands.workers import running_line, with_rest
 from buquet.cli.options import QueueNames, listed
 from buquet.cli.output import show
 from buquet.cli.output.tables import fitting
-from buquet.cli.queue_names import select
+from buquet.cli.selection import select
 from buquet.cli.session import Session
 from buquet.client.query import stats
 from buquet.client.query.queue_names import QueueFilter

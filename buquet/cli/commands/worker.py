@@ -17,8 +17,8 @@ from buquet.cli.options import (
     WorkerTarget,
     duration,
     listed,
+    whole,
 )
-from buquet.cli.parsers import whole
 from buquet.cli.session import Session
 from buquet.cli.settings import settings_of
 from buquet.core.durations import format_duration

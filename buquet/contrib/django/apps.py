@@ -1,13 +1,19 @@
-"""The app, which has the commands of `manage.py`."""
+"""The Django app, and its system checks of the site's settings and schedules."""
 
 from __future__ import annotations
 
-from django.apps import AppConfig
-from django.core import checks
+from contextlib import suppress
+from typing import Any
 
-from buquet.contrib.django.checks import check_backends, check_time_zones
+from django.apps import AppConfig
+from django.conf import settings
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+
+from buquet.contrib.django.config import QueueConfig
+from buquet.contrib.django.loading import import_tasks, import_urls
 from buquet.contrib.django.queues import queue_opened, real_places
-from buquet.contrib.django.site import HAS_DJANGO_TASKS
+from buquet.contrib.django.site import HAS_DJANGO_TASKS, backend_of, entries, tasks
 from buquet.contrib.django.worker import prepare_queue
 
 
@@ -27,3 +33,46 @@ class BuquetConfig(AppConfig):  # type: ignore[misc]  # Django has no types
             from buquet.contrib.django import compat  # noqa: F401, PLC0415 -- it needs them
         else:
             checks.register(check_backends)
+
+
+_UTC = ("UTC", "GMT", "UCT", "Universal", "Zulu")
+
+
+def check_backends(**_: Any) -> list[checks.CheckMessage]:
+    """Check `TASKS` on a site without `django.tasks`, which would otherwise do so."""
+    found: list[checks.CheckMessage] = []
+    for alias, entry in entries().items():
+        try:
+            backend = backend_of(alias)
+        except ImproperlyConfigured as error:
+            found.append(checks.Error(str(error), id="buquet.E001"))
+            continue
+        if isinstance(backend, QueueConfig):
+            found += backend.check()
+        else:
+            text = f"TASKS[{alias!r}] has no effect: {entry['BACKEND']} needs django-tasks."
+            hint = "Install django-tasks, or name BuquetBackend itself."
+            found.append(checks.Warning(text, hint=hint, id="buquet.W003"))
+    return found
+
+
+def check_time_zones(**_: Any) -> list[checks.CheckMessage]:
+    """Warn of cron lines that run in UTC on a site whose authors think in another zone."""
+    zone = settings.TIME_ZONE
+    if not zone or zone.removeprefix("Etc/") in _UTC:
+        return []
+    import_urls()  # Django's own check of them may come later
+    with suppress(Exception):  # a module that only workers can import must not block `migrate`
+        import_tasks()
+    return [
+        checks.Warning(
+            f"Schedule {each.name!r} runs at {line!r} in UTC, but TIME_ZONE is {zone!r}.",
+            hint="Pass timezone=settings.TIME_ZONE to @tasks.periodic, or timezone='UTC' to keep "
+            "its times.",
+            id="buquet.W002",
+        )
+        for each in tasks.schedules.values()
+        if (line := each.options.get("cron"))
+        and "TZ=" not in line
+        and "timezone" not in each.options
+    ]

@@ -29,11 +29,11 @@ from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.outbox.backlog import SiteWorker
 from buquet.contrib.django.queues import PREFIX, queue_handlers, share_store, site_hooks
 from buquet.contrib.django.site import DEFAULT, HAS_DJANGO_TASKS, get_queue, tasks, usable_backends
-from buquet.contrib.immediate import site_drain
 from buquet.errors import ConfigurationError
-from buquet.testing.sandbox import require_store_of_test
+from buquet.testing.sandbox import require_store_of_test, worker_per_test
 from buquet.worker import RunReport, TaskContext, Worker
 from buquet.worker.execute.processes import importing
+from buquet.worker.worker import join_of
 
 logger = logging.getLogger(__name__)
 
@@ -79,7 +79,8 @@ def prepare_queue(*, queue: Queue, **_: Any) -> None:
 
         running.send_task_finished(queue)
     if queue.immediate is not None:
-        queue.immediate.fallbacks.append(site_drain(queue.immediate, partial(_worker_of, queue)))
+        join = worker_per_test(queue.immediate, lambda: join_of(_worker_of(queue)))
+        queue.immediate.fallbacks.append(join)
 
 
 def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **settings: Any) -> Worker:

@@ -1,15 +1,17 @@
-"""What handlers, middleware and log records know of the attempt under way."""
+"""Calls a handler in the context of its attempt, in a pool thread or in a child process."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
-from contextvars import ContextVar
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, ExitStack
+from contextvars import ContextVar, copy_context
 from datetime import datetime, timedelta
 from typing import Any, SupportsFloat
 
-from buquet.client.hooks import own
+from buquet.client.handler import Handler
+from buquet.client.hooks import current_task, own
 from buquet.client.queue import Queue
+from buquet.client.typed.losses import Output
 from buquet.client.typed.scalars import is_lazy_text
 from buquet.core import payload
 from buquet.core.model import Task, cached
@@ -18,6 +20,7 @@ from buquet.errors import (
     CancelledError,
     InvalidOptions,
     InvalidPayload,
+    PermanentError,
     plain_number,
 )
 from buquet.worker.jobs import Claim
@@ -138,3 +141,39 @@ class TaskContext:
         shown = text[:PROGRESS_TEXT_LIMIT].encode("utf-8", "replace").decode()
         clamped = min(max(float(part), 0.0), 1.0)
         self._claim.report(Progress(clamped, shown, self.now(), data=payload.copy(data)))
+
+
+def call_handler(
+    handler: Handler, claim: Claim, queue: Queue, middleware: Iterable[Middleware]
+) -> Output:
+    """Return the output of an attempt, as it will be stored.
+
+    Raises:
+        PermanentError: if it can't be stored.
+        BaseException: whatever the handler or the middleware raises.
+    """
+
+    def stored(value: Any) -> Output | InvalidPayload:
+        try:
+            return handler.stored_output(value)
+        except InvalidPayload as error:  # the work is done, and middleware must not undo it
+            return error
+
+    def call() -> Output | InvalidPayload:
+        current_task.set(claim.task)
+        context = TaskContext(claim, queue)
+        attempt_context.set(context)
+        output = None
+        with ExitStack() as stack:
+            for surround in (*middleware, *handler.hooks.middleware):
+                stack.enter_context(surround(context))
+            # A copy: changes that the handler makes must not reach the store.
+            value = handler(handler.input_of(claim.task), context)
+            output = stored(value)  # within the middleware, which may set a lazy string's language
+        return stored(None) if output is None else output  # middleware may swallow an exception
+
+    # In its own context: the next task on this thread does not see what this one sets.
+    output = copy_context().run(call)
+    if isinstance(output, InvalidPayload):
+        raise PermanentError(str(output)) from output
+    return output

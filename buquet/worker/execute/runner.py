@@ -30,11 +30,9 @@ from buquet.errors import (
     retry_delay,
 )
 from buquet.worker.dispatcher import Dispatcher
-from buquet.worker.execute.call import call_handler
-from buquet.worker.execute.context import Middleware
-from buquet.worker.execute.isolation.child import Aborted, Child
-from buquet.worker.execute.isolation.pool import ChildPool
-from buquet.worker.execute.process_exit import end_if_forked
+from buquet.worker.execute.context import Middleware, call_handler
+from buquet.worker.execute.isolation.children import Aborted, Child, ChildPool
+from buquet.worker.execute.processes import end_if_forked
 from buquet.worker.execute.tracebacks import describe, exc_info, traceback_of
 from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
 from buquet.worker.handlers import HandlerRegistry

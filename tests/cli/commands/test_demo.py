@@ -9,8 +9,8 @@ import pytest
 from attrs import evolve
 from rich.cells import cell_len
 
-from buquet.cli.commands import demo, scenes
-from buquet.cli.commands.scenes import SCENES, Scene
+from buquet.cli.commands import demo
+from buquet.cli.commands.demo import SCENES, Scene
 from tests.cli.terminal import on_terminal, without_colours
 
 Cli = Callable[..., Any]
@@ -23,8 +23,7 @@ def short(monkeypatch: pytest.MonkeyPatch) -> list[Scene]:
     kept = [scene for scene in SCENES if scene.task_type in wanted]
     (report,) = (scene for scene in SCENES if scene.task_type == "report")
     kept.append(evolve(report, options={"delay": timedelta(seconds=0.3)}))
-    for module in (demo, scenes):
-        monkeypatch.setattr(module, "SCENES", kept)
+    monkeypatch.setattr(demo, "SCENES", kept)
     return kept
 
 

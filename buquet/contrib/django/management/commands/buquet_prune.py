@@ -7,7 +7,7 @@ from typing import Any
 from attrs import asdict
 from django.core.management.base import CommandError, CommandParser
 
-from buquet.cli.parsers import parse_span
+from buquet.cli.options import parse_span
 from buquet.contrib.django.management.arguments import for_argparse
 from buquet.contrib.django.management.base import QueueCommand, names, relay_before_prune
 from buquet.contrib.django.site import get_queue
