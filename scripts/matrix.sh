@@ -14,7 +14,7 @@ fi
 
 # Django and Flask, and the code that depends most on the version of Python.
 django_tests=(
-    tests/{contract,contrib,core,concurrency,client/typed,isolation,process}
+    tests/{contract,contrib,core,concurrency,values,isolation,process}
     tests/client/test_registry.py
     tests/store/{test_interrupted,sqlite/test_sqlite}.py
     tests/worker/test_{error_reports,timeouts,watchdog}.py

@@ -44,7 +44,7 @@ def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
         "store.memory.PAGE": PAGE,
         "client.query.candidates.PAGE": PAGE,
         "client.query.candidates.FEW_OBJECTS": 20 * PAGE,
-        "sweeper.OLDEST": PAGE,
+        "sweeper.sweeper.OLDEST": PAGE,
         "worker.scheduler.scans.PAGE": PAGE,
         "worker.scheduler.scans.SHORT_PAGE": PAGE // 10,
         "worker.scheduler.table.KEPT": 5 * PAGE,

@@ -18,9 +18,9 @@ from attrs import NOTHING, define, fields, frozen, has
 from buquet.cli.output import show
 from buquet.cli.settings import is_typed, overridden
 from buquet.client.queue import Queue, connect
-from buquet.client.submit.options import SubmitOptions
 from buquet.core import keys
 from buquet.errors import ConfigurationError, StoreAccessDenied
+from buquet.handlers.options import SubmitOptions
 from buquet.process import starting
 from buquet.process.loading import EXAMPLE, load_worker, require_current_folder
 from buquet.store import Store

@@ -14,12 +14,13 @@ from attrs import evolve, frozen
 
 from buquet.client.intake import NewTask, Prepared, Submission
 from buquet.client.queue import Queue
-from buquet.client.submit import build, resolve, unique
+from buquet.client.submit import build, unique
 from buquet.client.submit.build import Item
-from buquet.client.submit.options import SubmitOptions
 from buquet.core import keys, payload
 from buquet.core.transitions import Facts
 from buquet.errors import InvalidPayload
+from buquet.handlers import resolve
+from buquet.handlers.options import SubmitOptions
 
 Call = tuple[str, Any, SubmitOptions]
 

@@ -6,11 +6,11 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 from buquet.client import order
-from buquet.client.hooks import current_task
 from buquet.client.order import Place
-from buquet.core.batch import AttemptError, Commit
+from buquet.core.commit import AttemptError, Commit
 from buquet.core.model import Revision, Task, TaskStatus
 from buquet.errors import TaskFailed
+from buquet.events.hooks import current_task
 
 MOST_REPEATS = 1000
 """How often one submit lets a task be put off, or functions submit themselves."""

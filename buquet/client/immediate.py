@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 
 from buquet.client.eager import Changes
 from buquet.client.loop import Join, Loop, current_loop
-from buquet.core.batch import Commit
+from buquet.core.commit import Commit
 from buquet.core.model import Task
 from buquet.errors import ConfigurationError
 

@@ -14,6 +14,7 @@ from typing import Protocol
 from buquet.client import order
 from buquet.client.eager import Eager
 from buquet.client.order import Place
+from buquet.events.hooks import submitter
 
 Bid = tuple[Place, int]
 """The place of a worker's next task, and its rank: of two that have the task, the first wins."""
@@ -55,12 +56,12 @@ class Loop:
     @contextmanager
     def collecting(self) -> Iterator[None]:
         """Receive the submits of this context, and of those that are copied from it."""
-        token, self.is_open = order.submitter.set(self), True
+        token, self.is_open = submitter.set(self), True
         try:
             yield
         finally:
             self.is_open = False
-            order.submitter.reset(token)
+            submitter.reset(token)
             # The order of submits refers to this loop for long.
             self.eager, self._workers, self._members, self._outer = Eager(), {}, {}, None
             self.batches = []
@@ -130,7 +131,7 @@ class Loop:
         one has no other way to hand it to the tasks of a plain `Worker`.
         """
         fresh = Context()
-        fresh.run(order.submitter.set, self)
+        fresh.run(submitter.set, self)
         for variable, value in copy_context().items():
             if variable.name == "flask.app_ctx" and not getattr(value, "has_request", False):
                 fresh.run(variable.set, value)
@@ -139,5 +140,5 @@ class Loop:
 
 def current_loop() -> Loop | None:
     """Return the loop that is under way in this context."""
-    loop = order.submitter.get()
+    loop = submitter.get()
     return loop if isinstance(loop, Loop) and loop.is_open else None

@@ -10,7 +10,6 @@ from __future__ import annotations
 from array import array
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
-from contextvars import ContextVar
 from datetime import datetime, timedelta
 from itertools import count
 from typing import Any, ClassVar, NamedTuple, Protocol
@@ -20,21 +19,11 @@ from attrs import define, field
 from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.model import Task
+from buquet.events.hooks import Owner, submitter
 
 KEPT = 5000
 """Of how many batches the order is remembered: as many as a worker keeps in its table."""
 
-
-class Owner(Protocol):
-    """A loop, which runs the tasks that are submitted within it."""
-
-    is_open: bool
-    batches: list[str]
-    """The ids of those that have been submitted within it."""
-
-
-submitter: ContextVar[Owner | None] = ContextVar("buquet_loop", default=None)
-"""The loop that is to run the tasks which this context submits."""
 
 _serials = count(1)
 

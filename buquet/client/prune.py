@@ -16,7 +16,6 @@ from itertools import chain, compress, islice, takewhile
 from attrs import define, frozen
 
 from buquet.client.query.selection import Selection
-from buquet.client.submit.resolve import span
 from buquet.clock import EPOCH
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys
@@ -24,6 +23,7 @@ from buquet.core.durations import Duration, format_duration
 from buquet.core.index import PRUNED_AFTER
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.errors import BuquetError, InvalidOptions
+from buquet.handlers.resolve import span
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.lock import Lock
 from buquet.ledger.payloads import payload_keys

@@ -9,21 +9,22 @@ from typing import Any, Literal, Self
 
 from attrs import evolve
 
-from buquet.client import lazy_metrics
-from buquet.client.hooks import Hook, Hooks, register, register_middleware
 from buquet.client.immediate import Immediate
 from buquet.client.intake import Intake
 from buquet.client.methods.change import ChangeMethods
 from buquet.client.prune import ALL_ENDED, Pruner, PruneReport
 from buquet.client.query.inspector import Inspector
 from buquet.client.query.selection import StatusName
-from buquet.client.reporter import Reporter
 from buquet.client.schedules.schedules import Schedules
 from buquet.client.submit.coalesce import Coalescer
 from buquet.core import keys
 from buquet.core.durations import Duration
 from buquet.core.records import EVERYTHING, QUEUE, Control, Pause, queue_names
 from buquet.errors import ConfigurationError, InvalidOptions
+from buquet.events import lazy_metrics
+from buquet.events.hooks import Hooks
+from buquet.events.reporter import Reporter
+from buquet.handlers.hooks import Hook, register, register_middleware
 from buquet.ledger.ledger import Ledger
 from buquet.store import Store, open_store
 from buquet.store.defaults import with_defaults

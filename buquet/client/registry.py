@@ -7,9 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Unpack, cast, overload
 
-from buquet.client import capture, naming
-from buquet.client.handler import Handler, HandlerOptions
-from buquet.client.parameters import Parameters
+from buquet.client import capture
 from buquet.client.queue import Queue
 from buquet.client.schedule_sync import Declaration
 from buquet.client.schedules.periodic import (
@@ -18,12 +16,14 @@ from buquet.client.schedules.periodic import (
     ScheduleOptions,
     with_defaults,
 )
-from buquet.client.submit import resolve
-from buquet.client.submit.options import CARRIED_OVER, SubmitOptions
 from buquet.client.task_function import P, R, TaskFunction
-from buquet.client.task_hooks import HookDecorators, TaskHooks
 from buquet.core.owners import Owner
 from buquet.errors import ConfigurationError, InvalidOptions, InvalidPayload
+from buquet.handlers import naming, resolve
+from buquet.handlers.handler import Handler, HandlerOptions
+from buquet.handlers.hooks import HookDecorators, TaskHooks
+from buquet.handlers.options import CARRIED_OVER, SubmitOptions
+from buquet.handlers.parameters import Parameters
 
 
 class Registry(HookDecorators):

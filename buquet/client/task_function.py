@@ -8,14 +8,14 @@ from functools import update_wrapper
 from itertools import count
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast
 
-from buquet.client import capture, naming
-from buquet.client.handler import Handler
-from buquet.client.parameters import Parameters
+from buquet.client import capture
 from buquet.client.queue import Queue
-from buquet.client.submit import resolve
-from buquet.client.submit.options import SubmitOptions
 from buquet.core.model import Task
 from buquet.errors import InvalidOptions, InvalidPayload
+from buquet.handlers import naming, resolve
+from buquet.handlers.handler import Handler
+from buquet.handlers.options import SubmitOptions
+from buquet.handlers.parameters import Parameters
 
 P = ParamSpec("P")
 R = TypeVar("R")

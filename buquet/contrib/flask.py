@@ -30,11 +30,11 @@ from attrs import evolve
 from flask import Flask, current_app, has_app_context
 from flask.cli import ScriptInfo, with_appcontext
 
-from buquet.client.handler import HandlerOptions
 from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
 from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.errors import ConfigurationError
+from buquet.handlers.handler import HandlerOptions
 from buquet.store.location import OPTIONS, QUEUE_OPTIONS, url_of
 from buquet.testing import sandbox
 from buquet.worker import Worker

@@ -9,7 +9,7 @@ import json
 from typing import NamedTuple
 
 from buquet.core import codec, index
-from buquet.core.batch import Commit
+from buquet.core.commit import Commit
 from buquet.core.keys import Entry
 from buquet.core.model import TaskStatus
 

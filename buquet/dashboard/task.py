@@ -9,7 +9,7 @@ from itertools import islice
 from buquet.client.change.actions import ACTIONS
 from buquet.client.query.tree import Node
 from buquet.core import keys, texts, timing
-from buquet.core.batch import task_in
+from buquet.core.commit import task_in
 from buquet.core.durations import count_seconds, format_duration
 from buquet.core.model import (
     Revision,

@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import TypeVar
 
 from buquet.concurrency.fork import Forkable, watch_forks
-from buquet.core.batch import Commit
+from buquet.core.commit import Commit
 from buquet.core.model import Batch
 from buquet.errors import DamagedObject
 

@@ -21,8 +21,8 @@ from prometheus_client import (
     values,
 )
 
-from buquet.client.lazy_metrics import FOLDER
 from buquet.errors import BuquetError
+from buquet.events.lazy_metrics import FOLDER
 
 logger = logging.getLogger(__name__)
 

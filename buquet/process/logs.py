@@ -13,10 +13,10 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any
 
-from buquet.client.hooks import current_task
 from buquet.core import texts
 from buquet.core.moments import rfc3339
 from buquet.core.texts import clean
+from buquet.events.hooks import current_task
 from buquet.process import stderr
 from buquet.worker.execute.tracebacks import shortened
 

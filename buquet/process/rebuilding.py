@@ -18,11 +18,11 @@ from typing import Any, cast
 
 from attrs import evolve
 
-from buquet.client.handler import Handler
-from buquet.client.hooks import Hook
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry
 from buquet.errors import ConfigurationError
+from buquet.handlers.handler import Handler
+from buquet.handlers.hooks import Hook
 from buquet.process.loading import explained
 from buquet.store.location import url_of
 from buquet.worker.execute.isolation.blueprint import Blueprint, HandlerReference, Parts, Script

@@ -15,11 +15,11 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from attrs import define, evolve, field
 
-from buquet.client.hooks import Hook
 from buquet.client.immediate import Immediate
 from buquet.client.loop import Join
 from buquet.client.queue import Queue
 from buquet.errors import ConfigurationError
+from buquet.handlers.hooks import Hook
 from buquet.store import MemoryStore
 from buquet.store.location import S3_OPTIONS, url_of
 

@@ -7,8 +7,8 @@ from typing import Any, Protocol
 from buquet.client import order
 from buquet.client.queue import Queue
 from buquet.client.task_function import TaskFunction
-from buquet.client.typed.encode import matches
 from buquet.core.model import Task
+from buquet.values.encode import matches
 
 ANYTHING: Any = object()
 """Stands for any input."""

@@ -10,12 +10,12 @@ from operator import itemgetter
 from buquet.client.loop import Bid, Loop
 from buquet.client.order import Place, first_place
 from buquet.client.queue import Queue
-from buquet.client.reporter import WorkerHooks
 from buquet.clock import EPOCH
 from buquet.core import index, keys
-from buquet.core.batch import Commit
+from buquet.core.commit import Commit
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.slots import BLOCK
+from buquet.events.reporter import WorkerHooks
 from buquet.store.location import url_of
 from buquet.worker.events import RunReport
 from buquet.worker.handlers import HandlerRegistry

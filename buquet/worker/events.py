@@ -8,7 +8,7 @@ from datetime import datetime
 from attrs import define, field, frozen
 
 from buquet.client.queue import Queue
-from buquet.core.batch import Commit
+from buquet.core.commit import Commit
 from buquet.core.model import TaskStatus
 from buquet.worker.heartbeat import Heartbeat
 

@@ -13,7 +13,7 @@ from attrs import define, field
 from buquet.clock import Event
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, lateness
-from buquet.core.batch import Commit
+from buquet.core.commit import Commit
 from buquet.core.index import Standing
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import WorkerRecord

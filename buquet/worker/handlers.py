@@ -8,12 +8,12 @@ from collections.abc import Collection, Iterable
 
 from attrs import define, field
 
-from buquet.client.handler import Handler
-from buquet.client.limit import Limit, LimitKey
-from buquet.client.naming import aliases
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core.model import Task
 from buquet.errors import ConfigurationError, HandlerOutdated, StoreError
+from buquet.handlers.handler import Handler
+from buquet.handlers.limit import Limit, LimitKey
+from buquet.handlers.naming import aliases
 from buquet.worker.scheduler import Usage
 
 logger = logging.getLogger(__name__)

@@ -8,13 +8,13 @@ from datetime import datetime
 from enum import Enum, auto
 from typing import NamedTuple, Protocol
 
-from buquet.client.limit import Limit
 from buquet.client.order import Place
 from buquet.core import index
 from buquet.core.calls import kind_of
 from buquet.core.keys import Entry
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.slots import LimitRecord
+from buquet.handlers.limit import Limit
 from buquet.ledger.reader import Loaded
 
 LOOK_AGAIN = 5.0

@@ -12,14 +12,14 @@ from itertools import count
 
 from attrs import evolve
 
-from buquet.client import metrics
-from buquet.client.hooks import Hook
 from buquet.client.queue import Queue
-from buquet.client.reporter import WorkerHooks
 from buquet.clock import Clock, Event
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core.records import WorkerRecord
 from buquet.errors import BuquetError, StoreError, StoreUnavailable, TooManyLostThreads
+from buquet.events import metrics
+from buquet.events.reporter import WorkerHooks
+from buquet.handlers.hooks import Hook
 from buquet.ledger.identity import host_name
 from buquet.ledger.ledger import Ledger
 from buquet.sweeper import Sweeper

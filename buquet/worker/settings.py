@@ -11,10 +11,10 @@ from typing import Any
 
 from attrs import field, frozen
 
-from buquet.client.handler import DEFAULT_QUEUE, Handler
 from buquet.core.durations import Duration, format_duration, seconds
 from buquet.core.index import PRUNED_AFTER
 from buquet.errors import ConfigurationError, InvalidOptions
+from buquet.handlers.handler import DEFAULT_QUEUE, Handler
 
 THREADS = 8
 LEASE = timedelta(seconds=60)

@@ -15,19 +15,18 @@ from typing import Any, TypeVar, Unpack
 
 from attrs import evolve
 
-from buquet.client.handler import Handler, HandlerOptions
-from buquet.client.hooks import register
 from buquet.client.immediate import Immediate
 from buquet.client.loop import Join, Loop
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry, with_included
-from buquet.client.reporter import WorkerHooks
 from buquet.client.schedule_sync import Declaration, sync_schedules
-from buquet.client.task_hooks import HookDecorators, TaskHooks, hooks_of
 from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.core.durations import Duration
 from buquet.core.schedule import Schedule
 from buquet.errors import ConfigurationError
+from buquet.events.reporter import WorkerHooks
+from buquet.handlers.handler import Handler, HandlerOptions
+from buquet.handlers.hooks import HookDecorators, TaskHooks, hooks_of, register
 from buquet.ledger.identity import host_name
 from buquet.store.check import check_store
 from buquet.worker.drain import Drain

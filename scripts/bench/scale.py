@@ -14,8 +14,8 @@ from time import perf_counter
 from attrs import frozen
 
 from buquet import Queue, Sweeper
-from buquet.client.handler import Handler
-from buquet.client.reporter import WorkerHooks
+from buquet.events.reporter import WorkerHooks
+from buquet.handlers.handler import Handler
 from buquet.store import MemoryStore, Store
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock

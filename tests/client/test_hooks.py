@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from buquet import Task
-from buquet.client.hooks import Hooks
 from buquet.errors import TaskTimeout
+from buquet.events.hooks import Hooks
 from tests.helpers import World
 
 RAISED = [ValueError, SystemExit, asyncio.CancelledError, GeneratorExit]

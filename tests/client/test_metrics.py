@@ -10,7 +10,7 @@ import pytest
 from prometheus_client import REGISTRY
 
 from buquet import PermanentError, Queue, RescheduleError, Worker
-from buquet.client import metrics
+from buquet.events import metrics
 from buquet.ledger.lock import Lock
 from buquet.store import Change, Conflict
 from buquet.testing import FakeClock, FaultyStore

@@ -12,9 +12,9 @@ import pytest
 from django.db import transaction
 
 from buquet import BuquetError, OnConflict, RetryPolicy, UnknownDependency
-from buquet.client.submit.options import CARRIED_OVER, SubmitOptions
 from buquet.contrib.django import submit_on_commit
 from buquet.core import keys
+from buquet.handlers.options import CARRIED_OVER, SubmitOptions
 from buquet.testing import assert_submitted
 from tests.contract.ways import DECLARE, DIFFERENCES, over
 

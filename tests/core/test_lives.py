@@ -17,7 +17,7 @@ from hypothesis.stateful import (
 
 from buquet import InvalidTransition, RetryPolicy, TaskStatus
 from buquet.core import codec, index, keys, transitions
-from buquet.core.batch import Commit
+from buquet.core.commit import Commit
 from buquet.core.model import Batch, Task
 from buquet.core.transitions import Facts
 from buquet.testing.clock import START

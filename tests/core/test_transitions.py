@@ -22,7 +22,7 @@ from buquet import (
     TaskStatus,
 )
 from buquet.core import transitions
-from buquet.core.batch import Commit
+from buquet.core.commit import Commit
 from buquet.core.model import Task
 from buquet.core.moments import rfc3339
 from buquet.core.transitions import KEPT_REVISIONS, Facts

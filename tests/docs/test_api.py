@@ -12,7 +12,7 @@ from attrs import fields
 import buquet
 import buquet.testing
 from buquet import Queue, Task, TaskContext, Worker, errors
-from buquet.client.submit.options import SubmitOptions
+from buquet.handlers.options import SubmitOptions
 from buquet.store.s3 import S3Store
 from tests.docs.reading import ROOT
 

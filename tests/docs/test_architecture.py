@@ -13,7 +13,9 @@ from tests.docs.reading import DOCUMENTS, ROOT, blocks, name_of
 
 ARCHITECTURE = ROOT / "docs" / "architecture.md"
 PATHS = re.compile(r"`((?:tests|buquet|examples)/[\w/.*]+)`")
-INSIDE = re.compile(r"`((?:store|worker|cli|client|process|testing)/[\w/]+\.py)`")
+INSIDE = re.compile(
+    r"`((?:cli|client|core|events|handlers|ledger|process|store|sweeper|testing|values|worker)/[\w/]+\.py)`"
+)
 
 
 def contract(container: str) -> list[str]:

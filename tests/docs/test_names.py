@@ -31,10 +31,10 @@ from buquet import (
 )
 from buquet.cli.app import app
 from buquet.cli.settings import options_of
-from buquet.client.handler import HandlerOptions
 from buquet.client.query.selection import Filters
 from buquet.client.schedules.schedules import ScheduleOptions
-from buquet.client.submit.options import Deadline, SubmitOptions
+from buquet.handlers.handler import HandlerOptions
+from buquet.handlers.options import Deadline, SubmitOptions
 from buquet.process.exporter import NUMBER as METRICS
 from buquet.process.lifeline import VARIABLE as LIFELINE
 from buquet.process.supervisor import PATH_VARIABLE

@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from buquet.ledger import blocked
+from buquet.sweeper import blocked
 from tests.fleet.fleet import MONTH, PRICES
 from tests.fleet.test_workflows import one_thread
 

@@ -270,7 +270,7 @@ FAULTS = [
     ),
     noticed(
         "a handler has no shared limit",
-        "client.handler.Handler.limit",
+        "handlers.handler.Handler.limit",
         returns(None),
         test_shared_limits.test_limits_work_on_a_store_that_takes_a_second,
     ),

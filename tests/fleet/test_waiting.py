@@ -5,8 +5,8 @@ from datetime import timedelta
 import pytest
 
 from buquet import Limit
-from buquet.client.limit import LimitKey
 from buquet.core.slots import Holder, LimitRecord
+from buquet.handlers.limit import LimitKey
 from buquet.ledger.limit_records import SavedLimit
 from buquet.worker.scheduler import grants, table
 from tests.fleet.test_order import CLAIM, POLL_MAX

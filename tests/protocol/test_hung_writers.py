@@ -8,8 +8,9 @@ from contextlib import suppress
 import pytest
 
 from buquet import StoreUnavailable
-from buquet.client.submit import build, resolve
+from buquet.client.submit import build
 from buquet.core.keys import minute_of, parse_entry
+from buquet.handlers import resolve
 from buquet.store import Conflict, Stored
 from buquet.testing import Crash, FaultyStore
 from tests.helpers import World

@@ -17,7 +17,7 @@ import pytest
 
 from buquet import Queue, RetryPolicy, Sweeper, Worker, connect
 from buquet.cli.commands.top import _screen
-from buquet.core.batch import Commit
+from buquet.core.commit import Commit
 from buquet.core.keys import DOORBELL
 from buquet.ledger import reader
 from buquet.ledger.lock import Lock

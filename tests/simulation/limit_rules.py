@@ -13,9 +13,9 @@ from itertools import combinations
 from attrs import define, field, frozen
 
 from buquet import Limit, Task, TaskStatus
-from buquet.client.limit import LimitKey
 from buquet.core import keys
 from buquet.core.records import WorkerRecord
+from buquet.handlers.limit import LimitKey
 from tests.simulation.engine import START
 from tests.simulation.plan import Plan
 from tests.simulation.witness import Rules, Violation, Witness, report

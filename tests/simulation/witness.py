@@ -14,8 +14,8 @@ from typing import Any, NoReturn
 from attrs import define, evolve, field
 
 from buquet.core import keys
-from buquet.core.batch import Commit
 from buquet.core.codec import decode_batch, decode_schedule, decode_worker
+from buquet.core.commit import Commit
 from buquet.core.keys import Entry
 from buquet.core.model import Batch, Revision, Task, TaskStatus
 from buquet.core.records import EVERYTHING, WorkerRecord

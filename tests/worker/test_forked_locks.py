@@ -8,8 +8,8 @@ import pytest
 from prometheus_client import generate_latest
 
 from buquet import connect
-from buquet.client import metrics
 from buquet.concurrency.shield import shielded
+from buquet.events import metrics
 from buquet.process import stderr
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")

@@ -12,10 +12,10 @@ from attrs import evolve
 
 import buquet
 from buquet import Limit
-from buquet.client.handler import Handler
 from buquet.core import keys
 from buquet.core.records import WorkerRecord
 from buquet.core.slots import Holder, LimitRecord
+from buquet.handlers.handler import Handler
 from buquet.store import Listed
 from buquet.worker.jobs import Claim
 from buquet.worker.messages import LimitRequest, Reason, ScanKind

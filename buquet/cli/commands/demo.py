@@ -24,11 +24,11 @@ from rich.text import Text
 from buquet.cli.output import lists, show, tables
 from buquet.cli.session import Session
 from buquet.client.queue import Queue, connect
-from buquet.client.submit.options import SubmitOptions
 from buquet.core import texts
 from buquet.core.model import Task, TaskStatus
 from buquet.core.retry import RetryPolicy
 from buquet.errors import PermanentError, RetryableError
+from buquet.handlers.options import SubmitOptions
 from buquet.process.exits import FAILED
 from buquet.worker import TaskContext, Worker
 

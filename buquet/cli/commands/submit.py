@@ -23,8 +23,8 @@ from buquet.cli.output.report import named_if_output_is_lost, report_new
 from buquet.cli.reading import read_input
 from buquet.cli.session import Session
 from buquet.cli.task_ids import find_dependencies
-from buquet.client.submit.options import SubmitOptions
 from buquet.errors import InvalidOptions
+from buquet.handlers.options import SubmitOptions
 
 
 def submit(  # noqa: PLR0913 -- each is an option of the command

@@ -18,7 +18,6 @@ from buquet.cli.session import Call, Session
 from buquet.client.query.ids import whole_id
 from buquet.client.queue import Queue
 from buquet.client.submit.grouping import OPEN_BYTES
-from buquet.client.submit.options import SubmitOptions
 from buquet.core import payload, texts
 from buquet.core.model import Task
 from buquet.errors import (
@@ -29,6 +28,7 @@ from buquet.errors import (
     UniqueConflict,
     shortened,
 )
+from buquet.handlers.options import SubmitOptions
 from buquet.process.exits import INTERRUPTED, NOT_ALLOWED
 from buquet.process.stopping import until_told_to_stop
 

@@ -28,7 +28,7 @@ from buquet.client.query.listing import PAGE_REQUESTS, REPORTED
 from buquet.client.queue import Queue
 from buquet.core import keys, texts, timing
 from buquet.core.backlog import is_late
-from buquet.core.batch import task_in
+from buquet.core.commit import task_in
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.moments import json_values
 from buquet.core.records import QUEUE, WorkerRecord, pauses_of, queue_of

@@ -9,13 +9,13 @@ from attrs import Factory, frozen
 
 from buquet.client.change.order import dependencies_first
 from buquet.client.change.update import require_ended
-from buquet.client.submit import resolve
-from buquet.client.submit.options import Deadline, SubmitOptions
 from buquet.core import transitions
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import Task, TaskStatus
 from buquet.core.transitions import Facts
 from buquet.errors import InvalidOptions
+from buquet.handlers import resolve
+from buquet.handlers.options import Deadline, SubmitOptions
 
 
 @frozen(kw_only=True)

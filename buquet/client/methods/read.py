@@ -12,7 +12,7 @@ from buquet.client.query.inspector import Inspector
 from buquet.client.query.selection import Filters, MoreFilters, Selection, StatusName
 from buquet.client.query.stats import Stats
 from buquet.core import keys
-from buquet.core.batch import task_in
+from buquet.core.commit import task_in
 from buquet.core.model import Revision, Task
 from buquet.core.records import Progress, WorkerRecord
 from buquet.ledger.ledger import Ledger

@@ -10,7 +10,7 @@ from datetime import timedelta
 from buquet.clock import Event
 from buquet.concurrency.shield import shielded
 from buquet.core import keys
-from buquet.core.batch import Commit, task_in
+from buquet.core.commit import Commit, task_in
 from buquet.core.model import Task
 from buquet.errors import InvalidOptions, WaitTimeout, in_seconds
 from buquet.ledger.ledger import Ledger

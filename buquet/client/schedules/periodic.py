@@ -8,8 +8,6 @@ from typing import Any, TypedDict, cast
 
 from attrs import field, frozen
 
-from buquet.client.submit import resolve
-from buquet.client.submit.options import CARRIED_OVER, SubmitOptions
 from buquet.clock import EPOCH
 from buquet.core import cron, keys, payload
 from buquet.core.defaults import note_of
@@ -20,6 +18,8 @@ from buquet.core.schedule import CatchUp, Schedule
 from buquet.errors import (
     InvalidOptions,
 )
+from buquet.handlers import resolve
+from buquet.handlers.options import CARRIED_OVER, SubmitOptions
 
 SMALLEST_STEP = timedelta(microseconds=1)
 

@@ -15,11 +15,8 @@ from itertools import takewhile
 
 from attrs import evolve, frozen
 
-from buquet.client.hooks import Hooks
 from buquet.client.schedules.periodic import SMALLEST_STEP
 from buquet.client.submit import build
-from buquet.client.submit.options import CARRIED_OVER
-from buquet.client.submit.resolve import Terms
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys, transitions
 from buquet.core.index import PRUNED_AFTER
@@ -30,6 +27,9 @@ from buquet.errors import (
     DamagedObject,
     StoreUnavailable,
 )
+from buquet.events.hooks import Hooks
+from buquet.handlers.options import CARRIED_OVER
+from buquet.handlers.resolve import Terms
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import Loaded
 from buquet.ledger.schedule_records import Saved, ScheduleRecords

@@ -10,7 +10,6 @@ from typing import Any, Unpack
 
 from attrs import evolve
 
-from buquet.client.hooks import Hooks
 from buquet.client.intake import Intake
 from buquet.client.schedules.periodic import (
     Periodic,
@@ -20,7 +19,7 @@ from buquet.client.schedules.periodic import (
     with_defaults,
 )
 from buquet.client.schedules.planner import AHEAD, Planner
-from buquet.client.submit import build, insert, resolve
+from buquet.client.submit import build, insert
 from buquet.core import cron
 from buquet.core.durations import Duration, seconds
 from buquet.core.model import Task
@@ -31,6 +30,8 @@ from buquet.errors import (
     ScheduleNotFound,
     StoreUnavailable,
 )
+from buquet.events.hooks import Hooks
+from buquet.handlers import resolve
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.payloads import LARGE
 from buquet.ledger.schedule_records import ScheduleRecords

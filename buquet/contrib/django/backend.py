@@ -6,8 +6,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext, suppress
 from typing import Any
 
-from buquet.client.submit import resolve
-from buquet.client.submit.options import SubmitOptions
 from buquet.clock import EPOCH
 from buquet.contrib.django.compat import (
     BaseTaskBackend,
@@ -25,6 +23,8 @@ from buquet.contrib.django.queues import PREFIX
 from buquet.contrib.django.results import is_django_task, result_of, task_of
 from buquet.contrib.django.task import BuquetTask, call_of, split, with_options
 from buquet.errors import InvalidOptions, TaskNotFound
+from buquet.handlers import resolve
+from buquet.handlers.options import SubmitOptions
 
 
 class BuquetBackend(QueueConfig, BaseTaskBackend):  # type: ignore[misc]

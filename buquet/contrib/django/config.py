@@ -10,14 +10,14 @@ from typing import Any, cast
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
-from buquet.client.handler import DEFAULT_QUEUE, HANDLER_ONLY
 from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
-from buquet.client.submit import resolve
-from buquet.client.submit.options import SubmitOptions
 from buquet.contrib.django.queues import PREFIX, open_queue
 from buquet.core import keys
 from buquet.errors import BuquetError, ConfigurationError, InvalidOptions
+from buquet.handlers import resolve
+from buquet.handlers.handler import DEFAULT_QUEUE, HANDLER_ONLY
+from buquet.handlers.options import SubmitOptions
 from buquet.store import location
 
 BACKEND = "buquet.contrib.django.backend.BuquetBackend"

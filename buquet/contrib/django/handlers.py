@@ -15,8 +15,6 @@ from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
 from django.core.signals import setting_changed
 
-from buquet.client.handler import TIMEOUT_SECONDS, Handler, submit_options
-from buquet.client.submit import resolve
 from buquet.contrib.django.compat import (
     InvalidTask,
     Task,
@@ -29,6 +27,8 @@ from buquet.contrib.django.queues import PREFIX, queue_handlers, site_hooks
 from buquet.contrib.django.results import is_django_task, result_of, task_of
 from buquet.core.model import Task as StoredTask
 from buquet.errors import HandlerOutdated
+from buquet.handlers import resolve
+from buquet.handlers.handler import TIMEOUT_SECONDS, Handler, submit_options
 from buquet.worker import TaskContext as Attempt
 
 MOMENT = 0.5

@@ -7,11 +7,11 @@ from inspect import Parameter, Signature
 from itertools import starmap, takewhile
 from typing import Any
 
-from buquet.client.parameters import Parameters
-from buquet.client.typed import round_trip
-from buquet.client.typed.function import signature_of
 from buquet.contrib.django.compat import Task, normalize_json
 from buquet.errors import HandlerOutdated, InvalidPayload
+from buquet.handlers.parameters import Parameters
+from buquet.values import round_trip
+from buquet.values.function import signature_of
 
 RETURN_VALUE = "The return value"
 

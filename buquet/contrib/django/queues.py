@@ -17,13 +17,12 @@ from django.core import mail
 from django.core.signals import setting_changed
 from django.dispatch import Signal
 
-from buquet.client.handler import Handler
-from buquet.client.hooks import Hook
 from buquet.client.queue import Queue, connect
-from buquet.client.task_hooks import TaskHooks
 from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.core.calls import DJANGO
 from buquet.errors import ConfigurationError
+from buquet.handlers.handler import Handler
+from buquet.handlers.hooks import Hook, TaskHooks
 from buquet.store.location import open_store, url_of
 from buquet.testing import sandbox
 

@@ -15,12 +15,10 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 
-from buquet.client.handler import Handler, HandlerOptions
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry
 from buquet.client.schedule_sync import Declaration
 from buquet.client.schedules.periodic import PeriodicOptions
-from buquet.client.submit.options import SubmitOptions
 from buquet.client.task_function import P, R, TaskFunction
 from buquet.contrib.django.config import BACKEND, QueueConfig
 from buquet.contrib.django.queues import DEFAULT as DEFAULT  # noqa: PLC0414 -- exported
@@ -36,6 +34,8 @@ from buquet.contrib.django.queues import (
 )
 from buquet.core.calls import is_call
 from buquet.errors import ConfigurationError
+from buquet.handlers.handler import Handler, HandlerOptions
+from buquet.handlers.options import SubmitOptions
 
 logger = logging.getLogger(__name__)
 

@@ -9,13 +9,8 @@ from difflib import get_close_matches
 from typing import Any, cast
 
 from buquet.client import capture
-from buquet.client.handler import HANDLER_ONLY
 from buquet.client.intake import Prepared
-from buquet.client.submit import resolve
-from buquet.client.submit.options import SubmitOptions
 from buquet.client.task_function import no_attribute
-from buquet.client.typed import round_trip
-from buquet.client.typed.losses import warning
 from buquet.contrib.django.compat import (
     InvalidTask,
     Task,
@@ -29,6 +24,11 @@ from buquet.contrib.django.handlers import make_handler
 from buquet.contrib.django.queues import PREFIX
 from buquet.core import payload
 from buquet.errors import ConfigurationError, InvalidOptions
+from buquet.handlers import resolve
+from buquet.handlers.handler import HANDLER_ONLY
+from buquet.handlers.options import SubmitOptions
+from buquet.values import round_trip
+from buquet.values.losses import warning
 
 TASK_OPTIONS = SubmitOptions.__annotations__.keys() - {"priority", "schedule_at"}
 """The options of a submit, but for those that Django has its own words for."""

@@ -19,7 +19,6 @@ from django.core.exceptions import ImproperlyConfigured
 from django.template.autoreload import reset_loaders
 from django.utils import timezone, translation
 
-from buquet.client.handler import Handler
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry
 from buquet.client.schedule_sync import Declaration
@@ -30,6 +29,7 @@ from buquet.contrib.django.outbox.backlog import SiteWorker
 from buquet.contrib.django.queues import PREFIX, queue_handlers, share_store, site_hooks
 from buquet.contrib.django.site import DEFAULT, HAS_DJANGO_TASKS, get_queue, tasks, usable_backends
 from buquet.errors import ConfigurationError
+from buquet.handlers.handler import Handler
 from buquet.testing.sandbox import require_store_of_test, worker_per_test
 from buquet.worker import RunReport, TaskContext, Worker
 from buquet.worker.execute.processes import importing

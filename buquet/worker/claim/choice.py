@@ -12,9 +12,9 @@ from datetime import datetime
 
 from attrs import define, field
 
-from buquet.client.limit import LimitKey
 from buquet.core.calls import DJANGO
 from buquet.core.model import Batch, Task, TaskStatus
+from buquet.handlers.limit import LimitKey
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.jobs import Claim

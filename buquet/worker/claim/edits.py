@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 
 from buquet.core import transitions
-from buquet.core.batch import Errors
+from buquet.core.commit import Errors
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.transitions import Facts
 from buquet.worker.jobs import Claim, Outcome

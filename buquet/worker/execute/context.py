@@ -8,11 +8,7 @@ from contextvars import ContextVar, copy_context
 from datetime import datetime, timedelta
 from typing import Any, SupportsFloat
 
-from buquet.client.handler import Handler
-from buquet.client.hooks import current_task, own
 from buquet.client.queue import Queue
-from buquet.client.typed.losses import Output
-from buquet.client.typed.scalars import is_lazy_text
 from buquet.core import payload
 from buquet.core.model import Task, cached
 from buquet.core.records import Progress
@@ -23,6 +19,10 @@ from buquet.errors import (
     PermanentError,
     plain_number,
 )
+from buquet.events.hooks import current_task, own
+from buquet.handlers.handler import Handler
+from buquet.values.losses import Output
+from buquet.values.scalars import is_lazy_text
 from buquet.worker.jobs import Claim
 
 Middleware = Callable[["TaskContext"], AbstractContextManager[Any]]

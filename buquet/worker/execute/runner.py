@@ -10,12 +10,9 @@ from functools import partial
 
 from attrs import define, field
 
-from buquet.client.hooks import Hook, current_task, is_ctrl_c
 from buquet.client.queue import Queue
-from buquet.client.reporter import NO_THREAD
-from buquet.client.typed.losses import Output, warn
 from buquet.core import durations, transitions
-from buquet.core.batch import AttemptError
+from buquet.core.commit import AttemptError
 from buquet.core.model import Task
 from buquet.core.transitions import Transition
 from buquet.errors import (
@@ -29,6 +26,10 @@ from buquet.errors import (
     StoreUnavailable,
     retry_delay,
 )
+from buquet.events.hooks import current_task, is_ctrl_c
+from buquet.events.reporter import NO_THREAD
+from buquet.handlers.hooks import Hook
+from buquet.values.losses import Output, warn
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.execute.context import Middleware, call_handler
 from buquet.worker.execute.isolation.children import Aborted, Child, ChildPool

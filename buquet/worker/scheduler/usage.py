@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 
-from buquet.client.handler import Handler
-from buquet.client.rate import Rate
+from buquet.handlers.handler import Handler
+from buquet.handlers.rate import Rate
 
 
 class LocalLimit:

@@ -12,12 +12,13 @@ from hypothesis import strategies as st
 
 from buquet import InvalidOptions, InvalidPayload, PayloadTooLarge, RetryPolicy, TaskStatus
 from buquet.client.intake import Intake
-from buquet.client.submit import build, grouping, resolve
+from buquet.client.submit import build, grouping
 from buquet.client.submit.build import Item
 from buquet.client.submit.grouping import BATCH_BYTES
-from buquet.client.submit.options import SubmitOptions
 from buquet.core import index, keys
 from buquet.core.payload import PAYLOAD_LIMIT
+from buquet.handlers import resolve
+from buquet.handlers.options import SubmitOptions
 from buquet.testing.clock import START
 from tests.core.making import facts, make_any, make_task
 from tests.fuzz.effort import for_examples

@@ -26,7 +26,7 @@ LIMITS = "ledger.limit_records.LimitRecords"
 IS_RENEWED = "core.slots.is_renewed"
 CHECKED = "core.dependencies.checked"
 LEDGER = "ledger.ledger.Ledger"
-BLOCKED = "ledger.blocked.BlockedBatches"
+BLOCKED = "sweeper.blocked.BlockedBatches"
 
 
 def _is_cut_short(old, new):

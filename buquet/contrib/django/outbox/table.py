@@ -17,11 +17,12 @@ from django.db import DatabaseError, OperationalError, connections, router, tran
 from django.utils import timezone
 
 from buquet.client.intake import Intake
-from buquet.client.submit import resolve, unique
+from buquet.client.submit import unique
 from buquet.client.submit.build import Item
 from buquet.contrib.django.outbox import threads
 from buquet.core import defaults, id_runs
 from buquet.core.retry import RetryPolicy
+from buquet.handlers import resolve
 
 NAME = "buquet_outbox"
 """The label of the app, and the name of its table."""

@@ -11,10 +11,10 @@ from typing import Any
 
 from attrs import frozen
 
-from buquet.client.handler import Handler
-from buquet.client.hooks import Hook
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry
+from buquet.handlers.handler import Handler
+from buquet.handlers.hooks import Hook
 from buquet.store.location import url_of
 from buquet.worker.execute.isolation.logs import LoggerState, logger_states
 from buquet.worker.execute.isolation.references import Reference, try_dumps

@@ -13,8 +13,8 @@ from typing import Any
 
 from attrs import evolve, fields_dict, frozen
 
-from buquet.client.handler import Handler
 from buquet.errors import RescheduleError
+from buquet.handlers.handler import Handler
 from buquet.worker.execute.isolation.references import SCRIPT, name_of, try_dumps, try_loads
 from buquet.worker.execute.tracebacks import (
     ChildTraceback,

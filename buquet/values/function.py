@@ -10,12 +10,12 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, get_args, get_origin, get_type_hints
 
-from buquet.client.typed import hints, round_trip
-from buquet.client.typed.decode import decode_as_sent
-from buquet.client.typed.encode import encode
-from buquet.client.typed.misfit import Misfit, NewerResult, Unknown, foremost
 from buquet.core.defaults import REFINED, Flagged, flagged, members
 from buquet.errors import InvalidPayload
+from buquet.values import hints, round_trip
+from buquet.values.decode import decode_as_sent
+from buquet.values.encode import encode
+from buquet.values.misfit import Misfit, NewerResult, Unknown, foremost
 
 _RETURN, _OTHERS = "->", "**"
 """Stand for the result and for `**kwargs` among the names of parameters."""

@@ -16,7 +16,7 @@ from prometheus_client.metrics import MetricWrapperBase
 
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core.backlog import Backlog
-from buquet.core.batch import Commit
+from buquet.core.commit import Commit
 from buquet.core.model import Batch, Revision, Task
 from buquet.core.records import WorkerRecord
 

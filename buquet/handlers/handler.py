@@ -13,16 +13,6 @@ from typing import Any, cast
 
 from attrs import field, frozen
 
-from buquet.client.limit import Limit, LimitKey, check_limit, key_for
-from buquet.client.naming import declared_aliases
-from buquet.client.parameters import Parameters, WholeInput
-from buquet.client.rate import Rate, parse_rate
-from buquet.client.submit import resolve
-from buquet.client.submit.options import SubmitOptions
-from buquet.client.task_hooks import TaskHooks
-from buquet.client.typed import schemas
-from buquet.client.typed.losses import Output
-from buquet.client.typed.schemas import Validator
 from buquet.clock import EPOCH
 from buquet.core import keys, payload
 from buquet.core.defaults import input_of
@@ -33,6 +23,16 @@ from buquet.errors import (
     RetryableError,
     in_seconds,
 )
+from buquet.handlers import resolve
+from buquet.handlers.hooks import TaskHooks
+from buquet.handlers.limit import Limit, LimitKey, check_limit, key_for
+from buquet.handlers.naming import declared_aliases
+from buquet.handlers.options import SubmitOptions
+from buquet.handlers.parameters import Parameters, WholeInput
+from buquet.handlers.rate import Rate, parse_rate
+from buquet.values import schemas
+from buquet.values.losses import Output
+from buquet.values.schemas import Validator
 
 TIMEOUT_SECONDS = 300.0
 """How long an attempt may run, unless its handler or its task says otherwise."""

@@ -12,7 +12,6 @@ from typing import TypeVar
 
 from attrs import define, evolve, field, fields
 
-from buquet.client import lazy_metrics
 from buquet.client.prune import Pruner
 from buquet.client.queue import Queue
 from buquet.client.schedules.planner import AHEAD
@@ -20,7 +19,7 @@ from buquet.clock import EPOCH, Event
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys, lateness
 from buquet.core.backlog import Backlog, backlog_of
-from buquet.core.batch import Commit
+from buquet.core.commit import Commit
 from buquet.core.dependencies import RECHECK_EVERY
 from buquet.core.durations import Duration, seconds
 from buquet.core.index import Standing
@@ -28,7 +27,7 @@ from buquet.core.keys import Entry, minute_of
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import WorkerRecord, pauses_of
 from buquet.errors import BuquetError, DamagedObject, StoreError
-from buquet.ledger.blocked import BlockedBatches
+from buquet.events import lazy_metrics
 from buquet.ledger.dependencies import Reads
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.lock import Lock
@@ -37,8 +36,9 @@ from buquet.ledger.watermark import Watermark, recent
 from buquet.store import Listed, walk
 from buquet.store.check import PREFIX as CHECK_PREFIX
 from buquet.store.patience import without_retries
+from buquet.sweeper.blocked import BlockedBatches
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("buquet.sweeper")  # users filter their logs by this name
 
 OLDEST = 1000
 """How many of the oldest due batches a sweep reads, whatever their keys say."""

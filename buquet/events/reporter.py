@@ -12,13 +12,13 @@ from typing import Any
 
 from attrs import define, field
 
-from buquet.client.handler import Handler
-from buquet.client.hooks import Hook, Hooks, about
-from buquet.client.task_hooks import TaskHooks
-from buquet.core.batch import AttemptError, Commit
+from buquet.core.commit import AttemptError, Commit
 from buquet.core.durations import format_duration
 from buquet.core.model import Revision, Task, changed, expiry_error
 from buquet.errors import HandlerOutdated
+from buquet.events.hooks import Hooks, about
+from buquet.handlers.handler import Handler
+from buquet.handlers.hooks import Hook, TaskHooks
 
 # Users filter their logs by these names.
 _worker_log = logging.getLogger("buquet.worker.run")

@@ -9,13 +9,13 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, get_args
 
-from buquet.client.typed import hints
-from buquet.client.typed.flags import flags_of
-from buquet.client.typed.hints import Form
-from buquet.client.typed.misfit import Misfit, Unknown, foremost, unknown_field
 from buquet.core import defaults, payload
 from buquet.core.defaults import OPTIONAL, UNSET, Flagged
 from buquet.errors import InvalidPayload
+from buquet.values import hints
+from buquet.values.flags import flags_of
+from buquet.values.hints import Form
+from buquet.values.misfit import Misfit, Unknown, foremost, unknown_field
 
 
 def write(model: Any, path: str) -> Any:

@@ -18,6 +18,6 @@ def load() -> ModuleType | None:
     """Return the module `metrics`; None if nobody could ever read them."""
     if is_command and not ("prometheus_client" in sys.modules or FOLDER in os.environ):
         return None
-    from buquet.client import metrics  # noqa: PLC0415
+    from buquet.events import metrics  # noqa: PLC0415
 
     return metrics

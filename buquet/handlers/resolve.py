@@ -9,13 +9,13 @@ from uuid import UUID
 
 from attrs import field, frozen
 
-from buquet.client.submit.options import CARRIED_OVER, Deadline, SubmitOptions
 from buquet.core import dependencies, durations, id_runs, keys
 from buquet.core.model import TASK_NUMBERS, Task
 from buquet.core.moments import moment, rfc3339
 from buquet.core.retry import RetryPolicy
 from buquet.core.schedule import Schedule
 from buquet.errors import InvalidOptions, UnknownDependency, in_seconds
+from buquet.handlers.options import CARRIED_OVER, Deadline, SubmitOptions
 
 HEADERS_LENGTH = 16 * 1024
 """How many characters the headers of a task may have, names included."""

@@ -12,11 +12,11 @@ from functools import lru_cache
 from pathlib import PurePath
 from typing import Any, get_args
 
-from buquet.client.typed import hints, models, scalars
-from buquet.client.typed.encode import matches
-from buquet.client.typed.hints import Form
-from buquet.client.typed.misfit import Misfit, Unknown, foremost, invalid, name_of, unknown_field
 from buquet.core import codec, defaults, payload
+from buquet.values import hints, models, scalars
+from buquet.values.encode import matches
+from buquet.values.hints import Form
+from buquet.values.misfit import Misfit, Unknown, foremost, invalid, name_of, unknown_field
 
 Hook = Callable[[Any, Any], Any]
 

@@ -15,12 +15,12 @@ from cattrs.cols import is_any_set, is_sequence, list_structure_factory
 from cattrs.strategies import configure_union_passthrough
 from cattrs.v import format_exception
 
-from buquet.client.typed import hints, models, scalars
-from buquet.client.typed.decode import decode
-from buquet.client.typed.hints import Form
-from buquet.client.typed.misfit import Misfit, invalid
 from buquet.core import codec, payload
 from buquet.errors import InvalidOptions, InvalidPayload
+from buquet.values import hints, models, scalars
+from buquet.values.decode import decode
+from buquet.values.hints import Form
+from buquet.values.misfit import Misfit, invalid
 
 _JSON = (dict, list, str, int, float, bool)
 

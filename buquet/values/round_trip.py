@@ -13,13 +13,13 @@ from contextlib import suppress
 from enum import Enum
 from typing import Any
 
-from buquet.client.typed import hints, scalars
-from buquet.client.typed.decode import decode, decode_as_sent
-from buquet.client.typed.encode import Encoder, encode
-from buquet.client.typed.hints import attributes, has_fields
-from buquet.client.typed.misfit import Misfit
 from buquet.core import defaults, payload
 from buquet.errors import InvalidPayload
+from buquet.values import hints, scalars
+from buquet.values.decode import decode, decode_as_sent
+from buquet.values.encode import Encoder, encode
+from buquet.values.hints import attributes, has_fields
+from buquet.values.misfit import Misfit
 
 _SETS = (set, frozenset)
 _SEQUENCES = (list, tuple, deque)

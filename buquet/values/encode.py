@@ -9,12 +9,12 @@ from collections import deque
 from contextlib import suppress
 from typing import Any
 
-from buquet.client.typed import hints, models, scalars
-from buquet.client.typed.flags import flags_of
-from buquet.client.typed.hints import Form
 from buquet.core import payload
 from buquet.core.defaults import Flagged
 from buquet.errors import InvalidPayload, PayloadTooLarge
+from buquet.values import hints, models, scalars
+from buquet.values.flags import flags_of
+from buquet.values.hints import Form
 
 _LONG = 1000
 """From how many bytes on a part is converted only once: shared parts could take endless time."""

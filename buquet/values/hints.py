@@ -26,7 +26,7 @@ from typing import (
 
 import attrs
 
-from buquet.client.typed import scalars
+from buquet.values import scalars
 
 COLLECTIONS: dict[Any, type] = {
     **dict.fromkeys((abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable), list),

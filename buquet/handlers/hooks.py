@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import functools
+import inspect
+from collections.abc import Callable, Iterable
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from attrs import define, field
 
-from buquet.client.hooks import Hook, register, register_middleware
+from buquet.errors import ConfigurationError
+from buquet.values.function import signature_of
+
+Hook = Callable[..., object]
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -82,3 +88,78 @@ class HookDecorators:
 def hooks_of(owner: HookDecorators) -> TaskHooks:
     """Return what has been registered. Not a method, since it is no public API."""
     return owner._task_hooks  # noqa: SLF001
+
+
+def register(hook: Function, hooks: list[Hook], *takes: str) -> Function:
+    """Add a hook.
+
+    Args:
+        hook: the function.
+        hooks: those to add it to.
+        takes: the names of its arguments.
+
+    Raises:
+        ConfigurationError: if it is no plain function, or takes other arguments.
+    """
+    require_plain(hook)
+    if not _takes(hook, takes):
+        raise ConfigurationError(
+            f"{name_of(hook)} can't be used for this hook: it must take ({', '.join(takes)})."
+        )
+    hooks.append(hook)
+    return hook
+
+
+def register_middleware(surround: Function, middleware: list[Any]) -> Function:
+    """Add a function that returns a context manager, or has one `yield`.
+
+    Raises:
+        ConfigurationError: if it is no plain function.
+    """
+    manager: Any = surround
+    if inspect.isgeneratorfunction(surround):
+        manager = contextmanager(manager)
+    require_plain(manager)
+    middleware.append(manager)
+    return surround
+
+
+def _takes(hook: Hook, arguments: Iterable[str]) -> bool:
+    try:
+        signature_of(hook).bind(*arguments)
+    except TypeError:
+        return False
+    except ValueError:  # a builtin without a signature
+        return True
+    return True
+
+
+def require_plain(function: Callable[..., object]) -> None:
+    """Refuse coroutine and generator functions, since calling one runs nothing.
+
+    Raises:
+        ConfigurationError: saying which, and what to do.
+    """
+    if not callable(function):
+        raise ConfigurationError(f"{function!r} is not a function, and can't be called.")
+    inner: Any = function
+    while isinstance(inner, functools.partial):
+        inner = inner.func
+    for kind, is_kind in _NOT_PLAIN.items():
+        if is_kind(inner) or is_kind(getattr(inner, "__call__", None)):  # noqa: B004 -- its code
+            raise ConfigurationError(
+                f"{name_of(inner)} is {kind}, and calling it runs nothing. "
+                "Make it a plain function; to run a coroutine in it, use asyncio.run()."
+            )
+
+
+def name_of(function: Callable[..., object]) -> str:
+    """Return the name of a function, for messages."""
+    return getattr(function, "__qualname__", repr(function))
+
+
+_NOT_PLAIN: dict[str, Callable[[Any], bool]] = {
+    "a coroutine function (async def)": inspect.iscoroutinefunction,
+    "an asynchronous generator function": inspect.isasyncgenfunction,
+    "a generator function (it has a yield)": inspect.isgeneratorfunction,
+}

@@ -7,19 +7,15 @@ but never its heartbeat, where a slow hook would cost the lease.
 
 from __future__ import annotations
 
-import functools
-import inspect
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Protocol
 
-from buquet.client.order import Owner, submitter
-from buquet.client.typed.function import signature_of
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core import payload
 from buquet.core.model import (
@@ -28,16 +24,26 @@ from buquet.core.model import (
     changed,
     unread,
 )
-from buquet.errors import ConfigurationError, TaskTimeout
+from buquet.errors import TaskTimeout
+from buquet.handlers.hooks import Hook, name_of
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("buquet.client.hooks")  # users filter their logs by this name
 
-Hook = Callable[..., object]
 
 current_task: ContextVar[Task | None] = ContextVar("buquet_task", default=None)
 """The task whose handler is running in this context."""
 
-F = TypeVar("F", bound=Hook)
+
+class Owner(Protocol):
+    """A loop, which runs the tasks that are submitted within it."""
+
+    is_open: bool
+    batches: list[str]
+    """The ids of those that have been submitted within it."""
+
+
+submitter: ContextVar[Owner | None] = ContextVar("buquet_loop", default=None)
+"""The loop that is to run the tasks which this context submits."""
 
 
 class Hooks(Forkable):
@@ -142,81 +148,6 @@ def _call_each(calls: deque[Callable[[], object]]) -> None:
 def about(task: Task) -> dict[str, str]:
     """Return the `extra` of a log record about a task."""
     return {"task_id": task.id, "task_type": task.task_type}
-
-
-def register(hook: F, hooks: list[Hook], *takes: str) -> F:
-    """Add a hook.
-
-    Args:
-        hook: the function.
-        hooks: those to add it to.
-        takes: the names of its arguments.
-
-    Raises:
-        ConfigurationError: if it is no plain function, or takes other arguments.
-    """
-    require_plain(hook)
-    if not _takes(hook, takes):
-        raise ConfigurationError(
-            f"{name_of(hook)} can't be used for this hook: it must take ({', '.join(takes)})."
-        )
-    hooks.append(hook)
-    return hook
-
-
-def register_middleware(surround: F, middleware: list[Any]) -> F:
-    """Add a function that returns a context manager, or has one `yield`.
-
-    Raises:
-        ConfigurationError: if it is no plain function.
-    """
-    manager: Any = surround
-    if inspect.isgeneratorfunction(surround):
-        manager = contextmanager(manager)
-    require_plain(manager)
-    middleware.append(manager)
-    return surround
-
-
-def _takes(hook: Hook, arguments: Iterable[str]) -> bool:
-    try:
-        signature_of(hook).bind(*arguments)
-    except TypeError:
-        return False
-    except ValueError:  # a builtin without a signature
-        return True
-    return True
-
-
-def require_plain(function: Callable[..., object]) -> None:
-    """Refuse coroutine and generator functions, since calling one runs nothing.
-
-    Raises:
-        ConfigurationError: saying which, and what to do.
-    """
-    if not callable(function):
-        raise ConfigurationError(f"{function!r} is not a function, and can't be called.")
-    inner: Any = function
-    while isinstance(inner, functools.partial):
-        inner = inner.func
-    for kind, is_kind in _NOT_PLAIN.items():
-        if is_kind(inner) or is_kind(getattr(inner, "__call__", None)):  # noqa: B004 -- its code
-            raise ConfigurationError(
-                f"{name_of(inner)} is {kind}, and calling it runs nothing. "
-                "Make it a plain function; to run a coroutine in it, use asyncio.run()."
-            )
-
-
-def name_of(function: Callable[..., object]) -> str:
-    """Return the name of a function, for messages."""
-    return getattr(function, "__qualname__", repr(function))
-
-
-_NOT_PLAIN: dict[str, Callable[[Any], bool]] = {
-    "a coroutine function (async def)": inspect.iscoroutinefunction,
-    "an asynchronous generator function": inspect.isasyncgenfunction,
-    "a generator function (it has a yield)": inspect.isgeneratorfunction,
-}
 
 
 def own(task: Task) -> Task:

@@ -8,9 +8,9 @@ from functools import lru_cache
 from itertools import permutations
 from typing import Any, Literal, get_args, get_origin
 
-from buquet.client.typed import hints
-from buquet.client.typed.hints import Form
 from buquet.core.defaults import IMPLIED, OPTIONAL, UNSET
+from buquet.values import hints
+from buquet.values.hints import Form
 
 _VARIES = object()
 _OBJECTS = (Form.RECORD, Form.MODEL, Form.MAPPING, Form.TYPED_DICT)

@@ -10,14 +10,14 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any, Protocol
 
-from buquet.client.hooks import require_plain
-from buquet.client.submit.options import SubmitOptions
-from buquet.client.typed import hints, round_trip
-from buquet.client.typed.function import Annotations, resolve, signature_of
-from buquet.client.typed.losses import warning
-from buquet.client.typed.misfit import Misfit, Unknown
 from buquet.core import payload
 from buquet.errors import ConfigurationError, HandlerOutdated, InvalidPayload, PermanentError
+from buquet.handlers.hooks import require_plain
+from buquet.handlers.options import SubmitOptions
+from buquet.values import hints, round_trip
+from buquet.values.function import Annotations, resolve, signature_of
+from buquet.values.losses import warning
+from buquet.values.misfit import Misfit, Unknown
 
 CONTEXT = "context"
 """The parameter that receives the `TaskContext`. It is not part of the input."""

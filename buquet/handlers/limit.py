@@ -14,9 +14,9 @@ from uuid import UUID
 
 from attrs import field, frozen
 
-from buquet.client.rate import parse_rate
-from buquet.client.typed.function import signature_of
 from buquet.errors import InvalidOptions
+from buquet.handlers.rate import parse_rate
+from buquet.values.function import signature_of
 
 LONGEST_NAME = 128
 

@@ -1,0 +1,1 @@
+"""Turns commits into log lines, hook calls and metrics."""

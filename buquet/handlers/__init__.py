@@ -1,0 +1,1 @@
+"""Declarations of task types: their functions, parameters, options, limits and hooks."""
