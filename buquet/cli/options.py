@@ -12,7 +12,7 @@ from typing import Annotated, Any, TypeVar
 import typer
 
 from buquet.cli.output import show
-from buquet.core import durations, times
+from buquet.core import times
 from buquet.core.model import TaskStatus
 from buquet.core.transitions import NOTE_LIMIT
 from buquet.errors import InvalidOptions
@@ -36,7 +36,7 @@ def _for_typer(parse: Callable[[str], _Value]) -> Callable[[str], _Value]:
 
 
 parse_moment = _for_typer(times.parse_time)
-parse_span = _for_typer(durations.parse_duration)
+parse_span = _for_typer(times.parse_duration)
 
 
 @_for_typer

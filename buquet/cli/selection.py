@@ -18,8 +18,8 @@ from buquet.client.change.actions import Action
 from buquet.client.query.selection import Filters, Selection
 from buquet.client.queue import Queue
 from buquet.core import texts
-from buquet.core.durations import earlier
 from buquet.core.model import TaskStatus
+from buquet.core.times import earlier
 from buquet.errors import BuquetError, InvalidOptions
 from buquet.process.loading import load_worker
 

@@ -19,9 +19,9 @@ from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys
-from buquet.core.durations import Duration, format_duration
 from buquet.core.index import PRUNED_AFTER
 from buquet.core.model import Batch, Task, TaskStatus
+from buquet.core.times import Duration, format_duration
 from buquet.errors import BuquetError, InvalidOptions
 from buquet.handlers.resolve import span
 from buquet.ledger.ledger import Ledger

@@ -18,8 +18,8 @@ from buquet.client.query.selection import StatusName
 from buquet.client.schedules.schedules import Schedules
 from buquet.client.submit.coalesce import Coalescer
 from buquet.core import keys
-from buquet.core.durations import Duration
 from buquet.core.records import EVERYTHING, QUEUE, Control, Pause, queue_names
+from buquet.core.times import Duration
 from buquet.errors import ConfigurationError, InvalidOptions
 from buquet.events import lazy_metrics
 from buquet.events.hooks import Hooks
@@ -27,7 +27,7 @@ from buquet.events.reporter import Reporter
 from buquet.handlers.hooks import Hook, register, register_middleware
 from buquet.ledger.ledger import Ledger
 from buquet.store import Store, open_store
-from buquet.store.defaults import with_defaults
+from buquet.store.base import with_defaults
 from buquet.store.patience import one_operation
 
 

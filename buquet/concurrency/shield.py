@@ -1,4 +1,4 @@
-"""Protects code that holds locks from being interrupted by a timeout.
+"""Protects code that holds locks from being interrupted by a timeout or a signal.
 
 A `TaskTimeout` is raised in a thread wherever it happens to be. If the handler is using its queue,
 that is inside our own code. An exception that arrives just after a lock was taken would leave it
@@ -15,8 +15,10 @@ used here inside a `try`.
 
 from __future__ import annotations
 
+import _thread
 import ctypes
 import os
+import sys
 import threading
 
 
@@ -100,3 +102,24 @@ _local = threading.local()
 
 if hasattr(os, "register_at_fork"):  # the watchdog may hold the lock of the thread that forks
     os.register_at_fork(after_in_child=lambda: setattr(shielded(), "_lock", threading.Lock()))
+
+if sys.version_info < (3, 14):
+    InterruptibleLock = threading.RLock
+else:
+
+    class InterruptibleLock(_thread.RLock):
+        """A reentrant lock for `with`.
+
+        Python 3.14 handles signals when an `__enter__` written in C returns, before the block is
+        guarded. It does not when one written in Python returns. `__exit__` must stay in C.
+        """
+
+        def __enter__(self) -> bool:
+            """Take the lock, or leave it as it was."""
+            before = self._recursion_count()
+            try:
+                return self.acquire()
+            except BaseException:
+                if self._recursion_count() > before:
+                    self.release()
+                raise

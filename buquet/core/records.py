@@ -11,7 +11,7 @@ from typing import Any
 from attrs import field, frozen
 
 from buquet.core.calls import DJANGO
-from buquet.core.moments import aware, moment
+from buquet.core.times import aware, moment
 from buquet.errors import InvalidOptions
 
 EVERYTHING = "*"

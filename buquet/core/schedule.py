@@ -21,9 +21,8 @@ from cronsim import CronSim
 from buquet.core import keys
 from buquet.core.calls import function_of
 from buquet.core.cron import parse_cron, zone
-from buquet.core.durations import format_duration
-from buquet.core.moments import rfc3339
 from buquet.core.retry import RetryPolicy
+from buquet.core.times import format_duration, rfc3339
 from buquet.errors import InvalidOptions
 
 MOST_CAUGHT_UP = 100

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import accumulate
 from typing import Any
 
-from buquet.core.durations import format_duration
+from buquet.core.times import format_duration
 
 _STEPS = (86400, 3600, 60, 1)
 """A day, an hour, a minute and a second."""

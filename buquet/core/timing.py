@@ -1,10 +1,12 @@
-"""How long a task has waited and run, in its latest attempt."""
+"""How long a task has waited and run, and why it did not start by its deadline."""
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 
 from buquet.core.model import Task, TaskStatus
+from buquet.core.records import QUEUE, WorkerRecord, pauses_of, reported_queues
 
 
 def as_of(task: Task, now: datetime) -> datetime:
@@ -42,3 +44,43 @@ def _start(task: Task) -> datetime | None:
 def last_active(run: Task) -> datetime:
     """Return when a run last changed. If it has only been planned, return when it is due."""
     return max(run.updated_at, run.available_at) if run.version == 1 else run.updated_at
+
+
+def why_late(
+    task: Task,
+    paused: Collection[str],
+    workers: Collection[WorkerRecord],
+    declared: Mapping[str, str] | None = None,
+) -> str:
+    """Return the likely cause, for `Task.expiry_reason`.
+
+    `declared` has the queue names of the types whose functions this process knows.
+    """
+    deadline = task.expires_at
+    if deadline is None or deadline <= task.created_at:
+        return "submitted too late"
+    if is_paused(task.task_type, task.name, paused, workers, deadline):
+        return "paused"
+    serving = [
+        each
+        for each in workers
+        if task.task_type in each.task_types and each.started_at < deadline <= each.lease_expires_at
+    ]
+    if not serving and pauses_of(paused, task.task_type, task.name, declared or {}):
+        return "paused"
+    if not serving or task.deferred_since:
+        return "no worker"
+    return "at its limit" if any(task.kind in each.held_back for each in serving) else "backlog"
+
+
+def is_paused(
+    task_type: str,
+    name: str,
+    paused: Collection[str],
+    workers: Collection[WorkerRecord],
+    at: datetime,
+) -> bool:
+    """Return whether a pause covers some tasks, by the queues of the workers alive at a time."""
+    has_queues = any(key.startswith(QUEUE) for key in paused)
+    alive = (each for each in workers if has_queues and at <= each.lease_expires_at)
+    return bool(pauses_of(paused, task_type, name, reported_queues(alive)))

@@ -13,9 +13,8 @@ from buquet.client.change.actions import Action, action_named
 from buquet.client.change.update import ChangeReport
 from buquet.client.query.selection import Selection
 from buquet.core import texts
-from buquet.core.durations import parse_duration
 from buquet.core.model import Task, TaskStatus
-from buquet.core.moments import rfc3339
+from buquet.core.times import parse_duration, rfc3339
 from buquet.dashboard import filters
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page, Redirect

@@ -10,9 +10,8 @@ from attrs import fields_dict, frozen
 
 from buquet.client.query.selection import Filters, Selection
 from buquet.client.queue import Queue
-from buquet.core.durations import earlier
 from buquet.core.model import Task, TaskStatus
-from buquet.core.times import parse_past
+from buquet.core.times import earlier, parse_past
 from buquet.dashboard.page import Request, own_name
 from buquet.errors import InvalidOptions
 

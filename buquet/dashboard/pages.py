@@ -10,7 +10,7 @@ from http import HTTPStatus
 from attrs import evolve
 
 from buquet.client.queue import Queue
-from buquet.core.moments import rfc3339
+from buquet.core.times import rfc3339
 from buquet.dashboard.changes import Form, change, confirmation
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.overview import overview

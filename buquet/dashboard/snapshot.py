@@ -10,7 +10,7 @@ from typing import cast
 from attrs import frozen
 
 from buquet.client.query import stats
-from buquet.client.query.metered import Metered
+from buquet.client.query.listing import Metered
 from buquet.client.query.stats import Stats
 from buquet.client.queue import Queue
 from buquet.concurrency.fork import renew_lock_after_fork

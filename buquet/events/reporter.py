@@ -13,8 +13,8 @@ from typing import Any
 from attrs import define, field
 
 from buquet.core.commit import AttemptError, Commit
-from buquet.core.durations import format_duration
 from buquet.core.model import Revision, Task, changed, expiry_error
+from buquet.core.times import format_duration
 from buquet.errors import HandlerOutdated
 from buquet.events.hooks import Hooks, about
 from buquet.handlers.handler import Handler

@@ -25,13 +25,12 @@ from buquet.errors import (
 )
 from buquet.handlers import resolve
 from buquet.handlers.hooks import TaskHooks
-from buquet.handlers.limit import Limit, LimitKey, check_limit, key_for
+from buquet.handlers.limit import Limit, LimitKey, Rate, check_limit, key_for, parse_rate
 from buquet.handlers.naming import declared_aliases
 from buquet.handlers.options import SubmitOptions
 from buquet.handlers.parameters import Parameters, WholeInput
-from buquet.handlers.rate import Rate, parse_rate
 from buquet.values import schemas
-from buquet.values.losses import Output
+from buquet.values.problems import Output
 from buquet.values.schemas import Validator
 
 TIMEOUT_SECONDS = 300.0

@@ -1,9 +1,10 @@
-"""`Limit`: a limit that all workers share, as code declares it."""
+"""Limits and rates on the starts of tasks, as code declares them."""
 
 from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import Callable, Mapping
 from datetime import date
 from decimal import Decimal
@@ -15,10 +16,33 @@ from uuid import UUID
 from attrs import field, frozen
 
 from buquet.errors import InvalidOptions
-from buquet.handlers.rate import parse_rate
 from buquet.values.function import signature_of
 
+_RATE = re.compile(r"(\d{1,9})/([1-9]\d{0,5})?([smhd])", re.ASCII)
+_PERIODS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+
+
 LONGEST_NAME = 128
+
+
+@frozen
+class Rate:
+    """How many tasks may start in how many seconds."""
+
+    count: int
+    seconds: float
+
+
+def parse_rate(text: Any) -> Rate:
+    """Read a rate such as `10/m` or `100/15m`: whole numbers, and one of s, m, h and d.
+
+    Raises:
+        InvalidOptions: if the text is not a rate.
+    """
+    match = _RATE.fullmatch(text.strip()) if isinstance(text, str) else None
+    if match is None or int(match[1]) == 0:
+        raise InvalidOptions(f"{text!r} is not a rate. Write e.g. 5/s, 10/m, 100/15m or 1000/d.")
+    return Rate(int(match[1]), int(match[2] or 1) * _PERIODS[match[3]])
 
 
 @frozen

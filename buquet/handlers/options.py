@@ -8,8 +8,8 @@ from enum import StrEnum
 from typing import Literal, Protocol, TypedDict
 from uuid import UUID
 
-from buquet.core.durations import Duration
 from buquet.core.retry import RetryPolicy
+from buquet.core.times import Duration
 
 
 class HasId(Protocol):

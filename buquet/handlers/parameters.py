@@ -16,8 +16,7 @@ from buquet.handlers.hooks import require_plain
 from buquet.handlers.options import SubmitOptions
 from buquet.values import hints, round_trip
 from buquet.values.function import Annotations, resolve, signature_of
-from buquet.values.losses import warning
-from buquet.values.misfit import Misfit, Unknown
+from buquet.values.problems import Misfit, Unknown, warning
 
 CONTEXT = "context"
 """The parameter that receives the `TaskContext`. It is not part of the input."""

@@ -9,11 +9,11 @@ from uuid import UUID
 
 from attrs import field, frozen
 
-from buquet.core import dependencies, durations, id_runs, keys
+from buquet.core import dependencies, id_runs, keys, times
 from buquet.core.model import TASK_NUMBERS, Task
-from buquet.core.moments import moment, rfc3339
 from buquet.core.retry import RetryPolicy
 from buquet.core.schedule import Schedule
+from buquet.core.times import moment, rfc3339
 from buquet.errors import InvalidOptions, UnknownDependency, in_seconds
 from buquet.handlers.options import CARRIED_OVER, Deadline, SubmitOptions
 
@@ -250,7 +250,7 @@ def _moment(given: Mapping[str, Any], start: datetime, *names: str) -> datetime 
     # A computed one may have just passed. But a `ttl` of -1 means "never" in other queues.
     if name == "delay" or not isinstance(value, int):
         value = max(_length(value, name), timedelta(0))
-    return durations.later(start, span(value, name), what=name)
+    return times.later(start, span(value, name), what=name)
 
 
 def span(value: Any, name: str) -> timedelta:
@@ -266,9 +266,9 @@ def span(value: Any, name: str) -> timedelta:
 
 
 def _length(value: Any, name: str) -> timedelta:
-    length = durations.seconds(value, what=name)
+    length = times.seconds(value, what=name)
     has_unit = isinstance(value, timedelta) or name.endswith("_seconds")
-    if not has_unit and durations.LIKE_A_TIMESTAMP.fullmatch(f"{length.total_seconds():.0f}"):
+    if not has_unit and times.LIKE_A_TIMESTAMP.fullmatch(f"{length.total_seconds():.0f}"):
         raise InvalidOptions(
             f"{name} must be a duration, but {value!r} looks like a time. Subtract time.time(), "
             "or pass a timedelta."
@@ -277,7 +277,7 @@ def _length(value: Any, name: str) -> timedelta:
 
 
 def _timeout(value: Any) -> float:
-    if durations.seconds(value, what="timeout_seconds") <= timedelta(0):
+    if times.seconds(value, what="timeout_seconds") <= timedelta(0):
         raise InvalidOptions(f"timeout_seconds must be above 0, not {value!r}.")
     return float(in_seconds(value))
 

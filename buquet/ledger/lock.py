@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 
 from buquet.clock import EPOCH
 from buquet.core import codec, keys
-from buquet.core.moments import rfc3339
+from buquet.core.times import rfc3339
 from buquet.ledger.compare_and_set import put_if_unchanged
 from buquet.ledger.ledger import Ledger
 from buquet.store import Stored

@@ -1,8 +1,12 @@
-"""The records of workers: their state, and their leases."""
+"""The records of workers: their names, their state and their leases."""
 
 from __future__ import annotations
 
+import getpass
 import logging
+import os
+import re
+import socket
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -180,3 +184,17 @@ class WorkerRecords:
                 self._leases.clear()
             self._leases[worker_id] = until, now
         return until
+
+
+def default_identity() -> str:
+    """Return user@host, as far as they are known."""
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError):  # a container may have no such user
+        user = f"uid{os.getuid()}" if hasattr(os, "getuid") else "somebody"
+    return f"{user}@{host_name()}"
+
+
+def host_name() -> str:
+    """Return this machine's name, fit for a key."""
+    return re.sub(r"[^A-Za-z0-9_-]+", "-", socket.gethostname())[:60] or "host"

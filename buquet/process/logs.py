@@ -14,8 +14,8 @@ from enum import StrEnum
 from typing import Any
 
 from buquet.core import texts
-from buquet.core.moments import rfc3339
 from buquet.core.texts import clean
+from buquet.core.times import rfc3339
 from buquet.events.hooks import current_task
 from buquet.process import stderr
 from buquet.worker.execute.tracebacks import shortened

@@ -15,7 +15,7 @@ from attrs import define, evolve, field
 
 from buquet.clock import SystemClock
 from buquet.core import texts
-from buquet.core.durations import format_duration
+from buquet.core.times import format_duration
 from buquet.errors import BuquetError, ConfigurationError
 from buquet.process import exporter, lifeline, stderr, stdout
 from buquet.process.exits import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from attrs import field, frozen
 
@@ -18,6 +18,10 @@ COMMIT_TIME_LIMIT = 300.0
 
 PAGE = 1000
 """The most keys that one LIST returns."""
+
+
+REQUIRED = frozenset({"clock", "get", "put", "commit", "delete", "list", "now"})
+"""What every store must have. This never grows: any other member of `Store` has a default."""
 
 
 @frozen
@@ -203,3 +207,27 @@ def walk(store: Store, prefix: str, *, after: str = "") -> Iterator[Listed]:
         if len(page) < PAGE:
             return
         after = page[-1].key
+
+
+def with_defaults(store: Store) -> Store:
+    """Return a store that has every member of `Store`: this one, or a wrapper if it lacks any.
+
+    A subclass of `Store` inherits the defaults. A class that only follows the protocol does not.
+    """
+    lacking = {
+        name: default
+        for name, default in vars(Store).items()
+        if not (name.startswith("_") or name in REQUIRED or hasattr(store, name))
+    }
+    if not lacking:
+        return store
+    # In a class of their own, default methods and properties are bound as inherited ones are.
+    return cast(Store, type(type(store).__name__, (_Wrapper,), lacking)(store))
+
+
+class _Wrapper:
+    def __init__(self, store: Store) -> None:
+        self.__store = store
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.__store, name)

@@ -17,15 +17,15 @@ from buquet.client.queue import Queue
 from buquet.client.schedules.planner import AHEAD
 from buquet.clock import EPOCH, Event
 from buquet.concurrency.fan_out import act_on_each
-from buquet.core import index, keys, lateness
+from buquet.core import index, keys, timing
 from buquet.core.backlog import Backlog, backlog_of
 from buquet.core.commit import Commit
 from buquet.core.dependencies import RECHECK_EVERY
-from buquet.core.durations import Duration, seconds
 from buquet.core.index import Standing
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import WorkerRecord, pauses_of
+from buquet.core.times import Duration, seconds
 from buquet.errors import BuquetError, DamagedObject, StoreError
 from buquet.events import lazy_metrics
 from buquet.ledger.dependencies import Reads
@@ -352,7 +352,7 @@ class Sweeper:
     def _why_late(self, task: Task) -> str:
         paused = self._ledger.control.last.paused
         declared = self._declared_queues() if paused else {}
-        return lateness.why_late(task, paused, self._read_fleet(), declared)
+        return timing.why_late(task, paused, self._read_fleet(), declared)
 
     def _is_left_to_workers(self, entry: Entry) -> bool:
         """Return whether a batch may be waiting for a limit. Workers settle it in its turn."""
@@ -364,7 +364,7 @@ class Sweeper:
         if pauses_of(paused, entry.task_type, entry.name, {}):  # without reading the fleet
             return True
         fleet, now = self._read_fleet(), self._begun
-        return lateness.is_paused(entry.task_type, entry.name, paused, fleet, now) or not any(
+        return timing.is_paused(entry.task_type, entry.name, paused, fleet, now) or not any(
             entry.task_type in each.task_types and not each.is_lapsed_at(now) for each in fleet
         )
 

@@ -11,8 +11,7 @@ from attrs import frozen
 from buquet.clock import Clock
 from buquet.core.keys import DOORBELL
 from buquet.store import Change, Conflict, Listed, Store, Stored
-from buquet.store.base import PAGE, commit_in_steps
-from buquet.store.defaults import with_defaults
+from buquet.store.base import PAGE, commit_in_steps, with_defaults
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ from buquet.core import codec, defaults, payload
 from buquet.values import hints, models, scalars
 from buquet.values.encode import matches
 from buquet.values.hints import Form
-from buquet.values.misfit import Misfit, Unknown, foremost, invalid, name_of, unknown_field
+from buquet.values.problems import Misfit, Unknown, foremost, invalid, name_of, unknown_field
 
 Hook = Callable[[Any, Any], Any]
 

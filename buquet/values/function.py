@@ -15,7 +15,7 @@ from buquet.errors import InvalidPayload
 from buquet.values import hints, round_trip
 from buquet.values.decode import decode_as_sent
 from buquet.values.encode import encode
-from buquet.values.misfit import Misfit, NewerResult, Unknown, foremost
+from buquet.values.problems import Misfit, NewerResult, Unknown, foremost
 
 _RETURN, _OTHERS = "->", "**"
 """Stand for the result and for `**kwargs` among the names of parameters."""

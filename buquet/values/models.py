@@ -15,7 +15,7 @@ from buquet.errors import InvalidPayload
 from buquet.values import hints
 from buquet.values.flags import flags_of
 from buquet.values.hints import Form
-from buquet.values.misfit import Misfit, Unknown, foremost, unknown_field
+from buquet.values.problems import Misfit, Unknown, foremost, unknown_field
 
 
 def write(model: Any, path: str) -> Any:

@@ -19,7 +19,7 @@ from buquet.values import hints, scalars
 from buquet.values.decode import decode, decode_as_sent
 from buquet.values.encode import Encoder, encode
 from buquet.values.hints import attributes, has_fields
-from buquet.values.misfit import Misfit
+from buquet.values.problems import Misfit
 
 _SETS = (set, frozenset)
 _SEQUENCES = (list, tuple, deque)

@@ -12,7 +12,7 @@ from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from buquet.values.misfit import invalid
+from buquet.values.problems import invalid
 
 TYPES = (UUID, Decimal, PurePath, date, time, timedelta)
 

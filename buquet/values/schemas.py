@@ -20,7 +20,7 @@ from buquet.errors import InvalidOptions, InvalidPayload
 from buquet.values import hints, models, scalars
 from buquet.values.decode import decode
 from buquet.values.hints import Form
-from buquet.values.misfit import Misfit, invalid
+from buquet.values.problems import Misfit, invalid
 
 _JSON = (dict, list, str, int, float, bool)
 

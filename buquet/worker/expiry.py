@@ -12,7 +12,7 @@ from attrs import define, field
 
 from buquet.clock import Event
 from buquet.concurrency.fan_out import act_on_each
-from buquet.core import index, lateness
+from buquet.core import index, timing
 from buquet.core.commit import Commit
 from buquet.core.index import Standing
 from buquet.core.model import Batch, Task, TaskStatus
@@ -140,7 +140,7 @@ class Expiry:
     def _why_late(self, limit: str, task: Task) -> str:
         if task.task_type not in self._record.task_types:
             paused = self._ledger.control.last.paused
-            return lateness.why_late(task, paused, self._fleet, self._record.queue_by_type)
+            return timing.why_late(task, paused, self._fleet, self._record.queue_by_type)
         with self._dispatcher.scheduling() as scheduler:
             return scheduler.why_late(task, limit, self._record, self._ledger.latest())
 

@@ -20,8 +20,8 @@ from buquet.errors import BuquetError, StoreError, StoreUnavailable, TooManyLost
 from buquet.events import metrics
 from buquet.events.reporter import WorkerHooks
 from buquet.handlers.hooks import Hook
-from buquet.ledger.identity import host_name
 from buquet.ledger.ledger import Ledger
+from buquet.ledger.worker_records import host_name
 from buquet.sweeper import Sweeper
 from buquet.version import VERSION
 from buquet.worker.claim.claimed_batch import Shared

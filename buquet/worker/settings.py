@@ -11,8 +11,8 @@ from typing import Any
 
 from attrs import field, frozen
 
-from buquet.core.durations import Duration, format_duration, seconds
 from buquet.core.index import PRUNED_AFTER
+from buquet.core.times import Duration, format_duration, seconds
 from buquet.errors import ConfigurationError, InvalidOptions
 from buquet.handlers.handler import DEFAULT_QUEUE, Handler
 

@@ -21,13 +21,13 @@ from buquet.client.queue import Queue
 from buquet.client.registry import Registry, with_included
 from buquet.client.schedule_sync import Declaration, sync_schedules
 from buquet.concurrency.fork import renew_lock_after_fork
-from buquet.core.durations import Duration
 from buquet.core.schedule import Schedule
+from buquet.core.times import Duration
 from buquet.errors import ConfigurationError
 from buquet.events.reporter import WorkerHooks
 from buquet.handlers.handler import Handler, HandlerOptions
 from buquet.handlers.hooks import HookDecorators, TaskHooks, hooks_of, register
-from buquet.ledger.identity import host_name
+from buquet.ledger.worker_records import host_name
 from buquet.store.check import check_store
 from buquet.worker.drain import Drain
 from buquet.worker.events import RunReport

@@ -10,8 +10,8 @@ from typing import Any
 from buquet.store import walk
 from buquet.store.location import url_of
 from buquet.store.s3 import S3Store
-from buquet.store.s3.bucket import read_settings
 from buquet.store.s3.errors import TRIES, judge
+from buquet.store.s3.store import read_settings
 from scripts.try_bucket.result import say
 
 SETTLE = 2.0

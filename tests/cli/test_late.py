@@ -10,7 +10,7 @@ import pytest
 from buquet import Limit, Queue, Sweeper, Worker, connect
 from buquet.cli.commands.top import _screen
 from buquet.client.query import stats
-from buquet.client.query.late import Late
+from buquet.client.query.counts import Late
 from buquet.client.query.selection import Selection
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore

@@ -18,8 +18,8 @@ from buquet import (
 )
 from buquet.core import transitions
 from buquet.core.model import Task, changed
-from buquet.core.moments import moment, rfc3339
 from buquet.core.retry import LONGEST_WAIT
+from buquet.core.times import moment, rfc3339
 from buquet.testing.clock import START
 from tests.core.making import facts, make_any, make_batch, make_running, make_task
 

@@ -24,7 +24,7 @@ from buquet import (
 from buquet.core import transitions
 from buquet.core.commit import Commit
 from buquet.core.model import Task
-from buquet.core.moments import rfc3339
+from buquet.core.times import rfc3339
 from buquet.core.transitions import KEPT_REVISIONS, Facts
 from buquet.errors import CannotRunNow
 from buquet.testing.clock import START

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import strategies as st
 
 from buquet import ConfigurationError, InvalidOptions, Queue, RetryPolicy, Worker, connect
-from buquet.core.durations import format_duration, parse_duration
-from buquet.handlers.rate import parse_rate
+from buquet.core.times import format_duration, parse_duration
+from buquet.handlers.limit import parse_rate
 from buquet.store.location import Location, parse_url
 from buquet.testing import FakeClock
 from tests.fuzz.documents import ODD_NUMBERS, ODD_TEXTS, ODD_VALUES

@@ -9,7 +9,7 @@ import pytest
 from buquet import Queue, StoreUnsuitable, Sweeper, Worker
 from buquet.dashboard import Pages, Request, Viewer
 from buquet.store import Conflict, MemoryStore, Store
-from buquet.store.defaults import REQUIRED, with_defaults
+from buquet.store.base import REQUIRED, with_defaults
 from buquet.testing import FakeClock, FaultyStore
 
 

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from buquet import RetryPolicy
-from buquet.core.durations import format_duration
+from buquet.core.times import format_duration
 from tests.helpers import World
 
 

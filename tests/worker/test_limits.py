@@ -23,7 +23,7 @@ from buquet import (
 from buquet.core.keys import BATCHES, READY
 from buquet.core.model import Batch, Task
 from buquet.core.transitions import Facts, change_tasks
-from buquet.handlers.rate import parse_rate
+from buquet.handlers.limit import parse_rate
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.jobs import Claim

@@ -30,8 +30,7 @@ from buquet.cli.selection import Which
 from buquet.cli.session import Session
 from buquet.cli.task_ids import find_dependencies, find_ids
 from buquet.client.change.actions import ACTIONS
-from buquet.client.change.cancel import CancelReport
-from buquet.client.change.update import ChangeReport
+from buquet.client.change.update import CancelReport, ChangeReport
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.model import Task, TaskStatus

@@ -32,9 +32,9 @@ from buquet.client.queue import Queue
 from buquet.client.schedule_sync import Declaration, sync_schedules
 from buquet.core import texts
 from buquet.core.model import Task
-from buquet.core.moments import json_values, rfc3339
 from buquet.core.owners import FILE, Owner
 from buquet.core.schedule import CatchUp, Schedule
+from buquet.core.times import json_values, rfc3339
 from buquet.core.timing import last_active
 from buquet.process import stdout
 from buquet.process.loading import load_worker

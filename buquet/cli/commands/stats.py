@@ -15,15 +15,15 @@ from buquet.cli.output import show
 from buquet.cli.output.tables import cell, fitting, squeezed
 from buquet.cli.selection import select, warn_of_unknown
 from buquet.cli.session import Session
+from buquet.client.query.counts import Counts, total
 from buquet.client.query.stats import Stats, late_in
-from buquet.client.query.tally import Counts, total
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.backlog import Backlog
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import TaskStatus
-from buquet.core.moments import json_values
 from buquet.core.records import EVERYTHING, QUEUE
+from buquet.core.times import json_values
 
 _ENDED = sorted(INDEXED_STATUSES)
 _UNFINISHED = ("READY", "SCHEDULED", "RETRY", "WAIT", "NEAR", "LATE", "OLDEST", "RUN")

@@ -17,11 +17,10 @@ from buquet.errors import StoreError, StoreUnsuitable
 from buquet.store import Store
 from buquet.store.check import PREFIX, check_conditional_deletes, check_missing_objects, check_store
 from buquet.store.s3 import S3Store
-from buquet.store.s3.bucket import read_settings
+from buquet.store.s3.store import read_settings
 from buquet.store.sqlite import SqliteStore
-from buquet.store.sqlite.checkpoint import has_wal_reset_bug
-from buquet.store.sqlite.filesystem import NETWORK, filesystem_of
-from buquet.store.sqlite.library import require_version
+from buquet.store.sqlite.disk import NETWORK, filesystem_of
+from buquet.store.sqlite.library import has_wal_reset_bug, require_version
 
 CLOCK_OFFSET = timedelta(seconds=5)
 """`doctor` warns of a clock that is further off."""

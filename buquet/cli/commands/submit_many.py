@@ -17,7 +17,7 @@ from buquet.cli.output.report import named_if_output_is_lost
 from buquet.cli.session import Call, Session
 from buquet.client.query.ids import whole_id
 from buquet.client.queue import Queue
-from buquet.client.submit.grouping import OPEN_BYTES
+from buquet.client.submit.build import OPEN_BYTES
 from buquet.core import payload, texts
 from buquet.core.model import Task
 from buquet.errors import (

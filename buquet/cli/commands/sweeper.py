@@ -14,7 +14,7 @@ from buquet.cli.options import LogFormatOption, MetricsHost, MetricsPort, durati
 from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.core import texts
-from buquet.core.durations import format_duration
+from buquet.core.times import format_duration
 from buquet.process import exporter, stdout
 from buquet.process.exits import DONE
 from buquet.process.logs import log_to_stderr

@@ -21,7 +21,7 @@ from buquet.client.queue import Queue
 from buquet.clock import Clock, SystemClock
 from buquet.core import keys, texts
 from buquet.core.model import Revision, Task
-from buquet.core.moments import json_values
+from buquet.core.times import json_values
 from buquet.process import stdout
 from buquet.process.exits import DONE
 from buquet.process.stopping import until_told_to_stop

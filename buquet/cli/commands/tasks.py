@@ -21,17 +21,17 @@ from buquet.cli.output.tables import show_tree, tree_as_json
 from buquet.cli.selection import Which, learn_from_app, select, warn_of_unknown
 from buquet.cli.session import Session
 from buquet.cli.task_ids import find_ids
+from buquet.client.query.counts import Late
 from buquet.client.query.ended import KEPT_BATCHES
 from buquet.client.query.ids import or_first, whole_id
-from buquet.client.query.late import Late
 from buquet.client.query.listing import PAGE_REQUESTS, REPORTED
 from buquet.client.queue import Queue
 from buquet.core import keys, texts, timing
 from buquet.core.backlog import is_late
 from buquet.core.commit import task_in
 from buquet.core.model import Batch, Task, TaskStatus
-from buquet.core.moments import json_values
 from buquet.core.records import QUEUE, WorkerRecord, pauses_of, queue_of
+from buquet.core.times import json_values
 from buquet.errors import InvalidOptions, TaskNotFound, WaitTimeout
 from buquet.process import stdout
 from buquet.process.exits import DONE, FAILED

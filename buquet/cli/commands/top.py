@@ -31,7 +31,7 @@ from buquet.cli.output.tables import fitting
 from buquet.cli.selection import select
 from buquet.cli.session import Session
 from buquet.client.query import stats
-from buquet.client.query.queue_names import QueueFilter
+from buquet.client.query.selection import QueueFilter
 from buquet.client.query.stats import Stats
 from buquet.client.queue import Queue
 from buquet.clock import Clock, SystemClock

@@ -21,7 +21,7 @@ from buquet.cli.options import (
 )
 from buquet.cli.session import Session
 from buquet.cli.settings import settings_of
-from buquet.core.durations import format_duration
+from buquet.core.times import format_duration
 from buquet.process.loading import require_current_folder
 from buquet.process.service import LOOPBACK, Overrides
 from buquet.worker.settings import GRACE, LEASE, POLL_MAX, THREADS

@@ -15,8 +15,8 @@ from buquet.cli.output.tables import cell, fitting, percent, squeezed
 from buquet.cli.session import Session
 from buquet.client.queue import Queue
 from buquet.core import texts
-from buquet.core.moments import json_values
 from buquet.core.records import DEFAULT_QUEUE, Progress, WorkerRecord, reported_queues
+from buquet.core.times import json_values
 
 HEALTHY = "healthy"
 LAPSED = "lapsed"

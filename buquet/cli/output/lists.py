@@ -25,10 +25,9 @@ from buquet.cli.output.tables import (
 )
 from buquet.core import timing
 from buquet.core.backlog import is_retrying
-from buquet.core.durations import format_duration
 from buquet.core.model import Task, TaskStatus, changed, unread
-from buquet.core.moments import rfc3339
 from buquet.core.texts import absolute, clean, payload, relative
+from buquet.core.times import format_duration, rfc3339
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -7,7 +7,7 @@ from typing import Unpack
 
 from attrs import Factory, frozen
 
-from buquet.client.change.order import dependencies_first
+from buquet.client.change.dependencies import dependencies_first
 from buquet.client.change.update import require_ended
 from buquet.core import transitions
 from buquet.core.index import INDEXED_STATUSES

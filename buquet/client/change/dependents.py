@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from attrs import evolve
 
-from buquet.client.change import order, update
+from buquet.client.change import dependencies, update
 from buquet.client.change.update import BulkChange, ChangeReport
 from buquet.core import keys, transitions
 from buquet.core.model import Task, TaskStatus, changed
@@ -22,7 +22,7 @@ def replay_in_order(change: BulkChange, task_ids: Iterable[str]) -> ChangeReport
     def replay(task: Task, facts: Facts) -> Task:
         new = change.transition(task, facts)
         if task.has_dependencies:
-            needs[task.id] = order.needs_of(task)
+            needs[task.id] = dependencies.needs_of(task)
         return new
 
     results = last = update.results_of(evolve(change, transition=replay), ids)
@@ -30,7 +30,7 @@ def replay_in_order(change: BulkChange, task_ids: Iterable[str]) -> ChangeReport
         key: needs[key] for key in ids if key in needs and isinstance(results[key], CannotReplay)
     }
     revived: set[str] = set()
-    for level in order.levels(refused):
+    for level in dependencies.levels(refused):
         revived.update(key for key, each in last.items() if isinstance(each, Task))
         if not revived or any(isinstance(each, StoreError) for each in last.values()):
             break

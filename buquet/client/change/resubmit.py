@@ -7,7 +7,7 @@ from functools import cache, lru_cache
 
 from attrs import evolve
 
-from buquet.client.change import order
+from buquet.client.change.dependencies import levels, needs_of
 from buquet.client.change.update import (
     BulkChange,
     ChangeReport,
@@ -19,7 +19,7 @@ from buquet.client.change.update import (
     results_of,
 )
 from buquet.client.order import Submit
-from buquet.client.submit import build, grouping, insert
+from buquet.client.submit import build, insert
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import dependencies, id_runs, keys, transitions
 from buquet.core.model import Batch, Task, TaskStatus, changed
@@ -78,9 +78,9 @@ def resubmit_many(
 
     numbers = {task.id: number for number, task in enumerate(old)}
     try:
-        for level in order.levels({task.id: order.needs_of(task) for task in old}):
+        for level in levels({task.id: needs_of(task) for task in old}):
             tasks = {numbers[each]: old[numbers[each]] for each in level}
-            groups = grouping.groups(_copies(ledger, tasks, copy_of, new), batch_size)
+            groups = build.groups(_copies(ledger, tasks, copy_of, new), batch_size)
             for _ in act_on_each(store, groups, name="submit"):
                 pass
     except StoreError as error:

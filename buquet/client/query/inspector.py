@@ -11,10 +11,9 @@ from itertools import islice
 from attrs import evolve, field, frozen
 
 from buquet.client.query import listing, stats
-from buquet.client.query.late import Late
+from buquet.client.query.counts import Late
 from buquet.client.query.limit_use import LimitUse, busiest
-from buquet.client.query.queue_names import QueueFilter
-from buquet.client.query.selection import Filters, Selection
+from buquet.client.query.selection import Filters, QueueFilter, Selection
 from buquet.client.query.stats import Stats
 from buquet.client.query.tree import Node, TreeReader
 from buquet.core import doorbell, index, keys

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import heapq
 import math
+import threading
 from collections.abc import Iterable, Iterator
 from datetime import datetime, timedelta
 from itertools import islice
 from operator import attrgetter
-from typing import cast
+from typing import Any, cast
 
 from attrs import evolve
 
 from buquet.client.query import sql
 from buquet.client.query.candidates import Candidate, ListedCandidates
 from buquet.client.query.ended import SORTED_TOGETHER, EndedIndex, ended_at
-from buquet.client.query.metered import Metered, SpentAll
 from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
 from buquet.core import keys
@@ -24,8 +24,8 @@ from buquet.core.keys import Entry, minute_of
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import OF_ONE_BATCH, Loaded
-from buquet.store import Store
-from buquet.store.base import SqlStore
+from buquet.store import Listed, Store, Stored
+from buquet.store.base import PAGE, SqlStore
 
 PAGE_REQUESTS = 140
 """How many requests the first page of a view may make, besides reading workers' records."""
@@ -35,6 +35,44 @@ SHARE_OF_READS = 0.38
 much for pending tasks, since a batch without an object takes two reads."""
 
 REPORTED = "Tasks that ended since their worker's last heartbeat are not at the top yet."
+
+
+class SpentAll(Exception):
+    """Raised when a store has been read as often as it may be."""
+
+
+class Metered:
+    """Counts how often a store is read, and refuses once that is too often.
+
+    Args:
+        store: the store.
+        most: how many times it may be read.
+    """
+
+    def __init__(self, store: Store, most: float = math.inf) -> None:
+        self._store = store
+        self._most = most
+        self._lock = threading.Lock()
+        self.spent = 0
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._store, name)
+
+    def get(self, key: str, *, unless: str | None = None) -> Stored | None:
+        """Read an object, as `Store.get` does."""
+        self._spend()
+        return self._store.get(key, unless=unless)
+
+    def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
+        """List keys, as `Store.list` does."""
+        self._spend()
+        return self._store.list(prefix, after=after, limit=limit)
+
+    def _spend(self) -> None:
+        with self._lock:
+            if self.spent >= self._most:
+                raise SpentAll
+            self.spent += 1
 
 
 class Search:

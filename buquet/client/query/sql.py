@@ -19,9 +19,8 @@ from operator import itemgetter, methodcaller
 from attrs import evolve
 
 from buquet.client.query.candidates import CLOCKS_AGREE, RECENT, Candidate, candidates_of
-from buquet.client.query.late import may_be_late
+from buquet.client.query.counts import Tally, may_be_late
 from buquet.client.query.selection import Selection
-from buquet.client.query.tally import Tally
 from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.backlog import NEAR, Backlog
@@ -29,7 +28,7 @@ from buquet.core.calls import DJANGO, function_of
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import EndedKey, Entry
 from buquet.core.model import DEPENDENCIES, FLAT_KEYS, TaskStatus
-from buquet.core.moments import rfc3339
+from buquet.core.times import rfc3339
 from buquet.store import Listed
 from buquet.store.base import SqlStore
 

@@ -10,13 +10,11 @@ from itertools import chain, islice, takewhile
 
 from attrs import define, evolve, field, frozen
 
-from buquet.client.query import late, listing, sql
+from buquet.client.query import counts, listing, sql
+from buquet.client.query.counts import Counts, Late, Tally, total
 from buquet.client.query.ended import EndedIndex
-from buquet.client.query.late import Late
 from buquet.client.query.limit_use import LimitUse, busiest
-from buquet.client.query.queue_names import QueueFilter
-from buquet.client.query.selection import Selection
-from buquet.client.query.tally import Counts, Tally, total
+from buquet.client.query.selection import QueueFilter, Selection
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys, texts
 from buquet.core.backlog import Backlog, is_late
@@ -319,8 +317,8 @@ class _Census:
                 ledger.pass_over(entry.batch_id, error)
                 return 0
 
-        past = (each for each in entries if late.may_be_late(each, now) and wanted.may_have(each))
-        found = late.by_batch({each.batch_id: each for each in past}.values(), count_in, reads)
+        past = (each for each in entries if counts.may_be_late(each, now) and wanted.may_have(each))
+        found = counts.by_batch({each.batch_id: each for each in past}.values(), count_in, reads)
         self.late_reads = 2 * min(len(found), reads)
         return found
 
@@ -328,7 +326,7 @@ class _Census:
         """Yield each entry with the number of its late tasks."""
         past = []
         for entry in entries:
-            if late.may_be_late(entry, self.now):
+            if counts.may_be_late(entry, self.now):
                 past.append(entry)
             else:
                 yield entry, 0

@@ -11,10 +11,9 @@ from attrs import field, frozen
 from buquet.clock import EPOCH
 from buquet.core import cron, keys, payload
 from buquet.core.defaults import note_of
-from buquet.core.durations import Duration
-from buquet.core.moments import moment
 from buquet.core.retry import RetryPolicy
 from buquet.core.schedule import CatchUp, Schedule
+from buquet.core.times import Duration, moment
 from buquet.errors import (
     InvalidOptions,
 )

@@ -21,9 +21,9 @@ from buquet.client.schedules.periodic import (
 from buquet.client.schedules.planner import AHEAD, Planner
 from buquet.client.submit import build, insert
 from buquet.core import cron
-from buquet.core.durations import Duration, seconds
 from buquet.core.model import Task
 from buquet.core.schedule import Schedule
+from buquet.core.times import Duration, seconds
 from buquet.errors import (
     DamagedObject,
     PayloadTooLarge,

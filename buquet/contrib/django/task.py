@@ -28,7 +28,7 @@ from buquet.handlers import resolve
 from buquet.handlers.handler import HANDLER_ONLY
 from buquet.handlers.options import SubmitOptions
 from buquet.values import round_trip
-from buquet.values.losses import warning
+from buquet.values.problems import warning
 
 TASK_OPTIONS = SubmitOptions.__annotations__.keys() - {"priority", "schedule_at"}
 """The options of a submit, but for those that Django has its own words for."""

@@ -7,10 +7,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from buquet.errors import StoreNotFound, StoreUnavailable
+from buquet.store.sqlite.disk import tightest_disk
 from buquet.store.sqlite.errors import is_busy, is_full, translated
 from buquet.store.sqlite.library import require_version
 from buquet.store.sqlite.pool import TABLE, is_missing
-from buquet.store.sqlite.space import tightest_disk
 
 _LAYOUT = "SELECT sql FROM sqlite_master WHERE name = 'buquet_objects'"
 

@@ -1,8 +1,15 @@
-"""What buquet needs of the SQLite library that Python uses."""
+"""The SQLite library that Python uses: its lowest version, and a way around its WAL-reset bug.
+
+The bug (https://sqlite.org/wal.html#walresetbug) can corrupt a file if one connection commits while
+another starts a checkpoint. Automatic checkpoints allow that, because they run after the write lock
+is released. Ours hold the lock.
+"""
 
 from __future__ import annotations
 
 import sqlite3
+from contextlib import closing, suppress
+from pathlib import Path
 
 from buquet.errors import StoreUnsuitable
 
@@ -12,9 +19,48 @@ LOWEST = (3, 24)
 ADVICE = "Upgrade the system's SQLite, or use a Python that brings its own, as uv's and conda's do."
 
 
+LOG_LIMIT = 4 * 2**20
+"""The size of the log, in bytes, above which a checkpoint is due: about SQLite's own default."""
+
+
 def require_version() -> None:
     """Raise `StoreUnsuitable` if the library is too old."""
     if sqlite3.sqlite_version_info < LOWEST:
         found, lowest = (".".join(map(str, each)) for each in (sqlite3.sqlite_version_info, LOWEST))
         detail = f"Python uses SQLite {found}, and buquet needs {lowest} or newer. {ADVICE}"
         raise StoreUnsuitable("a recent SQLite", detail)
+
+
+def has_wal_reset_bug() -> bool:
+    """Return whether the SQLite library of this process lacks the fix."""
+    version = sqlite3.sqlite_version_info
+    has_backport = (3, 44, 6) <= version < (3, 45) or (3, 50, 7) <= version < (3, 51)
+    return version < (3, 51, 3) and not has_backport
+
+
+def take_over_checkpoints(connection: sqlite3.Connection) -> None:
+    """Limit the log, and turn off the automatic checkpoints of a connection if they are unsafe."""
+    # The log shrinks when it starts over. So it gives back the space of a large write, and its size
+    # tells when the next checkpoint is due.
+    connection.execute(f"PRAGMA journal_size_limit = {LOG_LIMIT}")
+    if has_wal_reset_bug():
+        connection.execute("PRAGMA wal_autocheckpoint = 0")
+
+
+def checkpoint_if_due(connection: sqlite3.Connection, path: Path, log: Path) -> None:
+    """Copy a full log into the file. Call it before a write, which then starts the log over."""
+    try:
+        is_due = has_wal_reset_bug() and log.stat().st_size > LOG_LIMIT
+    except OSError:  # there is no log
+        return
+    if not is_due:
+        return
+    try:
+        connection.execute("BEGIN IMMEDIATE")
+        # A connection can't checkpoint inside its own transaction. After a failure the data is
+        # still in the log, and the next write tries again.
+        with suppress(sqlite3.Error), closing(sqlite3.connect(path, timeout=0)) as other:
+            other.execute("PRAGMA fullfsync = ON")
+            other.execute("PRAGMA wal_checkpoint(PASSIVE)")
+    finally:
+        connection.rollback()

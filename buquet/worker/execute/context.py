@@ -21,7 +21,7 @@ from buquet.errors import (
 )
 from buquet.events.hooks import current_task, own
 from buquet.handlers.handler import Handler
-from buquet.values.losses import Output
+from buquet.values.problems import Output
 from buquet.values.scalars import is_lazy_text
 from buquet.worker.jobs import Claim
 

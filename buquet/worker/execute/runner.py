@@ -11,7 +11,7 @@ from functools import partial
 from attrs import define, field
 
 from buquet.client.queue import Queue
-from buquet.core import durations, transitions
+from buquet.core import times, transitions
 from buquet.core.commit import AttemptError
 from buquet.core.model import Task
 from buquet.core.transitions import Transition
@@ -29,7 +29,7 @@ from buquet.errors import (
 from buquet.events.hooks import current_task, is_ctrl_c
 from buquet.events.reporter import NO_THREAD
 from buquet.handlers.hooks import Hook
-from buquet.values.losses import Output, warn
+from buquet.values.problems import Output, warn
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.execute.context import Middleware, call_handler
 from buquet.worker.execute.isolation.children import Aborted, Child, ChildPool
@@ -178,7 +178,7 @@ class Runner:
     def timed_out(self, claim: Claim) -> Outcome:
         """Return the outcome for a task whose attempt ran too long."""
         error = TimeoutError(
-            f"it ran for longer than {durations.count_seconds(self.timeout_of(claim.task))}"
+            f"it ran for longer than {times.count_seconds(self.timeout_of(claim.task))}"
         )
         return self._failed(claim, error, text=f"timeout: {error}.")
 
@@ -237,8 +237,6 @@ def _deferred(claim: Claim, error: BaseException) -> Outcome:
 
 
 def _reschedule(error: RescheduleError) -> Transition:
-    delay = durations.seconds(error.delay_seconds, what="delay_seconds")
-    extend = durations.seconds(
-        error.extend_expiration_seconds or 0, what="extend_expiration_seconds"
-    )
+    delay = times.seconds(error.delay_seconds, what="delay_seconds")
+    extend = times.seconds(error.extend_expiration_seconds or 0, what="extend_expiration_seconds")
     return partial(transitions.reschedule, delay=delay, extend=max(extend, timedelta(0)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from buquet.handlers.handler import Handler
-from buquet.handlers.rate import Rate
+from buquet.handlers.limit import Rate
 
 
 class LocalLimit:

@@ -12,9 +12,8 @@ from hypothesis import strategies as st
 
 from buquet import InvalidOptions, InvalidPayload, PayloadTooLarge, RetryPolicy, TaskStatus
 from buquet.client.intake import Intake
-from buquet.client.submit import build, grouping
-from buquet.client.submit.build import Item
-from buquet.client.submit.grouping import BATCH_BYTES
+from buquet.client.submit import build
+from buquet.client.submit.build import BATCH_BYTES, Item
 from buquet.core import index, keys
 from buquet.core.payload import PAYLOAD_LIMIT
 from buquet.handlers import resolve
@@ -269,16 +268,16 @@ def numbers(found: Iterator[list[Item]]) -> list[list[int]]:
 
 
 def test_a_group_is_of_one_type_and_limited_in_number() -> None:
-    found = grouping.groups(make_items(*"aabababbb"), 2)
+    found = build.groups(make_items(*"aabababbb"), 2)
 
     assert numbers(found) == [[0, 1], [2, 4], [3, 5], [6, 7], [8]]
 
 
 def test_a_group_has_a_limit_in_bytes_unless_a_single_task_has_more() -> None:
     third = BATCH_BYTES // 3
-    assert numbers(grouping.groups(make_items(*"aaaa", size=third), 99)) == [[0, 1, 2], [3]]
-    assert numbers(grouping.groups(make_items(*"aa", size=BATCH_BYTES), 99)) == [[0], [1]]
-    assert numbers(grouping.groups(make_items(*"aa", size=BATCH_BYTES + 1), 99)) == [[0], [1]]
+    assert numbers(build.groups(make_items(*"aaaa", size=third), 99)) == [[0, 1, 2], [3]]
+    assert numbers(build.groups(make_items(*"aa", size=BATCH_BYTES), 99)) == [[0], [1]]
+    assert numbers(build.groups(make_items(*"aa", size=BATCH_BYTES + 1), 99)) == [[0], [1]]
 
 
 @given(
@@ -290,7 +289,7 @@ def test_every_item_is_in_one_group_in_order_and_no_group_is_too_large(
 ) -> None:
     items = [Item(number, each, None, size) for number, (each, size) in enumerate(found)]
 
-    groups = list(grouping.groups(items, batch_size))
+    groups = list(build.groups(items, batch_size))
 
     assert sorted(item.number for group in groups for item in group) == list(range(len(items)))
     for group in groups:
@@ -306,21 +305,21 @@ def test_every_item_is_in_one_group_in_order_and_no_group_is_too_large(
 def test_many_types_that_fill_no_batch_do_not_fill_the_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(grouping, "OPEN_TASKS", 500)
+    monkeypatch.setattr(build, "OPEN_TASKS", 500)
     pulled = 0
 
     def source() -> Iterator[Item]:
         nonlocal pulled
-        for number in range(3 * grouping.OPEN_TASKS):
+        for number in range(3 * build.OPEN_TASKS):
             pulled = number + 1
             yield Item(number, f"type{number}", None, 1)
 
     given_out = 0
-    for group in grouping.groups(source(), 100):
+    for group in build.groups(source(), 100):
         given_out += len(group)
-        assert pulled - given_out < grouping.OPEN_TASKS
+        assert pulled - given_out < build.OPEN_TASKS
 
-    assert given_out == 3 * grouping.OPEN_TASKS
+    assert given_out == 3 * build.OPEN_TASKS
 
 
 def test_large_inputs_of_many_types_do_not_fill_the_memory() -> None:
@@ -333,7 +332,7 @@ def test_large_inputs_of_many_types_do_not_fill_the_memory() -> None:
             yield Item(number, f"type{number}", None, BATCH_BYTES)
 
     most = 0
-    for group in grouping.groups(source(), 100):
+    for group in build.groups(source(), 100):
         most = max(most, held - given_out)
         given_out += sum(item.size for item in group)
 
@@ -346,7 +345,7 @@ def test_what_came_before_the_source_broke_off_is_given_out() -> None:
         yield from make_items("a", "b", "a")
         raise OSError("the file ends here")
 
-    found = grouping.groups(source(), 2)
+    found = build.groups(source(), 2)
 
     assert [item.number for item in next(found)] == [0, 2]
     assert [item.number for item in next(found)] == [1]

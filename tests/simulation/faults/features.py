@@ -185,7 +185,7 @@ def _(checked, task, *rest):
 # --- needed
 
 
-@wrap("needed", "a replay does not mark again", "client.change.revive.secure_dependencies")
+@wrap("needed", "a replay does not mark again", "client.change.dependencies.secure_dependencies")
 def _(secure, ledger, task, *, is_dry, revived):
     secure(ledger, task, is_dry=True, revived=revived if is_dry else ())
 

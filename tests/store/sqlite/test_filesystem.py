@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from buquet.store.sqlite import filesystem
-from buquet.store.sqlite.filesystem import filesystem_of
+from buquet.store.sqlite import disk
+from buquet.store.sqlite.disk import filesystem_of
 
 MOUNTS = r"""
 proc /proc proc rw 0 0
@@ -22,7 +22,7 @@ me@server: /srv/over fuse.sshfs rw 0 0
 def _mounts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mounts = tmp_path / "mounts"
     mounts.write_text(MOUNTS)
-    monkeypatch.setattr(filesystem, "MOUNTS", mounts)
+    monkeypatch.setattr(disk, "MOUNTS", mounts)
 
 
 @pytest.mark.parametrize(

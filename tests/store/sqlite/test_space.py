@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from buquet.errors import StoreUnavailable
-from buquet.store.sqlite import space
+from buquet.store.sqlite import disk
 from buquet.store.sqlite.compact import compact
 from buquet.store.sqlite.pool import TABLE
 
@@ -103,7 +103,7 @@ def test_compact_first_says_which_disk_lacks_how_much(
 ):
     disks.own, disks.temporary = own * MB, temporary * MB
     if not is_shared:
-        monkeypatch.setattr(space, "share_disk", lambda *_: False)
+        monkeypatch.setattr(disk, "share_disk", lambda *_: False)
     before = state(large_old_file)
 
     with pytest.raises(StoreUnavailable, match=expected):
@@ -124,7 +124,7 @@ def test_a_temporary_directory_that_fills_up_is_named(large_old_file, disks, mon
 
     disks.temporary = 1.1 * MB
     before = state(large_old_file)
-    monkeypatch.setattr(space, "share_disk", lambda *_: False)
+    monkeypatch.setattr(disk, "share_disk", lambda *_: False)
     monkeypatch.setattr(sqlite3, "connect", connect)
 
     with pytest.raises(StoreUnavailable, match=r"temporary' has 1\.1 MB free, and needs 1\.1 to"):
@@ -137,7 +137,7 @@ def test_without_a_writable_temporary_directory_sqlite_uses_the_current_one(tmp_
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("os.access", lambda *_: False)
 
-    assert space.temporary_directory() == tmp_path
+    assert disk.temporary_directory() == tmp_path
 
 
 def test_a_large_write_must_fit_into_both_the_log_and_the_file(sqlite_store, disks):

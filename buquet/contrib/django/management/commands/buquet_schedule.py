@@ -11,7 +11,7 @@ from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management.base import QueueCommand
 from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
-from buquet.core.moments import rfc3339
+from buquet.core.times import rfc3339
 
 CHANGES = ("enable", "disable", "trigger", "delete")
 """What can be done with one schedule: each is a method of `queue.schedules`."""
