@@ -1,37 +1,70 @@
-"""`Queue` and `connect`. The methods that act on tasks are in `methods`."""
+"""`Queue` and `connect`: the API of producers and operators."""
 
 from __future__ import annotations
 
+import logging
 import random
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, Unpack, cast, overload
 
 from attrs import evolve
 
+from buquet.client.change import resubmit, update
+from buquet.client.change.actions import ACTIONS, action_named
+from buquet.client.change.dependents import replay_in_order, replay_with_dependents
+from buquet.client.change.update import BulkChange, CancelReport, ChangeReport
 from buquet.client.immediate import Immediate
-from buquet.client.intake import Intake
-from buquet.client.methods.change import ChangeMethods
+from buquet.client.intake import Intake, NewTask, Submission
+from buquet.client.loop import current_loop
 from buquet.client.prune import ALL_ENDED, Pruner, PruneReport
+from buquet.client.query import selection, waiting
 from buquet.client.query.inspector import Inspector
-from buquet.client.query.selection import StatusName
+from buquet.client.query.selection import Filters, MoreFilters, Selection, StatusName
+from buquet.client.query.stats import Stats
 from buquet.client.schedules.schedules import Schedules
+from buquet.client.submit import insert
+from buquet.client.submit.build import Item
 from buquet.client.submit.coalesce import Coalescer
 from buquet.core import keys
-from buquet.core.records import EVERYTHING, QUEUE, Control, Pause, queue_names
+from buquet.core.commit import task_in
+from buquet.core.model import Revision, Task, changed
+from buquet.core.records import (
+    EVERYTHING,
+    QUEUE,
+    Control,
+    Pause,
+    Progress,
+    WorkerRecord,
+    queue_names,
+)
 from buquet.core.times import Duration
-from buquet.errors import ConfigurationError, InvalidOptions
+from buquet.errors import CannotReplay, ConfigurationError, InvalidOptions
 from buquet.events import lazy_metrics
-from buquet.events.hooks import Hooks
+from buquet.events.hooks import Hooks, current_task
 from buquet.events.reporter import Reporter
+from buquet.handlers import resolve
 from buquet.handlers.hooks import Hook, register, register_middleware
+from buquet.handlers.options import Deadline, SubmitOptions
 from buquet.ledger.ledger import Ledger
 from buquet.store import Store, open_store
 from buquet.store.base import with_defaults
 from buquet.store.patience import one_operation
 
+logger = logging.getLogger(__name__)
 
-class Queue(ChangeMethods):
+
+class ReplayManyOptions(Filters, Deadline, total=False):
+    """The options of `replay_many`: filters, and a new deadline."""
+
+
+class ResubmitManyOptions(Filters, SubmitOptions, total=False):
+    """The options of `resubmit_many`: filters, and the options of the new tasks."""
+
+
+class Queue:
     """A task queue in a store. Threads can share it, and it can be used after a fork.
 
     Args:
@@ -75,7 +108,8 @@ class Queue(ChangeMethods):
         self.opener: partial[Queue] | None = None
         """The call of `connect` that made it, for a child process to repeat."""
         self._coalescer = Coalescer(self.ledger)
-        self._batching = {self} if coalesce else set()
+        self._batching: set[object] = {self} if coalesce else set()
+        """A token for each reason to coalesce submits: the option, and open `batching` blocks."""
 
     def __enter__(self) -> Self:
         return self
@@ -105,6 +139,496 @@ class Queue(ChangeMethods):
         worker's middleware. If it raises, nothing is submitted. Usable as a decorator.
         """
         return register_middleware(surround, self.intake.middleware)
+
+    def submit(self, task_type: str, input: Any = None, **options: Unpack[SubmitOptions]) -> Task:
+        """Store a task. Once this returns, the task will not be lost.
+
+        Args:
+            task_type: decides which handler runs it.
+            input: the handler's input: any JSON value.
+            **options: see `SubmitOptions`.
+
+        Raises:
+            TypeError: if there is no such option.
+            InvalidOptions: if an option is out of range or contradicts another.
+            InvalidPayload: if the input is not JSON, or violates its schema, with the path of the
+                problem.
+            UniqueConflict: if the task with the same key has a different input.
+            PayloadTooLarge: if the input is above 50 MiB.
+            SubmitUnclear: if it is unclear whether the task is stored.
+            StoreError: if the task is not stored.
+        """
+        with self._held_back():
+            tasks = self._store_one(task_type, input, options)
+            self._run(tasks)
+        return self._as_run(tasks)[0]
+
+    @contextmanager
+    def batching(self) -> Iterator[None]:
+        """Within this block, let tasks that threads submit at the same time share writes.
+
+        Tasks submitted while a write is in progress travel with the next one. Each submit still
+        returns only once its task is stored, and a single submit never waits for others. So this
+        helps if many threads submit, and changes nothing for one. `connect(..., coalesce=True)`
+        makes it permanent.
+        """
+        mark = object()
+        self._batching.add(mark)
+        try:
+            yield
+        finally:
+            self._batching.discard(mark)
+
+    def submit_many(
+        self,
+        tasks: Iterable[NewTask],
+        *,
+        batch_size: int = insert.BATCH_SIZE,
+        **options: Unpack[SubmitOptions],
+    ) -> list[Task]:
+        """Store many tasks, with one write per batch. All are checked before any is stored.
+
+        Args:
+            tasks: tuples of a task type, an input and, optionally, options for this task.
+            batch_size: how many tasks share a write at most.
+            **options: for all tasks; see `SubmitOptions`.
+
+        Returns:
+            The tasks, in the order given.
+
+        Raises:
+            SubmitManyError: if it stops halfway; it says what is stored.
+            TypeError: as `submit` does.
+            InvalidOptions: as `submit` does.
+            InvalidPayload: as `submit` does.
+        """
+        resolve.check_batch_size(batch_size)
+        now = self.now()
+        resolve.terms(options, now)
+        with self._held_back():
+            with self._submitting(options) as submission:
+                items = list(self.intake.items(tasks, options, now))
+                submission.tasks = insert.store_all(self.ledger, items, batch_size)
+            self._run(submission.tasks)
+        return list(self._as_run(submission.tasks))
+
+    def submit_stream(
+        self,
+        tasks: Iterable[NewTask],
+        *,
+        batch_size: int = insert.BATCH_SIZE,
+        **options: Unpack[SubmitOptions],
+    ) -> Iterator[Task]:
+        """Store tasks as an iterable produces them, and yield each once it is stored.
+
+        It does its work as you iterate over it, in bounded memory. If a task is refused, those
+        before it are still stored and yielded, and then the error is raised.
+
+        Raises:
+            SubmitManyError: if the store fails; `stored` has the tasks that were not yielded.
+            TypeError: as `submit` does, at once.
+            InvalidOptions: as `submit` does.
+            InvalidPayload: as `submit` does.
+        """
+        resolve.check_batch_size(batch_size)
+        now = self.now()
+        resolve.terms(options, now)
+        with self.intake.submission(options):  # it ends before the first task is stored
+            items = self.intake.items(tasks, options, now)
+        if self.immediate is not None:
+            return self._run_each(items)
+        return self._streamed(insert.store_stream(self.ledger, items, batch_size))
+
+    def now(self) -> datetime:
+        """Return the store's time, by which deadlines are judged."""
+        return self.ledger.now()
+
+    @one_operation
+    def get(self, task_id: str) -> Task:
+        """Read a task.
+
+        Raises:
+            TaskNotFound: if there is none with this id.
+        """
+        return self.ledger.fill(self._read(task_id))
+
+    @one_operation
+    def history(self, task_id: str) -> tuple[Revision, ...]:
+        """Read the history of a task: its first change and the last fifty.
+
+        Raises:
+            TaskNotFound: if there is none with this id.
+        """
+        return self._read(task_id).history
+
+    @one_operation
+    def progress(self, task_id: str) -> Progress | None:
+        """Read a running task's progress, as of its worker's last heartbeat.
+
+        It is None if the task is not running, or if its handler has not reported any.
+
+        Raises:
+            TaskNotFound: if there is none with this id.
+        """
+        return self.ledger.workers.progress(self._read(task_id))
+
+    def list(
+        self,
+        status: StatusName | Iterable[StatusName] | None = None,
+        task_type: str | None = None,
+        limit: int | None = None,
+        **filters: Unpack[MoreFilters],
+    ) -> Iterator[Task]:
+        """Iterate over tasks, last changed first, reading them on demand.
+
+        It is always complete, but on S3 the order is approximate: see docs/operations.md.
+        If you ask for unfinished tasks and for failed, cancelled or expired ones, the unfinished
+        come first.
+
+        Args:
+            status: only tasks with this status, or one of these.
+            task_type: only tasks whose type or name is this, or matches a pattern such as `shop.*`.
+            limit: how many tasks at most.
+            **filters: see `Filters`.
+
+        Raises:
+            InvalidOptions: if a status does not exist, or a filter is not valid; at the end of
+                the iteration, if the types of a named queue are not known.
+        """
+        given: Filters = {"status": status, "task_type": task_type, "limit": limit, **filters}
+        return self._selected(self.inspector.select(given))
+
+    def stats(self, *, queue_name: str | Iterable[str] | None = None) -> Stats:
+        """Count unfinished tasks, and the failed, expired and cancelled ones of the last day.
+
+        Args:
+            queue_name: only the tasks and workers of this named queue, or of these.
+
+        Raises:
+            InvalidOptions: if the types of that queue are not known.
+        """
+        wanted = self.inspector.select({"queue_name": queue_name})
+        found = self.inspector.stats(self.workers(), wanted.queues, is_quick=False)
+        self._log_notice(wanted)
+        return found
+
+    def workers(self) -> tuple[WorkerRecord, ...]:
+        """Read the workers' last heartbeats, including those of workers that are gone.
+
+        A dead worker stays listed for a while: see `WorkerRecord.is_lapsed_at`.
+        """
+        return tuple(self.ledger.workers.all())
+
+    @overload
+    def wait(  # type: ignore[overload-overlap]  # a str is an iterable too: it is taken for an id
+        self, task_ids: str, *, timeout: float | timedelta | None = None
+    ) -> Task: ...
+
+    @overload
+    def wait(
+        self, task_ids: Iterable[str], *, timeout: float | timedelta | None = None
+    ) -> tuple[Task, ...]: ...
+
+    def wait(
+        self, task_ids: str | Iterable[str], *, timeout: float | timedelta | None = None
+    ) -> Task | tuple[Task, ...]:
+        """Wait until one or more tasks have ended. Return the task, or all in the order given.
+
+        Args:
+            task_ids: an id, or many.
+            timeout: how long to wait, in seconds or as a timedelta; None for ever.
+
+        Raises:
+            TaskNotFound: if there is none with this id.
+            WaitTimeout: if the time is up; it says which tasks have not ended.
+        """
+        found = waiting.wait_for(self.ledger, tuple(keys.each_id(task_ids)), timeout)
+        return found[0] if isinstance(task_ids, str) else found
+
+    def cancel(self, task_id: str, *, reason: str = "", by: str | None = None) -> Task:
+        """Cancel a pending task; ask the handler of a running one to stop.
+
+        A running task has `cancel_requested` set until its handler reacts, and the handler may
+        ignore it. Cancelling twice changes nothing.
+
+        Args:
+            task_id: the task.
+            reason: why, for its history.
+            by: who cancels it, for its history.
+
+        Raises:
+            TaskNotFound: if there is none with this id.
+            CannotCancel: if it has ended in another way.
+        """
+        return self._change(task_id, "cancel", by, reason=reason)
+
+    def cancel_many(
+        self,
+        task_ids: Iterable[str] | None = None,
+        *,
+        reason: str = "",
+        dry_run: bool = False,
+        by: str | None = None,
+        **filters: Unpack[Filters],
+    ) -> CancelReport:
+        """Cancel many tasks, as `cancel` does, with one write per batch.
+
+        Tasks that have ended are left alone.
+
+        Args:
+            task_ids: which; or name them by filters.
+            reason: why, for their histories.
+            dry_run: change nothing, and report what would happen.
+            by: who cancels them, for their histories.
+            **filters: see `Filters`. They match only unfinished tasks.
+
+        Raises:
+            InvalidOptions: if neither ids nor filters are given, or both.
+            StoreError: if the store can't be reached; some may have been cancelled by then.
+        """
+        ids = self._chosen(task_ids, filters, "cancel")
+        with self.hooks.called_after():
+            return update.cancel_many(self.ledger, ids, by=by, reason=reason, is_dry=dry_run)
+
+    def cancel_by_type(
+        self, task_type: str, *, dry_run: bool = False, reason: str = "", by: str | None = None
+    ) -> CancelReport:
+        """Cancel all tasks of a type that have not ended, as `cancel_many` does.
+
+        The keys of the index alone lead to their batches. Tasks that are submitted meanwhile may be
+        missed.
+
+        Args:
+            task_type: which type.
+            dry_run: change nothing, and report what would happen.
+            reason: why, for their histories.
+            by: who cancels them, for their histories.
+
+        Raises:
+            InvalidOptions: if it is no task type.
+            StoreError: if the store can't be reached; some may have been cancelled by then.
+        """
+        with self.hooks.called_after():
+            return update.cancel_by_type(
+                self.ledger, task_type, by=by, reason=reason, is_dry=dry_run
+            )
+
+    def mark_expired(self, task_id: str, *, by: str | None = None) -> Task:
+        """Expire a pending task now, whatever its deadline.
+
+        Raises:
+            TaskNotFound: if there is none with this id.
+            CannotExpire: if it is not pending.
+        """
+        return self._change(task_id, "expire", by)
+
+    def run_now(self, task_id: str, *, by: str | None = None) -> Task:
+        """Make a task that is scheduled or waits for a retry due now. Its deadline stays.
+
+        Raises:
+            TaskNotFound: if there is none with this id.
+            CannotRunNow: if it is not pending.
+        """
+        return self._change(task_id, "run_now", by)
+
+    def replay(
+        self,
+        task_id: str,
+        *,
+        dependents: bool = False,
+        by: str | None = None,
+        **deadline: Unpack[Deadline],
+    ) -> Task:
+        """Make a failed or cancelled task pending again. It keeps its id; its counters start at 0.
+
+        Args:
+            task_id: the task.
+            dependents: also replay the tasks that were cancelled because of it. One that can't be
+                is logged; `replay_many` reports it.
+            by: who replays it, for its history.
+            **deadline: a new deadline: `ttl`, `ttl_seconds` or `expires_at`.
+
+        Raises:
+            TaskNotFound: if there is none with this id.
+            CannotReplay: if it has not failed or been cancelled, or if its deadline has passed and
+                no new one is given.
+            InvalidOptions: if the new deadline is not valid.
+        """
+        if not dependents:
+            return self._change(task_id, "replay", by, **deadline)
+        task_id = keys.check_task_id(task_id)
+        report = self.change_many("replay", [task_id], by=by, dependents=True, **deadline)
+        for key, error in report.errors.items():
+            if key == task_id or not isinstance(error, CannotReplay):
+                raise error
+            logger.warning("A dependent was not replayed: %s", error)
+        return self._read(task_id)
+
+    def replay_many(
+        self,
+        task_ids: Iterable[str] | None = None,
+        *,
+        dry_run: bool = False,
+        by: str | None = None,
+        dependents: bool = False,
+        **options: Unpack[ReplayManyOptions],
+    ) -> ChangeReport:
+        """Replay many tasks, with one write per batch.
+
+        Args:
+            task_ids: which; or name them by filters, such as `status="failed"`.
+            dry_run: change nothing, and report what would happen.
+            by: who replays them, for their histories.
+            dependents: also replay the tasks that were cancelled because of them.
+            **options: a new deadline, and filters: see `Filters`. Unless a status is given, failed
+                and cancelled tasks are meant.
+
+        Returns:
+            The tasks, and the error of each that could not be replayed.
+
+        Raises:
+            InvalidOptions: if the new deadline is not valid; if neither ids nor filters are given,
+                or both.
+        """
+        resolve.known(options, ReplayManyOptions)
+        filters, deadline = selection.split(options)
+        resolve.deadline(deadline, self.now())
+        ids = self._chosen(task_ids, filters, "replay")
+        return self.change_many(
+            "replay", ids, by=by, dry_run=dry_run, dependents=dependents, **deadline
+        )
+
+    def resubmit(self, task_id: str, **options: Unpack[SubmitOptions]) -> Task:
+        """Submit a new task with the type, input and options of one that has ended.
+
+        The deadline, schedule and key are not copied: pass new ones.
+
+        Raises:
+            TaskNotFound: if there is none with this id.
+            CannotResubmit: if it has not ended.
+            BuquetError: as `submit` does.
+        """
+        task = self.ledger.fill(self._change(task_id, "resubmit", None))
+        copy = self.intake.copy_of(task, options)
+        return self.submit(task.task_type, copy.flagged, **copy.options)
+
+    def resubmit_many(
+        self,
+        task_ids: Iterable[str] | None = None,
+        *,
+        batch_size: int = insert.BATCH_SIZE,
+        archive: bool = False,
+        by: str | None = None,
+        **options: Unpack[ResubmitManyOptions],
+    ) -> ChangeReport:
+        """Resubmit many tasks, with one write per batch of new ones.
+
+        Tasks selected by filters are archived as soon as their copies are stored. So if the call is
+        interrupted, repeat it: it continues where it stopped.
+
+        Args:
+            task_ids: which; or name them by filters, such as `status="expired"`.
+            batch_size: how many tasks share a write at most.
+            archive: whether to archive tasks selected by their ids, too.
+            by: who archives them, for their histories.
+            **options: those of the new tasks, see `SubmitOptions`; and filters, see `Filters`.
+                Unless a status is given, failed, cancelled and expired tasks are meant.
+
+        Returns:
+            The new tasks, and the error of each that could not be resubmitted.
+
+        Raises:
+            InvalidOptions: as `submit` does; if neither ids nor filters are given, or both.
+        """
+        resolve.known(options, ResubmitManyOptions)
+        filters, own = selection.split(options)
+        resolve.check_batch_size(batch_size)
+        resolve.terms(own, self.now())
+        ids = self._chosen(task_ids, filters, "resubmit")
+        of_each = cast(SubmitOptions, own)
+        with self._held_back():
+            with self._submitting(of_each) as submission:
+                report = resubmit.resubmit_many(
+                    self.ledger,
+                    ids,
+                    lambda task, number: self.intake.copy_of(task, of_each, number),
+                    batch_size=batch_size,
+                    archive=archive or task_ids is None,
+                    by=by,
+                )
+                submission.tasks = report.changed
+            self._run(report.changed)
+        return evolve(report, changed=tuple(self._as_run(report.changed)))
+
+    def archive(self, task_id: str, *, by: str | None = None) -> Task:
+        """Set aside a task that has ended: it leaves the lists of failed and expired tasks.
+
+        Raises:
+            TaskNotFound: if there is none with this id.
+            CannotArchive: if it has not ended.
+        """
+        return self._change(task_id, "archive", by)
+
+    def archive_many(
+        self,
+        task_ids: Iterable[str] | None = None,
+        *,
+        dry_run: bool = False,
+        by: str | None = None,
+        **filters: Unpack[Filters],
+    ) -> ChangeReport:
+        """Archive many tasks, with one write per batch.
+
+        Args:
+            task_ids: which; or name them by filters, such as `status="cancelled"`.
+            dry_run: change nothing, and report what would happen.
+            by: who archives them, for their histories.
+            **filters: see `Filters`. Unless a status is given, failed, cancelled and expired tasks
+                are meant.
+
+        Returns:
+            The tasks, and the error of each that could not be archived.
+
+        Raises:
+            InvalidOptions: if neither ids nor filters are given, or both.
+        """
+        ids = self._chosen(task_ids, filters, "archive")
+        return self.change_many("archive", ids, by=by, dry_run=dry_run)
+
+    def change_many(
+        self,
+        action: str,
+        task_ids: Iterable[str],
+        *,
+        dry_run: bool = False,
+        by: str | None = None,
+        **options: Any,
+    ) -> ChangeReport:
+        """Apply an action, given by its name, to many tasks, with one write per batch.
+
+        Args:
+            action: `run_now`, `cancel`, `expire`, `replay`, `resubmit` or `archive`.
+            task_ids: which.
+            dry_run: change nothing, and report what would happen.
+            by: who changes them, for their histories.
+            **options: `reason` to cancel, a new deadline and `dependents` to replay, and
+                `archive` and `SubmitOptions` to resubmit.
+
+        Raises:
+            InvalidOptions: if there is no such action, or an option is not valid.
+            TypeError: if the action has no such option.
+        """
+        chosen = action_named(action, options)
+        replay = replay_with_dependents if options.pop("dependents", False) else replay_in_order
+        apply = replay if action == "replay" else update.change_many
+        if chosen.makes_copies and not dry_run:
+            return self.resubmit_many(task_ids, by=by, **options)
+        if chosen.has_deadline and not chosen.makes_copies:
+            resolve.deadline(options, self.now())
+        transition = partial(chosen.transition, **options)
+        change = BulkChange(self.ledger, transition, by, chosen.wakes, dry_run)
+        with self.hooks.called_after():
+            return apply(change, task_ids)
 
     @one_operation
     def pause(
@@ -195,6 +719,109 @@ class Queue(ChangeMethods):
             selection.queues.require_known()
         self._log_notice(selection)
         return report
+
+    def _store_one(self, task_type: str, input: Any, options: SubmitOptions) -> Sequence[Task]:
+        with self._submitting(options, task_type) as submission:
+            item = self.intake.item(
+                task_type, input, self.intake.options(task_type, input, options)
+            )
+            # In immediate mode each thread runs its own batches.
+            if self._batching and not (item.is_unique or item.needs or self.immediate):
+                submission.tasks = [self._coalescer.store(item)]
+            else:
+                submission.tasks = one_operation(insert.store)(self.ledger, [item])
+        return submission.tasks
+
+    @contextmanager
+    def _submitting(
+        self, options: SubmitOptions, task_type: str | None = None
+    ) -> Iterator[Submission]:
+        """Run the middleware around a submit, and then call the hooks that are due.
+
+        A unique submit may expire the task that had its key.
+        """
+        with self.intake.submission(options, task_type) as submission, self.hooks.called_after():
+            yield submission
+
+    def _held_back(self) -> AbstractContextManager[object]:
+        """In immediate mode, run the tasks that the block passes to `_run` at its end."""
+        return self.immediate.held_back() if self.immediate else nullcontext()
+
+    def _run(self, tasks: Sequence[Task]) -> None:
+        if self.immediate and not self._are_for_the_caller(tasks):
+            self.immediate.run(tasks)
+
+    def _as_run(self, tasks: Sequence[Task]) -> Sequence[Task]:
+        """Return new tasks; in immediate mode, with their results."""
+        if self.immediate is None:
+            return tasks
+        found = [self.get(task.id) for task in tasks]
+        return [
+            changed(now, is_duplicate=True) if task.is_duplicate else now
+            for task, now in zip(tasks, found, strict=True)
+        ]
+
+    def _are_for_the_caller(self, tasks: Sequence[Task]) -> bool:
+        """Return whether a handler of `Worker.run` has submitted tasks that its worker will run."""
+        parent = current_task.get()
+        worker = self.reporter.running.get(parent.worker_id or "") if parent else None
+        loop = current_loop()
+        if worker is None or (loop and loop.has_begun):
+            return False
+        return all(
+            task.task_type in worker.handlers and task.available_at <= task.updated_at
+            for task in tasks
+        )
+
+    def _run_each(self, items: Iterable[Item]) -> Iterator[Task]:
+        """Store none ahead: it would run before its turn, as a task that was left from earlier."""
+        for item in items:
+            with self._held_back():
+                with self.hooks.called_after():
+                    tasks = insert.store_all(self.ledger, [item], 1)
+                self._run(tasks)
+            yield from self._as_run(tasks)
+
+    def _streamed(self, tasks: Iterator[Task]) -> Iterator[Task]:
+        while True:
+            with self.hooks.called_after():
+                task = next(tasks, None)
+            if task is None:
+                return
+            yield task
+
+    def _read(self, task_id: str) -> Task:
+        loaded = self.ledger.load(keys.batch_id_of_task(keys.check_task_id(task_id)))
+        return task_in(loaded.batch if loaded else None, task_id)
+
+    def _selected(self, wanted: Selection) -> Iterator[Task]:
+        yield from self.inspector.tasks(wanted)
+        self._log_notice(wanted)
+
+    def _log_notice(self, wanted: Selection) -> None:
+        if wanted.notice:
+            logger.warning("%s", wanted.notice)
+
+    def _chosen(
+        self, task_ids: Iterable[str] | None, filters: Mapping[str, Any], action: str
+    ) -> Sequence[str]:
+        """Return the given ids, or those of the tasks that match the filters."""
+        given = {name for name, value in filters.items() if value is not None}
+        if given if task_ids is not None else not given - {"limit"}:
+            raise InvalidOptions(
+                "Specify the tasks: pass their ids, or filters such as status=, but not both. "
+                "A limit alone is not enough."
+            )
+        if task_ids is not None:
+            return update.normalized(task_ids)
+        wanted = self.inspector.select(cast(Filters, filters), ACTIONS[action].default_statuses)
+        return [task.id for task in self._selected(wanted)]
+
+    def _change(self, task_id: str, name: str, by: str | None, /, **options: Any) -> Task:
+        action = action_named(name, options)
+        transition = partial(action.transition, **options)
+        with self.hooks.called_after():
+            return update.change_one(self.ledger, task_id, transition, by=by, wake=action.wakes)
 
 
 def connect(
