@@ -58,7 +58,7 @@ THREADED = (
     "worker.claim.claimed_batch",
     "worker.claim.claims",
     "worker.dispatcher",
-    "worker.execute.isolation.pool",
+    "worker.execute.isolation.children",
     "worker.execute.watchdog",
     "worker.threads",
     "worker.wakes",
