@@ -15,11 +15,21 @@ from attrs import define, evolve, field
 
 from buquet.clock import SystemClock
 from buquet.core import texts
-from buquet.core.durations import format_duration
+from buquet.core.times import format_duration
 from buquet.errors import BuquetError, ConfigurationError
 from buquet.process import exporter, lifeline, stderr, stdout
-from buquet.process.ending import AT_ONCE_SECONDS, EXIT_SECONDS, TIDY_SECONDS, Leave, last_resort
-from buquet.process.exits import DONE, FAILED, LEFT, REPLACE, one_line
+from buquet.process.exits import (
+    AT_ONCE_SECONDS,
+    DONE,
+    EXIT_SECONDS,
+    FAILED,
+    LEFT,
+    REPLACE,
+    TIDY_SECONDS,
+    Leave,
+    last_resort,
+    one_line,
+)
 from buquet.process.lifeline import Lifeline
 from buquet.process.loading import load_worker
 from buquet.process.reload import SourceWatcher, culprits
@@ -27,7 +37,7 @@ from buquet.process.service import Service
 from buquet.process.stopping import AT_ONCE, GRACEFULLY, HINT, WAKE, StopRequests, hearing
 from buquet.store.location import open_store, url_of
 from buquet.worker import RunReport, Worker
-from buquet.worker.execute.interpreter import current_folder
+from buquet.worker.execute.processes import current_folder
 
 logger = logging.getLogger(__name__)
 

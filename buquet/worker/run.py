@@ -12,16 +12,16 @@ from itertools import count
 
 from attrs import evolve
 
-from buquet.client import metrics
-from buquet.client.hooks import Hook
 from buquet.client.queue import Queue
-from buquet.client.reporter import WorkerHooks
 from buquet.clock import Clock, Event
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core.records import WorkerRecord
 from buquet.errors import BuquetError, StoreError, StoreUnavailable, TooManyLostThreads
-from buquet.ledger.identity import host_name
+from buquet.events import metrics
+from buquet.events.reporter import WorkerHooks
+from buquet.handlers.hooks import Hook
 from buquet.ledger.ledger import Ledger
+from buquet.ledger.worker_records import host_name
 from buquet.sweeper import Sweeper
 from buquet.version import VERSION
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatches
@@ -30,8 +30,8 @@ from buquet.worker.claim.read import read_and_claim
 from buquet.worker.claim.shared_limits import SharedLimits
 from buquet.worker.dispatcher import Chore, Dispatcher, Job
 from buquet.worker.events import Events, RunReport
-from buquet.worker.execute.isolation.pool import ChildPool
-from buquet.worker.execute.process_exit import end_if_forked
+from buquet.worker.execute.isolation.children import ChildPool
+from buquet.worker.execute.processes import end_if_forked
 from buquet.worker.execute.runner import Runner
 from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
 from buquet.worker.expiry import Expiry

@@ -57,7 +57,7 @@ THREADED = (
     "store.s3.store",
     "worker.claim.claimed_batch",
     "worker.dispatcher",
-    "worker.execute.isolation.pool",
+    "worker.execute.isolation.children",
     "worker.execute.watchdog",
     "worker.threads",
     "worker.wakes",

@@ -18,12 +18,13 @@ from buquet.cli.options import (
     Timeout,
     WorkerTarget,
     duration,
+    one_of,
+    parse_span,
     time,
 )
 from buquet.cli.output import lists, show
 from buquet.cli.output.report import named_if_output_is_lost
 from buquet.cli.output.tables import detail, show_columns
-from buquet.cli.parsers import one_of, parse_span
 from buquet.cli.reading import read_input
 from buquet.cli.session import Session
 from buquet.cli.settings import settings_of
@@ -31,9 +32,9 @@ from buquet.client.queue import Queue
 from buquet.client.schedule_sync import Declaration, sync_schedules
 from buquet.core import texts
 from buquet.core.model import Task
-from buquet.core.moments import json_values, rfc3339
 from buquet.core.owners import FILE, Owner
 from buquet.core.schedule import CatchUp, Schedule
+from buquet.core.times import json_values, rfc3339
 from buquet.core.timing import last_active
 from buquet.process import stdout
 from buquet.process.loading import load_worker

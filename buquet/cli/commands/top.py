@@ -28,10 +28,10 @@ from buquet.cli.commands.workers import running_line, with_rest
 from buquet.cli.options import QueueNames, listed
 from buquet.cli.output import show
 from buquet.cli.output.tables import fitting
-from buquet.cli.queue_names import select
+from buquet.cli.selection import select
 from buquet.cli.session import Session
 from buquet.client.query import stats
-from buquet.client.query.queue_names import QueueFilter
+from buquet.client.query.selection import QueueFilter
 from buquet.client.query.stats import Stats
 from buquet.client.queue import Queue
 from buquet.clock import Clock, SystemClock

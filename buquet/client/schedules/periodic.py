@@ -8,18 +8,17 @@ from typing import Any, TypedDict, cast
 
 from attrs import field, frozen
 
-from buquet.client.submit import resolve
-from buquet.client.submit.options import CARRIED_OVER, SubmitOptions
 from buquet.clock import EPOCH
 from buquet.core import cron, keys, payload
 from buquet.core.defaults import note_of
-from buquet.core.durations import Duration
-from buquet.core.moments import moment
 from buquet.core.retry import RetryPolicy
 from buquet.core.schedule import CatchUp, Schedule
+from buquet.core.times import Duration, moment
 from buquet.errors import (
     InvalidOptions,
 )
+from buquet.handlers import resolve
+from buquet.handlers.options import CARRIED_OVER, SubmitOptions
 
 SMALLEST_STEP = timedelta(microseconds=1)
 

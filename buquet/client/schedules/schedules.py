@@ -10,7 +10,6 @@ from typing import Any, Unpack
 
 from attrs import evolve
 
-from buquet.client.hooks import Hooks
 from buquet.client.intake import Intake
 from buquet.client.schedules.periodic import (
     Periodic,
@@ -20,17 +19,19 @@ from buquet.client.schedules.periodic import (
     with_defaults,
 )
 from buquet.client.schedules.planner import AHEAD, Planner
-from buquet.client.submit import build, insert, resolve
+from buquet.client.submit import build, insert
 from buquet.core import cron
-from buquet.core.durations import Duration, seconds
 from buquet.core.model import Task
 from buquet.core.schedule import Schedule
+from buquet.core.times import Duration, seconds
 from buquet.errors import (
     DamagedObject,
     PayloadTooLarge,
     ScheduleNotFound,
     StoreUnavailable,
 )
+from buquet.events.hooks import Hooks
+from buquet.handlers import resolve
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.payloads import LARGE
 from buquet.ledger.schedule_records import ScheduleRecords

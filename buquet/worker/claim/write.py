@@ -13,7 +13,7 @@ from itertools import chain
 from attrs import define, evolve
 
 from buquet.core import dependencies, index, transitions
-from buquet.core.batch import AttemptError, Errors
+from buquet.core.commit import AttemptError, Errors
 from buquet.core.model import Batch, Task, changed
 from buquet.core.transitions import Facts
 from buquet.errors import BuquetError, Contention, StoreRefused

@@ -10,12 +10,9 @@ from functools import partial
 
 from attrs import define, field
 
-from buquet.client.hooks import Hook, current_task, is_ctrl_c
 from buquet.client.queue import Queue
-from buquet.client.reporter import NO_THREAD
-from buquet.client.typed.losses import Output, warn
-from buquet.core import durations, transitions
-from buquet.core.batch import AttemptError
+from buquet.core import times, transitions
+from buquet.core.commit import AttemptError
 from buquet.core.model import Task
 from buquet.core.transitions import Transition
 from buquet.errors import (
@@ -29,12 +26,14 @@ from buquet.errors import (
     StoreUnavailable,
     retry_delay,
 )
+from buquet.events.hooks import current_task, is_ctrl_c
+from buquet.events.reporter import NO_THREAD
+from buquet.handlers.hooks import Hook
+from buquet.values.problems import Output, warn
 from buquet.worker.dispatcher import Dispatcher
-from buquet.worker.execute.call import call_handler
-from buquet.worker.execute.context import Middleware
-from buquet.worker.execute.isolation.child import Aborted, Child
-from buquet.worker.execute.isolation.pool import ChildPool
-from buquet.worker.execute.process_exit import end_if_forked
+from buquet.worker.execute.context import Middleware, call_handler
+from buquet.worker.execute.isolation.children import Aborted, Child, ChildPool
+from buquet.worker.execute.processes import end_if_forked
 from buquet.worker.execute.tracebacks import describe, exc_info, traceback_of
 from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
 from buquet.worker.handlers import HandlerRegistry
@@ -182,7 +181,7 @@ class Runner:
     def timed_out(self, claim: Claim) -> Outcome:
         """Return the outcome for a task whose attempt ran too long."""
         error = TimeoutError(
-            f"it ran for longer than {durations.count_seconds(self.timeout_of(claim.task))}"
+            f"it ran for longer than {times.count_seconds(self.timeout_of(claim.task))}"
         )
         return self._failed(claim, error, text=f"timeout: {error}.")
 
@@ -241,8 +240,6 @@ def _deferred(claim: Claim, error: BaseException) -> Outcome:
 
 
 def _reschedule(error: RescheduleError) -> Transition:
-    delay = durations.seconds(error.delay_seconds, what="delay_seconds")
-    extend = durations.seconds(
-        error.extend_expiration_seconds or 0, what="extend_expiration_seconds"
-    )
+    delay = times.seconds(error.delay_seconds, what="delay_seconds")
+    extend = times.seconds(error.extend_expiration_seconds or 0, what="extend_expiration_seconds")
     return partial(transitions.reschedule, delay=delay, extend=max(extend, timedelta(0)))

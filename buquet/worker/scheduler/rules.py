@@ -6,9 +6,9 @@ import math
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from buquet.client.handler import Handler
 from buquet.core.model import Task
 from buquet.core.records import EVERYTHING, QUEUE
+from buquet.handlers.handler import Handler
 from buquet.worker.jobs import AHEAD_IN_BATCH, AHEAD_SECONDS, Claim, must_be_alone
 from buquet.worker.messages import Candidate, Reason, Verdict
 from buquet.worker.scheduler.grants import Grants

@@ -26,7 +26,7 @@ LIMITS = "ledger.limit_records.LimitRecords"
 IS_RENEWED = "core.slots.is_renewed"
 CHECKED = "core.dependencies.checked"
 LEDGER = "ledger.ledger.Ledger"
-BLOCKED = "ledger.blocked.BlockedBatches"
+BLOCKED = "sweeper.blocked.BlockedBatches"
 
 
 def _is_cut_short(old, new):
@@ -185,7 +185,7 @@ def _(checked, task, *rest):
 # --- needed
 
 
-@wrap("needed", "a replay does not mark again", "client.change.revive.secure_dependencies")
+@wrap("needed", "a replay does not mark again", "client.change.dependencies.secure_dependencies")
 def _(secure, ledger, task, *, is_dry, revived):
     secure(ledger, task, is_dry=True, revived=revived if is_dry else ())
 

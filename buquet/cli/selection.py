@@ -1,0 +1,175 @@
+"""Selects the tasks for a command: by their ids, by filters, or by named queues."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection
+from contextlib import redirect_stdout
+from datetime import datetime, timedelta
+from typing import Annotated, Any
+
+import typer
+from attrs import evolve, frozen
+
+from buquet.cli.options import AnyTaskIds, QueueNames, Statuses, listed, parse_past, whole
+from buquet.cli.output import show
+from buquet.cli.session import Session
+from buquet.client.change.actions import Action
+from buquet.client.query.selection import Filters, Selection
+from buquet.client.queue import Queue
+from buquet.core import texts
+from buquet.core.model import TaskStatus
+from buquet.core.times import earlier
+from buquet.errors import BuquetError, InvalidOptions
+from buquet.process.loading import load_worker
+
+
+def _time(what: str) -> Any:
+    return typer.Option(
+        parser=parse_past,
+        metavar="TIME|DURATION",
+        help=f"Only tasks last changed {what}.",
+    )
+
+
+def _text(metavar: str, what: str) -> Any:
+    return typer.Option(metavar=metavar, help=what)
+
+
+@frozen(kw_only=True)
+class Which:
+    """The options that select tasks. A task must match all filters that are given."""
+
+    task_ids: AnyTaskIds = None
+    statuses: Statuses = None
+    task_type: Annotated[
+        str | None,
+        typer.Option(
+            "--type",
+            "-t",
+            metavar="TYPE",
+            help="Only tasks of this type or Django function; 'shop.*' is a pattern.",
+        ),
+    ] = None
+    queue_name: QueueNames = None
+    since: Annotated[Any, _time("since this time; 2h means 2 hours ago")] = None
+    until: Annotated[Any, _time("before this time")] = None
+    worker: Annotated[
+        str | None,
+        _text("ID", "Only tasks that this worker ran last."),
+    ] = None
+    error: Annotated[
+        str | None, _text("TEXT", "Only tasks whose last error contains this string.")
+    ] = None
+    input: Annotated[str | None, _text("TEXT", "Only tasks whose input contains this string.")] = (
+        None
+    )
+    retrying: Annotated[
+        bool, typer.Option("--retrying", help="Only tasks that are pending after a failed attempt.")
+    ] = False
+    waiting: Annotated[
+        bool, typer.Option("--waiting", help="Only tasks that wait for dependencies.")
+    ] = False
+    limit: Annotated[
+        int | None,
+        typer.Option(
+            "--limit",
+            "-n",
+            parser=whole(0, 1_000_000_000),
+            metavar="N",
+            help="Maximum number of tasks.",
+        ),
+    ] = None
+
+    def __attrs_post_init__(self) -> None:
+        if self.task_ids and self.has_filters:
+            raise InvalidOptions("Pass ids or filters such as --status, not both.")
+
+    @property
+    def has_filters(self) -> bool:
+        """Whether there are any filters. A limit is none."""
+        given = (self.task_type, self.since, self.until, self.worker, self.error, self.input)
+        return bool(self.statuses or self.queue_name or self.retrying or self.waiting) or any(
+            each is not None for each in given
+        )
+
+    @property
+    def only_type(self) -> str | None:
+        """The task type, if it is the only filter and no pattern."""
+        is_plain = self.task_type is not None and not set("*?[") & set(self.task_type)
+        return self.task_type if is_plain and self == Which(task_type=self.task_type) else None
+
+    def filters(self, now: datetime, default: Collection[TaskStatus] | None = None) -> Filters:
+        """Return the filters as the library takes them, without the limit.
+
+        Args:
+            now: the store's time, from which durations count back.
+            default: the statuses that are meant if none is given.
+        """
+        return {
+            "status": self.statuses or default,
+            "task_type": self.task_type,
+            "queue_name": listed(self.queue_name),
+            "since": _moment(self.since, now),
+            "until": _moment(self.until, now),
+            "worker": self.worker,
+            "error": self.error,
+            "input": self.input,
+            "retrying": self.retrying or None,
+            "waiting": self.waiting or None,
+        }
+
+    def find(self, session: Session, queue: Queue, action: Action) -> list[str]:
+        """Return the ids of the tasks that fit the filters, and an action.
+
+        Raises:
+            InvalidOptions: if no filter is given, or the types of a named queue are not known.
+        """
+        if not self.has_filters:
+            raise InvalidOptions("Specify the tasks: pass their ids, or filters such as --status.")
+        filters = self.filters(queue.now(), action.default_statuses) | {"limit": self.limit}
+        filters["due_after"] = queue.now() if action.is_for_later else None
+        wanted = select(session, queue, filters)
+        show.note_late(queue.inspector.late(evolve(wanted, limit=None)))
+        ids = list(action.ids_in_order(queue.inspector.tasks(wanted)))
+        warn_of_unknown(wanted)
+        return ids
+
+
+def _moment(given: datetime | timedelta | None, now: datetime) -> datetime | None:
+    return earlier(now, given) if isinstance(given, timedelta) else given
+
+
+# --- named queues
+
+
+def select(session: Session, queue: Queue, filters: Filters) -> Selection:
+    """Check filters, and look up the types of their queues."""
+    wanted = queue.inspector.select(filters)
+    if wanted.queues and wanted.queues.unknown and learn_from_app(session, queue):
+        return queue.inspector.select(filters)
+    return wanted
+
+
+def learn_from_app(session: Session, queue: Queue) -> bool:
+    """Import the configured `app`, and tell a queue its functions. Return whether there is one.
+
+    Call this only if no live worker knows the answer: `app` may not be importable here.
+    """
+    if session.site or not session.app:
+        return False
+    try:
+        session.export()
+        with redirect_stdout(sys.stderr):
+            known = load_worker(session.app).queue.intake
+        queue.intake.handlers.maps += known.handlers.maps
+        queue.intake.on_site = known.on_site
+    except BuquetError as error:
+        show.warn(f"Could not read the queue names of {session.app}: {error}")
+    return True
+
+
+def warn_of_unknown(wanted: Selection) -> None:
+    """Say if tasks were left out because their queue is not known."""
+    if wanted.notice:
+        show.warn(texts.clean(wanted.notice))

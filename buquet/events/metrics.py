@@ -1,0 +1,221 @@
+"""Prometheus metrics, derived from commits.
+
+Each change counts once, in the process whose write took effect.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter as Count
+from collections.abc import Iterable, Mapping
+from datetime import datetime, timedelta
+from functools import cache
+from typing import TypeVar
+
+from prometheus_client import Counter, Gauge, Histogram, Metric
+from prometheus_client.metrics import MetricWrapperBase
+
+from buquet.concurrency.fork import Forkable, watch_forks
+from buquet.core.backlog import Backlog
+from buquet.core.commit import Commit
+from buquet.core.model import Batch, Revision, Task
+from buquet.core.records import WorkerRecord
+
+_Metric = TypeVar("_Metric", bound=MetricWrapperBase)
+
+_TTL_BUCKETS = (1, 10, 60, 300, 900, 3600, 6 * 3600, 86400, 7 * 86400, 30 * 86400)
+_DURATION_BUCKETS = (0.01, 0.05, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 900, 3600)
+
+
+class _Counting(Forkable):
+    """Keeps the process from forking while one of its threads counts or scrapes.
+
+    prometheus_client has locks. A child that inherited one from a thread that it does not have
+    would wait for it forever.
+    """
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        watch_forks(self)
+
+    def before_fork(self) -> None:
+        """Wait until no other thread is counting."""
+        self.lock.acquire()
+
+    def after_fork_in_parent(self) -> None:
+        """Resume."""
+        self.lock.release()
+
+    def after_fork_in_child(self) -> None:
+        """Start anew."""
+        self.lock = threading.RLock()
+
+
+_counting = _Counting()
+
+
+class _ForkSafe(MetricWrapperBase):
+    def collect(self) -> list[Metric]:
+        with _counting.lock:
+            return list(super().collect())
+
+
+class _Counter(_ForkSafe, Counter): ...
+
+
+class _Gauge(_ForkSafe, Gauge): ...
+
+
+class _Histogram(_ForkSafe, Histogram): ...
+
+
+_BY_EVENT = {
+    event: _Counter(f"buquet_tasks_{name}", text, ["task_type"])
+    for event, name, text in (
+        ("created", "submitted", "Tasks submitted."),
+        ("claimed", "claimed", "Attempts started (claims)."),
+        ("completed", "completed", "Tasks completed."),
+        ("failed", "failed", "Tasks that failed permanently."),
+        ("retried", "retried", "Failed attempts that will be retried."),
+        ("rescheduled", "rescheduled", "Tasks rescheduled by their handlers."),
+        ("released", "released", "Tasks released by workers that were stopping."),
+        ("recovered", "recovered", "Tasks recovered from lost workers."),
+        ("expired", "expired", "Tasks that did not start by their deadline."),
+        ("cancelled", "cancelled", "Tasks cancelled."),
+        ("replayed", "replayed", "Tasks replayed by an operator."),
+    )
+}
+_CONFLICTS = _Counter("buquet_commit_conflicts", "Commits that lost a race.", ["task_type"])
+_TTL = _Histogram(
+    "buquet_task_ttl_seconds",
+    "Time from due to deadline, at submit.",
+    ["task_type"],
+    buckets=_TTL_BUCKETS,
+)
+_DURATION = _Histogram(
+    "buquet_task_duration_seconds",
+    "Time from claim to end of the attempt that ended the task.",
+    ["task_type"],
+    buckets=_DURATION_BUCKETS,
+)
+# Metrics of their own, since another label would split the series of a type.
+_FUNCTION_EVENTS = _Counter(
+    "buquet_function_events",
+    "What happened to the tasks of each Django function.",
+    ["task_type", "function", "event"],
+)
+_FUNCTION_DURATION = _Histogram(
+    "buquet_function_duration_seconds",
+    "Time from claim to end of the attempt that ended the task, for each Django function.",
+    ["task_type", "function"],
+    buckets=_DURATION_BUCKETS,
+)
+_REQUESTS = _Counter("buquet_store_requests", "Requests sent to the store.", ["operation"])
+
+
+def _found_by_sweeps(name: str, text: str, label: str = "task_type") -> Gauge:
+    # One process sweeps at a time, and the others report 0, so the largest value is right.
+    return _Gauge(f"buquet_{name}", text, [label], multiprocess_mode="livemax")
+
+
+_READY = _found_by_sweeps("tasks_ready", "Tasks due now, at the last sweep.")
+_NEAR_EXPIRATION = _found_by_sweeps(
+    "tasks_near_expiration",
+    "Ready, retrying and waiting tasks with a deadline within five minutes, at the last sweep.",
+)
+_OLDEST = _found_by_sweeps(
+    "oldest_ready_task_seconds",
+    "How long the oldest task that is due had been waiting, at the last sweep.",
+)
+_LAPSED = _found_by_sweeps(
+    "workers_lapsed", "Workers that died or went silent in the last hour, by host.", "host"
+)
+
+
+def observe_commit(commit: Commit) -> None:
+    """Count what a commit changed."""
+    with _counting.lock:
+        for task, revision in commit.revisions:
+            _count(task, revision)
+
+
+def _count(task: Task, revision: Revision) -> None:
+    counter = _BY_EVENT.get(revision.event)
+    name = task.name
+    if counter is not None:
+        _of_type(counter, task.task_type).inc()
+        if name != task.task_type:
+            _events_of(task.task_type, name)[revision.event].inc()
+    if revision.event == "created" and task.expires_at is not None:
+        ttl = max(task.expires_at - task.available_at, timedelta(0))
+        _TTL.labels(task.task_type).observe(ttl.total_seconds())
+    if revision.event in ("completed", "failed") and task.started_at is not None:
+        seconds = (revision.at - task.started_at).total_seconds()
+        _of_type(_DURATION, task.task_type).observe(seconds)
+        if name != task.task_type:
+            _FUNCTION_DURATION.labels(task.task_type, name).observe(seconds)
+
+
+@cache
+def _of_type(metric: _Metric, task_type: str) -> _Metric:
+    return metric.labels(task_type)
+
+
+@cache
+def _events_of(task_type: str, function: str) -> Mapping[str, Counter]:
+    """Start all counters of a function at 0, so that its first failure shows as an increase."""
+    return {event: _FUNCTION_EVENTS.labels(task_type, function, event) for event in _BY_EVENT}
+
+
+def count_lost_race(batch: Batch) -> None:
+    """Count a commit that lost a race."""
+    with _counting.lock:
+        _CONFLICTS.labels(batch.task_type).inc()
+
+
+def count_request(operation: str) -> None:
+    """Count a request sent to the store."""
+    with _counting.lock:
+        _REQUESTS.labels(operation).inc()
+
+
+def expect(task_types: Iterable[str]) -> None:
+    """Start the counters of task types at 0, so that the first failure shows as an increase."""
+    with _counting.lock:
+        for task_type in task_types:
+            for counter in _BY_EVENT.values():
+                counter.labels(task_type)
+
+
+def observe_sweep(
+    backlog: Mapping[str, Backlog], lapsed: Iterable[WorkerRecord], now: datetime
+) -> None:
+    """Set the gauges to what a sweep has found."""
+    expect(backlog)
+    found = backlog.items()
+    _set(_READY, {name: each.ready for name, each in found})
+    _set(_NEAR_EXPIRATION, {name: each.near_expiration for name, each in found})
+    _set(_OLDEST, {name: _seconds_since(each.oldest_due_at, now) for name, each in found})
+    _set(_LAPSED, Count(record.host for record in lapsed))
+
+
+def forget_sweep() -> None:
+    """Set the gauges to 0, since another process is sweeping now and reports what it finds."""
+    for gauge in (_READY, _NEAR_EXPIRATION, _OLDEST, _LAPSED):
+        _set(gauge, {})
+
+
+def _set(gauge: Gauge, found: Mapping[str, float]) -> None:
+    """Set a gauge for each label, and reset those that are no longer found to 0."""
+    labels = _labels.setdefault(gauge, set())
+    labels.update(found)
+    with _counting.lock:
+        for label in tuple(labels):
+            gauge.labels(label).set(found.get(label, 0))
+
+
+_labels: dict[Gauge, set[str]] = {}
+
+
+def _seconds_since(moment: datetime | None, now: datetime) -> float:
+    return max((now - moment).total_seconds(), 0) if moment else 0

@@ -1,0 +1,188 @@
+"""Reports what a commit did to tasks: log lines and hooks, whoever in the process made it.
+
+Nothing else reports an outcome, so one that is not stored is not reported either.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from attrs import define, field
+
+from buquet.core.commit import AttemptError, Commit
+from buquet.core.model import Revision, Task, changed, expiry_error
+from buquet.core.times import format_duration
+from buquet.errors import HandlerOutdated
+from buquet.events.hooks import Hooks, about
+from buquet.handlers.handler import Handler
+from buquet.handlers.hooks import Hook, TaskHooks
+
+# Users filter their logs by these names.
+_worker_log = logging.getLogger("buquet.worker.run")
+_queue_log = logging.getLogger("buquet.client.hooks")
+
+_ENDS = frozenset({"completed", "failed", "expired", "cancelled"})
+
+NO_THREAD = "its deadline passed while it waited for a thread"
+"""Why a claimed task expires. Its last attempt is counted, but has not run."""
+
+
+@define(eq=False)
+class WorkerHooks(TaskHooks):
+    """The hooks of a worker."""
+
+    handlers: Mapping[str, Handler] = field(factory=dict)
+    worker: object = field(factory=object)
+    """Stands for the worker, also in copies with more hooks."""
+
+
+_NO_HOOKS = WorkerHooks()
+
+
+@define(eq=False)
+class Reporter:
+    """Observes the commits of a queue. That happens under locks, so it only queues user code."""
+
+    _hooks: Hooks
+    _handlers: Mapping[str, Handler]
+    """Those that this process knows, by task type, for the hooks of their registries."""
+    running: dict[str, WorkerHooks] = field(factory=dict)
+    """The hooks of the running workers, by worker id."""
+    standby: list[WorkerHooks] = field(factory=list)
+    """Those of all workers with `on_failed`, running or not, for the tasks of lost workers."""
+    finished: dict[str, Hook] = field(factory=dict)
+    """By prefix of task types: called with each task that ends after it has run, and the exception
+    of the attempt that ended it, or None."""
+
+    def observe_commit(self, commit: Commit) -> None:
+        """Report each change once."""
+        errors = dict(commit.errors)
+        for task, revision in commit.revisions:
+            if errors or revision.event in _ENDS:
+                # An outcome is its task's first change in a commit. A new claim may follow.
+                self._report(task, revision, errors.pop(task.id, None))
+
+    def _report(self, task: Task, revision: Revision, error: AttemptError | None) -> None:
+        event, collect = revision.event, self._hooks.collect
+        author = self.running.get(revision.by, _NO_HOOKS)
+        if error:
+            self._log_error(task, revision, error)
+            if error.is_failure:
+                collect(
+                    author.error + self._of_registry(task, author).error,
+                    error.task,
+                    error.exception,
+                )
+        if event == "retried":
+            hooks = author.retry + self._of_registry(task, author).retry
+            collect(hooks, _as_retried(task, revision, error))
+        elif event in _ENDS:
+            self._report_end(task, revision, author, error)
+
+    def _report_end(
+        self, task: Task, revision: Revision, author: WorkerHooks, error: AttemptError | None
+    ) -> None:
+        event, collect = revision.event, self._hooks.collect
+        own = self._of_registry(task, author)
+        self._log_end(task, revision)
+        for prefix, hook in tuple(self.finished.items()):
+            if task.task_type.startswith(prefix) and _has_run(task, revision):
+                collect([hook], task, error.exception if error and error.is_failure else None)
+        if event == "completed":
+            collect(author.success + own.success, task)
+        elif event == "failed":
+            is_own = revision.by == task.worker_id and author is not _NO_HOOKS
+            collect((author if is_own else self._stand_in(task, author)).failed + own.failed, task)
+        elif event == "expired":
+            collect(self._hooks.expired + own.expired, task)
+
+    def _of_registry(self, task: Task, author: WorkerHooks) -> TaskHooks:
+        handler = author.handlers.get(task.task_type) or self._handlers.get(task.task_type)
+        return handler.hooks if handler else _NO_HOOKS
+
+    def _stand_in(self, task: Task, author: WorkerHooks) -> WorkerHooks:
+        """Choose the one worker that reports a lost worker's task; among equals, the newest."""
+        running = [each.worker for each in tuple(self.running.values())]
+
+        def rank(hooks: WorkerHooks) -> tuple[bool, ...]:
+            has_handler = task.task_type in hooks.handlers
+            return has_handler, hooks.worker is author.worker, hooks.worker in running
+
+        return max(reversed(self.standby), key=rank, default=_NO_HOOKS)
+
+    def _log_error(self, task: Task, revision: Revision, error: AttemptError) -> None:
+        attempt = f"attempt {error.task.attempt} of {task.max_retries + 1}"
+        if revision.event == "failed":
+            level, fate, text = logging.ERROR, f"failed permanently on {attempt}", task.last_error
+        elif error.is_failure:
+            fate = f"failed on {attempt}, and {_next_step(task, revision)}"
+            level, text = logging.WARNING, task.last_error
+        elif revision.event == "deferred":
+            is_outdated = isinstance(error.exception, HandlerOutdated)
+            fate = "needs a worker with newer code" if is_outdated else "has to wait"
+            level, text = logging.WARNING, revision.details["error"]
+        else:
+            return
+        trace = None if revision.event == "deferred" else error.exc_info
+        logger = logging.getLogger(error.logger)
+        self._log(logger, level, task, "%s: %s", fate, text, exc_info=trace)
+
+    def _log_end(self, task: Task, revision: Revision) -> None:
+        event = revision.event
+        if event == "expired":
+            self._log(_queue_log, logging.INFO, task, "expired: %s", expiry_error(task).reason)
+        elif revision.by == task.worker_id and task.started_at:
+            if _worker_log.isEnabledFor(logging.INFO):
+                seconds = (revision.at - task.started_at).total_seconds()
+                self._log(_worker_log, logging.INFO, task, "%s after %.3f s.", event, seconds)
+        elif event == "failed":  # with its worker, so the duration is unknown
+            self._log(_worker_log, logging.ERROR, task, "failed permanently: %s", task.last_error)
+        else:
+            self._log(_queue_log, logging.INFO, task, "was %s.", event)
+
+    def _log(
+        self, logger: logging.Logger, level: int, task: Task, text: str, *args: object, **more: Any
+    ) -> None:
+        if not logger.isEnabledFor(level):
+            return
+        # Without the task itself, since a sweep may queue very many lines.
+        args, extra = (task.id, task.name, *args), about(task)
+
+        def log() -> None:
+            with suppress(Exception):  # a broken log filter must not stop the worker
+                line = f"Task %s (%s) {text}"
+                logger.log(level, line, *args, extra=extra, **more)
+
+        self._hooks.call_later([log])
+
+
+def _as_retried(task: Task, retry: Revision, error: AttemptError | None) -> Task:
+    """Return a task as its retry left it: without a delay, the same commit may claim it again."""
+    if task.version == retry.version or error is None:
+        return task
+    return changed(
+        task,
+        status=retry.status,
+        version=retry.version,
+        history=tuple(each for each in task.history if each.version <= retry.version),
+        attempt=error.task.attempt,
+        started_at=error.task.started_at,
+        expired_at=None,
+        lease_id=None,
+        lease_expires_at=None,
+    )
+
+
+def _has_run(task: Task, end: Revision) -> bool:
+    return task.attempt + task.reschedule_count > (end.details.get("reason") == NO_THREAD)
+
+
+def _next_step(task: Task, revision: Revision) -> str:
+    if revision.event == "cancelled":
+        return "is cancelled, as requested"
+    if revision.event == "expired":
+        return "expires, since a retry would miss its deadline"
+    return f"will be retried in about {format_duration(task.available_at - revision.at)}"

@@ -1,0 +1,235 @@
+"""Handlers: what code declares for a task type, once for producers and workers.
+
+A producer applies the defaults and checks the input. A worker runs the function, decides by its
+exceptions whether to retry, and checks the output.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
+from typing import Any, cast
+
+from attrs import field, frozen
+
+from buquet.clock import EPOCH
+from buquet.core import keys, payload
+from buquet.core.defaults import input_of
+from buquet.core.model import Task
+from buquet.errors import (
+    InvalidOptions,
+    PermanentError,
+    RetryableError,
+    in_seconds,
+)
+from buquet.handlers import resolve
+from buquet.handlers.hooks import TaskHooks
+from buquet.handlers.limit import Limit, LimitKey, Rate, check_limit, key_for, parse_rate
+from buquet.handlers.naming import declared_aliases
+from buquet.handlers.options import SubmitOptions
+from buquet.handlers.parameters import Parameters, WholeInput
+from buquet.values import schemas
+from buquet.values.problems import Output
+from buquet.values.schemas import Validator
+
+TIMEOUT_SECONDS = 300.0
+"""How long an attempt may run, unless its handler or its task says otherwise."""
+
+DEFAULT_QUEUE = "default"
+
+Errors = type[BaseException] | tuple[type[BaseException], ...]
+
+
+class HandlerOptions(SubmitOptions, total=False):
+    """Options for all tasks of a type.
+
+    `timeout_seconds` is not stored with each task: workers apply the value in their own code.
+    """
+
+    aliases: Sequence[str]
+    """Former names of the task type. Tasks that are stored under these run too."""
+    queue_name: str | None
+    """Selects it for `buquet worker --queue-name`; `default` unless given. It is not stored."""
+    concurrency: int | None
+    """How many tasks of the type a process runs at a time."""
+    rate: str | None
+    """How many of them a process starts per unit of time: `5/s`, `10/m`, `100/15m`, `1000/d`."""
+    limit: Limit | None
+    """A limit that all workers share."""
+    isolate: bool
+    """Whether attempts run in a child process, which can be killed."""
+    retry_on: Errors | None
+    """Retry an attempt only if it raised one of these. Other exceptions fail the task at once."""
+    give_up_on: Errors | None
+    """Fail the task at once if an attempt raised one of these."""
+    input_schema: type | Validator | None
+    """The schema of an input: a class with fields, or an object with `validate(value)`."""
+    output_schema: type | Validator | None
+    """The schema of an output."""
+
+
+HANDLER_ONLY = HandlerOptions.__annotations__.keys() - SubmitOptions.__annotations__.keys()
+"""The options that workers read from the code, so that one call can't have its own."""
+
+
+@frozen(eq=False)
+class Handler:
+    """The function that runs the tasks of a type, and its options.
+
+    Raises:
+        TypeError: if there is no such option.
+        InvalidOptions: if it is no task type, or an option is out of range.
+        ConfigurationError: if the function can't be a handler.
+    """
+
+    task_type: str
+    """The `Task.name` of its tasks."""
+    function: Callable[..., Any]
+    options: Mapping[str, Any] = field(factory=dict, repr=False)
+    """See `HandlerOptions`."""
+    takes_arguments: bool = False
+    """Whether the input holds the function's arguments, and is not itself the argument."""
+    functions: Callable[[str], Handler | None] | None = field(default=None, repr=False)
+    """If several functions share its type: finds the handler of one, by `Task.name`."""
+    hooks: TaskHooks = field(factory=TaskHooks, repr=False, kw_only=True)
+    """Those of its registry."""
+    parameters: WholeInput = field(repr=False, kw_only=True)
+    defaults: SubmitOptions = field(repr=False, kw_only=True)
+    """The options with which its tasks are submitted by default."""
+
+    @parameters.default
+    def _parameters(self) -> WholeInput:
+        keys.check_task_type(self.task_type)
+        return (Parameters if self.takes_arguments else WholeInput)(self.function, self.name)
+
+    @defaults.default
+    def _defaults(self) -> SubmitOptions:
+        given = submit_options(self.options)
+        # Workers apply the function's timeout, which one that is stored would override.
+        return given | {"timeout_seconds": None} if "timeout_seconds" in given else given
+
+    def __attrs_post_init__(self) -> None:
+        """Refuse what would otherwise fail only in a worker."""
+        resolve.known(self.options, HandlerOptions)
+        resolve.terms(submit_options(self.options), EPOCH)
+        for name in ("retry_on", "give_up_on"):
+            _require_errors(self._option(name, ()), name)
+        for name in ("input_schema", "output_schema"):
+            schemas.require_schema(self.options.get(name), name)
+        _ = self.concurrency, self.rate, self.aliases, self.queue_name  # which refuse wrong ones
+        check_limit(self.limit, self.function if self.takes_arguments else None)
+        if self.options.get("depends_on") is not None:
+            raise InvalidOptions(
+                f"depends_on belongs to one submit: write {self.name}.using(depends_on=…)."
+            )
+
+    def _option(self, name: str, usual: Any) -> Any:
+        """Return an option. None undoes a registry's default, and so stands for the usual value."""
+        given = self.options.get(name)
+        return usual if given is None else given
+
+    @property
+    def name(self) -> str:
+        """The name of the function, for messages."""
+        function = self.function
+        return getattr(function, "__qualname__", type(function).__qualname__)
+
+    @cached_property
+    def aliases(self) -> tuple[str, ...]:
+        """The former names of its task type."""
+        return declared_aliases(self._option("aliases", ()), self.task_type)
+
+    @property
+    def queue_name(self) -> str:
+        """The name by which workers select it."""
+        given = self._option("queue_name", DEFAULT_QUEUE)
+        if not (isinstance(given, str) and re.fullmatch(r"[\w.:-]*", given)):
+            raise InvalidOptions(
+                f"{given!r} is not a valid queue name. Use letters, digits, '.', '_', ':' or '-'."
+            )
+        return given
+
+    @property
+    def timeout_seconds(self) -> float:
+        """How long an attempt may run, unless its task says otherwise."""
+        return cast(float, in_seconds(self._option("timeout_seconds", TIMEOUT_SECONDS)))
+
+    @property
+    def concurrency(self) -> int | None:
+        """How many of its tasks a process runs at a time; None for any number."""
+        given = self.options.get("concurrency")
+        if given is not None and (not isinstance(given, int) or given < 1):
+            raise InvalidOptions(f"concurrency must be at least 1, not {given!r}.")
+        return given
+
+    @property
+    def rate(self) -> Rate | None:
+        """How many of its tasks a process starts per unit of time; None for any number."""
+        given = self.options.get("rate")
+        return None if given is None else parse_rate(given)
+
+    @property
+    def limit(self) -> Limit | None:
+        """Its limit for the whole fleet."""
+        return self.options.get("limit")
+
+    def limit_key(self, limit: Limit, input: Any) -> LimitKey:
+        """Return under which key of its limit a stored input falls.
+
+        Raises:
+            InvalidOptions: if it has none.
+        """
+        if limit.per is None:
+            return LimitKey(limit)
+        given = self.parameters.arguments(
+            input if self.parameters.are_typed else payload.copy(input)
+        )
+        return key_for(limit, limit.per, given, by_name=self.takes_arguments)
+
+    def input_of(self, task: Task) -> Any:
+        """Return a copy of a task's input, with its flags if annotations will use them."""
+        has_flags = task.input_defaults and self.parameters.are_typed
+        return input_of(task) if has_flags else payload.copy(task.input)
+
+    def __call__(self, input: Any, context: Any) -> Any:
+        """Run the function."""
+        return self.parameters.call(input, context)
+
+    def is_worth_a_retry(self, error: BaseException) -> bool:
+        """Return whether to retry an attempt that raised this."""
+        if isinstance(error, PermanentError | RetryableError):
+            return isinstance(error, RetryableError)
+        if isinstance(error, self._option("give_up_on", ())):
+            return False
+        return isinstance(error, self._option("retry_on", BaseException))
+
+    def stored_output(self, value: Any) -> Output:
+        """Return a copy of what the function has returned, as JSON.
+
+        The work is done, so what would not be read back as it was is only noted as a loss.
+
+        Raises:
+            InvalidPayload: if it can't be stored, or is against its schema.
+        """
+        losses: list[str] = []
+        note = ""
+        if payload.is_plain(value):
+            payload.size(value, "output")
+        else:
+            value, note = self.parameters.output(value, losses)
+        schemas.check(value, self.options.get("output_schema"), "output")
+        return Output(payload.copy(value), note, tuple(losses))
+
+
+def submit_options(options: Mapping[str, Any]) -> SubmitOptions:
+    """Return a function's options without those that only its handler has."""
+    return cast(SubmitOptions, {key: it for key, it in options.items() if key not in HANDLER_ONLY})
+
+
+def _require_errors(given: Any, name: str) -> None:
+    kinds = given if isinstance(given, tuple) else (given,)
+    if not all(isinstance(each, type) and issubclass(each, BaseException) for each in kinds):
+        raise InvalidOptions(
+            f"{name} must be an exception class, or a tuple of them, not {given!r}."
+        )

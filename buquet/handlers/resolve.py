@@ -1,0 +1,288 @@
+"""Checks the options of a submit, merges them with defaults, and works out their times."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from datetime import datetime, timedelta
+from typing import Any, cast
+from uuid import UUID
+
+from attrs import field, frozen
+
+from buquet.core import dependencies, id_runs, keys, times
+from buquet.core.model import TASK_NUMBERS, Task
+from buquet.core.retry import RetryPolicy
+from buquet.core.schedule import Schedule
+from buquet.core.times import moment, rfc3339
+from buquet.errors import InvalidOptions, UnknownDependency, in_seconds
+from buquet.handlers.options import CARRIED_OVER, Deadline, SubmitOptions
+
+HEADERS_LENGTH = 16 * 1024
+"""How many characters the headers of a task may have, names included."""
+
+OUR_SPELLING = {
+    "bind": "Give the function a parameter named context, or call current_context().",
+    "name": 'Pass the name first, as in @tasks.task("send_email").',
+    "retries": "Did you mean 'max_retries'?",
+    "autoretry_for": "Write retry_on in the function's decorator.",
+    "queue": "Did you mean 'queue_name', in the function's decorator?",
+    "queue_name": "It belongs to a function, not to a call: write @tasks.task(queue_name=…).",
+    "countdown": "Write delay.",
+    "eta": "Write schedule_at.",
+    "expires": "Write ttl, or expires_at.",
+}
+"""What to write for the options that people bring from other queues."""
+
+USUAL_POLICY = RetryPolicy()
+
+
+@frozen(kw_only=True, slots=False)
+class Terms:
+    """The options of a submit, with defaults and absolute times."""
+
+    available_at: datetime
+    expires_at: datetime | None
+    timeout_seconds: float | None
+    max_retries: int
+    retry_policy: RetryPolicy
+    priority: int
+    max_reschedules: int | None
+    headers: Mapping[str, str] = field(factory=dict)
+
+
+KEY_OPTIONS = frozenset({"unique", "idempotency_key"})
+_ABOUT_KEYS = ("unique_for", "on_conflict", "idempotency_ttl", "idempotency_scope")
+
+_ALTERNATIVES = (
+    Deadline.__annotations__.keys(),
+    frozenset({"schedule_at", "delay"}),
+    frozenset({"unique_for", "idempotency_ttl"}),
+    KEY_OPTIONS,
+)
+"""Options that stand for each other: one that is given replaces them all among defaults."""
+
+
+def check_batch_size(batch_size: int) -> int:
+    """Return a batch size, if it is valid.
+
+    Raises:
+        InvalidOptions: if it is not from 1 to 65,536.
+    """
+    return _whole(batch_size, "batch_size", 1, TASK_NUMBERS)
+
+
+def terms(options: Mapping[str, Any], now: datetime) -> Terms:
+    """Check the options, and work out their times from now.
+
+    Raises:
+        TypeError: if an option does not exist; the message lists those that do.
+        InvalidOptions: if one is out of range, or two contradict each other.
+    """
+    given = known(options, SubmitOptions)
+    _require_key(given)
+    _check_dependency_options(given)
+    available_at = _moment(given, now, "schedule_at", "delay") or now
+    expires_at = _moment(given, available_at, *Deadline.__annotations__)
+    is_scheduled = given.get("schedule_at") is not None or available_at > now
+    if is_scheduled and expires_at is not None and available_at >= expires_at:
+        raise InvalidOptions(
+            f"The task could never start: it is scheduled for {rfc3339(available_at)}, "
+            f"and its deadline is {rfc3339(expires_at)}. Schedule it before its deadline."
+        )
+    policy = given.get("retry_policy")
+    policy = USUAL_POLICY if policy is None else policy
+    if not isinstance(policy, RetryPolicy):
+        raise InvalidOptions(f"retry_policy must be a RetryPolicy, not {policy!r}.")
+    timeout, reschedules = given.get("timeout_seconds"), given.get("max_reschedules")
+    return Terms(
+        available_at=available_at,
+        expires_at=expires_at,
+        timeout_seconds=None if timeout is None else _timeout(timeout),
+        max_retries=_whole(given.get("max_retries", 3), "max_retries", 0, 1_000_000),
+        retry_policy=policy,
+        priority=_whole(given.get("priority", 0), "priority", -100, 100),
+        max_reschedules=None
+        if reschedules is None
+        else _whole(reschedules, "max_reschedules", 0, 1_000_000),
+        headers=headers(given.get("headers")),
+    )
+
+
+def deadline(options: Mapping[str, Any], start: datetime) -> datetime | None:
+    """Work out a deadline from `ttl`, `ttl_seconds` or `expires_at`; None if none is given.
+
+    Raises:
+        InvalidOptions: if more than one is given, or it is out of range.
+    """
+    return _moment(known(options, Deadline), start, *Deadline.__annotations__)
+
+
+def merged(defaults: SubmitOptions, given: SubmitOptions) -> SubmitOptions:
+    """Merge options with defaults. Given options win, even if they are None. Headers add up."""
+    if not defaults:
+        return given
+    if not given or defaults == given:
+        return defaults | given
+    replaced = {name for names in _ALTERNATIVES if names & given.keys() for name in names}
+    kept = {name: value for name, value in defaults.items() if name not in replaced}
+    if kept.get("headers") and given.get("headers"):
+        both = {**headers(kept["headers"]), **headers(given["headers"])}
+        given = {**given, "headers": both}
+    return cast(SubmitOptions, kept | given)
+
+
+def headers(value: Any) -> dict[str, str]:
+    """Return a copy of headers, if they are valid.
+
+    Raises:
+        InvalidOptions: if they are not a dict of texts, or too long.
+    """
+    if value is None:
+        return {}
+    is_mapping = isinstance(value, Mapping)
+    if not is_mapping or not all(isinstance(each, str) for pair in value.items() for each in pair):
+        raise InvalidOptions(f"headers must be a dict of strings, not {value!r}.")
+    length = sum(len(name) + len(text) for name, text in value.items())
+    if length > HEADERS_LENGTH:
+        raise InvalidOptions(
+            f"headers have {length:,} characters; the limit is {HEADERS_LENGTH:,}. Put anything "
+            "large into the input."
+        )
+    return dict(value)
+
+
+class Needs(str):
+    """The option `depends_on`, checked and packed. All tasks of a submit share one."""
+
+    __slots__ = ()
+
+
+def needs(given: Any) -> Needs:
+    """Pack the option `depends_on`.
+
+    Raises:
+        InvalidOptions: if it is not a task, an id or a list of them, or names too many.
+        UnknownDependency: if a string is not a task id.
+    """
+    if given is None or isinstance(given, Needs):
+        return given or _NO_NEEDS
+    if isinstance(given, tuple) and given and isinstance(given[-1], Mapping):
+        raise InvalidOptions(
+            "depends_on takes submitted tasks, not prepared ones. Submit it first."
+        )
+    is_list = isinstance(given, Collection) and not isinstance(given, str | bytes | Mapping)
+    if is_list and len(given) > dependencies.MOST:
+        raise InvalidOptions(
+            f"depends_on has {len(given):,} tasks; the limit is {dependencies.MOST:,}. Join them "
+            "in groups, and depend on those joins."
+        )
+    return Needs(id_runs.pack(map(_dependency_id, given if is_list else [given])))
+
+
+_NO_NEEDS = Needs()
+
+
+def _dependency_id(given: Any) -> str:
+    text = str(given) if isinstance(given, UUID) else getattr(given, "id", given)
+    if not isinstance(text, str):
+        raise InvalidOptions(
+            "depends_on takes a submitted task, its id, or a list of either, not a value of type "
+            f"{type(given).__name__}."
+        )
+    if not keys.is_task_id(task_id := text.strip().lower()):
+        raise UnknownDependency(text)
+    return task_id
+
+
+def _check_dependency_options(given: Mapping[str, Any]) -> None:
+    if (policy := given.get("on_dependency_failure", "cancel")) not in ("cancel", "run"):
+        raise InvalidOptions(f"on_dependency_failure must be 'cancel' or 'run', not {policy!r}.")
+    # New dependencies for a task that exists could close a cycle.
+    if given.get("depends_on") and given.get("on_conflict") in ("replace", "debounce"):
+        is_unique = any(given.get(name) for name in KEY_OPTIONS)
+        if is_unique:
+            raise InvalidOptions(
+                f"depends_on can't be combined with on_conflict='{given['on_conflict']}': a stored "
+                "task keeps its dependencies. Pass on_conflict='return', or unique=None."
+            )
+
+
+def like(task: Task | Schedule, options: SubmitOptions) -> SubmitOptions:
+    """Return the options for resubmitting a task: its own, except for its times."""
+    own = {name: getattr(task, name) for name in CARRIED_OVER}
+    if isinstance(task, Task) and task.needs:
+        own["depends_on"] = Needs(task.needs)
+        own["on_dependency_failure"] = task.on_dependency_failure
+    return merged(cast(SubmitOptions, own), options)
+
+
+def known(options: Mapping[str, Any], kind: type) -> Mapping[str, Any]:
+    """Return the options, if all of them exist.
+
+    Raises:
+        TypeError: if one does not; the message lists those that do.
+    """
+    unknown = options.keys() - kind.__annotations__.keys()
+    if unknown:
+        names = ", ".join(sorted(kind.__annotations__))
+        advice = f"{OUR_SPELLING.get(min(unknown), '')} Valid options: {names}.".lstrip()
+        raise TypeError(f"Unknown option {min(unknown)!r}. {advice}")
+    return options
+
+
+def _require_key(given: Mapping[str, Any]) -> None:
+    """Refuse options that would be ignored. A key that is None is one that a call has removed."""
+    idle = next((name for name in _ABOUT_KEYS if given.get(name) is not None), None)
+    if idle and not KEY_OPTIONS & given.keys():
+        raise InvalidOptions(f"{idle} needs a key: pass unique or idempotency_key, too.")
+
+
+def _moment(given: Mapping[str, Any], start: datetime, *names: str) -> datetime | None:
+    """Return the one of these options that is given: a time, or a duration from `start`."""
+    named = [name for name in names if given.get(name) is not None]
+    if not named:
+        return None
+    if len(named) > 1:
+        raise InvalidOptions(f"Pass {named[0]} or {named[1]}, not both.")
+    name, value = named[0], given[named[0]]
+    if name in ("schedule_at", "expires_at"):
+        return moment(value, name)
+    # A computed one may have just passed. But a `ttl` of -1 means "never" in other queues.
+    if name == "delay" or not isinstance(value, int):
+        value = max(_length(value, name), timedelta(0))
+    return times.later(start, span(value, name), what=name)
+
+
+def span(value: Any, name: str) -> timedelta:
+    """Return seconds or a timedelta as a timedelta.
+
+    Raises:
+        InvalidOptions: if it is neither, or negative.
+    """
+    length = _length(value, name)
+    if length < timedelta(0):
+        raise InvalidOptions(f"{name} must not be negative, but is {length.total_seconds():g} s.")
+    return length
+
+
+def _length(value: Any, name: str) -> timedelta:
+    length = times.seconds(value, what=name)
+    has_unit = isinstance(value, timedelta) or name.endswith("_seconds")
+    if not has_unit and times.LIKE_A_TIMESTAMP.fullmatch(f"{length.total_seconds():.0f}"):
+        raise InvalidOptions(
+            f"{name} must be a duration, but {value!r} looks like a time. Subtract time.time(), "
+            "or pass a timedelta."
+        )
+    return length
+
+
+def _timeout(value: Any) -> float:
+    if times.seconds(value, what="timeout_seconds") <= timedelta(0):
+        raise InvalidOptions(f"timeout_seconds must be above 0, not {value!r}.")
+    return float(in_seconds(value))
+
+
+def _whole(value: Any, name: str, low: int, high: int) -> int:
+    if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
+        raise InvalidOptions(f"{name} must be an int from {low:,} to {high:,}, not {value!r}.")
+    return value

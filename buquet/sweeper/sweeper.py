@@ -1,0 +1,440 @@
+"""The sweeper: expires late tasks, and recovers those of dead workers."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import closing, suppress
+from datetime import datetime, timedelta
+from itertools import takewhile
+from typing import TypeVar
+
+from attrs import define, evolve, field, fields
+
+from buquet.client.prune import Pruner
+from buquet.client.queue import Queue
+from buquet.client.schedules.planner import AHEAD
+from buquet.clock import EPOCH, Event
+from buquet.concurrency.fan_out import act_on_each
+from buquet.core import index, keys, timing
+from buquet.core.backlog import Backlog, backlog_of
+from buquet.core.commit import Commit
+from buquet.core.dependencies import RECHECK_EVERY
+from buquet.core.index import Standing
+from buquet.core.keys import Entry, minute_of
+from buquet.core.model import Batch, Task, TaskStatus
+from buquet.core.records import WorkerRecord, pauses_of
+from buquet.core.times import Duration, seconds
+from buquet.errors import BuquetError, DamagedObject, StoreError
+from buquet.events import lazy_metrics
+from buquet.ledger.dependencies import Reads
+from buquet.ledger.ledger import Ledger
+from buquet.ledger.lock import Lock
+from buquet.ledger.reader import ListedEntry, Loaded
+from buquet.ledger.watermark import Watermark, recent
+from buquet.store import Listed, walk
+from buquet.store.check import PREFIX as CHECK_PREFIX
+from buquet.store.patience import without_retries
+from buquet.sweeper.blocked import BlockedBatches
+
+logger = logging.getLogger("buquet.sweeper")  # users filter their logs by this name
+
+OLDEST = 1000
+"""How many of the oldest due batches a sweep reads, whatever their keys say."""
+
+FORGET_WORKER = timedelta(hours=1)
+"""How long the record of a dead worker is kept after its lease."""
+
+_T = TypeVar("_T")
+_R = TypeVar("_R")
+
+
+@define(kw_only=True)
+class SweepReport:
+    """What a sweep did, and what it saw."""
+
+    visited: int = 0
+    """Batches read."""
+    expired: int = 0
+    recovered: int = 0
+    """Tasks of lost workers that are pending again."""
+    failed: int = 0
+    """Tasks of lost workers that had no attempts left."""
+    cancelled: int = 0
+    """Tasks of lost workers that had been asked to stop, and dependents of tasks that it ended."""
+    tidied: int = 0
+    """Deleted stale entries and records, and restored missing entries."""
+    errors: int = 0
+    """Batches that could not be read or written. The log has the details."""
+    planned: int = 0
+    """Runs of schedules that were stored as tasks."""
+    pruned: int = 0
+    """Tasks that were deleted because of `prune_after`."""
+    backlog: dict[str, Backlog] = field(factory=dict)
+    """The tasks that are due, by type."""
+
+    def add(self, done: Mapping[str, int]) -> None:
+        """Add the result of one batch, by the names of these fields."""
+        for name in done.keys() & _COUNTS:
+            setattr(self, name, getattr(self, name) + done[name])
+
+
+_COUNTS = {each.name for each in fields(SweepReport)} - {"backlog", "planned"}
+
+
+class Sweeper:
+    """Sweeps a queue.
+
+    Sweeps may overlap with each other and with workers: each change takes effect once.
+
+    Args:
+        queue: the queue.
+        threads: how many batches are visited at a time.
+        prune_after: how long after their end to delete tasks; None keeps them.
+
+    Raises:
+        InvalidOptions: if `prune_after` is less than a day.
+    """
+
+    def __init__(
+        self, queue: Queue, *, threads: int = 8, prune_after: Duration | None = None
+    ) -> None:
+        self._ledger: Ledger = queue.ledger
+        self._schedules = queue.schedules
+        self._hooks = queue.hooks
+        self._declared_queues = queue.inspector.declared_queues
+        self._threads = threads
+        self._seen: dict[str, tuple[datetime, int]] = {}
+        """For batches already read: when there is next something to do, and how many of the tasks
+        that the entry counts are not pending. By the key of the entry."""
+        self._recovered: dict[str, datetime] = {}
+        """The dead workers whose batches have been visited, by id, with the end of their lease."""
+        self._blocked = BlockedBatches(queue.ledger, self._is_unserved, threads)
+        self._watermark = Watermark()
+        self._pruner = Pruner(queue.ledger, prune_after) if prune_after else None
+        self._begun = self._plan_again_at = EPOCH
+        self._regular_ahead: timedelta | None = None
+        self._has_lost_a_race = False
+        self._moved: set[str] = set()
+        """The keys of the entries that the visits of this sweep have written."""
+        self._listed: list[Listed] = []
+        self._fleet: Collection[WorkerRecord] | None = None
+
+    def sweep_once(self, *, full: bool = False, ahead: Duration = AHEAD) -> SweepReport:
+        """Expire late tasks, recover lost ones, delete stale entries, and plan schedules.
+
+        With `prune_after`, it also prunes among a few thousand objects, or with `full` among all.
+
+        Args:
+            full: read every batch in the queue, and restore missing entries.
+            ahead: how far ahead to plan schedules: beyond the next sweep.
+
+        Raises:
+            StoreError: if the index can't be read. A batch that can't be read is only counted.
+        """
+        report = self._plan_and_sweep(seconds(ahead, what="ahead"), full=full)
+        if self._pruner is not None:
+            try:
+                report.pruned = (self._pruner.prune() if full else self._pruner.prune_some()).tasks
+            except StoreError as error:
+                logger.warning("Could not prune; the next sweep will retry: %s", error)
+                report.errors += 1
+        return report
+
+    def _plan_and_sweep(self, ahead: timedelta, *, full: bool = False) -> SweepReport:
+        with self._hooks.called_after():
+            report = SweepReport()
+            self._plan(report, ahead)
+            self._sweep(report, ahead, full=full)
+            self._ledger.recheck_unclear()
+            return report
+
+    def _plan(self, report: SweepReport, ahead: timedelta) -> None:
+        report.planned += self._schedules.plan(ahead, regularly=ahead == self._regular_ahead)
+        self._plan_again_at = self._ledger.now() + ahead / 3
+
+    def _sweep(self, report: SweepReport, ahead: timedelta, *, full: bool) -> None:
+        now, self._has_lost_a_race, self._fleet = self._ledger.now(), False, None
+        self._begun = now
+        self._listed = list(walk(self._ledger.store, keys.WORKERS))
+        silent = self._ledger.workers.all(silent_at=now, listing=self._listed)
+        lapsed = [each for each in silent if each.is_lapsed_at(now)]
+        self._recover_lost(lapsed, report)
+        try:
+            self._blocked.review(now)
+        except StoreError as error:
+            logger.warning("Could not list what has changed; reading each batch instead: %s", error)
+        self._visit_due(report, ahead, full=full)
+        if full:
+            self._reindex(report)
+            self._tidy_checks(now, report)
+        self._forget(lapsed, now, report)
+        self._seen = {key: seen for key, seen in self._seen.items() if seen[0] > now}
+        if metrics := lazy_metrics.load():
+            metrics.observe_sweep(report.backlog, lapsed, now)
+
+    def _visit_due(self, report: SweepReport, ahead: timedelta, *, full: bool) -> None:
+        now, self._moved = self._begun, set()
+
+        def count(entry: Entry, pending: int | None) -> None:
+            _, not_pending = self._seen.get(entry.key, (now, 0))
+            backlog_of(report.backlog, entry.task_type).count(
+                entry, now, not_pending=not_pending if pending is None else entry.count - pending
+            )
+
+        def worth_a_visit() -> Iterator[ListedEntry]:
+            place = 0
+            for found in self._due(now, report, everything=full):
+                if found.entry.key in self._moved:  # counted under its old key
+                    continue
+                place += not (found.entry.is_waiting or self._is_left_to_workers(found.entry))
+                pending = self._blocked.pending_in(found.entry, now)
+                if full or (pending is None and self._is_worth_a_visit(found, place, now)):
+                    yield found
+                else:
+                    count(found.entry, pending)
+
+        for left, done in self._on_each(self._visit, worth_a_visit()):
+            report.add(done)
+            if left:
+                count(*left)
+            if self._ledger.now() >= self._plan_again_at:  # a sweep with much to expire takes long
+                self._plan(report, ahead)
+
+    def run(self, stop: Event, *, interval: Duration = timedelta(seconds=60)) -> None:
+        """Sweep repeatedly until `stop` is set, taking turns with other sweepers."""
+        interval, lock = seconds(interval, what="interval"), Lock(self._ledger, "sweep")
+        # Another takes over after two intervals if this process dies.
+        ahead = self._regular_ahead = max(3 * interval, AHEAD)
+        if ahead > AHEAD:  # what is planned so far may not last until the first sweep
+            try:
+                self._plan(SweepReport(), ahead)
+            except BuquetError as error:
+                logger.warning("Could not plan schedules; the first sweep will retry: %s", error)
+        while not stop.wait(interval.total_seconds()):
+            try:
+                if lock.try_acquire(interval * 1.9):
+                    self._plan_and_sweep(ahead)
+                elif metrics := lazy_metrics.load():
+                    metrics.forget_sweep()
+                if self._pruner is not None and self._pruner.try_turn():
+                    self._schedules.plan()  # a run that is not noted yet would be stored again
+                    self._pruner.prune_some()
+            except BuquetError as error:
+                logger.warning("A sweep failed; the next one will retry: %s", error)
+        with suppress(BuquetError):  # it lapses by itself
+            without_retries(lock.release)
+
+    # --- what to visit
+
+    def _due(
+        self, now: datetime, report: SweepReport, *, everything: bool
+    ) -> Iterator[ListedEntry]:
+        """Iterate over the entries that are due, oldest minute first."""
+        if everything:
+            yield from self._ledger.entries()
+            return
+        last, first = self._watermark.start(now), None
+        try:
+            for found in self._up_to(now, after=last):
+                first, last = first or found.entry, found.entry.key
+                yield found
+        except StoreError as error:
+            # Listing old minutes can time out among delete markers. Recent ones must not wait.
+            if last >= recent(now):
+                raise
+            logger.warning("Could not list older entries; the next sweep will retry: %s", error)
+            report.errors += 1
+            yield from self._up_to(now, after=recent(now))
+        else:
+            self._watermark.advance(now, keys.ready_after(first.minute) if first else None)
+
+    def _up_to(self, now: datetime, *, after: str) -> Iterator[ListedEntry]:
+        minute = minute_of(now)
+        return takewhile(
+            lambda each: each.entry.minute <= minute, self._ledger.entries(after=after)
+        )
+
+    def _is_worth_a_visit(self, found: ListedEntry, place: int, now: datetime) -> bool:
+        entry = found.entry
+        due, _ = self._seen.get(entry.key, (now, 0))
+        if due > now:
+            return False
+        if entry.has_expired_at(now):
+            self._read_fleet()  # here, or each thread would
+            return True
+        if entry.is_waiting:
+            return now - found.modified >= RECHECK_EVERY
+        is_due = place <= OLDEST and entry.due <= now.timestamp()
+        return is_due and not self._is_left_to_workers(entry)
+
+    # --- visits
+
+    def _recover_lost(self, lapsed: list[WorkerRecord], report: SweepReport) -> None:
+        """Visit the batches of dead workers, since the entry of a parked one is not due."""
+        dead = [each for each in lapsed if self._recovered.get(each.id) != each.lease_expires_at]
+        if dead:  # they may have claimed or ended tasks since their last heartbeat
+            self._blocked.forget()
+        lost = {keys.batch_id_of_task(task_id) for record in dead for task_id in record.running}
+        for done in self._on_each(self._visit_lost, sorted(lost)):
+            report.add(done)
+        if not report.errors:
+            self._recovered = {record.id: record.lease_expires_at for record in lapsed}
+
+    def _on_each(self, visit: Callable[[_T], _R], chosen: Iterable[_T]) -> Iterator[_R]:
+        """Visit batches, and call their hooks as it goes: a sweep that is killed loses few."""
+        with closing(act_on_each(visit, chosen, threads=self._threads, name="sweep")) as results:
+            for result in results:
+                with self._hooks.called_after():
+                    yield result
+
+    def _visit(self, found: ListedEntry) -> tuple[tuple[Entry, int | None] | None, Counter[str]]:
+        """Settle a batch. Return its entry and ready tasks if any are left, and what was done."""
+
+        def read() -> Loaded | Standing:
+            # Late tasks are expired by a commit, which is lost if there is an object after all.
+            is_late = found.entry.has_expired_at(self._ledger.now())
+            optimistic = is_late and not self._has_lost_a_race
+            return self._ledger.read_entry(found.entry, found.modified, optimistic=optimistic)
+
+        batch, done = self._settled(found.entry.batch_id, read)
+        if batch is None:
+            return None if done["tidied"] else (found.entry, None), done
+        entry = index.entry_of(batch)
+        if entry.key != found.entry.key and entry.due <= self._ledger.now().timestamp():
+            entry = evolve(found.entry, labels=entry.labels)  # it was due when the sweep began
+        pending = sum(task.status is TaskStatus.PENDING for task in batch.active)
+        left = evolve(entry, count=len(batch.unfinished)), pending
+        return left if batch.unfinished else None, done
+
+    def _visit_lost(self, batch_id: str) -> Counter[str]:
+        return self._settled(batch_id, lambda: self._ledger.load(batch_id))[1]
+
+    def _settled(
+        self, batch_id: str, read: Callable[[], Loaded | Standing | None]
+    ) -> tuple[Batch | None, Counter[str]]:
+        """Read a batch and settle it. Return it, and what was done by the names of a report.
+
+        A batch that can't be read or written is logged and counted.
+        """
+        try:
+            found = read()
+            batch, events = self._settle(found) if isinstance(found, Loaded) else (None, [])
+        except (StoreError, DamagedObject) as error:
+            self._ledger.pass_over(batch_id, error)
+            return None, Counter(visited=1, errors=1)
+        return batch, Counter(events) + Counter(visited=1, tidied=int(found is Standing.STALE))
+
+    def _settle(self, current: Loaded) -> tuple[Batch, list[str]]:
+        """Write what `settle` finds to do, retrying lost races. Return the batch and events."""
+        for _ in self._ledger.tries(10):
+            facts = self._ledger.facts()
+            awaited: Reads = {}
+            checked = self._ledger.dependencies.check(current.batch, facts, read=awaited)
+            settled = self._ledger.settle(checked, facts, why_late=self._why_late)
+            self._remember(settled, facts.now)
+            if settled is current.batch:
+                self._blocked.note(settled, awaited.values(), facts.now)
+                break
+            if (key := index.ready_key(settled)) and key != index.ready_key(current.batch):
+                self._moved.add(key)
+            commits = [Commit.of(current.batch, settled, facts.now)]
+            result = self._ledger.commit(current, settled, facts, cascade=commits)
+            if isinstance(result, Loaded):
+                return settled, [each.event for commit in commits for _, each in commit.revisions]
+            self._has_lost_a_race = True
+            if result.current is None:
+                break
+            current = result.current
+        return current.batch, []
+
+    def _why_late(self, task: Task) -> str:
+        paused = self._ledger.control.last.paused
+        declared = self._declared_queues() if paused else {}
+        return timing.why_late(task, paused, self._read_fleet(), declared)
+
+    def _is_left_to_workers(self, entry: Entry) -> bool:
+        """Return whether a batch may be waiting for a limit. Workers settle it in its turn."""
+        return bool(entry.limit) and not self._is_unserved(entry)
+
+    def _is_unserved(self, entry: Entry) -> bool:
+        """Return whether the tasks of an entry are paused, or no live worker has their type."""
+        paused = self._ledger.control.last.paused
+        if pauses_of(paused, entry.task_type, entry.name, {}):  # without reading the fleet
+            return True
+        fleet, now = self._read_fleet(), self._begun
+        return timing.is_paused(entry.task_type, entry.name, paused, fleet, now) or not any(
+            entry.task_type in each.task_types and not each.is_lapsed_at(now) for each in fleet
+        )
+
+    def _read_fleet(self) -> Collection[WorkerRecord]:
+        """Read the records of all workers, once in a sweep that needs them."""
+        if self._fleet is None:
+            self._fleet = tuple(self._ledger.workers.all(listing=self._listed))
+        return self._fleet
+
+    def _remember(self, batch: Batch, now: datetime) -> None:
+        """Remember when there is next something to do in a batch, so that it is not read before."""
+        # Due tasks may be claimed at any moment by a worker that then dies, so always read them.
+        due = index.next_event(batch, self._ledger.workers.leases(batch, now))
+        if batch.waiting:
+            due = min(due or now + RECHECK_EVERY, now + RECHECK_EVERY)
+        key = index.ready_key(batch)
+        if key is not None and due is not None:
+            # Running tasks may be pending again by their deadline, without a move of the entry.
+            deadlines = [task.expires_at for task in batch.unfinished if task.expires_at]
+            pending = sum(task.status is TaskStatus.PENDING for task in batch.active)
+            self._seen[key] = (
+                min([due, *(each for each in deadlines if each > now)]),
+                max(batch.count - pending, 0),
+            )
+
+    # --- the rest
+
+    def _reindex(self, report: SweepReport) -> None:
+        """Restore the missing entries of batches."""
+        there = {
+            listed.key
+            for prefix in (keys.READY, keys.ENDED)
+            for listed in walk(self._ledger.store, prefix)
+        }
+        for listed in walk(self._ledger.store, keys.BATCHES):
+            try:
+                report.tidied += self._restore(listed, there)
+            except (StoreError, DamagedObject) as error:
+                self._ledger.pass_over(listed.key, error)
+                report.errors += 1
+
+    def _restore(self, listed: Listed, there: set[str]) -> int:
+        batch_id = keys.batch_id_of(listed.key)
+        loaded = self._ledger.load(batch_id) if batch_id else None
+        if loaded is None:
+            return 0
+        unseen = sorted(index.entries(loaded.batch) - there)
+        # Some may have been written in the meantime.
+        missing = [key for key in unseen if not self._ledger.store.list(key)]
+        for key in missing:
+            if key == index.ready_key(loaded.batch):
+                self._ledger.bring_forward(loaded)
+            else:
+                self._ledger.store.put(key, b"")
+        return len(missing)
+
+    def _tidy_checks(self, now: datetime, report: SweepReport) -> None:
+        """Delete test objects of workers that died while they checked the store."""
+        old = [
+            listed.key
+            for listed in walk(self._ledger.store, CHECK_PREFIX)
+            if now - listed.modified > FORGET_WORKER
+        ]
+        if old:
+            self._ledger.store.delete(old)
+            report.tidied += len(old)
+
+    def _forget(self, lapsed: list[WorkerRecord], now: datetime, report: SweepReport) -> None:
+        """Delete the records of workers that died long ago and whose tasks have been recovered."""
+        for record in lapsed:
+            if now - record.lease_expires_at > FORGET_WORKER:
+                self._ledger.workers.forget(record.id)
+                report.tidied += 1

@@ -1,0 +1,288 @@
+"""Reads annotations: which of them ask for a conversion, and of what kind."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import sys
+from collections import Counter, OrderedDict, abc, defaultdict, deque
+from contextlib import suppress
+from enum import Enum, auto
+from functools import lru_cache
+from itertools import chain, repeat
+from types import UnionType
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Literal,
+    NewType,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+import attrs
+
+from buquet.values import scalars
+
+COLLECTIONS: dict[Any, type] = {
+    **dict.fromkeys((abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable), list),
+    **dict.fromkeys((abc.Set, abc.MutableSet), set),
+    **{each: each for each in (list, tuple, set, frozenset, deque)},
+}
+MAPPINGS: dict[Any, type] = {
+    **dict.fromkeys((abc.Mapping, abc.MutableMapping, defaultdict), dict),
+    **{each: each for each in (dict, OrderedDict, Counter)},
+}
+"""The class that a function receives, by the container in its annotation."""
+
+
+class Form(Enum):
+    """The kinds of annotation."""
+
+    SCALAR = auto()
+    REFINED = auto()
+    """A URL or date type of pydantic. JSON that is not one arrives as it is."""
+    ENUM = auto()
+    MODEL = auto()
+    RECORD = auto()
+    """A dataclass or an attrs class."""
+    NAMED_TUPLE = auto()
+    TYPED_DICT = auto()
+    COLLECTION = auto()
+    MAPPING = auto()
+    UNION = auto()
+    LITERAL = auto()
+    OTHER = auto()
+    """A JSON scalar, `Any`, or a class that can't be stored."""
+
+
+_BY_ORIGIN: dict[Any, Form] = {
+    **dict.fromkeys(COLLECTIONS, Form.COLLECTION),
+    **dict.fromkeys(MAPPINGS, Form.MAPPING),
+    Union: Form.UNION,
+    UnionType: Form.UNION,
+    Literal: Form.LITERAL,
+}
+
+
+def bare(hint: Any) -> Any:
+    """Return the type behind `Annotated`, `Final`, `NewType` and `type` statements."""
+    if get_origin(hint) in (Annotated, Final):
+        return bare(get_args(hint)[0])
+    if isinstance(hint, NewType):
+        return bare(hint.__supertype__)
+    if type(class_of(hint)).__name__ == "TypeAliasType":  # of typing, or typing_extensions
+        try:
+            return bare(_filled(class_of(hint).__value__, hint))
+        except NameError:
+            return Any
+    return hint if isinstance(hint, abc.Hashable) else Any
+
+
+def class_of(hint: Any) -> Any:
+    """Return a type without its arguments."""
+    return get_origin(hint) or hint
+
+
+def form_of(hint: Any) -> Form:
+    """Return the kind of a bare annotation."""
+    kind = hint if isinstance(hint, type) else class_of(hint)
+    if kind in _BY_ORIGIN or not isinstance(kind, type):
+        return _BY_ORIGIN.get(kind, Form.OTHER)
+    return _form_of_class(kind)
+
+
+@lru_cache(maxsize=1024)
+def _form_of_class(kind: type) -> Form:
+    tests = {
+        Form.ENUM: issubclass(kind, Enum) and bool(kind.__members__),
+        Form.SCALAR: issubclass(kind, scalars.TYPES),
+        Form.MODEL: is_model(kind),
+        Form.REFINED: bool(scalars.refined(kind)),
+        Form.RECORD: dataclasses.is_dataclass(kind) or attrs.has(kind),
+        Form.NAMED_TUPLE: issubclass(kind, tuple) and hasattr(kind, "_fields"),
+        Form.TYPED_DICT: issubclass(kind, dict) and hasattr(kind, "__total__"),
+    }
+    return next((form for form, applies in tests.items() if applies), Form.OTHER)
+
+
+def is_model(kind: Any) -> bool:
+    """Return whether a type is a model of pydantic 2."""
+    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
+    return isinstance(kind, type) and base in kind.__mro__[1:] and hasattr(kind, "model_dump")
+
+
+def has_fields(value: Any) -> bool:
+    """Return whether a value is a record or a model."""
+    return form_of(type(value)) in (Form.RECORD, Form.MODEL)
+
+
+def attributes(instance: Any) -> dict[str, Any]:
+    """Return the values of a record's or model's fields."""
+    kind: Any = type(instance)
+    if form_of(kind) is Form.MODEL:
+        own = {name: getattr(instance, name, None) for name in kind.model_fields}
+        return own | dict(instance.model_extra or {})
+    return {
+        it.name: getattr(instance, it.name) for it in fields(kind) if hasattr(instance, it.name)
+    }
+
+
+def are_equal(one: Any, other: Any) -> bool:
+    """Compare values of any class. An array, for one, has no single answer."""
+    with suppress(Exception):
+        return bool(one == other)
+    return False
+
+
+def is_required(field: Any) -> bool:
+    """Return whether a field of a record has no default."""
+    has_none = field.default is attrs.NOTHING or field.default is dataclasses.MISSING
+    return has_none and not callable(getattr(field, "default_factory", None))
+
+
+@lru_cache(maxsize=1024)
+def fields(kind: Any) -> tuple[Any, ...]:
+    """Return the fields of a dataclass or an attrs class."""
+    return tuple(attrs.fields(kind) if attrs.has(kind) else dataclasses.fields(kind))
+
+
+@lru_cache(maxsize=1024)
+def field_hints(hint: Any) -> dict[str, Any]:
+    """Return the annotations of a class.
+
+    Raises:
+        NameError: if one can't be resolved.
+    """
+    kind = class_of(hint)
+    if is_model(kind):
+        return {name: each.annotation for name, each in kind.model_fields.items()}
+    found, own = get_type_hints(kind), inspect.get_annotations(kind)
+    if form_of(kind) is Form.RECORD:
+        found = {each.name: each.type or Any for each in fields(kind)} | found
+        for base in reversed(vars(kind).get("__orig_bases__", kind.__bases__)):
+            for name, each in declared(base).items():  # with the type variables that it fills in
+                variables = getattr(found[name], "__parameters__", ())
+                if name not in own and (variables or isinstance(found[name], TypeVar)):
+                    found[name] = each
+    return {name: _filled(each, hint) for name, each in found.items()}
+
+
+@lru_cache(maxsize=1024)
+def declared(hint: Any) -> dict[str, Any]:
+    """Return the bare annotations of any type's fields, if it has some that can be resolved."""
+    with suppress(NameError):
+        if form_of(hint) in (Form.RECORD, Form.MODEL, Form.NAMED_TUPLE, Form.TYPED_DICT):
+            return {name: bare(each) for name, each in field_hints(hint).items()}
+    return {}
+
+
+def item_hints(hint: Any) -> abc.Iterator[Any]:
+    """Return the annotations of the items of a list or tuple, without end."""
+    parts = [*declared(hint).values()] or [bare(each) for each in get_args(hint) if each is not ...]
+    return repeat(parts[0]) if len(parts) == 1 else chain(parts, repeat(Any))
+
+
+@lru_cache(maxsize=1024)
+def reachable(hint: Any) -> list[Any]:
+    """Return an annotation and all those within it, bare."""
+    found = [bare(hint)]
+    for each in found:
+        parts = () if form_of(each) is Form.LITERAL else map(bare, get_args(each))
+        found.extend({*parts, *declared(each).values()}.difference(found))
+    return found
+
+
+@lru_cache(maxsize=1024)
+def unrestored(hint: Any) -> tuple[type, ...]:
+    """Return the subclasses of `dict` and `list` in an annotation that arrive as their base."""
+    classes = [class_of(each) for each in reachable(hint)]
+    unknown = [each for each in classes if isinstance(each, type) and form_of(each) is Form.OTHER]
+    found = [each for each in unknown if issubclass(each, dict | list | tuple)]
+    return (*found, defaultdict) if defaultdict in classes else tuple(found)
+
+
+@lru_cache(maxsize=1024)
+def members(hint: Any) -> tuple[Any, ...]:
+    """Return the alternatives of a union. Any other type is its only alternative.
+
+    They are sorted, since `A | B` equals `B | A` in every cache, Python's own included.
+    """
+    hint = bare(hint)
+    if form_of(hint) is not Form.UNION:
+        return (hint,)
+    return tuple(sorted((each for part in get_args(hint) for each in members(part)), key=str))
+
+
+@lru_cache(maxsize=1024)
+def is_plain(hint: Any) -> bool:
+    """Return whether an annotation leaves JSON as it is.
+
+    Raises:
+        NameError: if an annotation in one of its classes can't be resolved.
+    """
+    return _is_plain(hint, set())
+
+
+def _is_plain(hint: Any, seen: set[Any]) -> bool:
+    hint = bare(hint)
+    form, kind, parts = form_of(hint), class_of(hint), get_args(hint)
+    if form is Form.OTHER or hint in seen:
+        return True
+    seen.add(hint)
+    if form is Form.LITERAL:
+        return not any(isinstance(each, Enum) for each in parts)
+    if form in (Form.RECORD, Form.NAMED_TUPLE, Form.TYPED_DICT):
+        parts = tuple(field_hints(hint).values())
+    # Every part is visited, so that an annotation that can't be resolved is found here.
+    are_plain = [_is_plain(each, seen) for each in parts]
+    if form is Form.MAPPING:
+        has_text_keys = not parts or takes_as_it_is(parts[0], "")
+        return MAPPINGS[kind] is dict and has_text_keys and all(are_plain)
+    is_json = form in (Form.UNION, Form.TYPED_DICT) or COLLECTIONS.get(kind) is list
+    return is_json and all(are_plain)
+
+
+def takes_as_it_is(hint: Any, value: Any) -> bool:
+    """Return whether an annotation allows a JSON value without conversion."""
+    return any(has_shape(value, each) and is_plain(each) for each in members(hint))
+
+
+def has_shape(value: Any, hint: Any) -> bool:
+    """Return whether a JSON value may stand for a bare annotation, judging by its top level."""
+    match form_of(hint):
+        case Form.COLLECTION | Form.NAMED_TUPLE:
+            return isinstance(value, list)
+        case Form.MAPPING:
+            return isinstance(value, dict)
+        case Form.RECORD | Form.TYPED_DICT:
+            return isinstance(value, dict) and has_tags(value, hint)
+        case Form.LITERAL:
+            return value in [getattr(each, "value", each) for each in get_args(hint)]
+        case Form.OTHER:
+            is_number = hint is float and type(value) is int
+            return is_number or hint in (*type(value).__mro__, Any)
+    return True
+
+
+def has_tags(value: Any, hint: Any) -> bool:
+    """Return whether no member of a JSON value contradicts a `Literal` field of a class."""
+    return not isinstance(value, dict) or all(
+        has_shape(value[name], each)
+        for name, each in declared(hint).items()
+        if name in value and get_origin(each) is Literal
+    )
+
+
+def _filled(hint: Any, generic: Any) -> Any:
+    """Replace the type variables in an annotation with the arguments of the class that has it."""
+    variables = getattr(class_of(generic), "__parameters__", ())
+    given = dict(zip(variables, get_args(generic), strict=False))
+    if isinstance(hint, TypeVar):
+        return given.get(hint, hint)
+    own = getattr(hint, "__parameters__", ()) if get_origin(hint) else ()
+    return hint[tuple(given.get(each, each) for each in own)] if own and given else hint

@@ -1,0 +1,152 @@
+"""Checks stored JSON against `input_schema` and `output_schema`, which enforce every type."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import datetime
+from enum import Enum
+from functools import cache
+from pathlib import Path
+from types import GenericAlias
+from typing import Any, Protocol, get_args
+
+from cattrs import Converter, transform_error
+from cattrs.cols import is_any_set, is_sequence, list_structure_factory
+from cattrs.strategies import configure_union_passthrough
+from cattrs.v import format_exception
+
+from buquet.core import codec, payload
+from buquet.errors import InvalidOptions, InvalidPayload
+from buquet.values import hints, models, scalars
+from buquet.values.decode import decode
+from buquet.values.hints import Form
+from buquet.values.problems import Misfit, invalid
+
+_JSON = (dict, list, str, int, float, bool)
+
+
+class Validator(Protocol):
+    """Any object that checks values, such as a validator of JSON schemas."""
+
+    def validate(self, value: Any, /) -> Any:
+        """Raise an exception if the value is not valid, or return False."""
+
+
+def require_schema(given: Any, name: str) -> None:
+    """Refuse an option that is neither a schema nor None."""
+    if isinstance(given, type):
+        forms = (Form.RECORD, Form.TYPED_DICT, Form.MODEL)
+        is_schema = hints.form_of(given) in forms or given in _JSON
+    else:
+        is_schema = given is None or callable(getattr(given, "validate", None))
+    if not is_schema:
+        raise InvalidOptions(
+            f"{name} can't be {given!r}. Pass an attrs class, a dataclass, a pydantic model, or an "
+            "object with a method validate(value)."
+        )
+
+
+def check(value: Any, schema: type | Validator | None, path: str) -> None:
+    """Check JSON against a schema, if there is one.
+
+    Raises:
+        InvalidPayload: saying what is wrong, and where.
+    """
+    if schema is None:
+        return
+    if isinstance(schema, type):
+        _check_shape(payload.copy(value), schema, path)
+        return
+    try:
+        is_valid = schema.validate(value if payload.is_plain(value) else payload.copy(value))
+    except Exception as error:
+        raise InvalidPayload(path, f"is not valid: {str(error).rstrip('.')}") from error
+    if is_valid is False:
+        raise InvalidPayload(path, "does not match its schema")
+
+
+def _check_shape(value: Any, kind: type, path: str) -> None:
+    try:
+        _converter().structure(value, kind)
+    except Exception as error:
+        if isinstance(error, Misfit) and hints.is_model(kind):
+            raise InvalidPayload(path + error.path, error.reason) from None
+        faults = (each.rpartition(" @ $") for each in transform_error(error, "$", _reason))
+        reasons = "; ".join(f"{path}{place}: {reason}" for reason, _, place in faults)
+        raise InvalidPayload(path, f"is not a valid {kind.__name__}: {reasons}") from error
+
+
+def _reason(error: BaseException, kind: type | None) -> str:
+    if isinstance(error, AttributeError) and error.name == "keys":
+        return "expected an object"
+    reason = format_exception(error, kind)
+    if reason.endswith("expected Union"):  # from Python 3.14 on, every union has that name
+        return f"{reason.removesuffix('Union')}{kind}"
+    return reason
+
+
+def _exactly(*allowed: type) -> Callable[[Any, Any], Any]:
+    def structure(value: Any, kind: Any) -> Any:
+        if hints.form_of(kind) is Form.ENUM:  # cattrs gives a StrEnum the hook of str
+            return _converted(value, kind)
+        if type(value) not in allowed:
+            raise invalid(kind)
+        return allowed[0](value)
+
+    return structure
+
+
+def _list_hook(kind: Any, converter: Converter) -> Callable[[Any, Any], Any]:
+    """Check a list, tuple or set. In JSON each is a list, and a text is not one of letters."""
+    as_list: Any = GenericAlias(list, next(iter(get_args(kind)), Any))
+    read, require_list = list_structure_factory(as_list, converter), _exactly(list)
+    return lambda value, _: read(require_list(value, kind), as_list)
+
+
+def _has_number_keys(kind: Any) -> bool:
+    key = next(iter(get_args(kind)), None)
+    is_number = isinstance(key, type) and issubclass(key, int | float)
+    return is_number and hints.form_of(kind) is Form.MAPPING
+
+
+def _number_keys_hook(kind: Any, converter: Converter) -> Callable[[Any, Any], Any]:
+    key, item, *_ = (*get_args(kind), Any)
+    read = converter.get_structure_hook(GenericAlias(dict, (str, item)))
+    return lambda value, _: {
+        converter.structure(codec.loads(name), key): each
+        for name, each in read(value, dict).items()
+    }
+
+
+def _is_typed_union(kind: Any) -> bool:
+    forms = [hints.form_of(each) for each in hints.members(kind)]
+    return len(forms) > 1 and set(forms) <= {Form.SCALAR, Form.ENUM, Form.MODEL}
+
+
+def _converted(value: Any, kind: Any) -> Any:
+    if value is None:
+        raise invalid(kind)
+    return decode(value, kind)
+
+
+@cache
+def _converter() -> Converter:
+    """Return a converter that never guesses: it does not take a text for a number."""
+    converter = Converter(forbid_extra_keys=True)
+    for kind in (str, bool, int):
+        converter.register_structure_hook(kind, _exactly(kind))
+    converter.register_structure_hook(float, _exactly(float, int))
+    for scalar in (*scalars.TYPES, datetime, Path):
+        converter.register_structure_hook(scalar, scalars.read)
+    converter.register_structure_hook(Enum, _converted)
+    converter.register_structure_hook_func(hints.is_model, models.validate)
+    converter.register_structure_hook_func(
+        lambda kind: hints.form_of(kind) is Form.REFINED, scalars.read
+    )
+    converter.register_structure_hook_func(_is_typed_union, _converted)
+    converter.register_structure_hook_factory(_has_number_keys, _number_keys_hook)
+    converter.register_structure_hook_factory(
+        lambda kind: is_sequence(kind) or is_any_set(kind), _list_hook
+    )
+    configure_union_passthrough(str | bool | int | float | None, converter)
+    return converter

@@ -1,0 +1,91 @@
+"""Helpers for starting and ending the processes of a worker."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from contextlib import suppress
+from contextvars import ContextVar
+from pathlib import Path
+
+importing: ContextVar[str | None] = ContextVar("importing", default=None)
+"""The module that `buquet worker` is importing. A run started by the import would never return."""
+
+_FLAGS = {
+    "-b": "bytes_warning",
+    "-B": "dont_write_bytecode",
+    "-E": "ignore_environment",
+    "-I": "isolated",
+    "-O": "optimize",
+    "-s": "no_user_site",
+    "-S": "no_site",
+}
+
+
+def python_command() -> list[str]:
+    """Return the command for another interpreter with the flags of this one."""
+    options = sys._xoptions.items()  # noqa: SLF001 -- documented, despite its name
+    return [
+        sys.executable,
+        "-P",  # or a user's module that is named like one of Python's would be imported
+        *(flag for flag, name in _FLAGS.items() for _ in range(getattr(sys.flags, name))),
+        *(["-u"] if getattr(sys.__stdout__, "write_through", False) else []),
+        *(f"-W{each}" for each in sys.warnoptions if each),
+        *(f"-X{name}" if value is True else f"-X{name}={value}" for name, value in options),
+    ]
+
+
+def current_folder() -> Path:
+    """Return the current folder, even if it has been removed."""
+    try:
+        return Path.cwd()
+    except OSError:
+        return Path()
+
+
+def end_if_forked(pid: int, error: BaseException | None = None) -> None:
+    """Exit this process at once, without exit handlers, if a handler has forked it.
+
+    It is a copy of the worker, and must not carry on as a second one.
+
+    Args:
+        pid: the process of the worker.
+        error: what the user's code has raised, if anything.
+    """
+    if os.getpid() == pid:
+        return
+    flush_output()
+    os._exit(_exit_code(error))
+
+
+def _exit_code(error: BaseException | None) -> int:
+    """Return the exit code that Python itself would have used."""
+    if error is None:
+        return 0
+    if not isinstance(error, SystemExit):
+        return 1
+    if error.code is None:
+        return 0
+    return error.code & 0xFF if isinstance(error.code, int) else 1
+
+
+def flush_output() -> None:
+    """Write what has been printed, since this process may not exit in order."""
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(Exception):  # closed, or full
+            stream.flush()
+
+
+def ending(code: int) -> str:
+    """Describe how a process ended.
+
+    >>> ending(-11), ending(1)
+    ('was killed by SIGSEGV', 'exited with code 1')
+    """
+    if code >= 0:
+        return f"exited with code {code}"
+    try:
+        return f"was killed by {signal.Signals(-code).name}"
+    except ValueError:
+        return f"was killed by signal {-code}"
