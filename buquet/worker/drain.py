@@ -17,9 +17,9 @@ from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.slots import BLOCK
 from buquet.events.reporter import WorkerHooks
 from buquet.store.location import url_of
-from buquet.worker.events import RunReport
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.messages import Candidate
+from buquet.worker.report import RunReport
 from buquet.worker.run import STORE_AGAIN, Run
 from buquet.worker.settings import Settings
 

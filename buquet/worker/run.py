@@ -29,7 +29,6 @@ from buquet.worker.claim.claims import Claims
 from buquet.worker.claim.read import read_and_claim
 from buquet.worker.claim.shared_limits import SharedLimits
 from buquet.worker.dispatcher import Chore, Dispatcher, Job
-from buquet.worker.events import Events, RunReport
 from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.execute.processes import end_if_forked
 from buquet.worker.execute.runner import Runner
@@ -42,6 +41,7 @@ from buquet.worker.jobs import Claim, Lease, Outcome, must_be_alone, released
 from buquet.worker.just_submitted import JustSubmitted
 from buquet.worker.messages import Candidate, Turns
 from buquet.worker.poller import Poller
+from buquet.worker.report import Events, RunReport
 from buquet.worker.settings import Settings
 from buquet.worker.threads import Threads
 

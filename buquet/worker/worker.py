@@ -30,11 +30,11 @@ from buquet.handlers.hooks import HookDecorators, TaskHooks, hooks_of, register
 from buquet.ledger.worker_records import host_name
 from buquet.store.check import check_store
 from buquet.worker.drain import Drain
-from buquet.worker.events import RunReport
 from buquet.worker.execute.isolation.blueprint import Parts
 from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.execute.processes import importing
 from buquet.worker.handlers import HandlerRegistry
+from buquet.worker.report import RunReport
 from buquet.worker.run import Run, once_there
 from buquet.worker.settings import GRACE, LEASE, POLL_MAX, THREADS, Settings, selected_types
 from buquet.worker.signals import answering
