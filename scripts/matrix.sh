@@ -14,18 +14,18 @@ fi
 
 # Django and Flask, and the code that depends most on the version of Python.
 django_tests=(
-    tests/{contract,contrib,core,concurrency,values,isolation,process}
-    tests/client/test_registry.py
+    tests/{contract,contrib,core,concurrency,values,worker/isolation,process}
+    tests/{test_clock,client/test_registry}.py
     tests/store/{test_interrupted,sqlite/test_sqlite}.py
     tests/worker/test_{error_reports,timeouts,watchdog}.py
 )
 # Their long tests too, which start processes but no servers.
-process_tests=(tests/{isolation,process} tests/contrib/test_{django_processes,site_tests}.py)
+process_tests=(tests/{worker/isolation,process} tests/contrib/test_{django_processes,site_tests}.py)
 # Where our code meets a dependency.
 lowest_tests=(
     tests/{contrib,core}
     tests/cli/{test_help,test_exit_codes,output/test_shown}.py
-    tests/client/{test_metrics.py,typed}
+    tests/{events/test_metrics.py,values}
     tests/released/test_surface.py
     tests/store/s3/test_{s3,boto3,errors}.py
 )

@@ -36,7 +36,7 @@ from buquet import (  # noqa: E402 -- of this very tree, and not another that is
     WaitTimeout,
     connect,
 )
-from tests.s3_servers import ACCESS_KEY, REGION, SECRET_KEY, missing, run_seaweedfs  # noqa: E402
+from tests.support.s3_servers import ACCESS_KEY, REGION, SECRET_KEY, missing, run_seaweedfs  # noqa: E402
 
 ENDINGS = [*16 * ["complete"], "retry", "reschedule", "fail"]
 SECONDS = [0.0, 0.0, 0.01, 0.05, 0.1, 0.5]

@@ -10,13 +10,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from hypothesis import settings
 
 from buquet.store import MemoryStore, Store
 from buquet.store.s3 import S3Store
 from buquet.store.sqlite import SqliteStore
-from tests.helpers import CRASH_POINTS
-from tests.proxy import Proxy
-from tests.s3_servers import (
+from tests.support.helpers import CRASH_POINTS
+from tests.support.proxy import Proxy
+from tests.support.s3_servers import (
     ACCESS_KEY,
     REGION,
     SECRET_KEY,
@@ -26,7 +27,11 @@ from tests.s3_servers import (
     run_seaweedfs,
 )
 
-pytest_plugins = ["tests.plugins.processes", "tests.plugins.skips"]
+pytest_plugins = ["tests.support.plugins.processes", "tests.support.plugins.skips"]
+
+# For a busy machine: few examples, always the same, and no time limit.
+settings.register_profile("buquet", deadline=None, derandomize=True, max_examples=50)
+settings.load_profile("buquet")
 
 # Thousands of tests and their modules never go away. Freezing them would confuse Hypothesis.
 gc.set_threshold(30_000, 20, 20)

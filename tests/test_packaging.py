@@ -17,8 +17,8 @@ import pytest
 from buquet import connect
 from buquet.clock import WELL_KNOWN
 from tests.docs.reading import README, ROOT, blocks, shown
-from tests.helpers import wait_until
-from tests.s3_servers import S3Server
+from tests.support.helpers import wait_until
+from tests.support.s3_servers import S3Server
 
 pytestmark = pytest.mark.long
 

@@ -16,7 +16,7 @@ from scripts.bench.groups import GROUPS, ON_SEAWEEDFS  # noqa: E402
 from scripts.bench.machine import machine  # noqa: E402
 from scripts.bench.report import as_json, console, show, worth  # noqa: E402
 from scripts.bench.settings import Settings  # noqa: E402
-from tests.s3_servers import missing  # noqa: E402
+from tests.support.s3_servers import missing  # noqa: E402
 
 
 def arguments() -> argparse.Namespace:

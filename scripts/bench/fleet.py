@@ -20,7 +20,7 @@ from scripts.bench.figures import Figure, at_least, at_most
 from scripts.bench.processes import STARTS, await_true, worker
 from scripts.bench.s3_site import Site, dollars, site
 from scripts.bench.settings import Settings, folder
-from tests.s3_servers import new_prefix
+from tests.support.s3_servers import new_prefix
 
 MONTH = 30 * 86400
 THREADS = 8

@@ -15,7 +15,7 @@ from attrs import frozen
 from buquet import Queue, Task, Worker
 from buquet.core import keys
 from scripts.bench.s3_site import Site, Spent, spent_on
-from tests.s3_servers import new_prefix
+from tests.support.s3_servers import new_prefix
 
 SUBMITTERS = 8
 """How many threads submit tasks one by one."""

@@ -18,7 +18,7 @@ from buquet import Queue
 from buquet.store.s3.client import CONNECT_TIMEOUT, READ_TIMEOUT
 from scripts.bench.s3_proxy import Wire, wire_to
 from scripts.bench.settings import folder
-from tests.s3_servers import S3Server, run_seaweedfs
+from tests.support.s3_servers import S3Server, run_seaweedfs
 
 DOLLARS = {"put": 0.005 / 1000, "list": 0.005 / 1000, "get": 0.0004 / 1000, "delete": 0.0}
 """What AWS takes for a request, by its list prices."""

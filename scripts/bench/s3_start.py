@@ -19,7 +19,7 @@ from attrs import frozen
 from buquet import Worker
 from buquet.clock import SystemClock
 from scripts.bench.s3_site import Site
-from tests.s3_servers import new_prefix
+from tests.support.s3_servers import new_prefix
 
 PATIENCE = 60
 """Seconds that a worker gets to begin a task."""

@@ -14,8 +14,8 @@ import pytest
 from buquet import Queue
 from buquet.errors import BuquetError
 from tests.cli.terminal import run_with
-from tests.s3_servers import free_ports
 from tests.store.shut_out import shut_out
+from tests.support.s3_servers import free_ports
 
 Cli = Callable[..., Any]
 

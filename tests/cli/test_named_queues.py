@@ -10,7 +10,7 @@ from buquet.cli.commands.top import _screen
 from buquet.cli.session import Session, Site
 from tests.cli.commands.test_workers import claim, record
 from tests.cli.terminal import on_terminal, without_colours
-from tests.helpers import wait_until
+from tests.support.helpers import wait_until
 
 SEND, RESIZE = "bookwyrm.emailing.send_email", "bookwyrm.preview_images.generate_preview_image_task"
 QUEUES = {SEND: "mail", RESIZE: "video"}

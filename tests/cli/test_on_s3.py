@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.s3_servers import S3Server
+from tests.support.s3_servers import S3Server
 
 Cli = Callable[..., Any]
 

@@ -9,7 +9,7 @@ import pytest
 from buquet import Limit, Worker
 from tests.cli.commands.test_workers import TASK, record
 from tests.cli.terminal import on_terminal
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 def test_an_estimate_counts_the_running_tasks_that_heartbeats_report():

@@ -10,7 +10,7 @@ import pytest
 from buquet import Queue, StoreUnavailable, TaskStatus
 from buquet.core.keys import BATCHES
 from buquet.testing import FaultyStore
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from buquet import (
     connect,
 )
 from buquet.testing.clock import START
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from buquet.core.transitions import KEPT_REVISIONS
 from buquet.dashboard import Dashboard
 from buquet.testing import FaultyStore
 from tests.dashboard.browser import Browser
-from tests.helpers import World
+from tests.support.helpers import World
 
 ZERO, HOUR = timedelta(0), timedelta(hours=1)
 

@@ -7,7 +7,7 @@ import pytest
 
 from buquet import DamagedObject, PermanentError
 from buquet.cli.output.lists import as_json
-from tests.helpers import World
+from tests.support.helpers import World
 
 BIG = "x" * 70_000 + "needle"
 

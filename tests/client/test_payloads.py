@@ -21,7 +21,7 @@ from buquet.core.keys import PAYLOADS
 from buquet.ledger.payloads import LARGE
 from buquet.store import Conflict, Stored
 from buquet.testing import FakeClock, FaultyStore
-from tests.helpers import World
+from tests.support.helpers import World
 
 BIG = {"text": "é" * LARGE, "list": [1, None, 2.5]}
 

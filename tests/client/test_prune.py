@@ -29,7 +29,7 @@ from buquet.core.keys import PAYLOADS
 from buquet.core.model import Task
 from buquet.store import PAGE, Listed, MemoryStore, Stored
 from buquet.testing import Crash, FaultyStore
-from tests.helpers import World
+from tests.support.helpers import World
 
 DAY = timedelta(days=1)
 BIG = "x" * 100_000

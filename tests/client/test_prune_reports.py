@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from buquet import Sweeper
-from tests.helpers import World
+from tests.support.helpers import World
 
 DAY = timedelta(days=1)
 

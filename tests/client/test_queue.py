@@ -37,7 +37,7 @@ from buquet.store import Change, Conflict
 from buquet.testing import FaultyStore
 from buquet.testing.clock import START
 from buquet.worker.messages import Candidate
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 @pytest.fixture

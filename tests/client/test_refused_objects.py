@@ -11,7 +11,7 @@ from buquet import Queue, StoreRefused, TaskStatus
 from buquet.core.keys import batch_key
 from buquet.store import Stored
 from buquet.testing import FaultyStore
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 class Archived(FaultyStore):

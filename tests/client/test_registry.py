@@ -27,7 +27,7 @@ from buquet import (
     Worker,
 )
 from buquet.testing.clock import START
-from tests.helpers import World
+from tests.support.helpers import World
 
 HOUR = timedelta(hours=1)
 

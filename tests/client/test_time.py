@@ -10,7 +10,7 @@ import pytest
 
 from buquet import Queue, TaskStatus
 from buquet.testing import FakeClock, FaultyStore
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 @pytest.fixture

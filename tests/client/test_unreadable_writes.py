@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from buquet import ConfigurationError, InvalidOptions, Queue, RetryPolicy, TaskStatus
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 @pytest.fixture

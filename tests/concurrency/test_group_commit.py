@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from buquet.concurrency.group_commit import GroupCommit, PendingWrite
-from tests.helpers import wait_until
+from tests.support.helpers import wait_until
 
 
 class Recording(GroupCommit[int]):

@@ -50,7 +50,7 @@ from buquet.errors import (
 )
 from buquet.testing import FakeClock
 from buquet.worker.execute import watchdog
-from tests.helpers import World, change_task, wait_until
+from tests.support.helpers import World, change_task, wait_until
 
 django.setup()
 

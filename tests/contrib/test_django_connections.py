@@ -18,7 +18,7 @@ from django.test.utils import CaptureQueriesContext
 
 from buquet import Queue, TaskStatus, Worker, connect
 from buquet.contrib.django.connections import usable_connections
-from tests.contrib.postgres import Postgres, running_postgres
+from tests.support.postgres import Postgres, running_postgres
 
 
 @pytest.fixture

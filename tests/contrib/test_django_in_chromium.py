@@ -10,8 +10,8 @@ import pytest
 
 from buquet import Queue, connect
 from tests.contrib.test_samples import running
-from tests.dashboard.chromium import Chromium, chromium
 from tests.docs.reading import ROOT, blocks
+from tests.support.chromium import Chromium, chromium
 
 pytestmark = pytest.mark.long
 

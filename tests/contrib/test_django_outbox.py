@@ -32,9 +32,9 @@ from buquet.core import keys
 from tests.contrib.django_site.outbox import outbox_installed
 from tests.contrib.django_site.settings import BACKEND
 from tests.contrib.django_site.shop.tasks import add, thumbnail
-from tests.contrib.mariadb import running_mariadb
-from tests.contrib.postgres import running_postgres
 from tests.released.code import ROOT, released_package
+from tests.support.mariadb import running_mariadb
+from tests.support.postgres import running_postgres
 
 HOUR = timedelta(hours=1)
 DEBOUNCE = {"unique": "key", "on_conflict": "debounce"}

@@ -14,7 +14,7 @@ from opentelemetry.trace import SpanKind
 
 from buquet import InvalidOptions, RescheduleError, Worker
 from buquet.contrib.otel import instrument
-from tests.helpers import World
+from tests.support.helpers import World
 
 Spans = Callable[[], list[ReadableSpan]]
 

@@ -10,7 +10,7 @@ import pytest
 from buquet import connect
 from tests.contrib.test_samples import Visitor, running
 from tests.docs.reading import ROOT
-from tests.helpers import wait_until
+from tests.support.helpers import wait_until
 
 SERVERS = {
     "django": "python manage.py migrate --run-syncdb -v0\ngunicorn club.wsgi",

@@ -19,9 +19,9 @@ from urllib.request import HTTPCookieProcessor, build_opener
 import pytest
 
 from buquet import Task, connect
-from tests.dashboard.chromium import chromium
 from tests.docs.reading import ROOT, blocks
-from tests.s3_servers import S3Server
+from tests.support.chromium import chromium
+from tests.support.s3_servers import S3Server
 
 INSTALLS = ("python3 -m venv", ". .venv", "pip install")
 """What the pages begin with, and is there already."""

@@ -34,7 +34,7 @@ from tests.core.making import (
     make_task,
 )
 from tests.fuzz.effort import for_examples
-from tests.helpers import change_task
+from tests.support.helpers import change_task
 
 KEY = keys.batch_key(BATCH_ID)
 TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=12)

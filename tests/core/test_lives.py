@@ -23,7 +23,7 @@ from buquet.core.transitions import Facts
 from buquet.testing.clock import START
 from tests.core.making import BATCH_ID, LEASE, make_batch, make_task
 from tests.fuzz.effort import examples, sizes
-from tests.helpers import change_task
+from tests.support.helpers import change_task
 
 SECONDS = st.sampled_from([0, 1, 30, 59, 60, 61, 90, 600, 4000])
 SPANS = SECONDS.map(lambda seconds: timedelta(seconds=seconds))

@@ -36,7 +36,7 @@ from tests.core.making import (
     make_running,
     make_task,
 )
-from tests.helpers import change_task
+from tests.support.helpers import change_task
 
 P, R = TaskStatus.PENDING, TaskStatus.RUNNING
 C, F = TaskStatus.COMPLETED, TaskStatus.FAILED

@@ -18,10 +18,10 @@ from buquet.dashboard import Dashboard
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import claim, record
-from tests.dashboard.chromium import Chromium, chromium
 from tests.dashboard.conftest import TOKEN
 from tests.dashboard.test_hostile import TRICK
 from tests.dashboard.test_lists import fail
+from tests.support.chromium import Chromium, chromium
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment

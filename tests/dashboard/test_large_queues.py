@@ -17,10 +17,10 @@ from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import claim
 from tests.dashboard.browser import Answer, Browser
 from tests.dashboard.conftest import TOKEN
-from tests.helpers import shrink_pages
-from tests.large_queue import FUNCTIONS, LargeQueue
 from tests.released import RELEASES, restore
 from tests.released.snapshots import load
+from tests.support.helpers import shrink_pages
+from tests.support.large_queue import FUNCTIONS, LargeQueue
 
 SIZES = {"ready": 3100, "scheduled": 60, "retrying": 55, "running": 3, "completed": 2100}
 SIZES |= {"failed": 109, "expired": 60, "cancelled": 5, "archived": 1}

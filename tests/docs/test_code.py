@@ -21,7 +21,7 @@ from attrs import define, field
 from buquet import Queue, Task, TaskStatus, WaitTimeout, Worker, connect
 from tests.docs.reading import DOCUMENTS, README, ROOT, blocks, name_of, shown
 from tests.docs.terminals import Terminals
-from tests.s3_servers import S3Server
+from tests.support.s3_servers import S3Server
 
 BUCKET = "my-queue"
 

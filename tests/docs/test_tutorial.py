@@ -9,7 +9,7 @@ import pytest
 
 from tests.docs.reading import ROOT, blocks, blocks_in
 from tests.docs.terminals import Terminals
-from tests.s3_servers import free_ports
+from tests.support.s3_servers import free_ports
 
 PAGE = ROOT / "docs" / "tutorial.md"
 FOLDER = "/tmp/tutorial"

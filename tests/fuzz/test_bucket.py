@@ -32,7 +32,7 @@ from tests.core.making import BATCH_ID
 from tests.fuzz.documents import BATCHES, DOCUMENTS, LOCK, ODD_TEXTS, WORKER, damaged
 from tests.fuzz.effort import examples, sizes
 from tests.fuzz.test_keys import KEYS, near_entries
-from tests.helpers import World
+from tests.support.helpers import World
 
 TYPES = st.sampled_from(["ok", "email", "nobody-s"])
 TIMES = st.sampled_from([0, 1, 59, 61, 601, 3700, 90000])

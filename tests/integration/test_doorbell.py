@@ -12,10 +12,10 @@ import pytest
 from buquet import Queue
 from buquet.core.doorbell import BUSY_GAP
 from buquet.core.keys import DOORBELL
-from tests import fault_proxy
-from tests.fault_proxy import Fault, failing
 from tests.integration.processes import await_true, worker_process
-from tests.s3_servers import new_prefix
+from tests.support import fault_proxy
+from tests.support.fault_proxy import Fault, failing
+from tests.support.s3_servers import new_prefix
 
 APP = """
 from buquet import Worker, connect

@@ -19,12 +19,18 @@ import pytest
 
 from buquet import Queue, TaskContext, Worker
 from buquet.store import patience
-from tests import fault_proxy
-from tests.fault_proxy import Fault, failing
 from tests.integration.processes import WORKER, await_true, end, worker_process
 from tests.integration.traffic import READ_TIMEOUT, TOTAL, Traffic, ends
 from tests.process.test_running import read_until
-from tests.s3_servers import S3Server, ServerProcess, missing, new_prefix, run_mortal_seaweedfs
+from tests.support import fault_proxy
+from tests.support.fault_proxy import Fault, failing
+from tests.support.s3_servers import (
+    S3Server,
+    ServerProcess,
+    missing,
+    new_prefix,
+    run_mortal_seaweedfs,
+)
 
 pytestmark = pytest.mark.timeout(600)
 

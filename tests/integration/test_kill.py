@@ -11,7 +11,7 @@ import pytest
 
 from buquet import Queue, TaskStatus, connect
 from tests.integration.processes import WORKER, await_running, await_runs, runs_of, worker_process
-from tests.s3_servers import S3Server
+from tests.support.s3_servers import S3Server
 
 TOTAL = 200
 

@@ -25,7 +25,7 @@ from tests.integration.processes import (
     is_gone,
     worker_process,
 )
-from tests.isolation.conftest import at_work
+from tests.worker.isolation.conftest import at_work
 
 WAITING = {"wait": True, "number": 7}
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from scripts.soak import Settings, soak
-from tests.s3_servers import S3Server
+from tests.support.s3_servers import S3Server
 
 
 @pytest.mark.long

@@ -16,9 +16,9 @@ from scripts.soak import REPO
 from scripts.try_bucket.cleanup import remove_all
 from scripts.try_bucket.trial import Trial
 from tests.integration.processes import await_true
-from tests.proxy import Proxy
-from tests.s3_servers import missing, new_prefix, run_minio
 from tests.security import guarded
+from tests.support.proxy import Proxy
+from tests.support.s3_servers import missing, new_prefix, run_minio
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

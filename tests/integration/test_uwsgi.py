@@ -10,7 +10,7 @@ import pytest
 
 from buquet import connect
 from tests.integration.processes import REPO, await_true
-from tests.s3_servers import free_ports, is_free
+from tests.support.s3_servers import free_ports, is_free
 
 UWSGI = "uwsgi_python3"
 

@@ -26,7 +26,7 @@ from buquet import (
     Worker,
 )
 from buquet.core.keys import batch_id_of_task
-from tests.s3_servers import S3Server, new_prefix
+from tests.support.s3_servers import S3Server, new_prefix
 
 TOTAL = 5_000
 PRODUCERS = 4

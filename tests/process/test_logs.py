@@ -8,7 +8,7 @@ from io import StringIO
 import pytest
 
 from buquet.process.logs import JsonFormatter, LogFormat, TaskFilter, TextFormatter, log_to_stderr
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 @contextmanager

@@ -21,7 +21,7 @@ from buquet import (
 )
 from buquet.core.model import Task
 from buquet.testing import Crash, FaultyStore
-from tests.helpers import CRASH_POINTS, World, drain_with_prefetch
+from tests.support.helpers import CRASH_POINTS, World, drain_with_prefetch
 
 Prepare = Callable[[World, Queue], list[Task]]
 Act = Callable[[World, Queue, list[Task]], list[Task] | None]

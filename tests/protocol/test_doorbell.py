@@ -15,8 +15,8 @@ from buquet.errors import StoreAccessDenied
 from buquet.ledger.doorbell import REFUSED_PAUSE
 from buquet.store import MemoryStore
 from buquet.store.patience import Patience
-from tests.helpers import World
-from tests.store.stub import Stub, error, written
+from tests.support.helpers import World
+from tests.support.stub import Stub, error, written
 from tests.worker.test_forked_locks import finishes_in_child
 from tests.worker.test_long_tasks import hold, parked
 

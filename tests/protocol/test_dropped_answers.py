@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from buquet import Queue, TaskStatus, Worker
-from tests.proxy import Proxy
-from tests.s3_servers import S3Server
+from tests.support.proxy import Proxy
+from tests.support.s3_servers import S3Server
 
 
 @pytest.fixture(params=["moto", pytest.param("seaweed", marks=pytest.mark.long)])

@@ -11,7 +11,7 @@ from buquet.core.keys import WORKERS
 from buquet.core.records import WorkerRecord
 from buquet.store import Conflict, MemoryStore
 from buquet.testing import FaultyStore
-from tests.helpers import World
+from tests.support.helpers import World
 
 Heartbeats = Callable[[], None]
 

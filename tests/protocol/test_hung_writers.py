@@ -13,7 +13,7 @@ from buquet.core.keys import minute_of, parse_entry
 from buquet.handlers import resolve
 from buquet.store import Conflict, Stored
 from buquet.testing import Crash, FaultyStore
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 class Held(FaultyStore):

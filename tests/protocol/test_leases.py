@@ -9,7 +9,7 @@ from typing import Any
 from buquet import Sweeper, TaskStatus, Worker
 from buquet.core import transitions
 from buquet.worker.jobs import Claim, Outcome
-from tests.helpers import World, drain_with_prefetch
+from tests.support.helpers import World, drain_with_prefetch
 
 
 def test_a_worker_that_was_seen_alive_is_read_again_when_its_lease_should_have_lapsed() -> None:

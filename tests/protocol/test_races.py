@@ -17,8 +17,8 @@ from buquet.core.model import Batch
 from buquet.core.transitions import Facts
 from buquet.store import Store
 from buquet.testing import FaultyStore
-from tests.helpers import World, change_task
-from tests.s3_servers import S3Server
+from tests.support.helpers import World, change_task
+from tests.support.s3_servers import S3Server
 
 ROUNDS = 50
 

@@ -12,7 +12,7 @@ from buquet.core.keys import BATCHES, WORKERS
 from buquet.ledger.lock import Lock
 from buquet.store import Conflict
 from buquet.testing.faults import Call, FaultyStore
-from tests.helpers import World
+from tests.support.helpers import World
 
 WORDS = "An error occurred (InternalError): 500"
 

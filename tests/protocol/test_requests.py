@@ -25,8 +25,8 @@ from buquet.store import Store
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import TASK, record
-from tests.helpers import World
-from tests.s3_servers import S3Server
+from tests.support.helpers import World
+from tests.support.s3_servers import S3Server
 
 
 class Counted(FaultyStore):

@@ -11,8 +11,8 @@ import pytest
 from buquet import RescheduleError, StoreUnavailable, StoreUnclear, SubmitUnclear, TaskStatus
 from buquet.store import Conflict
 from buquet.testing import FaultyStore
-from tests.helpers import World
 from tests.protocol.test_crash import SCENES, Scene, drained_with, raising
+from tests.support.helpers import World
 
 UNCLEAR = StoreUnclear("The connection broke.")
 

@@ -10,7 +10,7 @@ from buquet.store import MemoryStore
 from buquet.store.s3 import S3Store
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock
-from tests.s3_servers import new_prefix
+from tests.support.s3_servers import new_prefix
 
 
 def clock_of(recorded):

@@ -12,10 +12,10 @@ import pytest
 from buquet import Queue, Worker
 from buquet.cli.commands.doctor import examine
 from buquet.core.keys import DOORBELL
-from tests.helpers import World
 from tests.integration.processes import await_true
 from tests.released.code import released_package
-from tests.s3_servers import new_prefix
+from tests.support.helpers import World
+from tests.support.s3_servers import new_prefix
 
 pytestmark = pytest.mark.long
 

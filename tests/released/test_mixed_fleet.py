@@ -13,9 +13,9 @@ from buquet import DamagedObject, Limit, Queue, Sweeper, Worker, connect
 from buquet.store import walk
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock
-from tests.helpers import World
 from tests.integration.processes import await_true, worker_process
 from tests.released.code import ROOT, released_package
+from tests.support.helpers import World
 
 LARGE = "x" * 70_000
 

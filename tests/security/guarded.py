@@ -13,7 +13,7 @@ from attrs import frozen
 
 from buquet import Queue
 from buquet.store.s3 import S3Store
-from tests.s3_servers import ACCESS_KEY, REGION, SECRET_KEY, run_minio
+from tests.support.s3_servers import ACCESS_KEY, REGION, SECRET_KEY, run_minio
 
 BUCKET = "my-bucket"
 ROOT = "root"

@@ -10,7 +10,7 @@ import pytest
 
 from buquet import BuquetError, Queue, connect
 from buquet.store.s3 import S3Store
-from tests.s3_servers import S3Server
+from tests.support.s3_servers import S3Server
 
 KEY = "AKIAXXXXXXXXXXXXXXXX"
 SECRET = "hush/hush+hush"

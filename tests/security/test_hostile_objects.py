@@ -22,7 +22,7 @@ from buquet.store import Change
 from buquet.store.sqlite import SqliteStore
 from buquet.testing.clock import START
 from tests.dashboard.browser import Browser
-from tests.helpers import World, wait_until
+from tests.support.helpers import World, wait_until
 
 Spoil = Callable[[Any], None]
 

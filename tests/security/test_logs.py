@@ -9,7 +9,7 @@ from io import StringIO
 import pytest
 
 from buquet.process.logs import JsonFormatter, TaskFilter, TextFormatter
-from tests.helpers import World
+from tests.support.helpers import World
 
 FORGED = "2026-12-24 17:00:00 INFO    All is well."
 HOSTILE = f"broken\n{FORGED}\r{FORGED}\x1b[2J\x1b]0;title\x07\x85\u2028\u202e\x9b2J"

@@ -12,7 +12,7 @@ import pytest
 from buquet import ConfigurationError, InvalidOptions, Queue, TaskNotFound, connect
 from buquet.core.keys import parse_entry
 from buquet.worker.health import HealthFile, touch_as_oldest
-from tests.helpers import World
+from tests.support.helpers import World
 
 TRICKS = [
     "../../x",

@@ -9,7 +9,7 @@ import pytest
 
 from buquet import PayloadTooLarge, TaskStatus
 from buquet.core.payload import _measure, size
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 def doubled(value: Any, times: int) -> Any:

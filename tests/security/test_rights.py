@@ -28,10 +28,10 @@ from buquet.core.keys import DOORBELL, READY, EndedKey, new_batch_id
 from buquet.store import walk
 from buquet.store.s3 import S3Store
 from tests.docs.reading import ROOT, blocks
-from tests.helpers import World, place_of, wait_until
-from tests.s3_servers import ACCESS_KEY, REGION, SECRET_KEY, missing
 from tests.security import guarded
 from tests.security.guarded import BUCKET, Guarded, Policy, run_guarded
+from tests.support.helpers import World, place_of, wait_until
+from tests.support.s3_servers import ACCESS_KEY, REGION, SECRET_KEY, missing
 
 pytestmark = pytest.mark.long
 

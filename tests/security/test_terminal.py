@@ -15,7 +15,7 @@ from buquet import Queue, connect
 from buquet.cli.app import app
 from buquet.core.keys import batch_key, worker_key
 from tests.cli.terminal import on_terminal, without_colours
-from tests.helpers import place_of
+from tests.support.helpers import place_of
 
 TRICKS = {
     "a colour": ("\x1b[31m", "\\x1b[31m"),

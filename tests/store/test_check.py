@@ -14,7 +14,7 @@ from buquet.store import (
     check_deleting,
     check_store,
 )
-from tests.store.stub import Stub, error, listing
+from tests.support.stub import Stub, error, listing
 
 
 class CreatesOverWhatExists(MemoryStore):

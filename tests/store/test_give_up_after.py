@@ -9,7 +9,7 @@ from botocore.exceptions import EndpointConnectionError, ReadTimeoutError
 
 from buquet import Queue, StoreUnavailable, SubmitUnclear, connect
 from buquet.testing import FakeClock
-from tests.store.stub import ENDPOINT, Stub, error, listing, pairs, written
+from tests.support.stub import ENDPOINT, Stub, error, listing, pairs, written
 
 TASK_ID = connect("memory:").submit("job").id
 

@@ -12,7 +12,7 @@ import pytest
 
 from buquet.store.sqlite import SqliteStore
 from buquet.store.sqlite.pool import Connection
-from tests.helpers import at_call
+from tests.support.helpers import at_call
 
 DEADLINE = 10.0
 

@@ -13,7 +13,7 @@ from buquet.store.location import OPTIONS
 from buquet.store.s3 import S3Store
 from buquet.store.sqlite import SqliteStore
 from buquet.testing.clock import FakeClock
-from tests.s3_servers import S3Server
+from tests.support.s3_servers import S3Server
 
 ACCESS_POINT = "arn:aws:s3:eu-west-1:123456789012:accesspoint/mine"
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from buquet import TaskStatus
-from tests.helpers import World
+from tests.support.helpers import World
 
 AHEAD = timedelta(days=1)
 

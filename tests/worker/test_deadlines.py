@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from buquet import InvalidOptions, RescheduleError, RetryPolicy, TaskExpired, TaskStatus, Worker
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import threading
 
 from buquet import Worker
 from buquet.core.keys import batch_key
-from tests.helpers import World
+from tests.support.helpers import World
 
 LOOPS = 3  # poller, heartbeat, watchdog
 

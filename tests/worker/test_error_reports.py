@@ -8,7 +8,7 @@ import pytest
 
 from buquet import RetryPolicy
 from buquet.core.times import format_duration
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 def attempt(handler, **options):

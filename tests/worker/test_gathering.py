@@ -17,7 +17,7 @@ from buquet.testing import FaultyStore
 from buquet.worker.claim.claimed_batch import GATHER_SECONDS
 from buquet.worker.jobs import Claim, Outcome
 from buquet.worker.run import Run
-from tests.helpers import World, change_task, drain_with_prefetch
+from tests.support.helpers import World, change_task, drain_with_prefetch
 
 
 @pytest.fixture

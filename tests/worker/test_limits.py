@@ -28,7 +28,7 @@ from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.jobs import Claim
 from buquet.worker.scheduler.usage import LocalLimit
-from tests.helpers import World, drain_with_prefetch
+from tests.support.helpers import World, drain_with_prefetch
 
 T = TypeVar("T")
 

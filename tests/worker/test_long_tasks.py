@@ -20,7 +20,7 @@ from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.claim.claimed_batch import GATHER_SECONDS
 from buquet.worker.jobs import Claim, Outcome
 from buquet.worker.run import Run
-from tests.helpers import World
+from tests.support.helpers import World
 
 LOOPS = 3
 """The threads of a worker that wait for a time: poller, heartbeat, watchdog."""

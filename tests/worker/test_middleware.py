@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from buquet import ConfigurationError, PermanentError, Queue, TaskContext, TaskStatus, Worker
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 @pytest.fixture

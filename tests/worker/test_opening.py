@@ -12,7 +12,7 @@ import pytest
 from buquet import StoreNotFound, StoreUnavailable, TaskStatus, Worker
 from buquet.testing import FaultyStore
 from buquet.worker.run import STORE_THERE_WITHIN
-from tests.helpers import World
+from tests.support.helpers import World
 
 AWAY = StoreUnavailable("queue.db is locked by others.")
 TOLD = "The worker can't start yet, and will try again: queue.db is locked by others."

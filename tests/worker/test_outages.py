@@ -20,7 +20,7 @@ from buquet.testing.faults import Call
 from buquet.worker.jobs import Claim, Outcome
 from buquet.worker.messages import Candidate
 from buquet.worker.run import Run
-from tests.helpers import World
+from tests.support.helpers import World
 
 LOOPS = 3
 """The threads of a worker that wait for a time: poller, heartbeat, watchdog."""

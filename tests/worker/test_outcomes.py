@@ -19,7 +19,7 @@ import pytest
 
 from buquet import Registry, RescheduleError, RetryPolicy, TaskContext, TaskStatus, Worker
 from buquet.core.model import Batch
-from tests.helpers import World
+from tests.support.helpers import World
 
 SOON = RetryPolicy(initial_seconds=1, jitter=0)
 

@@ -10,7 +10,7 @@ import pytest
 
 from buquet import InvalidOptions, Queue, TaskStatus, Worker, connect
 from buquet.testing import FakeClock
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 @pytest.mark.parametrize("paused", [None, "ok"])

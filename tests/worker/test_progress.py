@@ -16,7 +16,7 @@ from buquet.core.records import Ended
 from buquet.testing import FaultyStore
 from buquet.testing.clock import START
 from buquet.worker.execute.context import PROGRESS_TEXT_LIMIT
-from tests.helpers import World, wait_until
+from tests.support.helpers import World, wait_until
 
 
 @pytest.fixture

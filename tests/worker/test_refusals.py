@@ -12,7 +12,7 @@ from buquet.core.keys import BATCHES
 from buquet.store import Conflict
 from buquet.testing import FaultyStore
 from buquet.testing.faults import Call
-from tests.helpers import World
+from tests.support.helpers import World
 
 WORDS = "The store answered 507: InsufficientStorage"
 

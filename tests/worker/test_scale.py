@@ -16,8 +16,8 @@ from buquet.clock import SystemClock
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.run import Run
-from tests.client.test_sweeper import claim
-from tests.helpers import PAGE, World, shrink_pages
+from tests.support.helpers import PAGE, World, shrink_pages
+from tests.sweeper.test_sweeper import claim
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ from buquet import Queue, Worker, connect
 from buquet.core import keys
 from buquet.store.sqlite import SqliteStore
 from buquet.worker.scheduler import table
-from tests.helpers import World, wait_until
+from tests.support.helpers import World, wait_until
 
 
 @pytest.fixture(

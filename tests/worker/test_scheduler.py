@@ -21,7 +21,7 @@ from buquet.worker.jobs import Claim
 from buquet.worker.messages import LimitRequest, Reason, ScanKind
 from buquet.worker.scheduler import Scheduler, Usage, table
 from buquet.worker.settings import Settings
-from tests.helpers import World
+from tests.support.helpers import World
 
 NOW, NEVER = 1_800_000_000, math.inf
 MOMENT = datetime.fromtimestamp(NOW, UTC)

@@ -11,7 +11,7 @@ from buquet import Queue, Task, TaskStatus
 from buquet.core.keys import READY, batch_key, new_batch_id, worker_key
 from buquet.store import PAGE
 from buquet.worker.messages import Candidate
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from buquet.store import Change, Conflict, MemoryStore
 from buquet.worker.jobs import Claim
 from buquet.worker.messages import Candidate
 from buquet.worker.run import Run
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 class Sharing(MemoryStore):

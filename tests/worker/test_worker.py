@@ -35,7 +35,7 @@ from buquet.core.keys import batch_key
 from buquet.core.payload import PAYLOAD_LIMIT
 from buquet.store import MemoryStore
 from buquet.testing import FaultyStore
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 @pytest.fixture

@@ -21,10 +21,10 @@ from buquet.version import VERSION
 from tests.cli.commands.test_workers import record
 from tests.cli.terminal import on_terminal, without_colours
 from tests.client.test_prune import CarelessStore
-from tests.helpers import PAGE, World, shrink_pages
-from tests.s3_servers import S3Server
-from tests.store.stub import ENDPOINT, Answer, Stub, error
 from tests.store.test_check import RevivesWhatWasDeleted
+from tests.support.helpers import PAGE, World, shrink_pages
+from tests.support.s3_servers import S3Server
+from tests.support.stub import ENDPOINT, Answer, Stub, error
 
 Cli = Callable[..., Any]
 

@@ -12,7 +12,7 @@ import pytest
 
 from buquet import Queue
 from tests.cli.commands.test_workers import claim
-from tests.helpers import wait_until
+from tests.support.helpers import wait_until
 
 JOBS = """
 from buquet import Worker, connect

@@ -16,7 +16,7 @@ from buquet.cli.commands.tail import Budget, Changes
 from buquet.client.query.selection import Selection
 from buquet.testing import FakeClock
 from tests.cli.terminal import on_terminal, without_colours
-from tests.s3_servers import S3Server
+from tests.support.s3_servers import S3Server
 
 Cli = Callable[..., Any]
 

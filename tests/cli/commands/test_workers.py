@@ -12,7 +12,7 @@ from buquet.core.model import Batch
 from buquet.core.records import Progress, WorkerRecord
 from buquet.core.transitions import Facts
 from tests.cli.terminal import on_terminal, without_colours
-from tests.helpers import change_task
+from tests.support.helpers import change_task
 
 Cli = Callable[..., Any]
 TASK = "f4a02db0-bac2-41de-b8d8-2bd6bc620000"

@@ -18,7 +18,7 @@ from attrs import evolve
 
 from buquet.core.records import Progress
 from tests.cli.commands.test_workers import claim, record
-from tests.helpers import World
+from tests.support.helpers import World
 
 Cli = Callable[..., Any]
 

@@ -23,7 +23,7 @@ from buquet import (
 from buquet.core.keys import batch_key, new_batch_id
 from buquet.core.model import Task
 from buquet.testing import Crash, FaultyStore
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 @pytest.fixture

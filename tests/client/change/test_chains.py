@@ -8,7 +8,7 @@ from typer.testing import CliRunner
 from buquet import CannotReplay, Worker, connect
 from buquet.cli.app import app
 from buquet.cli.commands import changes
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from buquet import (
 from buquet.core import keys
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
-from tests.helpers import World
+from tests.support.helpers import World
 
 NOBODY = "00000000-0000-0000-0000-000000000000"
 

@@ -4,7 +4,7 @@ from buquet.client.query import candidates
 from buquet.client.query.listing import Search
 from buquet.client.query.selection import Selection
 from buquet.core import keys
-from tests.helpers import World, shrink_pages
+from tests.support.helpers import World, shrink_pages
 
 
 def test_stopped_workers_leave_word_of_their_last_tasks(monkeypatch):

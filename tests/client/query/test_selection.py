@@ -10,7 +10,7 @@ import pytest
 from buquet import InvalidOptions, PermanentError, Queue, TaskStatus, Worker
 from buquet.testing import FaultyStore
 from buquet.testing.clock import START
-from tests.helpers import World
+from tests.support.helpers import World
 
 HOUR = timedelta(hours=1)
 

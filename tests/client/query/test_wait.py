@@ -13,7 +13,7 @@ from buquet import Queue, TaskExpired, TaskNotFound, TaskStatus, WaitTimeout
 from buquet.core.keys import new_batch_id, task_id
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
-from tests.helpers import World
+from tests.support.helpers import World
 
 DEADLINE = 20
 

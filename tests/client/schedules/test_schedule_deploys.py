@@ -11,7 +11,7 @@ from buquet.cli.commands.doctor import examine
 from buquet.core import keys
 from buquet.testing import FaultyStore
 from buquet.testing.clock import START
-from tests.helpers import World
+from tests.support.helpers import World
 
 MINUTE = timedelta(minutes=1)
 THREE = START + timedelta(hours=15)

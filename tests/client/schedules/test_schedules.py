@@ -31,7 +31,7 @@ from buquet.core import keys
 from buquet.store import Conflict, Store
 from buquet.testing import Crash, FakeClock, FaultyStore
 from buquet.testing.clock import START
-from tests.helpers import World, without_moto
+from tests.support.helpers import World, without_moto
 
 MINUTE = timedelta(minutes=1)
 

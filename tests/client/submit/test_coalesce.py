@@ -25,7 +25,7 @@ from buquet.concurrency.group_commit import PendingWrite
 from buquet.concurrency.shield import shielded
 from buquet.store import Change, Conflict, Store
 from buquet.testing import FaultyStore
-from tests.helpers import World, wait_until
+from tests.support.helpers import World, wait_until
 
 DEADLINE = 30.0
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from buquet import InvalidOptions, UniqueConflict
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import pytest
 from buquet import InvalidOptions, Queue, Submission, TaskContext
 from buquet.core import codec
 from buquet.core.keys import batch_key
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 @pytest.fixture

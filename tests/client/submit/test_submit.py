@@ -27,7 +27,7 @@ from buquet.concurrency.fan_out import AT_A_TIME
 from buquet.core.payload import PAYLOAD_LIMIT
 from buquet.store import Conflict, Store
 from buquet.testing import FaultyStore
-from tests.helpers import World
+from tests.support.helpers import World
 
 
 class Breaking(FaultyStore):

@@ -28,7 +28,7 @@ from buquet.client.submit.unique import KEPT_TASKS
 from buquet.core import transitions
 from buquet.core.keys import parse_entry
 from buquet.testing import Crash, FaultyStore
-from tests.helpers import World, change_task
+from tests.support.helpers import World, change_task
 
 HOUR = timedelta(hours=1)
 

@@ -15,7 +15,7 @@ from botocore.exceptions import ConnectionClosedError
 
 from buquet import Queue, StoreUnclear
 from tests.docs.reading import ROOT, blocks
-from tests.store.stub import ENDPOINT, Answer, Stub, error, written
+from tests.support.stub import ENDPOINT, Answer, Stub, error, written
 
 
 def test_the_hooks_of_a_session_see_each_request_and_no_other(moto):

@@ -5,7 +5,7 @@ import pickle
 import pytest
 
 from buquet import Queue, StoreUnavailable, SubmitManyError, SubmitUnclear
-from tests.store.stub import Stub, error, listing, pairs, written
+from tests.support.stub import Stub, error, listing, pairs, written
 
 BUSY = [error(503, "SlowDown"), error(503, "ServiceUnavailable"), error(503, "SlowDownWrite")]
 

@@ -29,7 +29,7 @@ from buquet.errors import (
 from buquet.store import PAGE, Change, Conflict, walk
 from buquet.store.s3 import S3Store
 from buquet.testing.clock import START
-from tests.store.stub import ENDPOINT, Answer, Stub, error, listing, pairs, written
+from tests.support.stub import ENDPOINT, Answer, Stub, error, listing, pairs, written
 
 ACTS: dict[str, Callable[[S3Store], Any]] = {
     "get": lambda store: store.get("key"),

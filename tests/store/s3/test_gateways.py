@@ -23,7 +23,7 @@ from buquet.store import Change
 from buquet.store.s3 import S3Store
 from buquet.testing.clock import START
 from tests.integration.processes import await_true
-from tests.store.stub import ENDPOINT, Answer, Stub, error, listing, pairs, written
+from tests.support.stub import ENDPOINT, Answer, Stub, error, listing, pairs, written
 
 Act = Callable[[S3Store], Any]
 

@@ -22,9 +22,9 @@ from buquet.store import Change, Conflict
 from buquet.store.s3 import S3Store
 from buquet.testing.clock import START
 from buquet.testing.conformance import at_once, body_of
-from tests.proxy import Proxy
-from tests.s3_servers import S3Server
-from tests.store.stub import ENDPOINT, Answer, Stub, error, listing, written
+from tests.support.proxy import Proxy
+from tests.support.s3_servers import S3Server
+from tests.support.stub import ENDPOINT, Answer, Stub, error, listing, written
 
 DELETED = Answer(200, b"<DeleteResult></DeleteResult>")
 READ = Answer(200, b"body", {"ETag": '"1"', "Content-Length": "4"})

@@ -8,7 +8,7 @@ from botocore.exceptions import EndpointConnectionError
 
 from buquet import Queue, StoreUnavailable, SubmitManyError
 from buquet.testing import FakeClock
-from tests.store.stub import ENDPOINT, Answer, Stub, error
+from tests.support.stub import ENDPOINT, Answer, Stub, error
 
 HOUR = timedelta(hours=1)
 

@@ -4,7 +4,7 @@ import pytest
 from botocore.exceptions import ReadTimeoutError
 
 from buquet import Queue, StoreUnavailable
-from tests.store.stub import ENDPOINT, Answer, Stub, error, listing, pairs, written
+from tests.support.stub import ENDPOINT, Answer, Stub, error, listing, pairs, written
 
 
 class Stalling(Stub):

@@ -9,7 +9,7 @@ from botocore.config import Config
 
 from buquet import ConfigurationError, StoreAccessDenied, StoreUnsuitable, connect
 from buquet.store import Conflict, check_deleting, check_store
-from tests.store.stub import ENDPOINT, Answer, Stub, error, listing, written
+from tests.support.stub import ENDPOINT, Answer, Stub, error, listing, written
 
 
 def page(token, *keys):

@@ -1,0 +1,121 @@
+"""Hooks run after the write and outside of locks; whatever they raise harms nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from buquet import Task
+from buquet.errors import TaskTimeout
+from buquet.events.hooks import Hooks
+from tests.support.helpers import World
+
+RAISED = [ValueError, SystemExit, asyncio.CancelledError, GeneratorExit]
+
+
+def _raiser(error: type[BaseException]) -> Callable[..., None]:
+    def failing(*_: Any) -> None:
+        raise error("no")
+
+    return failing
+
+
+@pytest.mark.parametrize("error", RAISED)
+def test_a_hook_that_raises_keeps_no_other_from_its_turn_and_is_logged(
+    error: type[BaseException], caplog: pytest.LogCaptureFixture
+) -> None:
+    world = World()
+    queue = world.queue()
+    called: list[str] = []
+    queue.on_expired(_raiser(error))
+    queue.on_expired(lambda task: called.append(task.id))
+    task = queue.submit("ok", 1)
+
+    assert queue.mark_expired(task.id).status == "expired"
+
+    assert called == [task.id]
+    assert f"failing failed on task {task.id}" in caplog.text
+
+
+def test_a_hook_runs_outside_of_the_write_and_its_locks() -> None:
+    world = World()
+    queue = world.queue()
+    seen: list[str] = []
+    queue.on_expired(lambda task: seen.append(queue.get(task.id).status))
+    queue.on_expired(lambda task: seen.append(_in_thread(lambda: queue.get(task.id).status)))
+    task = queue.submit("ok", 1)
+
+    queue.mark_expired(task.id)
+
+    assert seen == ["expired", "expired"]
+
+
+@pytest.mark.parametrize("submit", ["submit", "submit_many", "submit_stream"])
+def test_hooks_run_for_a_task_that_a_unique_submit_has_found_expired(submit: str) -> None:
+    world = World()
+    queue = world.queue()
+    called: list[str] = []
+    queue.on_expired(lambda task: called.append(task.id))
+    task = queue.submit("ok", unique="key", ttl_seconds=60)
+    world.clock.advance(minutes=2)
+
+    if submit == "submit":
+        queue.submit("ok", unique="key")
+    else:
+        assert len(list(getattr(queue, submit)([("ok", None)], unique="key"))) == 1
+
+    assert called == [task.id]
+
+
+def test_observing_a_commit_calls_no_hook_before_it_is_time() -> None:
+    world = World()
+    queue = world.queue()
+    called: list[str] = []
+    queue.on_expired(lambda task: called.append(task.id))
+    task = queue.submit("ok", 1, ttl_seconds=60)
+    world.clock.advance(minutes=2)
+
+    queue.ledger.change(task.batch_id, lambda batch, _: batch)
+
+    assert called == []
+    queue.hooks.run_pending()
+    assert called == [task.id]
+
+
+def test_what_interrupts_the_thread_and_not_the_hook_goes_further(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    hooks = Hooks()
+
+    with pytest.raises(KeyboardInterrupt):
+        hooks.guarded(_raiser(KeyboardInterrupt))
+    with pytest.raises(TaskTimeout):
+        hooks.guarded(_raiser(TaskTimeout))
+    assert _in_thread(lambda: hooks.guarded(_raiser(KeyboardInterrupt)) or "went on") == "went on"
+    assert caplog.text.count("failing failed") == 3
+
+
+def test_a_hook_that_is_interrupted_leaves_the_calls_after_it_pending() -> None:
+    world = World()
+    task = world.queue().submit("ok", 1)
+    hooks = Hooks()
+    called: list[Task] = []
+    hooks.collect([_raiser(KeyboardInterrupt), called.append], task)
+
+    with pytest.raises(KeyboardInterrupt):
+        hooks.run_pending()
+    hooks.run_pending()
+
+    assert called == [task]
+
+
+def _in_thread(act: Callable[[], Any]) -> Any:
+    found: list[Any] = []
+    thread = threading.Thread(target=lambda: found.append(act()))
+    thread.start()
+    thread.join(10)
+    return found[0] if found else "the thread hangs or died"

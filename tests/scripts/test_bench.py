@@ -1,0 +1,99 @@
+"""The benchmarks run, and tell what they have measured."""
+
+from __future__ import annotations
+
+import json
+import runpy
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from attrs import evolve
+
+from scripts.bench import scale
+from scripts.bench.figures import Aim, Beside, Figure, at_least, at_most
+from scripts.bench.report import console, show
+from scripts.bench.settings import FAR_AWAY_MS
+
+ROOT = Path(__file__).parents[2]
+
+Bench = Callable[..., object]
+
+
+@pytest.fixture
+def bench(monkeypatch: pytest.MonkeyPatch) -> Bench:
+    """Run the benchmarks' script in this process; return its exit code."""
+    monkeypatch.setattr(sys, "path", [*sys.path])
+
+    def run(*arguments: str) -> object:
+        monkeypatch.setattr(sys, "argv", ["bench", *arguments])
+        with pytest.raises(SystemExit) as end:
+            runpy.run_path(str(ROOT / "scripts/bench/__main__.py"), run_name="__main__")
+        return end.value.code
+
+    return run
+
+
+def test_a_group_is_measured_and_stdout_holds_json_alone(
+    bench: Bench, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scale, "STORES", ("SQLite",))
+    monkeypatch.setattr(scale, "ACTS", [evolve(act, repeats=1) for act in scale.ACTS])
+
+    assert bench("scale", "--json", "--runs=2", "--part=0.0001") == 0
+
+    found = json.loads(capfd.readouterr().out)
+    assert {"Python", "cores", "platform", "SQLite", "buquet", "boto3"} <= found["machine"].keys()
+    figures = {figure["what"]: figure for figure in found["groups"]["scale"]}
+    poll = figures["a poll, 100 due, SQLite: requests"]
+    assert (poll["value"], poll["runs"], poll["aim"], poll["is_met"]) == (1, [1, 1], "≤ 1.2", True)
+    time = figures["a poll, 100 due, SQLite: time"]
+    assert [each["how"] for each in time["beside"]] == ["among 100", "among many"]
+
+
+def test_a_table_shows_which_aims_are_met_and_fits_80_columns(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    rival = Beside(who="rival", how="at its best", version="2.1", unit="tasks/s", runs=(100, 300))
+    fast = Figure(what="submit", unit="x", runs=(3, 4), aim=at_least(2), beside=(rival,))
+    slow = Figure(what="drain of a great many tasks", unit="x", runs=(1,), aim=at_least(2))
+
+    show(console(), {"Python": "3.13"}, {"sqlite": [fast, slow]})
+
+    lines = capsys.readouterr().out.splitlines()
+    rows = [" ".join(line.split()) for line in lines]
+    assert "submit 3.5 x 3 to 4 ≥ 2 met" in rows
+    assert "rival, at its best 200 tasks/s 100 to 300" in rows
+    assert "drain of a great many tasks 1 x 1 to 1 ≥ 2 missed" in rows
+    assert rows[-1] == "Measured with Python 3.13, rival 2.1."
+    assert max(map(len, lines)) <= 80
+
+
+def test_an_s3_server_is_by_default_as_far_away_as_the_aims_are_for(
+    bench: Bench, capsys: pytest.CaptureFixture[str]
+) -> None:
+    bench("--help")
+
+    assert f"each request to S3 takes; {FAR_AWAY_MS}," in " ".join(capsys.readouterr().out.split())
+
+
+def test_a_group_that_is_not_there_is_refused(
+    bench: Bench, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert bench("nonsense") == 2
+    assert "there is no group nonsense" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("aim", "is_met"), [(at_least(2), True), (at_least(3), False), (at_most(2), True)]
+)
+def test_the_median_decides_whether_an_aim_is_met(aim: Aim, is_met: bool) -> None:
+    figure = Figure(what="submit", unit="x", runs=(1, 9, 2), aim=aim)
+
+    assert (figure.value, figure.is_met) == (2, is_met)
+
+
+def test_a_figure_without_runs_is_refused() -> None:
+    with pytest.raises(ValueError, match="a run at least"):
+        Figure(what="submit", unit="x", runs=())

@@ -1,0 +1,1 @@
+"""Servers, proxies, pytest plugins and helpers that tests share."""

@@ -1,0 +1,162 @@
+"""A handler that hangs or crashes costs only its own attempt, and leaves nothing behind."""
+
+import logging
+import os
+import signal
+from datetime import timedelta
+
+import psutil
+import pytest
+
+from buquet import Queue, RetryPolicy, Worker
+from buquet.worker.execute.isolation import children
+from tests.integration.processes import as_process_1, end, worker_process
+from tests.support.helpers import wait_until
+from tests.worker.isolation import app
+from tests.worker.isolation.conftest import at_work
+
+TARGET = "tests.worker.isolation.app:worker"
+
+KILLS = int(os.environ.get("KILLS", "20"))
+"""Each costs the start of an interpreter. Try KILLS=200 after a change to how children end."""
+
+needs_waitid = pytest.mark.skipif(not hasattr(os, "waitid"), reason="This Python has no os.waitid.")
+
+
+@pytest.fixture
+def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(children, "REACTION_SECONDS", 0)
+
+
+@pytest.mark.usefixtures("_impatient")
+@pytest.mark.parametrize(
+    ("how", "error"),
+    [
+        ("hold the GIL", "timeout"),
+        pytest.param("block in C", "timeout", marks=pytest.mark.long),
+        ("segfault", "killed by SIGSEGV"),
+        pytest.param("get killed", "lack of memory", marks=pytest.mark.long),
+        pytest.param("fork and exit", "exited with code 3", marks=pytest.mark.long),
+        pytest.param("exec", "closed its connection", marks=pytest.mark.long),
+        pytest.param("raise", "no luck", marks=pytest.mark.long),
+        pytest.param("return", None, marks=pytest.mark.long),
+    ],
+)
+def test_a_handler_costs_only_its_attempt(
+    queue: Queue, worker: Worker, how: str, error: str | None
+) -> None:
+    task = app.misbehave.using(timeout_seconds=1 if error == "timeout" else 60).submit(how)
+    with at_work(worker):
+        task = queue.wait(task.id, timeout=30)
+        assert error in task.last_error if error else task.status == "completed"
+        assert len(app.notes("pids")) == 2
+        wait_until(lambda: not app.running(app.notes("pids")))
+        following = queue.wait(app.pid.submit().id, timeout=30)
+    assert (following.status, following.attempt) == ("completed", 1)
+
+
+def test_a_retry_does_not_overlap_the_attempt_that_timed_out(queue: Queue, worker: Worker) -> None:
+    task = app.convert.using(retry_policy=RetryPolicy(initial_seconds=0.01)).submit()
+    with at_work(worker):
+        assert queue.wait(task.id, timeout=30).result() == []
+    assert app.notes("cleaned") == [1]
+
+
+@pytest.mark.usefixtures("_impatient")
+def test_a_cancel_kills_a_stuck_handler_and_spares_its_neighbour(queue: Queue) -> None:
+    stuck, neighbour = app.misbehave.submit("hold the GIL"), app.wait.submit()
+    with at_work(Worker(queue, app.tasks, lease=timedelta(seconds=3))):
+        wait_until(lambda: len(app.notes("pids")) == 3)
+        queue.cancel(stuck.id)
+        assert queue.wait(stuck.id, timeout=30).status == "cancelled"
+        wait_until(lambda: len(app.running(app.notes("pids"))) == 1)
+        app.note("go", 1)
+        assert queue.wait(neighbour.id, timeout=30).attempt == 1
+
+
+@pytest.mark.long
+@needs_waitid
+def test_a_child_that_dies_while_idle_costs_no_attempt(queue: Queue, worker: Worker) -> None:
+    with at_work(worker):
+        pid = queue.wait(app.pid.submit().id, timeout=30).result()
+        os.kill(pid, signal.SIGKILL)
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        assert queue.wait(app.pid.submit().id, timeout=30).attempt == 1
+
+
+@pytest.mark.long
+@needs_waitid
+def test_a_result_is_read_even_if_its_child_has_died(
+    queue: Queue, worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def wait_for_its_death(record: logging.LogRecord) -> bool:
+        os.waitid(os.P_PID, record.process, os.WEXITED | os.WNOWAIT)
+        return False
+
+    slow = logging.Handler()
+    slow.addFilter(wait_for_its_death)
+    monkeypatch.setattr(app.logger, "handlers", [slow])
+    task = app.last_words.submit()
+    worker.run(burst=True)
+    assert queue.get(task.id).result() == "done"
+
+
+def test_a_stop_kills_the_child_and_releases_its_task(queue: Queue, worker: Worker) -> None:
+    task = app.misbehave.submit("hold the GIL")
+    with at_work(worker):
+        wait_until(lambda: app.notes("pids"))
+    assert not psutil.pid_exists(app.notes("pids")[0])
+    task = queue.get(task.id)
+    assert (task.status, task.attempt, task.last_error) == ("pending", 0, None)
+
+
+def test_all_processes_end_with_a_killed_worker(queue: Queue) -> None:
+    app.misbehave.submit("hold the GIL")
+    with worker_process(dict(os.environ), TARGET) as process:
+        wait_until(lambda: app.notes("pids"))
+        queue.wait(app.pid.submit().id, timeout=30)  # an idle child, too
+        children = [each.pid for each in psutil.Process(process.pid).children()]
+        process.kill()
+        wait_until(lambda: not app.running(children + app.notes("pids")))
+
+
+@pytest.mark.long
+def test_signals_to_all_processes_leave_the_grace_period(queue: Queue) -> None:
+    task = app.wait.submit()
+    with worker_process(dict(os.environ), TARGET) as process:
+        wait_until(lambda: app.notes("pids"))
+        for each in psutil.Process(process.pid).children():
+            for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+                each.send_signal(number)
+        process.terminate()
+        next(line for line in process.stderr if "Stopping" in line)
+        app.note("go", 1)
+        end(process)
+    assert (process.returncode, queue.get(task.id).result()) == (0, "done")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.usefixtures("_impatient")
+def test_many_kills_leave_no_zombie_and_no_descriptor(queue: Queue) -> None:
+    me = psutil.Process()
+    queue.close()
+    children, descriptors = me.children(), me.num_fds()
+    calls = [{"how": how} for how in ("hold the GIL", "get killed")] * (KILLS // 2)
+    app.misbehave.using(timeout_seconds=0.1).submit_many(calls)
+    report = Worker(queue, app.tasks, threads=2).run(burst=True)
+    queue.close()
+    assert report.done["failed"] == len(calls)
+    assert set(me.children()) <= set(children)
+    assert me.num_fds() <= descriptors
+    wait_until(lambda: not app.running(app.notes("pids")))
+
+
+@pytest.mark.long
+def test_process_1_reaps_the_programs_that_it_kills(queue: Queue) -> None:
+    unshare = as_process_1()
+    task = app.misbehave.submit("fork and exit")
+    with worker_process(dict(os.environ), TARGET, prefix=unshare) as process:
+        assert queue.wait(task.id, timeout=30).status == "failed"
+        (process_1,) = psutil.Process(process.pid).children()
+        assert process_1.children() == []
