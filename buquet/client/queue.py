@@ -43,7 +43,7 @@ from buquet.core.records import (
 from buquet.core.times import Duration
 from buquet.errors import CannotReplay, ConfigurationError, InvalidOptions
 from buquet.events import lazy_metrics
-from buquet.events.hooks import Hooks, current_task
+from buquet.events.hooks import HookRunner, current_task
 from buquet.events.reporter import Reporter
 from buquet.handlers import resolve
 from buquet.handlers.hooks import Hook, register, register_middleware
@@ -89,7 +89,7 @@ class Queue:
         if isinstance(store, str):
             raise ConfigurationError(f"Queue takes a store. For a URL, write connect({store!r}).")
         self.store = store
-        self.hooks = Hooks(by_loop=bool(immediate))
+        self.hooks = HookRunner(by_loop=bool(immediate))
         metrics = lazy_metrics.load()
         on_lost_race = metrics.count_lost_race if metrics else lambda _: None
         self.ledger = Ledger(with_defaults(store), by=by, chance=chance, on_lost_race=on_lost_race)

@@ -46,8 +46,8 @@ submitter: ContextVar[Owner | None] = ContextVar("buquet_loop", default=None)
 """The loop that is to run the tasks which this context submits."""
 
 
-class Hooks(Forkable):
-    """The hooks of a queue, and the pending calls.
+class HookRunner(Forkable):
+    """Queues the calls to hooks that a queue's commits cause, and makes them later.
 
     Args:
         by_loop: whether each loop makes the calls that it has caused, as in immediate mode.

@@ -16,7 +16,7 @@ from buquet.core.commit import AttemptError, Commit
 from buquet.core.model import Revision, Task, changed, expiry_error
 from buquet.core.times import format_duration
 from buquet.errors import HandlerOutdated
-from buquet.events.hooks import Hooks, about
+from buquet.events.hooks import HookRunner, about
 from buquet.handlers.handler import Handler
 from buquet.handlers.hooks import Hook, TaskHooks
 
@@ -30,28 +30,19 @@ NO_THREAD = "its deadline passed while it waited for a thread"
 """Why a claimed task expires. Its last attempt is counted, but has not run."""
 
 
-@define(eq=False)
-class WorkerHooks(TaskHooks):
-    """The hooks of a worker."""
-
-    handlers: Mapping[str, Handler] = field(factory=dict)
-    worker: object = field(factory=object)
-    """Stands for the worker, also in copies with more hooks."""
-
-
-_NO_HOOKS = WorkerHooks()
+_NO_HOOKS = TaskHooks()
 
 
 @define(eq=False)
 class Reporter:
     """Observes the commits of a queue. That happens under locks, so it only queues user code."""
 
-    _hooks: Hooks
+    _hooks: HookRunner
     _handlers: Mapping[str, Handler]
     """Those that this process knows, by task type, for the hooks of their registries."""
-    running: dict[str, WorkerHooks] = field(factory=dict)
+    running: dict[str, TaskHooks] = field(factory=dict)
     """The hooks of the running workers, by worker id."""
-    standby: list[WorkerHooks] = field(factory=list)
+    standby: list[TaskHooks] = field(factory=list)
     """Those of all workers with `on_failed`, running or not, for the tasks of lost workers."""
     finished: dict[str, Hook] = field(factory=dict)
     """By prefix of task types: called with each task that ends after it has run, and the exception
@@ -83,7 +74,7 @@ class Reporter:
             self._report_end(task, revision, author, error)
 
     def _report_end(
-        self, task: Task, revision: Revision, author: WorkerHooks, error: AttemptError | None
+        self, task: Task, revision: Revision, author: TaskHooks, error: AttemptError | None
     ) -> None:
         event, collect = revision.event, self._hooks.collect
         own = self._of_registry(task, author)
@@ -99,15 +90,15 @@ class Reporter:
         elif event == "expired":
             collect(self._hooks.expired + own.expired, task)
 
-    def _of_registry(self, task: Task, author: WorkerHooks) -> TaskHooks:
+    def _of_registry(self, task: Task, author: TaskHooks) -> TaskHooks:
         handler = author.handlers.get(task.task_type) or self._handlers.get(task.task_type)
         return handler.hooks if handler else _NO_HOOKS
 
-    def _stand_in(self, task: Task, author: WorkerHooks) -> WorkerHooks:
+    def _stand_in(self, task: Task, author: TaskHooks) -> TaskHooks:
         """Choose the one worker that reports a lost worker's task; among equals, the newest."""
         running = [each.worker for each in tuple(self.running.values())]
 
-        def rank(hooks: WorkerHooks) -> tuple[bool, ...]:
+        def rank(hooks: TaskHooks) -> tuple[bool, ...]:
             has_handler = task.task_type in hooks.handlers
             return has_handler, hooks.worker is author.worker, hooks.worker in running
 

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from attrs import define, field
 
 from buquet.errors import ConfigurationError
 from buquet.values.function import signature_of
+
+if TYPE_CHECKING:
+    from buquet.handlers.handler import Handler
 
 Hook = Callable[..., object]
 
@@ -20,7 +23,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 @define(eq=False, kw_only=True)
 class TaskHooks:
-    """Hooks by event."""
+    """The hooks of a registry or a worker, by event."""
 
     startup: list[Hook] = field(factory=list)
     shutdown: list[Hook] = field(factory=list)
@@ -31,6 +34,10 @@ class TaskHooks:
     failed: list[Hook] = field(factory=list)
     error: list[Hook] = field(factory=list)
     expired: list[Hook] = field(factory=list)
+    handlers: Mapping[str, Handler] = field(factory=dict)
+    """The worker's handlers, by task type. Empty for a registry."""
+    worker: object = field(factory=object)
+    """Identifies the worker, also in a copy that has fewer hooks."""
 
 
 class HookDecorators:

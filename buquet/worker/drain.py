@@ -15,7 +15,7 @@ from buquet.core import index, keys
 from buquet.core.commit import Commit
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.slots import BLOCK
-from buquet.events.reporter import WorkerHooks
+from buquet.handlers.hooks import TaskHooks
 from buquet.store.location import url_of
 from buquet.worker.events import RunReport
 from buquet.worker.handlers import HandlerRegistry
@@ -44,7 +44,7 @@ class Drain(Run):
         queue: Queue,
         settings: Settings,
         registry: HandlerRegistry,
-        hooks: WorkerHooks,
+        hooks: TaskHooks,
         *,
         loop: Loop,
         retries: bool,

@@ -18,8 +18,7 @@ from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core.records import WorkerRecord
 from buquet.errors import BuquetError, StoreError, StoreUnavailable, TooManyLostThreads
 from buquet.events import metrics
-from buquet.events.reporter import WorkerHooks
-from buquet.handlers.hooks import Hook
+from buquet.handlers.hooks import Hook, TaskHooks
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.worker_records import host_name
 from buquet.sweeper import Sweeper
@@ -83,7 +82,7 @@ class Run(Forkable):
         queue: Queue,
         settings: Settings,
         registry: HandlerRegistry,
-        hooks: WorkerHooks,
+        hooks: TaskHooks,
         *,
         burst: bool = False,
         children: ChildPool | None = None,

@@ -24,7 +24,6 @@ from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.core.schedule import Schedule
 from buquet.core.times import Duration
 from buquet.errors import ConfigurationError
-from buquet.events.reporter import WorkerHooks
 from buquet.handlers.handler import Handler, HandlerOptions
 from buquet.handlers.hooks import HookDecorators, TaskHooks, hooks_of, register
 from buquet.ledger.worker_records import host_name
@@ -112,7 +111,7 @@ class Worker(HookDecorators):
         self._registries = registries
         for registry in registries:
             registry.bind(queue, unless_bound=True)
-        self._hooks = self._task_hooks = WorkerHooks(self._registry.handlers)
+        self._hooks = self._task_hooks = TaskHooks(handlers=self._registry.handlers)
         self._adopted: set[Handler] = set()
         self._adopted_hooks = TaskHooks()
         """The startup and shutdown hooks that it has from its registries."""
@@ -211,7 +210,7 @@ class Worker(HookDecorators):
                     self._registry.add(self.queue.intake.on_site(handler))
                     self._adopted.add(handler)
 
-    def _hooks_for(self, task_types: Collection[str] | None) -> WorkerHooks:
+    def _hooks_for(self, task_types: Collection[str] | None) -> TaskHooks:
         """Return its hooks, without the startup and shutdown of registries that it leaves idle."""
         hooks = self._hooks
         if task_types is None:

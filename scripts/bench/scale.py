@@ -14,8 +14,8 @@ from time import perf_counter
 from attrs import frozen
 
 from buquet import Queue, Sweeper
-from buquet.events.reporter import WorkerHooks
 from buquet.handlers.handler import Handler
+from buquet.handlers.hooks import TaskHooks
 from buquet.store import MemoryStore, Store
 from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock
@@ -187,7 +187,7 @@ def new_run(queue: Queue) -> Run:
         poll_max=5 * second,
         sweep_interval=None,
     )
-    run = Run(queue, settings, registry, WorkerHooks())
+    run = Run(queue, settings, registry, TaskHooks())
     run.heartbeat.beat()
     return run
 

@@ -11,7 +11,7 @@ import pytest
 
 from buquet import Task
 from buquet.errors import TaskTimeout
-from buquet.events.hooks import Hooks
+from buquet.events.hooks import HookRunner
 from tests.support.helpers import World
 
 RAISED = [ValueError, SystemExit, asyncio.CancelledError, GeneratorExit]
@@ -89,7 +89,7 @@ def test_observing_a_commit_calls_no_hook_before_it_is_time() -> None:
 def test_what_interrupts_the_thread_and_not_the_hook_goes_further(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    hooks = Hooks()
+    hooks = HookRunner()
 
     with pytest.raises(KeyboardInterrupt):
         hooks.guarded(_raiser(KeyboardInterrupt))
@@ -102,7 +102,7 @@ def test_what_interrupts_the_thread_and_not_the_hook_goes_further(
 def test_a_hook_that_is_interrupted_leaves_the_calls_after_it_pending() -> None:
     world = World()
     task = world.queue().submit("ok", 1)
-    hooks = Hooks()
+    hooks = HookRunner()
     called: list[Task] = []
     hooks.collect([_raiser(KeyboardInterrupt), called.append], task)
 

@@ -27,7 +27,7 @@ from buquet.errors import (
     DamagedObject,
     StoreUnavailable,
 )
-from buquet.events.hooks import Hooks
+from buquet.events.hooks import HookRunner
 from buquet.handlers.options import CARRIED_OVER
 from buquet.handlers.resolve import Terms
 from buquet.ledger.ledger import Ledger
@@ -45,7 +45,7 @@ class Planner:
 
     _ledger: Ledger
     _records: ScheduleRecords
-    _hooks: Hooks
+    _hooks: HookRunner
 
     def plan_all(self, ahead: timedelta, *, regularly: bool) -> int:
         """Plan all schedules, several at a time. Return how many runs were stored."""

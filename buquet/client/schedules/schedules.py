@@ -30,7 +30,7 @@ from buquet.errors import (
     ScheduleNotFound,
     StoreUnavailable,
 )
-from buquet.events.hooks import Hooks
+from buquet.events.hooks import HookRunner
 from buquet.handlers import resolve
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.payloads import LARGE
@@ -53,7 +53,7 @@ class Schedules:
         hooks: are called for tasks that expire on the way.
     """
 
-    def __init__(self, ledger: Ledger, intake: Intake, hooks: Hooks) -> None:
+    def __init__(self, ledger: Ledger, intake: Intake, hooks: HookRunner) -> None:
         self._ledger = ledger
         self._records = ScheduleRecords(ledger.store, ledger.tries)
         self._intake = intake
