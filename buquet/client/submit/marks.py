@@ -14,7 +14,7 @@ from buquet.core import dependencies, id_runs, index
 from buquet.core.model import Batch, Mark, Task
 from buquet.core.transitions import Facts
 from buquet.errors import StoreUnavailable, StoreUnclear, UnknownDependency
-from buquet.ledger.ledger import Ledger
+from buquet.ledger.ledger import Guard, Ledger
 
 logger = logging.getLogger(__name__)
 
@@ -39,12 +39,12 @@ class Marked:
             )
 
 
-def mark(ledger: Ledger, dependents: Iterable[tuple[str, str]]) -> Marked:
+def mark(
+    ledger: Ledger, dependents: Iterable[tuple[str, str]], guard: Guard | None = None
+) -> Marked:
     """Mark dependencies, with one write for each of their batches.
 
-    Args:
-        ledger: where they are.
-        dependents: the id of each batch that will wait, and its dependencies.
+    `dependents` has the id of each batch that will wait, with its packed dependencies.
 
     Raises:
         UnknownDependency: if one does not exist.
@@ -57,7 +57,7 @@ def mark(ledger: Ledger, dependents: Iterable[tuple[str, str]]) -> Marked:
             marks.setdefault(batch_id, []).append(Mark(dependent, runs, done.at))
 
     def write(batch_id: str) -> None:
-        batch = _write(ledger, batch_id, marks[batch_id])
+        batch = _write(ledger, batch_id, marks[batch_id], guard)
         if any(map(dependencies.has_failed, _tasks(batch, marks[batch_id]).values())):
             done.failures.add(batch_id)
         own, *more = marks[batch_id]
@@ -79,15 +79,16 @@ def _warn_once(task_id: str) -> None:
     )
 
 
-def _write(ledger: Ledger, batch_id: str, marks: list[Mark]) -> Batch:
+def _write(ledger: Ledger, batch_id: str, marks: list[Mark], guard: Guard | None) -> Batch:
     def edit(batch: Batch, _: Facts) -> Batch:
         for task_id, task in _tasks(batch, marks).items():
             if task is None:
                 raise UnknownDependency(task_id)
         return dependencies.marked(batch, marks)
 
+    absent = index.new_batch(batch_id, "")
     try:
-        return ledger.change(batch_id, edit, absent=index.new_batch(batch_id, "")).batch
+        return ledger.change(batch_id, guard(edit) if guard else edit, absent=absent).batch
     except StoreUnclear as error:  # a mark too many does no harm
         raise StoreUnavailable(f"Could not record a dependency: {error}") from error
 

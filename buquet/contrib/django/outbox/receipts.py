@@ -6,15 +6,12 @@ old input. So the write that stores the task also adds the row's receipt to the 
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, cast
-
 from buquet.client.submit import insert
 from buquet.client.submit.build import Item
 from buquet.core import id_runs
 from buquet.core.model import Batch, Task, changed
 from buquet.core.transitions import Facts
-from buquet.ledger.ledger import Ledger
+from buquet.ledger.ledger import Edit, Ledger
 from buquet.store.patience import one_operation
 
 KEPT = 16
@@ -30,15 +27,12 @@ class _MayBeStored(Exception):
 
 
 class Delivery:
-    """The submit of one row. It wraps the ledger, to check receipts within the submit's write."""
+    """The submit of one row, which checks receipts within the submit's write."""
 
     def __init__(self, ledger: Ledger, item: Item, receipt: str) -> None:
         self._ledger, self._item, self._receipt = ledger, item, receipt
         self._dependencies = id_runs.by_batch(item.needs)
         self._newest_seen = ""
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._ledger, name)
 
     @one_operation
     def submit(self) -> Task | None:
@@ -48,25 +42,25 @@ class Delivery:
         receipt was not among those that the batch had dropped.
         """
         try:
-            return insert.store(cast(Ledger, self), [self._item])[0]
+            return insert.store(self._ledger, [self._item], guard=self._guard)[0]
         except _AlreadyStored as found:
             return self._ledger.payloads.fill(found.args[0].tasks[-1])
         except _MayBeStored:
             return None
 
-    def change(self, batch_id: str, edit: Callable[[Batch, Facts], Batch], **options: Any) -> Any:
-        """Change a batch as the ledger does, unless it has the receipt."""
+    def _guard(self, edit: Edit) -> Edit:
+        """Make an edit check for the receipt first, and then add it."""
 
         def edit_once(batch: Batch, facts: Facts) -> Batch:
             receipts = batch.extra.get("receipts", [])
             if self._receipt in receipts:
                 raise _AlreadyStored(batch)
             new = edit(batch, facts)
-            if batch_id in self._dependencies and new.tasks == batch.tasks:  # only marked
+            if batch.id in self._dependencies and new.tasks == batch.tasks:  # only marked
                 return new
             if len(receipts) >= KEPT and self._newest_seen not in receipts:
                 self._newest_seen = receipts[-1]
                 raise _MayBeStored
             return changed(new, extra={**new.extra, "receipts": [*receipts, self._receipt][-KEPT:]})
 
-        return self._ledger.change(batch_id, edit_once, **options)
+        return edit_once
