@@ -22,6 +22,7 @@ from buquet.core import index, keys
 from buquet.core.index import PRUNED_AFTER
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.times import Duration, format_duration
+from buquet.core.timing import ended_at
 from buquet.errors import BuquetError, InvalidOptions
 from buquet.handlers.resolve import span
 from buquet.ledger.ledger import Ledger
@@ -208,10 +209,7 @@ class Pruner:
         old = [
             task for task in batch.tasks if self._selection.has(task) and self._is_old(task, now)
         ]
-        free = sum(
-            (now - (task.ended_at or task.updated_at)).total_seconds() > task.remembered_seconds
-            for task in old
-        )
+        free = sum((now - ended_at(task)).total_seconds() > task.remembered_seconds for task in old)
         if free < len(batch.tasks):
             return _Kept(free, len(old) - free)
         is_needed = any(self._ledger.dependencies.is_in_force(mark, now) for mark in batch.marks)

@@ -41,6 +41,11 @@ def _start(task: Task) -> datetime | None:
     return task.started_at if task.started_at >= task.available_at else None
 
 
+def ended_at(task: Task) -> datetime:
+    """Return when a task ended, or else when it last changed."""
+    return task.ended_at or task.updated_at
+
+
 def last_active(run: Task) -> datetime:
     """Return when a run last changed. If it has only been planned, return when it is due."""
     return max(run.updated_at, run.available_at) if run.version == 1 else run.updated_at

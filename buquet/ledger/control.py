@@ -46,7 +46,7 @@ class ControlRecord:
         if stored is None:
             return Control(), None
         try:
-            return codec.decode_control(stored.body, KEY), stored.etag
+            return codec.decode(stored.body, KEY, Control), stored.etag
         except DamagedObject as error:
             logger.warning(
                 "The object %r can't be read, so nothing counts as paused: %s.", KEY, error.reason

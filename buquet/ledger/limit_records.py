@@ -71,7 +71,7 @@ def _decoded(key: str, stored: Stored | None) -> SavedLimit:
     if stored is None:
         return SavedLimit(LimitRecord(), None)
     try:
-        return SavedLimit(codec.decode_limit(stored.body, keys.limit_key(key)), stored.etag)
+        return SavedLimit(codec.decode(stored.body, keys.limit_key(key), LimitRecord), stored.etag)
     except DamagedObject as error:
         logger.warning("A limit counts as unused, and will be written anew: %s", error)
         return SavedLimit(LimitRecord(), stored.etag)

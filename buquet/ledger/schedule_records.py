@@ -106,7 +106,7 @@ class ScheduleRecords:
         if stored is None:
             return Owners(), None
         try:
-            return codec.decode_owners(stored.body, OWNERS), stored.etag
+            return codec.decode(stored.body, OWNERS, Owners), stored.etag
         except DamagedObject as error:
             logger.warning("The owners of schedules are unknown until their next sync: %s", error)
             return Owners(), stored.etag

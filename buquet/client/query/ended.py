@@ -13,6 +13,7 @@ from buquet.core import keys
 from buquet.core.index import STRAY_AGE
 from buquet.core.keys import EndedKey, minute_of
 from buquet.core.model import Task, TaskStatus
+from buquet.core.timing import ended_at
 from buquet.errors import StoreAccessDenied
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import OF_ONE_BATCH
@@ -82,8 +83,3 @@ class EndedIndex:
             self._ledger.store.delete([key.key])
         except StoreAccessDenied as error:  # without the right to delete it is left to others
             logger.debug("Could not delete the stale key %s: %s", key.key, error)
-
-
-def ended_at(task: Task) -> datetime:
-    """Return when a task ended."""
-    return task.ended_at or task.updated_at

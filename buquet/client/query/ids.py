@@ -52,11 +52,9 @@ def whole_id(inspector: Inspector, typed: str) -> str:
     batch_ids = inspector.batch_ids(_with_dashes(digits[:_OF_BATCH]))
     if len(batch_ids) > 1:
         raise AmbiguousId(f"Several tasks have ids that start with {typed!r}. Type more digits.")
-    return (
-        _only_task(inspector, batch_ids.pop(), f"{start}*{number}", typed)
-        if batch_ids
-        else _none(typed)
-    )
+    if not batch_ids:
+        raise TaskNotFound(typed)
+    return _only_task(inspector, batch_ids.pop(), f"{start}*{number}", typed)
 
 
 def or_first(typed: str) -> str:
@@ -73,11 +71,9 @@ def _only_task(inspector: Inspector, batch_id: str, pattern: str, typed: str) ->
             f"{typed!r} matches {len(task_ids)} tasks that were submitted together: {task_ids[0]} "
             f"to {task_ids[-1]}. Type the whole id: the last 4 digits tell them apart."
         )
-    return task_ids[0] if task_ids else _none(typed)
-
-
-def _none(typed: str) -> str:
-    raise TaskNotFound(typed)
+    if not task_ids:
+        raise TaskNotFound(typed)
+    return task_ids[0]
 
 
 def _with_dashes(digits: str) -> str:

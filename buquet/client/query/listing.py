@@ -15,13 +15,14 @@ from attrs import evolve
 
 from buquet.client.query import sql
 from buquet.client.query.candidates import Candidate, ListedCandidates
-from buquet.client.query.ended import SORTED_TOGETHER, EndedIndex, ended_at
+from buquet.client.query.ended import SORTED_TOGETHER, EndedIndex
 from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import Batch, Task, TaskStatus
+from buquet.core.timing import ended_at
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import OF_ONE_BATCH, Loaded
 from buquet.store import Listed, Store, Stored

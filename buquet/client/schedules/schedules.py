@@ -71,11 +71,8 @@ class Schedules:
         Raises:
             ScheduleNotFound: if there is none of this name.
         """
-        return _found(self._read(name), name)
-
-    def _read(self, name: str) -> Schedule | None:
         saved = self._records.read(name)
-        return saved.schedule if saved else None
+        return _found(saved.schedule if saved else None, name)
 
     # --- change
 

@@ -300,11 +300,8 @@ class S3Store(Store, Forkable):
 
         Some Ceph servers send etags in quotes, but match them only without.
         """
-        refusals = (
-            Verdict.LOST,
-            Verdict.MISSING,
-        )  # for a missing object, AWS sends 404, others 412
-        ask = partial(self._ask, answers=refusals)
+        # For a missing object, AWS sends 404, and others 412.
+        ask = partial(self._ask, answers=(Verdict.LOST, Verdict.MISSING))
         bare, wants_bare = etag.strip('"'), self._wants_bare_etags.get(operation)
         answer = ask(operation, params | {"IfMatch": bare if wants_bare else etag})
         if answer is Verdict.LOST and wants_bare is None and bare != etag:
