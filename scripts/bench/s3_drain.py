@@ -16,7 +16,7 @@ from buquet import Queue, Task, Worker
 from buquet.core import keys
 from buquet.core.doorbell import Ring, encode
 from scripts.bench.s3_site import Site, Spent, spent_on
-from tests.s3_servers import new_prefix
+from tests.support.s3_servers import new_prefix
 
 SUBMITTERS = 8
 """How many threads submit tasks one by one."""
