@@ -24,7 +24,7 @@ from buquet.worker.run import STORE_AGAIN, Run
 from buquet.worker.settings import Settings
 
 FIRST, LAST = Place(-(10**9), 0, 0, 0), Place(10**9, 0, 0, 0)
-"""The places of jobs that can't wait for a task, and of those that can."""
+"""The places of jobs that go before every task, and after every task."""
 
 
 class Drain(Run):
@@ -61,7 +61,7 @@ class Drain(Run):
         self._rival: Bid | None = None
         self._has_worked = False
         self.errors: dict[str, BaseException] = {}
-        """The first exception of each task that it has run, by id."""
+        """The first exception of each task that this drain has run, by id."""
         self.failed: set[str] = set()
         """The tasks that have failed for good."""
         super().__init__(queue, settings, registry, hooks, turns=self)
@@ -83,14 +83,14 @@ class Drain(Run):
                 self._end_claims()
 
     def report(self) -> RunReport:
-        """Return what it has done, and left."""
+        """Return the counts of this drain, and how many tasks are left."""
         with self.dispatcher.scheduling() as scheduler:
             return self._report(scheduler.backlog().due)
 
     # --- for the loop
 
     def next_place(self) -> Place:
-        """Return the place of its next job."""
+        """Return the place of the next job."""
         if not self.lease.allows_claims(self._ledger.now()):
             self.heartbeat.beat()
         self._expected = LAST
@@ -110,7 +110,7 @@ class Drain(Run):
         return self._expected
 
     def step(self, rank: int, rival: Bid | None) -> bool:
-        """Do a job, but claim no task behind the rival's. Return whether there was one."""
+        """Do one job without passing another drain's task. Return False if there is none."""
         self._rank, self._rival = rank, rival
         dispatcher = self.dispatcher
         is_chore_first = self._is_exact and not dispatcher.next_claim()
@@ -124,7 +124,7 @@ class Drain(Run):
         return True
 
     def look_again(self) -> bool:
-        """Poll if it has worked since the last time. Return whether there may be more to do."""
+        """Poll, if a job was done since the last poll. Return whether there may be more to do."""
         free = [each for each in self._set_aside.values() if not self._must_wait(each)]
         for each in free:
             with self.dispatcher.scheduling() as scheduler:
@@ -135,7 +135,7 @@ class Drain(Run):
         return True
 
     def wait(self) -> bool:
-        """Wait for a rate, a task that is nearly due, or a retry. Return whether there is one."""
+        """Wait for a rate, a task that is nearly due, or a retry. Return False if none is ahead."""
         if (seconds := self._rate_opens_in()) <= BLOCK:  # it spaces even the first few
             if seconds > -math.inf:
                 self._ledger.store.clock.sleep(seconds + 0.0001)
@@ -159,7 +159,7 @@ class Drain(Run):
         return place
 
     def place_of_batch(self, candidate: Candidate) -> Place:
-        """Return the place of a batch's next task; until it is read, the best that it may have."""
+        """Return the place of a batch's next task; for an unread batch, the earliest possible."""
         known = self._places.get(candidate.entry.key)
         return known or self._loop.eager.best_place(
             first_place(candidate.entry, candidate.modified)
@@ -259,10 +259,10 @@ class Drain(Run):
             return backlog.next_start_in
 
     def _wait_for_later(self) -> bool:
-        """Wait for the first postponed task, or another before it. Return whether there is one."""
-        if not self._events.later:
+        """Wait until a postponed or delayed task is due. Return False if none is postponed."""
+        if not self._tally.later:
             return False
-        task_id, due = min(self._events.later.items(), key=itemgetter(1))
+        task_id, due = min(self._tally.later.items(), key=itemgetter(1))
         now = self._ledger.now()
         wait = (due - now).total_seconds()
         if wait > 0:
@@ -274,6 +274,6 @@ class Drain(Run):
         if 0 < wait < math.inf:
             self._ledger.store.clock.sleep(wait)
         else:  # the last poll skipped it, so it is no longer ours; one more poll makes sure
-            del self._events.later[task_id]
+            del self._tally.later[task_id]
         self.heartbeat.beat()
         return True

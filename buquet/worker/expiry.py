@@ -47,7 +47,7 @@ class Expiry:
     _dispatcher: Dispatcher
     _threads: Threads
     _record: WorkerRecord
-    """The worker's own, as at its start."""
+    """The worker's own record, as at its start."""
     _has_hooks: Event = field(init=False)
     _next_deadlines: dict[str, float] = field(factory=dict, init=False)
     """For the batches that were just read, by the keys of their entries."""
@@ -82,7 +82,7 @@ class Expiry:
             run_pending()
 
     def observe(self, commit: Commit) -> None:
-        """Have hooks called after an expiry. A pool thread calls those of its own writes."""
+        """Wake the hooks thread after an expiry. A pool thread calls its own hooks."""
         has_expired = any(each.event == "expired" for _, each in commit.revisions)
         if has_expired and not self._threads.is_in_pool():
             self._has_hooks.set()

@@ -30,7 +30,8 @@ class HandlerRegistry(Forkable):
     """The handlers of the Django functions that have come up, by kind."""
     usage: Usage = field(factory=Usage)
     usage_lock: threading.RLock = field(factory=threading.RLock)
-    """The schedulers of all runs share it: drains in several threads count against one limit."""
+    """The lock of all the worker's schedulers: drains in several threads count against one
+    limit."""
     version: object = field(factory=object, init=False)
     """Replaced whenever `by_kind` changes."""
 
@@ -108,7 +109,7 @@ class HandlerRegistry(Forkable):
             return self._functions.setdefault(kind, found)
 
     def _unless_in_conflict(self, handler: Handler) -> Handler:
-        """Return a function's handler, or one that postpones its tasks if its limit conflicts."""
+        """Return a function's handler; if its limit conflicts, a handler that defers tasks."""
         try:
             require_same_limits([*self.by_kind().values(), handler])
         except ConfigurationError as error:
@@ -127,7 +128,7 @@ class HandlerRegistry(Forkable):
         return self.handlers | self._functions
 
     def limit_key(self, task: Task, limit: Limit) -> LimitKey:
-        """Return the key of a task's shared limit. Tasks that have none share one.
+        """Return the key of a task's shared limit. All tasks without a value share one key.
 
         Raises:
             StoreError: if its large input can't be read.

@@ -36,7 +36,7 @@ def file_of(path: Path, number: int) -> Path:
 
 
 def touch_as_oldest(path: Path, others: Iterable[Path]) -> None:
-    """Give a file the oldest of the times of others, if all of them exist."""
+    """Set a file's time to the oldest time of some other files, if all of those exist."""
     with suppress(OSError):  # one does not exist yet, or the disk is full: then the file ages
         oldest = min(other.stat().st_mtime_ns for other in others)
         path.touch()

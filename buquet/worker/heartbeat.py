@@ -43,15 +43,15 @@ class Heartbeat:
     _record: WorkerRecord
     """The record as last written."""
     _lease: Lease
-    """Each beat renews it."""
+    """The worker's lease, which each beat renews."""
     _claims: Claims
     """The worker's claims. Every third of the lease, they look for cancel requests."""
     _dispatcher: Dispatcher
-    """Its scheduler is told as often what is paused."""
+    """Leads to the scheduler, which is told of pauses every third of the lease."""
     control: Control = field(factory=Control, init=False)
     """The switches of the queue, as the last beat found them."""
     counters: Counter[str] = field(factory=Counter, init=False)
-    """What the worker has done, by event. Each beat publishes it."""
+    """How many tasks the worker has completed, failed and so on. Each beat publishes the counts."""
     _ended: Counter[tuple[int, TaskStatus]] = field(factory=Counter, init=False)
     """How many tasks have ended, by minute and status."""
     _recent: deque[tuple[str, datetime]] = field(factory=lambda: deque(maxlen=RECENT), init=False)
@@ -129,7 +129,7 @@ class Heartbeat:
         return {batch_id_of_task(each): int(at.timestamp()) for each, at in self._recent.copy()}
 
     def leave_recent(self) -> None:
-        """Keep lists able to find its last tasks once its record is gone, as after a deploy."""
+        """Store the last finished tasks, so that lists find them once the record is gone."""
         if recent := self._recent_batches():
             self._ledger.workers.leave_recent(evolve(self._record, recent=recent), RECENT)
 

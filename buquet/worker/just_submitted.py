@@ -16,7 +16,7 @@ from buquet.worker.messages import Turns
 
 
 class JustSubmitted:
-    """Keeps a drain or a burst from ending without those tasks.
+    """Keeps a drain or a burst from ending before tasks that only seem delayed are due.
 
     Two processes may disagree about the store's time by `WELL_KNOWN` seconds. An entry that lies no
     further ahead may be delayed, or due by its writer's clock. Only its batch tells which.
@@ -48,7 +48,7 @@ class JustSubmitted:
                 self._ahead.append((entry, listed.modified))
 
     def wait(self) -> bool:
-        """Wait until such a task is due. Return whether another poll may find one.
+        """Wait until a task that only seems delayed is due. Return whether to poll again.
 
         Raises:
             StoreError: if the store can't be reached.

@@ -51,32 +51,33 @@ class Candidate(NamedTuple):
 
     entry: Entry
     modified: datetime
-    """When its entry was written, or its batch was read."""
+    """When the entry was written, or the batch was read."""
     due: float
     deadline: float
     tasks: int
     not_before: float
-    """When its batch is next worth a read."""
+    """When the batch is next worth a read."""
     kind: str
-    """That of its next task."""
+    """The kind of the batch's next task."""
     limit: str
     """The key of that task's shared limit, as far as is known."""
     polled_at: float = 0.0
-    """When a poll found it."""
+    """When the poll began that found the entry."""
     is_unread: bool = True
     loaded: Loaded | None = None
     is_own: bool = False
-    """Whether this process has submitted or read it, which puts it into this worker's share."""
+    """Whether this process has submitted or read the batch. Then it is in this worker's share."""
     is_taken: bool = False
-    """Whether all its tasks are claimed."""
+    """Whether all tasks of the batch are claimed."""
     contended_until: float = 0.0
-    """Until when another worker counts as working through it."""
+    """Until when the batch is left to another worker that has claimed in it."""
     needs_thread: bool = False
-    """Whether its tasks are claimed only for free threads."""
+    """Whether the tasks are claimed only for free threads, and never prefetched."""
     was_dropped: bool = False
-    """Whether its entry has been found stale before, and is still there."""
+    """Whether the entry has been found stale before, and is still listed."""
     waits_for: Reason | None = None
-    """What ends at `not_before`, if its tasks have different limit keys and all are full."""
+    """The reason to wait until `not_before`, if the tasks have several limit keys and all are
+    full."""
 
     @classmethod
     def listed(cls, entry: Entry, modified: datetime, polled_at: float = 0.0) -> Candidate:
@@ -115,7 +116,7 @@ class Turns(Protocol):
         """Return the place of a pending task."""
 
     def place_of_batch(self, candidate: Candidate) -> Place:
-        """Return the place of a batch's next task; until it is read, the best that it may have."""
+        """Return the place of a batch's next task; for an unread batch, the earliest possible."""
 
     def is_next(self, batch: Batch, *, with_result: bool) -> bool:
         """Return whether the write of a batch may claim its next task."""
@@ -125,7 +126,7 @@ class Turns(Protocol):
 
 
 class Reservation(NamedTuple):
-    """The tasks that a write is about to claim, and what they use of a shared limit."""
+    """The tasks that a write is about to claim, with their slots and starts of a shared limit."""
 
     tasks: Sequence[Task] = ()
     entry_key: str = ""
@@ -166,7 +167,7 @@ class PageResult(NamedTuple):
 
 
 class WorkerState(NamedTuple):
-    """The time, and what a worker's lease and threads allow."""
+    """The time, and the state of a worker's lease and threads."""
 
     now: float
     monotonic: float
@@ -198,14 +199,14 @@ class Status(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What the poll loop does now, and when it plans again if nobody wakes it."""
+    """The poll loop's next steps, and when to plan again."""
 
     read_roster: bool
     scans: tuple[ScanKind, ...]
     wake_at: float
     read_doorbell_at: float
     watch_every: float
-    """How often to read the store's revision until it wakes."""
+    """How often to read the store's revision until `wake_at`."""
 
 
 class LimitRequest(NamedTuple):
@@ -213,7 +214,7 @@ class LimitRequest(NamedTuple):
 
     key: str
     limit: Limit | None = None
-    """None to give back what is unused."""
+    """None to give back unused slots and starts."""
     kind: str = ""
     tasks: int = 0
     """For how many tasks of a batch to get room; 0 only to look whether there is any."""
@@ -221,7 +222,7 @@ class LimitRequest(NamedTuple):
 
 
 class LimitWrite(NamedTuple):
-    """What to write to the object of a shared limit, and what the worker then holds."""
+    """A new state of a shared limit's object, with the slots and starts that it grants."""
 
     record: LimitRecord
     slots: int | None

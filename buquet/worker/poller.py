@@ -39,12 +39,12 @@ class Poller:
     _stays: bool
     """Whether the run waits for new tasks. If not, the doorbell is not worth a request."""
     problems: dict[ScanKind, BuquetError] = field(factory=dict, init=False)
-    """Why the last scan of a kind has failed, if it has."""
+    """The error of the last scan of each kind that has failed."""
     _should_stop: Callable[[], bool] = field(default=bool, init=False)
     _reading: Reading | None = field(default=None, init=False)
     _read_doorbell_at: float = field(default=0.0, init=False)
     _known_types: set[str] = field(factory=set)
-    """Those that need no warning: it was given, or the worker was told not to serve them."""
+    """The types that need no warning: it has been logged, or the worker was told to skip them."""
 
     def run(self, should_stop: Callable[[], bool], spawn: Spawn, *, burst: bool = False) -> None:
         """Follow the plan until told to stop or, in a burst, until nothing is left to do.

@@ -1,4 +1,4 @@
-"""What a run counts of its writes, for its record and its report."""
+"""Counts the writes of a run, for the worker's record and the run's report."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ class RunReport:
     done: Mapping[str, int] = field(factory=dict)
     """How many tasks it has `completed`, `failed`, `retried` and so on."""
     has_done_enough: bool = field(default=False, repr=False)
-    """Whether it ended because it had begun `max_tasks`: more may be due."""
+    """Whether the run ended because it had begun `max_tasks`: more may be due."""
 
 
 @define(eq=False)
-class Events:
+class Tally:
     """Observes the commits of one run."""
 
     _worker_id: str
@@ -35,8 +35,8 @@ class Events:
     _heartbeat: Heartbeat
     _has_end: bool
     later: dict[str, datetime] = field(factory=dict, init=False)
-    """When the tasks are due that this run has postponed, by id. Kept only if the run has an end:
-    otherwise they would pile up, since this process does not hear of those that others finish."""
+    """When each task is due that this run has postponed, by id. Only a burst or a drain keeps
+    these: a worker that stays does not hear when peers finish them."""
 
     def observe(self, commit: Commit) -> None:
         """Count what this worker has written."""
@@ -54,6 +54,6 @@ class Events:
                 self.later.pop(task.id, None)
 
     def _counts_for(self, author: str) -> bool:
-        """Return whether this is the one worker that counts for a sweeper or an operator."""
+        """Return whether this worker counts the writes of a local sweeper or operator."""
         running = list(self._queue.reporter.running)
         return author not in running and running[:1] == [self._worker_id]

@@ -40,7 +40,7 @@ from buquet.worker.jobs import Claim, Lease, Outcome, must_be_alone, released
 from buquet.worker.just_submitted import JustSubmitted
 from buquet.worker.messages import Candidate, Turns
 from buquet.worker.poller import Poller
-from buquet.worker.report import Events, RunReport
+from buquet.worker.report import RunReport, Tally
 from buquet.worker.settings import Settings
 from buquet.worker.threads import Threads
 
@@ -60,7 +60,8 @@ LAST_PAUSE = 0.25
 """Seconds between these tries."""
 
 SERVICES_END_WITHIN = 2.0
-"""How many seconds it waits for each service. Another sweeper will finish what this one leaves."""
+"""How many seconds a stopping worker waits for each service thread. Another sweeper finishes an
+abandoned sweep."""
 
 
 class Run(Forkable):
@@ -102,7 +103,7 @@ class Run(Forkable):
         self._begun = count(1)
         self._has_done_enough = False
         self.heeds_stop = False
-        """Whether it does as `stop` says. Before and after that, a hook may hang in its thread."""
+        """Whether the run reacts to `stop`. It does not during startup and shutdown hooks."""
         ledger = self._ledger = queue.ledger
         clock = ledger.store.clock
         # This lease has lapsed, so there are no claims before the first heartbeat.
@@ -151,8 +152,8 @@ class Run(Forkable):
             children=children,
         )
         self.threads = Threads(clock, self.timer)
-        self._events = Events(settings.id, queue, self.heartbeat, context.ends_when_idle)
-        self._observers = [self.claims.observe, self._events.observe]
+        self._tally = Tally(settings.id, queue, self.heartbeat, context.ends_when_idle)
+        self._observers = [self.claims.observe, self._tally.observe]
         self._expiry = Expiry(ledger, self.dispatcher, self.threads, record)
         if sweeps:
             self._observers.append(self._expiry.observe)
@@ -189,7 +190,7 @@ class Run(Forkable):
     def _report(self, held_back: int = 0) -> RunReport:
         done = dict(self.heartbeat.counters)
         done.pop("lost_threads", None)
-        return RunReport(len(self._events.later) + held_back, done, self._has_done_enough)
+        return RunReport(len(self._tally.later) + held_back, done, self._has_done_enough)
 
     def do(self, job: Job) -> bool:
         """Do a job. Return False if this thread was abandoned meanwhile, and must end."""
@@ -368,7 +369,7 @@ class Run(Forkable):
         return job or self.dispatcher.next()
 
     def _abandon(self, attempt: TimedAttempt) -> None:
-        """Replace a thread that does not react. The new one writes the result of its attempt."""
+        """Replace a thread that ignores its timeout. The new thread writes the attempt's result."""
         task = attempt.claim.task
         logger.warning(
             "The thread of task %s (%s) is not responding and was abandoned; it may still be "

@@ -48,9 +48,9 @@ class Settings:
     """How long running tasks may take to finish when the worker stops."""
     queue_names: Collection[str] | None = None
     task_types: tuple[str, ...] | None = None
-    """The types that it runs; None for all that have a handler."""
+    """The types that the worker runs; None for all that have a handler."""
     max_tasks: int | None = None
-    """After how many tasks it stops; None for no limit."""
+    """After how many tasks the worker stops; None for no limit."""
     health_file: Path | None = None
     """A file to touch after each successful poll."""
     check: bool = True

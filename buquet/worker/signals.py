@@ -1,4 +1,4 @@
-"""Answers signals in this process, and not in those that it forks."""
+"""Installs signal handlers for this process, and keeps them from its forked children."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
 
 @contextmanager
 def answering(numbers: Iterable[int], answer: Callable[[int, Any], None]) -> Iterator[None]:
-    """Answer signals, but for those that are ignored or answered by a host program.
+    """Handle signals within the block, unless they are ignored or a host program handles them.
 
     Only the main thread may do so. A handler may fork, and `multiprocessing` ends its processes by
     SIGTERM. So a forked child answers signals as this process did before.

@@ -15,7 +15,7 @@ LONGEST_WAIT = 1.0
 
 
 class Threads:
-    """Starts and stops threads. One that dies ends the run.
+    """Starts and stops threads. If a thread dies, the run ends.
 
     All are daemons, so none of them keeps the process alive.
 

@@ -31,11 +31,11 @@ class Wake:
     failures: frozenset[str] = frozenset()
     """The batches in which a dependency has failed."""
     listed: ListedEntry | None = None
-    """Its entry, if this is a recheck."""
+    """The batch's entry, if this is a recheck."""
 
 
 class Wakes:
-    """The checks that a worker owes. Those of one batch are merged, and never run side by side.
+    """The checks of waiting batches that a worker has yet to make, one at a time for each batch.
 
     Args:
         ledger: where the batches are.

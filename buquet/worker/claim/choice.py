@@ -1,4 +1,4 @@
-"""Which tasks of a batch can be claimed together: those of one handler and one shared limit.
+"""Finds the tasks of a batch that can be claimed together: they share a handler and a limit key.
 
 Usually that is all of them. But a producer that lacks the code, such as the command line, puts
 tasks with different keys into one batch, and version 0.1 mixed Django functions.
@@ -22,12 +22,12 @@ from buquet.worker.messages import Candidate, Reason, Turns
 from buquet.worker.scheduler import Scheduler
 
 MIXED_AGAIN = 1.0
-"""After how many seconds to come back to a batch with several limits, if this worker fills one."""
+"""After how many seconds to reread a batch with several limit keys, while one key is full."""
 
 
 @define(eq=False)
 class Choice:
-    """Chooses in one batch. The worker's own code decides the keys: labels are only hints."""
+    """Chooses tasks in one batch. Limit keys come from the worker's code: labels are only hints."""
 
     _registry: HandlerRegistry
     _dispatcher: Dispatcher
@@ -70,7 +70,7 @@ class Choice:
         return by_key[best], best
 
     def describe(self, scheduler: Scheduler, candidate: Candidate, batch: Batch) -> Candidate:
-        """Return a candidate with what its tasks wait for, as far as `claimable` has found out."""
+        """Add to a candidate the kind, limit key and wait of its pending tasks."""
         now = candidate.modified
         pending = [task for task in batch.active if task.status is TaskStatus.PENDING]
         pending = [task for task in pending if not _is_paused(scheduler, task)]

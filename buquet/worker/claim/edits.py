@@ -1,4 +1,4 @@
-"""What one write of a worker changes in a batch: it adds results, and claims more tasks."""
+"""Pure changes of a batch for a worker's write: store results, and claim tasks."""
 
 from __future__ import annotations
 

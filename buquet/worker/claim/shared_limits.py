@@ -73,7 +73,7 @@ class SharedLimits:
         return True
 
     def _try(self, request: LimitRequest, saved: SavedLimit) -> tuple[bool, LimitWrite | None]:
-        """Return whether the request is done, or has lost a race, and what it has written."""
+        """Try a request once. Return whether it is done, and the write that took effect, if any."""
         ledger, key, record = self._ledger, request.key, saved.record
         if record.holders:
             with self._dispatcher.scheduling() as scheduler:

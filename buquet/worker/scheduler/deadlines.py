@@ -32,7 +32,7 @@ first usually find it done."""
 class _Alarm:
     listed: ListedEntry
     deadline: float
-    """The next one in its batch. The key may show an earlier one."""
+    """The next deadline in the batch. The key may show an earlier deadline."""
 
 
 @define(eq=False)

@@ -1,4 +1,4 @@
-"""What a worker holds of shared limits, when it asks for more, and what it writes to get it.
+"""A worker's slots and starts of shared limits, and the writes that take and return them.
 
 A slot is taken before the claim that uses it, and given back after the result. The worker's
 heartbeat renews it in between. Times are in epoch seconds.
@@ -39,11 +39,11 @@ class Demand(NamedTuple):
     """What a worker could do with a limit."""
 
     tasks: int
-    """How many it knows to be due."""
+    """How many tasks are known to be due."""
     free: int
-    """For how many of them it has a thread."""
+    """How many of those tasks have a free thread."""
     seconds: float
-    """How long one takes."""
+    """How long a task takes."""
 
 
 @define(eq=False)
@@ -56,11 +56,12 @@ class _Grant:
     """Neither is set before the first request."""
     slots: int = 0
     used: int = 0
-    """How many claims it has, or is making."""
+    """How many claims the worker has under the key, or is making."""
     stored: int | None = None
     """How many slots the object gives this worker, or may: 0 for a place in line."""
     is_certain: bool = True
-    """False after a failed write or a lapsed lease. Only another write makes it certain."""
+    """Whether `stored` is known to be right. False from a failed write or a lapsed lease to the
+    next write."""
     starts: list[float] = field(factory=list)
     unused_start: float = 0.0
     """The start of a slow rate that is being given back."""
@@ -68,11 +69,11 @@ class _Grant:
     """The id of this worker's last write."""
     confirmed_at: float = 0.0
     idle_since: float = 0.0
-    """When all its slots were last in use."""
+    """When all of the worker's slots were last in use."""
     is_busy: bool = False
     """Whether a thread is reading or writing the object."""
     refused_at: float = math.inf
-    """Since when it has been refused slots."""
+    """Since when the worker has been refused slots."""
     slots_at: float = 0.0
     starts_at: float = 0.0
     """When to ask again, after slots or starts were refused."""
@@ -313,7 +314,7 @@ class Grants:
         return LimitWrite(record, slots, starts, now, self.lapses)
 
     def written(self, request: LimitRequest, write: LimitWrite, now: float) -> None:
-        """Take over what a write has gained."""
+        """Record the slots and starts that a write has gained."""
         grant = self._grants[request.key]
         grant.stored, grant.write = write.slots, write.record.write
         grant.is_certain, grant.starts = (
@@ -338,7 +339,7 @@ class Grants:
     # --- give back
 
     def release_idle_slots(self, now: float, *, at_once: bool) -> list[LimitRequest]:
-        """Return the requests that give back what is unused, and forget the keys without use."""
+        """Return the requests that give back unused slots and starts, and forget unused keys."""
         if now >= self._purge_at:
             self._closed = {key: each for key, each in self._closed.items() if each.until > now}
             self._purge_at = now + 60

@@ -40,7 +40,7 @@ class Times(NamedTuple):
 
 
 class Pace:
-    """What a worker's polls have won it, and so when the next is due."""
+    """Times a worker's polls, by the doorbell and by when a poll last led to a claim."""
 
     def __init__(
         self, settings: Settings, scans: Scans, roster: Roster, rings: Rings, now: float

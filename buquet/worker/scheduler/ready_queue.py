@@ -21,19 +21,19 @@ JUMPS = 3
 """How many tasks at risk may start for each older task of their priority."""
 
 OVERTAKEN, OWN, OTHERS, CONTENDED = range(4)
-"""Beside peers, what comes before age: batches that were left behind, this worker's share,
-the shares of others, and last the batches that a peer is working through."""
+"""The tiers that order batches before their age, beside peers: batches that were left behind, this
+worker's share, the shares of peers, and batches in which a peer has claimed."""
 
 
 class LaneKey(NamedTuple):
-    """What the candidates of a lane have in common. If its first may not start, none may."""
+    """The traits that all candidates of a lane share. If the first may not start, none may."""
 
     priority: float
     ttl_class: int = 0
     kind: str = ""
     """Set if the kind has a limit of either sort."""
     limit: str = ""
-    """Set while the worker is using that key of a shared limit, or asking for it."""
+    """The key of a shared limit, while the worker is using it or asking for it."""
 
 
 LATE = LaneKey(-math.inf, kind="(late)")
@@ -44,7 +44,7 @@ WAITING = LaneKey(-math.inf, kind="(waiting)")
 
 
 class Cost(NamedTuple):
-    """For how many seconds a task keeps all threads of the fleet busy, and its limit."""
+    """For how many seconds a task occupies the fleet's threads, and for how many its limit."""
 
     pool: float
     limit: float
@@ -66,7 +66,7 @@ Order = Callable[[Candidate], Place]
 
 
 class ReadyQueue:
-    """The candidates that are due, in order within each lane: that of a worker, or a given one."""
+    """The due candidates, in a worker's order or a drain's, with a heap for each lane."""
 
     def __init__(self, roster: Roster, salt: int, order: Order | None = None) -> None:
         self._order = order
@@ -131,7 +131,7 @@ class ReadyQueue:
     def assess(
         self, backlog: Sequence[Candidate], cost: Callable[[Candidate], Cost], now: float
     ) -> None:
-        """Find the latest deadline at risk. Earlier ones count too, or it would push them back."""
+        """Find the latest deadline at risk in each priority. Earlier deadlines count too."""
         self._risky_until, for_pool = {}, 0.0
         if all(each.deadline == math.inf for each in backlog):
             return
@@ -197,7 +197,7 @@ class ReadyQueue:
             self._jumps += tasks
 
     def note_listing(self) -> None:
-        """Note that the oldest entries were listed again: what is still there was left behind."""
+        """Note a new listing of the oldest entries. Old entries that remain were left behind."""
         self._reached = [dict(self._reached[0]), *self._reached[:-1]]
 
 

@@ -32,12 +32,12 @@ class _Silence(NamedTuple):
 
 @define(eq=False)
 class Rings:
-    """The readings of one worker."""
+    """One worker's readings of the doorbell."""
 
     has_news: bool = False
     """Whether the doorbell has rung since the last poll began."""
     has_rung: bool = False
-    """Whether it has since the worker began."""
+    """Whether the doorbell has rung since the worker began."""
     read_at: float = 0.0
     unrung_at: float = 0.0
     """When the last entry was written for which nobody has rung."""

@@ -1,4 +1,4 @@
-"""Who else serves this worker's types, and so its turn to poll and its share of a backlog.
+"""A worker's peers, which decide its turn to poll and its share of a backlog.
 
 The roster is only a hint. Conditional writes decide who gets a task, so a wrong roster costs
 requests, never a task.
@@ -68,7 +68,7 @@ class Roster:
     _started_at: float
     records: Mapping[str, WorkerRecord] = field(factory=dict)
     peers: frozenset[str] = frozenset()
-    """Those that have a type in common with this one."""
+    """The ids of the workers that have a task type in common with this worker."""
     _seats: Mapping[str, Seat] = field(factory=dict)
     _servers: Counter[str] = field(factory=Counter)
     """How many others serve each type."""
@@ -77,7 +77,7 @@ class Roster:
     is_needed: bool = False
     """Whether the worker has read a batch since then, or seen a new deadline."""
     is_stale: bool = False
-    """Whether it has since seen a claim of a worker that is not on the roster."""
+    """Whether an unknown worker's claim has been seen since the last read."""
 
     def due_at(self, poll_max: float) -> float:
         """Return when to read the roster."""
@@ -133,5 +133,5 @@ class Roster:
         return self.seat(entry.task_type).owns(entry.batch_id)
 
     def seat(self, task_type: str) -> Seat:
-        """Return the seat for a type; for any other string, the one with the fewest peers."""
+        """Return the seat for a type; for an unserved type, the seat with the fewest peers."""
         return self._seats.get(task_type) or min(self._seats.values(), default=Seat())

@@ -41,13 +41,14 @@ class _Scan:
     begun: float
     limit: int
     is_whole: bool = True
-    """Whether it covers all that is due and of use."""
+    """Whether the scan covers all due entries from the watermark on."""
     lanes: frozenset[LaneKey] = frozenset()
-    """The lanes that it refills."""
+    """The lanes that the scan refills."""
     unseen: set[str] = field(factory=set)
-    """The candidates in its range that it has not come across: at its end, they are gone."""
+    """The keys of the candidates in range that no page has shown yet. At the end they are
+    removed."""
     after: str | None = None
-    """Where it goes on; None at its end."""
+    """The key after which the next page begins; None at the end."""
     resume_at: float = math.inf
     """When to go on after a failure."""
     size: int = 0
@@ -84,7 +85,7 @@ class Scans:
 
     @property
     def is_listing(self) -> bool:
-        """Whether a scan is under way, other than one that has failed."""
+        """Whether a scan is under way that has not failed."""
         return any(scan.resume_at == math.inf for scan in self._under_way.values())
 
     @property

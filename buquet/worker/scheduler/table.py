@@ -49,28 +49,28 @@ class Row:
 
 @define
 class Lane:
-    """What is known of a lane, beside its candidates."""
+    """The extent of a lane, and when it needs a refill."""
 
     first: Position | None = None
     last: Position | None = None
-    """The range of its candidates that were due when the table was last arranged."""
+    """The range of the lane's due candidates when the table was last arranged."""
     cut: Position | None = None
-    """From where on its entries may not be in memory."""
+    """The position from which the lane's entries may be missing from memory."""
     tasks: int = 0
-    """About how many tasks it has, those beyond the cut included."""
+    """About how many tasks the lane has, including any beyond the cut."""
     reads_left: float = math.inf
     needed_at: float = math.inf
-    """It is refilled after so many more reads, or at this time."""
+    """The lane is refilled after `reads_left` more reads, or at this time."""
     is_refilling: bool = False
 
     @property
     def is_partial(self) -> bool:
-        """Whether some of its entries may not be in memory."""
+        """Whether some of the lane's entries may be missing from memory."""
         return self.cut is not None or self.is_refilling
 
     @property
     def refill_at(self) -> float:
-        """When to list its front again."""
+        """When to list the lane's front again."""
         return 0 if self.reads_left <= 0 else self.needed_at
 
 
@@ -380,7 +380,7 @@ class Table:
         return " ".join([*self._hints.values()][-MAX_HINTS:])
 
     def apply_claim_hints(self, hints: str, now: float, until: float) -> None:
-        """Put off the candidates that another worker calls taken: each once, as it may be wrong."""
+        """Postpone the candidates that a peer calls taken. Each only once: a hint may be wrong."""
         digests = set(hints.split(" ", MAX_HINTS))
         for key, row in tuple(self.rows.items()) if hints else ():
             each = row.candidate

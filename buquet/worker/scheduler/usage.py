@@ -1,4 +1,4 @@
-"""What outlasts a run: how long tasks take, and what is used of the limits per process."""
+"""The state that outlasts a run: the durations of tasks, and the use of limits per process."""
 
 from __future__ import annotations
 
