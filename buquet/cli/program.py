@@ -146,11 +146,11 @@ def _explain(error: Exception, *, debug: bool) -> int:
     if isinstance(error, typer.Abort):
         show.error("Aborted.")
         return FAILED
-    show.error(usage_message(error))
+    show.error(_usage_message(error))
     return USAGE
 
 
-def usage_message(error: Exception) -> str:
+def _usage_message(error: Exception) -> str:
     """Say what is wrong with the options, and where to find help."""
     context = getattr(error, "ctx", None)
     path = context.command_path if context else "buquet"

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Mapping
+from argparse import ArgumentTypeError
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
+import typer
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from buquet.client.queue import Queue
@@ -64,17 +66,6 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
             self.say(f"{name}: {number}")
 
 
-def add_queue_name(parser: CommandParser) -> None:
-    """Add the option that selects named queues. A site needs them to make its worker."""
-    parser.add_argument(
-        "--queue-name",
-        type=names,
-        action="extend",
-        metavar="NAME,...",
-        help="Only these named queues. [default: all]",
-    )
-
-
 def export_worker(given: Mapping[str, Any]) -> None:
     """Tell each process, through the environment, which worker of which site to make."""
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
@@ -98,6 +89,18 @@ def relay_before_prune(queue: Queue) -> None:
     if table.databases():
         load_site()
         Backlog(queue).relay()
+
+
+def for_argparse(parse: Callable[[str], Any]) -> Callable[[str], Any]:
+    """Return a parser that raises the errors that argparse expects."""
+
+    def parse_text(text: str) -> Any:
+        try:
+            return parse(text)
+        except typer.BadParameter as error:
+            raise ArgumentTypeError(error.message) from error
+
+    return parse_text
 
 
 def names(text: str) -> list[str]:

@@ -18,8 +18,8 @@ from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management.base import (
     WORKER,
     QueueCommand,
-    add_queue_name,
     export_worker,
+    names,
     relay_before_prune,
     worker_for_hooks,
 )
@@ -39,7 +39,13 @@ class Command(QueueCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options that select the queue."""
         super().add_arguments(parser)
-        add_queue_name(parser)
+        parser.add_argument(
+            "--queue-name",
+            type=names,
+            action="extend",
+            metavar="NAME,...",
+            help="Only these named queues. [default: all]",
+        )
         parser.add_argument("args", nargs=REMAINDER, help="A buquet command and its options.")
 
     def run_from_argv(self, argv: Sequence[str]) -> None:
@@ -61,9 +67,9 @@ class Command(QueueCommand):
             CommandError: if it fails under `call_command`, with its exit code.
         """
         arguments = tuple(self._typed) if self._called_from_command_line else arguments
-        given["queue_name"] = names = listed(given["queue_name"])
-        if names is not None:
-            arguments += (f"--queue-name={','.join(names)}",)
+        given["queue_name"] = queues = listed(given["queue_name"])
+        if queues is not None:
+            arguments += (f"--queue-name={','.join(queues)}",)
         if {"worker", "--help"}.isdisjoint(arguments):  # a worker's processes load it themselves
             with suppress(Exception):  # `import_tasks` raises it again, where it is explained
                 load_site()  # first, since a `tasks` module may bind the site to a queue

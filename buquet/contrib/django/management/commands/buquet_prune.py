@@ -8,8 +8,12 @@ from attrs import asdict
 from django.core.management.base import CommandError, CommandParser
 
 from buquet.cli.options import parse_span
-from buquet.contrib.django.management.arguments import for_argparse
-from buquet.contrib.django.management.base import QueueCommand, names, relay_before_prune
+from buquet.contrib.django.management.base import (
+    QueueCommand,
+    for_argparse,
+    names,
+    relay_before_prune,
+)
 from buquet.contrib.django.site import get_queue
 
 

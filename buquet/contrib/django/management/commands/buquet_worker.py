@@ -2,54 +2,67 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
-from typing import Any
+from datetime import timedelta
+from typing import Any, get_type_hints
 
 from attrs import evolve, fields
 from django.core.management.base import CommandParser
 
-from buquet import process
-from buquet.cli.app import defaults_of
+from buquet.cli.app import main
 from buquet.cli.commands.worker import WorkerOptions
 from buquet.cli.options import listed
-from buquet.cli.program import UsageError, usage_message
-from buquet.contrib.django.management.arguments import add_options
 from buquet.contrib.django.management.base import (
     WORKER,
     QueueCommand,
     export_worker,
+    for_argparse,
 )
 from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
 from buquet.core import texts
-from buquet.errors import ConfigurationError
 from buquet.process import exporter
 from buquet.store.location import url_of
 from buquet.testing.sandbox import confined_to, is_test_run
 
+_DEFAULTS = {each.name: each.default for each in fields(WorkerOptions) if each.name != "target"}
+"""The options of `buquet worker`, with their defaults."""
+
 
 class Command(QueueCommand):
-    """Runs the tasks of this site."""
+    """An alias of `buquet worker`. Under `call_command`, the worker runs in the calling thread."""
 
     help = "Run the tasks of this site until SIGTERM or Ctrl-C."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the options: ours, and those of `buquet worker`."""
+        """Declare the options of `buquet worker`, so that `call_command` takes them as keywords."""
         super().add_arguments(parser)
-        add_options(parser, WorkerOptions)
+        hints = get_type_hints(WorkerOptions, include_extras=True)
+        for name, default in _DEFAULTS.items():
+            option = hints[name].__metadata__[0]
+            text = (option.help or "").replace("%", "%%")
+            if default is False:
+                parser.add_argument(_flag(name), action="store_true", help=text)
+            else:
+                parser.add_argument(
+                    _flag(name),
+                    action="append" if hints[name].__origin__ == list[str] | None else "store",
+                    type=for_argparse(option.parser or str),
+                    metavar=option.metavar,
+                    default=default,
+                    help=text,
+                )
 
     def handle(self, **given: Any) -> None:
-        """Run a worker: from the command line as `buquet worker` does, else within this program."""
-        own = {each.name: given[each.name] for each in fields(WorkerOptions) if each.name in given}
-        given["queue_name"] = listed(own.get("queue_name"))  # a site makes their handlers
-        options = WorkerOptions(target=WORKER, **own)
+        """Run a worker."""
+        options = WorkerOptions(**{name: given[name] for name in _DEFAULTS})
+        given["queue_name"] = listed(given["queue_name"])  # the site makes their handlers
         if self._called_from_command_line or options.is_supervised:
             with confined_to(get_queue(given["backend"])) if is_test_run() else nullcontext():
                 export_worker(given)
-                process.run_and_exit(
-                    lambda: process.serve(_service(options, given)), debug=given["traceback"]
-                )
+                main(["worker", WORKER, *_arguments(given)])
+
         exporter.serve(options.metrics_port, options.metrics_host)
         worker = make_worker(given["backend"], given["queue_name"])
         worker.settings = evolve(worker.settings, **options.settings())
@@ -59,18 +72,25 @@ class Command(QueueCommand):
         self.report({**report.done, "left for later": report.left})
 
 
-def _service(options: WorkerOptions, given: Mapping[str, Any]) -> process.Service:
-    """Return what to run. Options that are not given have the defaults of `buquet worker`."""
-    unset = [
-        each.name for each in fields(WorkerOptions) if getattr(options, each.name) == each.default
-    ]
-    try:
-        session, defaults = defaults_of("worker")
-        session.quiet |= not given["verbosity"]
-        session.debug |= given["traceback"]
-        session.export()
-        # An option that may be repeated is parsed as () if nothing sets it.
-        found = {name: defaults[name] for name in unset if defaults[name] != ()}
-        return evolve(options, **found).service(session)
-    except UsageError as error:
-        raise ConfigurationError(usage_message(error)) from error
+def _flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
+
+
+def _arguments(given: Mapping[str, Any]) -> Iterator[str]:
+    """Turn Django's parsed options back into the arguments of `buquet worker`."""
+    if given["traceback"]:
+        yield "--debug"
+    if not given["verbosity"]:
+        yield "--quiet"
+    for name, default in _DEFAULTS.items():
+        value = given[name]
+        if value is None or value == default:
+            continue
+        if default is False:
+            yield _flag(name)
+        elif isinstance(value, timedelta):
+            yield f"{_flag(name)}={value.total_seconds():f}s"
+        elif name in ("types", "queue_name"):
+            yield f"{_flag(name)}={','.join(listed(value) or ())}"
+        else:
+            yield f"{_flag(name)}={value}"
