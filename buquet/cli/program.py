@@ -12,21 +12,10 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from buquet.cli.output import show
-from buquet.cli.settings import name_variables, settings_of
-from buquet.errors import (
-    ConfigurationError,
-    shortened,
-)
+from buquet.cli.settings import name_variables, settings_of, source_of
+from buquet.errors import ConfigurationError, shortened
 from buquet.process import stdout
-from buquet.process.exits import (
-    BROKEN_PIPE,
-    DONE,
-    FAILED,
-    USAGE,
-    explain,
-    one_line,
-    show_traceback,
-)
+from buquet.process.exits import BROKEN_PIPE, DONE, FAILED, USAGE, explain, one_line, show_traceback
 
 # Which package the class is from depends on the version of typer; that it is the base does not.
 UsageError = cast(type[typer.BadParameter], typer.BadParameter.__base__)
@@ -165,8 +154,7 @@ def _what_is_wrong(error: Any, context: Any) -> str:
         return str(error.format_message())
     option: Any = getattr(error, "param", None)
     name = getattr(error, "option_name", None)
-    source = option and getattr(context.get_parameter_source(option.name), "name", None)
-    if source == "ENVIRONMENT":
+    if option and source_of(context, option.name) == "ENVIRONMENT":
         value = option.resolve_envvar_value(context)
         reason = f"{value!r} is neither true nor false" if option.is_flag else error.message
         return f"Invalid value for {option.envvar}: {reason}"

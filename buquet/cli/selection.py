@@ -32,10 +32,6 @@ def _time(what: str) -> Any:
     )
 
 
-def _text(metavar: str, what: str) -> Any:
-    return typer.Option(metavar=metavar, help=what)
-
-
 @frozen(kw_only=True)
 class Which:
     """The options that select tasks. A task must match all filters that are given."""
@@ -56,14 +52,16 @@ class Which:
     until: Annotated[Any, _time("before this time")] = None
     worker: Annotated[
         str | None,
-        _text("ID", "Only tasks that this worker ran last."),
+        typer.Option(metavar="ID", help="Only tasks that this worker ran last."),
     ] = None
     error: Annotated[
-        str | None, _text("TEXT", "Only tasks whose last error contains this string.")
+        str | None,
+        typer.Option(metavar="TEXT", help="Only tasks whose last error contains this string."),
     ] = None
-    input: Annotated[str | None, _text("TEXT", "Only tasks whose input contains this string.")] = (
-        None
-    )
+    input: Annotated[
+        str | None,
+        typer.Option(metavar="TEXT", help="Only tasks whose input contains this string."),
+    ] = None
     retrying: Annotated[
         bool, typer.Option("--retrying", help="Only tasks that are pending after a failed attempt.")
     ] = False

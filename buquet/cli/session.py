@@ -16,7 +16,7 @@ import typer
 from attrs import NOTHING, define, fields, frozen, has
 
 from buquet.cli.output import show
-from buquet.cli.settings import is_typed, overridden
+from buquet.cli.settings import is_typed, overridden, source_of
 from buquet.client.queue import Queue, connect
 from buquet.core import keys
 from buquet.errors import ConfigurationError, StoreAccessDenied
@@ -111,7 +111,7 @@ class Session:
         Raises:
             ConfigurationError: if nobody else could ever see it.
         """
-        self._export("BUQUET_ENDPOINT_URL", self.endpoint_url)
+        _export("BUQUET_ENDPOINT_URL", self.endpoint_url)
         with self._open(options) as queue:
             if not is_new:
                 warn_if_missing(queue.store)
@@ -173,12 +173,8 @@ class Session:
             self.site.export()
             return
         check_url(self.url)
-        self._export("BUQUET_URL", self.url)
-        self._export("BUQUET_ENDPOINT_URL", self.endpoint_url)
-
-    def _export(self, name: str, value: str | None) -> None:
-        if value is not None:
-            os.environ[name] = value
+        _export("BUQUET_URL", self.url)
+        _export("BUQUET_ENDPOINT_URL", self.endpoint_url)
 
     def worker(self, target: str | None) -> str:
         """Return the name of the selected worker, such as `app.tasks:worker`.
@@ -194,6 +190,11 @@ class Session:
                 "in the configuration file."
             )
         return found
+
+
+def _export(name: str, value: str | None) -> None:
+    if value is not None:
+        os.environ[name] = value
 
 
 def _refuse_memory(url: str | None) -> None:
@@ -250,8 +251,7 @@ def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable
         show.be_quiet(session.quiet)
         for warning in overridden(context):
             show.warn(warning)
-        sources = {name: context.get_parameter_source(name) for name in given}
-        session.omitted = [name for name, it in sources.items() if it and it.name == "DEFAULT"]
+        session.omitted = [name for name in given if source_of(context, name) == "DEFAULT"]
         for name, kind in groups.items():
             given[name] = kind(**{each.name: given.pop(each.name) for each in fields(kind)})
         function(session, **given)  # type: ignore[call-arg]  # typer has made what is given

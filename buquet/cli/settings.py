@@ -101,7 +101,8 @@ def overridden(context: Any) -> Iterator[str]:
             setting = settings_of(each).options.get((*each.command_path.split()[1:], option.name))
             if setting is None or not setting.place.startswith(f"{PROFILES}."):
                 continue
-            if _source(each, option) != "ENVIRONMENT" or _source(context, option) == "COMMANDLINE":
+            is_typed_later = source_of(context, option.name) == "COMMANDLINE"
+            if source_of(each, option.name) != "ENVIRONMENT" or is_typed_later:
                 continue
             if (value := option.resolve_envvar_value(each)) != setting.value:
                 both = f"{option.envvar}={value} overrides {setting.place}={setting.value}"
@@ -113,14 +114,15 @@ def overridden(context: Any) -> Iterator[str]:
 def is_typed(context: Any, *names: str) -> bool:
     """Return whether any of these options is among the arguments, before or after the command."""
     return any(
-        option.name in names and _source(each, option) == "COMMANDLINE"
+        option.name in names and source_of(each, option.name) == "COMMANDLINE"
         for each in (context.find_root(), context)
         for option in each.command.params
     )
 
 
-def _source(context: Any, option: Any) -> str | None:
-    return getattr(context.get_parameter_source(option.name), "name", None)
+def source_of(context: Any, name: str) -> str | None:
+    """Return the source of a parameter's value: COMMANDLINE, ENVIRONMENT, DEFAULT_MAP, DEFAULT."""
+    return getattr(context.get_parameter_source(name), "name", None)
 
 
 def use_file(context: typer.Context, profile: str | None) -> None:

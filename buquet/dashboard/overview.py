@@ -21,6 +21,7 @@ from buquet.dashboard.widgets import (
     Order,
     View,
     ago,
+    badge,
     bar,
     button,
     hidden,
@@ -120,7 +121,7 @@ def _queues(view: View, found: Snapshot) -> Markup:
         is_paused = QUEUE + name in stats.paused
         label = tag.div(
             tag.a(wrappable(name), href=view.link("tasks", queue=name)),
-            tag.span("paused", class_="badge paused") if is_paused else None,
+            badge("paused") if is_paused else None,
         )
         numbers = _numbers(view, found, counts, queue=name)
         return label, *numbers, _pause(view, "queue", name, is_paused=is_paused)
@@ -186,7 +187,7 @@ def _row(view: View, found: Snapshot, counts: Counts) -> Iterator[object]:
         note = QUEUE + (stats.queue_of(counts.task_type) or "not known")
     yield tag.div(
         tag.a(wrappable(name), href=view.link("tasks", type=name)),
-        tag.span("paused", class_="badge paused") if stats.is_paused(counts) else None,
+        badge("paused") if stats.is_paused(counts) else None,
         tag.span("no worker", class_="badge paused") if is_unserved else None,
         tag.div(note, class_="note") if note else None,
     )
@@ -271,8 +272,7 @@ def _workers(view: View, found: Snapshot) -> Markup:
 
 
 def _state(record: WorkerRecord, found: Snapshot) -> Markup:
-    state = "lapsed" if record.is_lapsed_at(found.now) else "healthy"
-    return tag.span(state, class_=f"badge {state}")
+    return badge("lapsed" if record.is_lapsed_at(found.now) else "healthy")
 
 
 def _running(view: View, record: WorkerRecord) -> Markup | None:
@@ -335,6 +335,6 @@ def summary(view: View, found: Snapshot) -> Markup:
 
 def _worker_warning(stats: Stats) -> Markup | None:
     if not stats.workers and any(each.ready for each in stats.unfinished.values()):
-        return tag.p(NOBODY, class_="warning")
+        return notice(NOBODY)
     text = f"No running worker has a handler for {texts.some(stats.unserved, 400)}."
-    return tag.p(text, class_="warning") if stats.unserved else None
+    return notice(text) if stats.unserved else None

@@ -10,12 +10,7 @@ from buquet.client.change.actions import ACTIONS
 from buquet.client.query.tree import Node
 from buquet.core import keys, texts, timing
 from buquet.core.commit import task_in
-from buquet.core.model import (
-    Revision,
-    Task,
-    TaskStatus,
-    without_unread,
-)
+from buquet.core.model import Revision, Task, TaskStatus, without_unread
 from buquet.core.times import count_seconds, format_duration
 from buquet.dashboard.changes import deadline_field, dependents_field
 from buquet.dashboard.markup import Markup, markup, tag

@@ -17,11 +17,7 @@ from buquet.client.query.ids import or_first, whole_id
 from buquet.client.query.listing import PAGE_REQUESTS, REPORTED
 from buquet.client.query.selection import Selection
 from buquet.core import texts, timing
-from buquet.core.model import (
-    Task,
-    TaskStatus,
-    without_unread,
-)
+from buquet.core.model import Task, TaskStatus, without_unread
 from buquet.core.times import format_duration
 from buquet.dashboard import filters
 from buquet.dashboard.markup import Markup, markup, tag

@@ -15,7 +15,7 @@ from buquet.client.query.counts import Late
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.backlog import is_retrying
-from buquet.core.model import Task, TaskStatus
+from buquet.core.model import Task
 from buquet.core.records import Progress
 from buquet.dashboard.markup import Markup, lines, markup, tag
 from buquet.dashboard.page import Request
@@ -73,7 +73,7 @@ def short(task_id: str) -> str:
 def late_warning(late: Late) -> Markup | None:
     """Say how many tasks wait for a sweep, if any do."""
     advice = late.advice("the command buquet sweep")
-    return tag.p(f"{late.notice} {advice}", class_="warning") if late.notice else None
+    return notice(late.notice and f"{late.notice} {advice}")
 
 
 def notice(text: str) -> Markup | None:
@@ -81,7 +81,7 @@ def notice(text: str) -> Markup | None:
     return tag.p(text, class_="warning") if text else None
 
 
-def badge(status: TaskStatus) -> Markup:
+def badge(status: str) -> Markup:
     """Return a status in its colour."""
     return tag.span(status, class_=f"badge {status}")
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
-from buquet.clock import Clock, SystemClock
+from buquet.clock import SystemClock
 from buquet.core.texts import clean
 from buquet.errors import (
     BuquetError,
@@ -155,8 +155,8 @@ class Leave(SystemExit):
 class LastResort:
     """Ends the process at a deadline. Does nothing until it is started."""
 
-    def __init__(self, clock: Clock | None = None) -> None:
-        self._clock = clock or SystemClock()
+    def __init__(self) -> None:
+        self._clock = SystemClock()
         self._changed = self._clock.event()
         self._end_at: float | None = None
         self._code = 0

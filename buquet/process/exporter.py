@@ -13,13 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from tempfile import TemporaryDirectory
 
-from prometheus_client import (
-    REGISTRY,
-    CollectorRegistry,
-    multiprocess,
-    start_http_server,
-    values,
-)
+from prometheus_client import REGISTRY, CollectorRegistry, multiprocess, start_http_server, values
 
 from buquet.errors import BuquetError
 from buquet.events.lazy_metrics import FOLDER

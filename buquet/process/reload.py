@@ -9,7 +9,7 @@ import traceback
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from buquet.clock import Clock, SystemClock
+from buquet.clock import SystemClock
 from buquet.worker.execute.tracebacks import is_installed
 
 logger = logging.getLogger(__name__)
@@ -24,21 +24,14 @@ class SourceWatcher:
     Args:
         on_change: is called in the watching thread.
         more: files to look at besides, such as those of a module that can't be imported.
-        clock: the time.
     """
 
-    def __init__(
-        self,
-        on_change: Callable[[], None],
-        *,
-        more: Iterable[Path] = (),
-        clock: Clock | None = None,
-    ) -> None:
+    def __init__(self, on_change: Callable[[], None], *, more: Iterable[Path] = ()) -> None:
         self.changed: Path | None = None
         self._on_change = on_change
         self._more = tuple(more)
         self._seen = {path: _stamp(path) for path in self._files()}
-        self._stop = (clock or SystemClock()).event()
+        self._stop = SystemClock().event()
         self._thread = threading.Thread(target=self._run, name="buquet-reload", daemon=True)
 
     def __enter__(self) -> SourceWatcher:

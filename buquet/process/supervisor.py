@@ -43,7 +43,7 @@ from buquet.process.exits import (
     USAGE,
 )
 from buquet.process.lifeline import Lifeline
-from buquet.process.stopping import AT_ONCE, GRACEFULLY, HINT, StopRequests, hearing
+from buquet.process.stopping import AT_ONCE, GRACEFULLY, HINT, SIGNALS, StopRequests, hearing
 from buquet.worker import health
 from buquet.worker.execute.processes import ending, python_command
 
@@ -305,16 +305,8 @@ class Supervisor:
             self._start_later(slot, code)
 
     def _note_last(self, slot: Slot, code: int) -> None:
-        # Before its handlers are in slot a process dies of the signal, with nothing in its hands.
-        if code not in (
-            DONE,
-            LEFT,
-            REPLACE,
-            INTERRUPTED,
-            -signal.SIGTERM,
-            -signal.SIGINT,
-            -signal.SIGHUP,
-        ):
+        # A process that has not installed its signal handlers yet dies of the signal, with no task.
+        if code not in (DONE, LEFT, REPLACE, INTERRUPTED) and -code not in SIGNALS:
             logger.warning("Process %d %s.", slot.number, ending(code))
             self.counters["died"] += 1
             self._code = self._code or FAILED

@@ -97,7 +97,7 @@ class WorkerProcess:
                 raise
             # Watch before the error is shown: nobody can be faster.
             with SourceWatcher(lambda: None, more=culprits(error)) as watcher:
-                stderr.error(f"{one_line(str(error))}")
+                stderr.error(one_line(str(error)))
                 watcher.wait()
             raise Leave(REPLACE) from error
         self.set_up()
@@ -126,7 +126,7 @@ class WorkerProcess:
                 report = self._run(worker, burst=burst)
             except ConfigurationError as error:
                 self._is_running = False
-                stderr.error(f"{one_line(str(error))}")
+                stderr.error(one_line(str(error)))
                 watcher.wait()
         if watcher.changed is not None:
             last_resort.within(RELOAD_SECONDS, REPLACE)
@@ -142,9 +142,7 @@ class WorkerProcess:
             texts.count(worker.settings.threads, "thread"),
         )
         given = self._url
-        is_ours = self.service.target.startswith(
-            "buquet."
-        )  # then its users have not written the module
+        is_ours = self.service.target.startswith("buquet.")  # users can't edit that module
         if not is_ours and given is not None and url_of(open_store(given)) != store:
             logger.warning(
                 "The URL %s is ignored: %s connects to %s by itself. "

@@ -10,7 +10,7 @@ import typer
 from buquet.cli.output import show
 from buquet.cli.output.tables import show_columns
 from buquet.cli.session import Session
-from buquet.cli.settings import Settings, options_of, settings_of
+from buquet.cli.settings import Settings, options_of, settings_of, source_of
 from buquet.core import texts
 from buquet.process.exits import FAILED
 
@@ -66,7 +66,7 @@ def _rows(settings: Settings, context: Any, names: tuple[str, ...]) -> Iterator[
     """Walk the options of a command and of those below it that differ from their defaults."""
     for name, option in options_of(context.command).items():
         key = ".".join([*names, name])
-        match getattr(context.get_parameter_source(option.name), "name", None):
+        match source_of(context, option.name):
             case "COMMANDLINE":
                 yield key, context.params[option.name], "the command line"
             case "ENVIRONMENT":

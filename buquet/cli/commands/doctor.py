@@ -11,8 +11,8 @@ import typer
 from attrs import asdict
 from rich.text import Text
 
+from buquet.cli.commands.stats import live_workers
 from buquet.cli.commands.store_checks import Finding, Level, check_place, has_failed, judged
-from buquet.cli.commands.workers import served_types
 from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.client.query.stats import late_in
@@ -98,8 +98,7 @@ def _guarded(
 
 
 def _workers(queue: Queue) -> Iterator[Finding]:
-    now = queue.now()
-    versions = Counter(each.version for each in queue.workers() if not each.is_lapsed_at(now))
+    versions = Counter(each.version for each in live_workers(queue))
     alive = versions.total()
     fault = "No workers are running, so no tasks will run. Start one: buquet worker MODULE:ATTR."
     yield judged("workers", "" if alive else fault, f"{texts.count(alive, 'worker')} alive.")
@@ -112,8 +111,12 @@ def _workers(queue: Queue) -> Iterator[Finding]:
         yield judged("versions", fault, "")
 
 
+def _served_types(queue: Queue) -> set[str]:
+    return {task_type for each in live_workers(queue) for task_type in each.task_types}
+
+
 def _handlers(queue: Queue) -> Iterator[Finding]:
-    if served := served_types(queue):
+    if served := _served_types(queue):
         unserved = ", ".join(sorted(queue.stats().unfinished.keys() - served))
         fault = f"No running worker handles {unserved}. Start one that does."
         fine = "Every waiting task has a handler."
@@ -168,7 +171,7 @@ def _schedules(queue: Queue) -> Iterator[Finding]:
     now, schedules = queue.now(), list(queue.schedules)
     if not schedules:
         return
-    faults, served = [], served_types(queue)
+    faults, served = [], _served_types(queue)
     if dropped := orphans(queue, schedules):
         faults.append(describe_orphans(dropped))
     unserved = [

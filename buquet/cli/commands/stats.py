@@ -22,7 +22,7 @@ from buquet.core import texts
 from buquet.core.backlog import Backlog
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import TaskStatus
-from buquet.core.records import EVERYTHING, QUEUE
+from buquet.core.records import EVERYTHING, QUEUE, WorkerRecord
 from buquet.core.times import json_values
 
 _ENDED = sorted(INDEXED_STATUSES)
@@ -54,6 +54,12 @@ def count(session: Session, queue: Queue, queue_name: list[str] | None) -> Stats
     found = queue.inspector.stats(queue.workers(), wanted.queues, is_quick=False)
     warn_of_unknown(wanted)
     return found
+
+
+def live_workers(queue: Queue) -> list[WorkerRecord]:
+    """Return the workers whose leases have not lapsed."""
+    now = queue.now()
+    return [each for each in queue.workers() if not each.is_lapsed_at(now)]
 
 
 def backlog_as_json(found: Mapping[str, Backlog], *but: str) -> dict[str, Any]:

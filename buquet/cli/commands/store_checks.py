@@ -62,7 +62,7 @@ def has_failed(found: Iterable[Finding]) -> bool:
 def check_place(store: Store) -> Iterator[Finding]:
     """Check a store. Its features are tried only if nothing else is wrong."""
     found = []
-    for finding in _check_setting(store):
+    for finding in _check_setup(store):
         found.append(finding)
         yield finding
     if has_failed(found):
@@ -73,7 +73,7 @@ def check_place(store: Store) -> Iterator[Finding]:
         yield from _check_conditional_deletes(store)
 
 
-def _check_setting(store: Store) -> Iterator[Finding]:
+def _check_setup(store: Store) -> Iterator[Finding]:
     if isinstance(store, SqliteStore):
         yield from _check_file(store)
     elif isinstance(store, S3Store):

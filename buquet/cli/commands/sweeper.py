@@ -20,7 +20,7 @@ from buquet.process.exits import DONE
 from buquet.process.logs import log_to_stderr
 from buquet.process.service import LOOPBACK
 from buquet.process.stopping import until_told_to_stop
-from buquet.sweeper import Sweeper, SweepReport
+from buquet.sweeper import Sweeper
 
 logger = logging.getLogger("buquet.cli.commands.sweep")  # users filter their logs by this name
 
@@ -58,13 +58,10 @@ def sweeper(
         logger.info("Sweeping every %s.", format_duration(span))
         site = session.site
         with site.relaying() if site and site.queue is queue else nullcontext():
-            _log_backlog(sweeping.sweep_once(ahead=3 * span))
+            backlog = sweeping.sweep_once(ahead=3 * span).backlog
+            ready = sum(each.ready for each in backlog.values())
+            logger.info("%s ready.", texts.count(ready, "task"))
             sweeping.run(stop, interval=span)
     logger.info("The sweeper has stopped.")
     if session.as_json:
         show.say_json(dict(events))
-
-
-def _log_backlog(report: SweepReport) -> None:
-    ready = sum(backlog.ready for backlog in report.backlog.values())
-    logger.info("%s ready.", texts.count(ready, "task"))

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import typer
 from attrs import evolve
 
-from buquet.cli.commands.stats import note_pauses
+from buquet.cli.commands.stats import live_workers, note_pauses
 from buquet.cli.options import TaskId, TaskIds, duration, one_of
 from buquet.cli.output import lists, show, tables
 from buquet.cli.output.lists import Layout, parse_fields
@@ -46,7 +46,7 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
     """
     with session.queue() as queue:
         tasks, code = _read(queue, [or_first(each) for each in task_ids])
-        alive = cache(partial(_live_workers, queue))
+        alive = cache(partial(live_workers, queue))
         if session.as_json:
             told = [_as_json(queue, task, alive) for task in tasks]
             is_one = len(task_ids) == 1 and task_ids != ["-"]
@@ -70,11 +70,6 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
 
 Alive = Callable[[], Sequence[WorkerRecord]]
 """Reads the records of live workers, once."""
-
-
-def _live_workers(queue: Queue) -> list[WorkerRecord]:
-    now = queue.now()
-    return [each for each in queue.workers() if not each.is_lapsed_at(now)]
 
 
 def _as_json(queue: Queue, task: Task, alive: Alive) -> dict[str, object]:

@@ -13,13 +13,9 @@ from buquet.cli.commands.stats import note_pauses
 from buquet.cli.output import show
 from buquet.cli.output.tables import cell, fitting, percent, squeezed
 from buquet.cli.session import Session
-from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.records import DEFAULT_QUEUE, Progress, WorkerRecord, reported_queues
 from buquet.core.times import json_values
-
-HEALTHY = "healthy"
-LAPSED = "lapsed"
 
 _ID = 30
 _PID = 7
@@ -50,19 +46,12 @@ def workers(session: Session) -> None:
         _show_table(found, now)
 
 
-def served_types(queue: Queue) -> set[str]:
-    """Return the task types for which a healthy worker has a handler."""
-    now = queue.now()
-    healthy = (each for each in queue.workers() if not each.is_lapsed_at(now))
-    return {task_type for each in healthy for task_type in each.task_types}
-
-
 def as_json(record: WorkerRecord, now: datetime) -> dict[str, Any]:
     """Return the record of a worker as JSON values.
 
     What a lapsed worker ran may be done by now, so it is not listed as running.
     """
-    if state(record, now) == LAPSED:
+    if record.is_lapsed_at(now):
         last = record.running
         record = evolve(record, running=(), names={}, progress={})
     else:
@@ -72,7 +61,7 @@ def as_json(record: WorkerRecord, now: datetime) -> dict[str, Any]:
 
 def state(record: WorkerRecord, now: datetime) -> str:
     """Return whether a worker has renewed its lease in time."""
-    return LAPSED if record.is_lapsed_at(now) else HEALTHY
+    return "lapsed" if record.is_lapsed_at(now) else "healthy"
 
 
 def _plain_row(record: WorkerRecord, now: datetime) -> tuple[str, ...]:
@@ -111,7 +100,7 @@ def _show_table(found: list[WorkerRecord], now: datetime) -> None:
     show.say(Text(header, "bold"))
     for record in found:
         show.say(_row(record, now))
-        if state(record, now) == LAPSED:
+        if record.is_lapsed_at(now):
             _show_what_it_had(record)
         else:
             _show_queues(record)
@@ -128,8 +117,7 @@ def _row(record: WorkerRecord, now: datetime) -> Text:
     ):
         row.append(f"  {number!s:>{width}}")
     row.append(f"  {cell(texts.relative(record.heartbeat_at, now, units=1), _HEARTBEAT)}  ")
-    told = state(record, now)
-    return row.append(told, "green" if told == HEALTHY else "bold red")
+    return row.append(state(record, now), "bold red" if record.is_lapsed_at(now) else "green")
 
 
 def _show_what_it_had(record: WorkerRecord) -> None:
@@ -176,6 +164,6 @@ def _show_tasks(record: WorkerRecord, tasks: list[tuple[str, Progress | None]]) 
 
 
 def _tasks(record: WorkerRecord, now: datetime) -> list[tuple[str, Progress | None]]:
-    if state(record, now) == LAPSED:
+    if record.is_lapsed_at(now):
         return []
     return [(task_id, record.progress.get(task_id)) for task_id in record.running]

@@ -58,7 +58,7 @@ def code_of_many(errors: Collection[BuquetError], *, is_all: bool = False) -> in
     if is_all and len(errors) == 1:
         raise next(iter(errors))
     for error in errors:
-        show.error(f"{texts.clean(error)}")
+        show.error(texts.clean(error))
     of_store = error_of_store(errors)
     return code_of(of_store) if of_store else FAILED if errors else DONE
 

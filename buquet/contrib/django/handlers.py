@@ -15,12 +15,7 @@ from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
 from django.core.signals import setting_changed
 
-from buquet.contrib.django.compat import (
-    InvalidTask,
-    Task,
-    TaskContext,
-    send,
-)
+from buquet.contrib.django.compat import InvalidTask, Task, TaskContext, send
 from buquet.contrib.django.functions import find
 from buquet.contrib.django.parameters import DjangoParameters
 from buquet.contrib.django.queues import PREFIX, queue_handlers, site_hooks

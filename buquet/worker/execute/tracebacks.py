@@ -13,10 +13,7 @@ from typing import Any
 
 from attrs import define
 
-from buquet.errors import (
-    BuquetError,
-    HandlerSignal,
-)
+from buquet.errors import BuquetError, HandlerSignal
 
 PACKAGE = Path(__file__).parents[2]
 """Where buquet's code is. Errors do not name its lines, which would not help a handler's author."""

@@ -13,12 +13,7 @@ from django.core.management.base import CommandParser
 from buquet.cli.app import main
 from buquet.cli.commands.worker import WorkerOptions
 from buquet.cli.options import listed
-from buquet.contrib.django.management.base import (
-    WORKER,
-    QueueCommand,
-    export_worker,
-    for_argparse,
-)
+from buquet.contrib.django.management.base import WORKER, QueueCommand, export_worker, for_argparse
 from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
 from buquet.core import texts
