@@ -69,7 +69,7 @@ def parse_reason(text: str) -> str:
     return text
 
 
-def whole(low: int, high: int) -> Callable[[str | int], int]:
+def integer(low: int, high: int) -> Callable[[str | int], int]:
     """Return a parser of whole numbers, which raises BadParameter for anything else."""
 
     def parse(given: str | int) -> int:  # a default comes as a number
@@ -116,10 +116,10 @@ def time(what: str) -> Any:
     return typer.Option(parser=parse_moment, metavar="TIME", help=what)
 
 
-def listed(given: str | Iterable[str] | None) -> tuple[str, ...] | None:
+def split_names(given: str | Iterable[str] | None) -> tuple[str, ...] | None:
     """Return the names of an option that may be repeated and have commas; None if not given.
 
-    >>> listed(["mail,video", "sms"])
+    >>> split_names(["mail,video", "sms"])
     ('mail', 'video', 'sms')
     """
     if given is None:
@@ -174,12 +174,14 @@ Input = Annotated[
 ]
 Priority = Annotated[
     int,
-    typer.Option(parser=whole(-100, 100), metavar="N", help="From -100 to 100; higher runs first."),
+    typer.Option(
+        parser=integer(-100, 100), metavar="N", help="From -100 to 100; higher runs first."
+    ),
 ]
 MaxRetries = Annotated[
     int,
     typer.Option(
-        parser=whole(0, 1_000_000), metavar="N", help="How many times to retry a failed attempt."
+        parser=integer(0, 1_000_000), metavar="N", help="How many times to retry a failed attempt."
     ),
 ]
 Timeout = Annotated[timedelta | None, duration("How long one attempt may run. Not the deadline.")]
@@ -196,7 +198,7 @@ Statuses = Annotated[
 MetricsPort = Annotated[
     int | None,
     typer.Option(
-        parser=whole(0, 65535), metavar="PORT", help="Serve metrics for Prometheus on this port."
+        parser=integer(0, 65535), metavar="PORT", help="Serve metrics for Prometheus on this port."
     ),
 ]
 MetricsHost = Annotated[

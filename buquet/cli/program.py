@@ -12,7 +12,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from buquet.cli.output import show
-from buquet.cli.settings import name_variables, settings_of, source_of
+from buquet.cli.settings import set_envvar_names, settings_of, source_of
 from buquet.errors import ConfigurationError, shortened
 from buquet.process import stdout
 from buquet.process.exits import BROKEN_PIPE, DONE, FAILED, USAGE, explain, one_line, show_traceback
@@ -26,7 +26,7 @@ class _WithHelp:
 
     def make_context(self, *args: Any, **extra: Any) -> Any:
         """Read the arguments; this is where --help is shown."""
-        with _quiet_end(), stdout.writing():
+        with _exit_on_broken_pipe(), stdout.writing():
             return super().make_context(*args, **extra)  # type: ignore[misc]
 
 
@@ -66,7 +66,7 @@ class Program(Group):
 
     def parse_args(self, ctx: Any, args: list[str]) -> Any:
         """Read the options of the program, and refuse a wrong configuration file."""
-        name_variables(ctx)
+        set_envvar_names(ctx)
         asks_for_help = not {"-h", "--help"}.isdisjoint(args)
         rest = super().parse_args(ctx, args)
         faults = settings_of(ctx).faults
@@ -78,7 +78,7 @@ class Program(Group):
 
     def invoke(self, ctx: Any) -> Any:
         """Run a command."""
-        with _quiet_end():
+        with _exit_on_broken_pipe():
             result = super().invoke(ctx)
             stdout.flush()
             return result
@@ -105,7 +105,7 @@ class Command(_WithHelp, TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> Any:
         """Read the arguments."""
-        name_variables(ctx)
+        set_envvar_names(ctx)
         return super().parse_args(ctx, args)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:  # noqa: ARG002 -- as typer calls it
@@ -117,7 +117,7 @@ class Command(_WithHelp, TyperCommand):
 
 
 @contextmanager
-def _quiet_end() -> Iterator[None]:
+def _exit_on_broken_pipe() -> Iterator[None]:
     """End quietly if nobody reads the output any more."""
     try:
         yield
@@ -143,12 +143,12 @@ def _usage_message(error: Exception) -> str:
     """Say what is wrong with the options, and where to find help."""
     context = getattr(error, "ctx", None)
     path = context.command_path if context else "buquet"
-    text = one_line(shortened(_what_is_wrong(error, context)))
+    text = one_line(shortened(_describe_usage_error(error, context)))
     stop = "" if text.endswith((".", "?")) else "."
     return f"{text}{stop} See '{path} --help'."
 
 
-def _what_is_wrong(error: Any, context: Any) -> str:
+def _describe_usage_error(error: Any, context: Any) -> str:
     """Say what is wrong, also if an option comes from the environment or is misplaced."""
     if context is None:
         return str(error.format_message())

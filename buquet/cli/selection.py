@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 from attrs import evolve, frozen
 
-from buquet.cli.options import AnyTaskIds, QueueNames, Statuses, listed, parse_past, whole
+from buquet.cli.options import AnyTaskIds, QueueNames, Statuses, integer, parse_past, split_names
 from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.client.change.actions import Action
@@ -24,7 +24,7 @@ from buquet.errors import BuquetError, InvalidOptions
 from buquet.process.loading import load_worker
 
 
-def _time(what: str) -> Any:
+def _time_option(what: str) -> Any:
     return typer.Option(
         parser=parse_past,
         metavar="TIME|DURATION",
@@ -33,7 +33,7 @@ def _time(what: str) -> Any:
 
 
 @frozen(kw_only=True)
-class Which:
+class Selector:
     """The options that select tasks. A task must match all filters that are given."""
 
     task_ids: AnyTaskIds = None
@@ -48,8 +48,8 @@ class Which:
         ),
     ] = None
     queue_name: QueueNames = None
-    since: Annotated[Any, _time("since this time; 2h means 2 hours ago")] = None
-    until: Annotated[Any, _time("before this time")] = None
+    since: Annotated[Any, _time_option("since this time; 2h means 2 hours ago")] = None
+    until: Annotated[Any, _time_option("before this time")] = None
     worker: Annotated[
         str | None,
         typer.Option(metavar="ID", help="Only tasks that this worker ran last."),
@@ -73,7 +73,7 @@ class Which:
         typer.Option(
             "--limit",
             "-n",
-            parser=whole(0, 1_000_000_000),
+            parser=integer(0, 1_000_000_000),
             metavar="N",
             help="Maximum number of tasks.",
         ),
@@ -95,7 +95,7 @@ class Which:
     def only_type(self) -> str | None:
         """The task type, if it is the only filter and no pattern."""
         is_plain = self.task_type is not None and not set("*?[") & set(self.task_type)
-        return self.task_type if is_plain and self == Which(task_type=self.task_type) else None
+        return self.task_type if is_plain and self == Selector(task_type=self.task_type) else None
 
     def filters(self, now: datetime, default: Collection[TaskStatus] | None = None) -> Filters:
         """Return the filters as the library takes them, without the limit.
@@ -107,9 +107,9 @@ class Which:
         return {
             "status": self.statuses or default,
             "task_type": self.task_type,
-            "queue_name": listed(self.queue_name),
-            "since": _moment(self.since, now),
-            "until": _moment(self.until, now),
+            "queue_name": split_names(self.queue_name),
+            "since": _absolute_time(self.since, now),
+            "until": _absolute_time(self.until, now),
             "worker": self.worker,
             "error": self.error,
             "input": self.input,
@@ -130,11 +130,11 @@ class Which:
         wanted = select(session, queue, filters)
         show.note_late(queue.inspector.late(evolve(wanted, limit=None)))
         ids = list(action.ids_in_order(queue.inspector.tasks(wanted)))
-        warn_of_unknown(wanted)
+        warn_about_unknown_queues(wanted)
         return ids
 
 
-def _moment(given: datetime | timedelta | None, now: datetime) -> datetime | None:
+def _absolute_time(given: datetime | timedelta | None, now: datetime) -> datetime | None:
     return earlier(now, given) if isinstance(given, timedelta) else given
 
 
@@ -144,12 +144,12 @@ def _moment(given: datetime | timedelta | None, now: datetime) -> datetime | Non
 def select(session: Session, queue: Queue, filters: Filters) -> Selection:
     """Check filters, and look up the types of their queues."""
     wanted = queue.inspector.select(filters)
-    if wanted.queues and wanted.queues.unknown and learn_from_app(session, queue):
+    if wanted.queues and wanted.queues.unknown and load_queue_names(session, queue):
         return queue.inspector.select(filters)
     return wanted
 
 
-def learn_from_app(session: Session, queue: Queue) -> bool:
+def load_queue_names(session: Session, queue: Queue) -> bool:
     """Import the configured `app`, and tell a queue its functions. Return whether there is one.
 
     Call this only if no live worker knows the answer: `app` may not be importable here.
@@ -167,7 +167,7 @@ def learn_from_app(session: Session, queue: Queue) -> bool:
     return True
 
 
-def warn_of_unknown(wanted: Selection) -> None:
+def warn_about_unknown_queues(wanted: Selection) -> None:
     """Say if tasks were left out because their queue is not known."""
     if wanted.notice:
         show.warn(texts.clean(wanted.notice))

@@ -16,7 +16,7 @@ import typer
 from attrs import NOTHING, define, fields, frozen, has
 
 from buquet.cli.output import show
-from buquet.cli.settings import is_typed, overridden, source_of
+from buquet.cli.settings import is_on_command_line, override_warnings, source_of
 from buquet.client.queue import Queue, connect
 from buquet.core import keys
 from buquet.errors import ConfigurationError, StoreAccessDenied
@@ -217,9 +217,9 @@ def _point_to_manage_py(problem: str, alternative: str) -> None:
 def _use_site(session: Session, site: Site, context: typer.Context) -> None:
     """Prefer a site to the environment and the configuration file, but not to arguments."""
     session.site = site
-    if not is_typed(context, "app"):
+    if not is_on_command_line(context, "app"):
         session.app = site.worker
-    if not is_typed(context, "url", "profile", "endpoint_url"):
+    if not is_on_command_line(context, "url", "profile", "endpoint_url"):
         session.url = session.endpoint_url = None
 
 
@@ -249,7 +249,7 @@ def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable
         session.debug = session.debug or debug
         session.quiet = session.quiet or quiet
         show.be_quiet(session.quiet)
-        for warning in overridden(context):
+        for warning in override_warnings(context):
             show.warn(warning)
         session.omitted = [name for name in given if source_of(context, name) == "DEFAULT"]
         for name, kind in groups.items():
@@ -287,7 +287,7 @@ def _parameter(name: str, annotation: Any, default: Any) -> inspect.Parameter:
 # --- URLs that probably name the wrong queue
 
 _VARIABLE = re.compile(r"\$\{[^{}]*\}|\$\(?[A-Z_]\w*\)?|%[A-Z_]{3,}%|\{\{[^{}]*\}\}")
-_SIGNS_OF_USE = (keys.BATCHES, keys.READY, keys.WORKERS, keys.CONTROL, "locks/")
+_QUEUE_PREFIXES = (keys.BATCHES, keys.READY, keys.WORKERS, keys.CONTROL, "locks/")
 
 
 def check_url(url: str | None) -> None:
@@ -316,5 +316,5 @@ def warn_if_missing(store: Store) -> None:
             show.warn(f"There is no file {str(path)!r} yet, so the queue is empty.")
         return
     with suppress(StoreAccessDenied):  # the command itself may need no permission to list
-        if not any(store.list(prefix, limit=1) for prefix in _SIGNS_OF_USE):
+        if not any(store.list(prefix, limit=1) for prefix in _QUEUE_PREFIXES):
             show.warn(f"No queue found at {url_of(store)}. Check the bucket and the prefix.")

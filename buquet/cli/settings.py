@@ -80,7 +80,7 @@ def options_of(command: Any) -> dict[str, Any]:
     }
 
 
-def name_variables(context: typer.Context) -> None:
+def set_envvar_names(context: typer.Context) -> None:
     """Let variables such as BUQUET_WORKER_MAX_TASKS set the defaults of a command's options."""
     for name, option in options_of(context.command).items():
         option.envvar = f"{context.auto_envvar_prefix}_{name.upper()}"
@@ -94,7 +94,7 @@ def settings_of(context: Any) -> Settings:
     return found
 
 
-def overridden(context: Any) -> Iterator[str]:
+def override_warnings(context: Any) -> Iterator[str]:
     """Describe each setting of the chosen profile that a variable overrides for this command."""
     for each in (context.find_root(), context):
         for option in options_of(each.command).values():
@@ -111,7 +111,7 @@ def overridden(context: Any) -> Iterator[str]:
                 yield f"{both}. Unset the variable to use the profile."
 
 
-def is_typed(context: Any, *names: str) -> bool:
+def is_on_command_line(context: Any, *names: str) -> bool:
     """Return whether any of these options is among the arguments, before or after the command."""
     return any(
         option.name in names and source_of(each, option.name) == "COMMANDLINE"
@@ -255,14 +255,14 @@ class _Reader:
                 self.add_fault(place, f"{value!r} is not valid. Use {wanted}")
             return value
         many = [str(each) for each in value] if isinstance(value, list) else [str(value)]
-        text = many if option.multiple else self._anchored(",".join(many))
+        text = many if option.multiple else self._resolve_path(",".join(many))
         try:
             option.process_value(self.context, text)
         except typer.BadParameter as error:
             self.add_fault(place, error.message)
         return text
 
-    def _anchored(self, text: str) -> str:
+    def _resolve_path(self, text: str) -> str:
         """Make the relative path of a queue relative to the folder of the file."""
         name = text.removeprefix(_RELATIVE)
         if self.path is None or name == text or Path(name).is_absolute():

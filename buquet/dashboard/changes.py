@@ -18,27 +18,27 @@ from buquet.core.times import parse_duration, rfc3339
 from buquet.dashboard import filters
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page, Redirect
-from buquet.dashboard.widgets import View, button, facts, hidden, label_of, notice, short
+from buquet.dashboard.widgets import View, button, facts, hidden, label_of, notice, short_id
 from buquet.errors import BuquetError, InvalidOptions, StoreError
 
-AT_A_TIME = 250
+CHUNK_SIZE = 250
 """How many tasks are changed before it is seen whether time is up."""
 
-LONGEST = 10.0
+TIME_LIMIT = 10.0
 """Seconds after which no others are begun: the page then offers to go on."""
 
-MOST_COUNTED = 1_000
-MOST_REQUESTS = 300
+MAX_COUNTED = 1_000
+MAX_REQUESTS = 300
 """How many tasks are counted, and how often the store is read for it, before people confirm."""
 
-CLOCKS_AGREE = timedelta(seconds=1)
+CLOCK_TOLERANCE = timedelta(seconds=1)
 """How far the time of a change may be ahead of the time here."""
 
-ARCHIVES = "The originals are archived, which removes them from this list."
+ARCHIVE_NOTE = "The originals are archived, which removes them from this list."
 
-NONE = texts.count(0, "task")
+NO_TASKS = texts.count(0, "task")
 
-MOST_ERRORS = 20
+MAX_ERRORS_SHOWN = 20
 """How many errors are shown."""
 
 Form = Mapping[str, Sequence[str]]
@@ -51,7 +51,7 @@ def change(view: View, form: Form) -> Page | Redirect:
         InvalidOptions: if it names no change, or no tasks.
         BuquetError: if it comes from the page of a task that can't be changed so.
     """
-    wanted = _Wanted.of(view, form)
+    wanted = _ChangeForm.of(view, form)
     if "which" not in form and wanted.ids and len(wanted.ids) == 1:
         return _change_one(view, wanted)
     return _outcome(view, wanted, _change_many(view, wanted))
@@ -63,22 +63,22 @@ def confirmation(view: View) -> Page:
     Raises:
         InvalidOptions: if it names no change, or no tasks.
     """
-    wanted = _Wanted.of(view, view.request.query)
+    wanted = _ChangeForm.of(view, view.request.query)
     number = texts.count(len(wanted.ids), "task") if wanted.ids else _count(view, wanted)
     verb, _, adverb = label_of(wanted.name).partition(" ")
     label = f"{verb} {number} {adverb}".strip()
     back = tag.a("Back", href=view.link("tasks", **wanted.chosen))
-    if number == NONE:
+    if number == NO_TASKS:
         return Page(
             title=f"No tasks to {label_of(wanted.name).lower()}",
-            body=markup(wanted.told(), tag.p(back)),
+            body=markup(wanted.description(), tag.p(back)),
         )
     return Page(
         title=f"{label}?",
         body=markup(
             tag.p(wanted.action.meaning),
-            tag.p(ARCHIVES) if wanted.archives else None,
-            wanted.told(),
+            tag.p(ARCHIVE_NOTE) if wanted.archives else None,
+            wanted.description(),
             view.form(
                 wanted.tasks(),
                 deadline_field() if wanted.action.has_deadline else None,
@@ -92,7 +92,7 @@ def confirmation(view: View) -> Page:
 
 
 @frozen
-class _Wanted:
+class _ChangeForm:
     """What a form asks for."""
 
     name: str
@@ -109,7 +109,7 @@ class _Wanted:
     dependents: bool
 
     @classmethod
-    def of(cls, view: View, form: Form) -> _Wanted:
+    def of(cls, view: View, form: Form) -> _ChangeForm:
         name = form.get("do", [""])[0]
         action, chosen, now = action_named(name), filters.given(form), view.queue.now()
         asked_at = filters.time(form.get("asked_at", [""])[0], now) or now
@@ -125,7 +125,7 @@ class _Wanted:
         if action.is_for_later:
             selection = evolve(selection, due_after=now)
         # What changes while people think is not what they were asked about.
-        latest = min(asked_at, now) + CLOCKS_AGREE
+        latest = min(asked_at, now) + CLOCK_TOLERANCE
         until = min(selection.until or latest, latest)
         return cls(
             name,
@@ -162,10 +162,10 @@ class _Wanted:
             (hidden(name, text) for name, text in self.chosen.items()),
         )
 
-    def told(self) -> Markup:
+    def description(self) -> Markup:
         """Say in words which tasks are meant."""
         if self.ids is not None:
-            return tag.p("Tasks: ", ", ".join(map(short, self.ids)))
+            return tag.p("Tasks: ", ", ".join(map(short_id, self.ids)))
         named = {name.capitalize(): text for name, text in self.chosen.items()}
         statuses = ", ".join(sorted(self.selection.statuses))
         return markup(facts(named | {"Status": statuses}), notice(self.selection.notice))
@@ -176,10 +176,10 @@ def _deadline(ttl: str) -> dict[str, timedelta | None]:
     return {"ttl": None if ttl.lower() == "none" else parse_duration(ttl)} if ttl else {}
 
 
-def _change_one(view: View, wanted: _Wanted) -> Page | Redirect:
+def _change_one(view: View, wanted: _ChangeForm) -> Page | Redirect:
     report = wanted.apply(view, wanted.ids or ())
     if report.errors and report.changed:  # some of its dependents were refused
-        return _outcome(view, wanted, _Done(list(report.changed), dict(report.errors)))
+        return _outcome(view, wanted, _Result(list(report.changed), dict(report.errors)))
     for error in report.errors.values():
         raise error
     return Redirect(
@@ -199,16 +199,16 @@ def dependents_field() -> Markup:
     return tag.label(tag.input(type="checkbox", name="dependents"), "Replay dependents too")
 
 
-def _count(view: View, wanted: _Wanted) -> str:
+def _count(view: View, wanted: _ChangeForm) -> str:
     """Say how many tasks match, as far as that can be found out in a moment."""
-    search = view.queue.inspector.tasks(wanted.selection, MOST_REQUESTS)
-    number = sum(1 for _ in islice(search, MOST_COUNTED))
-    is_all = number < MOST_COUNTED and not search.is_cut
+    search = view.queue.inspector.tasks(wanted.selection, MAX_REQUESTS)
+    number = sum(1 for _ in islice(search, MAX_COUNTED))
+    is_all = number < MAX_COUNTED and not search.is_cut
     return texts.count(number, "task") if is_all else f"{number:,} tasks or more"
 
 
 @define
-class _Done:
+class _Result:
     """What has become of many tasks."""
 
     changed: list[Task] = field(factory=list)
@@ -219,27 +219,27 @@ class _Done:
     """The selected tasks that are left; None if filters find the tasks."""
 
 
-def _change_many(view: View, wanted: _Wanted) -> _Done:
-    clock, done = view.queue.store.clock, _Done()
-    end = clock.monotonic() + LONGEST
+def _change_many(view: View, wanted: _ChangeForm) -> _Result:
+    clock, done = view.queue.store.clock, _Result()
+    end = clock.monotonic() + TIME_LIMIT
     found: Iterable[str] = wanted.ids or wanted.action.ids_in_order(
         view.queue.inspector.tasks(wanted.selection)
     )
     ids = iter(found)
-    while some := list(islice(ids, AT_A_TIME)):
+    while some := list(islice(ids, CHUNK_SIZE)):
         report = wanted.apply(view, some)
         done.changed += report.changed
         done.errors |= report.errors
         has_failed = any(isinstance(each, StoreError) for each in report.errors.values())
         if has_failed or clock.monotonic() >= end:
             done.untried = tuple(ids) if wanted.ids else None
-            done.is_over = len(some) < AT_A_TIME or done.untried == ()
+            done.is_over = len(some) < CHUNK_SIZE or done.untried == ()
             break
     return done
 
 
-def _outcome(view: View, wanted: _Wanted, done: _Done) -> Page:
-    errors = [tag.li(each) for each in list(done.errors.values())[:MOST_ERRORS]]
+def _outcome(view: View, wanted: _ChangeForm, done: _Result) -> Page:
+    errors = [tag.li(each) for each in list(done.errors.values())[:MAX_ERRORS_SHOWN]]
     left = len(done.errors) - len(errors)
     asked = sum(task.status is TaskStatus.RUNNING for task in done.changed)
     again = view.form(

@@ -11,7 +11,7 @@ from buquet.dashboard.markup import Markup, tag
 
 ENDS = ("completed", "failed", "expired")
 
-COVERS = (
+COVERAGE_NOTE = (
     "Covers only the heartbeats of live workers and of those that this dashboard has seen. "
     "Tasks that other stopped workers, sweeps or commands ended are missing."
 )
@@ -20,7 +20,7 @@ HEIGHT = 100
 WIDTH = 10
 """How high the chart is, and how wide a minute, in units of its own."""
 
-LEAST = 3
+MIN_BAR_HEIGHT = 3
 """How high a bar is at least: one failure among thousands must not disappear."""
 
 
@@ -28,12 +28,10 @@ def chart(minutes: Sequence[Ended]) -> Markup:
     """Return a stacked bar for each minute, and the sums; a text if there are none."""
     most = max(sum(_numbers(each)) for each in minutes)
     if not most:
-        return tag.p(
-            f"Workers report no tasks that ended in the last {len(minutes)} minutes. {COVERS}",
-            class_="empty",
-        )
+        text = f"Workers report no tasks that ended in the last {len(minutes)} minutes."
+        return tag.p(f"{text} {COVERAGE_NOTE}", class_="empty")
     bars = [
-        tag.g(tag.title(_told(each)), _bars(each, index * WIDTH, most))
+        tag.g(tag.title(_tooltip(each)), _bars(each, index * WIDTH, most))
         for index, each in enumerate(minutes)
         if any(_numbers(each))
     ]
@@ -57,7 +55,7 @@ def chart(minutes: Sequence[Ended]) -> Markup:
             tag.span(_time(minutes[-1])),
             class_="note",
         ),
-        tag.p(COVERS, class_="note"),
+        tag.p(COVERAGE_NOTE, class_="note"),
     )
 
 
@@ -69,7 +67,7 @@ def _bars(minute: Ended, left: int, most: int) -> Iterator[Markup]:
     top = HEIGHT
     for name, number in zip(ENDS, _numbers(minute), strict=True):
         if number:
-            height = max(number * HEIGHT // most, LEAST)
+            height = max(number * HEIGHT // most, MIN_BAR_HEIGHT)
             top -= height
             yield tag.rect(x=left, y=max(top, 0), width=WIDTH - 2, height=height, class_=name)
 
@@ -78,6 +76,6 @@ def _time(minute: Ended) -> str:
     return f"{start_of(minute.minute):%H:%M} UTC"
 
 
-def _told(minute: Ended) -> str:
+def _tooltip(minute: Ended) -> str:
     told = zip(_numbers(minute), ENDS, strict=True)
     return f"{_time(minute)}: {', '.join(f'{number:,} {name}' for number, name in told)}"

@@ -16,31 +16,33 @@ from buquet.dashboard import filters
 from buquet.dashboard.chart import chart
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page
-from buquet.dashboard.snapshot import LOOK_EVERY, Snapshot
+from buquet.dashboard.snapshot import REFRESH_SECONDS, Snapshot
 from buquet.dashboard.widgets import (
     Order,
     View,
     ago,
     badge,
-    bar,
     button,
     hidden,
     late_warning,
     notice,
-    short,
+    progress_bar,
+    short_id,
     table,
     wrappable,
 )
 
-MOST_TASKS = 20
+MAX_TASKS_SHOWN = 20
 """How many running tasks of a worker are shown."""
 
-ESTIMATE = "~ marks estimates: there are too many tasks to read them all."
-CUT = "+ means that there may be more, also of other types. The command buquet stats counts all."
+ESTIMATE_NOTE = "~ marks estimates: there are too many tasks to read them all."
+PARTIAL_NOTE = (
+    "+ means that there may be more, also of other types. The command buquet stats counts all."
+)
 
-UNKNOWN = "The sums leave out the types whose queue no live worker reports."
+UNKNOWN_QUEUE_NOTE = "The sums leave out the types whose queue no live worker reports."
 
-LATELY = (
+LEGEND = (
     "Waiting: for dependencies. Late: past the deadline. "
     "Failed, expired and cancelled: in the last day."
 )
@@ -79,16 +81,16 @@ def overview(view: View) -> Page:
             chart(found.ended),
             _queues(view, found) if found.stats.has_named_queues else None,
             _types(view, found),
-            tag.p(ESTIMATE, class_="note")
+            tag.p(ESTIMATE_NOTE, class_="note")
             if found.stats.is_estimate or found.stats.sampled
             else None,
-            tag.p(CUT, class_="note") if found.stats.cut else None,
+            tag.p(PARTIAL_NOTE, class_="note") if found.stats.cut else None,
             None if is_paused else _pause_many(view, found),
             _limits(view, found.stats) if found.stats.limits else None,
             tag.h2("Workers"),
             _workers(view, found),
         ),
-        refresh_after=LOOK_EVERY,
+        refresh_after=REFRESH_SECONDS,
     )
 
 
@@ -134,7 +136,7 @@ def _queues(view: View, found: Snapshot) -> Markup:
         tag.h2("Queues"),
         notice(ignoring_queue_pauses(alive)) if has_pauses else None,
         table(("Queue", *COLUMNS, ""), rows, empty="", label="Tasks by queue", numbers=COLUMNS),
-        tag.p(UNKNOWN, class_="note") if has_unknown else None,
+        tag.p(UNKNOWN_QUEUE_NOTE, class_="note") if has_unknown else None,
         tag.h2("Types"),
     )
 
@@ -146,7 +148,7 @@ def _types(view: View, found: Snapshot) -> Markup:
     unused = (Counts(key, key, Backlog(key)) for key in others if not key.startswith(QUEUE))
     types = [*counted, *unused]
     order = Order(
-        view.request, _values(found.stats), default="Type", largest_first={*COLUMNS} - {"Oldest"}
+        view.request, _sort_keys(found.stats), default="Type", largest_first={*COLUMNS} - {"Oldest"}
     )
     shown = table(
         ("Type", *COLUMNS, ""),
@@ -156,10 +158,10 @@ def _types(view: View, found: Snapshot) -> Markup:
         numbers=COLUMNS,
         order=order,
     )
-    return markup(shown, tag.p(LATELY, class_="note") if types else None)
+    return markup(shown, tag.p(LEGEND, class_="note") if types else None)
 
 
-def _values(stats: Stats) -> Mapping[str, Callable[[Counts], Any]]:
+def _sort_keys(stats: Stats) -> Mapping[str, Callable[[Counts], Any]]:
     """Return what the columns say of a row, to sort by."""
 
     def waiting(name: str, counts: Counts) -> Any:
@@ -280,11 +282,11 @@ def _running(view: View, record: WorkerRecord) -> Markup | None:
         return None
     shown = [
         tag.li(
-            tag.a(short(task_id), href=view.link("tasks", task_id)),
+            tag.a(short_id(task_id), href=view.link("tasks", task_id)),
             f" {record.names.get(task_id, '')} ",
-            bar(record.progress[task_id]) if task_id in record.progress else None,
+            progress_bar(record.progress[task_id]) if task_id in record.progress else None,
         )
-        for task_id in record.running[:MOST_TASKS]
+        for task_id in record.running[:MAX_TASKS_SHOWN]
     ]
     left = len(record.running) - len(shown)
     return tag.ul(shown, tag.li(f"and {texts.count(left, 'more', 'more')}") if left else None)
@@ -292,7 +294,7 @@ def _running(view: View, record: WorkerRecord) -> Markup | None:
 
 # --- the summary
 
-NOBODY = "Tasks are ready, but no worker is alive. Start one to run them."
+NO_WORKERS_WARNING = "Tasks are ready, but no worker is alive. Start one to run them."
 
 
 def summary(view: View, found: Snapshot) -> Markup:
@@ -335,6 +337,6 @@ def summary(view: View, found: Snapshot) -> Markup:
 
 def _worker_warning(stats: Stats) -> Markup | None:
     if not stats.workers and any(each.ready for each in stats.unfinished.values()):
-        return notice(NOBODY)
+        return notice(NO_WORKERS_WARNING)
     text = f"No running worker has a handler for {texts.some(stats.unserved, 400)}."
     return notice(text) if stats.unserved else None

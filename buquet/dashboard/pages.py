@@ -17,7 +17,7 @@ from buquet.dashboard.overview import overview
 from buquet.dashboard.page import Page, Redirect, Request
 from buquet.dashboard.queues import queues
 from buquet.dashboard.schedules import change_schedule, schedules
-from buquet.dashboard.snapshot import LOOK_EVERY, Latest
+from buquet.dashboard.snapshot import REFRESH_SECONDS, SnapshotCache
 from buquet.dashboard.task import task
 from buquet.dashboard.tasks import tasks
 from buquet.dashboard.widgets import View, wrappable
@@ -33,7 +33,7 @@ from buquet.errors import (
 
 logger = logging.getLogger(__name__)
 
-LOGGED = ("do", "id", "which", "status", "queue", "type", "only", "name")
+LOGGED_FIELDS = ("do", "id", "which", "status", "queue", "type", "only", "name")
 """What of a form is logged. Texts to search for may be confidential, as inputs are."""
 
 _NAME = re.compile(r"[A-Za-z0-9._-]*[A-Za-z0-9_-][A-Za-z0-9._-]*")
@@ -69,33 +69,33 @@ class Pages:
                     f"Invalid dashboard queue name {name!r}. Use only letters, digits, dots, "
                     "dashes and underscores."
                 )
-        self._queues = {name: (queue, Latest(queue)) for name, queue in queues.items()}
+        self._queues = {name: (queue, SnapshotCache(queue)) for name, queue in queues.items()}
 
     def respond(self, request: Request) -> Page | Redirect:
         """Return the page that is asked for, or where to go instead."""
         views = {name: View(request, name, *each) for name, each in self._queues.items()}
         name, *rest = request.path.strip("/").split("/")
         if name in views:
-            return self._of_queue(views[name], rest)
+            return self._queue_page(views[name], rest)
         if name or rest:
-            return _whole(_no_page(), request)
+            return _with_heading(_not_found(), request)
         if len(views) == 1:
             return Redirect(request.link(*views))
-        return _whole(queues(views.values()), request)
+        return _with_heading(queues(views.values()), request)
 
-    def _of_queue(self, view: View, parts: Sequence[str]) -> Page | Redirect:
+    def _queue_page(self, view: View, parts: Sequence[str]) -> Page | Redirect:
         """Return a page about one queue."""
         form = view.request.form
         try:
-            answer = _page(view, parts) if form is None else _act(view, parts, form)
+            answer = _page(view, parts) if form is None else _handle_form(view, parts, form)
         except BuquetError as error:
             known = (status for kind, status in _STATUSES.items() if isinstance(error, kind))
             answer = failure(str(error), next(known, HTTPStatus.INTERNAL_SERVER_ERROR))
             if isinstance(error, StoreError) and form is None:  # it may be back soon
-                answer = evolve(answer, refresh_after=LOOK_EVERY)
+                answer = evolve(answer, refresh_after=REFRESH_SECONDS)
         if isinstance(answer, Redirect):
             return answer
-        whole = _whole(answer, view.request, self._navigation(view, parts))
+        whole = _with_heading(answer, view.request, self._navigation(view, parts))
         return evolve(whole, title=f"{answer.title} · {view.name}")
 
     def _navigation(self, view: View, parts: Sequence[str]) -> Markup:
@@ -117,13 +117,13 @@ class Pages:
         )
 
 
-def _whole(page: Page, request: Request, navigation: Markup | None = None) -> Page:
+def _with_heading(page: Page, request: Request, navigation: Markup | None = None) -> Page:
     """Return a page with its heading, which also says whether it is refreshed."""
-    heading = tag.header(tag.h1(wrappable(page.title), id="page"), _refreshed(page, request))
+    heading = tag.header(tag.h1(wrappable(page.title), id="page"), _refresh_links(page, request))
     return evolve(page, body=markup(navigation, heading, page.body))
 
 
-def _refreshed(page: Page, request: Request) -> Markup | None:
+def _refresh_links(page: Page, request: Request) -> Markup | None:
     """Let people choose how often a page is loaded again, or never."""
     if page.refresh_after is None:
         return None
@@ -158,14 +158,14 @@ def _page(view: View, parts: Sequence[str]) -> Page | Redirect:
             return schedules(view)
         case ["change"] if view.request.viewer.may_change:
             return confirmation(view)
-    return _no_page()
+    return _not_found()
 
 
-def _act(view: View, parts: Sequence[str], form: Form) -> Page | Redirect:
+def _handle_form(view: View, parts: Sequence[str], form: Form) -> Page | Redirect:
     if not view.request.viewer.may_change:
         return failure("You have read-only access.", HTTPStatus.FORBIDDEN)
-    told = {name: form[name] for name in LOGGED if name in form}
-    logger.info("%r sent the form %r of %s: %r", view.request.viewer.name, parts, view.name, told)
+    fields = {name: form[name] for name in LOGGED_FIELDS if name in form}
+    logger.info("%r sent the form %r of %s: %r", view.request.viewer.name, parts, view.name, fields)
     try:
         match parts:
             case ["change"]:
@@ -176,7 +176,7 @@ def _act(view: View, parts: Sequence[str], form: Form) -> Page | Redirect:
                 return change_schedule(view, form)
     finally:
         view.latest.forget()
-    return _no_page()
+    return _not_found()
 
 
 def _pause(view: View, form: Form) -> Redirect:
@@ -195,7 +195,7 @@ def _pause(view: View, form: Form) -> Redirect:
     return Redirect(view.link(after=rfc3339(view.queue.now())))
 
 
-def _no_page() -> Page:
+def _not_found() -> Page:
     return failure("Page not found.", HTTPStatus.NOT_FOUND)
 
 

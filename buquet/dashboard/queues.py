@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from buquet.core.model import TaskStatus
 from buquet.dashboard.markup import markup, tag
 from buquet.dashboard.page import Page
-from buquet.dashboard.snapshot import LOOK_EVERY
+from buquet.dashboard.snapshot import REFRESH_SECONDS
 from buquet.dashboard.widgets import View, ago, number, table
 from buquet.errors import BuquetError
 
@@ -27,7 +27,7 @@ def queues(views: Iterable[View]) -> Page:
         "Completed, failed and expired: in the last hour, as live workers report them.",
         class_="note",
     )
-    return Page(title="Queues", body=markup(body, note), refresh_after=LOOK_EVERY)
+    return Page(title="Queues", body=markup(body, note), refresh_after=REFRESH_SECONDS)
 
 
 def _row(view: View) -> tuple[object, ...]:

@@ -19,10 +19,10 @@ from buquet.errors import BuquetError
 from buquet.store import Store
 from buquet.store.base import SqlStore
 
-LOOK_EVERY = 10
+REFRESH_SECONDS = 10
 """Seconds from one look at a queue to the next, at least."""
 
-REQUESTS_A_SECOND = 10
+REQUESTS_PER_SECOND = 10
 """What a look costs is spread over time: after one of 200 requests there is none for 20 seconds."""
 
 MINUTES = 60
@@ -40,7 +40,7 @@ class Snapshot:
     stats: Stats
 
 
-class Latest:
+class SnapshotCache:
     """The latest snapshot of a queue. Threads that ask for it at the same time get the same.
 
     Args:
@@ -71,7 +71,7 @@ class Latest:
             is_old = clock.monotonic() >= self._good_until
             if found is None or is_old or self._is_before(after, found):
                 found, spent = self._take()
-                pause = max(LOOK_EVERY, spent / REQUESTS_A_SECOND)
+                pause = max(REFRESH_SECONDS, spent / REQUESTS_PER_SECOND)
                 self._found, self._good_until = found, clock.monotonic() + pause
         if isinstance(found, BuquetError):
             raise found

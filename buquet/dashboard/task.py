@@ -15,25 +15,25 @@ from buquet.core.times import count_seconds, format_duration
 from buquet.dashboard.changes import deadline_field, dependents_field
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page
-from buquet.dashboard.snapshot import LOOK_EVERY
+from buquet.dashboard.snapshot import REFRESH_SECONDS
 from buquet.dashboard.widgets import (
-    LONGEST_TEXT,
+    MAX_TEXT_SHOWN,
     View,
     as_json,
     badge,
-    bar,
     block,
     button,
     facts,
     hidden,
     label_of,
-    short,
+    progress_bar,
+    short_id,
     state,
     when,
     wrappable,
 )
 
-LONGEST_DETAIL = 500
+MAX_DETAIL_SHOWN = 500
 """How many characters of an error, or of another detail of a change, are shown."""
 
 
@@ -51,9 +51,9 @@ def task(view: View, task_id: str) -> Page:
     found = view.queue.get(task_id) if is_whole else without_unread(stored)
     needed_by = dependents(view, stored) if batch and batch.marks else None
     return Page(
-        title=f"{view.request.name_of(found)} {short(found.id)}",
+        title=f"{view.request.name_of(found)} {short_id(found.id)}",
         body=markup(
-            _changes(view, found, now, is_needed=needed_by is not None),
+            _action_form(view, found, now, is_needed=needed_by is not None),
             facts(_facts(view, found, now)),
             _error(found),
             dependencies(view, stored),
@@ -69,7 +69,7 @@ def task(view: View, task_id: str) -> Page:
             tag.h2("History"),
             tag.ol(_history(found, now), class_="history"),
         ),
-        refresh_after=None if found.status.is_final or is_whole else LOOK_EVERY,
+        refresh_after=None if found.status.is_final or is_whole else REFRESH_SECONDS,
     )
 
 
@@ -80,7 +80,7 @@ def _facts(view: View, found: Task, now: datetime) -> dict[str, object]:
         "Status": badge(found.status),
         "Why it expired": found.expiry_reason or None,
         "Why it was cancelled": found.cancel_reason or None,
-        "Progress": bar(progress) if progress else None,
+        "Progress": progress_bar(progress) if progress else None,
         "Type": tag.a(found.task_type, href=view.link("tasks", type=found.task_type)),
         "Id": tag.code(found.id),
         "Created": when(found.created_at, now),
@@ -102,7 +102,7 @@ def _payload(view: View, found: Task, name: str) -> Markup:
     return tag.p("This value is large. ", tag.a("Show it", href=view.request.again(whole="yes")))
 
 
-def _changes(view: View, found: Task, now: datetime, *, is_needed: bool) -> Markup | None:
+def _action_form(view: View, found: Task, now: datetime, *, is_needed: bool) -> Markup | None:
     possible = {name: each for name, each in ACTIONS.items() if found.status in each.statuses}
     if found.available_at <= now:
         possible.pop("run_now", None)
@@ -124,7 +124,7 @@ def _error(found: Task) -> Markup | None:
     if found.last_error is None:
         return None
     trace = block(found.last_traceback) if found.last_traceback else None
-    text = found.last_error[:LONGEST_TEXT]
+    text = found.last_error[:MAX_TEXT_SHOWN]
     return tag.section(tag.h2("Last error"), tag.p(text, class_="error"), trace)
 
 
@@ -153,14 +153,14 @@ def _revision(revision: Revision, before: Revision | None, now: datetime) -> Mar
 
 
 def _detail(name: str, value: object) -> Markup:
-    text = str(value)[:LONGEST_DETAIL]
+    text = str(value)[:MAX_DETAIL_SHOWN]
     label = name.replace("_", " ")
     return tag.div(f"{label}: {text}", class_="error" if name == "error" else None)
 
 
 # --- dependencies and dependents
 
-MOST_DEPENDENTS = 20
+MAX_DEPENDENTS_SHOWN = 20
 
 
 def dependencies(view: View, task: Task) -> Markup | None:
@@ -175,7 +175,7 @@ def dependencies(view: View, task: Task) -> Markup | None:
 def dependents(view: View, task: Task) -> Markup | None:
     """Return the first tasks that depend on a task."""
     found = view.queue.inspector.dependents(task.id)
-    items = [tag.li(_link(view, each)) for each in islice(found, MOST_DEPENDENTS)]
+    items = [tag.li(_link(view, each)) for each in islice(found, MAX_DEPENDENTS_SHOWN)]
     more = tag.li("and more") if next(found, None) else None
     return markup(tag.h2("Needed by"), tag.ul(items, more, class_="tree")) if items else None
 
@@ -183,7 +183,7 @@ def dependents(view: View, task: Task) -> Markup | None:
 def _branches(view: View, node: Node) -> Markup | None:
     items = [
         tag.li(
-            _link(view, each.task) if each.task else f"{short(each.id)} is gone",
+            _link(view, each.task) if each.task else f"{short_id(each.id)} is gone",
             tag.span(f" {each.progress}", class_="note") if each.children else None,
             _branches(view, each),
         )
@@ -196,5 +196,5 @@ def _branches(view: View, node: Node) -> Markup | None:
 def _link(view: View, task: Task) -> Markup:
     name = wrappable(view.request.name_of(task))
     return markup(
-        state(task), " ", tag.a(name, f" {short(task.id)}", href=view.link("tasks", task.id))
+        state(task), " ", tag.a(name, f" {short_id(task.id)}", href=view.link("tasks", task.id))
     )

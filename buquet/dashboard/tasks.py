@@ -31,7 +31,7 @@ from buquet.dashboard.widgets import (
     label_of,
     late_warning,
     notice,
-    short,
+    short_id,
     state,
     table,
     wrappable,
@@ -40,23 +40,23 @@ from buquet.errors import InvalidOptions
 
 PER_PAGE = 50
 
-MOST_REQUESTS = 500
+MAX_REQUESTS = 500
 """How often the store is read for one page of a list that is filtered or sorted."""
 
-FURTHER = 10
-FURTHEST = 2
+SEARCH_FACTOR = 10
+MAX_SEARCH_STEPS = 2
 """By which factor "Search further" raises the requests, and how often."""
 
-MOST_SORTED = 10_000
+MAX_SORTED = 10_000
 """How many tasks are sorted by a column: those that changed last."""
 
-ONLY_THE_LATEST = (
-    f"Only the {MOST_SORTED:,} most recently changed tasks are sorted. "
+SORT_LIMIT_NOTE = (
+    f"Only the {MAX_SORTED:,} most recently changed tasks are sorted. "
     "Narrow the filters to sort others."
 )
 
-LONGEST_INPUT = 200
-LONGEST_ERROR = 200
+MAX_INPUT_SHOWN = 200
+MAX_ERROR_SHOWN = 200
 """How many characters of an input, and of an error, a list shows."""
 
 _LABELS = {
@@ -92,7 +92,7 @@ def tasks(view: View) -> Page | Redirect:
             notice(wanted.notice),
             found.note,
             _list(view, found.tasks, chosen, order) if found.tasks or not found.note else None,
-            _pages(view, found),
+            _pagination(view, found),
         ),
     )
 
@@ -137,9 +137,11 @@ def _number(view: View, name: str, least: int, most: int) -> int:
 def _find(
     view: View, wanted: Selection, chosen: Mapping[str, str], order: Order, number: int
 ) -> ResultPage:
-    further = _number(view, "further", 0, FURTHEST)
+    further = _number(view, "further", 0, MAX_SEARCH_STEPS)
     is_plain = chosen.keys() <= {"status", "only"} and order.chosen == order.default
-    requests = (PAGE_REQUESTS if is_plain and number == 1 else MOST_REQUESTS) * FURTHER**further
+    requests = (
+        PAGE_REQUESTS if is_plain and number == 1 else MAX_REQUESTS
+    ) * SEARCH_FACTOR**further
     search = view.queue.inspector.tasks(wanted, requests)
     start = (number - 1) * PER_PAGE
     end = start + PER_PAGE + 1  # one more, to see whether there is another page
@@ -147,24 +149,24 @@ def _find(
     if order.chosen == order.default:
         found = list(islice(tasks, start, end))
     else:
-        found = order.first(islice(tasks, MOST_SORTED), end)[start:]
-        note = tag.p(ONLY_THE_LATEST, class_="warning") if next(tasks, None) else None
+        found = order.first(islice(tasks, MAX_SORTED), end)[start:]
+        note = tag.p(SORT_LIMIT_NOTE, class_="warning") if next(tasks, None) else None
     if search.is_cut:
-        note = _cut(view, search.examined, further, has_found=bool(found))
+        note = _partial_search_note(view, search.examined, further, has_found=bool(found))
     elif search.is_reported and found and not note:
         note = tag.p(REPORTED, class_="note")
     # A bucket gives the order only roughly.
     return ResultPage(order.first(found[:PER_PAGE], PER_PAGE), number, len(found) > PER_PAGE, note)
 
 
-def _cut(view: View, examined: int, further: int, *, has_found: bool) -> Markup:
+def _partial_search_note(view: View, examined: int, further: int, *, has_found: bool) -> Markup:
     """Say that a search has stopped early, and how to go on."""
     return tag.p(
         "Only part of this queue was searched, so tasks may be missing, also newer ones. "
         if has_found
         else f"Nothing yet in the first {texts.count(examined, 'task')}. ",
         tag.a("Search further", href=view.request.again(further=str(further + 1)))
-        if further < FURTHEST
+        if further < MAX_SEARCH_STEPS
         else "Narrow the filters, or search everything with the command buquet list --all.",
         class_="warning",
     )
@@ -224,7 +226,7 @@ def _list(view: View, found: Sequence[Task], chosen: Mapping[str, str], order: O
             *([_checkbox(task, view.request.name_of(task))] if may_change else []),
             state(task),
             tag.a(wrappable(view.request.name_of(task)), href=view.link("tasks", task.id)),
-            tag.code(short(task.id)),
+            tag.code(short_id(task.id)),
             ago(task.updated_at, timing.as_of(task, now)),
             _span(timing.waited(task, now)),
             _span(timing.ran(task, now)),
@@ -244,7 +246,7 @@ def _list(view: View, found: Sequence[Task], chosen: Mapping[str, str], order: O
     )
     if not (found and may_change):
         return shown
-    return tag.form(shown, _changes(chosen), method="get", action=view.link("change"))
+    return tag.form(shown, _action_bar(chosen), method="get", action=view.link("change"))
 
 
 def _span(span: timedelta | None) -> str | None:
@@ -252,7 +254,7 @@ def _span(span: timedelta | None) -> str | None:
 
 
 def _checkbox(task: Task, name: str) -> Markup:
-    label = f"Select {name} {short(task.id)}"
+    label = f"Select {name} {short_id(task.id)}"
     # Browsers that complete forms tick the same row again on the way back, whichever task it has.
     return tag.input(
         type="checkbox", name="id", value=task.id, aria_label=label, autocomplete="off"
@@ -266,15 +268,17 @@ def _details(task: Task, now: datetime) -> Markup:
     if task.name != task.task_type and isinstance(given, dict):  # the function has its own column
         given = {name: given[name] for name in ("args", "kwargs") if given.get(name)} or None
     return markup(
-        None if given is None else tag.code(texts.payload(given)[:LONGEST_INPUT]),
+        None if given is None else tag.code(texts.payload(given)[:MAX_INPUT_SHOWN]),
         tag.div("due ", ago(task.available_at, now), class_="note") if is_early else None,
         tag.div(f"expired: {task.expiry_reason}", class_="note") if task.expiry_reason else None,
-        tag.div(task.cancel_reason[:LONGEST_ERROR], class_="note") if task.cancel_reason else None,
-        tag.div(task.last_error[:LONGEST_ERROR], class_="error") if task.last_error else None,
+        tag.div(task.cancel_reason[:MAX_ERROR_SHOWN], class_="note")
+        if task.cancel_reason
+        else None,
+        tag.div(task.last_error[:MAX_ERROR_SHOWN], class_="error") if task.last_error else None,
     )
 
 
-def _changes(chosen: Mapping[str, str]) -> Markup:
+def _action_bar(chosen: Mapping[str, str]) -> Markup:
     status = chosen.get("status")
     return tag.div(
         _choice("selected", "selected", checked=True),
@@ -295,7 +299,7 @@ def _choice(value: str, label: str, *, checked: bool = False) -> Markup:
     return tag.label(tag.input(type="radio", name="which", value=value, checked=checked), label)
 
 
-def _pages(view: View, found: ResultPage) -> Markup:
+def _pagination(view: View, found: ResultPage) -> Markup:
 
     def page(number: int, label: str) -> Markup:
         return tag.a(label, href=view.request.again(page=str(number)))

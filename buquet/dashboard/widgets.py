@@ -19,12 +19,12 @@ from buquet.core.model import Task
 from buquet.core.records import Progress
 from buquet.dashboard.markup import Markup, lines, markup, tag
 from buquet.dashboard.page import Request
-from buquet.dashboard.snapshot import Latest
+from buquet.dashboard.snapshot import SnapshotCache
 
 SHORT_NAME = 16
 """A name of up to so many characters fits into any column."""
 
-LONGEST_TEXT = 20_000
+MAX_TEXT_SHOWN = 20_000
 """How many characters of an input, an output or an error a page shows."""
 
 
@@ -36,7 +36,7 @@ class View:
     name: str
     """The name of the queue."""
     queue: Queue
-    latest: Latest
+    latest: SnapshotCache
 
     def link(self, *parts: str, **query: str | None) -> str:
         """Return the URL of a page of this queue."""
@@ -61,10 +61,10 @@ def hidden(name: str, value: str) -> Markup:
     return tag.input(type="hidden", name=name, value=value)
 
 
-def short(task_id: str) -> str:
+def short_id(task_id: str) -> str:
     """Return as much of an id as tells it from others on a page.
 
-    >>> short("632fbdd8-b66c-8933-972b-1c920da90012")
+    >>> short_id("632fbdd8-b66c-8933-972b-1c920da90012")
     '632fbdd8…0012'
     """
     return f"{task_id[:8]}…{task_id[-4:]}"  # its batch, and its number in that
@@ -105,7 +105,7 @@ def when(moment: datetime, now: datetime) -> Markup:
     return markup(tag.time(texts.absolute(moment)), f" ({texts.relative(moment, now)})")
 
 
-def bar(progress: Progress) -> Markup:
+def progress_bar(progress: Progress) -> Markup:
     """Return how far a task is, as a bar and a text."""
     done = min(max(progress.fraction, 0.0), 1.0)
     told = tag.progress(f"{done:.0%}", value=f"{done:.3f}", max="1", aria_label="progress")
@@ -134,9 +134,9 @@ def label_of(action: str) -> str:
 
 def block(text: str) -> Markup:
     """Return a text of several lines as it is; the end of a long one is cut."""
-    left = len(text) - LONGEST_TEXT
+    left = len(text) - MAX_TEXT_SHOWN
     cut = tag.p(f"{left:,} more characters are not shown.", class_="note") if left > 0 else None
-    return markup(tag.pre(lines(text[:LONGEST_TEXT]), tabindex="0"), cut)
+    return markup(tag.pre(lines(text[:MAX_TEXT_SHOWN]), tabindex="0"), cut)
 
 
 def as_json(value: Any) -> Markup:

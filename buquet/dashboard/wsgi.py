@@ -36,7 +36,7 @@ FILES = {
 }
 """What the pages load: the type and the content of each file, by its name."""
 
-LONGEST_FORM = 1_000_000
+MAX_FORM_BYTES = 1_000_000
 """How many bytes a form may have."""
 
 
@@ -111,7 +111,7 @@ class Dashboard:
         )
         return [sent]
 
-    def _answer(self, environ: WSGIEnvironment) -> _Answer:
+    def _answer(self, environ: WSGIEnvironment) -> _Response:
         path = _text(environ.get("PATH_INFO", ""))
         mounted_at = quote(_text(environ.get("SCRIPT_NAME", "")).rstrip("/"))
         if self._is_local and not _LOCAL.fullmatch(environ.get("HTTP_HOST", "")):
@@ -132,7 +132,7 @@ class Dashboard:
 
     def _show(
         self, environ: WSGIEnvironment, path: str, query: Mapping[str, Sequence[str]]
-    ) -> _Answer:
+    ) -> _Response:
         """Show a page to those who may see it."""
         viewer, method = self._viewer(environ), environ["REQUEST_METHOD"]
         if not isinstance(viewer, Viewer | None):
@@ -150,7 +150,7 @@ class Dashboard:
             viewer=evolve(viewer, may_change=viewer.may_change and not self._read_only),
         )
         if method == "POST":
-            if not _is_own(environ):
+            if not _is_same_origin(environ):
                 text = "This form was not sent from the dashboard."
                 return _refusal(HTTPStatus.FORBIDDEN, text, path)
             request = evolve(request, form=_form(environ))
@@ -161,7 +161,7 @@ class Dashboard:
 
     # --- the token
 
-    def _log_in(self, token: str, path: str, mounted_at: str, scheme: str) -> _Answer:
+    def _log_in(self, token: str, path: str, mounted_at: str, scheme: str) -> _Response:
         """Keep the token in a cookie, and take it out of the address."""
         if not self._is_token(token):
             text = "Invalid token. Open the link that was printed when the dashboard started."
@@ -182,7 +182,7 @@ class Dashboard:
         return hmac.compare_digest(given.encode("utf-8", "replace"), self._token.encode())
 
 
-_Answer = tuple[HTTPStatus, dict[str, str], bytes]
+_Response = tuple[HTTPStatus, dict[str, str], bytes]
 
 
 def _text(given: str) -> str:
@@ -190,7 +190,7 @@ def _text(given: str) -> str:
     return given.encode("latin-1", "replace").decode("utf-8", "replace")
 
 
-def _is_own(environ: WSGIEnvironment) -> bool:
+def _is_same_origin(environ: WSGIEnvironment) -> bool:
     """Return whether a form was sent from a page of this dashboard: the browser says so.
 
     Browsers send `Sec-Fetch-Site` to https and to this machine, and `Origin` to all others.
@@ -203,16 +203,16 @@ def _is_own(environ: WSGIEnvironment) -> bool:
 
 def _form(environ: WSGIEnvironment) -> dict[str, list[str]]:
     length = environ.get("CONTENT_LENGTH") or "0"
-    size = min(int(length), LONGEST_FORM) if length.isdecimal() else 0
+    size = min(int(length), MAX_FORM_BYTES) if length.isdecimal() else 0
     body: bytes = environ["wsgi.input"].read(size)
     return parse_qs(body.decode("utf-8", "replace"))
 
 
-def _refusal(status: HTTPStatus, text: str, path: str) -> _Answer:
+def _refusal(status: HTTPStatus, text: str, path: str) -> _Response:
     return _framed(failure(text, status), path)
 
 
-def _framed(answer: Page | Redirect, path: str) -> _Answer:
+def _framed(answer: Page | Redirect, path: str) -> _Response:
     if isinstance(answer, Redirect):
         return HTTPStatus.SEE_OTHER, {"Location": answer.to}, b""
     start = home(path)

@@ -111,7 +111,7 @@ def explain(error: Exception, *, debug: bool) -> int:
 def run_and_exit(main: Callable[[], object], *, debug: bool = False) -> NoReturn:
     """Run the main function of a process, and exit on time even if threads or children are left."""
     if not is_test_run():  # the process is not ours, as under Flask's `test_cli_runner`
-        last_resort.start()
+        exit_deadline.start()
     stdout.escape_unencodable()
     status: str | int | None = DONE
     try:
@@ -127,8 +127,8 @@ def run_and_exit(main: Callable[[], object], *, debug: bool = False) -> NoReturn
     except Exception as error:  # noqa: BLE001 -- nothing above this would explain it
         status = explain(error, debug=debug)
     code = status if isinstance(status, int) else FAILED
-    last_resort.within(EXIT_SECONDS, code)
-    lifeline.say_exit(code)
+    exit_deadline.exit_within(EXIT_SECONDS, code)
+    lifeline.announce_exit(code)
     sys.exit(status)
 
 
@@ -137,7 +137,7 @@ def run_and_exit(main: Callable[[], object], *, debug: bool = False) -> NoReturn
 EXIT_SECONDS = 5.0
 """How long exit handlers and leftover threads may take once a command is done."""
 
-TIDY_SECONDS = 10.0
+CLEANUP_SECONDS = 10.0
 """How long a worker may take, after its grace period, for its last writes, its hooks and its
 exit."""
 
@@ -148,11 +148,11 @@ REPORT_SECONDS = 0.5
 """How long writing the last line may take."""
 
 
-class Leave(SystemExit):
+class ExitProcess(SystemExit):
     """Raised in the main thread to break off an import when the process is told to stop."""
 
 
-class LastResort:
+class ExitDeadline:
     """Ends the process at a deadline. Does nothing until it is started."""
 
     def __init__(self) -> None:
@@ -165,7 +165,7 @@ class LastResort:
         """Start to watch the deadline."""
         threading.Thread(target=self._watch, name="buquet-last-resort", daemon=True).start()
 
-    def within(self, seconds: float, code: int) -> None:
+    def exit_within(self, seconds: float, code: int) -> None:
         """Exit with this code, unless the process ends by itself within some seconds.
 
         An earlier deadline stays in force. Only the exit code can be updated.
@@ -187,19 +187,19 @@ class LastResort:
         os._exit(self._code)
 
 
-last_resort = LastResort()
+exit_deadline = ExitDeadline()
 """The one of this process. `run_and_exit` starts it, but not within a test."""
 
 
 def _report() -> None:
-    waited_for = ", ".join(_leftovers()) or "an exit handler or a child process"
+    waited_for = ", ".join(_blocking_threads()) or "an exit handler or a child process"
     with suppress(OSError):
         os.write(
             2, f"buquet: The process did not exit on its own. Blocked by: {waited_for}.\n".encode()
         )
 
 
-def _leftovers() -> Iterator[str]:
+def _blocking_threads() -> Iterator[str]:
     """Name the threads that keep the process alive, and the user code that each is running."""
     frames = sys._current_frames()  # noqa: SLF001 -- the only way to see where a thread is
     for thread in threading.enumerate():
@@ -211,13 +211,13 @@ def _leftovers() -> Iterator[str]:
 def _user_code(frame: FrameType | None) -> str | None:
     while frame is not None:
         path = frame.f_code.co_filename
-        if not path.startswith(_NOT_OF_THE_USER):
+        if not path.startswith(_LIBRARY_PATHS):
             return f"{path}:{frame.f_lineno} ({frame.f_code.co_name})"
         frame = frame.f_back
     return None
 
 
-_NOT_OF_THE_USER = (
+_LIBRARY_PATHS = (
     f"{sysconfig.get_path('stdlib')}/",
     f"{Path(__file__).parents[1]}/",
     "<frozen ",

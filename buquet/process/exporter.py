@@ -48,7 +48,7 @@ def serve(port: int | None, host: str, registry: CollectorRegistry = REGISTRY) -
 
 
 @contextmanager
-def serving_sums(port: int | None, host: str) -> Iterator[Callable[[int], dict[str, str]]]:
+def serving_totals(port: int | None, host: str) -> Iterator[Callable[[int], dict[str, str]]]:
     """Serve the sums of several processes, if a port is given.
 
     Yields:
@@ -64,7 +64,7 @@ def serving_sums(port: int | None, host: str) -> Iterator[Callable[[int], dict[s
         yield lambda number: {FOLDER: folder, NUMBER: str(number)}
 
 
-def count_with_others() -> None:
+def use_shared_files() -> None:
     """Count in the files of this process's number, if the supervisor has assigned one."""
     number, pid = os.environ.pop(NUMBER, None), os.getpid()
     if number is None:
@@ -77,6 +77,6 @@ def count_with_others() -> None:
     values.ValueClass = values.MultiProcessValue(name)
 
 
-def count_alone() -> None:
+def use_memory() -> None:
     """Count in memory. Each child of a worker would otherwise leave files in the shared folder."""
     values.ValueClass = values.MutexValue

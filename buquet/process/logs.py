@@ -84,7 +84,7 @@ class JsonFormatter(_Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Write a record with its `extra` fields. Our own are left out where they are None."""
-        told: dict[str, Any] = {
+        values: dict[str, Any] = {
             "time": rfc3339(datetime.fromtimestamp(record.created, UTC)),
             "level": record.levelname,
             "logger": record.name,
@@ -96,7 +96,7 @@ class JsonFormatter(_Formatter):
             "exc": self.formatException(record.exc_info) if record.exc_info else record.exc_text,
             "stack": record.stack_info,
         }
-        line = {name: value for name, value in told.items() if value is not None}
+        line = {name: value for name, value in values.items() if value is not None}
         for name, value in vars(record).items():
             if name not in _NOT_EXTRA and name not in ("task_id", "task_type"):
                 line[f"extra_{name}" if name in line else str(name)] = _as_json(value)
@@ -133,8 +133,8 @@ class StderrHandler(logging.Handler):
 
 def _notice(dropped: int) -> logging.LogRecord:
     text = "%s dropped: stderr was full, and nobody read it."
-    told = (texts.count(dropped, "log line", "log lines"),)
-    return logging.LogRecord(__name__, logging.WARNING, __file__, 0, text, told, None)
+    values = (texts.count(dropped, "log line", "log lines"),)
+    return logging.LogRecord(__name__, logging.WARNING, __file__, 0, text, values, None)
 
 
 def log_to_stderr(

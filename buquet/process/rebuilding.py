@@ -23,7 +23,7 @@ from buquet.client.registry import Registry
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler
 from buquet.handlers.hooks import Hook
-from buquet.process.loading import explained
+from buquet.process.loading import explaining_import_errors
 from buquet.store.location import url_of
 from buquet.worker.execute.isolation.blueprint import Blueprint, HandlerReference, Parts, Script
 from buquet.worker.execute.isolation.references import SCRIPT, NotImportable, Reference, name_of
@@ -41,7 +41,7 @@ def rebuild(blueprint: Blueprint) -> Parts:
     sys.argv = blueprint.argv
     with suppress(OSError):  # a handler in a thread may have taken the worker elsewhere
         os.chdir(blueprint.folder)
-    with explained("__main__"):
+    with explaining_import_errors("__main__"):
         if blueprint.script is not None:
             _import_script(blueprint.script)
         worker = _worker(blueprint)

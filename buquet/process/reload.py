@@ -14,7 +14,7 @@ from buquet.worker.execute.tracebacks import is_installed
 
 logger = logging.getLogger(__name__)
 
-LOOK_EVERY = 0.5
+POLL_SECONDS = 0.5
 """Seconds between two checks of the files: there are a few hundred of them at most."""
 
 
@@ -45,7 +45,7 @@ class SourceWatcher:
         """Wait until something has changed."""
         self._thread.join()
 
-    def look(self) -> Path | None:
+    def find_change(self) -> Path | None:
         """Return a file that has changed since it was first seen."""
         for path in self._files():
             stamp = _stamp(path)
@@ -54,8 +54,8 @@ class SourceWatcher:
         return None
 
     def _run(self) -> None:
-        while self.changed is None and not self._stop.wait(LOOK_EVERY):
-            self.changed = self.look()
+        while self.changed is None and not self._stop.wait(POLL_SECONDS):
+            self.changed = self.find_change()
         if self.changed is not None:
             logger.info("%s has changed.", self.changed.name)
             self._on_change()
@@ -70,7 +70,7 @@ def sources() -> set[Path]:
     return {Path(name) for name in names if name and not is_installed(name)}
 
 
-def culprits(error: BaseException) -> set[Path]:
+def files_in_traceback(error: BaseException) -> set[Path]:
     """Return the files that were involved in an error: any of them may need a fix."""
     found: set[Path] = set()
     cause: BaseException | None = error

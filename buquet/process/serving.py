@@ -6,7 +6,7 @@ import signal
 import sys
 
 from buquet.process import exporter, lifeline, starting, stdout
-from buquet.process.exits import DONE, Leave
+from buquet.process.exits import DONE, ExitProcess
 from buquet.process.loading import require_current_folder
 from buquet.process.service import Service
 from buquet.process.supervisor import Plan, Supervisor
@@ -20,7 +20,7 @@ def serve(service: Service) -> None:
         BuquetError: if the worker can't be loaded, or can't go on.
     """
     require_current_folder()
-    _heed_children()
+    _restore_sigchld()
     if service.folder is not None and str(service.folder) not in sys.path:
         sys.path.append(str(service.folder))
     supervisor = lifeline.take()
@@ -31,7 +31,7 @@ def serve(service: Service) -> None:
         return
     from buquet.process.worker_process import WorkerProcess  # noqa: PLC0415 -- not for a supervisor
 
-    exporter.count_with_others()
+    exporter.use_shared_files()
 
     def set_up() -> None:
         service.set_up_logging(with_pid=supervisor is not None)
@@ -42,7 +42,7 @@ def serve(service: Service) -> None:
 
 
 def _supervise(service: Service) -> None:
-    with exporter.serving_sums(service.metrics_port, service.metrics_host) as environment:
+    with exporter.serving_totals(service.metrics_port, service.metrics_host) as environment:
         plan = Plan(
             command=lambda number: [service.of_process(number).to_json()],
             processes=service.processes or 1,
@@ -52,15 +52,15 @@ def _supervise(service: Service) -> None:
             health_file=service.settings.get("health_file"),
         )
         supervisor = Supervisor(plan)
-        with stdout.for_json_alone(service.as_json):
+        with stdout.reserved_for_json(service.as_json):
             code = supervisor.run()
     if service.as_json:
         stdout.say_json({"processes": plan.processes, **supervisor.counters})
     if code != DONE:
-        raise Leave(code)
+        raise ExitProcess(code)
 
 
-def _heed_children() -> None:
+def _restore_sigchld() -> None:
     """Stop ignoring SIGCHLD. Some parents ignore it, which is inherited and hides exit codes."""
     number = getattr(signal, "SIGCHLD", None)
     if number is not None and signal.getsignal(number) is signal.SIG_IGN:

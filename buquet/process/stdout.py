@@ -30,7 +30,7 @@ def say_json(value: Any, *, on_one_line: bool = False) -> None:
 
 
 @contextmanager
-def for_json_alone(is_asked: bool) -> Iterator[None]:
+def reserved_for_json(is_asked: bool) -> Iterator[None]:
     """Within this block, send to stderr what users' code prints, if stdout is to have only JSON."""
     if not is_asked or None in (sys.stdout, sys.stderr):
         yield

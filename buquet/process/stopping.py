@@ -22,7 +22,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from buquet.clock import Clock, Event, SystemClock
-from buquet.process.exits import TIDY_SECONDS, last_resort
+from buquet.process.exits import CLEANUP_SECONDS, exit_deadline
 from buquet.process.lifeline import NOW, Lifeline
 from buquet.worker.signals import answering
 
@@ -94,7 +94,9 @@ class StopRequests:
 
 
 @contextmanager
-def hearing(requests: StopRequests, on_main: Callable[[], None] = lambda: None) -> Iterator[None]:
+def handling_signals(
+    requests: StopRequests, on_main: Callable[[], None] = lambda: None
+) -> Iterator[None]:
     """Handle the signals that ask a process to stop. Call it on the main thread only.
 
     One that is ignored, such as SIGHUP under `nohup`, stays so.
@@ -126,7 +128,7 @@ def hearing(requests: StopRequests, on_main: Callable[[], None] = lambda: None) 
 
 
 @contextmanager
-def until_told_to_stop(clock: Clock, code: int) -> Iterator[Event]:
+def stop_on_signal(clock: Clock, code: int) -> Iterator[Event]:
     """Yield an event that a signal sets, for work that can stop between two steps.
 
     Args:
@@ -136,10 +138,10 @@ def until_told_to_stop(clock: Clock, code: int) -> Iterator[Event]:
     stop = clock.event()
 
     def on_request(count: int) -> None:
-        last_resort.within(TIDY_SECONDS if count == GRACEFULLY else 0, code)
+        exit_deadline.exit_within(CLEANUP_SECONDS if count == GRACEFULLY else 0, code)
         stop.set()
 
-    with hearing(StopRequests(on_request)):
+    with handling_signals(StopRequests(on_request)):
         yield stop
 
 

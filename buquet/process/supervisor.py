@@ -32,6 +32,7 @@ from buquet.concurrency.backoff import backoff_seconds
 from buquet.process import lifeline
 from buquet.process.exits import (
     AT_ONCE_SECONDS,
+    CLEANUP_SECONDS,
     DONE,
     EXIT_SECONDS,
     FAILED,
@@ -39,13 +40,19 @@ from buquet.process.exits import (
     LEFT,
     NO_STORE,
     REPLACE,
-    TIDY_SECONDS,
     USAGE,
 )
 from buquet.process.lifeline import Lifeline
-from buquet.process.stopping import AT_ONCE, GRACEFULLY, HINT, SIGNALS, StopRequests, hearing
+from buquet.process.stopping import (
+    AT_ONCE,
+    GRACEFULLY,
+    HINT,
+    SIGNALS,
+    StopRequests,
+    handling_signals,
+)
 from buquet.worker import health
-from buquet.worker.execute.processes import ending, python_command
+from buquet.worker.execute.processes import describe_exit, python_command
 
 logger = logging.getLogger(__name__)
 
@@ -53,20 +60,20 @@ PATH_VARIABLE = "BUQUET_SUPERVISOR_PATH"
 """Gives a process the supervisor's `sys.path`, which `manage.py` may have extended."""
 
 FIRST_DELAY = 0.5
-LONGEST_DELAY = 30.0
+MAX_DELAY = 30.0
 """Seconds until a process that died is replaced: at first, and at most."""
 
-LONG_LIFE = 60.0
+STABLE_SECONDS = 60.0
 """The delay starts at its first value again after a process has lived for this many seconds."""
 
 MARGIN = 2.0
 """How many seconds after its own deadline a process is killed."""
 
-LOOK_EVERY = 1.0
+POLL_SECONDS = 1.0
 """Seconds between two checks for messages and health files."""
 
 
-MOST_SILENT_LOOKS = 600
+MAX_SILENT_POLLS = 600
 """A process that has been silent for this many checks, about ten minutes, is killed: a handler, in
 a regular expression for example, keeps the interpreter from running anything else, so no timeout,
 heartbeat or signal gets through. Checks are counted, not seconds, since the whole machine may have
@@ -108,11 +115,11 @@ class Slot:
     """The grace period that its process has reported, in seconds."""
     kill_at: float = math.inf
     """When its process is killed, if it is still running."""
-    meant: int | None = None
+    announced_code: int | None = None
     """The exit code that its process has announced."""
-    silent_looks: int = 0
+    silent_polls: int = 0
     """For how many checks in a row its process has been silent."""
-    born_at: float = 0.0
+    started_at: float = 0.0
     start_at: float | None = 0.0
     """When to start the next process. None while one is running, or if there is to be none."""
     failures: int = 0
@@ -125,9 +132,9 @@ class Slot:
 
     def next_delay(self, now: float) -> float:
         """Return how long to wait before the replacement starts: longer each time."""
-        if now - self.born_at >= LONG_LIFE:
+        if now - self.started_at >= STABLE_SECONDS:
             self.failures = 0
-        delay = backoff_seconds(self.failures, first=FIRST_DELAY, longest=LONGEST_DELAY)
+        delay = backoff_seconds(self.failures, first=FIRST_DELAY, longest=MAX_DELAY)
         self.failures += 1
         return delay
 
@@ -156,14 +163,14 @@ class Supervisor:
             The exit code: 0 if all of them ended normally.
         """
         requests = StopRequests(lambda count: self._mail.put(partial(self._on_stop, count)))
-        with hearing(requests), self._reaping():
+        with handling_signals(requests), self._reaping():
             while not all(slot.is_over for slot in self._slots):
-                self._start_those_due()
+                self._start_due_slots()
                 self._act_on_mail()
                 for slot in self._slots:
-                    self._hear(slot)
+                    self._read_messages(slot)
                     self._kill_if_late(slot)
-                self._reap_strangers()
+                self._reap_orphans()
                 self.plan.touch_health_file()
         logger.info("All processes have exited.")
         if self._code == LEFT and self.counters["died"]:
@@ -174,14 +181,14 @@ class Supervisor:
 
     # --- what is to be done
 
-    def _start_those_due(self) -> None:
+    def _start_due_slots(self) -> None:
         for slot in self._slots:
             if slot.start_at is not None and slot.start_at <= self.clock.monotonic():
                 self._start(slot)
 
     def _start(self, slot: Slot) -> None:
-        slot.start_at, slot.born_at = None, self.clock.monotonic()
-        slot.kill_at, slot.meant, slot.silent_looks = math.inf, None, 0
+        slot.start_at, slot.started_at = None, self.clock.monotonic()
+        slot.kill_at, slot.announced_code, slot.silent_polls = math.inf, None, 0
         try:
             slot.process, slot.line = self._spawn(slot.number)
         except OSError as error:  # no memory, or no more processes: that may pass
@@ -200,13 +207,13 @@ class Supervisor:
 
     def _spawn(self, number: int) -> tuple[subprocess.Popen[bytes], Lifeline]:
         ours, theirs = socket.socketpair()
-        told = {**self.plan.environment(number), lifeline.VARIABLE: str(theirs.fileno())}
-        told[PATH_VARIABLE] = os.pathsep.join(map(str, sys.path))
+        variables = {**self.plan.environment(number), lifeline.VARIABLE: str(theirs.fileno())}
+        variables[PATH_VARIABLE] = os.pathsep.join(map(str, sys.path))
         with theirs:
             process = subprocess.Popen(  # noqa: S603 -- this very program, with the options that it was given
                 [*python_command(), "-m", "buquet.process", *self.plan.command(number)],
                 stdin=subprocess.DEVNULL,
-                env=os.environ | told,
+                env=os.environ | variables,
                 pass_fds=(theirs.fileno(),),
                 # A group of its own: Ctrl-C is for the supervisor, which passes it on once.
                 process_group=0,
@@ -228,14 +235,14 @@ class Supervisor:
         moments = [slot.start_at for slot in self._slots if slot.start_at is not None]
         moments += [slot.kill_at for slot in self._slots]
         now = self.clock.monotonic()
-        return min([LOOK_EVERY, *(max(moment - now, 0.0) for moment in moments)])
+        return min([POLL_SECONDS, *(max(moment - now, 0.0) for moment in moments)])
 
     def _kill_if_late(self, slot: Slot) -> None:
         if slot.process is not None and slot.kill_at <= self.clock.monotonic():
             slot.kill_at = math.inf
             logger.warning("Process %d did not exit; killing it.", slot.number)
             slot.process.kill()
-        elif slot.process is not None and slot.silent_looks == MOST_SILENT_LOOKS:
+        elif slot.process is not None and slot.silent_polls == MAX_SILENT_POLLS:
             logger.warning(
                 "Process %d is frozen by one of its tasks; killing it. "
                 "The task will be retried if it has retries left.",
@@ -243,7 +250,7 @@ class Supervisor:
             )
             slot.process.kill()
 
-    def _limit(self, slot: Slot, seconds: float) -> None:
+    def _kill_after(self, slot: Slot, seconds: float) -> None:
         """Kill a process if it is still running after this time and a margin."""
         slot.kill_at = min(slot.kill_at, self.clock.monotonic() + seconds + MARGIN)
 
@@ -259,37 +266,37 @@ class Supervisor:
             if slot.process is None or slot.line is None:
                 continue
             if count == GRACEFULLY:
-                self._limit(slot, slot.grace + TIDY_SECONDS)
-                slot.line.say(lifeline.STOP)
+                self._kill_after(slot, slot.grace + CLEANUP_SECONDS)
+                slot.line.send(lifeline.STOP)
             elif count == AT_ONCE:
-                self._limit(slot, AT_ONCE_SECONDS)
-                slot.line.say(lifeline.NOW)
+                self._kill_after(slot, AT_ONCE_SECONDS)
+                slot.line.send(lifeline.NOW)
             else:
                 slot.kill_at = self.clock.monotonic()
 
-    def _hear(self, slot: Slot) -> None:
-        slot.silent_looks += 1
-        for word, *more in slot.line.heard() if slot.line else ():
-            slot.silent_looks = 0
+    def _read_messages(self, slot: Slot) -> None:
+        slot.silent_polls += 1
+        for word, *more in slot.line.poll() if slot.line else ():
+            slot.silent_polls = 0
             if word == lifeline.GRACE:
                 slot.grace = float(more[0])
                 if self._stops:  # it was told to stop before it could say this
                     slot.kill_at = math.inf
-                    self._limit(slot, slot.grace + TIDY_SECONDS)
+                    self._kill_after(slot, slot.grace + CLEANUP_SECONDS)
             elif word == lifeline.ENDING:
-                self._limit(slot, slot.grace + TIDY_SECONDS)
+                self._kill_after(slot, slot.grace + CLEANUP_SECONDS)
             elif word == lifeline.EXIT:
-                slot.meant = int(more[0])
-                self._limit(slot, EXIT_SECONDS)
+                slot.announced_code = int(more[0])
+                self._kill_after(slot, EXIT_SECONDS)
 
     def _on_end(self, slot: Slot, code: int) -> None:
-        self._hear(slot)
+        self._read_messages(slot)
         if slot.line is not None:
             slot.line.close()
         slot.process = slot.line = None
         if self._stops:
-            self._note_last(slot, code)
-        elif slot.meant != code:
+            self._note_exit_during_stop(slot, code)
+        elif slot.announced_code != code:
             if self.plan.is_burst:  # its tasks can be claimed once its lease has run out
                 self._code = max(self._code, LEFT)
             self._start_later(slot, code)
@@ -298,20 +305,20 @@ class Supervisor:
         elif code in (DONE, LEFT) and self.plan.is_burst:
             self._code = max(self._code, code)
             logger.info("Process %d exited: nothing is due.", slot.number)
-        elif self._is_hopeless(code):
+        elif self._is_fatal(code):
             self._code = code
             self._on_stop(GRACEFULLY)
         else:
             self._start_later(slot, code)
 
-    def _note_last(self, slot: Slot, code: int) -> None:
+    def _note_exit_during_stop(self, slot: Slot, code: int) -> None:
         # A process that has not installed its signal handlers yet dies of the signal, with no task.
         if code not in (DONE, LEFT, REPLACE, INTERRUPTED) and -code not in SIGNALS:
-            logger.warning("Process %d %s.", slot.number, ending(code))
+            logger.warning("Process %d %s.", slot.number, describe_exit(code))
             self.counters["died"] += 1
             self._code = self._code or FAILED
 
-    def _is_hopeless(self, code: int) -> bool:
+    def _is_fatal(self, code: int) -> bool:
         """Return whether a replacement would only fail in the same way."""
         if code == USAGE:
             return not self.plan.is_reloaded
@@ -322,8 +329,8 @@ class Supervisor:
         slot.start_at = self.clock.monotonic() + delay
         self.counters["died"] += code != DONE
         level = logging.INFO if code == DONE else logging.WARNING
-        told = "Process %d %s; another will replace it in %g s."
-        logger.log(level, told, slot.number, ending(code), delay)
+        text = "Process %d %s; another will replace it in %g s."
+        logger.log(level, text, slot.number, describe_exit(code), delay)
 
     # --- the duties of process 1
 
@@ -333,13 +340,13 @@ class Supervisor:
         if not _is_process_1():
             yield
             return
-        before = signal.signal(signal.SIGCHLD, lambda *_: self._mail.put(self._reap_strangers))
+        before = signal.signal(signal.SIGCHLD, lambda *_: self._mail.put(self._reap_orphans))
         try:
             yield
         finally:
             signal.signal(signal.SIGCHLD, before)
 
-    def _reap_strangers(self) -> None:
+    def _reap_orphans(self) -> None:
         """As process 1, reap the orphans that have ended."""
         if not _is_process_1():
             return

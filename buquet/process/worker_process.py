@@ -20,21 +20,21 @@ from buquet.errors import BuquetError, ConfigurationError
 from buquet.process import exporter, lifeline, stderr, stdout
 from buquet.process.exits import (
     AT_ONCE_SECONDS,
+    CLEANUP_SECONDS,
     DONE,
     EXIT_SECONDS,
     FAILED,
     LEFT,
     REPLACE,
-    TIDY_SECONDS,
-    Leave,
-    last_resort,
+    ExitProcess,
+    exit_deadline,
     one_line,
 )
 from buquet.process.lifeline import Lifeline
 from buquet.process.loading import load_worker
-from buquet.process.reload import SourceWatcher, culprits
+from buquet.process.reload import SourceWatcher, files_in_traceback
 from buquet.process.service import Service
-from buquet.process.stopping import AT_ONCE, GRACEFULLY, HINT, WAKE, StopRequests, hearing
+from buquet.process.stopping import AT_ONCE, GRACEFULLY, HINT, WAKE, StopRequests, handling_signals
 from buquet.store.location import open_store, url_of
 from buquet.worker import RunReport, Worker
 from buquet.worker.execute.processes import current_folder
@@ -61,29 +61,31 @@ class WorkerProcess:
     """The URL that was given, before the module could change the environment."""
     _worker: Worker | None = field(default=None, init=False)
     _is_running: bool = field(default=False, init=False)
-    _must_leave: bool = field(default=False, init=False)
+    _must_exit: bool = field(default=False, init=False)
 
     def run(self) -> None:
         """Load the worker, and run it until it is done or told to stop."""
         burst, reload = self.service.burst, self.service.reload
         requests = StopRequests(self._stop)
         with (
-            hearing(requests, on_main=self._leave_if_told),
-            stdout.for_json_alone(self.service.as_json),
+            handling_signals(requests, on_main=self._exit_if_requested),
+            stdout.reserved_for_json(self.service.as_json),
         ):
             if self.supervisor is not None:
                 requests.follow(self.supervisor)
-                threading.Thread(target=self._show_life, name="buquet-alive", daemon=True).start()
+                threading.Thread(
+                    target=self._send_keepalives, name="buquet-alive", daemon=True
+                ).start()
             worker = self._worker = self._load(reload=reload)
             self._tell_supervisor(lifeline.GRACE, worker.settings.grace.total_seconds())
             with worker.queue:
                 run = self._run_until_changed if reload else self._run
                 report = run(worker, burst=burst)
-        self._sum_up(worker, report)
+        self._report_totals(worker, report)
         if report.has_done_enough and self.supervisor is not None:
-            raise Leave(REPLACE)
+            raise ExitProcess(REPLACE)
         if burst and report.left:
-            raise Leave(LEFT)
+            raise ExitProcess(LEFT)
 
     # --- its phases
 
@@ -96,17 +98,17 @@ class WorkerProcess:
             if not reload:
                 raise
             # Watch before the error is shown: nobody can be faster.
-            with SourceWatcher(lambda: None, more=culprits(error)) as watcher:
+            with SourceWatcher(lambda: None, more=files_in_traceback(error)) as watcher:
                 stderr.error(one_line(str(error)))
                 watcher.wait()
-            raise Leave(REPLACE) from error
+            raise ExitProcess(REPLACE) from error
         self.set_up()
         worker.settings = evolve(
             worker.settings,
             **self.service.settings,
             handles_signals=False,
             on_ending=self._on_ending,
-            on_starting=partial(self._say_what_is_served, worker),
+            on_starting=partial(self._log_startup, worker),
             factory=partial(_load_in_child, self.service, folder, self.supervisor is not None),
         )
         return worker
@@ -117,7 +119,7 @@ class WorkerProcess:
 
     def _run_until_changed(self, worker: Worker, *, burst: bool) -> RunReport:
         def on_change() -> None:
-            last_resort.within(self._grace + TIDY_SECONDS, REPLACE)
+            exit_deadline.exit_within(self._grace + CLEANUP_SECONDS, REPLACE)
             worker.stop()
 
         report = RunReport(left=0)
@@ -129,11 +131,11 @@ class WorkerProcess:
                 stderr.error(one_line(str(error)))
                 watcher.wait()
         if watcher.changed is not None:
-            last_resort.within(RELOAD_SECONDS, REPLACE)
-            raise Leave(REPLACE)
+            exit_deadline.exit_within(RELOAD_SECONDS, REPLACE)
+            raise ExitProcess(REPLACE)
         return report
 
-    def _say_what_is_served(self, worker: Worker) -> None:
+    def _log_startup(self, worker: Worker) -> None:
         store = url_of(worker.queue.store)
         logger.info(
             "Serving %s from %s with %s.",
@@ -152,13 +154,13 @@ class WorkerProcess:
                 store,
             )
 
-    def _sum_up(self, worker: Worker, report: RunReport) -> None:
+    def _report_totals(self, worker: Worker, report: RunReport) -> None:
         if self.service.as_json:
             stdout.say_json({"worker": worker.id, "left": report.left, **report.done})
         else:
-            told = [f"{number:,} {event}" for event, number in sorted(report.done.items())]
-            told += [f"{report.left:,} left for later"] if report.left else []
-            logger.info("Tasks: %s.", ", ".join(told) or "none")
+            counts = [f"{number:,} {event}" for event, number in sorted(report.done.items())]
+            counts += [f"{report.left:,} left for later"] if report.left else []
+            logger.info("Tasks: %s.", ", ".join(counts) or "none")
 
     # --- its end
 
@@ -168,31 +170,31 @@ class WorkerProcess:
         return grace.total_seconds()
 
     def _on_ending(self) -> None:
-        last_resort.within(self._grace + TIDY_SECONDS, FAILED)
+        exit_deadline.exit_within(self._grace + CLEANUP_SECONDS, FAILED)
         self._tell_supervisor(lifeline.ENDING)
 
     def _stop(self, count: int) -> None:
         """Act on a request to stop. Set the deadline first, since the rest may hang."""
         if not self._is_running:
-            last_resort.within(EXIT_SECONDS if count == GRACEFULLY else 0, DONE)
-            self._must_leave = True
+            exit_deadline.exit_within(EXIT_SECONDS if count == GRACEFULLY else 0, DONE)
+            self._must_exit = True
             signal.pthread_kill(threading.main_thread().ident or 0, WAKE)
         elif count == GRACEFULLY:
-            last_resort.within(self._grace + TIDY_SECONDS, FAILED)
+            exit_deadline.exit_within(self._grace + CLEANUP_SECONDS, FAILED)
             self._stop_worker(at_once=False)
-            logger.info("%s", self._what_runs())
+            logger.info("%s", self._stopping_message())
         elif count == AT_ONCE:
-            last_resort.within(AT_ONCE_SECONDS, FAILED)
+            exit_deadline.exit_within(AT_ONCE_SECONDS, FAILED)
             self._stop_worker(at_once=True)
             logger.info("Stopping at once: releasing running tasks.")
         else:
-            last_resort.within(0, FAILED)
+            exit_deadline.exit_within(0, FAILED)
 
     def _stop_worker(self, *, at_once: bool) -> None:
         if self._worker is not None:
             self._worker.stop(at_once=at_once)
 
-    def _what_runs(self) -> str:
+    def _stopping_message(self) -> str:
         number = len(self._worker.running) if self._worker else 0
         if not number:
             return "Stopping: no task is running."
@@ -201,20 +203,20 @@ class WorkerProcess:
         hint = "" if self.supervisor else HINT
         return f"Stopping: {texts.count(number, 'task')} {have} {grace} to finish.{hint}"
 
-    def _leave_if_told(self) -> None:
+    def _exit_if_requested(self) -> None:
         """Break off an import that hangs. Only a signal handler on the main thread can do that."""
-        if self._must_leave:
-            self._must_leave = False
-            raise Leave(DONE)
+        if self._must_exit:
+            self._must_exit = False
+            raise ExitProcess(DONE)
 
-    def _show_life(self) -> None:
+    def _send_keepalives(self) -> None:
         while True:
             self._tell_supervisor(lifeline.ALIVE)
             SystemClock().sleep(ALIVE_EVERY)
 
     def _tell_supervisor(self, *words: object) -> None:
         if self.supervisor is not None:
-            self.supervisor.say(*words)
+            self.supervisor.send(*words)
 
 
 def _load_in_child(service: Service, folder: str, is_supervised: bool) -> Worker:
@@ -223,7 +225,7 @@ def _load_in_child(service: Service, folder: str, is_supervised: bool) -> Worker
         os.chdir(folder)
     stdout.escape_unencodable()
     if is_supervised:
-        exporter.count_alone()
+        exporter.use_memory()
     worker = load_worker(service.target)
     service.set_up_logging(with_pid=is_supervised)
     return worker

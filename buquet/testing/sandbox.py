@@ -42,9 +42,9 @@ class Sandbox:
     cleanups: ExitStack = field(factory=ExitStack)
 
 
-_of_pytest: list[Sandbox] = []
-_of_unittest: WeakKeyDictionary[object, Sandbox] = WeakKeyDictionary()
-_used: WeakSet[MemoryStore] = WeakSet()
+_pytest_sandboxes: list[Sandbox] = []
+_unittest_sandboxes: WeakKeyDictionary[object, Sandbox] = WeakKeyDictionary()
+_memory_stores: WeakSet[MemoryStore] = WeakSet()
 """The sites' stores in memory, which are emptied between tests."""
 _lock = threading.RLock()
 
@@ -70,21 +70,21 @@ class Redirect:
         if not isinstance(queue.store, MemoryStore):
             return sandbox.queue or queue
         with _lock:
-            _used.add(queue.store)
+            _memory_stores.add(queue.store)
         return queue if queue.immediate else sandbox.queue or queue
 
 
 @contextmanager
 def one_test(queue: Queue | None = None) -> Iterator[None]:
     """Mark the duration of a pytest test, or of the queue that it asks for."""
-    if not _of_pytest:
+    if not _pytest_sandboxes:
         _empty_stores()
-    _of_pytest.append(evolve(_current() or Sandbox(), queue=queue))
+    _pytest_sandboxes.append(evolve(_current() or Sandbox(), queue=queue))
     try:
         yield
     finally:
-        ended = _of_pytest.pop()
-        if not _of_pytest:
+        ended = _pytest_sandboxes.pop()
+        if not _pytest_sandboxes:
             ended.cleanups.close()
 
 
@@ -146,7 +146,9 @@ def worker_per_test(immediate: Immediate, make: Callable[[], Join]) -> Join:
 
 def is_test_run() -> bool:
     """Return whether pytest, unittest or `manage.py test` is running, even between tests."""
-    return bool(_of_pytest) or any(_module(each).startswith(_RUNNERS) for each in _main_stack())
+    return bool(_pytest_sandboxes) or any(
+        _module(each).startswith(_RUNNERS) for each in _main_stack()
+    )
 
 
 def in_memory(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -170,8 +172,8 @@ def add_missing(hooks: Iterable[Hook], target: list[Any]) -> None:
 
 
 def _current() -> Sandbox | None:
-    if _of_pytest:
-        return _of_pytest[-1]
+    if _pytest_sandboxes:
+        return _pytest_sandboxes[-1]
     for frame in _main_stack():
         if _module(frame) == "unittest.case" and frame.f_code.co_name in ("run", "debug"):
             return _sandbox_of(frame.f_locals["self"])
@@ -181,18 +183,18 @@ def _current() -> Sandbox | None:
 def _sandbox_of(test: Any) -> Sandbox:
     """Return the sandbox of a unittest test, which begins when it first asks for a queue."""
     with _lock:
-        if test not in _of_unittest:
-            _of_unittest[test] = Sandbox()
+        if test not in _unittest_sandboxes:
+            _unittest_sandboxes[test] = Sandbox()
             _empty_stores()
-            test.addCleanup(_of_unittest[test].cleanups.close)
+            test.addCleanup(_unittest_sandboxes[test].cleanups.close)
             test.addCleanup(_empty_stores)  # the next test may drain before it asks
-        return _of_unittest[test]
+        return _unittest_sandboxes[test]
 
 
 def _empty_stores() -> None:
     """Empty them in place, so that the workers and hooks of a test class stay attached."""
     with _lock:
-        for store in _used:
+        for store in _memory_stores:
             while page := store.list(""):
                 store.delete(each.key for each in page)
 

@@ -4,7 +4,7 @@ from typing import Any
 import pytest
 
 from buquet import Queue, TaskStatus
-from buquet.dashboard.widgets import short
+from buquet.dashboard.widgets import short_id
 
 Cli = Callable[..., Any]
 
@@ -34,8 +34,8 @@ def test_every_id_that_the_dashboard_shows_is_accepted(cli: Cli, queue: Queue) -
 
     assert cli("status", tasks[0].id[:8]).stdout.startswith(f"id: {tasks[0].id}\n")
     for task in (*tasks, queue.submit("a", unique=True)):
-        assert cli("status", short(task.id)).stdout.startswith(f"id: {task.id}\n")
-        cli("cancel", short(task.id))
+        assert cli("status", short_id(task.id)).stdout.startswith(f"id: {task.id}\n")
+        cli("cancel", short_id(task.id))
         assert queue.get(task.id).status is TaskStatus.CANCELLED
 
 

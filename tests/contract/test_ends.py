@@ -247,7 +247,7 @@ class Scene:
 
     def hang(self):
         self.patch.setattr(watchdog, "REACTION_SECONDS", 0.05)
-        self.patch.setattr(watchdog, "AGAIN_SECONDS", 0.05)
+        self.patch.setattr(watchdog, "RETRY_SECONDS", 0.05)
         self.over.wait(30)
 
 

@@ -604,7 +604,7 @@ def test_a_row_that_outlasts_its_task_makes_no_other(site, clock, key):
         assert (site.rows.count(), inputs()) == (0, [])
 
 
-@pytest.mark.parametrize("later", [1, receipts.KEPT + 2])
+@pytest.mark.parametrize("later", [1, receipts.MAX_RECEIPTS + 2])
 def test_a_debounce_ends_with_the_last_input(site, later):
     with store_down():
         site.submit(0, **DEBOUNCE)

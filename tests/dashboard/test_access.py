@@ -10,7 +10,7 @@ import pytest
 
 from buquet import ConfigurationError, Queue
 from buquet.dashboard import Dashboard, Viewer
-from buquet.dashboard.wsgi import LONGEST_FORM
+from buquet.dashboard.wsgi import MAX_FORM_BYTES
 from tests.dashboard.browser import HOST, Browser
 from tests.dashboard.conftest import TOKEN
 
@@ -186,7 +186,7 @@ def test_other_methods_are_refused(browser: Browser, method: str) -> None:
 
 def test_a_form_without_end_is_read_only_so_far(browser: Browser, queue: Queue) -> None:
     task = queue.submit("mail")
-    body = b"x=" + b"1" * LONGEST_FORM + f"&do=cancel&id={task.id}".encode()
+    body = b"x=" + b"1" * MAX_FORM_BYTES + f"&do=cancel&id={task.id}".encode()
 
     answer = browser.send("POST", "/queue/change", body, sec_fetch_site="same-origin")
 

@@ -10,8 +10,8 @@ import pytest
 
 from buquet import PermanentError, Queue, StoreUnavailable, Worker
 from buquet.dashboard import Dashboard
-from buquet.dashboard.snapshot import LOOK_EVERY
-from buquet.dashboard.tasks import MOST_REQUESTS
+from buquet.dashboard.snapshot import REFRESH_SECONDS
+from buquet.dashboard.tasks import MAX_REQUESTS
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import TASK, claim, record
@@ -61,7 +61,7 @@ def test_fifty_open_pages_cost_as_much_as_one(
         assert spent(store) == {"list": 5, "get": 3}
         assert browser.open("/queue").status == 200
         assert not spent(store)
-        clock.advance(LOOK_EVERY)
+        clock.advance(REFRESH_SECONDS)
 
 
 def test_a_look_that_costs_much_is_not_taken_again_soon(
@@ -75,7 +75,7 @@ def test_a_look_that_costs_much_is_not_taken_again_soon(
 
     assert browser.open("/queue").status == 200
     assert spent(store).total() > 200
-    clock.advance(LOOK_EVERY)
+    clock.advance(REFRESH_SECONDS)
     assert browser.open("/queue").status == 200
     assert not spent(store)
 
@@ -111,13 +111,13 @@ def test_a_store_that_is_unavailable_is_asked_once_for_all(
 def test_a_search_for_what_is_rare_ends_and_says_so(
     browser: Browser, queue: Queue, store: FaultyStore
 ) -> None:
-    for _ in range(MOST_REQUESTS + 10):
+    for _ in range(MAX_REQUESTS + 10):
         queue.submit("mail")
     spent(store)
 
     page = browser.open("/queue/tasks?status=pending&error=never")
 
-    assert spent(store).total() <= MOST_REQUESTS
+    assert spent(store).total() <= MAX_REQUESTS
     assert "Nothing yet in the first 249 tasks. Search further" in page.text
     assert "No tasks match" not in page.text
 

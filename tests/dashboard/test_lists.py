@@ -109,7 +109,7 @@ def test_tasks_without_an_attempt_are_those_with_the_fewest(browser: Browser, qu
 def test_of_many_tasks_only_the_latest_are_sorted_and_it_says_so(
     browser: Browser, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tasks, "MOST_SORTED", 3)
+    monkeypatch.setattr(tasks, "MAX_SORTED", 3)
     queue.submit_many([("mail", n) for n in range(4)])
 
     page = browser.open("/queue/tasks?sort=Type")
@@ -228,8 +228,8 @@ def test_a_task_is_found_by_its_id(browser: Browser, queue: Queue) -> None:
 def test_what_takes_too_long_goes_on_with_another_click(
     browser: Browser, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(changes, "AT_A_TIME", 2)
-    monkeypatch.setattr(changes, "LONGEST", 0.0)
+    monkeypatch.setattr(changes, "CHUNK_SIZE", 2)
+    monkeypatch.setattr(changes, "TIME_LIMIT", 0.0)
     fail(queue, 1, 2, 3)
     form = [("which", "all"), ("do", "resubmit")]
 
@@ -343,8 +343,8 @@ def test_several_queues_are_shown_side_by_side(queue: Queue) -> None:
 @pytest.mark.parametrize("action", ["resubmit", "replay"])
 @pytest.mark.parametrize("which", ["all", "selected"])
 def test_continue_keeps_the_deadline_and_does_the_rest(browser, queue, monkeypatch, action, which):
-    monkeypatch.setattr(changes, "AT_A_TIME", 2)
-    monkeypatch.setattr(changes, "LONGEST", 0.0)
+    monkeypatch.setattr(changes, "CHUNK_SIZE", 2)
+    monkeypatch.setattr(changes, "TIME_LIMIT", 0.0)
     ids = [("id", each) for each in fail(queue, 1, 2, 3)]
 
     first = browser.post("/queue/change", [("which", which), ("do", action), ("ttl", "1h"), *ids])

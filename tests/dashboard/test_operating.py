@@ -12,7 +12,7 @@ from buquet import Limit, Queue, Registry, Worker
 from buquet.cli.commands import top
 from buquet.core.keys import minute_of
 from buquet.core.records import Ended
-from buquet.dashboard.widgets import short
+from buquet.dashboard.widgets import short_id
 from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import record
 from tests.dashboard.browser import Browser
@@ -22,7 +22,7 @@ HOUR = timedelta(hours=1)
 
 def test_the_short_id_of_a_list_leads_to_its_task(browser: Browser, queue: Queue) -> None:
     for task in queue.submit_many([("mail", number) for number in range(3)]):
-        assert browser.open(f"/queue/tasks?task={quote(short(task.id))}").url.endswith(task.id)
+        assert browser.open(f"/queue/tasks?task={quote(short_id(task.id))}").url.endswith(task.id)
 
 
 def test_none_is_a_deadline(browser: Browser, queue: Queue) -> None:
@@ -115,11 +115,11 @@ def test_dependencies_link_both_ways_and_are_replayed_together(
     album = queue.submit("publish", depends_on=part)
 
     assert (
-        f"0 of 1 completed pending resize {short(part.id)}"
+        f"0 of 1 completed pending resize {short_id(part.id)}"
         in browser.open(f"/queue/tasks/{album.id}").text
     )
     assert (
-        f"Needed by waiting publish {short(album.id)}"
+        f"Needed by waiting publish {short_id(album.id)}"
         in browser.open(f"/queue/tasks/{part.id}").text
     )
     listed = browser.open("/queue/tasks?only=waiting").html
@@ -165,7 +165,7 @@ def test_running_tasks_have_names_also_if_their_worker_reports_none(browser, que
     store = FaultyStore(queue.store)
     inspector = Queue(store).inspector
 
-    assert f"{short(ids[0])} job0" in browser.open("/queue").text
+    assert f"{short_id(ids[0])} job0" in browser.open("/queue").text
     assert f"{ids[0]}  job0  old" in map(str, top._screen(queue, 100))
     inspector.named([evolve(old, names=dict.fromkeys(ids, "job"))])
     assert not store.calls

@@ -34,7 +34,7 @@ class Heard:
 
 
 @pytest.fixture
-def heard() -> Heard:
+def poll() -> Heard:
     return Heard()
 
 
@@ -102,9 +102,9 @@ def test_a_stop_that_comes_by_signal_and_from_the_supervisor_is_one_request(
     requests.follow(lifeline.peer)  # type: ignore[attr-defined]
 
     requests.on_signal(signal.SIGTERM)
-    lifeline.say(STOP)
+    lifeline.send(STOP)
     heard.after(1)
-    lifeline.say(NOW)
+    lifeline.send(NOW)
 
     assert heard.after(2) == [1, 2]
 

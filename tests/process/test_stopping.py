@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 from buquet import Queue, RetryPolicy, TaskStatus
-from buquet.process.stopping import WAKE, hearing
+from buquet.process.stopping import WAKE, handling_signals
 from tests.process.test_running import read_until, start
 
 Cli = Callable[..., Any]
@@ -98,7 +98,7 @@ def test_waking_the_main_thread_is_no_request() -> None:
     woken = threading.Event()
     requests: Any = SimpleNamespace(on_signal=numbers.put)
 
-    with hearing(requests, on_main=woken.set):
+    with handling_signals(requests, on_main=woken.set):
         signal.raise_signal(WAKE)
         assert woken.wait(10)
         signal.raise_signal(signal.SIGHUP)

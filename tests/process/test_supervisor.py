@@ -15,7 +15,14 @@ import pytest
 
 from buquet.process.exits import LEFT, REPLACE
 from buquet.process.lifeline import ALIVE, Lifeline
-from buquet.process.supervisor import LONG_LIFE, MOST_SILENT_LOOKS, Plan, Slot, Supervisor, ending
+from buquet.process.supervisor import (
+    MAX_SILENT_POLLS,
+    STABLE_SECONDS,
+    Plan,
+    Slot,
+    Supervisor,
+    ending,
+)
 from buquet.testing import FakeClock
 from buquet.worker.health import HealthFile, file_of, touch_as_oldest
 
@@ -24,7 +31,7 @@ def supervisor(**plan: object) -> tuple[Supervisor, Slot]:
     """A supervisor with a slot whose process has just been started."""
     made = Supervisor(Plan(command=lambda _: [], processes=1, **plan), FakeClock())  # type: ignore[arg-type]
     (slot,) = made._slots
-    slot.start_at, slot.born_at = None, made.clock.monotonic()
+    slot.start_at, slot.started_at = None, made.clock.monotonic()
     return made, slot
 
 
@@ -32,13 +39,13 @@ def test_the_delay_grows_to_a_limit_and_starts_over_after_a_long_life() -> None:
     slot, now = Slot(1), 1000.0
     delays = []
     for _ in range(9):
-        slot.born_at = now
+        slot.started_at = now
         delays.append(slot.next_delay(now + 1))
 
-    slot.born_at = now
+    slot.started_at = now
 
     assert delays == [0.5, 1, 2, 4, 8, 16, 30, 30, 30]
-    assert slot.next_delay(now + LONG_LIFE) == 0.5
+    assert slot.next_delay(now + STABLE_SECONDS) == 0.5
 
 
 @pytest.mark.parametrize(
@@ -56,7 +63,7 @@ def test_the_delay_grows_to_a_limit_and_starts_over_after_a_long_life() -> None:
 )
 def test_a_process_that_ended_is_replaced(plan: dict[str, bool], code: int, delay: float) -> None:
     made, slot = supervisor(**plan)
-    slot.meant = code
+    slot.announced_code = code
 
     made._on_end(slot, code)
 
@@ -71,7 +78,7 @@ def test_a_process_that_has_done_its_part_or_never_will_is_not_replaced(
     plan: dict[str, bool], code: int, exit_code: int
 ) -> None:
     made, slot = supervisor(**plan)
-    slot.meant = code
+    slot.announced_code = code
 
     made._on_end(slot, code)
 
@@ -106,7 +113,7 @@ def test_an_exit_code_that_the_process_has_not_said_is_that_of_a_crash(
 def test_a_burst_in_which_a_process_died_says_that_tasks_may_be_left() -> None:
     made, slot = supervisor(is_burst=True)
     made._on_end(slot, -signal.SIGKILL)
-    slot.start_at, slot.meant = None, 0  # its successor has been started
+    slot.start_at, slot.announced_code = None, 0  # its successor has been started
 
     made._on_end(slot, 0)
 
@@ -147,8 +154,8 @@ def test_a_process_that_does_not_end_in_time_is_killed(
         process = slot.process
         assert process is not None
         for each in words:
-            theirs.say(*each)
-        made._hear(slot)
+            theirs.send(*each)
+        made._read_messages(slot)
         for count in stops:
             made._on_stop(count)
         if seconds:
@@ -168,15 +175,15 @@ def test_a_process_that_shows_no_sign_of_life_is_killed() -> None:
         process = slot.process
         assert process is not None
         made.clock.advance(days=1)  # type: ignore[attr-defined]
-        for _ in range(MOST_SILENT_LOOKS - 1):
-            made._hear(slot)
-        theirs.say(ALIVE)
-        for _ in range(MOST_SILENT_LOOKS):
-            made._hear(slot)
+        for _ in range(MAX_SILENT_POLLS - 1):
+            made._read_messages(slot)
+        theirs.send(ALIVE)
+        for _ in range(MAX_SILENT_POLLS):
+            made._read_messages(slot)
             made._kill_if_late(slot)
         assert process.poll() is None
 
-        made._hear(slot)
+        made._read_messages(slot)
         made._kill_if_late(slot)
 
         assert process.wait(10) == -signal.SIGKILL
@@ -191,7 +198,7 @@ def test_process_1_leaves_the_exit_code_of_its_own_process_unreaped(
     slot.process = subprocess.Popen(["sh", "-c", "exit 3"])
     os.waitid(os.P_PID, slot.process.pid, os.WEXITED | os.WNOWAIT)
 
-    made._reap_strangers()
+    made._reap_orphans()
 
     assert slot.process.wait() == 3
 

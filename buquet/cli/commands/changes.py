@@ -21,12 +21,12 @@ from buquet.cli.options import (
 )
 from buquet.cli.output import lists, show
 from buquet.cli.output.report import (
-    code_of_many,
-    error_of_store,
-    named_if_output_is_lost,
+    first_store_error,
+    ids_to_stderr_on_failure,
+    report_errors,
     report_new,
 )
-from buquet.cli.selection import Which
+from buquet.cli.selection import Selector
 from buquet.cli.session import Session
 from buquet.cli.task_ids import find_dependencies, find_ids
 from buquet.client.change.actions import ACTIONS
@@ -36,9 +36,9 @@ from buquet.core import texts
 from buquet.core.model import Task, TaskStatus
 from buquet.errors import BuquetError, InvalidOptions
 from buquet.process.exits import FAILED, INTERRUPTED
-from buquet.process.stopping import until_told_to_stop
+from buquet.process.stopping import stop_on_signal
 
-PORTION = 250
+CHUNK_SIZE = 250
 """How many tasks are changed at a time, before the next ones are looked up."""
 
 
@@ -60,8 +60,8 @@ class BulkCommand:
     action: str
     """Its name in the table of actions."""
     options: Mapping[str, Any] = field(factory=dict)
-    is_dry: bool = False
-    tell: Callable[[Session, Queue, Sequence[Task]], None] = _show
+    is_dry_run: bool = False
+    show_result: Callable[[Session, Queue, Sequence[Task]], None] = _show
     """Shows the tasks that were selected by their ids."""
 
     @property
@@ -74,9 +74,9 @@ class BulkCommand:
         """What happened to the tasks, for the message when stdout can't be written."""
         return "stored" if ACTIONS[self.action].makes_copies else "changed"
 
-    def act(self, queue: Queue, ids: Sequence[str]) -> ChangeReport:
+    def apply(self, queue: Queue, ids: Sequence[str]) -> ChangeReport:
         """Change these tasks."""
-        return queue.change_many(self.action, ids, dry_run=self.is_dry, **self.options)
+        return queue.change_many(self.action, ids, dry_run=self.is_dry_run, **self.options)
 
     def outcome(self, report: ChangeReport) -> Outcome:
         """Return what became of the tasks."""
@@ -85,11 +85,11 @@ class BulkCommand:
 
     def changed(self, outcome: Outcome) -> list[str]:
         """Return the ids of those that were changed."""
-        return [] if self.is_dry else outcome[self.done]
+        return [] if self.is_dry_run else outcome[self.done]
 
     def summary(self, outcome: Outcome) -> str:
         """Say how many tasks were changed."""
-        would_be = "would be " if self.is_dry else ""
+        would_be = "would be " if self.is_dry_run else ""
         return f"{texts.count(len(outcome[self.done]), 'task')} {would_be}{self.done}."
 
 
@@ -103,29 +103,29 @@ class Cancel(BulkCommand):
 
     def changed(self, outcome: Outcome) -> list[str]:
         """Return the ids of those that were changed."""
-        return [] if self.is_dry else outcome["cancelled"] + outcome["requested"]
+        return [] if self.is_dry_run else outcome["cancelled"] + outcome["requested"]
 
     def summary(self, outcome: Outcome) -> str:
         """Say how many tasks were cancelled, and how many are asked to stop."""
-        would_be = "would be " if self.is_dry else ""
+        would_be = "would be " if self.is_dry_run else ""
         asked = f"{len(outcome['requested']):,} running {would_be}asked to stop"
         return f"{super().summary(outcome).rstrip('.')}; {asked}."
 
 
-def run_now(session: Session, *, which: Which, dry_run: DryRun = False) -> None:
+def run_now(session: Session, *, selector: Selector, dry_run: DryRun = False) -> None:
     """Make scheduled and retrying tasks due now.
 
     They keep their deadlines, and queue up behind the tasks that are already due.
 
     Example: buquet run-now --retrying --type shop.mail
     """
-    _run(session, which, BulkCommand(action="run_now", is_dry=dry_run))
+    _run(session, selector, BulkCommand(action="run_now", is_dry_run=dry_run))
 
 
 def cancel(
     session: Session,
     *,
-    which: Which,
+    selector: Selector,
     dry_run: DryRun = False,
     reason: Annotated[
         str, typer.Option(parser=parse_reason, metavar="TEXT", help="The reason, for the history.")
@@ -138,19 +138,21 @@ def cancel(
     Example: buquet cancel --type 'shop.*' --dry-run
     """
 
-    def tell(session: Session, queue: Queue, tasks: Sequence[Task]) -> None:
+    def show_result(session: Session, queue: Queue, tasks: Sequence[Task]) -> None:
         for task in tasks:
             if task.status is TaskStatus.RUNNING and not dry_run:
                 show.note(f"{task.id} is running: its handler was asked to stop.")
         _show(session, queue, tasks)
 
-    change = Cancel(action="cancel", options={"reason": reason}, is_dry=dry_run, tell=tell)
-    if which.only_type is None:
-        _run(session, which, change)
+    change = Cancel(
+        action="cancel", options={"reason": reason}, is_dry_run=dry_run, show_result=show_result
+    )
+    if selector.only_type is None:
+        _run(session, selector, change)
         return
     with session.queue() as queue:  # the batches of a type are found without reading any
-        report = queue.cancel_by_type(which.only_type, dry_run=dry_run, reason=reason)
-    _sum_up(session, change, asdict(report))
+        report = queue.cancel_by_type(selector.only_type, dry_run=dry_run, reason=reason)
+    _print_summary(session, change, asdict(report))
     for batch_id, text in report.errors.items():
         show.error(f"batch {batch_id}: {texts.clean(text)}")
     if report.errors:
@@ -162,13 +164,13 @@ def expire(session: Session, *, task_ids: TaskIds) -> None:
 
     Example: buquet expire 8f3a
     """
-    _run(session, Which(task_ids=task_ids), BulkCommand(action="expire"))
+    _run(session, Selector(task_ids=task_ids), BulkCommand(action="expire"))
 
 
 def replay(
     session: Session,
     *,
-    which: Which,
+    selector: Selector,
     dry_run: DryRun = False,
     ttl: NewTtl = None,
     expires_at: ExpiresAt = None,
@@ -184,23 +186,23 @@ def replay(
     Example: buquet replay --status failed --since 2h
     """
     options = {"ttl": ttl, "expires_at": expires_at, "dependents": dependents}
-    _run(session, which, BulkCommand(action="replay", options=options, is_dry=dry_run))
+    _run(session, selector, BulkCommand(action="replay", options=options, is_dry_run=dry_run))
 
 
-def archive(session: Session, *, which: Which, dry_run: DryRun = False) -> None:
+def archive(session: Session, *, selector: Selector, dry_run: DryRun = False) -> None:
     """Archive tasks that have ended.
 
     They are removed from the failed, cancelled and expired lists.
 
     Example: buquet archive --until 7d
     """
-    _run(session, which, BulkCommand(action="archive", is_dry=dry_run))
+    _run(session, selector, BulkCommand(action="archive", is_dry_run=dry_run))
 
 
 def resubmit(
     session: Session,
     *,
-    which: Which,
+    selector: Selector,
     dry_run: DryRun = False,
     ttl: Ttl = None,
     expires_at: ExpiresAt = None,
@@ -219,90 +221,95 @@ def resubmit(
     options = {
         **session.given(ttl=ttl, expires_at=expires_at, delay=delay, schedule_at=schedule_at),
         # So that the same command, given again, goes on with the others.
-        "archive": not which.task_ids,
+        "archive": not selector.task_ids,
     }
     if depends_on:
-        if "-" in depends_on and "-" in (which.task_ids or ()):
+        if "-" in depends_on and "-" in (selector.task_ids or ()):
             raise InvalidOptions("Only one of the task ids and --depends-on can read stdin.")
         with session.queue() as queue:
             options["depends_on"] = find_dependencies(queue, depends_on)
 
-    def tell(session: Session, queue: Queue, tasks: Sequence[Task]) -> None:
+    def show_result(session: Session, queue: Queue, tasks: Sequence[Task]) -> None:
         if session.as_json:
             show.say_json([task.to_dict() for task in tasks])
         report_new(session, tasks, queue)
 
     change = BulkCommand(
-        action="resubmit", options=options, is_dry=dry_run, tell=_show if dry_run else tell
+        action="resubmit",
+        options=options,
+        is_dry_run=dry_run,
+        show_result=_show if dry_run else show_result,
     )
-    _run(session, which, change)
+    _run(session, selector, change)
 
 
 # --- how it is done
 
 
-def _run(session: Session, which: Which, change: BulkCommand) -> None:
+def _run(session: Session, selector: Selector, change: BulkCommand) -> None:
     """Change the selected tasks, report on them, and exit with the right code."""
-    if which.task_ids and which.limit is not None:
+    if selector.task_ids and selector.limit is not None:
         raise InvalidOptions("Pass ids or --limit, not both.")
     with session.queue() as queue:
-        if which.task_ids:
-            code = _change_named(session, queue, which.task_ids, change)
+        if selector.task_ids:
+            code = _change_by_ids(session, queue, selector.task_ids, change)
         else:
-            ids = which.find(session, queue, ACTIONS[change.action])
-            code = _change_found(session, queue, ids, change)
+            ids = selector.find(session, queue, ACTIONS[change.action])
+            code = _change_by_filters(session, queue, ids, change)
     if code:
         raise typer.Exit(code)
 
 
-def _change_named(session: Session, queue: Queue, typed: list[str], change: BulkCommand) -> int:
+def _change_by_ids(session: Session, queue: Queue, typed: list[str], change: BulkCommand) -> int:
     """Change tasks by their ids, and show each; return the exit code."""
     ids, errors = find_ids(queue, typed)
-    report = change.act(queue, ids)
+    report = change.apply(queue, ids)
     errors += report.errors.values()
-    code = code_of_many(errors, is_all=not report.changed)
-    with named_if_output_is_lost(change.changed(change.outcome(report)), change.written):
-        change.tell(session, queue, report.changed)
-    if change.is_dry and report.changed:
+    code = report_errors(errors, is_all=not report.changed)
+    with ids_to_stderr_on_failure(change.changed(change.outcome(report)), change.written):
+        change.show_result(session, queue, report.changed)
+    if change.is_dry_run and report.changed:
         show.note("Nothing was changed. This is a preview.")
     return code
 
 
-def _change_found(session: Session, queue: Queue, ids: Sequence[str], change: BulkCommand) -> int:
+def _change_by_filters(
+    session: Session, queue: Queue, ids: Sequence[str], change: BulkCommand
+) -> int:
     """Change the tasks that match the filters, in portions. Return the exit code."""
     outcome = change.outcome(ChangeReport())
     errors: list[BuquetError] = []
     left = len(ids)
     # A preview stores nothing, so a later portion would not know what an earlier one replays.
-    size = max(left, 1) if change.is_dry and change.action == "replay" else PORTION
+    size = max(left, 1) if change.is_dry_run and change.action == "replay" else CHUNK_SIZE
     with (
-        until_told_to_stop(queue.store.clock, INTERRUPTED) as stop,
+        stop_on_signal(queue.store.clock, INTERRUPTED) as stop,
         show.progress(len(ids)) as advance,
     ):
         for start in range(0, len(ids), size):
-            portion = ids[start : start + size]
-            report = change.act(queue, portion)
+            chunk = ids[start : start + size]
+            report = change.apply(queue, chunk)
             for name, more in change.outcome(report).items():
                 if name == "errors":
                     outcome[name] |= more
                 else:
                     outcome[name] += more
             errors += report.errors.values()
-            left -= len(portion)
-            advance(len(portion))
-            if stop.is_set() or error_of_store(report.errors.values()):
+            left -= len(chunk)
+            advance(len(chunk))
+            if stop.is_set() or first_store_error(report.errors.values()):
                 break
-    code = code_of_many(errors)
-    _sum_up(session, change, outcome)
+    code = report_errors(errors)
+    _print_summary(session, change, outcome)
     if left:
         others = texts.count(left, "task is", "tasks are")
         show.note(f"{others} left. Run the same command again to continue.")
     return INTERRUPTED if left and stop.is_set() else code
 
 
-def _sum_up(session: Session, change: BulkCommand, outcome: Outcome) -> None:
-    with named_if_output_is_lost(change.changed(outcome), change.written):
+def _print_summary(session: Session, change: BulkCommand, outcome: Outcome) -> None:
+    with ids_to_stderr_on_failure(change.changed(outcome), change.written):
         if session.as_json:
-            show.say_json({"dry_run": change.is_dry} | outcome)
+            show.say_json({"dry_run": change.is_dry_run} | outcome)
         else:
             show.say(change.summary(outcome))

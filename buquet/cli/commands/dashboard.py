@@ -18,7 +18,7 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 import typer
 from attrs import evolve
 
-from buquet.cli.options import whole
+from buquet.cli.options import integer
 from buquet.cli.output import show
 from buquet.cli.session import Session, warn_if_missing
 from buquet.client.queue import Queue
@@ -26,10 +26,10 @@ from buquet.clock import SystemClock
 from buquet.errors import ConfigurationError, StoreError
 from buquet.process import stdout
 from buquet.process.exits import DONE
-from buquet.process.stopping import until_told_to_stop
+from buquet.process.stopping import stop_on_signal
 from buquet.store.location import url_of
 
-PATIENCE = 5.0
+STORE_TIMEOUT = 5.0
 """How many seconds a page waits for a store that does not answer."""
 
 
@@ -69,7 +69,8 @@ def dashboard(
         str, typer.Option(metavar="ADDRESS", help="Where to listen; 0.0.0.0 for other machines.")
     ] = "127.0.0.1",
     port: Annotated[
-        int, typer.Option(parser=whole(0, 65535), metavar="N", help="The port; 0 for any free one.")
+        int,
+        typer.Option(parser=integer(0, 65535), metavar="N", help="The port; 0 for any free one."),
     ] = 8765,
     read_only: Annotated[bool, typer.Option("--read-only", help="Allow no changes.")] = False,
 ) -> None:
@@ -83,11 +84,11 @@ def dashboard(
     from buquet.dashboard import Dashboard  # noqa: PLC0415 -- other commands need not wait for it
 
     token = os.environ.get("BUQUET_DASHBOARD_TOKEN") or secrets.token_urlsafe(16)
-    with _queues(session, urls or []) as queues:
+    with _open_queues(session, urls or []) as queues:
         app = Dashboard(queues, token=token, read_only=read_only, is_local=_is_local(host))
         with _listen(host, port) as server:
             server.set_app(app)
-            link = f"http://{_named(host)}:{server.server_port}/?token={quote(token)}"
+            link = f"http://{_host_for_link(host)}:{server.server_port}/?token={quote(token)}"
             if session.as_json:
                 show.say_json({"url": link}, on_one_line=True)
             else:
@@ -99,28 +100,28 @@ def dashboard(
 
 def _serve(server: _Server) -> None:
     """Serve until told to stop."""
-    with until_told_to_stop(SystemClock(), DONE) as stop:
+    with stop_on_signal(SystemClock(), DONE) as stop:
         Thread(target=server.serve_forever, name="buquet-dashboard", daemon=True).start()
         stop.wait()
         server.shutdown()
 
 
 @contextmanager
-def _queues(session: Session, urls: Sequence[str | None]) -> Iterator[dict[str, Queue]]:
+def _open_queues(session: Session, urls: Sequence[str | None]) -> Iterator[dict[str, Queue]]:
     """Open the selected queues, each under a unique name."""
     with ExitStack() as stack:
         queues: dict[str, Queue] = {}
         for url in urls or [session.url]:
             chosen = evolve(session, url=url)
-            queue = stack.enter_context(chosen.queue(is_new=True, give_up_after=PATIENCE))
+            queue = stack.enter_context(chosen.queue(is_new=True, give_up_after=STORE_TIMEOUT))
             with suppress(StoreError):  # its pages report a store that is down
                 warn_if_missing(queue.store)
-            name = _name(queue)
+            name = _queue_name(queue)
             queues[name if name not in queues else f"{name}-{len(queues) + 1}"] = queue
         yield queues
 
 
-def _name(queue: Queue) -> str:
+def _queue_name(queue: Queue) -> str:
     """Return the last part of a queue's URL, as it can appear in a URL path."""
     last = PurePath(url_of(queue.store)).stem
     return "".join(each if each.isascii() and each.isalnum() else "-" for each in last)
@@ -132,7 +133,7 @@ def _is_local(host: str) -> bool:
     return host == "localhost"
 
 
-def _named(host: str) -> str:
+def _host_for_link(host: str) -> str:
     """Return an address for a link. If the server listens on all of them, use the host name."""
     if host in ("", "0.0.0.0", "::"):  # noqa: S104 -- only if somebody asks for it
         return socket.gethostname()

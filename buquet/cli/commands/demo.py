@@ -144,8 +144,8 @@ def submit_all(queue: Queue) -> None:
         queue.submit_many([(scene.task_type, scene.input)] * scene.count, **scene.options)
 
 
-LONGEST = 30.0
-LOOK_EVERY = 0.2
+TIME_LIMIT = 30.0
+POLL_SECONDS = 0.2
 
 
 @define
@@ -156,7 +156,7 @@ class Stage:
     begun: float
     tasks: dict[str, list[Task]] = field(factory=dict)
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Read all tasks."""
         found: dict[str, list[Task]] = {}
         for task in self.queue.list():
@@ -177,7 +177,7 @@ class Stage:
         """Count the tasks of a scene by status."""
         return Counter(task.status for task in self.tasks.get(scene.task_type, []))
 
-    def went_as_told(self) -> bool:
+    def ended_as_expected(self) -> bool:
         """Whether the tasks of each scene ended as expected."""
         return all(self.statuses(scene) == {scene.ends: scene.count} for scene in SCENES)
 
@@ -194,8 +194,8 @@ def demo(session: Session) -> None:
             if session.as_json:
                 show.say_json(_as_json(stage))
             else:
-                _look_back(stage)
-    if not stage.went_as_told():
+                _show_sample_commands(stage)
+    if not stage.ended_as_expected():
         show.error("Some demo tasks did not end as expected.")
         raise typer.Exit(FAILED)
 
@@ -219,21 +219,21 @@ def _play(queue: Queue, *, quietly: bool) -> Stage:
             with Live(_table(stage), console=console, auto_refresh=False) as live:
                 _watch(stage, lambda: live.update(_table(stage), refresh=True))
         else:
-            _watch(stage, _Lines(stage).tell)
+            _watch(stage, _Lines(stage).report)
     finally:
         worker.stop()
         thread.join()
     return stage
 
 
-def _watch(stage: Stage, tell: Callable[[], None]) -> None:
+def _watch(stage: Stage, report: Callable[[], None]) -> None:
     pause = stage.queue.store.clock.event()
     while True:
-        stage.look()
-        tell()
-        if stage.is_over or stage.seconds > LONGEST:
+        stage.refresh()
+        report()
+        if stage.is_over or stage.seconds > TIME_LIMIT:
             return
-        pause.wait(LOOK_EVERY)
+        pause.wait(POLL_SECONDS)
 
 
 # --- how it looks
@@ -270,11 +270,11 @@ def _state(stage: Stage, scene: Scene) -> Text:
         return _waiting(stage, stage.tasks[scene.task_type][0])
     if scene.count > 1 and any(not status.is_final for status in statuses):
         return Text(f"{statuses[scene.ends]} of {scene.count} {scene.ends}", "cyan")
-    told = [
+    parts = [
         Text(f"{number} {status}" if scene.count > 1 else str(status), show.STYLES[status])
         for status, number in sorted(statuses.items())
     ]
-    return Text(", ").join(told)
+    return Text(", ").join(parts)
 
 
 def _waiting(stage: Stage, task: Task) -> Text:
@@ -293,20 +293,20 @@ class _Lines:
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
-        self._told: dict[str, Counter[TaskStatus]] = {}
+        self._printed: dict[str, Counter[TaskStatus]] = {}
 
-    def tell(self) -> None:
+    def report(self) -> None:
         """Print the scenes that have changed since the last call."""
         for scene in SCENES:
             statuses = self._stage.statuses(scene)
-            if self._told.get(scene.task_type) == statuses:
+            if self._printed.get(scene.task_type) == statuses:
                 continue
-            self._told[scene.task_type] = statuses
+            self._printed[scene.task_type] = statuses
             state = _state(self._stage, scene).plain
             show.say(f"{self._stage.seconds:4.1f} s  {_title(scene):<14}  {scene.shows}: {state}")
 
 
-def _look_back(stage: Stage) -> None:
+def _show_sample_commands(stage: Stage) -> None:
     """Show what `list` and `history` print for these tasks."""
     now = stage.queue.now()
     show.say()

@@ -12,7 +12,7 @@ from attrs import asdict
 from rich.text import Text
 
 from buquet.cli.commands.stats import live_workers
-from buquet.cli.commands.store_checks import Finding, Level, check_place, has_failed, judged
+from buquet.cli.commands.store_checks import Finding, Level, examine_store, finding_for, has_failed
 from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.client.query.stats import late_in
@@ -25,13 +25,13 @@ from buquet.errors import BuquetError
 from buquet.process.exits import FAILED
 from buquet.version import VERSION
 
-LONG_DUE = timedelta(minutes=5)
+OVERDUE_AFTER = timedelta(minutes=5)
 """`doctor` warns of tasks that have been due for longer."""
 
 ENTRIES_READ = 50
 """How many index entries are compared with their batches, oldest first."""
 
-UNRUNG_FOR = timedelta(days=1)
+MISSED_RING_WINDOW = timedelta(days=1)
 """For how long `doctor` warns of a task that was submitted without a ring."""
 
 STYLES = {Level.OK: "green", Level.WARN: "yellow", Level.FAIL: "bold red"}
@@ -47,8 +47,10 @@ def doctor(session: Session) -> None:
     """
     found = []
     with session.queue(is_new=True) as queue:
-        of_site = session.site.checks() if session.site and session.site.queue is queue else ()
-        for finding in chain(examine(queue), starmap(judged, of_site)):
+        site_findings = (
+            session.site.checks() if session.site and session.site.queue is queue else ()
+        )
+        for finding in chain(examine(queue), starmap(finding_for, site_findings)):
             found.append(finding)
             if not session.as_json:
                 _show(finding)
@@ -68,11 +70,11 @@ def _show(finding: Finding) -> None:
 
 def examine(queue: Queue) -> Iterator[Finding]:
     """Check the store and, if it works, its contents."""
-    of_store = []
-    for finding in _guarded("store", lambda queue: check_place(queue.store), queue):
-        of_store.append(finding)
+    store_findings = []
+    for finding in _run_check("store", lambda queue: examine_store(queue.store), queue):
+        store_findings.append(finding)
         yield finding
-    if has_failed(of_store):
+    if has_failed(store_findings):
         return
     checks = {
         "workers": _workers,
@@ -84,10 +86,10 @@ def examine(queue: Queue) -> Iterator[Finding]:
         "schedules": _schedules,
     }
     for name, check in checks.items():
-        yield from _guarded(name, check, queue)
+        yield from _run_check(name, check, queue)
 
 
-def _guarded(
+def _run_check(
     name: str, check: Callable[[Queue], Iterator[Finding]], queue: Queue
 ) -> Iterator[Finding]:
     """Run a check, and report an error as a failure."""
@@ -101,14 +103,14 @@ def _workers(queue: Queue) -> Iterator[Finding]:
     versions = Counter(each.version for each in live_workers(queue))
     alive = versions.total()
     fault = "No workers are running, so no tasks will run. Start one: buquet worker MODULE:ATTR."
-    yield judged("workers", "" if alive else fault, f"{texts.count(alive, 'worker')} alive.")
+    yield finding_for("workers", "" if alive else fault, f"{texts.count(alive, 'worker')} alive.")
     if versions.keys() - {VERSION}:
         fleet = ", ".join(f"{number} on {name}" for name, number in sorted(versions.items()))
         fault = (
             f"Mixed versions: this is buquet {VERSION}, and the workers are {fleet}. Older workers "
             "may skip tasks that a newer version submits. Upgrade workers first, then producers."
         )
-        yield judged("versions", fault, "")
+        yield finding_for("versions", fault, "")
 
 
 def _served_types(queue: Queue) -> set[str]:
@@ -120,7 +122,7 @@ def _handlers(queue: Queue) -> Iterator[Finding]:
         unserved = ", ".join(sorted(queue.stats().unfinished.keys() - served))
         fault = f"No running worker handles {unserved}. Start one that does."
         fine = "Every waiting task has a handler."
-        yield judged("handlers", fault if unserved else "", fine)
+        yield finding_for("handlers", fault if unserved else "", fine)
 
 
 def _due_tasks(queue: Queue) -> Iterator[Finding]:
@@ -133,15 +135,15 @@ def _due_tasks(queue: Queue) -> Iterator[Finding]:
         f"The oldest task, of type {task_type}, has been due since {texts.when(oldest, now)}. "
         "Start more workers that handle it."
     )
-    is_late = now - oldest > LONG_DUE
-    yield judged("due tasks", fault if is_late else "", "No task is long overdue.")
+    is_late = now - oldest > OVERDUE_AFTER
+    yield finding_for("due tasks", fault if is_late else "", "No task is long overdue.")
     if (late := late_in(found)).notice:
-        yield judged("deadlines", f"{late.notice} {late.advice('buquet sweep')}", "")
+        yield finding_for("deadlines", f"{late.notice} {late.advice('buquet sweep')}", "")
 
 
 def _doorbell(queue: Queue) -> Iterator[Finding]:
     now = queue.now()
-    unrung_at = queue.inspector.unrung_at((now - UNRUNG_FOR).timestamp())
+    unrung_at = queue.inspector.unrung_at((now - MISSED_RING_WINDOW).timestamp())
     if unrung_at is None:
         return
     written = datetime.fromtimestamp(min(unrung_at, now.timestamp()), UTC)
@@ -151,20 +153,20 @@ def _doorbell(queue: Queue) -> Iterator[Finding]:
         "Upgrade producers of 0.3 or earlier, remove doorbell=False, or allow them s3:PutObject "
         f"on {DOORBELL}."
     )
-    yield judged("doorbell", fault if unrung_at else "", "No task was found without a ring.")
+    yield finding_for("doorbell", fault if unrung_at else "", "No task was found without a ring.")
 
 
 def _index(queue: Queue) -> Iterator[Finding]:
     stale = queue.inspector.count_stale_entries(ENTRIES_READ)
     fault = f"{stale} of the first {ENTRIES_READ} entries are stale. buquet sweep removes them."
-    yield judged("index", fault if stale else "", "No stale entries.")
+    yield finding_for("index", fault if stale else "", "No stale entries.")
 
 
 def _pauses(queue: Queue) -> Iterator[Finding]:
     paused = queue.paused()
     what = "everything" if EVERYTHING in paused else ", ".join(paused)
     fault = f"Paused: {what}. Workers skip these tasks until you run buquet resume."
-    yield judged("pauses", fault if paused else "", "Nothing is paused.")
+    yield finding_for("pauses", fault if paused else "", "Nothing is paused.")
 
 
 def _schedules(queue: Queue) -> Iterator[Finding]:
@@ -188,4 +190,4 @@ def _schedules(queue: Queue) -> Iterator[Finding]:
         advice = "Let the workers sweep, or start" if served else "Start a worker, or"
         faults.append(f"Runs of {', '.join(late)} are overdue. {advice} `buquet sweeper`.")
     for fault in faults or [""]:
-        yield judged("schedules", fault, "No orphaned or overdue schedules.")
+        yield finding_for("schedules", fault, "No orphaned or overdue schedules.")

@@ -39,7 +39,7 @@ class Rules:
 
     def losses(self) -> Iterator[str]:
         """Say how the rules keep tasks from ever starting."""
-        if names := _names(self._touching([keys.READY], _expires)):
+        if names := _names(self._affecting([keys.READY], _expires)):
             yield f"A rule deletes tasks that have not started: {names}. Limit it to other keys."
         yield from self._archiving([keys.READY])
 
@@ -47,10 +47,10 @@ class Rules:
         """Say what else the rules damage."""
         yield from self._archiving([*WRITTEN, *KEPT])
         for place in KEPT:
-            if names := _names(self._touching([place], _expires)):
+            if names := _names(self._affecting([place], _expires)):
                 yield f"A rule deletes {place}, which must stay: {names}. Limit it to other keys."
         ages = {
-            place: min(map(_age, self._touching([place], _expires)), default=math.inf)
+            place: min(map(_age, self._affecting([place], _expires)), default=math.inf)
             for place in FINISHED
         }
         first = min(ages, key=ages.__getitem__)
@@ -69,20 +69,20 @@ class Rules:
         return self._uncovered(DELETED, _removes_markers)
 
     def _archiving(self, places: Iterable[str]) -> Iterator[str]:
-        for rule in self._touching(places, _archive):
+        for rule in self._affecting(places, _archive):
             yield (
                 f"A rule moves objects of this queue to {_archive(rule)}, where they can't be "
                 f"read: {_names([rule])}. Limit it to other keys."
             )
 
-    def _touching(self, places: Iterable[str], does: Callable[[Rule], object]) -> list[Rule]:
+    def _affecting(self, places: Iterable[str], does: Callable[[Rule], object]) -> list[Rule]:
         """Return the rules that do something to any object in these places."""
         starts = [self.prefix + place for place in places]
         return [
             rule
             for rule in self.rules
             if does(rule)
-            and _terms(rule).get("ObjectSizeGreaterThan", 0) < LARGEST_OBJECT
+            and _filter(rule).get("ObjectSizeGreaterThan", 0) < LARGEST_OBJECT
             and (own := _prefix(rule)) is not None
             and any(start.startswith(own) or own.startswith(start) for start in starts)
         ]
@@ -98,21 +98,21 @@ def _names(rules: Iterable[Rule]) -> str:
     return ", ".join(str(rule.get("ID", "unnamed")) for rule in rules)
 
 
-def _terms(rule: Rule) -> Any:
+def _filter(rule: Rule) -> Any:
     terms = rule.get("Filter") or {}
     return terms.get("And", terms)
 
 
 def _prefix(rule: Rule) -> str | None:
     """Return the prefix of a rule; None if it needs a tag, since buquet tags nothing."""
-    terms = _terms(rule)
+    terms = _filter(rule)
     if terms.get("Tag") or terms.get("Tags"):
         return None
     return str(terms.get("Prefix", rule.get("Prefix", "")))
 
 
 def _is_by_size(rule: Rule) -> bool:
-    return any(map(_terms(rule).get, ("ObjectSizeGreaterThan", "ObjectSizeLessThan")))
+    return any(map(_filter(rule).get, ("ObjectSizeGreaterThan", "ObjectSizeLessThan")))
 
 
 def _expires(rule: Rule) -> bool:

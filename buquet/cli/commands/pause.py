@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
-from buquet.cli.options import QueueNames, listed
+from buquet.cli.options import QueueNames, split_names
 from buquet.cli.output import show
-from buquet.cli.selection import learn_from_app
+from buquet.cli.selection import load_queue_names
 from buquet.cli.session import Session
 from buquet.client.query.stats import ignoring_queue_pauses
 from buquet.client.queue import Queue
@@ -30,7 +30,7 @@ def pause(session: Session, *, task_type: AnyType = None, queue_name: QueueNames
 
     Example: buquet pause send_reminder
     """
-    names = listed(queue_name)
+    names = split_names(queue_name)
     with session.queue(is_new=True) as queue:
         path = getattr(queue.store, "path", None)
         is_created = isinstance(path, Path) and is_missing(path)
@@ -39,7 +39,7 @@ def pause(session: Session, *, task_type: AnyType = None, queue_name: QueueNames
         served = {name for each in alive for name in each.task_types}
         queues = queue.inspector.queue_by_type(alive)
         is_unknown = {task_type, *(names or ())} - {None, EVERYTHING, *served, *queues.values()}
-        if is_unknown and learn_from_app(session, queue):
+        if is_unknown and load_queue_names(session, queue):
             queues = queue.inspector.queue_by_type(alive)
         found = queue.inspector.stats(workers)
         waiting = {*found.unfinished, *(each.name for each in found.by_name)}
@@ -67,7 +67,7 @@ def resume(session: Session, *, task_type: AnyType = None, queue_name: QueueName
 
     Example: buquet resume send_reminder
     """
-    names = listed(queue_name)
+    names = split_names(queue_name)
     asked = _keys(task_type, names)
     with session.queue() as queue:
         paused = queue.paused()

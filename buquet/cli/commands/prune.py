@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 from attrs import asdict
 
-from buquet.cli.options import QueueNames, Statuses, duration, listed
+from buquet.cli.options import QueueNames, Statuses, duration, split_names
 from buquet.cli.output import show
 from buquet.cli.selection import select
 from buquet.cli.session import Session
@@ -48,7 +48,7 @@ def prune(
     Example: buquet prune --older-than 30d
     """
     with session.queue() as queue:
-        names = listed(queue_name)
+        names = split_names(queue_name)
         select(session, queue, {"queue_name": names})  # it may have to import the functions
         report = queue.prune(
             older_than=older_than,

@@ -23,7 +23,7 @@ from buquet.cli.options import (
     time,
 )
 from buquet.cli.output import lists, show
-from buquet.cli.output.report import named_if_output_is_lost
+from buquet.cli.output.report import ids_to_stderr_on_failure
 from buquet.cli.output.tables import detail, show_columns
 from buquet.cli.reading import read_input
 from buquet.cli.session import Session
@@ -63,7 +63,7 @@ def list_schedules(session: Session) -> None:
     elif not found:
         show.note("There are no schedules.")
     elif console := show.terminal():
-        rows = [(*_row(each, now), _last_in_short(last[each.name], now)) for each in found]
+        rows = [(*_row(each, now), _last_run_text(last[each.name], now)) for each in found]
         show_columns(("SCHEDULE", "WHEN", "NEXT", "TYPE", "LAST STATUS"), rows, console)
     else:
         for schedule in found:
@@ -89,7 +89,7 @@ def show_schedule(session: Session, *, name: Name) -> None:
             shown = texts.payload(value) if key == "input" else detail(value, now)
             show.say(Text.assemble((f"{key}: ", "bold"), texts.clean(shown)))
     if last is not None:
-        show.say(f"last: {last.id} {_last_in_short(last, now)}")
+        show.say(f"last: {last.id} {_last_run_text(last, now)}")
     for run in runs:
         show.say(f"next: {texts.when(run, now)}")
 
@@ -182,7 +182,7 @@ def trigger(session: Session, *, name: Name) -> None:
     """
     with session.queue() as queue:
         task = queue.schedules.trigger(name)
-    with named_if_output_is_lost([task.id], "stored"):
+    with ids_to_stderr_on_failure([task.id], "stored"):
         if session.as_json:
             show.say_json(task.to_dict())
         else:
@@ -225,7 +225,7 @@ def sync(
             _sync(session, queue, in_file, prune=prune)
         return
     session.export()
-    with stdout.for_json_alone(session.as_json):
+    with stdout.reserved_for_json(session.as_json):
         worker = load_worker(session.worker(target))
     _sync(session, worker.queue, [*in_file, *worker.declarations()], prune=prune)
 
@@ -271,7 +271,7 @@ def _report(session: Session, schedule: Schedule, now: datetime) -> None:
         show.say(f"{schedule.name}: {state}")
 
 
-def _next_in_short(schedule: Schedule, now: datetime) -> str:
+def _next_run_text(schedule: Schedule, now: datetime) -> str:
     following = schedule.next_run(now)
     if following is None:
         return _state(schedule)
@@ -284,7 +284,7 @@ def _last_as_json(run: Task | None) -> dict[str, Any]:
     return {"last_run": lists.as_json(run, ("id", "status", "updated_at")) if run else None}
 
 
-def _last_in_short(run: Task | None, now: datetime) -> str:
+def _last_run_text(run: Task | None, now: datetime) -> str:
     return f"{run.status} {texts.relative(last_active(run), now, units=1)}" if run else "-"
 
 
@@ -296,6 +296,6 @@ def _row(schedule: Schedule, now: datetime) -> tuple[str, ...]:
     return (
         schedule.name,
         texts.clean(schedule.zoned_rhythm if show.terminal() else schedule.rhythm),
-        _next_in_short(schedule, now),
+        _next_run_text(schedule, now),
         texts.clean(schedule.task_name if show.terminal() else schedule.task_type),
     )

@@ -10,10 +10,10 @@ from attrs import evolve
 from rich.cells import cell_len
 from rich.text import Text
 
-from buquet.cli.options import QueueNames, listed
+from buquet.cli.options import QueueNames, split_names
 from buquet.cli.output import show
-from buquet.cli.output.tables import cell, fitting, squeezed
-from buquet.cli.selection import select, warn_of_unknown
+from buquet.cli.output.tables import cell, truncate, truncate_middle
+from buquet.cli.selection import select, warn_about_unknown_queues
 from buquet.cli.session import Session
 from buquet.client.query.counts import Counts, total
 from buquet.client.query.stats import Stats, late_in
@@ -50,9 +50,9 @@ def stats(session: Session, *, queue_name: QueueNames = None) -> None:
 
 def count(session: Session, queue: Queue, queue_name: list[str] | None) -> Stats:
     """Count all tasks, or those of some named queues."""
-    wanted = select(session, queue, {"queue_name": listed(queue_name)})
+    wanted = select(session, queue, {"queue_name": split_names(queue_name)})
     found = queue.inspector.stats(queue.workers(), wanted.queues, is_quick=False)
-    warn_of_unknown(wanted)
+    warn_about_unknown_queues(wanted)
     return found
 
 
@@ -186,13 +186,13 @@ def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
         # Functions of different modules may have one name.
         fits = name == row[0] or (name and short.count(name) == 1)
         if not fits:
-            yield Text(squeezed(row[0], width), "bold" if is_bold else "")
+            yield Text(truncate_middle(row[0], width), "bold" if is_bold else "")
         line = Text(cell(name if fits else "", first), "bold" if is_bold else "")
         for text, each, style in zip(row[1:], widths, _NUMBER_STYLES, strict=True):
             if each:
                 line.append(f"  {text:>{each}}", "" if row is rows[0] else style)
         yield line
-    yield from _marks(found)
+    yield from _footnotes(found)
 
 
 def _widths(rows: Sequence[tuple[str, ...]], width: int) -> tuple[int, list[int]]:
@@ -225,10 +225,10 @@ def _shortened(name: str, width: int) -> str:
     if cell_len(name) <= width:
         return name
     function = cell_len(name.rpartition(".")[2])
-    return squeezed(name, width) if function + len("  ..") <= width else ""
+    return truncate_middle(name, width) if function + len("  ..") <= width else ""
 
 
-def _marks(found: Stats) -> Iterator[Text]:
+def _footnotes(found: Stats) -> Iterator[Text]:
     if any(each.unfinished.waiting for each in found.by_name):
         yield Text("WAIT: for dependencies.", "dim")
     if found.is_estimate or found.sampled:
@@ -242,10 +242,10 @@ def limit_lines(found: Stats, width: int) -> Iterator[Text]:
     for each in found.limits:
         ready = f"{found.marked(each.ready, TaskStatus.PENDING)} ready"
         state = texts.clean(", ".join(filter(None, (each.terms, ready))))
-        label = squeezed(texts.clean(f"Limit {each.label}"), width - len(state) - 2)
+        label = truncate_middle(texts.clean(f"Limit {each.label}"), width - len(state) - 2)
         yield Text.assemble((f"{label}: ", "bold"), state)
         if holders := ", ".join(f"{name} ({slots})" for name, slots in each.holders.items()):
-            yield Text(fitting(f"  held by {texts.clean(holders)}", width), "dim")
+            yield Text(truncate(f"  held by {texts.clean(holders)}", width), "dim")
     if found.other_limits:
         yield Text(f"and {texts.count(found.other_limits, 'more limit')}", "dim")
 

@@ -22,7 +22,7 @@ from buquet.store.sqlite import SqliteStore
 from buquet.store.sqlite.disk import NETWORK, filesystem_of
 from buquet.store.sqlite.library import has_wal_reset_bug, require_version
 
-CLOCK_OFFSET = timedelta(seconds=5)
+MAX_CLOCK_OFFSET = timedelta(seconds=5)
 """`doctor` warns of a clock that is further off."""
 
 LARGE_FILE = 10 * 2**30
@@ -49,7 +49,7 @@ class Finding:
     text: str
 
 
-def judged(check: str, fault: str, fine: str, level: Level = Level.WARN) -> Finding:
+def finding_for(check: str, fault: str, fine: str, level: Level = Level.WARN) -> Finding:
     """Return a finding of this level if there is a fault, and otherwise that all is well."""
     return Finding(level, check, fault) if fault else Finding(Level.OK, check, fine)
 
@@ -59,7 +59,7 @@ def has_failed(found: Iterable[Finding]) -> bool:
     return any(finding.level is Level.FAIL for finding in found)
 
 
-def check_place(store: Store) -> Iterator[Finding]:
+def examine_store(store: Store) -> Iterator[Finding]:
     """Check a store. Its features are tried only if nothing else is wrong."""
     found = []
     for finding in _check_setup(store):
@@ -78,7 +78,7 @@ def _check_setup(store: Store) -> Iterator[Finding]:
         yield from _check_file(store)
     elif isinstance(store, S3Store):
         yield from _check_clock(store)
-        yield from _check_rights(store)
+        yield from _check_permissions(store)
         yield from _check_settings(store)
 
 
@@ -99,19 +99,19 @@ def _check_file(store: SqliteStore) -> Iterator[Finding]:
     # Pruning does not shrink the file, but SQLite reuses the free pages that its header counts.
     free = int.from_bytes(header[16:18]) * int.from_bytes(header[36:40])
     fault = f"{text} Delete old tasks, so that their space is reused: buquet prune --older-than 30d"
-    yield judged("file", fault if size - free > LARGE_FILE else "", text)
+    yield finding_for("file", fault if size - free > LARGE_FILE else "", text)
     may_write = os.access(path.parent, os.W_OK | os.X_OK) and os.access(path, os.W_OK)
     fault = (
         f"This user needs write permission for both the file and {str(path.parent)!r}. Grant it."
     )
     fine = "This user can write to the file and its directory."
-    yield judged("rights", "" if may_write else fault, fine, Level.FAIL)
+    yield finding_for("rights", "" if may_write else fault, fine, Level.FAIL)
     kind = filesystem_of(path)
     fault = f"The file is on {kind}, where locks are unreliable. Move it to a local disk."
     fine = f"The file is on a local disk ({kind or 'type unknown'})."
-    yield judged("disk", fault if kind in NETWORK else "", fine, Level.FAIL)
+    yield finding_for("disk", fault if kind in NETWORK else "", fine, Level.FAIL)
     fault = "Not enabled, so readers and writers block each other. Move the file to another disk."
-    yield judged("write-ahead log", "" if has_log else fault, "Enabled.")
+    yield finding_for("write-ahead log", "" if has_log else fault, "Enabled.")
     yield _check_library()
 
 
@@ -135,10 +135,10 @@ def _check_clock(store: S3Store) -> Iterator[Finding]:
     yield Finding(Level.OK, "credentials", f"The bucket {store.bucket!r} accepts the credentials.")
     text = f"This machine's clock is {offset.total_seconds():.1f} s off the store's."
     fault = f"{text} buquet uses the store's time, but you should fix this clock."
-    yield judged("clock", fault if offset > CLOCK_OFFSET else "", text)
+    yield finding_for("clock", fault if offset > MAX_CLOCK_OFFSET else "", text)
 
 
-def _check_rights(store: S3Store) -> Iterator[Finding]:
+def _check_permissions(store: S3Store) -> Iterator[Finding]:
     key = f"{PREFIX}{secrets.token_hex(8)}"
     acts: dict[str, Callable[[], object]] = {
         "s3:GetObject": lambda: store.get(key),
@@ -163,15 +163,15 @@ def _check_settings(store: S3Store) -> Iterator[Finding]:
         yield Finding(Level.WARN, "bucket settings", text)
     rules = None if found.rules is None else Rules(found.rules, store.prefix)
     if found.versioning is not None:
-        fault = " ".join(_piling_up(found.versioning, rules))
-        yield judged("versions", fault, "No old versions or delete markers pile up.")
+        fault = " ".join(_version_warnings(found.versioning, rules))
+        yield finding_for("versions", fault, "No old versions or delete markers pile up.")
     if rules is not None:
         losses = " ".join(rules.losses())
         fault, level = losses or " ".join(rules.risks()), Level.FAIL if losses else Level.WARN
-        yield judged("lifecycle", fault, "No rule harms this queue.", level)
+        yield finding_for("lifecycle", fault, "No rule harms this queue.", level)
 
 
-def _piling_up(versioning: str, rules: Rules | None) -> Iterator[str]:
+def _version_warnings(versioning: str, rules: Rules | None) -> Iterator[str]:
     if versioning not in ("Enabled", "Suspended"):
         return
     if rules is None:

@@ -19,7 +19,7 @@ from buquet.cli.options import (
     Ttl,
 )
 from buquet.cli.output import show
-from buquet.cli.output.report import named_if_output_is_lost, report_new
+from buquet.cli.output.report import ids_to_stderr_on_failure, report_new
 from buquet.cli.reading import read_input
 from buquet.cli.session import Session
 from buquet.cli.task_ids import find_dependencies
@@ -79,7 +79,7 @@ def submit(  # noqa: PLR0913 -- each is an option of the command
         if task.is_duplicate:
             key = f"the key {unique!r} and is unfinished" if unique else "the function's key"
             show.note(f"Nothing was stored: this task has {key}.")
-        with named_if_output_is_lost([task.id], "stored"):
+        with ids_to_stderr_on_failure([task.id], "stored"):
             if session.as_json:
                 show.say_json(task.to_dict())
             report_new(session, [task], queue)

@@ -11,9 +11,9 @@ import typer
 from attrs import define, field
 
 from buquet.cli import reading
-from buquet.cli.options import parse_moment, parse_span, whole
+from buquet.cli.options import integer, parse_moment, parse_span
 from buquet.cli.output import show
-from buquet.cli.output.report import named_if_output_is_lost
+from buquet.cli.output.report import ids_to_stderr_on_failure
 from buquet.cli.session import Call, Session
 from buquet.client.query.ids import whole_id
 from buquet.client.queue import Queue
@@ -30,9 +30,9 @@ from buquet.errors import (
 )
 from buquet.handlers.options import SubmitOptions
 from buquet.process.exits import INTERRUPTED, NOT_ALLOWED
-from buquet.process.stopping import until_told_to_stop
+from buquet.process.stopping import stop_on_signal
 
-PORTION = 1000
+CHUNK_SIZE = 1000
 """How many lines are submitted at a time. In between, Ctrl-C is obeyed."""
 
 
@@ -58,12 +58,12 @@ def submit_many(
         file, submission = TaskFile(queue, source, session.stored_call), Submission(session, queue)
         try:
             with show.progress(total) as advance:
-                for lines in file.portions(PORTION):
+                for lines in file.chunks_of(CHUNK_SIZE):
                     submission.submit(lines, file.unit)
                     file.is_partly_submitted = True
                     advance(len(lines))
         finally:
-            submission.sum_up()
+            submission.print_summary()
 
 
 @define
@@ -75,7 +75,7 @@ class Submission:
     ids: list[str] = field(factory=list, init=False)
     """The ids of the stored tasks, in the order of their lines."""
 
-    def submit(self, tasks: Portion, unit: str) -> None:
+    def submit(self, tasks: Chunk, unit: str) -> None:
         """Submit a portion of the lines.
 
         Raises:
@@ -83,11 +83,11 @@ class Submission:
             Exit: if the process has been told to stop, or a key is taken.
         """
         first, last = min(tasks), max(tasks)
-        with until_told_to_stop(self.queue.store.clock, INTERRUPTED) as stop:
+        with stop_on_signal(self.queue.store.clock, INTERRUPTED) as stop:
             try:
-                self._tell(self.queue.submit_many(tasks.values()))
+                self._record(self.queue.submit_many(tasks.values()))
             except SubmitManyError as error:
-                self._tell(error.stored)
+                self._record(error.stored)
                 show.error(
                     f"Stored {len(error.stored):,} of {unit}s {first:,} to {last:,}. "
                     "Lines with a key can safely be submitted again."
@@ -100,24 +100,24 @@ class Submission:
             show.note(f"Stored {unit}s up to {last:,}, and none after that.")
             raise typer.Exit(INTERRUPTED)
 
-    def _tell(self, tasks: Sequence[Task]) -> None:
+    def _record(self, tasks: Sequence[Task]) -> None:
         ids = [task.id for task in tasks]
         self.ids += ids
         if not self.session.as_json and show.terminal() is None:
-            with named_if_output_is_lost(ids, "stored"):
+            with ids_to_stderr_on_failure(ids, "stored"):
                 for task_id in ids:
                     show.say(task_id)
 
-    def sum_up(self) -> None:
+    def print_summary(self) -> None:
         """Print the number of tasks, or their ids as JSON."""
-        with named_if_output_is_lost(self.ids, "stored"):
+        with ids_to_stderr_on_failure(self.ids, "stored"):
             if self.session.as_json:
                 show.say_json(self.ids)
             elif show.terminal():
                 show.say(f"{texts.count(len(self.ids), 'task')} submitted.")
 
 
-def _conflict(error: UniqueConflict, tasks: Portion, unit: str) -> str:
+def _conflict(error: UniqueConflict, tasks: Chunk, unit: str) -> str:
     numbers = [
         f"{number:,}"
         for number, (_, _, options) in tasks.items()
@@ -132,14 +132,14 @@ def _conflict(error: UniqueConflict, tasks: Portion, unit: str) -> str:
 def _check_all(session: Session, queue: Queue, source: BinaryIO) -> int:
     """Check all lines before any is submitted; return how many there are."""
     begin = source.tell()
-    total = sum(map(len, TaskFile(queue, source, session.stored_call).portions(PORTION)))
+    total = sum(map(len, TaskFile(queue, source, session.stored_call).chunks_of(CHUNK_SIZE)))
     source.seek(begin)
     return total
 
 
 # --- reading the file: JSON Lines, or one JSON array
 
-FAULTS_SHOWN = 10
+MAX_ERRORS_SHOWN = 10
 
 _OPTIONS: dict[str, tuple[str, Callable[[str], Any]]] = {
     "key": ("idempotency_key", str),
@@ -147,8 +147,8 @@ _OPTIONS: dict[str, tuple[str, Callable[[str], Any]]] = {
     "expires_at": ("expires_at", parse_moment),
     "delay": ("delay", parse_span),
     "schedule_at": ("schedule_at", parse_moment),
-    "priority": ("priority", whole(-100, 100)),
-    "max_retries": ("max_retries", whole(0, 1_000_000)),
+    "priority": ("priority", integer(-100, 100)),
+    "max_retries": ("max_retries", integer(0, 1_000_000)),
     "timeout": ("timeout_seconds", lambda text: parse_span(text).total_seconds()),
     "on_dependency_failure": ("on_dependency_failure", str),
 }
@@ -156,10 +156,10 @@ _OPTIONS: dict[str, tuple[str, Callable[[str], Any]]] = {
 
 _FIELDS = ("type", "input", "depends_on", *_OPTIONS)
 
-_OF_TASK = re.compile(r"^tasks\[0\](\.|: )")
+_TASK_PREFIX = re.compile(r"^tasks\[0\](\.|: )")
 """The start of an error that says which of many tasks is wrong."""
 
-Portion = dict[int, Call]
+Chunk = dict[int, Call]
 """Tasks by the numbers of their lines or items."""
 
 
@@ -178,7 +178,7 @@ class TaskFile:
     _ids: dict[str, str] = field(factory=dict, init=False)
     """The dependencies that have been looked up, as they were typed and in full."""
 
-    def portions(self, most: int) -> Iterator[Portion]:
+    def chunks_of(self, most: int) -> Iterator[Chunk]:
         """Yield checked tasks, up to `most` at a time.
 
         Raises:
@@ -208,8 +208,8 @@ class TaskFile:
         items = reading.parse_json(reading.joined(chunks, "The array"), "The array")
         return enumerate(map(payload.dumps, items), 1)
 
-    def _checked(self, lines: dict[int, bytes]) -> Portion:
-        tasks: Portion = {}
+    def _checked(self, lines: dict[int, bytes]) -> Chunk:
+        tasks: Chunk = {}
         faults: list[str] = []
         now = self.queue.now()
         for number, line in lines.items():
@@ -221,14 +221,14 @@ class TaskFile:
             except StoreError:
                 raise
             except (BuquetError, typer.BadParameter) as error:
-                text = _OF_TASK.sub("", shortened(str(error))).rstrip(".")
+                text = _TASK_PREFIX.sub("", shortened(str(error))).rstrip(".")
                 faults.append(f"{self.unit} {number:,}: {text}")
         if faults:
-            hidden = len(faults) - FAULTS_SHOWN
+            hidden = len(faults) - MAX_ERRORS_SHOWN
             more = f"; and {hidden:,} more" if hidden > 0 else ""
             start = f" from {self.unit} {min(lines):,} on" if self.is_partly_submitted else ""
             raise InvalidOptions(
-                f"Fix {'; '.join(faults[:FAULTS_SHOWN])}{more}. Nothing{start} was submitted."
+                f"Fix {'; '.join(faults[:MAX_ERRORS_SHOWN])}{more}. Nothing{start} was submitted."
             )
         return tasks
 

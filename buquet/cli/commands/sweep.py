@@ -38,7 +38,7 @@ def sweep(
 
     Example: buquet sweep app.tasks:worker
     """
-    with stdout.for_json_alone(session.as_json), session.queue_with_hooks(target) as queue:
+    with stdout.reserved_for_json(session.as_json), session.queue_with_hooks(target) as queue:
         # A line for each task that expired would be a long mail from cron.
         log_to_stderr(debug=session.debug, level=logging.WARNING)
         if session.site and session.site.queue is queue:

@@ -19,7 +19,7 @@ from buquet.process import exporter, stdout
 from buquet.process.exits import DONE
 from buquet.process.logs import log_to_stderr
 from buquet.process.service import LOOPBACK
-from buquet.process.stopping import until_told_to_stop
+from buquet.process.stopping import stop_on_signal
 from buquet.sweeper import Sweeper
 
 logger = logging.getLogger("buquet.cli.commands.sweep")  # users filter their logs by this name
@@ -47,9 +47,9 @@ def sweeper(
         raise typer.BadParameter("--interval must be at least one second")
     level = logging.WARNING if session.quiet else logging.INFO
     with (
-        stdout.for_json_alone(session.as_json),
+        stdout.reserved_for_json(session.as_json),
         session.queue_with_hooks(target) as queue,
-        until_told_to_stop(queue.store.clock, DONE) as stop,  # even in the middle of a sweep
+        stop_on_signal(queue.store.clock, DONE) as stop,  # even in the middle of a sweep
     ):
         log_to_stderr(debug=session.debug, level=level, log_format=log_format)
         exporter.serve(metrics_port, metrics_host)

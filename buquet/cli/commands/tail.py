@@ -11,9 +11,9 @@ from attrs import define, evolve, field
 from rich.text import Text
 
 from buquet.cli.output import show
-from buquet.cli.output.report import code_of_many
-from buquet.cli.output.tables import cell, squeezed, status_cell
-from buquet.cli.selection import Which, select, warn_of_unknown
+from buquet.cli.output.report import report_errors
+from buquet.cli.output.tables import cell, status_cell, truncate_middle
+from buquet.cli.selection import Selector, select, warn_about_unknown_queues
 from buquet.cli.session import Session
 from buquet.cli.task_ids import find_ids
 from buquet.client.query.selection import Selection
@@ -24,18 +24,18 @@ from buquet.core.model import Revision, Task
 from buquet.core.times import json_values
 from buquet.process import stdout
 from buquet.process.exits import DONE
-from buquet.process.stopping import until_told_to_stop
+from buquet.process.stopping import stop_on_signal
 from buquet.store import walk
 
-LOOK_EVERY = 2.0
+POLL_SECONDS = 2.0
 """Seconds between two looks, at least."""
 
-REQUESTS_A_MINUTE = 120
+REQUESTS_PER_MINUTE = 120
 
-REMEMBERED = 100_000
+MAX_REMEMBERED_TASKS = 100_000
 """How many changed tasks are remembered. Older ones may be reported twice."""
 
-SORTED_TOGETHER = 20
+BATCHES_PER_SORT = 20
 """How many changed batches are read before their changes are sorted and shown."""
 
 OVERLAP = timedelta(seconds=2)
@@ -57,7 +57,7 @@ class Budget:
     def spend(self, operation: str) -> None:  # noqa: ARG002 -- as stores call it
         """Count a request."""
         now = self.clock.monotonic()
-        self._free_at = max(self._free_at, now) + 60 / REQUESTS_A_MINUTE
+        self._free_at = max(self._free_at, now) + 60 / REQUESTS_PER_MINUTE
 
     def pause(self, least: float = 0.0) -> bool:
         """Wait until there may be another request; return whether to stop."""
@@ -83,15 +83,15 @@ class Changes:
         while True:
             begun = self.queue.now()
             batch_ids = iter(self._changed_batches(earliest - OVERLAP))
-            while some := list(islice(batch_ids, SORTED_TOGETHER)):
+            while some := list(islice(batch_ids, BATCHES_PER_SORT)):
                 tasks = (task for batch_id in some for task in self._read(batch_id))
                 new = [(task, each) for task in tasks for each in self._new_revisions(task)]
                 yield from sorted(new, key=lambda change: change[1].at)
             earliest = begun
-            if len(self._versions) > REMEMBERED:
+            if len(self._versions) > MAX_REMEMBERED_TASKS:
                 self._versions.clear()
                 self.since = earliest
-            if self.budget.pause(LOOK_EVERY):
+            if self.budget.pause(POLL_SECONDS):
                 return
 
     def _changed_batches(self, earliest: datetime) -> list[str]:
@@ -126,7 +126,7 @@ class Changes:
                 yield revision
 
 
-def tail(session: Session, *, which: Which) -> None:
+def tail(session: Session, *, selector: Selector) -> None:
     """Show task changes as they happen, until Ctrl-C.
 
     With --json, each line is a JSON object. --since starts with earlier changes, and --limit exits
@@ -135,20 +135,20 @@ def tail(session: Session, *, which: Which) -> None:
     Example: buquet tail --status failed
     """
     clock = SystemClock()
-    with until_told_to_stop(clock, DONE) as stop:
+    with stop_on_signal(clock, DONE) as stop:
         budget = Budget(clock, stop.wait)
         with session.queue(on_request=budget.spend) as queue:
-            ids, errors = find_ids(queue, which.task_ids or ())
-            code = code_of_many(errors, is_all=not ids)
-            if which.task_ids and not ids:
+            ids, errors = find_ids(queue, selector.task_ids or ())
+            code = report_errors(errors, is_all=not ids)
+            if selector.task_ids and not ids:
                 raise typer.Exit(code)
             now = queue.now()
-            filters = which.filters(now)
+            filters = selector.filters(now)
             since = filters.pop("since", None) or now
             wanted = select(session, queue, filters)
-            warn_of_unknown(wanted)
+            warn_about_unknown_queues(wanted)
             changes = Changes(queue, budget, wanted, since, tuple(ids))
-            for task, revision in islice(changes, which.limit):
+            for task, revision in islice(changes, selector.limit):
                 _show(session, task, revision)
                 stdout.flush()
 
@@ -171,4 +171,4 @@ def _row(task: Task, revision: Revision, width: int) -> Text:
     row.append(status_cell(revision.status))
     if width >= _WIDE:
         row.append(f"  {cell(texts.clean(revision.event), _EVENT)}")
-    return row.append(f"  {squeezed(texts.clean(task.name), width - len(row.plain) - 2)}")
+    return row.append(f"  {truncate_middle(texts.clean(task.name), width - len(row.plain) - 2)}")

@@ -16,9 +16,9 @@ from buquet.cli.commands.stats import live_workers, note_pauses
 from buquet.cli.options import TaskId, TaskIds, duration, one_of
 from buquet.cli.output import lists, show, tables
 from buquet.cli.output.lists import Layout, parse_fields
-from buquet.cli.output.report import code_of_many
+from buquet.cli.output.report import report_errors
 from buquet.cli.output.tables import show_tree, tree_as_json
-from buquet.cli.selection import Which, learn_from_app, select, warn_of_unknown
+from buquet.cli.selection import Selector, load_queue_names, select, warn_about_unknown_queues
 from buquet.cli.session import Session
 from buquet.cli.task_ids import find_ids
 from buquet.client.query.counts import Late
@@ -51,7 +51,7 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
             told = [_as_json(queue, task, alive) for task in tasks]
             is_one = len(task_ids) == 1 and task_ids != ["-"]
             show.say_json(told[0] if is_one else told)
-        paused, learn = cache(queue.paused), cache(partial(learn_from_app, session, queue))
+        paused, learn = cache(queue.paused), cache(partial(load_queue_names, session, queue))
         for number, task in enumerate(() if session.as_json else tasks):
             if number:
                 show.say()
@@ -68,16 +68,16 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
         raise typer.Exit(code)
 
 
-Alive = Callable[[], Sequence[WorkerRecord]]
+LiveWorkers = Callable[[], Sequence[WorkerRecord]]
 """Reads the records of live workers, once."""
 
 
-def _as_json(queue: Queue, task: Task, alive: Alive) -> dict[str, object]:
+def _as_json(queue: Queue, task: Task, alive: LiveWorkers) -> dict[str, object]:
     progress = queue.inspector.progress(task)
     first: dict[str, object] = {"id": task.id, "status": task.status}  # above a long input
     if limit := _limit_of(queue, task, alive):
         first["waits_for"] = limit
-    told = _with_lease_of_worker(queue, task).to_dict()
+    told = _with_renewed_lease(queue, task).to_dict()
     return (
         first
         | told
@@ -88,9 +88,9 @@ def _as_json(queue: Queue, task: Task, alive: Alive) -> dict[str, object]:
     )
 
 
-def _show(queue: Queue, task: Task, alive: Alive) -> None:
+def _show(queue: Queue, task: Task, alive: LiveWorkers) -> None:
     now, progress = timing.as_of(task, queue.now()), queue.inspector.progress(task)
-    task = _with_lease_of_worker(queue, task)
+    task = _with_renewed_lease(queue, task)
     tables.show_task(task, now, progress, _limit_of(queue, task, alive))
     show_tree(queue.inspector.tree(task))
     if is_late(task, now, {}):
@@ -99,7 +99,7 @@ def _show(queue: Queue, task: Task, alive: Alive) -> None:
         show.note("Its worker's lease expired. Another worker will take over the task.")
 
 
-def _limit_of(queue: Queue, task: Task, alive: Alive) -> str:
+def _limit_of(queue: Queue, task: Task, alive: LiveWorkers) -> str:
     """Describe the limit that keeps a due task from starting; empty if none is known to."""
     now = timing.as_of(task, queue.now())
     is_due = task.status is TaskStatus.PENDING and timing.is_due(task, now)
@@ -125,10 +125,10 @@ def _read(queue: Queue, typed: Sequence[str]) -> tuple[list[Task], int]:
             tasks.append(queue.inspector.with_payloads(task))
         except TaskNotFound as error:
             errors.append(error)
-    return tasks, code_of_many(errors, is_all=not tasks)
+    return tasks, report_errors(errors, is_all=not tasks)
 
 
-def _with_lease_of_worker(queue: Queue, task: Task) -> Task:
+def _with_renewed_lease(queue: Queue, task: Task) -> Task:
     """Return the task with the lease that counts: workers renew theirs in their own records."""
     if task.status is not TaskStatus.RUNNING or task.worker_id is None:
         return task
@@ -169,10 +169,10 @@ def wait(
     told = []
     with session.queue() as queue:
         ids, errors = find_ids(queue, task_ids)
-        code = code_of_many(errors, is_all=not ids)
+        code = report_errors(errors, is_all=not ids)
         clock = queue.store.clock
         end = math.inf if timeout is None else clock.monotonic() + timeout.total_seconds()
-        for task in _each_ended(queue, ids, lambda: max(end - clock.monotonic(), 0)):
+        for task in _wait_for_each(queue, ids, lambda: max(end - clock.monotonic(), 0)):
             code = code or (DONE if task.status is TaskStatus.COMPLETED else FAILED)
             told.append(lists.as_json(task, ("id", "status", "output", "last_error")))
             if not session.as_json:
@@ -185,7 +185,7 @@ def wait(
     raise typer.Exit(code)
 
 
-def _each_ended(queue: Queue, ids: Sequence[str], left: Callable[[], float]) -> Iterator[Task]:
+def _wait_for_each(queue: Queue, ids: Sequence[str], left: Callable[[], float]) -> Iterator[Task]:
     """Yield tasks as they end, in the order given; when the time is up, as they are.
 
     Those of a batch that have ended by then are not read again.
@@ -214,7 +214,7 @@ def _each_ended(queue: Queue, ids: Sequence[str], left: Callable[[], float]) -> 
 def list_tasks(
     session: Session,
     *,
-    which: Which,
+    selector: Selector,
     everything: Annotated[
         bool, typer.Option("--all", "-a", help="List all tasks, not just the first 50.")
     ] = False,
@@ -248,15 +248,15 @@ def list_tasks(
     names = tuple(chain.from_iterable(fields or ()))
     usual = Layout.JSON if session.as_json else Layout.TABLE if show.terminal() else Layout.TSV
     with session.queue() as queue:
-        if which.task_ids:
-            tasks, code = _read(queue, which.task_ids)
+        if selector.task_ids:
+            tasks, code = _read(queue, selector.task_ids)
             lists.show_list(tasks, queue.now(), layout or usual, names)
             raise typer.Exit(code)
-        limit = DEFAULT_LIMIT if which.limit is None else which.limit
+        limit = DEFAULT_LIMIT if selector.limit is None else selector.limit
         most = None if everything else limit
-        wanted = select(session, queue, which.filters(queue.now()))
+        wanted = select(session, queue, selector.filters(queue.now()))
         # Running tasks seldom fill a page, and to rule out others takes a walk over all keys.
-        is_quick = not everything and evolve(which, queue_name=None) == Which(
+        is_quick = not everything and evolve(selector, queue_name=None) == Selector(
             statuses=[TaskStatus.RUNNING]
         )
         search = queue.inspector.tasks(wanted, PAGE_REQUESTS if is_quick else math.inf)
@@ -264,12 +264,12 @@ def list_tasks(
         number = lists.show_list(islice(found, most), queue.now(), layout or usual, names)
         if search.is_reported and number == most:
             show.note(REPORTED)
-        if which.limit is None and number == most and next(found, None) is not None:
+        if selector.limit is None and number == most and next(found, None) is not None:
             show.note(f"Showing only the first {number}. Use --limit N or --all to see more.")
         elif search.is_cut:
             show.note("Tasks that have just started may be missing. Use --all to search them all.")
         elif number == 0 and most != 0:
-            show.note("No tasks match." if which.has_filters else "There are no tasks.")
+            show.note("No tasks match." if selector.has_filters else "There are no tasks.")
         if not session.quiet:
             show.note_late(queue.inspector.late(wanted))
-        warn_of_unknown(wanted)
+        warn_about_unknown_queues(wanted)

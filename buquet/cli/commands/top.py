@@ -24,10 +24,10 @@ from buquet.cli.commands.stats import (
     unserved,
 )
 from buquet.cli.commands.tail import Budget
-from buquet.cli.commands.workers import running_line, with_rest
-from buquet.cli.options import QueueNames, listed
+from buquet.cli.commands.workers import append_if_room, running_line
+from buquet.cli.options import QueueNames, split_names
 from buquet.cli.output import show
-from buquet.cli.output.tables import fitting
+from buquet.cli.output.tables import truncate
 from buquet.cli.selection import select
 from buquet.cli.session import Session
 from buquet.client.query import stats
@@ -39,7 +39,7 @@ from buquet.core import texts
 from buquet.core.records import WorkerRecord
 from buquet.store.location import url_of
 
-LOOK_EVERY = 2.0
+POLL_SECONDS = 2.0
 """Seconds between two looks, at least."""
 
 MINUTES = 5
@@ -57,7 +57,7 @@ def top(session: Session, *, queue_name: QueueNames = None) -> None:
     Example: buquet top
     """
     clock = SystemClock()
-    with _keys(clock) as wait:
+    with _quit_key(clock) as wait:
         budget = Budget(clock, wait)
         with session.queue(on_request=budget.spend) as queue:
             console = show.terminal()
@@ -66,8 +66,10 @@ def top(session: Session, *, queue_name: QueueNames = None) -> None:
             elif console is None or console.is_dumb_terminal:
                 show_stats(count(session, queue, queue_name), queue.now())
             else:
-                select(session, queue, {"queue_name": listed(queue_name)})  # it may import the app
-                _run(queue, budget, console, listed(queue_name))
+                select(
+                    session, queue, {"queue_name": split_names(queue_name)}
+                )  # it may import the app
+                _run(queue, budget, console, split_names(queue_name))
 
 
 def _run(queue: Queue, budget: Budget, console: Console, names: tuple[str, ...] | None) -> None:
@@ -78,7 +80,7 @@ def _run(queue: Queue, budget: Budget, console: Console, names: tuple[str, ...] 
         while True:
             lines = _screen(queue, console.width, names)
             live.update(Group(*lines[: console.height - 1]), refresh=True)
-            if budget.pause(LOOK_EVERY):
+            if budget.pause(POLL_SECONDS):
                 return
 
 
@@ -103,7 +105,7 @@ def _screen(queue: Queue, width: int, names: tuple[str, ...] | None = None) -> l
     if notice := stats.late_in(found).notice:
         head.append((notice, "yellow"))
     return [
-        *(Text(fitting(texts.clean(text), width), style) for text, style in head),
+        *(Text(truncate(texts.clean(text), width), style) for text, style in head),
         Text(),
         *table_lines(found, now, width),
         *limit_lines(found, width),
@@ -128,15 +130,15 @@ def _running(
         if not only or all(map(only.has, stats.types_of_running(record, task_id, found.by_name)))
     ]
     for task_id, record in sorted(tasks, key=lambda each: each[0] not in each[1].progress):
-        line = with_rest(running_line(record, task_id, width), texts.clean(record.id), width)
-        yield Text(fitting(line, width), "cyan")
+        line = append_if_room(running_line(record, task_id, width), texts.clean(record.id), width)
+        yield Text(truncate(line, width), "cyan")
 
 
 # --- keys
 
 
 @contextmanager
-def _keys(clock: Clock) -> Iterator[Callable[[float], bool]]:
+def _quit_key(clock: Clock) -> Iterator[Callable[[float], bool]]:
     """Yield a function that waits for some seconds, and returns whether q was pressed."""
     if sys.stdin is None or not sys.stdin.isatty():
         yield clock.event().wait

@@ -16,8 +16,8 @@ from buquet.cli.options import (
     MetricsPort,
     WorkerTarget,
     duration,
-    listed,
-    whole,
+    integer,
+    split_names,
 )
 from buquet.cli.session import Session
 from buquet.cli.settings import settings_of
@@ -26,7 +26,7 @@ from buquet.process.loading import require_current_folder
 from buquet.process.service import LOOPBACK, Overrides
 from buquet.worker.settings import GRACE, LEASE, POLL_MAX, THREADS
 
-MOST_PROCESSES = 256
+MAX_PROCESSES = 256
 
 RELOAD_GRACE = timedelta(seconds=1)
 """The grace period when the source has changed: its author is waiting."""
@@ -46,7 +46,7 @@ class WorkerOptions:
     threads: Annotated[
         int | None,
         typer.Option(
-            parser=whole(1, 1000),
+            parser=integer(1, 1000),
             metavar="N",
             help=f"How many tasks run at a time.{_default(THREADS)}",
         ),
@@ -54,7 +54,7 @@ class WorkerOptions:
     processes: Annotated[
         int | None,
         typer.Option(
-            parser=whole(1, MOST_PROCESSES),
+            parser=integer(1, MAX_PROCESSES),
             metavar="N",
             help="Run N processes, and replace those that die.",
         ),
@@ -90,7 +90,9 @@ class WorkerOptions:
     max_tasks: Annotated[
         int | None,
         typer.Option(
-            parser=whole(1, 10**9), metavar="N", help="Exit after about N tasks.  [default: never]"
+            parser=integer(1, 10**9),
+            metavar="N",
+            help="Exit after about N tasks.  [default: never]",
         ),
     ] = None
     no_check: Annotated[
@@ -184,7 +186,7 @@ def _health_file(given: Path) -> Path:
     return path
 
 
-def _names(given: list[str] | None, demand: str) -> tuple[str, ...] | None:
-    if (names := listed(given)) == ():
-        raise typer.BadParameter(demand)
+def _names(given: list[str] | None, error: str) -> tuple[str, ...] | None:
+    if (names := split_names(given)) == ():
+        raise typer.BadParameter(error)
     return names

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from buquet.cli.commands.stats import note_pauses
 from buquet.cli.output import show
-from buquet.cli.output.tables import cell, fitting, percent, squeezed
+from buquet.cli.output.tables import cell, percent, truncate, truncate_middle
 from buquet.cli.session import Session
 from buquet.core import texts
 from buquet.core.records import DEFAULT_QUEUE, Progress, WorkerRecord, reported_queues
@@ -22,7 +22,7 @@ _PID = 7
 _THREADS = 7
 _RUNNING = 7
 _HEARTBEAT = 10
-_MOST_TASKS = 10
+_MAX_TASKS_SHOWN = 10
 """How many running tasks of a worker a terminal shows. Pipes and JSON get all."""
 
 
@@ -72,11 +72,11 @@ def _plain_row(record: WorkerRecord, now: datetime) -> tuple[str, ...]:
         str(record.threads),
         state(record, now),
         texts.absolute(record.heartbeat_at),
-        ",".join(map(_task_in_short, _tasks(record, now))) or "-",
+        ",".join(map(_id_and_progress, _tasks(record, now))) or "-",
     )
 
 
-def _task_in_short(task: tuple[str, Progress | None]) -> str:
+def _id_and_progress(task: tuple[str, Progress | None]) -> str:
     task_id, progress = task
     return (
         texts.clean(task_id) if progress is None else f"{texts.clean(task_id)}={percent(progress)}%"
@@ -101,7 +101,7 @@ def _show_table(found: list[WorkerRecord], now: datetime) -> None:
     for record in found:
         show.say(_row(record, now))
         if record.is_lapsed_at(now):
-            _show_what_it_had(record)
+            _show_last_tasks(record)
         else:
             _show_queues(record)
             _show_lost_threads(record)
@@ -109,7 +109,7 @@ def _show_table(found: list[WorkerRecord], now: datetime) -> None:
 
 
 def _row(record: WorkerRecord, now: datetime) -> Text:
-    row = Text(cell(squeezed(texts.clean(record.id), _ID), _ID))
+    row = Text(cell(truncate_middle(texts.clean(record.id), _ID), _ID))
     for number, width in (
         (record.pid, _PID),
         (record.threads, _THREADS),
@@ -120,7 +120,7 @@ def _row(record: WorkerRecord, now: datetime) -> Text:
     return row.append(state(record, now), "bold red" if record.is_lapsed_at(now) else "green")
 
 
-def _show_what_it_had(record: WorkerRecord) -> None:
+def _show_last_tasks(record: WorkerRecord) -> None:
     if record.running:
         had = texts.count(len(record.running), "task")
         show.say(Text(f"  had {had} at its last heartbeat; other workers take over", "dim"))
@@ -144,23 +144,25 @@ def running_line(record: WorkerRecord, task_id: str, width: int) -> str:
     progress = record.progress.get(task_id)
     done = "" if progress is None else f"  {percent(progress):>3}%"
     name = texts.clean(record.names.get(task_id, ""))
-    line = f"{task_id}  {squeezed(name, width - len(task_id) - 2 - len(done))}".rstrip() + done
-    return with_rest(line, texts.clean(progress.text) if progress else "", width)
+    line = (
+        f"{task_id}  {truncate_middle(name, width - len(task_id) - 2 - len(done))}".rstrip() + done
+    )
+    return append_if_room(line, texts.clean(progress.text) if progress else "", width)
 
 
-def with_rest(line: str, rest: str, width: int) -> str:
+def append_if_room(line: str, rest: str, width: int) -> str:
     """Append as much of a text to a line as fits, if that is enough to be of use."""
     room = width - cell_len(line) - 2
-    return f"{line}  {fitting(rest, room)}" if rest and room >= min(cell_len(rest), 6) else line
+    return f"{line}  {truncate(rest, room)}" if rest and room >= min(cell_len(rest), 6) else line
 
 
 def _show_tasks(record: WorkerRecord, tasks: list[tuple[str, Progress | None]]) -> None:
     console = show.terminal()
     width = console.width if console else 80
-    for task_id, _ in tasks[:_MOST_TASKS]:
-        show.say(Text(fitting(f"  {running_line(record, task_id, width - 2)}", width), "dim"))
-    if len(tasks) > _MOST_TASKS:
-        show.say(Text(f"  and {len(tasks) - _MOST_TASKS:,} more", "dim"))
+    for task_id, _ in tasks[:_MAX_TASKS_SHOWN]:
+        show.say(Text(truncate(f"  {running_line(record, task_id, width - 2)}", width), "dim"))
+    if len(tasks) > _MAX_TASKS_SHOWN:
+        show.say(Text(f"  and {len(tasks) - _MAX_TASKS_SHOWN:,} more", "dim"))
 
 
 def _tasks(record: WorkerRecord, now: datetime) -> list[tuple[str, Progress | None]]:

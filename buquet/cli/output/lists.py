@@ -18,10 +18,10 @@ from buquet.cli.output.tables import (
     ID_WIDTH,
     STATUS_WIDTH,
     cell,
-    fitting,
     show_columns,
-    squeezed,
     status_cell,
+    truncate,
+    truncate_middle,
 )
 from buquet.core import timing
 from buquet.core.backlog import is_retrying
@@ -166,7 +166,7 @@ def _lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
     """Yield a task's row. Below it come its name, if that does not fit, and what went wrong."""
     row, name = Text(f"{clean(task.id)}  "), clean(task.name)
     row.append(status_cell(task.status))
-    row.append(f"  {cell(_when_in_short(task, now), _WHEN)}  ")
+    row.append(f"  {cell(_when_text(task, now), _WHEN)}  ")
     for span in (timing.waited(task, now), timing.ran(task, now)):
         row.append(f"{'' if span is None else format_duration(span).split()[0]:>{_SPAN}}  ")
     if width >= _WIDE:
@@ -175,14 +175,14 @@ def _lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
         yield row.append(name)
     else:
         row.rstrip()
-        yield from (row, Text(f"  {squeezed(name, width - 2)}"))
+        yield from (row, Text(f"  {truncate_middle(name, width - 2)}"))
     if problem := ": ".join(
         filter(None, (task.expiry_reason, task.cancel_reason, task.last_error))
     ):
-        yield Text(fitting(f"  {clean(problem[:width])}", width), "red")
+        yield Text(truncate(f"  {clean(problem[:width])}", width), "red")
 
 
-def _when_in_short(task: Task, now: datetime) -> str:
+def _when_text(task: Task, now: datetime) -> str:
     """Describe the most important time of a task in 14 characters."""
     if task.ended_at is not None:
         return relative(task.ended_at, now, units=1)

@@ -30,7 +30,7 @@ def report_new(session: Session, tasks: Sequence[Task], queue: Queue) -> None:
 
 
 @contextmanager
-def named_if_output_is_lost(ids: Sequence[str], done: str) -> Iterator[None]:
+def ids_to_stderr_on_failure(ids: Sequence[str], done: str) -> Iterator[None]:
     """If stdout can't be written, name the tasks on stderr, since they have been changed."""
     try:
         yield
@@ -47,7 +47,7 @@ def named_if_output_is_lost(ids: Sequence[str], done: str) -> Iterator[None]:
         raise typer.Exit(code) from None
 
 
-def code_of_many(errors: Collection[BuquetError], *, is_all: bool = False) -> int:
+def report_errors(errors: Collection[BuquetError], *, is_all: bool = False) -> int:
     """Report why tasks were skipped. Return the exit code.
 
     Args:
@@ -59,11 +59,11 @@ def code_of_many(errors: Collection[BuquetError], *, is_all: bool = False) -> in
         raise next(iter(errors))
     for error in errors:
         show.error(texts.clean(error))
-    of_store = error_of_store(errors)
-    return code_of(of_store) if of_store else FAILED if errors else DONE
+    store_error = first_store_error(errors)
+    return code_of(store_error) if store_error else FAILED if errors else DONE
 
 
-def error_of_store(errors: Iterable[BuquetError]) -> StoreError | None:
+def first_store_error(errors: Iterable[BuquetError]) -> StoreError | None:
     """Return the first error that means that the store can't be used, if any."""
-    of_store = (each for each in errors if isinstance(each, StoreError))
-    return next((each for each in of_store if not isinstance(each, Contention)), None)
+    store_error = (each for each in errors if isinstance(each, StoreError))
+    return next((each for each in store_error if not isinstance(each, Contention)), None)

@@ -37,7 +37,7 @@ _TIMES = (
 ID_WIDTH = 36
 STATUS_WIDTH = 9
 _GAP = 2
-LONGEST_PAYLOAD = 400
+MAX_PAYLOAD_SHOWN = 400
 
 
 # --- one task
@@ -56,16 +56,16 @@ def show_task(task: Task, now: datetime, progress: Progress | None = None, limit
         _field("name", task.name)
     _show_times(task, now)
     _field("attempt", f"{task.attempt} of {task.max_retries + 1}")
-    for name, value in _less_common(task).items():
+    for name, value in _optional_fields(task).items():
         _field(name, value)
     if task.last_error is not None:
         _field("last_error", task.last_error)
         lines = (task.last_traceback or "").splitlines()
         for line in lines if len(lines) > 1 else ():  # the last is the class, which the error names
             show.say(f"  {clean(line)}")
-    _field("input", _within_screen(payload(task.input)))
+    _field("input", _truncate_payload(payload(task.input)))
     if task.status is TaskStatus.COMPLETED or task.output is not None:
-        _field("output", _within_screen(payload(task.output)))
+        _field("output", _truncate_payload(payload(task.output)))
 
 
 def _show_times(task: Task, now: datetime) -> None:
@@ -75,11 +75,11 @@ def _show_times(task: Task, now: datetime) -> None:
             _field(name, when(moment, now))
 
 
-def _within_screen(text: str) -> str:
+def _truncate_payload(text: str) -> str:
     """Cut a payload that would push the status off a terminal."""
-    if len(text) <= LONGEST_PAYLOAD or not show.terminal():
+    if len(text) <= MAX_PAYLOAD_SHOWN or not show.terminal():
         return text
-    return f"{text[:LONGEST_PAYLOAD]}.. ({len(text):,} characters: see --json, or use a pipe)"
+    return f"{text[:MAX_PAYLOAD_SHOWN]}.. ({len(text):,} characters: see --json, or use a pipe)"
 
 
 def show_result(task: Task) -> None:
@@ -92,7 +92,7 @@ def show_result(task: Task) -> None:
         show.say_fields(clean(task.id), task.status, clean(result or "-"))
 
 
-def _less_common(task: Task) -> dict[str, Any]:
+def _optional_fields(task: Task) -> dict[str, Any]:
     """Return the fields that are shown only if they are not as usual."""
     every = {
         "priority": task.priority,
@@ -197,7 +197,9 @@ class _Cell:
         return Measurement(1, cell_len(self.text))
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        yield Segment((fitting if " " in self.text else squeezed)(self.text, options.max_width))
+        yield Segment(
+            (truncate if " " in self.text else truncate_middle)(self.text, options.max_width)
+        )
 
 
 def cell(text: str, width: int) -> str:
@@ -210,7 +212,7 @@ def status_cell(status: TaskStatus) -> Text:
     return Text(cell(status, STATUS_WIDTH), show.STYLES[status])
 
 
-def fitting(text: str, width: int) -> str:
+def truncate(text: str, width: int) -> str:
     """Cut the end of a text that is too wide."""
     width = max(width, 3)  # what is cut must not be longer than the whole
     if cell_len(text) <= width:
@@ -218,18 +220,18 @@ def fitting(text: str, width: int) -> str:
     return set_cell_size(text, width - 2) + ".."
 
 
-def squeezed(name: str, width: int) -> str:
+def truncate_middle(name: str, width: int) -> str:
     """Cut the middle of a name that is too wide. The function after the last dot is cut last.
 
-    >>> squeezed("app.tasks.send_reminder", 18), squeezed("app.tasks.send_reminder", 13)
-    ('app..send_reminder', 'send_reminder')
+    >>> [truncate_middle("app.tasks.send_reminder", width) for width in (18, 13)]
+    ['app..send_reminder', 'send_reminder']
     """
     width = max(width, 4)
     if cell_len(name) <= width:
         return name
     room, function = width - 2, name.rpartition(".")[2]
     if function != name and cell_len(function) > room:
-        return squeezed(function, width)
+        return truncate_middle(function, width)
     end = max(room - room // 2, cell_len(function) if function != name else 0)
     return f"{set_cell_size(name, room - end)}..{set_cell_size(name[::-1], end)[::-1]}"
 

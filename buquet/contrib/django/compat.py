@@ -29,7 +29,7 @@ else:
 _PACKAGES = [name for name in ("django.tasks", "django_tasks") if find_spec(name)]
 
 
-def _of_each(module: str, *names: str) -> tuple[Any, ...]:
+def _from_each_package(module: str, *names: str) -> tuple[Any, ...]:
     """Return what the packages have under any of these names, which differ between versions."""
     modules = (f"{package}.{module}" for package in _PACKAGES)
     found = (vars(import_module(each)) for each in modules if find_spec(each))
@@ -37,17 +37,18 @@ def _of_each(module: str, *names: str) -> tuple[Any, ...]:
 
 
 def _error(*names: str) -> Any:
-    kinds = _of_each("exceptions", *names)
+    kinds = _from_each_package("exceptions", *names)
     return kinds[0] if len(kinds) == 1 else type(names[0], kinds, {"__module__": __name__})
 
 
-TASK_CLASSES = _of_each("base", "Task")
+TASK_CLASSES = _from_each_package("base", "Task")
 InvalidTask = _error("InvalidTask", "InvalidTaskError")
 TaskResultDoesNotExist = _error("TaskResultDoesNotExist")
 TaskResultMismatch = _error("TaskResultMismatch")
 
 _SIGNALS = {
-    name: _of_each("signals", name) for name in ("task_enqueued", "task_started", "task_finished")
+    name: _from_each_package("signals", name)
+    for name in ("task_enqueued", "task_started", "task_finished")
 }
 
 

@@ -41,8 +41,8 @@ def usable_connections() -> Iterator[None]:
     finally:
         for each in _opened():
             if each.alias not in in_use:
-                _leave(each)
-                _kept()[each.alias] = each
+                _release(each)
+                _thread_connections()[each.alias] = each
 
 
 @contextmanager
@@ -115,7 +115,7 @@ def _renew(connection: Any) -> None:
         connection.close()
 
 
-def _leave(connection: Any) -> None:
+def _release(connection: Any) -> None:
     """Close a connection that failed, or has reached its age; free it of any transaction."""
     if connection.in_atomic_block:  # a timeout has struck on the way into `atomic`
         connection.close()
@@ -124,16 +124,16 @@ def _leave(connection: Any) -> None:
         connection.close_if_unusable_or_obsolete()
 
 
-def _kept() -> dict[str, Any]:
+def _thread_connections() -> dict[str, Any]:
     """Return the connections to close when this thread ends, by alias."""
     if not hasattr(_thread, "kept"):
-        _thread.kept, _thread.life = {}, _Life()
+        _thread.kept, _thread.life = {}, _ThreadSentinel()
         finalize(_thread.life, _close, _thread.kept, os.getpid()).atexit = False
     kept: dict[str, Any] = _thread.kept
     return kept
 
 
-class _Life:
+class _ThreadSentinel:
     """Is freed when its thread ends."""
 
 

@@ -26,10 +26,10 @@ from buquet.handlers import resolve
 from buquet.handlers.handler import TIMEOUT_SECONDS, Handler, submit_options
 from buquet.worker import TaskContext as Attempt
 
-MOMENT = 0.5
+TIMEOUT_MARGIN = 0.5
 """How many seconds a coroutine has beyond its timeout, for the worker to note that time is up."""
 
-UNKNOWN = (ImportError, ImproperlyConfigured, InvalidTask, SuspiciousOperation)
+LOOKUP_ERRORS = (ImportError, ImproperlyConfigured, InvalidTask, SuspiciousOperation)
 """What `task_of` raises for a function, backend or queue name that this code does not have."""
 
 cancels: ContextVar[set[Callable[[], object]]] = ContextVar("cancels")
@@ -124,14 +124,14 @@ def _run(input: Any, context: Attempt) -> Any:  # noqa: ARG001 -- the result has
         handler = handler_named(task.module_path)
         usual = handler.timeout_seconds if handler else TIMEOUT_SECONDS
         limit = context.task.timeout_seconds or usual
-        call = partial(async_to_sync(_within), limit + MOMENT, call)
+        call = partial(async_to_sync(_await_with_timeout), limit + TIMEOUT_MARGIN, call)
     return call()
 
 
 def _task_to_run(stored: StoredTask) -> Task:
     try:
         return task_of(stored)
-    except UNKNOWN as error:
+    except LOOKUP_ERRORS as error:
         if not is_django_task(stored):
             raise
         raise HandlerOutdated(
@@ -139,7 +139,7 @@ def _task_to_run(stored: StoredTask) -> Task:
         ) from error
 
 
-async def _within(seconds: float, call: Callable[[], Awaitable[Any]]) -> Any:
+async def _await_with_timeout(seconds: float, call: Callable[[], Awaitable[Any]]) -> Any:
     """Await a coroutine for so long at the most. No exception in its thread would reach it."""
     task: Any = asyncio.current_task()
     cancel = partial(asyncio.get_running_loop().call_soon_threadsafe, task.cancel)

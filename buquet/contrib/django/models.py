@@ -7,7 +7,7 @@ from typing import Any
 from django.db import models
 
 
-class _Nobody(models.Manager):  # type: ignore[misc]  # Django has no types
+class _EmptyManager(models.Manager):  # type: ignore[misc]  # Django has no types
     """Finds nothing, so that `dumpdata` looks for no table."""
 
     def get_queryset(self) -> Any:
@@ -21,7 +21,7 @@ class Task(models.Model):  # type: ignore[misc]  # Django has no types
     `buquet.change_task`.
     """
 
-    objects = _Nobody()
+    objects = _EmptyManager()
     id = models.CharField(primary_key=True, max_length=36)
 
     class Meta:

@@ -46,13 +46,13 @@ site_hooks = TaskHooks()
 
 redirect = sandbox.Redirect()
 
-_announced: WeakSet[Queue] = WeakSet()
+_prepared: WeakSet[Queue] = WeakSet()
 _opened: list[tuple[dict[str, Any], Queue]] = []
 _stand_ins: dict[Queue, Queue] = {}
 """What tests use in place of the real queues."""
 _aliases: WeakKeyDictionary[Queue, set[str]] = WeakKeyDictionary()
 """The backends that each queue has served, by `_first_alias`."""
-_lasting: dict[tuple[str, str], list[Hook]] = {}
+_site_wide_hooks: dict[tuple[str, str], list[Hook]] = {}
 """What the site has registered on its queues, by backend and kind. The queues of tests get it."""
 _overrides = 0
 """How many overrides of the settings that name stores are in force."""
@@ -60,7 +60,7 @@ _lock = threading.RLock()
 renew_lock_after_fork(sys.modules[__name__], threading.RLock)
 
 
-class _Registered(list[Any]):
+class _HookList(list[Any]):
     """A queue's hooks of one kind. The site's outlast the queue, and a test's end with the test."""
 
     def __init__(self, hooks: Iterable[Hook], kind: str, aliases: set[str]) -> None:
@@ -73,7 +73,7 @@ class _Registered(list[Any]):
             sandbox.after_test(partial(self._discard, hook)) or _overrides
         ):
             for alias in tuple(self._aliases):
-                _lasting.setdefault((alias, self._kind), []).append(hook)
+                _site_wide_hooks.setdefault((alias, self._kind), []).append(hook)
 
     def _discard(self, hook: Hook) -> None:
         with suppress(ValueError):
@@ -95,8 +95,8 @@ def open_queue(options: Mapping[str, Any], alias: str = DEFAULT) -> Queue:
             queue = _stand_in(queue, options)
         queue = redirect.instead_of(queue)
         _share_hooks(queue, _first_alias(alias), is_test_run=is_test_run)
-        if queue not in _announced:
-            _announced.add(queue)
+        if queue not in _prepared:
+            _prepared.add(queue)
             queue.intake.handlers.maps.append(queue_handlers)
             queue_opened.send(None, queue=queue)
     return queue
@@ -105,12 +105,14 @@ def open_queue(options: Mapping[str, Any], alias: str = DEFAULT) -> Queue:
 def _share_hooks(queue: Queue, alias: str, *, is_test_run: bool) -> None:
     if queue not in _aliases:
         aliases = _aliases[queue] = set()
-        queue.hooks.expired = _Registered(queue.hooks.expired, "expired", aliases)
-        queue.intake.middleware = _Registered(queue.intake.middleware, "middleware", aliases)
+        queue.hooks.expired = _HookList(queue.hooks.expired, "expired", aliases)
+        queue.intake.middleware = _HookList(queue.intake.middleware, "middleware", aliases)
     _aliases[queue].add(alias)
     if is_test_run:
-        sandbox.add_missing(_lasting.get((alias, "expired"), ()), queue.hooks.expired)
-        sandbox.add_missing(_lasting.get((alias, "middleware"), ()), queue.intake.middleware)
+        sandbox.add_missing(_site_wide_hooks.get((alias, "expired"), ()), queue.hooks.expired)
+        sandbox.add_missing(
+            _site_wide_hooks.get((alias, "middleware"), ()), queue.intake.middleware
+        )
 
 
 def _first_alias(alias: str) -> str:
@@ -123,7 +125,7 @@ def _first_alias(alias: str) -> str:
 
 def is_of_site(queue: Queue) -> bool:
     """Return whether `open_queue` has returned a queue."""
-    return queue in _announced
+    return queue in _prepared
 
 
 def _connect(options: Mapping[str, Any]) -> Queue:
@@ -203,7 +205,7 @@ def _default_store(options: Mapping[str, Any]) -> dict[str, Path]:
     return {} if is_named or base is None else {"path": Path(base) / DEFAULT_FILE}
 
 
-def _forget(*, setting: str, enter: bool = False, **_: Any) -> None:
+def _reset_queues(*, setting: str, enter: bool = False, **_: Any) -> None:
     """Open queues anew once a test has changed the settings."""
     global _overrides  # noqa: PLW0603 -- as the settings are
     if setting in ("TASKS", "BASE_DIR"):
@@ -217,4 +219,4 @@ def _forget(*, setting: str, enter: bool = False, **_: Any) -> None:
             _stand_ins.clear()
 
 
-setting_changed.connect(_forget)
+setting_changed.connect(_reset_queues)

@@ -8,7 +8,7 @@ from functools import partial
 
 from buquet.client.queue import Queue
 from buquet.contrib.django.compat import send
-from buquet.contrib.django.handlers import UNKNOWN, cancels, limited_handlers
+from buquet.contrib.django.handlers import LOOKUP_ERRORS, cancels, limited_handlers
 from buquet.contrib.django.queues import PREFIX
 from buquet.contrib.django.results import problem_of, result_of, task_of
 from buquet.core.model import Task
@@ -53,7 +53,7 @@ def _send_finished(queue: Queue, stored: Task, error: BaseException | None) -> N
     stored = queue.get(stored.id) if stored.apart else stored
     try:
         result = result_of(stored, task_of(stored))
-    except UNKNOWN:
+    except LOOKUP_ERRORS:
         return  # that is what its attempts have failed of, and it has been logged
     problem = error or problem_of(stored)
     try:

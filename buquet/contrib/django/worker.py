@@ -55,7 +55,7 @@ def make_worker(
             setting is out of range.
     """
     load_site()
-    _log_once()
+    _avoid_duplicate_logs()
     queue = get_queue(alias)
     require_store_of_test(
         queue, "name a store in a settings module for tests, with BUQUET_REAL_QUEUE_IN_TESTS = True"
@@ -65,7 +65,7 @@ def make_worker(
     return worker
 
 
-def _log_once() -> None:
+def _avoid_duplicate_logs() -> None:
     """Keep the records of Django from `buquet worker`, if they go to stderr by themselves."""
     if importing.get() and settings.DEBUG and not logging.root.handlers:
         logging.getLogger("django").propagate = False
@@ -85,9 +85,9 @@ def prepare_queue(*, queue: Queue, **_: Any) -> None:
 
 def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **settings: Any) -> Worker:
     load_site()
-    served = _Served(queue, queue_names)
+    served = _ServedRegistry(queue, queue_names)
     worker = _Worker(queue, served, queue_names=queue_names, **settings)
-    worker.middleware(_surround)
+    worker.middleware(_like_a_request)
     if usable_connections not in queue.hooks.contexts:
         queue.hooks.contexts.append(usable_connections)
     if HAS_DJANGO_TASKS:
@@ -111,7 +111,7 @@ class _Worker(SiteWorker):
         return super().run(burst=burst)
 
 
-class _Served(Registry):
+class _ServedRegistry(Registry):
     """The part of a site that one worker serves."""
 
     def __init__(self, queue: Queue, names: Collection[str] | None) -> None:
@@ -167,7 +167,7 @@ def _is_default(queue: Queue) -> bool:
         return False
 
 
-def _surround(context: TaskContext) -> Iterator[None]:  # noqa: ARG001 -- as middleware
+def _like_a_request(context: TaskContext) -> Iterator[None]:  # noqa: ARG001 -- as middleware
     """Do for an attempt what Django does around a request."""
     if settings.DEBUG:
         reset_loaders()  # else a template that has changed is not read again

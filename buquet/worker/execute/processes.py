@@ -77,10 +77,10 @@ def flush_output() -> None:
             stream.flush()
 
 
-def ending(code: int) -> str:
+def describe_exit(code: int) -> str:
     """Describe how a process ended.
 
-    >>> ending(-11), ending(1)
+    >>> describe_exit(-11), describe_exit(1)
     ('was killed by SIGSEGV', 'exited with code 1')
     """
     if code >= 0:

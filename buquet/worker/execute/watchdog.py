@@ -22,7 +22,7 @@ from buquet.worker.jobs import Claim
 
 logger = logging.getLogger(__name__)
 
-AGAIN_SECONDS = 1.0
+RETRY_SECONDS = 1.0
 """When to retry replacing a thread, if the system could not start another."""
 
 REACTION_SECONDS = 5.0
@@ -132,5 +132,5 @@ class Watchdog:
             with self._lock:
                 # One that has returned meanwhile may have seen that it was abandoned, and ended.
                 attempt.is_abandoned = attempt.is_over
-                attempt.deadline = now + AGAIN_SECONDS
+                attempt.deadline = now + RETRY_SECONDS
                 self._attempts.add(attempt)

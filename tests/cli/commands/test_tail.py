@@ -71,7 +71,7 @@ def test_changes_appear_while_it_runs_and_a_signal_ends_it(
 def test_no_minute_has_more_requests_than_its_share(
     moto: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tail, "REQUESTS_A_MINUTE", share := 10)
+    monkeypatch.setattr(tail, "REQUESTS_PER_MINUTE", share := 10)
     clock = FakeClock()
     minutes: Counter[int] = Counter()
 

@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 5.0
 OVERDUE = timedelta(minutes=1)
-MOST_NAMED = 20
+MAX_ROWS_LISTED = 20
 """How many refused rows of a database `doctor` names."""
 
 
@@ -56,19 +56,19 @@ class Backlog:
         """Return the databases that have rows. Ask all at once, and leave out those that hang."""
         answers: dict[str, Callable[[], bool]] = {}
         for database in self._databases:
-            with self._guarding(database):
+            with self._logging_errors(database):
                 # A transaction would show its own rows, which may yet be rolled back.
                 if not connections[database].in_atomic_block:
                     answers[database] = threads.ask(database, partial(_has_rows, database))
         found = []
         for database, answer in answers.items():
-            with self._guarding(database):
+            with self._logging_errors(database):
                 found += [database] if answer() else []
         return found
 
     def _relay(self, database: str, wanted: Q) -> int:
         submitted, relay = 0, Relay(database, lambda submit: threads.start(submit).result)
-        with self._guarding(database):
+        with self._logging_errors(database):
             if table.exists(database):
                 rows = table.rows(database).filter(wanted)
                 rows = rows.exclude(backend__in=self._other_backends())
@@ -80,7 +80,7 @@ class Backlog:
         return submitted
 
     @contextmanager
-    def _guarding(self, database: str) -> Iterator[None]:
+    def _logging_errors(self, database: str) -> Iterator[None]:
         """Log an error once: it must stop no worker, and no other database."""
         try:
             yield
@@ -177,9 +177,9 @@ def _faults(database: str) -> Iterator[str]:
         return
     rows = table.rows(database).defer("call")
     refused = rows.exclude(error="")
-    for row in refused[:MOST_NAMED]:
+    for row in refused[:MAX_ROWS_LISTED]:
         yield describe_refusal(database, row)
-    if (count := refused.count()) > MOST_NAMED:
+    if (count := refused.count()) > MAX_ROWS_LISTED:
         yield f"In all, {count:,} rows of {table.NAME} in database {database!r} have an error."
     overdue = rows.filter(error="", created_at__lt=timezone.now() - OVERDUE)
     for backend, count in overdue.order_by("backend").values_list("backend").annotate(Count("pk")):

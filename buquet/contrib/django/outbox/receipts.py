@@ -14,7 +14,7 @@ from buquet.core.transitions import Facts
 from buquet.ledger.ledger import Edit, Ledger
 from buquet.store.patience import one_operation
 
-KEPT = 16
+MAX_RECEIPTS = 16
 """How many receipts a batch keeps."""
 
 
@@ -58,9 +58,11 @@ class Delivery:
             new = edit(batch, facts)
             if batch.id in self._dependencies and new.tasks == batch.tasks:  # only marked
                 return new
-            if len(receipts) >= KEPT and self._newest_seen not in receipts:
+            if len(receipts) >= MAX_RECEIPTS and self._newest_seen not in receipts:
                 self._newest_seen = receipts[-1]
                 raise _MayBeStored
-            return changed(new, extra={**new.extra, "receipts": [*receipts, self._receipt][-KEPT:]})
+            return changed(
+                new, extra={**new.extra, "receipts": [*receipts, self._receipt][-MAX_RECEIPTS:]}
+            )
 
         return edit_once

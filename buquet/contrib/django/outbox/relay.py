@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 PAGE = 500
 """How many ids are read at a time. Rows are read one by one, since an input may be large."""
 
-LONGEST_WAIT = timedelta(hours=1)
+MAX_RETRY_DELAY = timedelta(hours=1)
 """A refused row waits as long as it is old before its next try, up to this."""
 
 
@@ -112,7 +112,7 @@ class Relay:
             if task:
                 self._supersede(row, key)
                 if table.delete(self.database, row.pk) and is_call(item.task_type, item.input):
-                    announce(task)
+                    send_task_enqueued(task)
             return task
 
         return finish
@@ -172,7 +172,7 @@ class Relay:
             table.delete(self.database, row.pk)
             raise error
         now, text = timezone.now(), texts.clean(f"{type(error).__name__}: {error}")
-        retry_at = None if is_final else now + min(now - row.created_at, LONGEST_WAIT)
+        retry_at = None if is_final else now + min(now - row.created_at, MAX_RETRY_DELAY)
         unchanged = table.rows(self.database).filter(pk=row.pk, error=row.error)
         if unchanged.update(error=text, retry_at=retry_at) and not row.error:
             row.error, row.retry_at = text, retry_at
@@ -194,7 +194,7 @@ def describe_refusal(database: str, row: Any) -> str:
     )
 
 
-def announce(task: Task) -> None:
+def send_task_enqueued(task: Task) -> None:
     """Send `task_enqueued` for a task of Django's `@task`."""
     try:
         from buquet.contrib.django import compat, results  # noqa: PLC0415 -- they need django.tasks

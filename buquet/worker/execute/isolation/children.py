@@ -28,7 +28,7 @@ from buquet.worker.execute.isolation.channel import (
     Started,
 )
 from buquet.worker.execute.isolation.logs import Logged
-from buquet.worker.execute.processes import current_folder, ending, python_command
+from buquet.worker.execute.processes import current_folder, describe_exit, python_command
 from buquet.worker.execute.watchdog import TimedAttempt
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.settings import Settings
@@ -97,7 +97,7 @@ class Child:
                 if is_stopped() or _now() > end:
                     raise ConfigurationError(f"It was not ready within {START_SECONDS:g} seconds.")
         except EOFError:
-            raise ConfigurationError(f"It {self._fate()} while it was starting.") from None
+            raise ConfigurationError(f"It {self._describe_exit()} while it was starting.") from None
         if message.problem is not None:
             raise ConfigurationError(message.problem)
 
@@ -113,7 +113,7 @@ class Child:
         except EOFError:
             if self._is_killed:
                 raise Aborted from None
-            raise RetryableError(f"The handler's process {self._fate()}.") from None
+            raise RetryableError(f"The handler's process {self._describe_exit()}.") from None
         except BaseException:
             self.kill()
             raise
@@ -157,11 +157,13 @@ class Child:
             message.emit()
         return message
 
-    def _fate(self) -> str:
+    def _describe_exit(self) -> str:
         code = self.stop(EXIT_SECONDS)
         if code is None:
             return "closed its connection to the worker"
-        return ending(code) + (", perhaps for lack of memory" if code == -signal.SIGKILL else "")
+        return describe_exit(code) + (
+            ", perhaps for lack of memory" if code == -signal.SIGKILL else ""
+        )
 
     def ask_to_exit(self) -> None:
         """Have it call its shutdown hooks and exit."""

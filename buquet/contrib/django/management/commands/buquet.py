@@ -12,7 +12,7 @@ from attrs import evolve
 from django.core.management.base import CommandError, CommandParser
 
 from buquet.cli.app import app, main
-from buquet.cli.options import listed
+from buquet.cli.options import split_names
 from buquet.cli.session import Site, within
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management.base import (
@@ -67,7 +67,7 @@ class Command(QueueCommand):
             CommandError: if it fails under `call_command`, with its exit code.
         """
         arguments = tuple(self._typed) if self._called_from_command_line else arguments
-        given["queue_name"] = queues = listed(given["queue_name"])
+        given["queue_name"] = queues = split_names(given["queue_name"])
         if queues is not None:
             arguments += (f"--queue-name={','.join(queues)}",)
         if {"worker", "--help"}.isdisjoint(arguments):  # a worker's processes load it themselves

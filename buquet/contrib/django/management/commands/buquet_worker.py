@@ -12,7 +12,7 @@ from django.core.management.base import CommandParser
 
 from buquet.cli.app import main
 from buquet.cli.commands.worker import WorkerOptions
-from buquet.cli.options import listed
+from buquet.cli.options import split_names
 from buquet.contrib.django.management.base import WORKER, QueueCommand, export_worker, for_argparse
 from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
@@ -52,7 +52,7 @@ class Command(QueueCommand):
     def handle(self, **given: Any) -> None:
         """Run a worker."""
         options = WorkerOptions(**{name: given[name] for name in _DEFAULTS})
-        given["queue_name"] = listed(given["queue_name"])  # the site makes their handlers
+        given["queue_name"] = split_names(given["queue_name"])  # the site makes their handlers
         if self._called_from_command_line or options.is_supervised:
             with confined_to(get_queue(given["backend"])) if is_test_run() else nullcontext():
                 export_worker(given)
@@ -86,6 +86,6 @@ def _arguments(given: Mapping[str, Any]) -> Iterator[str]:
         elif isinstance(value, timedelta):
             yield f"{_flag(name)}={value.total_seconds():f}s"
         elif name in ("types", "queue_name"):
-            yield f"{_flag(name)}={','.join(listed(value) or ())}"
+            yield f"{_flag(name)}={','.join(split_names(value) or ())}"
         else:
             yield f"{_flag(name)}={value}"
