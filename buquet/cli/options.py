@@ -24,7 +24,7 @@ _Value = TypeVar("_Value")
 
 
 def _for_typer(parse: Callable[[str], _Value]) -> Callable[[str], _Value]:
-    """Return a parser that raises BadParameter, to which typer adds the name of the option."""
+    """Make a parser raise `BadParameter`, to which typer adds the option's name."""
 
     def parse_text(text: str) -> _Value:
         try:
@@ -48,29 +48,21 @@ def parse_past(text: str) -> datetime | timedelta:
 
 
 def parse_names(text: str) -> str:
-    """Return names with commas between them.
-
-    Raises:
-        BadParameter: if there is none, as when a variable of the shell is not set.
-    """
+    """Check a comma-separated list. An empty one usually comes from an unset shell variable."""
     if not text.replace(",", "").strip():
         raise typer.BadParameter("it needs at least one name")
     return text
 
 
 def parse_reason(text: str) -> str:
-    """Return the reason for a change.
-
-    Raises:
-        BadParameter: if a history would not keep all of it.
-    """
+    """Check that a reason fits in a task's history."""
     if len(text) > NOTE_LIMIT:
         raise typer.BadParameter(f"it has {len(text):,} characters; the limit is {NOTE_LIMIT:,}")
     return text
 
 
 def integer(low: int, high: int) -> Callable[[str | int], int]:
-    """Return a parser of whole numbers, which raises BadParameter for anything else."""
+    """Return a parser for integers from `low` to `high`."""
 
     def parse(given: str | int) -> int:  # a default comes as a number
         text = str(given).strip()
@@ -83,7 +75,7 @@ def integer(low: int, high: int) -> Callable[[str | int], int]:
 
 
 def one_of(choices: type[_Choice]) -> Callable[[str], _Choice]:
-    """Return a parser of the values of an enum, which raises BadParameter for any other text."""
+    """Return a parser for the values of an enum."""
 
     def parse(text: str) -> _Choice:
         try:
@@ -96,11 +88,7 @@ def one_of(choices: type[_Choice]) -> Callable[[str], _Choice]:
 
 
 def parse_status(text: str) -> TaskStatus:
-    """Parse a status.
-
-    Raises:
-        BadParameter: if there is none of this name, or there are several in the text.
-    """
+    """Parse a single status."""
     if "," in text:
         raise typer.BadParameter(f"{text!r} is more than one status. Repeat the option for each")
     return one_of(TaskStatus)(text)
@@ -117,7 +105,7 @@ def time(what: str) -> Any:
 
 
 def split_names(given: str | Iterable[str] | None) -> tuple[str, ...] | None:
-    """Return the names of an option that may be repeated and have commas; None if not given.
+    """Split the values of a repeatable, comma-separated option; None if it is not given.
 
     >>> split_names(["mail,video", "sms"])
     ('mail', 'video', 'sms')

@@ -1,4 +1,4 @@
-"""Runs a command: its exit code, and one line on stderr if something went wrong."""
+"""Adapts typer's commands to buquet's help, error messages and exit codes."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ class _WithHelp:
     """Handles errors while help is written, such as a closed pipe or a full disk."""
 
     def make_context(self, *args: Any, **extra: Any) -> Any:
-        """Read the arguments; this is where --help is shown."""
+        """Parse the arguments, and print the help for `--help`."""
         with _exit_on_broken_pipe(), stdout.writing():
             return super().make_context(*args, **extra)  # type: ignore[misc]
 
 
 class Group(_WithHelp, TyperGroup):
-    """Commands that belong together."""
+    """A group of commands, such as `schedule`."""
 
 
 class Program(Group):
-    """All commands, with buquet's own error messages and exit codes."""
+    """The root command, with buquet's own error messages and exit codes."""
 
     def main(
         self,
@@ -65,7 +65,7 @@ class Program(Group):
         sys.exit(code if isinstance(code, int) else DONE)
 
     def parse_args(self, ctx: Any, args: list[str]) -> Any:
-        """Read the options of the program, and refuse a wrong configuration file."""
+        """Parse the global options, and reject an invalid configuration file."""
         set_envvar_names(ctx)
         asks_for_help = not {"-h", "--help"}.isdisjoint(args)
         rest = super().parse_args(ctx, args)
@@ -118,7 +118,6 @@ class Command(_WithHelp, TyperCommand):
 
 @contextmanager
 def _exit_on_broken_pipe() -> Iterator[None]:
-    """End quietly if nobody reads the output any more."""
     try:
         yield
     except BrokenPipeError:
@@ -140,7 +139,7 @@ def _explain(error: Exception, *, debug: bool) -> int:
 
 
 def _usage_message(error: Exception) -> str:
-    """Say what is wrong with the options, and where to find help."""
+    """Return the message for a usage error, with a pointer to the help."""
     context = getattr(error, "ctx", None)
     path = context.command_path if context else "buquet"
     text = one_line(shortened(_describe_usage_error(error, context)))
@@ -149,7 +148,7 @@ def _usage_message(error: Exception) -> str:
 
 
 def _describe_usage_error(error: Any, context: Any) -> str:
-    """Say what is wrong, also if an option comes from the environment or is misplaced."""
+    """Describe a usage error, including invalid variables and misplaced global options."""
     if context is None:
         return str(error.format_message())
     option: Any = getattr(error, "param", None)

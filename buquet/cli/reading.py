@@ -17,26 +17,18 @@ from buquet.errors import InvalidOptions
 MIB = 1024 * 1024
 
 READ_LIMIT = 128 * MIB
-"""How much is held in memory. It leaves room for the largest payload with indents and escapes."""
+"""The most input held in memory. It fits the largest payload with indents and escapes."""
 
 
 def stdin(what: str) -> BinaryIO:
-    """Return stdin.
-
-    Raises:
-        InvalidOptions: if it is closed.
-    """
+    """Return stdin as a binary stream. `what` names its content in the error if it is closed."""
     if sys.stdin is None:
         raise InvalidOptions(f"Can't read the {what} from stdin, which is closed. Pipe it in.")
     return sys.stdin.buffer
 
 
 def chunks(source: BinaryIO) -> Iterator[bytes]:
-    """Yield a stream with Unix line endings, and with UTF-16 and UTF-32 converted to UTF-8.
-
-    Raises:
-        InvalidOptions: if it starts in one of those encodings and does not keep to it.
-    """
+    """Yield a stream in chunks, with Unix line endings, and UTF-16 or UTF-32 converted to UTF-8."""
     chunk = source.read(4)
     encoding = json.detect_encoding(chunk) if any(chunk) else "utf-8"
     # Latin-1 passes bytes through, so that the caller can say which line is not UTF-8.
@@ -54,11 +46,7 @@ def chunks(source: BinaryIO) -> Iterator[bytes]:
 
 
 def joined(parts: Iterable[bytes], what: str, limit: int = READ_LIMIT) -> bytes:
-    """Join chunks.
-
-    Raises:
-        InvalidOptions: as soon as they exceed the limit.
-    """
+    """Join chunks. Raise `InvalidOptions` as soon as they exceed the limit."""
     found = bytearray()
     for part in parts:
         found += part
@@ -68,11 +56,7 @@ def joined(parts: Iterable[bytes], what: str, limit: int = READ_LIMIT) -> bytes:
 
 
 def lines(parts: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
-    """Yield the lines in chunks, with their numbers.
-
-    Raises:
-        InvalidOptions: as soon as one exceeds the limit.
-    """
+    """Split chunks into numbered lines. Raise `InvalidOptions` as soon as a line is too long."""
     number, pending = 1, bytearray()
     for part in parts:
         first, *others = part.split(b"\n")
@@ -91,7 +75,7 @@ def _too_large(what: str, limit: int) -> InvalidOptions:
 
 
 def parse_json(text: str | bytes, what: str) -> Any:
-    """Parse JSON that somebody has typed or saved.
+    """Parse JSON from the user.
 
     Raises:
         InvalidOptions: if it is not JSON, or clearly too large for a payload.
@@ -114,11 +98,7 @@ class NotJson(InvalidOptions):
 
 
 def read_input(given: str) -> Any:
-    """Read the input of a task: JSON, `-` for JSON on stdin, `@file` for JSON in a file.
-
-    Raises:
-        InvalidOptions: if it can't be read, is too large, or is not JSON.
-    """
+    """Read a task's input: JSON, `-` for JSON on stdin, or `@file` for JSON in a file."""
     try:
         if given == "-":
             return _read_json(stdin("input"), "The input on stdin")

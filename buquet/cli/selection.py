@@ -85,7 +85,7 @@ class Selector:
 
     @property
     def has_filters(self) -> bool:
-        """Whether there are any filters. A limit is none."""
+        """Whether any filter is set. `--limit` is not a filter."""
         given = (self.task_type, self.since, self.until, self.worker, self.error, self.input)
         return bool(self.statuses or self.queue_name or self.retrying or self.waiting) or any(
             each is not None for each in given
@@ -98,11 +98,9 @@ class Selector:
         return self.task_type if is_plain and self == Selector(task_type=self.task_type) else None
 
     def filters(self, now: datetime, default: Collection[TaskStatus] | None = None) -> Filters:
-        """Return the filters as the library takes them, without the limit.
+        """Return the filters for the library, without the limit.
 
-        Args:
-            now: the store's time, from which durations count back.
-            default: the statuses that are meant if none is given.
+        Durations count back from `now`. `default` gives the statuses if `--status` is not set.
         """
         return {
             "status": self.statuses or default,
@@ -118,11 +116,7 @@ class Selector:
         }
 
     def find(self, session: Session, queue: Queue, action: Action) -> list[str]:
-        """Return the ids of the tasks that fit the filters, and an action.
-
-        Raises:
-            InvalidOptions: if no filter is given, or the types of a named queue are not known.
-        """
+        """Return the ids of the tasks that match the filters and that an action applies to."""
         if not self.has_filters:
             raise InvalidOptions("Specify the tasks: pass their ids, or filters such as --status.")
         filters = self.filters(queue.now(), action.default_statuses) | {"limit": self.limit}
@@ -142,7 +136,7 @@ def _absolute_time(given: datetime | timedelta | None, now: datetime) -> datetim
 
 
 def select(session: Session, queue: Queue, filters: Filters) -> Selection:
-    """Check filters, and look up the types of their queues."""
+    """Validate filters, and resolve their queue names to task types."""
     wanted = queue.inspector.select(filters)
     if wanted.queues and wanted.queues.unknown and load_queue_names(session, queue):
         return queue.inspector.select(filters)
@@ -150,7 +144,7 @@ def select(session: Session, queue: Queue, filters: Filters) -> Selection:
 
 
 def load_queue_names(session: Session, queue: Queue) -> bool:
-    """Import the configured `app`, and tell a queue its functions. Return whether there is one.
+    """Import the configured `app` to learn its functions' queues. Return whether there is one.
 
     Call this only if no live worker knows the answer: `app` may not be importable here.
     """
@@ -168,6 +162,6 @@ def load_queue_names(session: Session, queue: Queue) -> bool:
 
 
 def warn_about_unknown_queues(wanted: Selection) -> None:
-    """Say if tasks were left out because their queue is not known."""
+    """Warn if tasks were left out because their named queue is unknown."""
     if wanted.notice:
         show.warn(texts.clean(wanted.notice))

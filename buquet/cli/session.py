@@ -54,24 +54,24 @@ Call = tuple[str, Any, SubmitOptions]
 
 @frozen
 class Site:
-    """The Django or Flask site whose own command line is running a command."""
+    """The Django or Flask site on which `manage.py buquet` or `flask buquet` runs a command."""
 
     queue: Queue
     worker: str
     import_tasks: Callable[[], object] = lambda: None
-    """Imports the modules that declare its tasks' defaults and hooks."""
+    """Imports the modules that declare the site's tasks and hooks."""
     export: Callable[[], object] = lambda: None
-    """Tells the processes of a worker how to find the site."""
+    """Sets the environment variables by which worker processes find the site."""
     stored_call: Callable[[Call], Call] = lambda call: call
-    """Translates a call of a function whose tasks are not stored under its own name."""
+    """Converts a call of a `django.tasks` function to its stored form."""
     hooks: Callable[[], object] = lambda: None
-    """Sets up the hooks of its workers, which last as long as the result is kept."""
+    """Registers the worker's hooks, which stay active while the result is referenced."""
     relay: Callable[[], object] = lambda: None
-    """Submits what is left in its outbox."""
+    """Submits the rows that are left in the site's outbox."""
     relaying: Callable[[], AbstractContextManager[object]] = nullcontext
-    """Does so repeatedly while a block runs."""
+    """Returns a context manager that keeps relaying the outbox."""
     checks: Callable[[], Iterable[tuple[str, str, str]]] = tuple
-    """Its own checks for `doctor`: a name, a fault if there is one, and what to say otherwise."""
+    """Yields extra checks for `doctor`: a name, a fault or "", and the text if all is well."""
 
 
 _site: ContextVar[Site | None] = ContextVar("site", default=None)
@@ -99,18 +99,14 @@ class Session:
     app: str | None = None
     """The worker to use if none is named: `shop.tasks:worker`."""
     program: typer.Context | None = None
-    """The context of the whole program."""
+    """The context of the root command."""
     site: Site | None = None
     omitted: Collection[str] = ()
-    """The options of the command that have their built-in defaults."""
+    """The names of the options that the user has not set in any way."""
 
     @contextmanager
     def queue(self, *, is_new: bool = False, **options: Any) -> Iterator[Queue]:
-        """Open the selected queue. Unless it may be new, say so if there is none yet.
-
-        Raises:
-            ConfigurationError: if nobody else could ever see it.
-        """
+        """Open the selected queue. Warn if it does not exist yet, unless `is_new` is set."""
         _export("BUQUET_ENDPOINT_URL", self.endpoint_url)
         with self._open(options) as queue:
             if not is_new:
@@ -156,13 +152,13 @@ class Session:
         return connect(self.url, **options)
 
     def given(self, **options: Any) -> Any:
-        """Return the options that the user has set. The rest must not override a function's."""
+        """Return only the options that the user has set, so that a function's defaults apply."""
         return {
             key: it for key, it in options.items() if it is not None and key not in self.omitted
         }
 
     def stored_call(self, call: Call) -> Call:
-        """Return what to store for a task as it was typed."""
+        """Convert a task as it was typed to its stored form."""
         return self.site.stored_call(call) if self.site else call
 
     def export(self) -> None:
@@ -177,11 +173,7 @@ class Session:
         _export("BUQUET_ENDPOINT_URL", self.endpoint_url)
 
     def worker(self, target: str | None) -> str:
-        """Return the name of the selected worker, such as `app.tasks:worker`.
-
-        Raises:
-            ConfigurationError: if there is nothing to say so.
-        """
+        """Return the import path of the selected worker, such as `app.tasks:worker`."""
         found = target or self.app
         if found is None:
             _point_to_manage_py("No worker specified.", f"name one, as in {EXAMPLE}")
@@ -291,10 +283,9 @@ _QUEUE_PREFIXES = (keys.BATCHES, keys.READY, keys.WORKERS, keys.CONTROL, "locks/
 
 
 def check_url(url: str | None) -> None:
-    """Warn of a variable in a URL. A queue may already exist under that very name.
+    """Warn about an unexpanded variable in a URL, or raise if it would name a new file.
 
-    Raises:
-        ConfigurationError: if a file of that name would be created.
+    A warning is all that is safe otherwise: a queue may already exist under that very name.
     """
     if url is None or not (variable := _VARIABLE.search(url.rpartition("@")[2])):
         return

@@ -1,9 +1,8 @@
 """Defaults for options, from the environment and a configuration file.
 
-The file is buquet.toml, or `[tool.buquet]` in pyproject.toml. In both, options have the names that
-they have on the command line. All else is up to click, which gets the file as its `default_map`:
-flags win over the environment, and that wins over the file. Only schedules are no defaults, but
-what `buquet schedule sync` saves.
+The file is buquet.toml, or `[tool.buquet]` in pyproject.toml. Its keys are the names of the
+command-line options. click gets the file as its `default_map`, so flags override the environment,
+which overrides the file. The file also declares the schedules for `buquet schedule sync`.
 """
 
 from __future__ import annotations
@@ -37,11 +36,11 @@ _DEEP_KEY = re.compile(r"""(?:\.[ \t]*+(?:[\w-]++|"[^"\n]*+"|'[^'\n]*+')[ \t]*+)
 
 @frozen
 class Setting:
-    """A default that the file gives to an option."""
+    """An option's default from the configuration file."""
 
     value: Any
     place: str
-    """Where in the file it stands: `worker.threads`."""
+    """The dotted key in the file, such as `worker.threads`."""
 
 
 Defaults = dict[tuple[str, ...], Setting]
@@ -57,10 +56,10 @@ class Settings:
     options: Defaults = field(factory=dict)
     schedules: list[Periodic] = field(factory=list)
     faults: list[str] = field(factory=list)
-    """What is wrong, and where."""
+    """A message for each mistake in the file."""
 
     def default_map(self) -> dict[str, Any]:
-        """Return the defaults as click takes them."""
+        """Return the defaults as click's nested `default_map`."""
         found: dict[str, Any] = {}
         for (*commands, name), setting in self.options.items():
             table = found
@@ -134,12 +133,7 @@ def use_file(context: typer.Context, profile: str | None) -> None:
 
 
 def load(context: typer.Context, profile: str | None) -> Settings:
-    """Read the configuration file that applies in the current folder.
-
-    Args:
-        context: that of the whole program.
-        profile: the name of the profile whose settings win over the others.
-    """
+    """Read the configuration file for the current folder, with a profile's settings on top."""
     reader = _Reader(context)
     table = reader.find()
     if reader.faults:
@@ -286,7 +280,7 @@ def _read_toml(path: Path) -> dict[str, Any]:
 
 
 def _hint(command: Any, name: str) -> str:
-    """Say what to do about a setting that a command does not have."""
+    """Return advice for an unknown setting."""
     if name in ("tool", "buquet"):
         return f"In {OWN_FILE}, leave out 'tool.buquet': write url = … at the top, and [worker]"
     below = getattr(command, "commands", {})

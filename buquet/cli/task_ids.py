@@ -19,11 +19,7 @@ _DELIMITER = re.compile(r"[,;]")
 
 
 def read_ids(given: Iterable[str]) -> list[str]:
-    """Return the given ids. `-` stands for ids on stdin.
-
-    Raises:
-        InvalidOptions: if stdin can't be read, is too large, or is not a list of ids.
-    """
+    """Return the given ids, with `-` replaced by the ids on stdin."""
     return [found for each in given for found in (_from_stdin() if each == "-" else [each])]
 
 
@@ -64,7 +60,7 @@ def _rows(text: str) -> Iterator[list[str]]:
 
 
 def find_ids(queue: Queue, typed: Iterable[str]) -> tuple[list[str], list[BuquetError]]:
-    """Return the whole ids, and an error for each task that was not found.
+    """Return the full ids, and an error for each task that was not found.
 
     A `-` stands for the ids on stdin.
 
@@ -84,10 +80,9 @@ def find_ids(queue: Queue, typed: Iterable[str]) -> tuple[list[str], list[Buquet
 
 
 def find_dependencies(queue: Queue, typed: Iterable[str]) -> list[str]:
-    """Return the whole ids of `--depends-on`.
+    """Return the full ids for `--depends-on`.
 
-    Raises:
-        InvalidOptions: if there are none: the command before the pipe may have failed.
+    An empty list is an error, since the command before the pipe may have failed.
     """
     if found := [whole_id(queue.inspector, each) for each in read_ids(typed)]:
         return found

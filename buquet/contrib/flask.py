@@ -49,7 +49,7 @@ WORKER = "buquet.contrib.flask:worker"
 
 
 class _Connection:
-    """The queue that an app's configuration names. Tests often change that after `init_app`."""
+    """The queue that an app's configuration names. Tests often change it after `init_app`."""
 
     def __init__(self, app: Flask) -> None:
         self.options = self._at_init = app.config.get_namespace(CONFIG)
@@ -182,7 +182,7 @@ class Buquet(Registry):
 
 
 def __getattr__(name: str) -> Worker:
-    """Make `worker`: that of the app which `flask --app` or FLASK_APP names."""
+    """Create `worker` for the app that `flask --app` or FLASK_APP names."""
     if name != "worker":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}", name=name)
     if has_app_context():  # not so in the processes that a supervisor starts
@@ -215,7 +215,7 @@ def _worker_of(app: Flask) -> Worker:
 
 
 def _context_of(app: ReferenceType[Flask]) -> AbstractContextManager[object]:
-    """Return a context of an app for a hook of its queue, which must not keep the app alive."""
+    """Return an app context for a hook. The weak reference lets the app be freed."""
     alive = app()
     return alive.app_context() if alive else nullcontext()
 

@@ -1,4 +1,4 @@
-"""Changes of tasks: of one at once, of many after a confirmation."""
+"""Changes tasks: a single task at once, and several after a confirmation."""
 
 from __future__ import annotations
 
@@ -22,30 +22,29 @@ from buquet.dashboard.widgets import View, button, facts, hidden, label_of, noti
 from buquet.errors import BuquetError, InvalidOptions, StoreError
 
 CHUNK_SIZE = 250
-"""How many tasks are changed before it is seen whether time is up."""
+"""How many tasks are changed between two checks of `TIME_LIMIT`."""
 
 TIME_LIMIT = 10.0
-"""Seconds after which no others are begun: the page then offers to go on."""
+"""Seconds after which a bulk change stops, and the page offers to continue."""
 
 MAX_COUNTED = 1_000
 MAX_REQUESTS = 300
-"""How many tasks are counted, and how often the store is read for it, before people confirm."""
+"""The most tasks counted, and the most requests made, for a confirmation page."""
 
 CLOCK_TOLERANCE = timedelta(seconds=1)
-"""How far the time of a change may be ahead of the time here."""
+"""How far a task's time of change may be ahead of this process's clock."""
 
 ARCHIVE_NOTE = "The originals are archived, which removes them from this list."
 
 NO_TASKS = texts.count(0, "task")
 
 MAX_ERRORS_SHOWN = 20
-"""How many errors are shown."""
 
 Form = Mapping[str, Sequence[str]]
 
 
 def change(view: View, form: Form) -> Page | Redirect:
-    """Make the change that a form asks for.
+    """Apply the change that a form requests.
 
     Raises:
         InvalidOptions: if it names no change, or no tasks.
@@ -58,7 +57,7 @@ def change(view: View, form: Form) -> Page | Redirect:
 
 
 def confirmation(view: View) -> Page:
-    """Ask whether to make a change, as the list of tasks names it in the URL.
+    """Return the page that asks to confirm the change in the URL.
 
     Raises:
         InvalidOptions: if it names no change, or no tasks.
@@ -93,18 +92,18 @@ def confirmation(view: View) -> Page:
 
 @frozen
 class _ChangeForm:
-    """What a form asks for."""
+    """A parsed request to change tasks."""
 
     name: str
     action: Action
     ttl: str
-    """The new deadline of what is to run again, as it was typed."""
+    """The new deadline for replayed or resubmitted tasks, as typed."""
     ids: tuple[str, ...] | None
     """The tasks that were selected; None for all that match the filters."""
     chosen: Mapping[str, str]
-    """The filters."""
+    """The filters, by name."""
     asked_at: datetime
-    """When people were asked whether to make the change."""
+    """When the confirmation page was shown."""
     selection: Selection
     dependents: bool
 
@@ -124,7 +123,7 @@ class _ChangeForm:
         )
         if action.is_for_later:
             selection = evolve(selection, due_after=now)
-        # What changes while people think is not what they were asked about.
+        # Leave out tasks that have changed since the confirmation page was shown.
         latest = min(asked_at, now) + CLOCK_TOLERANCE
         until = min(selection.until or latest, latest)
         return cls(
@@ -140,7 +139,7 @@ class _ChangeForm:
 
     @property
     def archives(self) -> bool:
-        """Whether it archives what it copies, so that it goes on with the others if repeated."""
+        """Whether the originals are archived, so that a repeat continues with the other tasks."""
         return self.action.makes_copies and self.ids is None
 
     def apply(self, view: View, ids: Sequence[str]) -> ChangeReport:
@@ -154,7 +153,7 @@ class _ChangeForm:
         return view.queue.change_many(self.name, ids, by=view.request.viewer.name, **options)
 
     def tasks(self) -> Markup:
-        """Return fields that name the same tasks again."""
+        """Return hidden fields that select the same tasks."""
         return markup(
             hidden("which", "selected" if self.ids else "all"),
             hidden("asked_at", rfc3339(self.asked_at)),
@@ -163,7 +162,7 @@ class _ChangeForm:
         )
 
     def description(self) -> Markup:
-        """Say in words which tasks are meant."""
+        """Return a description of the selected tasks."""
         if self.ids is not None:
             return tag.p("Tasks: ", ", ".join(map(short_id, self.ids)))
         named = {name.capitalize(): text for name, text in self.chosen.items()}
@@ -172,7 +171,7 @@ class _ChangeForm:
 
 
 def _deadline(ttl: str) -> dict[str, timedelta | None]:
-    """Return the option for a deadline field. An empty one leaves the function's own in force."""
+    """Parse the deadline field. If it is empty, the function's own deadline applies."""
     return {"ttl": None if ttl.lower() == "none" else parse_duration(ttl)} if ttl else {}
 
 
@@ -195,12 +194,12 @@ def deadline_field() -> Markup:
 
 
 def dependents_field() -> Markup:
-    """Return the box to replay what was cancelled because of a task, too."""
+    """Return the "Replay dependents" checkbox."""
     return tag.label(tag.input(type="checkbox", name="dependents"), "Replay dependents too")
 
 
 def _count(view: View, wanted: _ChangeForm) -> str:
-    """Say how many tasks match, as far as that can be found out in a moment."""
+    """Return the number of matching tasks as text, or a lower bound if there are many."""
     search = view.queue.inspector.tasks(wanted.selection, MAX_REQUESTS)
     number = sum(1 for _ in islice(search, MAX_COUNTED))
     is_all = number < MAX_COUNTED and not search.is_cut
@@ -209,12 +208,12 @@ def _count(view: View, wanted: _ChangeForm) -> str:
 
 @define
 class _Result:
-    """What has become of many tasks."""
+    """The result of a bulk change."""
 
     changed: list[Task] = field(factory=list)
     errors: dict[str, BuquetError] = field(factory=dict)
     is_over: bool = True
-    """Whether all were tried."""
+    """Whether all selected tasks were tried."""
     untried: tuple[str, ...] | None = None
     """The selected tasks that are left; None if filters find the tasks."""
 

@@ -18,14 +18,14 @@ COVERAGE_NOTE = (
 
 HEIGHT = 100
 WIDTH = 10
-"""How high the chart is, and how wide a minute, in units of its own."""
+"""The chart's height and a minute's width, in SVG units."""
 
 MIN_BAR_HEIGHT = 3
-"""How high a bar is at least: one failure among thousands must not disappear."""
+"""Keeps a single failure among thousands of tasks visible."""
 
 
 def chart(minutes: Sequence[Ended]) -> Markup:
-    """Return a stacked bar for each minute, and the sums; a text if there are none."""
+    """Return a stacked bar for each minute, with totals; or a message if no task has ended."""
     most = max(sum(_numbers(each)) for each in minutes)
     if not most:
         text = f"Workers report no tasks that ended in the last {len(minutes)} minutes."

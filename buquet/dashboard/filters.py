@@ -1,4 +1,4 @@
-"""Which tasks a list shows, and a change of all of them means: as the URL or a form says."""
+"""Parses the task filters of a URL or a form."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from buquet.dashboard.page import Request, own_name
 from buquet.errors import InvalidOptions
 
 NAMES = ("status", "queue", "type", "input", "error", "worker", "since", "until", "only")
-"""What tasks are chosen by, as it is named in a URL."""
+"""The query parameters that filter tasks."""
 
 KINDS = ("scheduled", "retrying", "waiting")
 """The kinds of pending tasks that have a list of their own."""
 
 
 def given(values: Mapping[str, Sequence[str]]) -> dict[str, str]:
-    """Return the filters among some values."""
+    """Return the non-empty filters of a query or a form."""
     found = {name: values[name][0].strip() for name in NAMES if values.get(name)}
     return {name: text for name, text in found.items() if text}
 
 
 @frozen(kw_only=True)
 class _ByName(Selection):
-    """A selection of tasks by the names under which people know them, or by their types."""
+    """A selection that matches a pattern against display names as well as task types."""
 
     name: str
     name_of: Callable[[Task], str]
@@ -48,17 +48,9 @@ def selection(
     now: datetime,
     default: Collection[TaskStatus] = tuple(TaskStatus),
 ) -> Selection:
-    """Return the tasks that some filters mean.
+    """Return the selection for the chosen filters, or raise `InvalidOptions`.
 
-    Args:
-        queue: knows the types of named queues.
-        request: knows the names of tasks.
-        chosen: the filters.
-        now: when people chose them.
-        default: the statuses that are meant if none is chosen.
-
-    Raises:
-        InvalidOptions: if a filter makes no sense.
+    Durations count back from `now`. `default` gives the statuses if none is chosen.
     """
     name = chosen.get("type")
     found = queue.inspector.select(_as_filters(chosen, now), default)
@@ -90,11 +82,7 @@ def _as_filters(chosen: Mapping[str, str], now: datetime) -> Filters:
 
 
 def time(text: str | None, now: datetime) -> datetime | None:
-    """Read a time, or how long ago it was; None if nothing is given.
-
-    Raises:
-        InvalidOptions: if it is neither.
-    """
+    """Parse a time, or a duration before `now`; None for an empty text."""
     if not text:
         return None
     past = parse_past(text)

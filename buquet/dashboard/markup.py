@@ -1,4 +1,4 @@
-"""HTML that can't be forgotten to be escaped: every text is, unless it is `Markup` already."""
+"""An HTML builder that escapes all text by default."""
 
 from __future__ import annotations
 
@@ -12,17 +12,16 @@ _VOID = frozenset({"br", "hr", "input", "link", "meta"})
 
 
 class Markup(str):
-    """HTML. It is written as it is; any other text is escaped."""
+    """Trusted HTML, which is not escaped."""
 
     __slots__ = ()
 
 
 def markup(*content: object) -> Markup:
-    """Put pieces of a page together.
+    """Concatenate pieces of a page, and escape those that are not `Markup`.
 
-    None and False are left out, so that a piece can depend on a condition. A list stands for what
-    is in it. In all other text, characters that could steer a screen or turn the text around are
-    shown as escapes.
+    None and False are left out, so that a piece can depend on a condition. Iterables are flattened.
+    Control characters and bidirectional overrides are shown as escapes.
 
     >>> markup("a < b", None, [Markup("<br>"), 3])
     'a &lt; b<br>3'
@@ -41,12 +40,12 @@ def _escaped(piece: object) -> str:
 
 
 def lines(text: str) -> Markup:
-    """Return a text of several lines, for a `pre`."""
+    """Escape a multi-line text for a `pre` element."""
     return Markup("\n".join(markup(line) for line in text.split("\n")))
 
 
 class _Tags:
-    """Makes elements: `tag.a("text", href="/")`. An attribute is left out if it is None or False.
+    """Builds elements: `tag.a("text", href="/")`. Attributes that are None or False are omitted.
 
     >>> tag.p("1 < 2", class_="note", hidden=True, id=None)
     '<p class="note" hidden>1 &lt; 2</p>'

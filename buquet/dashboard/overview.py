@@ -1,4 +1,4 @@
-"""The overview of a queue: what waits, what runs, and how much ends."""
+"""The overview page: waiting, running and ended tasks, limits and workers."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from buquet.dashboard.widgets import (
 )
 
 MAX_TASKS_SHOWN = 20
-"""How many running tasks of a worker are shown."""
+"""How many running tasks are listed per worker."""
 
 ESTIMATE_NOTE = "~ marks estimates: there are too many tasks to read them all."
 PARTIAL_NOTE = (
@@ -57,13 +57,13 @@ UNFINISHED = {
     "Oldest": "oldest_due_at",
     "Running": "running",
 }
-"""What is shown of the unfinished tasks of a type, and the field of a `Backlog` that has it."""
+"""The columns for unfinished tasks, each with its field of `Backlog`."""
 
 ENDED = {
     status.capitalize(): status
     for status in (TaskStatus.FAILED, TaskStatus.EXPIRED, TaskStatus.CANCELLED)
 }
-"""What is counted for the last day."""
+"""The columns for tasks that ended in the last day, each with its status."""
 
 COLUMNS = (*UNFINISHED, *ENDED)
 
@@ -95,7 +95,7 @@ def overview(view: View) -> Page:
 
 
 def _pause_many(view: View, found: Snapshot) -> Markup | None:
-    """Offer to pause everything, or a Django queue, which has only rows for its functions."""
+    """Return the buttons that pause everything, or a Django queue, which has no row of its own."""
     counted = found.stats.by_name
     queues = {each.task_type for each in counted} - {each.name for each in counted}
     return view.form(
@@ -116,7 +116,7 @@ def _resume_all(view: View) -> Markup:
 
 
 def _queues(view: View, found: Snapshot) -> Markup:
-    """Return the sums of each named queue, and the heading of the types below them."""
+    """Return the table of named queues, and the heading for the table of types."""
     stats = found.stats
 
     def row(name: str, counts: Counts) -> tuple[object, ...]:
@@ -162,7 +162,6 @@ def _types(view: View, found: Snapshot) -> Markup:
 
 
 def _sort_keys(stats: Stats) -> Mapping[str, Callable[[Counts], Any]]:
-    """Return what the columns say of a row, to sort by."""
 
     def waiting(name: str, counts: Counts) -> Any:
         return getattr(counts.unfinished, name) or None
@@ -198,7 +197,7 @@ def _row(view: View, found: Snapshot, counts: Counts) -> Iterator[object]:
 
 
 def _numbers(view: View, found: Snapshot, counts: Counts, **chosen: str) -> Iterator[object]:
-    """Yield the cells of `COLUMNS`. Each leads to its tasks, by the chosen filters."""
+    """Yield the cells of `COLUMNS`. Each links to the list of its tasks."""
     unfinished = counts.unfinished
 
     def tasks(number: int, status: TaskStatus = TaskStatus.PENDING, **query: str) -> Markup | None:
@@ -298,7 +297,7 @@ NO_WORKERS_WARNING = "Tasks are ready, but no worker is alive. Start one to run 
 
 
 def summary(view: View, found: Snapshot) -> Markup:
-    """Return the numbers of all types together. Each leads to its tasks."""
+    """Return the totals over all types. Each links to the list of its tasks."""
     waiting, workers = found.stats.unfinished.values(), found.stats.workers
     ready = sum(each.ready for each in waiting)
     near = sum(each.near_expiration for each in waiting)

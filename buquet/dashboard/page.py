@@ -1,4 +1,4 @@
-"""What pages take and give, whoever frames them: a web server of their own, or an admin site."""
+"""Requests and responses of the pages, independent of the host: a WSGI app or an admin site."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from buquet.dashboard.markup import Markup
 
 
 def home(path: str) -> str:
-    """Return the way from a page to the start of the dashboard.
+    """Return the relative URL of the dashboard's root from a page.
 
     >>> home("/"), home("/mail/tasks")
     ('./', '../')
@@ -23,12 +23,12 @@ def home(path: str) -> str:
 
 @frozen
 class Viewer:
-    """Who looks at the dashboard."""
+    """The user of the dashboard."""
 
     name: str | None = None
-    """Goes into the histories of the tasks that they change; None for the name of the queue."""
+    """The name recorded in the history of changed tasks; None for the queue's own name."""
     may_change: bool = True
-    """Whether they may change anything, or only look."""
+    """Whether the user may make changes."""
 
 
 def own_name(task: Task) -> str:
@@ -38,46 +38,45 @@ def own_name(task: Task) -> str:
 
 @frozen(kw_only=True)
 class Request:
-    """What is asked for. Whoever frames the pages has checked that the viewer may ask for it."""
+    """A request for a page. The host has already authorized the viewer."""
 
     path: str
-    """The path below the dashboard, from its `/` on: `/mail/tasks`."""
+    """The path below the dashboard's root, such as `/mail/tasks`."""
     viewer: Viewer
     query: Mapping[str, Sequence[str]] = field(factory=dict)
-    """The values in the URL, by name."""
+    """The query parameters, by name."""
     form: Mapping[str, Sequence[str]] | None = None
-    """The values of a form that was sent; None for a page that is only looked at. Whoever frames
-    the pages has checked that the form is one of theirs."""
+    """The fields of a posted form, else None. The host has already checked it against CSRF."""
     form_fields: Markup = Markup("")
-    """Goes into each form that changes something: what the frame needs to know it again."""
+    """HTML that the host adds to each form that makes a change, such as a CSRF token."""
     name_of: Callable[[Task], str] = own_name
-    """Gives the name under which people know a task."""
+    """Returns the display name of a task."""
 
     def link(self, *parts: str, **query: str | None) -> str:
-        """Return the URL of a page: of the parts of its path, and the values in its query.
+        """Return the URL of a page, given its path segments and query parameters.
 
-        It leads from this page to the other, so it holds wherever the dashboard is mounted.
+        The URL is relative, so it works wherever the dashboard is mounted.
         """
         given = {name: value for name, value in query.items() if value}
         path = "/".join(quote(part, safe="") for part in parts)
         return f"{home(self.path)}{path}{'?' if given else ''}{urlencode(given)}"
 
     def again(self, **changes: str | None) -> str:
-        """Return the URL of this page with some values of its query changed; None for none."""
+        """Return this page's URL with some query parameters changed. None removes a parameter."""
         given = {name: texts[0] for name, texts in self.query.items()} | changes
         return f"?{urlencode({name: value for name, value in given.items() if value})}"
 
 
 @frozen(kw_only=True)
 class Page:
-    """A page, for a frame to put its head and style around."""
+    """A page's content, which the host wraps in a document."""
 
     title: str
     body: Markup
-    """All of it, with its heading. `style.css` and `script.js` are for what is in a `buquet`."""
+    """The HTML, with its heading. Put it in an element of class `buquet` for style and script."""
     status: HTTPStatus = HTTPStatus.OK
     refresh_after: int | None = None
-    """In how many seconds it is to be loaded again; None for never."""
+    """Seconds until the page reloads; None for never."""
 
 
 @frozen

@@ -1,4 +1,4 @@
-"""All pages of the dashboard: from a request to a page or a redirect. They know no web server."""
+"""Routes a request to a page or a redirect, independent of any web server."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from buquet.errors import (
 logger = logging.getLogger(__name__)
 
 LOGGED_FIELDS = ("do", "id", "which", "status", "queue", "type", "only", "name")
-"""What of a form is logged. Texts to search for may be confidential, as inputs are."""
+"""The form fields that are logged. Search texts are not: they may be confidential, like inputs."""
 
 _NAME = re.compile(r"[A-Za-z0-9._-]*[A-Za-z0-9_-][A-Za-z0-9._-]*")
 
@@ -48,7 +48,7 @@ _STATUSES: Mapping[type[BuquetError], HTTPStatus] = {
 
 
 class Pages:
-    """The pages about some queues.
+    """The dashboard's pages for one or more queues.
 
     Args:
         queues: the queues, by the names that they have in URLs.
@@ -72,7 +72,7 @@ class Pages:
         self._queues = {name: (queue, SnapshotCache(queue)) for name, queue in queues.items()}
 
     def respond(self, request: Request) -> Page | Redirect:
-        """Return the page that is asked for, or where to go instead."""
+        """Return the requested page, or a redirect."""
         views = {name: View(request, name, *each) for name, each in self._queues.items()}
         name, *rest = request.path.strip("/").split("/")
         if name in views:
@@ -84,7 +84,6 @@ class Pages:
         return _with_heading(queues(views.values()), request)
 
     def _queue_page(self, view: View, parts: Sequence[str]) -> Page | Redirect:
-        """Return a page about one queue."""
         form = view.request.form
         try:
             answer = _page(view, parts) if form is None else _handle_form(view, parts, form)
@@ -118,13 +117,13 @@ class Pages:
 
 
 def _with_heading(page: Page, request: Request, navigation: Markup | None = None) -> Page:
-    """Return a page with its heading, which also says whether it is refreshed."""
+    """Add the navigation, the heading and the refresh links to a page."""
     heading = tag.header(tag.h1(wrappable(page.title), id="page"), _refresh_links(page, request))
     return evolve(page, body=markup(navigation, heading, page.body))
 
 
 def _refresh_links(page: Page, request: Request) -> Markup | None:
-    """Let people choose how often a page is loaded again, or never."""
+    """Return the links that set how often a page reloads."""
     if page.refresh_after is None:
         return None
     rates = {"": f"{page.refresh_after} s", "60": "1 min", "off": "off"}
@@ -180,11 +179,7 @@ def _handle_form(view: View, parts: Sequence[str], form: Form) -> Page | Redirec
 
 
 def _pause(view: View, form: Form) -> Redirect:
-    """Pause or resume a task type, a named queue, or all.
-
-    Raises:
-        InvalidOptions: if the form asks for something else.
-    """
+    """Pause or resume a task type, a named queue, or everything."""
     task_type, do = form.get("type", [None])[0], form.get("do", [""])[0]
     if do == "pause":
         view.queue.pause(task_type, queue_name=form.get("queue"), by=view.request.viewer.name)
@@ -200,5 +195,5 @@ def _not_found() -> Page:
 
 
 def failure(text: str, status: HTTPStatus) -> Page:
-    """Return a page that says why something can't be done."""
+    """Return an error page."""
     return Page(title=status.phrase, body=tag.p(text, class_="warning"), status=status)

@@ -1,4 +1,4 @@
-"""Several queues side by side."""
+"""The start page, which compares several queues."""
 
 from __future__ import annotations
 

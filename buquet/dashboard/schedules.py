@@ -52,12 +52,7 @@ def _changes(view: View, name: str, *, is_enabled: bool) -> Markup | None:
 
 
 def change_schedule(view: View, form: Form) -> Redirect:
-    """Enable, disable or trigger a schedule.
-
-    Raises:
-        InvalidOptions: if the form asks for something else.
-        ScheduleNotFound: if there is none of this name.
-    """
+    """Enable, disable or trigger a schedule."""
     name, do = form.get("name", [""])[0], form.get("do", [""])[0]
     if do == "trigger":
         return Redirect(view.link("tasks", view.queue.schedules.trigger(name).id))

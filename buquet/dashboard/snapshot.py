@@ -1,4 +1,4 @@
-"""What a queue is like now, read once for all who look at it."""
+"""Cached snapshots of a queue, shared by all viewers."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from buquet.store import Store
 from buquet.store.base import SqlStore
 
 REFRESH_SECONDS = 10
-"""Seconds from one look at a queue to the next, at least."""
+"""The shortest time between two snapshots."""
 
 REQUESTS_PER_SECOND = 10
-"""What a look costs is spread over time: after one of 200 requests there is none for 20 seconds."""
+"""The budget for snapshots: one that takes 200 requests is cached for 20 seconds."""
 
 MINUTES = 60
-"""For how many minutes it is known how many tasks have ended."""
+"""How many minutes of ended tasks a snapshot covers."""
 
 
 @frozen
@@ -41,11 +41,7 @@ class Snapshot:
 
 
 class SnapshotCache:
-    """The latest snapshot of a queue. Threads that ask for it at the same time get the same.
-
-    Args:
-        queue: the queue.
-    """
+    """The latest snapshot of a queue. Concurrent threads share one read."""
 
     def __init__(self, queue: Queue) -> None:
         self._queue = queue
@@ -54,13 +50,12 @@ class SnapshotCache:
         self._found: Snapshot | BuquetError | None = None
         self._good_until = 0.0
         self._records: dict[str, WorkerRecord] = {}
-        """What workers have reported in the last hour, also those that have stopped since."""
+        """The worker records seen in the last hour, including workers that have stopped."""
 
     def snapshot(self, *, after: datetime | None = None) -> Snapshot:
-        """Return the latest snapshot; take a new one if it is time.
+        """Return the cached snapshot, or a new one if it is stale or was taken before `after`.
 
-        Args:
-            after: when something was changed that must be seen, perhaps by another process.
+        `after` is the time of a change that must be visible, perhaps from another process.
 
         Raises:
             BuquetError: if the store could not be read.
@@ -78,11 +73,11 @@ class SnapshotCache:
         return found
 
     def forget(self) -> None:
-        """Have the next who asks see what has just been changed."""
+        """Drop the snapshot, so that the next request sees a recent change."""
         self._found = None
 
     def _is_before(self, moment: datetime | None, found: Snapshot | BuquetError) -> bool:
-        """Return whether something was seen before a time, which must have been."""
+        """Return whether a snapshot predates a time. A time in the future is ignored."""
         if moment is None or isinstance(found, BuquetError):
             return False
         return found.now < moment <= self._queue.now()
@@ -98,7 +93,7 @@ class SnapshotCache:
             now = queue.now()
             ended = stats.ended_lately(self._remembered(workers, now), now, minutes=MINUTES)
             return Snapshot(now, workers, ended, found), store.spent
-        except BuquetError as error:  # all who ask meanwhile get it, too
+        except BuquetError as error:  # cached like a snapshot
             return error, store.spent
 
     def _remembered(self, workers: Iterable[WorkerRecord], now: datetime) -> Iterable[WorkerRecord]:

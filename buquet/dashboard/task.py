@@ -1,4 +1,4 @@
-"""The page of a task: what it is, what has become of it, and how."""
+"""The page of one task: its fields, payloads, dependencies and history."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from buquet.dashboard.widgets import (
 )
 
 MAX_DETAIL_SHOWN = 500
-"""How many characters of an error, or of another detail of a change, are shown."""
+"""How many characters the history shows of an error or another detail."""
 
 
 def task(view: View, task_id: str) -> Page:
@@ -47,7 +47,7 @@ def task(view: View, task_id: str) -> Page:
     batch = view.queue.inspector.batch(keys.batch_id_of_task(keys.check_task_id(task_id)))
     stored = task_in(batch, task_id)
     now = timing.as_of(stored, view.queue.now())
-    # What is stored apart is large, and read only if people ask for it.
+    # Large payloads are stored apart, and read only on request.
     found = view.queue.get(task_id) if is_whole else without_unread(stored)
     needed_by = dependents(view, stored) if batch and batch.marks else None
     return Page(
@@ -74,7 +74,6 @@ def task(view: View, task_id: str) -> Page:
 
 
 def _facts(view: View, found: Task, now: datetime) -> dict[str, object]:
-    """Return what is known of a task, by name."""
     progress, worker = view.queue.inspector.progress(found), found.worker_id
     return {
         "Status": badge(found.status),
@@ -139,7 +138,7 @@ def _history(found: Task, now: datetime) -> Iterator[Markup]:
 
 
 def _revision(revision: Revision, before: Revision | None, now: datetime) -> Markup:
-    """Return a change: when it was, or how long after the one before it."""
+    """Return a history entry, with the time since the previous entry."""
     at = texts.absolute(revision.at)
     passed = format_duration(max(revision.at, before.at) - before.at) if before else ""
     return tag.li(

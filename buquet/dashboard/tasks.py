@@ -41,14 +41,14 @@ from buquet.errors import InvalidOptions
 PER_PAGE = 50
 
 MAX_REQUESTS = 500
-"""How often the store is read for one page of a list that is filtered or sorted."""
+"""The request budget for one page of a filtered or sorted list."""
 
 SEARCH_FACTOR = 10
 MAX_SEARCH_STEPS = 2
-"""By which factor "Search further" raises the requests, and how often."""
+"""The factor by which "Search further" raises the budget, and how often it can."""
 
 MAX_SORTED = 10_000
-"""How many tasks are sorted by a column: those that changed last."""
+"""Sorting by a column covers only this many of the most recently changed tasks."""
 
 SORT_LIMIT_NOTE = (
     f"Only the {MAX_SORTED:,} most recently changed tasks are sorted. "
@@ -72,7 +72,7 @@ _LABELS = {
 
 
 def tasks(view: View) -> Page | Redirect:
-    """Return a page of the list of tasks; where an id is given, go to that task."""
+    """Return a page of the task list, or a redirect to the task whose id was entered."""
     if task_id := view.request.query.get("task", [""])[0].strip():
         return Redirect(view.link("tasks", whole_id(view.queue.inspector, or_first(task_id))))
     chosen, order = filters.given(view.request.query), _order(view)
@@ -123,7 +123,7 @@ class ResultPage:
 
     tasks: list[Task]
     number: int
-    """Which page it is, from 1."""
+    """The page number, from 1."""
     has_more: bool
     note: Markup | None
     """Why some tasks that match may be missing."""
@@ -160,7 +160,7 @@ def _find(
 
 
 def _partial_search_note(view: View, examined: int, further: int, *, has_found: bool) -> Markup:
-    """Say that a search has stopped early, and how to go on."""
+    """Return the warning that a search stopped early, with a way to continue."""
     return tag.p(
         "Only part of this queue was searched, so tasks may be missing, also newer ones. "
         if has_found
@@ -262,7 +262,7 @@ def _checkbox(task: Task, name: str) -> Markup:
 
 
 def _details(task: Task, now: datetime) -> Markup:
-    """Return what tells a task from others of its type, and what is about to become of it."""
+    """Return the last cell of a row: the input, and any due time, reason or error."""
     is_early = task.status is TaskStatus.PENDING and not timing.is_due(task, now)
     given = without_unread(task).input
     if task.name != task.task_type and isinstance(given, dict):  # the function has its own column

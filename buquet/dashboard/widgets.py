@@ -1,4 +1,4 @@
-"""What several pages are made of."""
+"""HTML widgets that several pages share."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from buquet.dashboard.page import Request
 from buquet.dashboard.snapshot import SnapshotCache
 
 SHORT_NAME = 16
-"""A name of up to so many characters fits into any column."""
+"""A name of up to this many characters fits in any column."""
 
 MAX_TEXT_SHOWN = 20_000
 """How many characters of an input, an output or an error a page shows."""
@@ -30,7 +30,7 @@ MAX_TEXT_SHOWN = 20_000
 
 @frozen
 class View:
-    """What a page is made from: what is asked for, and the queue that it is about."""
+    """The context for rendering a page: the request and its queue."""
 
     request: Request
     name: str
@@ -43,7 +43,7 @@ class View:
         return self.request.link(self.name, *parts, **query)
 
     def form(self, *content: object, to: str) -> Markup | None:
-        """Return a form that changes something; None for who may not."""
+        """Return a form that makes a change; None for a read-only viewer."""
         if not self.request.viewer.may_change:
             return None
         return tag.form(
@@ -52,17 +52,17 @@ class View:
 
 
 def button(label: str, **attributes: object) -> Markup:
-    """Return a button that sends its form."""
+    """Return a submit button."""
     return tag.button(label, type="submit", **attributes)
 
 
 def hidden(name: str, value: str) -> Markup:
-    """Return a value that goes with a form."""
+    """Return a hidden form field."""
     return tag.input(type="hidden", name=name, value=value)
 
 
 def short_id(task_id: str) -> str:
-    """Return as much of an id as tells it from others on a page.
+    """Abbreviate a task id, keeping enough to tell it from others on a page.
 
     >>> short_id("632fbdd8-b66c-8933-972b-1c920da90012")
     '632fbdd8…0012'
@@ -71,13 +71,13 @@ def short_id(task_id: str) -> str:
 
 
 def late_warning(late: Late) -> Markup | None:
-    """Say how many tasks wait for a sweep, if any do."""
+    """Return a warning about late tasks that wait for a sweep, if any."""
     advice = late.advice("the command buquet sweep")
     return notice(late.notice and f"{late.notice} {advice}")
 
 
 def notice(text: str) -> Markup | None:
-    """Return a warning, if there is a text."""
+    """Return a warning paragraph; None for an empty text."""
     return tag.p(text, class_="warning") if text else None
 
 
@@ -87,13 +87,13 @@ def badge(status: str) -> Markup:
 
 
 def state(task: Task) -> Markup:
-    """Return the status of a task, or what it is pending for."""
+    """Return a task's status badge. A pending task may show as waiting or retrying."""
     kind = "waiting" if task.is_waiting else "retrying" if is_retrying(task) else task.status
     return tag.span(kind, class_=f"badge {task.status}")
 
 
 def ago(moment: datetime | None, now: datetime, *, units: int = 2) -> Markup | None:
-    """Return how far away a time is; the time itself shows under the pointer."""
+    """Return a relative time, with the absolute time as its tooltip."""
     if moment is None:
         return None
     full = texts.absolute(moment)
@@ -101,19 +101,19 @@ def ago(moment: datetime | None, now: datetime, *, units: int = 2) -> Markup | N
 
 
 def when(moment: datetime, now: datetime) -> Markup:
-    """Return a time both ways."""
+    """Return an absolute time, followed by the relative time."""
     return markup(tag.time(texts.absolute(moment)), f" ({texts.relative(moment, now)})")
 
 
 def progress_bar(progress: Progress) -> Markup:
-    """Return how far a task is, as a bar and a text."""
+    """Return a progress bar with its percentage and text."""
     done = min(max(progress.fraction, 0.0), 1.0)
     told = tag.progress(f"{done:.0%}", value=f"{done:.3f}", max="1", aria_label="progress")
     return markup(told, f" {done:.0%} {progress.text}")
 
 
 def number(value: int) -> str:
-    """Return a number for a table, in which nothing is easier to read than many zeros."""
+    """Format a number for a table. Zero is left blank, which is easier to scan."""
     return f"{value:,}" if value else ""
 
 
@@ -133,14 +133,14 @@ def label_of(action: str) -> str:
 
 
 def block(text: str) -> Markup:
-    """Return a text of several lines as it is; the end of a long one is cut."""
+    """Return a preformatted text, truncated if it is long."""
     left = len(text) - MAX_TEXT_SHOWN
     cut = tag.p(f"{left:,} more characters are not shown.", class_="note") if left > 0 else None
     return markup(tag.pre(lines(text[:MAX_TEXT_SHOWN]), tabindex="0"), cut)
 
 
 def as_json(value: Any) -> Markup:
-    """Return an input or an output."""
+    """Return an input or an output as indented JSON."""
     return block(json.dumps(value, indent=2, ensure_ascii=False))
 
 
@@ -153,17 +153,10 @@ def table(
     numbers: Collection[str] = (),
     order: Order | None = None,
 ) -> Markup:
-    """Return a table; without rows, a text in its place.
+    """Return a table, or the text `empty` if there are no rows.
 
-    A cell shows its heading beside it where the screen is too narrow for columns.
-
-    Args:
-        header: the names of the columns.
-        rows: their cells.
-        empty: the text.
-        label: what the table is about.
-        numbers: the names of columns that hold numbers.
-        order: makes links of the headings to sort by.
+    On narrow screens, each cell shows its heading beside it. `label` is for screen readers,
+    `numbers` names the numeric columns, and `order` turns headings into sort links.
     """
     kinds = ["number" if name in numbers else None for name in header]
     body = [
@@ -183,7 +176,7 @@ def table(
 
 
 def facts(given: Mapping[str, object]) -> Markup:
-    """Return names and values; those without a value are left out."""
+    """Return a definition list, without the entries whose value is None."""
     return tag.dl(
         tag.div(tag.dt(name), tag.dd(value)) for name, value in given.items() if value is not None
     )
@@ -194,41 +187,31 @@ def facts(given: Mapping[str, object]) -> Markup:
 
 @frozen
 class Order:
-    """By which column a table is sorted."""
+    """The sort order of a table, which the URL's `sort` parameter selects."""
 
     request: Request
     values: Mapping[str, Callable[[Any], Any]]
-    """The headings to sort by, each with what it says of a row; None if that is nothing."""
+    """The sort key of each sortable heading. A key returns None for an empty cell."""
     default: str
-    """How it is sorted if the URL does not say: a heading, with `-` before it for descending."""
+    """The order if the URL has none: a heading, prefixed with `-` for descending."""
     largest_first: Collection[str] = ()
-    """The headings that sort in descending order when they are chosen first."""
+    """The headings whose first click sorts in descending order."""
 
     @property
     def chosen(self) -> str:
-        """The heading that counts, with `-` before it for descending."""
+        """The current order: a heading, prefixed with `-` for descending."""
         given = self.request.query.get("sort", [""])[0]
         return given if given.removeprefix("-") in self.values else self.default
 
     def first(self, rows: Iterable[Any], most: int) -> list[Any]:
-        """Return the first rows in this order; those that have nothing in the column come last.
-
-        Args:
-            rows: the rows. They may be far more than there is memory for.
-            most: how many to return.
-        """
+        """Return the first `most` rows, with empty cells last. Memory holds only that many."""
         value = self.values[self.chosen.removeprefix("-")]
         if self.chosen.startswith("-"):
             return heapq.nlargest(most, rows, lambda row: (value(row) is not None, value(row)))
         return heapq.nsmallest(most, rows, lambda row: (value(row) is None, value(row)))
 
     def heading(self, name: str, kind: str | None) -> Markup:
-        """Return the heading of a column: one to sort by is a link, and another click turns it.
-
-        Args:
-            name: the heading.
-            kind: the class of its cells.
-        """
+        """Return a heading cell of the CSS class `kind`, with a sort link if it is sortable."""
         if name not in self.values:
             return tag.th(name, scope="col", class_=kind)
         direction = {f"-{name}": "descending", name: "ascending"}.get(self.chosen)

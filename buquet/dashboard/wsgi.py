@@ -1,4 +1,4 @@
-"""The dashboard as a WSGI app: decides who may see the pages, and puts a frame around them."""
+"""The dashboard as a WSGI app: access control, and the HTML document around each page."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIEnvironment
 
 SCRIPT = files("buquet.dashboard").joinpath("script.js").read_text("utf-8")
-"""Keeps pages up to date. It is the only one that can run: its digest is in `HEADERS`."""
+"""The script that refreshes pages. The policy in `HEADERS` allows no other script."""
 
 _KINDS = {
     "style.css": "text/css; charset=utf-8",
@@ -34,10 +34,9 @@ FILES = {
     name: (kind, files("buquet.dashboard").joinpath(name).read_bytes())
     for name, kind in _KINDS.items()
 }
-"""What the pages load: the type and the content of each file, by its name."""
+"""The content type and content of each static file, by name."""
 
 MAX_FORM_BYTES = 1_000_000
-"""How many bytes a form may have."""
 
 
 def _digest(text: str) -> str:
@@ -57,27 +56,26 @@ HEADERS = {
     "Cache-Control": "no-store",
     "Content-Type": "text/html; charset=utf-8",
 }
-"""Go with every answer, unless it says otherwise."""
+"""The default headers of every response."""
 
 _LOCAL = re.compile(r"(localhost|127\.0\.0\.1|\[::1\])(:\d+)?", re.IGNORECASE)
-"""The names under which a browser on the same machine knows a server."""
+"""Matches the `Host` header of a browser on the same machine."""
 
 
 class Dashboard:
-    """A WSGI app that shows queues, for a server of its own or to be mounted in another app.
+    """A WSGI app that shows queues. Serve it alone, or mount it in another app.
 
     Args:
         queues: a queue, or several by name.
-        token: who knows it may see the dashboard: by a link that ends with `?token=…`.
-        viewer: in place of a token, a function that says who sends a request: it gets the WSGI
-            environment, and returns a `Viewer`, or None for who may not see anything.
-        read_only: whether nobody may change anything.
-        is_local: whether only browsers on this machine are served: a request for any other host is
-            refused, since it comes from a page that only pretends to be ours.
+        token: a secret that grants access, through a link that ends with `?token=…`.
+        viewer: authenticates requests in place of a token. It gets the WSGI environment, and
+            returns a `Viewer`, or None to deny access.
+        read_only: forbid all changes.
+        is_local: refuse requests for any host name but this machine's, against DNS rebinding.
 
     Raises:
-        ConfigurationError: if nothing says who may see it, or the name of a queue can't stand in a
-            URL.
+        ConfigurationError: if there is neither a token nor a viewer, or a queue's name is not
+            valid in a URL.
     """
 
     def __init__(
@@ -133,7 +131,7 @@ class Dashboard:
     def _show(
         self, environ: WSGIEnvironment, path: str, query: Mapping[str, Sequence[str]]
     ) -> _Response:
-        """Show a page to those who may see it."""
+        """Authorize a request, and render its page."""
         viewer, method = self._viewer(environ), environ["REQUEST_METHOD"]
         if not isinstance(viewer, Viewer | None):
             raise ConfigurationError(f"viewer must return a Viewer or None, not {viewer!r}.")
@@ -162,7 +160,7 @@ class Dashboard:
     # --- the token
 
     def _log_in(self, token: str, path: str, mounted_at: str, scheme: str) -> _Response:
-        """Keep the token in a cookie, and take it out of the address."""
+        """Store the token in a cookie, and redirect to a URL without it."""
         if not self._is_token(token):
             text = "Invalid token. Open the link that was printed when the dashboard started."
             return _refusal(HTTPStatus.FORBIDDEN, text, path)
@@ -191,7 +189,7 @@ def _text(given: str) -> str:
 
 
 def _is_same_origin(environ: WSGIEnvironment) -> bool:
-    """Return whether a form was sent from a page of this dashboard: the browser says so.
+    """Return whether the browser reports that a form came from this dashboard.
 
     Browsers send `Sec-Fetch-Site` to https and to this machine, and `Origin` to all others.
     """

@@ -50,14 +50,13 @@ STUCK = 6
 LEFT = 7
 """A burst has finished, but some tasks are due later."""
 REPLACE = 79
-"""Asks the supervisor for a replacement at once: the source has changed, or the process has reached
-`--max-tasks`."""
+"""Asks the supervisor for an immediate replacement, after a source change or `--max-tasks`."""
 
 INTERRUPTED = 130
-"""What a shell reports for a program that was interrupted."""
+"""The code that a shell reports after Ctrl-C."""
 
 BROKEN_PIPE = 141
-"""What a shell reports for a program that died of SIGPIPE."""
+"""The code that a shell reports after SIGPIPE."""
 
 _CODES: tuple[tuple[type[BuquetError], int], ...] = (
     (ConfigurationError, USAGE),
@@ -75,7 +74,7 @@ _CODES: tuple[tuple[type[BuquetError], int], ...] = (
 
 
 def code_of(error: BuquetError) -> int:
-    """Return the exit code that stands for an error."""
+    """Return the exit code for an error."""
     return next((code for kind, code in _CODES if isinstance(error, kind)), FAILED)
 
 
@@ -138,18 +137,17 @@ EXIT_SECONDS = 5.0
 """How long exit handlers and leftover threads may take once a command is done."""
 
 CLEANUP_SECONDS = 10.0
-"""How long a worker may take, after its grace period, for its last writes, its hooks and its
-exit."""
+"""How long a worker has after its grace period, for its last writes, its hooks and its exit."""
 
 AT_ONCE_SECONDS = 5.0
-"""The same after a second request to stop, which ends the grace period."""
+"""How long a worker has to exit after a second stop request, which ends the grace period."""
 
 REPORT_SECONDS = 0.5
-"""How long writing the last line may take."""
+"""How long the message about a missed deadline may take to write."""
 
 
 class ExitProcess(SystemExit):
-    """Raised in the main thread to break off an import when the process is told to stop."""
+    """Exits the process. Unlike a user's `SystemExit`, it is no error during an import."""
 
 
 class ExitDeadline:
@@ -166,7 +164,7 @@ class ExitDeadline:
         threading.Thread(target=self._watch, name="buquet-last-resort", daemon=True).start()
 
     def exit_within(self, seconds: float, code: int) -> None:
-        """Exit with this code, unless the process ends by itself within some seconds.
+        """Force an exit with this code, unless the process ends by itself within `seconds`.
 
         An earlier deadline stays in force. Only the exit code can be updated.
         """
@@ -188,7 +186,7 @@ class ExitDeadline:
 
 
 exit_deadline = ExitDeadline()
-"""The one of this process. `run_and_exit` starts it, but not within a test."""
+"""This process's deadline. `run_and_exit` starts it, except within a test."""
 
 
 def _report() -> None:

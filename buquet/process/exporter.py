@@ -21,16 +21,11 @@ from buquet.events.lazy_metrics import FOLDER
 logger = logging.getLogger(__name__)
 
 NUMBER = "BUQUET_METRICS_NUMBER"
-"""Tells a process its number."""
+"""The environment variable that gives a supervised process its number."""
 
 
 def serve(port: int | None, host: str, registry: CollectorRegistry = REGISTRY) -> None:
-    """Serve metrics from a thread until this process ends, if a port is given.
-
-    Args:
-        port: at which port; 0 for any that is free.
-        host: at which address.
-        registry: which metrics; those of this process unless given.
+    """Serve metrics from a thread, if a port is given. Port 0 picks any free port.
 
     Raises:
         BuquetError: if the address can't be used.
@@ -65,11 +60,11 @@ def serving_totals(port: int | None, host: str) -> Iterator[Callable[[int], dict
 
 
 def use_shared_files() -> None:
-    """Count in the files of this process's number, if the supervisor has assigned one."""
+    """Keep metrics in the files for this process's number, if the supervisor has assigned one."""
     number, pid = os.environ.pop(NUMBER, None), os.getpid()
     if number is None:
         return
-    multiprocess.mark_process_dead(number)  # what the one before has found is no longer so
+    multiprocess.mark_process_dead(number)  # the previous process's gauges are stale
 
     def name() -> str:
         return number if os.getpid() == pid else str(os.getpid())  # a handler may have forked
@@ -78,5 +73,5 @@ def use_shared_files() -> None:
 
 
 def use_memory() -> None:
-    """Count in memory. Each child of a worker would otherwise leave files in the shared folder."""
+    """Keep metrics in memory, or each isolated child would leave files in the shared folder."""
     values.ValueClass = values.MutexValue

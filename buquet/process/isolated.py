@@ -104,7 +104,7 @@ class _Server:
         return True
 
     def _reset(self) -> None:
-        """Undo what one attempt may have changed, and the next relies on."""
+        """Restore the signals and the folder, which an attempt may have changed."""
         signal.signal(TIME_IS_UP, self._interrupt)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
         with suppress(OSError):
@@ -131,7 +131,7 @@ class _Server:
             raise TaskTimeout
 
     def _listen(self) -> None:
-        """Take the worker's messages, and send it the latest progress in between."""
+        """Receive the worker's messages, and send the latest progress in between."""
         signal.pthread_sigmask(signal.SIG_BLOCK, [TIME_IS_UP])  # it must wake the main thread
         reported: Progress | None = None
         with suppress(EOFError):

@@ -1,4 +1,4 @@
-"""What long-running commands log: to stderr, readably, in colours on a terminal, or as JSON.
+"""Logging for long-running commands: text or JSON on stderr.
 
 Everything that a handler logs, through any library, names its task.
 """
@@ -26,7 +26,7 @@ _NOT_EXTRA = {*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "
 
 
 class LogFormat(StrEnum):
-    """How log records are written."""
+    """The format of log records."""
 
     TEXT = "text"
     JSON = "json"
@@ -163,7 +163,7 @@ def log_to_stderr(
         ours.handlers, ours.propagate = [], True
     for chatty in ("boto3", "botocore"):
         logging.getLogger(chatty).setLevel(logging.WARNING)
-    # It warns with tracebacks of answers that were cut short; the store tells of those itself.
+    # urllib3 logs tracebacks for truncated responses, which the store reports itself.
     logging.getLogger("urllib3").setLevel(logging.ERROR)
 
 

@@ -31,7 +31,7 @@ from buquet.worker.worker import Worker, parts_of
 
 
 def rebuild(blueprint: Blueprint) -> Parts:
-    """Return the parts of the worker.
+    """Rebuild the worker, and return its parts.
 
     Raises:
         ConfigurationError: if one can't be imported, or the queue is not the worker's.
@@ -107,7 +107,7 @@ def _add_handler(worker: Worker, task_type: str, handler: HandlerReference) -> N
 
 
 def _hooks(kind: str, wanted: list[Reference], present: list[Hook]) -> Iterator[Hook]:
-    """Yield the worker's hooks in its order: those that the import has registered, and the rest."""
+    """Yield the hooks in the worker's order. Reuse registered hooks, and import the rest."""
     present = present.copy()
     for reference in wanted:
         hook = next((each for each in present if name_of(each) == reference.name), None)

@@ -15,15 +15,13 @@ from buquet.worker.execute.tracebacks import is_installed
 logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.5
-"""Seconds between two checks of the files: there are a few hundred of them at most."""
+"""The time between two checks of the source files, of which there are a few hundred at most."""
 
 
 class SourceWatcher:
-    """Calls a function once, when the source of an imported module changes.
+    """Calls `on_change` once, in its own thread, when the source of an imported module changes.
 
-    Args:
-        on_change: is called in the watching thread.
-        more: files to look at besides, such as those of a module that can't be imported.
+    `more` adds other files to watch, such as those of a module that failed to import.
     """
 
     def __init__(self, on_change: Callable[[], None], *, more: Iterable[Path] = ()) -> None:

@@ -38,12 +38,12 @@ class Overrides(TypedDict, total=False):
 
 @frozen(kw_only=True)
 class Service:
-    """What `serve` runs. It shows in the process list, so the URL stays in the environment."""
+    """A worker and how to run it. It shows in the process list, so it must not hold the URL."""
 
     target: str
     """The worker, as `module:name`."""
     folder: Path | None = None
-    """Where else to look for its module."""
+    """Another folder to search for the worker's module."""
     settings: Overrides = field(factory=Overrides)
     processes: int | None = None
     """How many processes to supervise; None to run the tasks in this one."""
@@ -58,7 +58,7 @@ class Service:
     """Whether stdout gets a summary as JSON, and nothing else."""
 
     def of_process(self, number: int) -> Service:
-        """Return what the n-th of several processes runs."""
+        """Return the service for the n-th supervised process."""
         settings = self.settings.copy()
         if "health_file" in settings:
             settings["health_file"] = file_of(settings["health_file"], number)
@@ -70,10 +70,10 @@ class Service:
         log_to_stderr(debug=self.debug, level=level, log_format=self.log_format, with_pid=with_pid)
 
     def to_json(self) -> str:
-        """Return it as the argument of `python -m buquet.process`."""
+        """Serialize the service as the argument of `python -m buquet.process`."""
         return _converter.dumps(self)
 
     @classmethod
     def from_json(cls, text: str) -> Service:
-        """Read what `to_json` has written."""
+        """Parse the output of `to_json`."""
         return _converter.loads(text, cls)

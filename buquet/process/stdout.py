@@ -31,7 +31,7 @@ def say_json(value: Any, *, on_one_line: bool = False) -> None:
 
 @contextmanager
 def reserved_for_json(is_asked: bool) -> Iterator[None]:
-    """Within this block, send to stderr what users' code prints, if stdout is to have only JSON."""
+    """If `is_asked`, redirect stdout to stderr within the block, to keep it free for JSON."""
     if not is_asked or None in (sys.stdout, sys.stderr):
         yield
         return
@@ -65,7 +65,7 @@ def writing() -> Iterator[None]:
 
 
 def discard_output() -> None:
-    """Discard what is buffered for stdout, so that Python does not complain at exit."""
+    """Discard stdout's buffer, so that Python does not complain at exit."""
     with suppress(OSError, ValueError, AttributeError):
         void = os.open(os.devnull, os.O_WRONLY)
         os.dup2(void, sys.stdout.fileno())
@@ -73,7 +73,7 @@ def discard_output() -> None:
 
 
 class OutputLost(Exception):
-    """Raised when stdout can't be written: a full disk, say. Its text is the reason."""
+    """Raised when stdout can't be written, as on a full disk. Its message is the reason."""
 
 
 def escape_unencodable() -> None:

@@ -46,10 +46,7 @@ WAKE = getattr(signal, "SIGURG", signal.SIGTERM)
 class StopRequests:
     """Counts the requests to stop this process: 1 gracefully, 2 at once, 3 now.
 
-    Args:
-        act: called with each new count, in a thread of its own: one call that hangs keeps none of
-            those that follow.
-        clock: the local clock.
+    `act` is called with each new count in its own thread, so a call that hangs blocks no later one.
     """
 
     def __init__(self, act: Callable[[int], None], clock: Clock | None = None) -> None:
@@ -97,13 +94,10 @@ class StopRequests:
 def handling_signals(
     requests: StopRequests, on_main: Callable[[], None] = lambda: None
 ) -> Iterator[None]:
-    """Handle the signals that ask a process to stop. Call it on the main thread only.
+    """Count stop signals in `requests`. Call this on the main thread only.
 
-    One that is ignored, such as SIGHUP under `nohup`, stays so.
-
-    Args:
-        requests: is told of each.
-        on_main: called on the main thread after each of them, and after `WAKE`.
+    An ignored signal, such as SIGHUP under `nohup`, stays ignored. `on_main` is called on the
+    main thread after each stop signal, and after `WAKE`.
     """
 
     def on_signal(number: int, frame: Any) -> None:  # noqa: ARG001 -- as signal wants it
@@ -129,11 +123,9 @@ def handling_signals(
 
 @contextmanager
 def stop_on_signal(clock: Clock, code: int) -> Iterator[Event]:
-    """Yield an event that a signal sets, for work that can stop between two steps.
+    """Yield an event that a stop signal sets, for work that can stop between two steps.
 
-    Args:
-        clock: makes the event.
-        code: the exit code if the step does not end in time, or at a second signal.
+    If the step does not end in time, or at a second signal, the process exits with `code`.
     """
     stop = clock.event()
 

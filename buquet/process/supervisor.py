@@ -1,7 +1,7 @@
 """Runs several worker processes: replaces those that die, and stops them together.
 
 They are spawned, never forked: each makes its own connections and imports the module again.
-Everything that happens goes into one mailbox, from the thread that hears signals and from one
+Everything that happens goes into one mailbox, from the thread that reads signals and from one
 thread per process. The main thread takes it out and acts on it.
 
 Each process exits on time by itself. The supervisor has its own limit, a little later, and kills
@@ -61,10 +61,10 @@ PATH_VARIABLE = "BUQUET_SUPERVISOR_PATH"
 
 FIRST_DELAY = 0.5
 MAX_DELAY = 30.0
-"""Seconds until a process that died is replaced: at first, and at most."""
+"""The first and the longest delay before a dead process is replaced, in seconds."""
 
 STABLE_SECONDS = 60.0
-"""The delay starts at its first value again after a process has lived for this many seconds."""
+"""A process that has lived this long resets the delay to `FIRST_DELAY`."""
 
 MARGIN = 2.0
 """How many seconds after its own deadline a process is killed."""
@@ -92,12 +92,12 @@ class Plan:
     is_burst: bool = False
     """Whether a process that exits normally is done, and not replaced."""
     is_reloaded: bool = False
-    """Whether the source is watched. Then a wrong setting is no reason to stop: it may be fixed."""
+    """Whether the source is watched. An invalid setting is then not fatal: it may be fixed."""
     health_file: Path | None = None
     """Touched as long as every process touches its own, which has `.n` appended to the name."""
 
     def touch_health_file(self) -> None:
-        """Set its time to the oldest of the processes' files."""
+        """Give the health file the oldest modification time of the processes' own files."""
         if self.health_file is not None:
             numbers = range(1, self.processes + 1)
             others = [health.file_of(self.health_file, number) for number in numbers]
@@ -118,8 +118,8 @@ class Slot:
     announced_code: int | None = None
     """The exit code that its process has announced."""
     silent_polls: int = 0
-    """For how many checks in a row its process has been silent."""
-    started_at: float = 0.0
+    """For how many checks in a row its process has sent nothing."""
+    spawned_at: float = 0.0
     start_at: float | None = 0.0
     """When to start the next process. None while one is running, or if there is to be none."""
     failures: int = 0
@@ -131,8 +131,8 @@ class Slot:
         return self.process is None and self.start_at is None
 
     def next_delay(self, now: float) -> float:
-        """Return how long to wait before the replacement starts: longer each time."""
-        if now - self.started_at >= STABLE_SECONDS:
+        """Return the delay before the replacement starts, which grows with each failure."""
+        if now - self.spawned_at >= STABLE_SECONDS:
             self.failures = 0
         delay = backoff_seconds(self.failures, first=FIRST_DELAY, longest=MAX_DELAY)
         self.failures += 1
@@ -179,7 +179,7 @@ class Supervisor:
             )
         return self._code
 
-    # --- what is to be done
+    # --- actions
 
     def _start_due_slots(self) -> None:
         for slot in self._slots:
@@ -187,7 +187,7 @@ class Supervisor:
                 self._start(slot)
 
     def _start(self, slot: Slot) -> None:
-        slot.start_at, slot.started_at = None, self.clock.monotonic()
+        slot.start_at, slot.spawned_at = None, self.clock.monotonic()
         slot.kill_at, slot.announced_code, slot.silent_polls = math.inf, None, 0
         try:
             slot.process, slot.line = self._spawn(slot.number)
@@ -225,7 +225,7 @@ class Supervisor:
         self._mail.put(partial(self._on_end, slot, code))
 
     def _act_on_mail(self) -> None:
-        """Wait until there is mail or something else to do, and handle all mail."""
+        """Wait for mail or the next deadline, and handle all mail."""
         with suppress(Empty):
             self._mail.get(timeout=self._time_left())()
             while True:
@@ -254,7 +254,7 @@ class Supervisor:
         """Kill a process if it is still running after this time and a margin."""
         slot.kill_at = min(slot.kill_at, self.clock.monotonic() + seconds + MARGIN)
 
-    # --- what has happened
+    # --- events
 
     def _on_stop(self, count: int) -> None:
         """Stop all processes: gracefully, then at once, then by force."""
@@ -352,7 +352,7 @@ class Supervisor:
             return
         ours = {slot.process.pid for slot in self._slots if slot.process}
         with suppress(ChildProcessError):
-            # Only looked at: the status of one of ours is for the thread that waits for it.
+            # Only peek: a worker's exit status belongs to the thread that waits for it.
             while found := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
                 if found.si_pid in ours:
                     return  # the mail of its end brings us here again

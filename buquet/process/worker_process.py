@@ -46,7 +46,7 @@ RELOAD_SECONDS = 1.0
 
 
 ALIVE_EVERY = 1.0
-"""Seconds between two signs of life for the supervisor."""
+"""Seconds between two keepalives to the supervisor."""
 
 
 @define(eq=False, kw_only=True)
@@ -90,14 +90,14 @@ class WorkerProcess:
     # --- its phases
 
     def _load(self, *, reload: bool) -> Worker:
-        """Import the worker. With `--reload`, wait until a mistake that prevents it is fixed."""
+        """Import the worker. With `--reload`, wait for a source change if the import fails."""
         folder = str(current_folder())  # the import may leave it
         try:
             worker = load_worker(self.service.target)
         except BuquetError as error:
             if not reload:
                 raise
-            # Watch before the error is shown: nobody can be faster.
+            # Watch before showing the error, so that no fix is missed.
             with SourceWatcher(lambda: None, more=files_in_traceback(error)) as watcher:
                 stderr.error(one_line(str(error)))
                 watcher.wait()
@@ -204,7 +204,7 @@ class WorkerProcess:
         return f"Stopping: {texts.count(number, 'task')} {have} {grace} to finish.{hint}"
 
     def _exit_if_requested(self) -> None:
-        """Break off an import that hangs. Only a signal handler on the main thread can do that."""
+        """Interrupt a hanging import. Only a signal handler on the main thread can do that."""
         if self._must_exit:
             self._must_exit = False
             raise ExitProcess(DONE)

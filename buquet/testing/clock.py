@@ -11,7 +11,7 @@ from buquet.clock import EPOCH
 START = datetime(2026, 1, 1, 12, 0, tzinfo=UTC)
 
 STUCK_AFTER = 30.0
-"""After so many real seconds, a test that waits for the clock is stuck: nobody moves it."""
+"""Real seconds after which a test that waits for an unmoving clock counts as stuck."""
 
 
 class FakeClock:

@@ -380,7 +380,7 @@ def new_change(
 
 
 def commit_all(store: Store, changes: list[Change]) -> list[str | Conflict]:
-    """Commit several changes. Raise an error among the outcomes, which is no wrong answer."""
+    """Commit several changes, and raise any store error among their outcomes."""
     pairs = zip(changes, store.commit_many(changes), strict=True)
     return [_settled(store, change, outcome) for change, outcome in pairs]
 
@@ -396,7 +396,7 @@ def _settled(store: Store, change: Change, outcome: str | Conflict | StoreError)
 
 
 def written(outcome: str | Conflict) -> str:
-    """Return the etag of a write that must have been done."""
+    """Assert that a write succeeded, and return its etag."""
     assert isinstance(outcome, str), "The write was refused."
     return outcome
 
@@ -409,7 +409,7 @@ def body_of(store: Store, key: str) -> bytes:
 
 
 def increment(store: Store, key: str) -> None:
-    """Add one to a number, however often others come in between."""
+    """Add one to a stored number, retrying on conflicts."""
     outcome: str | Conflict = Conflict()
     while isinstance(outcome, Conflict):
         stored = store.get(key)
@@ -418,16 +418,12 @@ def increment(store: Store, key: str) -> None:
 
 
 def put_all(store: Store, keys: list[str]) -> None:
-    """Write many empty objects, some at a time."""
+    """Write many empty objects in parallel."""
     at_once(lambda n: [store.put(key, b"") for key in keys[n::THREADS]])
 
 
 def at_once(act: Callable[[int], T], threads: int = THREADS) -> list[T]:
-    """Do something in several threads that start together; return what each returned.
-
-    Raises:
-        BaseException: the first that was raised in a thread.
-    """
+    """Call a function in parallel threads. Return the results, or raise the first error."""
     barrier = threading.Barrier(threads)
     outcomes: dict[int, T] = {}
     errors: list[BaseException] = []

@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class Crash(BaseException):
-    """The process died. Nothing catches it, as nothing would survive."""
+    """Simulates the death of the process, so no `except Exception` catches it."""
 
 
 @frozen
@@ -32,7 +32,7 @@ class Call:
 
 @frozen
 class Fault:
-    """What is to happen at one call."""
+    """The error to inject at one call."""
 
     error: BaseException
     is_done: bool
@@ -120,17 +120,17 @@ class FaultyStore(Store):
         return self.store.now()
 
     def latest(self) -> datetime:
-        """Return the latest that the store's time may be."""
+        """Return the upper bound of the store's time."""
         self._crash_if_dead()
         return self.store.latest()
 
     def flush(self) -> None:
-        """Flush the store, if the process lives."""
+        """Flush the store, unless it has crashed."""
         self._crash_if_dead()
         self.store.flush()
 
     def close(self) -> None:
-        """Close the store; one may do that after a crash, too."""
+        """Close the store. This works after a crash, too."""
         self.store.close()
 
     def _call(self, op: str, key: str, act: Callable[[], T]) -> T:

@@ -34,7 +34,7 @@ STORE_OF_TEST = "BUQUET_STORE_OF_TEST"
 
 @define(eq=False)
 class Sandbox:
-    """What lasts for one test."""
+    """The state that lasts for one test."""
 
     queue: Queue | None = None
     """The fixture `buquet_queue`, if the test uses it."""
@@ -76,7 +76,7 @@ class Redirect:
 
 @contextmanager
 def one_test(queue: Queue | None = None) -> Iterator[None]:
-    """Mark the duration of a pytest test, or of the queue that it asks for."""
+    """Mark the duration of a pytest test, or of its `buquet_queue` fixture."""
     if not _pytest_sandboxes:
         _empty_stores()
     _pytest_sandboxes.append(evolve(_current() or Sandbox(), queue=queue))
@@ -96,7 +96,7 @@ def after_test(cleanup: Callable[[], object]) -> bool:
 
 
 def is_importing() -> bool:
-    """Return whether this thread is importing a module, as the first test that needs it does."""
+    """Return whether this thread is importing a module, which a test may be the first to do."""
     frame = inspect.currentframe()
     while frame is not None and not _module(frame).startswith(_RUNNERS):
         if frame.f_code.co_name == "<module>" and _module(frame) != "__main__":
@@ -118,11 +118,7 @@ def confined_to(queue: Queue) -> Iterator[None]:
 
 
 def require_store_of_test(queue: Queue, advice: str) -> None:
-    """Keep a process that a test has started from serving another store, such as the real one.
-
-    Raises:
-        ConfigurationError: if the queue is not the test's.
-    """
+    """Raise `ConfigurationError` if a process started by a test would serve another store."""
     meant, url = os.environ.get(STORE_OF_TEST), url_of(queue.store)
     if meant and (meant != url or meant == "memory:") and not is_test_run():
         own = "a separate queue in memory" if url == "memory:" else url
@@ -166,7 +162,7 @@ def copy_hooks(source: Queue, target: Queue) -> None:
 
 
 def add_missing(hooks: Iterable[Hook], target: list[Any]) -> None:
-    """Put the hooks that a list lacks before its own, which were registered later."""
+    """Prepend the hooks that `target` lacks. Its own hooks were registered later."""
     known = list(map(inspect.unwrap, target))  # middleware is wrapped anew for each queue
     target[:0] = [each for each in hooks if inspect.unwrap(each) not in known]
 
@@ -192,7 +188,7 @@ def _sandbox_of(test: Any) -> Sandbox:
 
 
 def _empty_stores() -> None:
-    """Empty them in place, so that the workers and hooks of a test class stay attached."""
+    """Empty the stores in place, so that the workers and hooks of a test class stay attached."""
     with _lock:
         for store in _memory_stores:
             while page := store.list(""):

@@ -11,7 +11,7 @@ from buquet.core.model import Task
 from buquet.values.encode import matches
 
 ANYTHING: Any = object()
-"""Stands for any input."""
+"""A sentinel that matches any input."""
 
 
 class DjangoTask(Protocol):
@@ -19,7 +19,7 @@ class DjangoTask(Protocol):
 
     @property
     def module_path(self) -> str:
-        """Its dotted path."""
+        """The function's dotted path."""
 
 
 def assert_submitted(

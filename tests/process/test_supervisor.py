@@ -21,7 +21,7 @@ from buquet.process.supervisor import (
     Plan,
     Slot,
     Supervisor,
-    ending,
+    describe_exit,
 )
 from buquet.testing import FakeClock
 from buquet.worker.health import HealthFile, file_of, touch_as_oldest
@@ -31,7 +31,7 @@ def supervisor(**plan: object) -> tuple[Supervisor, Slot]:
     """A supervisor with a slot whose process has just been started."""
     made = Supervisor(Plan(command=lambda _: [], processes=1, **plan), FakeClock())  # type: ignore[arg-type]
     (slot,) = made._slots
-    slot.start_at, slot.started_at = None, made.clock.monotonic()
+    slot.start_at, slot.spawned_at = None, made.clock.monotonic()
     return made, slot
 
 
@@ -39,10 +39,10 @@ def test_the_delay_grows_to_a_limit_and_starts_over_after_a_long_life() -> None:
     slot, now = Slot(1), 1000.0
     delays = []
     for _ in range(9):
-        slot.started_at = now
+        slot.spawned_at = now
         delays.append(slot.next_delay(now + 1))
 
-    slot.started_at = now
+    slot.spawned_at = now
 
     assert delays == [0.5, 1, 2, 4, 8, 16, 30, 30, 30]
     assert slot.next_delay(now + STABLE_SECONDS) == 0.5
@@ -204,9 +204,9 @@ def test_process_1_leaves_the_exit_code_of_its_own_process_unreaped(
 
 
 def test_endings_are_reported_in_words() -> None:
-    assert ending(3) == "exited with code 3"
-    assert ending(-9) == "was killed by SIGKILL"
-    assert ending(-250) == "was killed by signal 250"
+    assert describe_exit(3) == "exited with code 3"
+    assert describe_exit(-9) == "was killed by SIGKILL"
+    assert describe_exit(-250) == "was killed by signal 250"
 
 
 def test_a_process_that_can_not_be_started_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,7 +39,7 @@ from buquet.process.exits import FAILED, INTERRUPTED
 from buquet.process.stopping import stop_on_signal
 
 CHUNK_SIZE = 250
-"""How many tasks are changed at a time, before the next ones are looked up."""
+"""How many tasks are changed per call. Ctrl-C takes effect between calls."""
 
 
 def _show(session: Session, queue: Queue, tasks: Sequence[Task]) -> None:
@@ -50,28 +50,28 @@ def _show(session: Session, queue: Queue, tasks: Sequence[Task]) -> None:
 
 
 Outcome = dict[str, Any]
-"""The outcome for many tasks, as JSON: lists of ids by what was done, and errors by id."""
+"""The JSON report of a bulk change: task ids by what happened to them, and errors by id."""
 
 
 @frozen(kw_only=True)
 class BulkCommand:
-    """What a command does to tasks, and how it reports that."""
+    """A change to apply to many tasks, and the way to report it."""
 
     action: str
-    """Its name in the table of actions."""
+    """The key of the change in `ACTIONS`."""
     options: Mapping[str, Any] = field(factory=dict)
     is_dry_run: bool = False
     show_result: Callable[[Session, Queue, Sequence[Task]], None] = _show
-    """Shows the tasks that were selected by their ids."""
+    """Prints the changed tasks, if they were selected by id."""
 
     @property
     def done(self) -> str:
-        """What it did to the tasks, for messages: `replayed`."""
+        """The past participle for messages, such as `replayed`."""
         return ACTIONS[self.action].done
 
     @property
     def written(self) -> str:
-        """What happened to the tasks, for the message when stdout can't be written."""
+        """The verb for the message that stdout can't be written."""
         return "stored" if ACTIONS[self.action].makes_copies else "changed"
 
     def apply(self, queue: Queue, ids: Sequence[str]) -> ChangeReport:
@@ -79,34 +79,34 @@ class BulkCommand:
         return queue.change_many(self.action, ids, dry_run=self.is_dry_run, **self.options)
 
     def outcome(self, report: ChangeReport) -> Outcome:
-        """Return what became of the tasks."""
+        """Convert a report to JSON values."""
         errors = {task_id: str(error) for task_id, error in report.errors.items()}
         return {self.done: [task.id for task in report.changed], "errors": errors}
 
     def changed(self, outcome: Outcome) -> list[str]:
-        """Return the ids of those that were changed."""
+        """Return the ids of the changed tasks."""
         return [] if self.is_dry_run else outcome[self.done]
 
     def summary(self, outcome: Outcome) -> str:
-        """Say how many tasks were changed."""
+        """Return a sentence with the number of changed tasks."""
         would_be = "would be " if self.is_dry_run else ""
         return f"{texts.count(len(outcome[self.done]), 'task')} {would_be}{self.done}."
 
 
 class Cancel(BulkCommand):
-    """For a running task, the handler is asked to stop. These are counted separately."""
+    """Cancels tasks. Running tasks are only asked to stop, so they are counted separately."""
 
     def outcome(self, report: ChangeReport) -> Outcome:
-        """Return what became of the tasks."""
+        """Convert a report to JSON values."""
         changed = {task.id: task for task in report.changed}
         return asdict(CancelReport.of(changed | dict(report.errors)))
 
     def changed(self, outcome: Outcome) -> list[str]:
-        """Return the ids of those that were changed."""
+        """Return the ids of the tasks that were cancelled or asked to stop."""
         return [] if self.is_dry_run else outcome["cancelled"] + outcome["requested"]
 
     def summary(self, outcome: Outcome) -> str:
-        """Say how many tasks were cancelled, and how many are asked to stop."""
+        """Return a sentence with the numbers of tasks cancelled and asked to stop."""
         would_be = "would be " if self.is_dry_run else ""
         asked = f"{len(outcome['requested']):,} running {would_be}asked to stop"
         return f"{super().summary(outcome).rstrip('.')}; {asked}."
@@ -261,7 +261,7 @@ def _run(session: Session, selector: Selector, change: BulkCommand) -> None:
 
 
 def _change_by_ids(session: Session, queue: Queue, typed: list[str], change: BulkCommand) -> int:
-    """Change tasks by their ids, and show each; return the exit code."""
+    """Change and show the named tasks. Return the exit code."""
     ids, errors = find_ids(queue, typed)
     report = change.apply(queue, ids)
     errors += report.errors.values()
@@ -276,11 +276,11 @@ def _change_by_ids(session: Session, queue: Queue, typed: list[str], change: Bul
 def _change_by_filters(
     session: Session, queue: Queue, ids: Sequence[str], change: BulkCommand
 ) -> int:
-    """Change the tasks that match the filters, in portions. Return the exit code."""
+    """Change the matching tasks in chunks. Return the exit code."""
     outcome = change.outcome(ChangeReport())
     errors: list[BuquetError] = []
     left = len(ids)
-    # A preview stores nothing, so a later portion would not know what an earlier one replays.
+    # A dry run stores nothing, so a chunk would not see the replays of earlier chunks.
     size = max(left, 1) if change.is_dry_run and change.action == "replay" else CHUNK_SIZE
     with (
         stop_on_signal(queue.store.clock, INTERRUPTED) as stop,

@@ -63,7 +63,7 @@ def _text(value: Any) -> str:
 
 
 def _rows(settings: Settings, context: Any, names: tuple[str, ...]) -> Iterator[Row]:
-    """Walk the options of a command and of those below it that differ from their defaults."""
+    """Yield the options of a command and its subcommands that differ from their defaults."""
     for name, option in options_of(context.command).items():
         key = ".".join([*names, name])
         match source_of(context, option.name):

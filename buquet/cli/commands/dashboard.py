@@ -30,7 +30,7 @@ from buquet.process.stopping import stop_on_signal
 from buquet.store.location import url_of
 
 STORE_TIMEOUT = 5.0
-"""How many seconds a page waits for a store that does not answer."""
+"""How many seconds a page waits for the store."""
 
 
 class _Server(ThreadingMixIn, WSGIServer):
@@ -53,7 +53,7 @@ class _Handler(WSGIRequestHandler):
     timeout = 30  # else a browser that sends nothing keeps its thread for ever
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 -- as its parent has it
-        """Say nothing."""
+        """Log nothing."""
 
 
 def dashboard(
@@ -99,7 +99,6 @@ def dashboard(
 
 
 def _serve(server: _Server) -> None:
-    """Serve until told to stop."""
     with stop_on_signal(SystemClock(), DONE) as stop:
         Thread(target=server.serve_forever, name="buquet-dashboard", daemon=True).start()
         stop.wait()

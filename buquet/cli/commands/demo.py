@@ -35,7 +35,7 @@ from buquet.worker import TaskContext, Worker
 
 @frozen(kw_only=True)
 class Scene:
-    """Tasks of one type, and what they are there to show."""
+    """Tasks of one type that demonstrate one feature."""
 
     task_type: str
     shows: str
@@ -165,7 +165,7 @@ class Stage:
 
     @property
     def seconds(self) -> float:
-        """How long it has been running."""
+        """How long the demo has been running."""
         return self.queue.store.clock.monotonic() - self.begun
 
     @property
@@ -307,7 +307,7 @@ class _Lines:
 
 
 def _show_sample_commands(stage: Stage) -> None:
-    """Show what `list` and `history` print for these tasks."""
+    """Show the output of `buquet list` and `buquet history` for the demo's tasks."""
     now = stage.queue.now()
     show.say()
     _prompt("buquet list --status expired")

@@ -26,13 +26,13 @@ from buquet.process.exits import FAILED
 from buquet.version import VERSION
 
 OVERDUE_AFTER = timedelta(minutes=5)
-"""`doctor` warns of tasks that have been due for longer."""
+"""`doctor` warns about tasks that have been due for longer than this."""
 
 ENTRIES_READ = 50
 """How many index entries are compared with their batches, oldest first."""
 
 MISSED_RING_WINDOW = timedelta(days=1)
-"""For how long `doctor` warns of a task that was submitted without a ring."""
+"""How far back `doctor` looks for tasks that were submitted without a ring."""
 
 STYLES = {Level.OK: "green", Level.WARN: "yellow", Level.FAIL: "bold red"}
 

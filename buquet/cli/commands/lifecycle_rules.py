@@ -1,4 +1,4 @@
-"""What the lifecycle rules of a bucket do to a queue, and what they leave undone."""
+"""Checks how a bucket's lifecycle rules affect a queue."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from buquet.store.s3.store import NO_KEY
 Rule = dict[str, Any]
 
 FINISHED = (keys.BATCHES, keys.PAYLOADS, keys.ENDED)
-"""Where finished tasks are. A rule may delete them, from all of these alike."""
+"""The prefixes that hold finished tasks. A rule may expire them, but only all alike."""
 
 KEPT = (keys.SCHEDULES, keys.CONTROL, NO_KEY)
-"""What is needed however long ago it was written."""
+"""The keys that must never expire."""
 
 DELETED = (keys.READY, *FINISHED)
 WRITTEN = (*DELETED, keys.WORKERS, keys.SCHEDULES, keys.LIMITS, "locks/")
 
 LARGEST_OBJECT = PAYLOAD_LIMIT
-"""A rule for larger objects touches none of a queue."""
+"""A rule that applies only to larger objects can't affect a queue."""
 
 ARCHIVES = ("GLACIER", "DEEP_ARCHIVE")
 """The storage classes whose objects can't be read until they are restored."""
@@ -38,13 +38,13 @@ class Rules:
     prefix: str
 
     def losses(self) -> Iterator[str]:
-        """Say how the rules keep tasks from ever starting."""
+        """Yield a message for each way in which the rules keep tasks from ever starting."""
         if names := _names(self._affecting([keys.READY], _expires)):
             yield f"A rule deletes tasks that have not started: {names}. Limit it to other keys."
         yield from self._archiving([keys.READY])
 
     def risks(self) -> Iterator[str]:
-        """Say what else the rules damage."""
+        """Yield a message for each lesser harm that the rules do."""
         yield from self._archiving([*WRITTEN, *KEPT])
         for place in KEPT:
             if names := _names(self._affecting([place], _expires)):
@@ -76,7 +76,7 @@ class Rules:
             )
 
     def _affecting(self, places: Iterable[str], does: Callable[[Rule], object]) -> list[Rule]:
-        """Return the rules that do something to any object in these places."""
+        """Return the rules whose action applies to any object under these prefixes."""
         starts = [self.prefix + place for place in places]
         return [
             rule
@@ -88,7 +88,7 @@ class Rules:
         ]
 
     def _uncovered(self, places: Iterable[str], does: Callable[[Rule], object]) -> str:
-        """Name the places in which no rule does something to every object."""
+        """Name the prefixes under which no rule applies the action to every object."""
         whole = [rule for rule in self.rules if does(rule) and not _is_by_size(rule)]
         covered = tuple(own for own in map(_prefix, whole) if own is not None)
         return ", ".join(each for each in places if not (self.prefix + each).startswith(covered))

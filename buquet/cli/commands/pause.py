@@ -88,7 +88,7 @@ def resume(session: Session, *, task_type: AnyType = None, queue_name: QueueName
 def _still_paused(
     queue: Queue, paused: Collection[str], task_type: str | None, names: Sequence[str] | None
 ) -> list[str]:
-    """Return the pause of a resumed type's queue, or those of a resumed queue's types."""
+    """Return the pauses that still apply: a resumed type's queue, or a resumed queue's types."""
     if not (paused and (names or any(key.startswith(QUEUE) for key in paused))):
         return []
     known = queue.inspector.queue_by_type()

@@ -63,7 +63,7 @@ def live_workers(queue: Queue) -> list[WorkerRecord]:
 
 
 def backlog_as_json(found: Mapping[str, Backlog], *but: str) -> dict[str, Any]:
-    """Return backlogs by task type as JSON values, without the fields named."""
+    """Return backlogs by task type as JSON values, without the fields in `but`."""
     return {name: json_values(each, "task_type", *but) for name, each in sorted(found.items())}
 
 
@@ -133,7 +133,7 @@ def unserved(found: Stats, width: int = 200) -> str:
 
 
 def note_pauses(paused: Collection[str]) -> None:
-    """Say on stderr what is paused, if anything is: it explains why tasks wait."""
+    """Note any pauses on stderr, since they explain why tasks wait."""
     if paused:
         what = "everything" if EVERYTHING in paused else ", ".join(map(texts.clean, paused))
         only = "" if EVERYTHING in paused or len(paused) > 1 else f" {what}"
@@ -167,7 +167,7 @@ def _numbers(found: Stats) -> Iterator[tuple[str, str, int]]:
 
 
 def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
-    """Return the lines of a table.
+    """Yield the lines of the table of counts.
 
     To make it fit, it leaves out empty columns, then cuts the modules of long names, and last
     gives them a line of their own.
@@ -196,7 +196,7 @@ def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
 
 
 def _widths(rows: Sequence[tuple[str, ...]], width: int) -> tuple[int, list[int]]:
-    """Return the width of the names, and those of the other columns: 0 for one to leave out."""
+    """Return the widths of the name column and of the other columns; 0 hides a column."""
     longest, *widths = (max(map(cell_len, column)) for column in zip(*rows, strict=True))
 
     def room() -> int:

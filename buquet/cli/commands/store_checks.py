@@ -1,4 +1,4 @@
-"""Checks a store's settings, this user's rights, and whether the store is suitable."""
+"""Checks a store's settings, permissions and features for `doctor`."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from buquet.store.sqlite.disk import NETWORK, filesystem_of
 from buquet.store.sqlite.library import has_wal_reset_bug, require_version
 
 MAX_CLOCK_OFFSET = timedelta(seconds=5)
-"""`doctor` warns of a clock that is further off."""
+"""`doctor` warns if the local clock differs from the store's by more than this."""
 
 LARGE_FILE = 10 * 2**30
-"""`doctor` warns of a SQLite file with more bytes."""
+"""`doctor` warns about a SQLite file that holds more bytes than this."""
 
 _WAL = 2
 """The 19th byte of a SQLite file that has a write-ahead log."""
@@ -50,7 +50,7 @@ class Finding:
 
 
 def finding_for(check: str, fault: str, fine: str, level: Level = Level.WARN) -> Finding:
-    """Return a finding of this level if there is a fault, and otherwise that all is well."""
+    """Return a finding of `level` if there is a fault, and otherwise an ok finding."""
     return Finding(level, check, fault) if fault else Finding(Level.OK, check, fine)
 
 
@@ -60,7 +60,7 @@ def has_failed(found: Iterable[Finding]) -> bool:
 
 
 def examine_store(store: Store) -> Iterator[Finding]:
-    """Check a store. Its features are tried only if nothing else is wrong."""
+    """Check a store's setup and then, if nothing has failed, its features."""
     found = []
     for finding in _check_setup(store):
         found.append(finding)

@@ -33,7 +33,7 @@ from buquet.process.exits import INTERRUPTED, NOT_ALLOWED
 from buquet.process.stopping import stop_on_signal
 
 CHUNK_SIZE = 1000
-"""How many lines are submitted at a time. In between, Ctrl-C is obeyed."""
+"""How many lines are submitted per call. Ctrl-C takes effect between calls."""
 
 
 def submit_many(
@@ -68,7 +68,7 @@ def submit_many(
 
 @define
 class Submission:
-    """Submits lines in portions, and reports what is stored, even after an error."""
+    """Submits lines in chunks, and reports the stored tasks even after an error."""
 
     session: Session
     queue: Queue
@@ -76,7 +76,7 @@ class Submission:
     """The ids of the stored tasks, in the order of their lines."""
 
     def submit(self, tasks: Chunk, unit: str) -> None:
-        """Submit a portion of the lines.
+        """Submit a chunk of lines.
 
         Raises:
             BuquetError: as `submit` does.
@@ -152,15 +152,15 @@ _OPTIONS: dict[str, tuple[str, Callable[[str], Any]]] = {
     "timeout": ("timeout_seconds", lambda text: parse_span(text).total_seconds()),
     "on_dependency_failure": ("on_dependency_failure", str),
 }
-"""The other fields that a line may have: the option of `submit` and the parser of each."""
+"""The optional fields of a line, each with its option of `submit` and its parser."""
 
 _FIELDS = ("type", "input", "depends_on", *_OPTIONS)
 
 _TASK_PREFIX = re.compile(r"^tasks\[0\](\.|: )")
-"""The start of an error that says which of many tasks is wrong."""
+"""Matches the index with which `submit_many` starts an error."""
 
 Chunk = dict[int, Call]
-"""Tasks by the numbers of their lines or items."""
+"""Tasks by line or item number."""
 
 
 @define
@@ -171,19 +171,15 @@ class TaskFile:
     source: BinaryIO
     stored_call: Callable[[Call], Call]
     unit: str = "line"
-    """What the numbers count, for messages."""
+    """The word for an entry of the file in messages: "line" or "item"."""
     is_partly_submitted: bool = False
     _keys: dict[tuple[str, str], tuple[int, int]] = field(factory=dict, init=False)
     """For each type and key, its first line and the hash of that line's input."""
     _ids: dict[str, str] = field(factory=dict, init=False)
-    """The dependencies that have been looked up, as they were typed and in full."""
+    """The full ids of the dependencies found so far, by the ids as typed."""
 
     def chunks_of(self, most: int) -> Iterator[Chunk]:
-        """Yield checked tasks, up to `most` at a time.
-
-        Raises:
-            InvalidOptions: if some of a portion are not valid; says which, and why.
-        """
+        """Yield validated tasks, up to `most` at a time. Raise for a chunk with invalid lines."""
         lines: dict[int, bytes] = {}
         size = 0
         for number, line in self._lines():

@@ -28,7 +28,7 @@ from buquet.process.stopping import stop_on_signal
 from buquet.store import walk
 
 POLL_SECONDS = 2.0
-"""Seconds between two looks, at least."""
+"""The shortest time between two polls."""
 
 REQUESTS_PER_MINUTE = 120
 
@@ -39,7 +39,7 @@ BATCHES_PER_SORT = 20
 """How many changed batches are read before their changes are sorted and shown."""
 
 OVERLAP = timedelta(seconds=2)
-"""By how much two looks overlap, since stores report the times of objects in whole seconds."""
+"""How much consecutive polls overlap, since stores round modification times to seconds."""
 
 _EVENT = 20
 _WIDE = 110
@@ -47,7 +47,7 @@ _WIDE = 110
 
 @define
 class Budget:
-    """Spaces requests evenly, so that no minute has more than its share."""
+    """Spaces requests evenly, to stay within `REQUESTS_PER_MINUTE`."""
 
     clock: Clock
     wait: Callable[[float], bool]
@@ -60,20 +60,20 @@ class Budget:
         self._free_at = max(self._free_at, now) + 60 / REQUESTS_PER_MINUTE
 
     def pause(self, least: float = 0.0) -> bool:
-        """Wait until there may be another request; return whether to stop."""
+        """Wait until the next request is allowed. Return whether to stop."""
         return self.wait(max(self._free_at - self.clock.monotonic(), least))
 
 
 @define
 class Changes:
-    """The changes of tasks since a time, found by looking again and again."""
+    """Polls for changes of tasks."""
 
     queue: Queue
     budget: Budget
     wanted: Selection
     since: datetime
     task_ids: tuple[str, ...] = ()
-    """Only changes of these tasks, if any are given."""
+    """The tasks to follow; empty for all."""
     _versions: dict[str, int] = field(factory=dict, init=False)
     """The last version of each task that has been shown."""
 
@@ -95,7 +95,7 @@ class Changes:
                 return
 
     def _changed_batches(self, earliest: datetime) -> list[str]:
-        """Return the batches that have changed since a time, last changed last."""
+        """Return the ids of the batches that have changed since a time, oldest first."""
         found: dict[str, datetime] = {}
         for unfinished, modified in self.queue.inspector.unfinished_batches():
             if modified >= earliest:

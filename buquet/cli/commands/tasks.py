@@ -69,7 +69,7 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
 
 
 LiveWorkers = Callable[[], Sequence[WorkerRecord]]
-"""Reads the records of live workers, once."""
+"""Returns the records of live workers, which it reads only once."""
 
 
 def _as_json(queue: Queue, task: Task, alive: LiveWorkers) -> dict[str, object]:
@@ -100,7 +100,7 @@ def _show(queue: Queue, task: Task, alive: LiveWorkers) -> None:
 
 
 def _limit_of(queue: Queue, task: Task, alive: LiveWorkers) -> str:
-    """Describe the limit that keeps a due task from starting; empty if none is known to."""
+    """Describe the limit that holds back a due task; empty if none is known."""
     now = timing.as_of(task, queue.now())
     is_due = task.status is TaskStatus.PENDING and timing.is_due(task, now)
     if not is_due or task.is_waiting or task.is_expired_at(now) or not alive():
@@ -129,7 +129,7 @@ def _read(queue: Queue, typed: Sequence[str]) -> tuple[list[Task], int]:
 
 
 def _with_renewed_lease(queue: Queue, task: Task) -> Task:
-    """Return the task with the lease that counts: workers renew theirs in their own records."""
+    """Return the task with its effective lease, which its worker renews in its own record."""
     if task.status is not TaskStatus.RUNNING or task.worker_id is None:
         return task
     record = queue.inspector.worker(task.worker_id)
@@ -186,14 +186,9 @@ def wait(
 
 
 def _wait_for_each(queue: Queue, ids: Sequence[str], left: Callable[[], float]) -> Iterator[Task]:
-    """Yield tasks as they end, in the order given; when the time is up, as they are.
+    """Yield tasks in order as they end, or unfinished once `left()` seconds have run out.
 
-    Those of a batch that have ended by then are not read again.
-
-    Args:
-        queue: where they are.
-        ids: which.
-        left: returns for how many seconds to wait.
+    Tasks that had ended when their batch was read are not read again.
     """
     for batch_id, of_batch in groupby(ids, keys.batch_id_of_task):
         batch: Batch | None = None

@@ -40,10 +40,10 @@ from buquet.core.records import WorkerRecord
 from buquet.store.location import url_of
 
 POLL_SECONDS = 2.0
-"""Seconds between two looks, at least."""
+"""The shortest time between two refreshes."""
 
 MINUTES = 5
-"""How many minutes back ended tasks are counted."""
+"""The window in which ended tasks are counted."""
 
 _ENDS = ("completed", "failed", "expired")
 
@@ -121,7 +121,7 @@ def _running(
     now: datetime,
     width: int,
 ) -> Iterator[Text]:
-    """Show the running tasks, starting with those that report progress."""
+    """Yield a line for each running task. Tasks that report progress come first."""
     tasks = [
         (task_id, record)
         for record in workers

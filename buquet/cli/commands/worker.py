@@ -29,18 +29,18 @@ from buquet.worker.settings import GRACE, LEASE, POLL_MAX, THREADS
 MAX_PROCESSES = 256
 
 RELOAD_GRACE = timedelta(seconds=1)
-"""The grace period when the source has changed: its author is waiting."""
+"""The grace period with `--reload`. It is short, because a developer is waiting."""
 
 
 def _default(value: int | timedelta) -> str:
-    """Return the note for an option's help that names its default."""
+    """Return the "[default: …]" suffix of a help text."""
     shown = format_duration(value) if isinstance(value, timedelta) else value
     return f"  [default: {shown}]"
 
 
 @frozen(kw_only=True)
 class WorkerOptions:
-    """The options of the command. One that is None leaves the setting to the `Worker`."""
+    """The options of `buquet worker`. None keeps the `Worker`'s own setting."""
 
     target: WorkerTarget = None
     threads: Annotated[
@@ -119,7 +119,7 @@ class WorkerOptions:
         return self.processes is not None or self.reload
 
     def settings(self) -> Overrides:
-        """Return the settings of the `Worker` to replace."""
+        """Return the `Worker` settings that the options override."""
         reload_grace = RELOAD_GRACE if self.reload else None
         every = {
             "threads": self.threads,
@@ -137,11 +137,7 @@ class WorkerOptions:
         return cast(Overrides, {name: value for name, value in every.items() if value is not None})
 
     def service(self, session: Session) -> process.Service:
-        """Return what to run.
-
-        Raises:
-            BadParameter: if options contradict each other, or the health file can't be written.
-        """
+        """Validate the options, and return them as a `Service`."""
         if self.burst and self.reload:
             raise typer.BadParameter("--burst and --reload can't be combined: use one")
         target, settings = session.worker(self.target), self.settings()

@@ -47,9 +47,9 @@ def workers(session: Session) -> None:
 
 
 def as_json(record: WorkerRecord, now: datetime) -> dict[str, Any]:
-    """Return the record of a worker as JSON values.
+    """Return a worker's record as JSON values.
 
-    What a lapsed worker ran may be done by now, so it is not listed as running.
+    The tasks of a lapsed worker may have ended since, so they are not listed as running.
     """
     if record.is_lapsed_at(now):
         last = record.running
@@ -60,7 +60,7 @@ def as_json(record: WorkerRecord, now: datetime) -> dict[str, Any]:
 
 
 def state(record: WorkerRecord, now: datetime) -> str:
-    """Return whether a worker has renewed its lease in time."""
+    """Return "healthy" or "lapsed"."""
     return "lapsed" if record.is_lapsed_at(now) else "healthy"
 
 
@@ -151,7 +151,7 @@ def running_line(record: WorkerRecord, task_id: str, width: int) -> str:
 
 
 def append_if_room(line: str, rest: str, width: int) -> str:
-    """Append as much of a text to a line as fits, if that is enough to be of use."""
+    """Append as much of `rest` to a line as fits, unless that is too little to read."""
     room = width - cell_len(line) - 2
     return f"{line}  {truncate(rest, room)}" if rest and room >= min(cell_len(rest), 6) else line
 

@@ -1,4 +1,4 @@
-"""How a list of tasks is written: as a table, as fields with tabs between them, or as JSON."""
+"""Prints lists of tasks as a table, as tab-separated fields, or as JSON."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
 _SECRET = frozenset({"input", "output", "last_error", "last_traceback", "history"})
-"""In a pipe only if `--fields` names them: payloads, and texts that may quote them."""
+"""Payloads, and texts that may quote them. A pipe gets them only through `--fields`."""
 
 PLAIN = (
     "id",
@@ -44,7 +44,7 @@ PLAIN = (
     "expires_at",
     "ended_at",
 )
-"""The fields in a pipe. A Django task adds its function at the end, so no field moves."""
+"""The default fields in a pipe. A Django task appends its function, so no field moves."""
 
 _INTERNAL = ("extra", "function", "needs", "cursor")
 
@@ -56,7 +56,7 @@ FIELDS = (
     "depends_on",
     "is_waiting",
 )
-"""What `--fields` may name."""
+"""The valid names for `--fields`."""
 
 _WHEN = 14
 _TIME = 20
@@ -68,7 +68,7 @@ _WIDE = 120
 
 
 class Layout(StrEnum):
-    """How a list is written."""
+    """The output format of a list."""
 
     TABLE = "table"
     TSV = "tsv"
@@ -77,11 +77,7 @@ class Layout(StrEnum):
 
 
 def parse_fields(text: str) -> tuple[str, ...]:
-    """Parse the names of fields.
-
-    Raises:
-        BadParameter: if there is no such field.
-    """
+    """Parse a comma-separated list of field names."""
     names = tuple(name.strip() for name in text.split(","))
     for name in names:
         if name not in FIELDS:
@@ -94,7 +90,7 @@ def parse_fields(text: str) -> tuple[str, ...]:
 def show_list(
     tasks: Iterable[Task], now: datetime, layout: Layout, names: Sequence[str] = ()
 ) -> int:
-    """Write tasks, with these fields or the usual ones; return how many there were."""
+    """Print tasks with the named fields, or the default ones. Return the number of tasks."""
     if layout is Layout.JSON:
         rows = [as_json(task, names) for task in tasks]
         show.say_json(rows)
@@ -118,7 +114,7 @@ def show_list(
 
 
 def show_tasks(tasks: Iterable[Task], now: datetime) -> None:
-    """Show each task on a line as it comes: in a table on a terminal, else as fields."""
+    """Print tasks as a table on a terminal, and as tab-separated fields elsewhere."""
     show_list(tasks, now, Layout.TABLE if show.terminal() else Layout.TSV)
 
 
@@ -163,7 +159,7 @@ def _header(width: int) -> str:
 
 
 def _lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
-    """Yield a task's row. Below it come its name, if that does not fit, and what went wrong."""
+    """Yield a task's row, then its name if that did not fit, and then its error."""
     row, name = Text(f"{clean(task.id)}  "), clean(task.name)
     row.append(status_cell(task.status))
     row.append(f"  {cell(_when_text(task, now), _WHEN)}  ")

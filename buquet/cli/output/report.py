@@ -31,7 +31,7 @@ def report_new(session: Session, tasks: Sequence[Task], queue: Queue) -> None:
 
 @contextmanager
 def ids_to_stderr_on_failure(ids: Sequence[str], done: str) -> Iterator[None]:
-    """If stdout can't be written, name the tasks on stderr, since they have been changed."""
+    """If stdout can't be written, list the changed tasks on stderr instead."""
     try:
         yield
         stdout.flush()
@@ -48,12 +48,9 @@ def ids_to_stderr_on_failure(ids: Sequence[str], done: str) -> Iterator[None]:
 
 
 def report_errors(errors: Collection[BuquetError], *, is_all: bool = False) -> int:
-    """Report why tasks were skipped. Return the exit code.
+    """Print the error of each skipped task, and return the exit code.
 
-    Args:
-        errors: one for each such task.
-        is_all: whether there are no other tasks. A lone error is raised then: its exit code says
-            more.
+    `is_all` says that no task succeeded. A single error is then raised, for its own exit code.
     """
     if is_all and len(errors) == 1:
         raise next(iter(errors))

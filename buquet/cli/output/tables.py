@@ -93,7 +93,7 @@ def show_result(task: Task) -> None:
 
 
 def _optional_fields(task: Task) -> dict[str, Any]:
-    """Return the fields that are shown only if they are not as usual."""
+    """Return the fields that are shown only when they are set."""
     every = {
         "priority": task.priority,
         "timeout_seconds": task.timeout_seconds,
@@ -120,7 +120,7 @@ def _progress(progress: Progress, now: datetime) -> str:
 
 def percent(progress: Progress) -> int:
     """Return the progress as a number from 0 to 100, whatever fraction is stored."""
-    # Rounded down: only what is done reads 100 %. (0.57 * 100 is a little less than 57.)
+    # Rounded down: only a finished task reads 100 %. (0.57 * 100 is a little less than 57.)
     return int(round(min(max(progress.fraction, 0.0), 1.0) * 100, 6))
 
 
@@ -164,7 +164,7 @@ def detail(value: Any, now: datetime) -> str:
 
 
 def show_columns(header: Sequence[str], rows: Sequence[Sequence[str]], console: Console) -> None:
-    """Show texts in columns. To make a row fit, cut the widest, but no ids, statuses or times.
+    """Print a table. If it is too wide, truncate the widest cells, but no ids, statuses or times.
 
     Without rows, show nothing.
     """
@@ -173,7 +173,7 @@ def show_columns(header: Sequence[str], rows: Sequence[Sequence[str]], console: 
     table = Table(box=None, padding=(0, _GAP, 0, 0))
     least = 0
     for number, column in enumerate(zip(header, *rows, strict=True)):
-        # What is cut off an id is missed, and what is left of a time says nothing.
+        # A truncated id or time is useless.
         is_vital = not number or column[0].endswith(("STATUS", "_AT"))
         width = max(map(cell_len, column))
         is_kept = is_vital and width <= ID_WIDTH
@@ -208,13 +208,13 @@ def cell(text: str, width: int) -> str:
 
 
 def status_cell(status: TaskStatus) -> Text:
-    """Return a status in its colour, as wide as the longest."""
+    """Return a coloured status, padded to the column's width."""
     return Text(cell(status, STATUS_WIDTH), show.STYLES[status])
 
 
 def truncate(text: str, width: int) -> str:
     """Cut the end of a text that is too wide."""
-    width = max(width, 3)  # what is cut must not be longer than the whole
+    width = max(width, 3)  # the dots need room
     if cell_len(text) <= width:
         return text
     return set_cell_size(text, width - 2) + ".."
@@ -240,7 +240,7 @@ def truncate_middle(name: str, width: int) -> str:
 
 
 def show_tree(node: Node, indent: str = "") -> None:
-    """Show the progress of a task's dependencies, and some of them, with theirs below each."""
+    """Print a task's dependencies as a tree, with the progress of each level."""
     if not node.total:
         return
     summary = node.progress if node.children else f"{node.total:,}, not shown"
@@ -255,7 +255,7 @@ def show_tree(node: Node, indent: str = "") -> None:
 
 
 def tree_as_json(node: Node) -> dict[str, Any] | None:
-    """Return the same as JSON values; None without dependencies."""
+    """Return a dependency tree as JSON values; None if there are no dependencies."""
     tasks = [
         {
             "id": each.id,

@@ -1,4 +1,4 @@
-"""The pages of the dashboard on the admin site: in its frame, and by its permissions."""
+"""Shows the dashboard inside Django's admin site, with its layout and permissions."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ from buquet.dashboard.wsgi import FILES, SCRIPT
 
 @admin.register(Task)
 class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
-    """Who may view tasks sees all pages; who may change them sees the buttons, too."""
+    """Users with the view permission see all pages. The change permission adds the buttons."""
 
     def has_add_permission(self, request: HttpRequest) -> bool:  # noqa: ARG002 -- as Django calls it
-        """Nobody submits tasks here."""
+        """Tasks can't be submitted from the admin."""
         return False
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:  # noqa: ARG002
-        """Nobody deletes them here."""
+        """Tasks can't be deleted from the admin."""
         return False
 
     def get_urls(self) -> list[Any]:
-        """Return the URLs of the pages, in place of those of a table."""
+        """Return the dashboard's URLs in place of the model's usual ones."""
         page = self.admin_site.admin_view(self.page)
         return [
             path("", page, name="buquet_task_changelist"),
@@ -46,11 +46,7 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
         ]
 
     def page(self, request: HttpRequest, page: str = "") -> HttpResponse:
-        """Return a page of the dashboard in the frame of the admin site.
-
-        Raises:
-            PermissionDenied: for who may not view tasks.
-        """
+        """Render a dashboard page in the admin's layout, if the user may view tasks."""
         if not self.has_view_permission(request):
             raise PermissionDenied
         _load_site_once()
@@ -77,14 +73,14 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
 
 @cache
 def _load_site_once() -> None:
-    """Let a change in the admin apply the same defaults and hooks as one by a command."""
+    """Load the site, so that changes in the admin get the same defaults and hooks as commands."""
     with suppress(Exception):  # a module that only workers can import must not block the pages
         load_site()
 
 
 @lru_cache(maxsize=1)
 def _pages(*queues: tuple[str, Queue]) -> Pages:
-    """Make the pages once: they remember what they have read for a moment."""
+    """Create the pages only once, since they cache their reads."""
     return Pages(dict(queues))
 
 

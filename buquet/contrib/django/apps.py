@@ -57,7 +57,7 @@ def check_backends(**_: Any) -> list[checks.CheckMessage]:
 
 
 def check_time_zones(**_: Any) -> list[checks.CheckMessage]:
-    """Warn of cron lines that run in UTC on a site whose authors think in another zone."""
+    """Warn about cron schedules that run in UTC although `TIME_ZONE` is another zone."""
     zone = settings.TIME_ZONE
     if not zone or zone.removeprefix("Etc/") in _UTC:
         return []

@@ -48,11 +48,7 @@ class BuquetBackend(QueueConfig, BaseTaskBackend):  # type: ignore[misc]
                 handler_of_queue(name)
 
     def validate_task(self, task: Task) -> None:
-        """Refuse a task that can't be enqueued.
-
-        Raises:
-            InvalidTask: saying why.
-        """
+        """Raise `InvalidTask` if a task can't be enqueued."""
         with raised_as(InvalidTask):
             super().validate_task(task)
         try:
@@ -83,7 +79,7 @@ class BuquetBackend(QueueConfig, BaseTaskBackend):  # type: ignore[misc]
         return result_of(queue.get(result.id), task) if queue.immediate else result
 
     def get_result(self, result_id: str) -> TaskResult:
-        """Read what became of a task.
+        """Return the current result of a task.
 
         Raises:
             TaskResultDoesNotExist: if no task with this id was enqueued by this backend.
@@ -101,7 +97,7 @@ class BuquetBackend(QueueConfig, BaseTaskBackend):  # type: ignore[misc]
 
 
 def enqueue_prepared(task_type: str, input: Mapping[str, Any], options: SubmitOptions) -> None:
-    """Enqueue what `prepare` has returned, with a backend whose `enqueue` is not buquet's."""
+    """Enqueue a prepared call through a backend that has its own `enqueue`."""
     own, others = split(options)
     task = with_options(
         find(input["task"]),

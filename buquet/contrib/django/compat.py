@@ -30,7 +30,7 @@ _PACKAGES = [name for name in ("django.tasks", "django_tasks") if find_spec(name
 
 
 def _from_each_package(module: str, *names: str) -> tuple[Any, ...]:
-    """Return what the packages have under any of these names, which differ between versions."""
+    """Return the objects of these names from both packages. Names differ between versions."""
     modules = (f"{package}.{module}" for package in _PACKAGES)
     found = (vars(import_module(each)) for each in modules if find_spec(each))
     return tuple(dict.fromkeys(each[name] for each in found for name in names if name in each))
@@ -60,7 +60,7 @@ def send(name: str, result: TaskResult, sender: type | None = None) -> None:
 
 @contextmanager
 def raised_as(kind: type[Exception]) -> Iterator[None]:
-    """Turn an error of Django's own code into the one that both packages' users can catch."""
+    """Re-raise one package's error as `kind`, which the users of both packages can catch."""
     try:
         yield
     except Exception as error:

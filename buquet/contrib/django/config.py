@@ -1,4 +1,4 @@
-"""What an entry of `TASKS` says: a store, queue names and defaults. It needs no `django.tasks`."""
+"""Reads an entry of `TASKS`: its store, queue names and defaults. Works without `django.tasks`."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class QueueConfig:
 
     @property
     def queue(self) -> Queue:
-        """Where the tasks are.
+        """The backend's queue.
 
         Raises:
             ConfigurationError: if `OPTIONS` names no store, or has an option that does not exist.
@@ -76,7 +76,7 @@ class QueueConfig:
         return self._options(HANDLER_ONLY - {"aliases"})  # which `check` refuses
 
     def check(self, **_: Any) -> Iterator[checks.CheckMessage]:
-        """Check the settings, without a look at the store."""
+        """Check the settings, without contacting the store."""
         for name in self._strays:
             text = f"{self._place(name)} has no effect. Put buquet's options in OPTIONS."
             yield checks.Warning(text, id="buquet.W001")
@@ -100,7 +100,7 @@ class QueueConfig:
 
 
 def describe_bad_name(name: str) -> str:
-    """Say why a queue name is refused."""
+    """Return the error message for an invalid queue name."""
     return (
         f"{name!r} is not a valid queue name. Use up to 100 letters, digits, '.', '_', ':' or '-'."
     )

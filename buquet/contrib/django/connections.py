@@ -1,4 +1,4 @@
-"""Looks after the database connections of a worker's threads."""
+"""Manages the database connections of a worker's threads."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _savepoints = count()
 
 @contextmanager
 def usable_connections() -> Iterator[None]:
-    """Within this block, make this thread use only database connections that still work.
+    """Give a block working database connections, as Django does for a request.
 
-    A connection belongs to a thread, and those of a worker live for long. Django looks after them
-    before and after a request, and there is none here. One that is in a transaction already stays
-    open: that is the one of a test around it. The log of queries that `DEBUG` keeps starts empty.
+    Connections belong to threads, and a worker's threads are long-lived. A connection that is
+    already in a transaction stays open, since it belongs to a surrounding test. The query log
+    that `DEBUG` keeps starts empty.
     """
     in_use = {each.alias for each in _opened() if each.in_atomic_block}
     for each in _opened():
@@ -95,7 +95,7 @@ def warn_of_small_pools(threads: int) -> None:
 
 
 def _pool_size(database: Mapping[str, Any]) -> int | None:
-    """Return the most connections that a pool holds, by the defaults of its driver."""
+    """Return the maximum size of a database's connection pool, given its driver's defaults."""
     if not (pool := database.get("OPTIONS", {}).get("pool")):
         return None
     options: Mapping[str, int] = pool if isinstance(pool, Mapping) else {}
@@ -116,7 +116,7 @@ def _renew(connection: Any) -> None:
 
 
 def _release(connection: Any) -> None:
-    """Close a connection that failed, or has reached its age; free it of any transaction."""
+    """Close a connection that has failed, is too old, or is stuck in a transaction."""
     if connection.in_atomic_block:  # a timeout has struck on the way into `atomic`
         connection.close()
         del connections[connection.alias]
@@ -134,7 +134,7 @@ def _thread_connections() -> dict[str, Any]:
 
 
 class _ThreadSentinel:
-    """Is freed when its thread ends."""
+    """A thread-local object, whose finalizer runs when its thread ends."""
 
 
 def _close(kept: dict[str, Any], pid: int) -> None:

@@ -1,4 +1,4 @@
-"""Finds a function of `django.tasks` by the path that its tasks store, or by a former one."""
+"""Finds a `django.tasks` function by its stored path or by an alias."""
 
 from __future__ import annotations
 
@@ -16,11 +16,7 @@ _renamed: dict[str, str] = {}
 
 
 def add_aliases(path: str, aliases: Iterable[str]) -> None:
-    """Let former paths lead to a function.
-
-    Raises:
-        ConfigurationError: if another function has one of them.
-    """
+    """Register a function's former paths. Raise if another function has one of them."""
     for alias in aliases:
         if _renamed.setdefault(alias, path) != path:
             raise ConfigurationError(
@@ -29,7 +25,7 @@ def add_aliases(path: str, aliases: Iterable[str]) -> None:
 
 
 def find(path: str) -> Task:
-    """Import a task. One that has this path wins over one that has it as an alias.
+    """Import a task by its path, or else by an alias.
 
     Raises:
         ImportError: if there is none.

@@ -1,4 +1,4 @@
-"""Handlers for `django.tasks`: one per queue name, which hands each function to one of its own."""
+"""Handlers for `django.tasks`: one per queue name, which delegates to one per function."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from buquet.handlers.handler import TIMEOUT_SECONDS, Handler, submit_options
 from buquet.worker import TaskContext as Attempt
 
 TIMEOUT_MARGIN = 0.5
-"""How many seconds a coroutine has beyond its timeout, for the worker to note that time is up."""
+"""Extra seconds before a coroutine is cancelled, so that the worker notices the timeout first."""
 
 LOOKUP_ERRORS = (ImportError, ImproperlyConfigured, InvalidTask, SuspiciousOperation)
-"""What `task_of` raises for a function, backend or queue name that this code does not have."""
+"""The errors of `task_of` for an unknown function, backend or queue name."""
 
 cancels: ContextVar[set[Callable[[], object]]] = ContextVar("cancels")
-"""Cancel the coroutines that the current worker is running, from any thread."""
+"""Thread-safe callbacks that cancel the current worker's running coroutines."""
 
 _handlers: dict[str, tuple[Task, Handler]] = {}
 _limited: dict[str, str] = {}
@@ -55,7 +55,7 @@ class BuquetContext(TaskContext):  # type: ignore[misc]  # Django has no types
 
 
 def handler_of_queue(name: str) -> Handler:
-    """Return the handler of a queue name, which the site's queues know from then on.
+    """Return the handler of a queue name, and register it with the site's queues.
 
     Raises:
         InvalidOptions: if the name can't be part of a task type.
@@ -140,7 +140,7 @@ def _task_to_run(stored: StoredTask) -> Task:
 
 
 async def _await_with_timeout(seconds: float, call: Callable[[], Awaitable[Any]]) -> Any:
-    """Await a coroutine for so long at the most. No exception in its thread would reach it."""
+    """Await a call with a timeout. The watchdog's exception would not reach a coroutine."""
     task: Any = asyncio.current_task()
     cancel = partial(asyncio.get_running_loop().call_soon_threadsafe, task.cancel)
     cancels.get().add(cancel)

@@ -15,7 +15,7 @@ from django.utils.module_loading import autodiscover_modules
 logger = logging.getLogger(__name__)
 
 has_run_checks = threading.Event()
-"""Set once Django's system checks have run in this process, or have begun to."""
+"""Set once Django's system checks have started in this process."""
 
 _first_error: list[Exception] = []
 

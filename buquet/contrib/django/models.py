@@ -1,4 +1,4 @@
-"""What the admin site needs to know of tasks. They are in no table of the database."""
+"""A placeholder model for the admin site. Tasks are not stored in the database."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from django.db import models
 
 
 class _EmptyManager(models.Manager):  # type: ignore[misc]  # Django has no types
-    """Finds nothing, so that `dumpdata` looks for no table."""
+    """Returns no rows, so that `dumpdata` does not query the missing table."""
 
     def get_queryset(self) -> Any:
         return super().get_queryset().none()

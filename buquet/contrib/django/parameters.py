@@ -1,4 +1,4 @@
-"""Adapts a call of Django's `@task`, which is stored as it was made, to arguments by name."""
+"""Maps the stored `args` and `kwargs` of a `django.tasks` call to named arguments."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def signature_of_task(task: Task, *, follow_wrapped: bool = True) -> Signature:
 
 
 class DjangoParameters(Parameters):
-    """Those of a function of `django.tasks`, which takes JSON whatever its annotations say."""
+    """The parameters of a `django.tasks` function, which gets JSON whatever its annotations."""
 
     def __init__(self, task: Task, run: Callable[[Any, Any], Any]) -> None:
         declared = signature_of_task(task).parameters.values()
@@ -49,7 +49,7 @@ class DjangoParameters(Parameters):
         return dict.fromkeys(self._rest, ()) | self.passed(input)
 
     def spellings(self, input: Any, name: str) -> list[Any]:
-        """Return a call with just its required arguments by position, then in other spellings."""
+        """Return equivalent forms of a call. The first passes required arguments by position."""
         as_made, names = {**input, "task": name}, self._positional[: len(input["args"])]
         declared = as_made | {"backend": self._backend}  # backends may share a store
         if len(names) < len(input["args"]) or input["kwargs"].keys() & names:
@@ -66,7 +66,7 @@ class DjangoParameters(Parameters):
         return [spelled(shortest, required), as_made, *starmap(spelled, usual)]
 
     def stored(self, input: Any, path: str, schema: Any) -> Any:  # noqa: ARG002 -- as its base
-        """Convert nothing."""
+        """Return the input unchanged."""
         return input
 
     def call(self, input: Any, context: Any) -> Any:
@@ -93,7 +93,7 @@ class DjangoParameters(Parameters):
             ) from None
 
     def losses(self, input: Any, path: str) -> list[str]:  # noqa: ARG002 -- as its base
-        """Annotations promise nothing."""
+        """Return no losses, since annotations are ignored."""
         return []
 
     def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:

@@ -27,33 +27,33 @@ from buquet.store.location import open_store, url_of
 from buquet.testing import sandbox
 
 DEFAULT_FILE = "queue.db"
-"""Where the tasks are unless a setting says otherwise: a file in `BASE_DIR`."""
+"""The default store: a file of this name in `BASE_DIR`."""
 
 DEFAULT = "default"
-"""The backend in `TASKS` that is meant unless another is named."""
+"""The alias of the default backend in `TASKS`."""
 
 PREFIX = DJANGO
-"""What the type of a task of `django.tasks` begins with; the name of its queue follows."""
+"""The prefix of the task types of `django.tasks`. The queue name follows it."""
 
 queue_opened = Signal()
 """Sent with each new `queue`."""
 
 queue_handlers: dict[str, Handler] = {}
-"""The handlers of the queue names that this process has met, by task type."""
+"""The handlers of the queue names seen so far, by task type."""
 
 site_hooks = TaskHooks()
-"""Those of `tasks`, which cover the functions of `django.tasks` too."""
+"""The hooks of `tasks`, which also cover the functions of `django.tasks`."""
 
 redirect = sandbox.Redirect()
 
 _prepared: WeakSet[Queue] = WeakSet()
 _opened: list[tuple[dict[str, Any], Queue]] = []
 _stand_ins: dict[Queue, Queue] = {}
-"""What tests use in place of the real queues."""
+"""The in-memory queue that replaces each real queue in tests."""
 _aliases: WeakKeyDictionary[Queue, set[str]] = WeakKeyDictionary()
 """The backends that each queue has served, by `_first_alias`."""
 _site_wide_hooks: dict[tuple[str, str], list[Hook]] = {}
-"""What the site has registered on its queues, by backend and kind. The queues of tests get it."""
+"""The hooks registered outside tests, by backend and kind. Queues in tests inherit them."""
 _overrides = 0
 """How many overrides of the settings that name stores are in force."""
 _lock = threading.RLock()
@@ -61,7 +61,7 @@ renew_lock_after_fork(sys.modules[__name__], threading.RLock)
 
 
 class _HookList(list[Any]):
-    """A queue's hooks of one kind. The site's outlast the queue, and a test's end with the test."""
+    """A queue's hooks of one kind. Site-wide hooks outlast the queue; a test's hooks don't."""
 
     def __init__(self, hooks: Iterable[Hook], kind: str, aliases: set[str]) -> None:
         super().__init__(hooks)
@@ -116,7 +116,7 @@ def _share_hooks(queue: Queue, alias: str, *, is_test_run: bool) -> None:
 
 
 def _first_alias(alias: str) -> str:
-    """Return the first backend in the site's real settings that has the store of this one."""
+    """Return the first backend in the site's real settings that shares this alias's store."""
     places = _real_backends()
     if alias not in places:
         return next(iter(places), alias) if alias == DEFAULT else alias
@@ -124,7 +124,7 @@ def _first_alias(alias: str) -> str:
 
 
 def is_of_site(queue: Queue) -> bool:
-    """Return whether `open_queue` has returned a queue."""
+    """Return whether a queue came from `open_queue`."""
     return queue in _prepared
 
 
@@ -146,7 +146,7 @@ def configured_backends() -> dict[str, Mapping[str, Any]]:
 
 @cache
 def real_places() -> list[dict[str, Any]]:
-    """Return where the site's stores are. Call it at startup, before a test changes settings."""
+    """Return the locations of the site's stores. Call it before a test changes the settings."""
     places = [{}, *_real_backends().values()]
     return [_default_store(each) | each or {"url": os.environ.get("BUQUET_URL")} for each in places]
 
@@ -172,7 +172,7 @@ def _real_urls() -> set[str]:
 def _is_off_limits(queue: Queue, options: Mapping[str, Any]) -> bool:
     """Return whether a test must not use a queue.
 
-    A suite that leaves Django's database and email as they are means the store that it names too.
+    A suite that uses the real database and email is assumed to want its configured store, too.
     """
     has_test_database = "pytest_django" in sys.modules or hasattr(mail, "outbox")
     is_meant = options.keys() & sandbox.PLACE and not options.get("immediate")
@@ -194,7 +194,7 @@ def _stand_in(real: Queue, options: Mapping[str, Any]) -> Queue:
 
 
 def share_store(one: Queue, other: Queue) -> bool:
-    """Return whether two queues have the same tasks, whatever else they were opened with."""
+    """Return whether two queues use the same store, whatever their other options."""
     place = url_of(one.store)
     return one.store is other.store or (place != "memory:" and place == url_of(other.store))
 
@@ -206,7 +206,7 @@ def _default_store(options: Mapping[str, Any]) -> dict[str, Path]:
 
 
 def _reset_queues(*, setting: str, enter: bool = False, **_: Any) -> None:
-    """Open queues anew once a test has changed the settings."""
+    """Close and forget all queues when a test changes the settings."""
     global _overrides  # noqa: PLW0603 -- as the settings are
     if setting in ("TASKS", "BASE_DIR"):
         with _lock:

@@ -1,4 +1,4 @@
-"""What Django calls a task and its result, made of a stored task.
+"""Converts stored tasks to Django's `Task` and `TaskResult`.
 
 A Django task is stored under a type that names its queue: `django:default`. So a worker serves some
 queue names by serving some types. The path of the function is in the input.
@@ -24,10 +24,10 @@ from buquet.core.model import TaskStatus
 from buquet.errors import TaskCancelled, TaskExpired, TaskFailed, TaskNotCompleted
 
 _BAD_RETURN_VALUE = re.compile(f"(PermanentError|InvalidPayload): {RETURN_VALUE} is not JSON")
-"""Workers up to 0.3 store the second name."""
+"""Matches the error for a result that is not JSON. Workers up to 0.3 store `InvalidPayload`."""
 
 _PLACE = re.compile(r" \([^()]+\)\Z")
-"""Where an error was raised, which its text ends with."""
+"""Matches the file and line at the end of a stored error."""
 
 _UNFINISHED = {
     TaskStatus.PENDING: TaskResultStatus.READY,
@@ -41,7 +41,7 @@ def is_django_task(stored: StoredTask) -> bool:
 
 
 def task_of(stored: StoredTask) -> Task:
-    """Return the Django task that a stored one calls, with the options that it was enqueued with.
+    """Return the Django `Task` of a stored task, with the options that it was enqueued with.
 
     Raises:
         ImportError: if the function is no longer there.
@@ -60,7 +60,7 @@ def task_of(stored: StoredTask) -> Task:
 
 
 def result_of(stored: StoredTask, task: Task) -> TaskResult:
-    """Return what Django is to know of a stored task."""
+    """Return the `TaskResult` of a stored task."""
     claims = {each.details["attempt"]: each for each in stored.history if each.event == "claimed"}
     problem = problem_of(stored)
     outcome = TaskResultStatus.FAILED if problem else TaskResultStatus.SUCCESSFUL
@@ -86,7 +86,7 @@ def result_of(stored: StoredTask, task: Task) -> TaskResult:
 
 
 def problem_of(stored: StoredTask) -> TaskNotCompleted | None:
-    """Return why a task has no return value, if it has none."""
+    """Return the error that explains why a task has no return value, if any."""
     try:
         stored.result()
     except TaskNotCompleted as error:
@@ -95,7 +95,7 @@ def problem_of(stored: StoredTask) -> TaskNotCompleted | None:
 
 
 def _errors(stored: StoredTask, problem: TaskNotCompleted | None) -> Iterator[TaskError]:
-    """Give the error of the latest attempt, and then why there was no other."""
+    """Yield the last attempt's error, and then the expiry or cancellation that ended the task."""
     if stored.last_error is not None:
         frames, _, name = (stored.last_traceback or "").rstrip().rpartition("\n")
         path = name if "." in name else f"builtins.{name}" if name else _path(TaskFailed)
@@ -109,7 +109,7 @@ def _errors(stored: StoredTask, problem: TaskNotCompleted | None) -> Iterator[Ta
 
 
 def _moment(value: datetime | None) -> datetime | None:
-    """Return a moment as Django has them: without a zone if USE_TZ is off."""
+    """Return a time in Django's convention: naive if `USE_TZ` is off."""
     return value if value is None or settings.USE_TZ else timezone.make_naive(value)
 
 

@@ -1,4 +1,4 @@
-"""What a worker does around the functions of `django.tasks`."""
+"""Sets up a worker for `django.tasks`: limits, coroutines and the `task_finished` signal."""
 
 from __future__ import annotations
 
@@ -18,11 +18,7 @@ from buquet.worker.worker import parts_of
 
 
 def check_limits(worker: Worker, backends: Collection[str]) -> None:
-    """Refuse functions of either decorator that define one limit differently.
-
-    Raises:
-        ConfigurationError: naming two of them.
-    """
+    """Raise `ConfigurationError` if functions of either decorator define a limit differently."""
     own = parts_of(worker).handlers.handlers.values()
     require_same_limits([*own, *limited_handlers(backends)])
 
@@ -44,7 +40,7 @@ def cancel_coroutines_on_shutdown(worker: Worker) -> None:
 
 
 def send_task_finished(queue: Queue) -> None:
-    """Send Django's signal for each task that has run, when a write through a queue ends it."""
+    """Make a queue send Django's `task_finished` whenever it ends a task that has run."""
     queue.reporter.finished[PREFIX] = partial(_send_finished, queue)
 
 
@@ -54,7 +50,7 @@ def _send_finished(queue: Queue, stored: Task, error: BaseException | None) -> N
     try:
         result = result_of(stored, task_of(stored))
     except LOOKUP_ERRORS:
-        return  # that is what its attempts have failed of, and it has been logged
+        return  # its attempts failed with the same error, which has been logged
     problem = error or problem_of(stored)
     try:
         if problem is not None:

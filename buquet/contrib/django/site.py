@@ -1,4 +1,4 @@
-"""What a site's code uses: its queue and its task functions."""
+"""The site's API: `get_queue`, and the `tasks` registry."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def usable_backends() -> dict[str, QueueConfig]:
 
 
 def _backends(needed: str | None = None) -> dict[str, QueueConfig]:
-    """Return the backends in `TASKS` that are buquet's. Skip a broken one, unless it is needed."""
+    """Return buquet's backends in `TASKS`. Skip broken ones, but raise for the `needed` alias."""
     found = {}
     for alias in entries():
         try:
@@ -129,7 +129,7 @@ def backend_of(alias: str) -> object:
 
 @lru_cache(maxsize=64)
 def _defaults(queue: Queue, alias: str | None) -> tuple[SubmitOptions, dict[str, Any]]:
-    """Return a backend's defaults for submits and for handlers; by default, those of a queue's."""
+    """Return the submit and handler defaults of a backend, or else of the queue's own backend."""
     backends = usable_backends()
     ours = [key for key, each in backends.items() if share_store(each.queue, queue)]
     if alias is None:
@@ -147,7 +147,7 @@ def _defaults(queue: Queue, alias: str | None) -> tuple[SubmitOptions, dict[str,
 
 @lru_cache(maxsize=1024)
 def _on_site(queue: Queue, handler: Handler) -> Handler:
-    """Add the defaults of a queue. Each function of `django.tasks` has those of its backend."""
+    """Add a queue's defaults to a handler. A `django.tasks` function gets its backend's instead."""
     defaults = {} if handler.functions else _defaults(queue, None)[1]
     return evolve(handler, options={**defaults, **handler.options}) if defaults else handler
 
@@ -177,7 +177,7 @@ def _is_django_task(function: object) -> bool:
 
 
 class _Periodic(Protocol):
-    """Makes a plain function a task, and leaves one of Django as it is."""
+    """A decorator that turns a plain function into a task, and returns a Django task as it is."""
 
     @overload
     def __call__(self, function: Callable[P, R], /) -> TaskFunction[P, R]: ...
@@ -195,7 +195,7 @@ class SiteRegistry(Registry):
         self._recurring: set[Callable[..., Any]] = set()
 
     def declaration(self) -> Declaration:
-        """Return its schedules. Every site has this registry, so the settings identify it."""
+        """Return the site's schedules. The settings module identifies their owner."""
         owner, schedules = super().declaration()
         name = self.name or f"django:{settings.SETTINGS_MODULE}"
         # A later deploy is recognized by a shared type, and a site may have no `@tasks.task`.

@@ -1,4 +1,4 @@
-"""A function of `django.tasks` with buquet's options, and what a call of it stores."""
+"""A `django.tasks` task with buquet's options, and the stored form of its calls."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ from buquet.values import round_trip
 from buquet.values.problems import warning
 
 TASK_OPTIONS = SubmitOptions.__annotations__.keys() - {"priority", "schedule_at"}
-"""The options of a submit, but for those that Django has its own words for."""
+"""The submit options, except the two that Django has under its own names."""
 
 DJANGO_OPTIONS = {each.name for each in fields(Task)}
-"""What Django itself knows of a task."""
+"""The fields of Django's own `Task`."""
 
 FUNCTION_OPTIONS = HANDLER_ONLY - DJANGO_OPTIONS
 
@@ -64,7 +64,7 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
         require_known(given, DJANGO_OPTIONS | FUNCTION_OPTIONS)
         own, others = split(given, TASK_OPTIONS | FUNCTION_OPTIONS)
         object.__setattr__(self, "options", resolve.merged(options or SubmitOptions(), own))
-        # Not super(): a dataclass with slots is another class than the one that stands here.
+        # Not super(), which fails in a dataclass with slots: the decorator replaces the class.
         Task.__init__(self, **others)
         if FUNCTION_OPTIONS & own.keys():
             try:
@@ -110,12 +110,12 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
         return capture.prepare(queue, call_of(self, backend, args, kwargs))
 
     def get_result(self, result_id: str) -> TaskResult:
-        """Read what became of one of its tasks."""
+        """Return the current result of a call of this task."""
         with raised_as(TaskResultMismatch):
             return Task.get_result(self, result_id)
 
     async def aget_result(self, result_id: str) -> TaskResult:
-        """Read what became of one of its tasks."""
+        """Return the current result of a call of this task."""
         with raised_as(TaskResultMismatch):
             return await Task.aget_result(self, result_id)
 
@@ -129,7 +129,7 @@ def with_options(task: Task, options: Mapping[str, Any]) -> BuquetTask:
 def call_of(
     task: Task, backend: Any, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[str, Any, SubmitOptions]:
-    """Return the type, input and options that stand for a call.
+    """Return the task type, input and options to store for a call.
 
     Raises:
         TypeError: if an argument is not JSON.
@@ -158,18 +158,14 @@ def call_of(
 def split(
     options: Mapping[str, Any], names: Collection[str] = TASK_OPTIONS
 ) -> tuple[SubmitOptions, dict[str, Any]]:
-    """Tell some options, by default those of a submit, from the others."""
+    """Split options into those in `names` and the rest."""
     own = {name: each for name, each in options.items() if name in names}
     others = {name: each for name, each in options.items() if name not in names}
     return cast(SubmitOptions, own), others
 
 
 def require_known(given: Iterable[str], others: Collection[str]) -> None:
-    """Refuse an option that is neither one of a submit nor among others.
-
-    Raises:
-        TypeError: if there is one; says which one may be meant.
-    """
+    """Raise `TypeError` for an option that is neither a submit option nor in `others`."""
     for name in given:
         if name in TASK_OPTIONS or name in others:
             continue

@@ -66,13 +66,13 @@ def make_worker(
 
 
 def _avoid_duplicate_logs() -> None:
-    """Keep the records of Django from `buquet worker`, if they go to stderr by themselves."""
+    """Keep Django's records out of the worker's log when `DEBUG` already prints them."""
     if importing.get() and settings.DEBUG and not logging.root.handlers:
         logging.getLogger("django").propagate = False
 
 
 def prepare_queue(*, queue: Queue, **_: Any) -> None:
-    """Tell a new queue the site's functions. In immediate mode, its first task makes a worker."""
+    """Register the site's functions with a new queue, and its worker for immediate mode."""
     tasks.bind(queue, unless_bound=True)
     if HAS_DJANGO_TASKS:
         from buquet.contrib.django import running  # noqa: PLC0415 -- it needs them
@@ -106,7 +106,7 @@ def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **setti
 
 class _Worker(SiteWorker):
     def run(self, *, burst: bool = False) -> RunReport:
-        """Run tasks as `Worker.run` does. Only now is the number of threads settled."""
+        """Run tasks as `Worker.run` does. The number of threads is final only at this point."""
         warn_of_small_pools(self.settings.threads)
         return super().run(burst=burst)
 
@@ -145,7 +145,7 @@ class _ServedRegistry(Registry):
         return {PREFIX + name: handler_of_queue(name) for name in known}
 
     def declaration(self) -> Declaration:
-        """Return all schedules of its store. Those that it left out would count as orphans."""
+        """Return all schedules of this store, since omitted ones would count as orphans."""
         owner, schedules = tasks.declaration()
         return owner, [each for each in schedules if self._belongs_here(each)]
 
@@ -168,10 +168,10 @@ def _is_default(queue: Queue) -> bool:
 
 
 def _like_a_request(context: TaskContext) -> Iterator[None]:  # noqa: ARG001 -- as middleware
-    """Do for an attempt what Django does around a request."""
+    """Prepare and clean up for an attempt, as Django does for a request."""
     if settings.DEBUG:
         reset_loaders()  # else a template that has changed is not read again
-    # What a task activates must not reach the next one in its thread.
+    # A language or time zone that a task activates must not leak into the thread's next task.
     with (
         translation.override(settings.LANGUAGE_CODE),
         timezone.override(None),
@@ -181,7 +181,7 @@ def _like_a_request(context: TaskContext) -> Iterator[None]:  # noqa: ARG001 -- 
 
 
 def __getattr__(name: str) -> Worker:
-    """Make `worker`, by what `buquet_worker` puts into the environment of its processes."""
+    """Create `worker` from the environment variables that `export_worker` sets."""
     if name != "worker":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}", name=name)
     try:

@@ -31,13 +31,13 @@ Middleware = Callable[["TaskContext"], AbstractContextManager[Any]]
 attempt_context: ContextVar[TaskContext | None] = ContextVar("buquet_context", default=None)
 
 PROGRESS_SLACK = 0.001
-"""How far a sum of many steps may miss 0 or 1."""
+"""How far a fraction may lie outside 0 to 1, to allow for rounding errors."""
 
 PROGRESS_TEXT_LIMIT = 200
 """How much of the text of a progress report is kept, in characters."""
 
 PROGRESS_DATA_LIMIT = 1024
-"""How large its data may be, in bytes of JSON. A heartbeat carries that of all running tasks."""
+"""The largest data of a progress report, in bytes of JSON. Heartbeats carry it for all tasks."""
 
 
 def current_context() -> TaskContext | None:
@@ -46,7 +46,7 @@ def current_context() -> TaskContext | None:
 
 
 class TaskContext:
-    """What a handler can ask and report about its attempt."""
+    """Tells a handler about its attempt, and lets it report progress."""
 
     def __init__(self, claim: Claim, queue: Queue) -> None:
         self._claim = claim

@@ -45,13 +45,10 @@ def current_folder() -> Path:
 
 
 def end_if_forked(pid: int, error: BaseException | None = None) -> None:
-    """Exit this process at once, without exit handlers, if a handler has forked it.
+    """If this is not process `pid` but a handler's fork, exit at once, without exit handlers.
 
-    It is a copy of the worker, and must not carry on as a second one.
-
-    Args:
-        pid: the process of the worker.
-        error: what the user's code has raised, if anything.
+    The fork is a copy of the worker, and must not carry on as a second one. `error` is the
+    exception of the user's code, if any.
     """
     if os.getpid() == pid:
         return
@@ -71,7 +68,7 @@ def _exit_code(error: BaseException | None) -> int:
 
 
 def flush_output() -> None:
-    """Write what has been printed, since this process may not exit in order."""
+    """Flush stdout and stderr, since this process may not exit normally."""
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):  # closed, or full
             stream.flush()

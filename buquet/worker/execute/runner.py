@@ -1,4 +1,4 @@
-"""Runs one attempt, and decides by how it ends what happens to the task."""
+"""Runs one attempt, and turns its result or error into the task's outcome."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Runner:
     _registry: HandlerRegistry
     _dispatcher: Dispatcher
     _lease: Lease
-    """No handler begins once it has lapsed."""
+    """The worker's lease. No handler starts once it has lapsed."""
     _watchdog: Watchdog
     """Limits the time of attempts."""
     _on_start: list[Hook]
@@ -196,7 +196,7 @@ class Runner:
         return partial(transitions.complete, output=output.value, note=output.note)
 
     def _call_in_child(self, child: Child, attempt: TimedAttempt) -> Transition | BaseException:
-        """Do as `_call_in_time` does, in a child process."""
+        """Call the handler in a child process; return the task's transition, or the exception."""
         task = attempt.claim.task
         token = current_task.set(task)  # for the log records that the child forwards
         try:

@@ -41,7 +41,7 @@ _INSTALLED = re.compile(r"/(?:site|dist)-packages/([^/]+)")
 
 @define(slots=False, repr=False)
 class ChildTraceback(Exception):
-    """The cause of an error that was copied from a child process: what its traceback said there."""
+    """A child process's traceback, as the `__cause__` of the error's copy in the worker."""
 
     description: str
     stored: str
@@ -54,9 +54,7 @@ class ChildTraceback(Exception):
 def describe(error: BaseException, handler: str | None = None) -> str:
     """Describe an error and where it was raised, in a form fit to be stored.
 
-    Args:
-        error: the error.
-        handler: the name of the handler that raised it. If given, buquet's own lines are left out.
+    If `handler` names the handler that raised it, buquet's own lines are left out.
     """
     if isinstance(error.__cause__, ChildTraceback):
         return error.__cause__.description
@@ -217,7 +215,7 @@ def members_of(error: BaseException) -> Sequence[BaseException]:
 
 
 def _causes(error: BaseException) -> Iterator[tuple[BaseException, str]]:
-    """Yield the errors that led to one, nearest first, each with a line that says how."""
+    """Yield an error's causes, nearest first, each with the traceback line that links it."""
     found, seen = [error], {id(error)}
     for each in found:
         members = members_of(each)

@@ -23,7 +23,7 @@ from buquet.worker.jobs import Claim
 logger = logging.getLogger(__name__)
 
 RETRY_SECONDS = 1.0
-"""When to retry replacing a thread, if the system could not start another."""
+"""The delay before retrying to replace a thread, if the system could not start one."""
 
 REACTION_SECONDS = 5.0
 """How long a thread has to react to its `TaskTimeout`."""
@@ -37,20 +37,15 @@ class TimedAttempt:
     thread: threading.Thread = field(factory=threading.current_thread)
     shield: Shield = field(factory=shielded)
     deadline: float = math.inf
-    """When to interrupt it, and then when to abandon it, on the monotonic clock."""
+    """The monotonic time at which to interrupt the attempt, and after that, to abandon it."""
     is_interrupted: bool = False
     is_abandoned: bool = False
     is_over: bool = False
-    """Whether its thread has returned from it."""
+    """Whether the handler has returned."""
 
 
 class Watchdog:
-    """Limits the time of all attempts of a worker.
-
-    Args:
-        clock: the local clock.
-        on_abandoned: called with each attempt whose thread did not react.
-    """
+    """Interrupts overdue attempts, and calls `on_abandoned` for any that do not react."""
 
     def __init__(self, clock: Clock, on_abandoned: Callable[[TimedAttempt], None]) -> None:
         self._clock = clock
@@ -130,7 +125,7 @@ class Watchdog:
                 attempt.claim.task.id,
             )
             with self._lock:
-                # One that has returned meanwhile may have seen that it was abandoned, and ended.
+                # A thread that has returned meanwhile may have seen the flag, and ended.
                 attempt.is_abandoned = attempt.is_over
                 attempt.deadline = now + RETRY_SECONDS
                 self._attempts.add(attempt)

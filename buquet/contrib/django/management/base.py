@@ -1,4 +1,4 @@
-"""What the commands have in common."""
+"""The base class and helpers of the management commands."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
     """A command for a queue of this site."""
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the option that all have."""
+        """Add `--backend`."""
         parser.add_argument(
             "--backend",
             default=DEFAULT,
@@ -39,11 +39,7 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
         )
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the command. What goes wrong is told in a line.
-
-        Raises:
-            CommandError: if a setting is wrong, or the store can't be used.
-        """
+        """Run the command. Raise buquet's errors as `CommandError`, which Django prints briefly."""
         self._is_quiet = options.get("verbosity") == 0
         try:
             return super().execute(*args, **options)
@@ -67,7 +63,7 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
 
 
 def export_worker(given: Mapping[str, Any]) -> None:
-    """Tell each process, through the environment, which worker of which site to make."""
+    """Set the environment variables from which worker processes build the site's worker."""
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
     with suppress(ConfigurationError):  # where each backend has a store of its own
         # Else a configuration file, meant for `buquet list` and the like, would name another.
@@ -77,7 +73,7 @@ def export_worker(given: Mapping[str, Any]) -> None:
 
 
 def worker_for_hooks(backend: str) -> Worker | None:
-    """Make the site's worker, whose hooks a sweep calls. A site that has none is still swept."""
+    """Create the site's worker for its hooks, which a sweep calls; None if it has no tasks."""
     for queue_names in (None, [DEFAULT]):  # with `QUEUES: []`, a worker needs a name
         with suppress(ConfigurationError):
             return make_worker(backend, queue_names)
@@ -104,5 +100,5 @@ def for_argparse(parse: Callable[[str], Any]) -> Callable[[str], Any]:
 
 
 def names(text: str) -> list[str]:
-    """Parse names with commas between them."""
+    """Split a comma-separated list."""
     return [name for each in text.split(",") if (name := each.strip())]

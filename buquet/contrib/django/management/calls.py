@@ -18,7 +18,7 @@ from buquet.errors import InvalidOptions
 
 
 def translator(backend: str) -> Callable[[Call], Call]:
-    """Return `Site.stored_call` for one command. A file may name a type a million times."""
+    """Return `Site.stored_call` for one command. It caches imports, since a file repeats types."""
     return partial(_stored_call, backend=backend, function_at=cache(_function_at))
 
 
@@ -30,11 +30,7 @@ def _function_at(path: str) -> Task | None:
 
 
 def _stored_call(call: Call, backend: str, function_at: Callable[[str], Task | None]) -> Call:
-    """Turn the path of a `django.tasks` function, with its arguments, into what `enqueue` stores.
-
-    Raises:
-        InvalidOptions: if the function takes other arguments, or belongs to another store.
-    """
+    """Convert the path and arguments of a `django.tasks` function to the form `enqueue` stores."""
     path, given, options = call
     if (task := function_at(str(path))) is None:
         return call

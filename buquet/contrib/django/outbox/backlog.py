@@ -1,4 +1,4 @@
-"""The rows that commits have left behind: workers and sweeps submit them, `doctor` names them."""
+"""Relays the rows that commits have left in the outbox, and reports stuck rows to `doctor`."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ logger = logging.getLogger(__name__)
 POLL_SECONDS = 5.0
 OVERDUE = timedelta(minutes=1)
 MAX_ROWS_LISTED = 20
-"""How many refused rows of a database `doctor` names."""
+"""How many refused rows `doctor` lists per database."""
 
 
 class Backlog:
-    """The rows for one queue, in all databases."""
+    """The outbox rows for one queue, in all databases."""
 
     def __init__(self, queue: Queue, *, at_a_time: int = rounds.AT_A_TIME) -> None:
         self.stopping = threading.Event()
@@ -53,7 +53,7 @@ class Backlog:
             wanted = Q(error="")
 
     def _with_rows(self) -> list[str]:
-        """Return the databases that have rows. Ask all at once, and leave out those that hang."""
+        """Return the databases that have rows. Query them in parallel, and skip any that hang."""
         answers: dict[str, Callable[[], bool]] = {}
         for database in self._databases:
             with self._logging_errors(database):
@@ -81,7 +81,7 @@ class Backlog:
 
     @contextmanager
     def _logging_errors(self, database: str) -> Iterator[None]:
-        """Log an error once: it must stop no worker, and no other database."""
+        """Log a database's error once, and swallow it so that other databases are still served."""
         try:
             yield
         except Exception as error:  # noqa: BLE001 -- of any driver
@@ -145,13 +145,13 @@ class SiteWorker(Worker):
             return super().run(burst=burst)
 
     def drain(self, **options: Any) -> RunReport:
-        """Relay, and then run what is due as `Worker.drain` does."""
+        """Relay the outbox, then run the due tasks as `Worker.drain` does."""
         if self.queue.immediate is None:
             Backlog(self.queue, at_a_time=1).relay()  # so that tests see the order of the calls
         return super().drain(**options)
 
     def stop(self, *, at_once: bool = False) -> None:
-        """Relay and claim nothing more: see `Worker.stop`."""
+        """Stop relaying and claiming: see `Worker.stop`."""
         if self._backlog:
             self._backlog.stopping.set()
         super().stop(at_once=at_once)

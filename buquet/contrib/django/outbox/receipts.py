@@ -19,7 +19,7 @@ MAX_RECEIPTS = 16
 
 
 class _AlreadyStored(Exception):
-    """The batch, which is the argument, has the row's receipt."""
+    """Raised with the batch if it already has the row's receipt."""
 
 
 class _MayBeStored(Exception):

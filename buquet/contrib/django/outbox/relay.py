@@ -36,11 +36,11 @@ PAGE = 500
 """How many ids are read at a time. Rows are read one by one, since an input may be large."""
 
 MAX_RETRY_DELAY = timedelta(hours=1)
-"""A refused row waits as long as it is old before its next try, up to this."""
+"""The longest delay before a refused row is retried. Below it, the delay is the row's age."""
 
 
 def each_row(rows: Any) -> Iterator[Any]:
-    """Yield the rows of a query in order, each as it is when its turn comes."""
+    """Yield the rows of a query in order. Each row is read just before it is yielded."""
     last = 0
     while page := list(rows.filter(pk__gt=last).values_list("pk", flat=True)[:PAGE]):
         for last in page:
@@ -58,16 +58,14 @@ class Relay:
 
     database: str
     start: Callable[[Submit], Submit] = lambda submit: submit
-    """Starts the part of a submit that waits for the store, and returns what waits for its end."""
+    """Starts a call to the store, and returns a function that waits for its result."""
     answer_seconds: float | None = None
-    """How long another database has to say whether a dependency is among its rows."""
+    """The timeout for asking another database whether it holds a dependency's row."""
 
     def submit(self, row: Any, *, raises: bool = False) -> Task | None:
-        """Submit a row, and return its task. One that is refused is kept, with its error.
+        """Submit a row, and return its task.
 
-        Args:
-            row: the row.
-            raises: delete a row that is refused, and raise its error.
+        A refused row is kept with its error; with `raises`, it is deleted and the error is raised.
 
         Raises:
             Exception: if the store or the database is down: see `is_outage`.
@@ -105,7 +103,7 @@ class Relay:
                 with queue.hooks.called_after():
                     task = self._deliver(row, first, delivery)
             except Exception as error:  # noqa: BLE001 -- kept with the row, or raised
-                # To wait until an idempotency key lapses would do what it is there to prevent.
+                # A retry after the idempotency key has lapsed would create the duplicate.
                 is_final = isinstance(error, UniqueConflict) and bool(key.remembered_for)
                 self._refuse(row, error, raises=raises, is_final=is_final)
                 return None
@@ -118,7 +116,7 @@ class Relay:
         return finish
 
     def _deliver(self, row: Any, submit: Submit, delivery: Delivery) -> Task | None:
-        """Return the task; or None if its row is gone, or must wait for that of a dependency."""
+        """Return the stored task; None if its row is gone, or must wait for a dependency's row."""
         this, missed = table.rows(self.database).filter(pk=row.pk), set()
         while True:
             try:
@@ -180,13 +178,13 @@ class Relay:
 
 
 def is_outage(error: Exception) -> bool:
-    """Return whether an error would strike any other row, too."""
+    """Return whether an error would affect every other row, too."""
     is_of_row = isinstance(error, StoreRefused | Contention)
     return isinstance(error, StoreError | SubmitUnclear | DatabaseError) and not is_of_row
 
 
 def describe_refusal(database: str, row: Any) -> str:
-    """Say why a row was refused, and how to remove it."""
+    """Return a message that says why a row was refused, and how to remove it."""
     return (
         f"Outbox row {row.pk} ({row.name}) was not submitted: {row.error.rstrip('.')}. It is kept, "  # noqa: S608 -- for people
         f"{'and' if row.retry_at else 'but not'} retried. To remove it, run this in manage.py "

@@ -21,7 +21,7 @@ from buquet.contrib.django.outbox.relay import PAGE, Relay
 AT_A_TIME = 16
 
 CLAIM_SECONDS = 3.0
-"""How long a relay with nothing else to do waits for a claim. It then takes the row over."""
+"""How long an idle relay waits for another relay's claim, before it takes the row over."""
 
 PAUSE_SECONDS = 0.125
 
@@ -60,7 +60,7 @@ class _Page:
         """The keys of the earlier rows that a row depends on."""
         self._waited = 0.0
         self._claims: dict[tuple[int, datetime], float] = {}
-        """How long it had waited when it first saw each. Clocks of other hosts may differ."""
+        """The value of `_waited` when each claim was first seen. Other hosts' clocks may differ."""
 
     def untried(self) -> list[tuple[int, str, datetime | None]]:
         """Return the id, key and claim of the rows that are left."""

@@ -45,7 +45,7 @@ _CONVERTERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     "depends_on": (str, resolve.Needs),
     "headers": (dict, dict),
 }
-"""For each option that is not JSON: how to write it, and how to read it."""
+"""The encoder and decoder of each option that is not JSON."""
 
 _migrated: set[tuple[str, str]] = set()
 
@@ -80,7 +80,7 @@ def is_per_tenant() -> bool:
 
 
 def exists(database: str) -> bool:
-    """Return whether a database has the table. Once it has, it is not asked again."""
+    """Return whether a database has the table. A positive answer is cached."""
     connection = connections[database]
     place = (database, connection.settings_dict["NAME"])
     if place not in _migrated:
@@ -98,7 +98,7 @@ def exists(database: str) -> bool:
 
 
 def missing(database: str) -> str:
-    """Say that a database lacks the table, and what to do."""
+    """Return the warning for a database that lacks the table."""
     return (
         f"Database {database!r} has no outbox table, so a crash or an outage after its commits "
         f"can lose tasks. Run manage.py migrate --database {database}."

@@ -1,6 +1,6 @@
-"""Waits for databases and stores in threads that can be left behind.
+"""Calls databases and stores in threads that can be abandoned.
 
-No timeout of theirs covers everything: DNS, credentials, or a server that has stopped answering.
+Their own timeouts don't cover everything: DNS, credentials, or a server that has stopped answering.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from buquet.clock import SystemClock
 T = TypeVar("T")
 
 ANSWER_SECONDS = 5.0
-"""How long a database has to answer, before the others are served without it."""
+"""How long to wait for a database, before the other databases are served without it."""
 
 _clock = SystemClock()
 _hanging: dict[str, threading.Thread] = {}
-"""The thread that was last left behind, by database."""
+"""The last abandoned thread of each database."""
 
 
 def start(function: Callable[[], T]) -> Future[T]:
@@ -31,9 +31,9 @@ def start(function: Callable[[], T]) -> Future[T]:
 
 
 def ask(database: str, question: Callable[[], T], seconds: float | None = None) -> Callable[[], T]:
-    """Begin to query a database. Return a function that waits for the answer.
+    """Start a query, and return a function that waits for its result.
 
-    That raises the query's error, or `OperationalError` if the answer takes too long.
+    That function raises the query's error, or `OperationalError` on a timeout.
     """
     seconds = ANSWER_SECONDS if seconds is None else seconds
     silence = OperationalError(f"It did not answer within {seconds:g} seconds.")

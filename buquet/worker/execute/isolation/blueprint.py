@@ -26,7 +26,7 @@ _MAIN_BLOCK = re.compile(rb"""__name__\s*==\s*["']__main__|__main__["']\s*==\s*_
 
 @frozen(kw_only=True)
 class Parts:
-    """What an attempt needs of a worker."""
+    """The parts of a worker that an attempt needs."""
 
     worker: object
     queue: Queue
@@ -38,7 +38,7 @@ class Parts:
 
     @property
     def hooks(self) -> dict[str, list[Hook]]:
-        """The lists of functions that run in a child too, by what messages call them."""
+        """The hook lists that a child also runs, by their names in error messages."""
         return {
             "middleware": self.middleware,
             "submit middleware": self.queue.intake.middleware,
@@ -53,20 +53,20 @@ class Script:
 
     path: str
     module: str | None
-    """Its name, if it was run with `python -m`."""
+    """The module's name, if it was run with `python -m`."""
 
 
 @frozen(kw_only=True)
 class HandlerReference:
-    """What a child needs to declare a handler that no import declares."""
+    """Lets a child declare a handler that importing its module does not declare."""
 
     module: str
     function: Reference
     takes_arguments: bool
     middleware: list[Reference]
-    """That of its registry."""
+    """The middleware of the handler's registry."""
     options: dict[str, Reference]
-    """Only those that matter in a child. The worker applies the others."""
+    """The options that matter in a child. The worker applies the others."""
 
     @classmethod
     def to(cls, handler: Handler) -> HandlerReference:

@@ -42,7 +42,7 @@ class Started:
 
 @frozen
 class Flags:
-    """From the worker: what it has learnt about the running task."""
+    """From the worker: the cancellation and lease state of the running task."""
 
     cancel_requested: bool = False
     lease_lost: bool = False
@@ -74,7 +74,7 @@ class Channel:
             self._unsent += _LENGTH.pack(len(body)) + body
 
     def flush(self) -> bool:
-        """Send queued messages for as long as the other end reads. Return whether none is left."""
+        """Send queued messages while the other end reads. Return whether all were sent."""
         with self._sending:
             try:
                 while self._unsent:
@@ -92,11 +92,7 @@ class Channel:
             pass
 
     def receive(self) -> Any:
-        """Return the next message, or None if nothing arrives for a tick.
-
-        Raises:
-            EOFError: if no more can come.
-        """
+        """Return the next message, or None after an idle tick. Raise `EOFError` at the end."""
         try:
             while (body := self._take()) is None:
                 piece = self._end.recv(65536)
@@ -120,7 +116,7 @@ class Channel:
         return body
 
     def hang_up(self) -> None:
-        """Tell the other end that no more will come."""
+        """Tell the other end that no more messages will come."""
         with suppress(OSError):
             self._end.shutdown(socket.SHUT_WR)
 

@@ -81,15 +81,11 @@ class Child:
 
     @property
     def is_alive(self) -> bool:
-        """Whether both processes are still there."""
+        """Whether both the child and its guard are running."""
         return self._process.poll() is None and self._guard.poll() is None
 
     def load(self, blueprint: Blueprint, is_stopped: Callable[[], bool]) -> None:
-        """Have it import the worker, and wait until it is ready.
-
-        Raises:
-            ConfigurationError: if it does not get ready, saying why.
-        """
+        """Wait until the child has imported the worker. Raise `ConfigurationError` if it fails."""
         self._channel.post((self._guard.pid, blueprint))
         end = _now() + START_SECONDS
         try:
@@ -166,11 +162,11 @@ class Child:
         )
 
     def ask_to_exit(self) -> None:
-        """Have it call its shutdown hooks and exit."""
+        """Ask the child to call its shutdown hooks and exit."""
         self._channel.hang_up()
 
     def stop(self, seconds: float) -> int | None:
-        """Give it some time to exit, then kill what is left. Return its own exit code, if any."""
+        """Give the child time to exit, then kill what is left. Return its own exit code, if any."""
         end = _now() + seconds
         self.ask_to_exit()
         try:
@@ -185,7 +181,7 @@ class Child:
             self._channel.close()
 
     def kill(self) -> None:
-        """Kill it with all its subprocesses, and reap it."""
+        """Kill and reap the child and all its subprocesses."""
         with self._lock:
             if self._is_killed:  # by now, the ids may be those of other processes
                 return
@@ -246,11 +242,7 @@ class ChildPool:
             self._idle.pop().stop(end - now())
 
     def check(self, is_stopped: Callable[[], bool]) -> None:
-        """Start the first child, if any handler is isolated.
-
-        Raises:
-            ConfigurationError: if it can't run them all.
-        """
+        """Start the first child if any handler is isolated, so that a bad setup fails at once."""
         try:
             if self._blueprint is not None:
                 self.give_back(self.take(is_stopped))
@@ -259,11 +251,7 @@ class ChildPool:
                 raise
 
     def take(self, is_stopped: Callable[[], bool] = lambda: False) -> Child:
-        """Return a child that is ready for a task.
-
-        Raises:
-            ConfigurationError: if none can be started.
-        """
+        """Return a child that is ready for a task, or raise `ConfigurationError`."""
         try:
             return self._reuse() or self._start(is_stopped)
         except (ConfigurationError, OSError) as error:
@@ -307,7 +295,7 @@ class ChildPool:
         child.stop(0)
 
     def close(self) -> None:
-        """Kill the children that are at work, and ask the others to exit."""
+        """Kill the busy children, and ask the idle ones to exit."""
         with self._lock:
             self.is_closed = True
             for child in self._busy:

@@ -36,7 +36,7 @@ class ErrorClass:
     qualname: str
     bases: list[ErrorClass]
     is_listed: list[bool]
-    """For each class of this name in the handler's options, whether it is that one."""
+    """For each class of this name in `retry_on` and `give_up_on`, whether it is this class."""
 
     @classmethod
     def of(cls, kind: type, handler: Handler) -> ErrorClass:
@@ -84,7 +84,7 @@ def _listed(name: str, handler: Handler) -> list[type]:
 
 @frozen(kw_only=True)
 class Failure:
-    """An exception, pickled as a whole and in parts. None stands for what can't be pickled."""
+    """An exception, pickled as a whole and in parts. Parts that can't be pickled are None."""
 
     whole: bytes | None
     kind: ErrorClass
@@ -96,7 +96,7 @@ class Failure:
 
     @classmethod
     def of(cls, error: BaseException, handler: Handler) -> Failure:
-        """Take apart what a handler has raised."""
+        """Serialize a handler's exception."""
         info = exc_info(error)
         logged = "".join(traceback.format_exception(*info)) if info else ""
         stored = traceback_of(error).replace(f"{SCRIPT}.", "__main__.")
@@ -142,7 +142,7 @@ class Failure:
 
 
 def _attributes(error: BaseException) -> dict[str, Any]:
-    """Return its own attributes, those in slots, and the delays that its class may define."""
+    """Return an error's attributes, including its slots and any delays that its class defines."""
     names = [name for name, _ in inspect.getmembers(type(error), inspect.ismemberdescriptor)]
     held = {name: value for name in names if (value := getattr(error, name, None)) is not None}
     if isinstance(error, RescheduleError):  # None too, or a class made anew would lack the field

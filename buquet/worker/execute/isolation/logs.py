@@ -1,4 +1,4 @@
-"""Brings a child's log records to those handlers that only the worker has.
+"""Forwards a child's log records to the log handlers that only the worker has.
 
 Logging that is set up on import exists in the child too, and is left alone: its filters and
 formatters may need the child's context variables. A script's main block is not run there.
@@ -18,7 +18,7 @@ from buquet.worker.execute.isolation.references import try_dumps, try_loads
 
 @frozen
 class LoggerState:
-    """How one of the worker's loggers is set up."""
+    """The configuration of one of the worker's loggers."""
 
     name: str
     level: int
@@ -55,7 +55,7 @@ class Logged:
     fields: dict[str, bytes | None]
 
     def emit(self) -> None:
-        """Pass it to the worker's handlers."""
+        """Pass the record to the worker's log handlers."""
         record = logging.makeLogRecord({name: try_loads(it) for name, it in self.fields.items()})
         for handler in logging.getLogger(self.logger).handlers:
             if record.levelno >= handler.level:

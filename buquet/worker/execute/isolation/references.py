@@ -23,7 +23,7 @@ class NotImportable(Exception):
 
 @frozen
 class Reference:
-    """The module-level variables that hold an object, and else its pickle."""
+    """Locates an object by the module-level variables that hold it, or else by its pickle."""
 
     name: str
     variables: tuple[tuple[str, str], ...]
@@ -31,16 +31,12 @@ class Reference:
 
     @classmethod
     def to(cls, value: object) -> Reference:
-        """Refer to any object. Only `find` can tell whether that is enough."""
+        """Create a reference. Only `find` can tell whether it works in the other process."""
         is_data = isinstance(value, str | list | tuple | set | frozenset | None)
         return cls(name_of(value), () if is_data else _variables_of(value), try_dumps(value))
 
     def find(self) -> Any:
-        """Import the object.
-
-        Raises:
-            NotImportable: if this process has no such object.
-        """
+        """Import the object, or raise `NotImportable`."""
         for module, variable in self.variables:
             with suppress(ImportError, AttributeError):
                 found = getattr(importlib.import_module(module), variable)
@@ -79,7 +75,7 @@ def try_dumps(value: object) -> bytes | None:
 
 
 def try_loads(pickled: bytes | None) -> Any:
-    """Return the object that `try_dumps` was given, or None if this process can't make it."""
+    """Unpickle the result of `try_dumps`; None if that fails in this process."""
     try:
         return pickled and _Unpickler(io.BytesIO(pickled)).load()
     except Exception:  # noqa: BLE001 -- whatever its constructor raises

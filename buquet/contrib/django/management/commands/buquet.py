@@ -49,7 +49,7 @@ class Command(QueueCommand):
         parser.add_argument("args", nargs=REMAINDER, help="A buquet command and its options.")
 
     def run_from_argv(self, argv: Sequence[str]) -> None:
-        """Give Django its own options, wherever they stand, and leave the rest to buquet."""
+        """Extract Django's own options from any position, and leave the rest to buquet."""
         parser = ArgumentParser("manage.py buquet", add_help=False, allow_abbrev=False)
         for name in _OPTIONS:
             parser.add_argument(

@@ -44,11 +44,7 @@ class Command(QueueCommand):
         )
 
     def handle(self, **options: Any) -> None:
-        """Prune.
-
-        Raises:
-            CommandError: if some batches could not be read.
-        """
+        """Prune the queue, and print the counts."""
         queue = get_queue(options["backend"])
         if not options["dry_run"]:
             relay_before_prune(queue)

@@ -14,11 +14,11 @@ from buquet.contrib.django.worker import make_worker
 from buquet.core.times import rfc3339
 
 CHANGES = ("enable", "disable", "trigger", "delete")
-"""What can be done with one schedule: each is a method of `queue.schedules`."""
+"""The actions on a single schedule. Each is a method of `queue.schedules`."""
 
 
 class Command(QueueCommand):
-    """Shows the tasks that recur, and changes when they do."""
+    """Lists, syncs and changes schedules."""
 
     help = "List the schedules, save those that the code declares (sync), or change one."
 
@@ -32,11 +32,7 @@ class Command(QueueCommand):
         )
 
     def handle(self, **options: Any) -> None:
-        """Do what is asked, and list what there is then. `trigger` writes the id of the task.
-
-        Raises:
-            CommandError: if the name of the schedule is missing, or there should be none.
-        """
+        """Perform the action, then list the schedules. `trigger` prints the task's id instead."""
         action, name = options["action"], options["name"]
         if (action in CHANGES) != (name is not None):
             raise CommandError(

@@ -15,7 +15,7 @@ from buquet.sweeper import Sweeper
 
 
 class Command(QueueCommand):
-    """Sweeps once, where no worker runs that would."""
+    """Sweeps once, for sites without a running worker."""
 
     help = "Expire late tasks and recover those of dead workers, once. Workers do so by themselves."
 
@@ -29,12 +29,8 @@ class Command(QueueCommand):
         )
 
     def handle(self, **options: Any) -> None:
-        """Sweep.
-
-        Raises:
-            CommandError: if some batches could not be swept.
-        """
-        load_site()  # their hooks are called for what has expired
+        """Relay the outbox, sweep the queue, and print the counts."""
+        load_site()  # the sweep calls the site's hooks
         _kept = worker_for_hooks(options["backend"])
         queue = get_queue(options["backend"])
         Backlog(queue).relay(retry_now=True)
