@@ -28,7 +28,7 @@ executor = ThreadPoolExecutor(1)
 if os.environ["LIMITS"] == "short":
     from buquet.process import exits, stderr, worker_process
     exits.EXIT_SECONDS = stderr.PATIENCE_SECONDS = 0.3
-    worker_process.TIDY_SECONDS = 1
+    worker_process.CLEANUP_SECONDS = 1
 
 def hang():
     threading.Event().wait()

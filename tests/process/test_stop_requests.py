@@ -34,7 +34,7 @@ class Heard:
 
 
 @pytest.fixture
-def poll() -> Heard:
+def heard() -> Heard:
     return Heard()
 
 

@@ -80,7 +80,7 @@ from buquet.worker.execute.isolation.channel import Channel
 signal.signal(signal.SIGPIPE, signal.SIG_DFL)
 ours, theirs = socket.socketpair()
 theirs.close()
-Lifeline(ours).say("alive")
+Lifeline(ours).send("alive")
 Channel(ours).send("task")
 print("survived")
 """
