@@ -216,6 +216,39 @@ def test_a_worker_has_the_defaults_of_the_command_line(
     assert run.returncode == code
 
 
+WITH_KEYWORDS = """
+import django
+from datetime import timedelta
+from django.core.management import call_command
+
+django.setup()
+call_command(
+    "buquet_worker", processes=1, burst=True, threads=7, types="wait", no_check=True,
+    grace=timedelta(seconds=1.5), lease=timedelta(minutes=2), log_format="json",
+)
+"""
+
+
+@pytest.mark.long
+def test_the_keywords_of_call_command_reach_a_supervised_worker(tmp_path: Path) -> None:
+    (tmp_path / "settings.py").write_text(SETTINGS)
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop" / "tasks.py").write_text(TASKS + "tasks.task('other')(lambda: None)")
+
+    run = subprocess.run(
+        [sys.executable, "-c", WITH_KEYWORDS],
+        cwd=tmp_path,
+        env=os.environ | {"DJANGO_SETTINGS_MODULE": "settings"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert run.returncode == 0, run.stderr
+    assert '"message": "Serving wait from' in run.stderr
+    assert "with 7 threads" in run.stderr
+
+
 COROUTINE = """
 import asyncio, sys
 try:
