@@ -1,4 +1,4 @@
-"""Runs a command: its exit code, and one line on stderr if something went wrong."""
+"""Adapts typer's commands to buquet's help, error messages and exit codes."""
 
 from __future__ import annotations
 
@@ -12,21 +12,10 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from buquet.cli.output import show
-from buquet.cli.settings import name_variables, settings_of
-from buquet.errors import (
-    ConfigurationError,
-    shortened,
-)
+from buquet.cli.settings import set_envvar_names, settings_of, source_of
+from buquet.errors import ConfigurationError, shortened
 from buquet.process import stdout
-from buquet.process.exits import (
-    BROKEN_PIPE,
-    DONE,
-    FAILED,
-    USAGE,
-    explain,
-    one_line,
-    show_traceback,
-)
+from buquet.process.exits import BROKEN_PIPE, DONE, FAILED, USAGE, explain, one_line, show_traceback
 
 # Which package the class is from depends on the version of typer; that it is the base does not.
 UsageError = cast(type[typer.BadParameter], typer.BadParameter.__base__)
@@ -36,17 +25,17 @@ class _WithHelp:
     """Handles errors while help is written, such as a closed pipe or a full disk."""
 
     def make_context(self, *args: Any, **extra: Any) -> Any:
-        """Read the arguments; this is where --help is shown."""
-        with _quiet_end(), stdout.writing():
+        """Parse the arguments, and print the help for `--help`."""
+        with _exit_on_broken_pipe(), stdout.writing():
             return super().make_context(*args, **extra)  # type: ignore[misc]
 
 
 class Group(_WithHelp, TyperGroup):
-    """Commands that belong together."""
+    """A group of commands, such as `schedule`."""
 
 
 class Program(Group):
-    """All commands, with buquet's own error messages and exit codes."""
+    """The root command, with buquet's own error messages and exit codes."""
 
     def main(
         self,
@@ -76,8 +65,8 @@ class Program(Group):
         sys.exit(code if isinstance(code, int) else DONE)
 
     def parse_args(self, ctx: Any, args: list[str]) -> Any:
-        """Read the options of the program, and refuse a wrong configuration file."""
-        name_variables(ctx)
+        """Parse the global options, and reject an invalid configuration file."""
+        set_envvar_names(ctx)
         asks_for_help = not {"-h", "--help"}.isdisjoint(args)
         rest = super().parse_args(ctx, args)
         faults = settings_of(ctx).faults
@@ -89,7 +78,7 @@ class Program(Group):
 
     def invoke(self, ctx: Any) -> Any:
         """Run a command."""
-        with _quiet_end():
+        with _exit_on_broken_pipe():
             result = super().invoke(ctx)
             stdout.flush()
             return result
@@ -116,7 +105,7 @@ class Command(_WithHelp, TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> Any:
         """Read the arguments."""
-        name_variables(ctx)
+        set_envvar_names(ctx)
         return super().parse_args(ctx, args)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:  # noqa: ARG002 -- as typer calls it
@@ -128,8 +117,7 @@ class Command(_WithHelp, TyperCommand):
 
 
 @contextmanager
-def _quiet_end() -> Iterator[None]:
-    """End quietly if nobody reads the output any more."""
+def _exit_on_broken_pipe() -> Iterator[None]:
     try:
         yield
     except BrokenPipeError:
@@ -146,27 +134,26 @@ def _explain(error: Exception, *, debug: bool) -> int:
     if isinstance(error, typer.Abort):
         show.error("Aborted.")
         return FAILED
-    show.error(usage_message(error))
+    show.error(_usage_message(error))
     return USAGE
 
 
-def usage_message(error: Exception) -> str:
-    """Say what is wrong with the options, and where to find help."""
+def _usage_message(error: Exception) -> str:
+    """Return the message for a usage error, with a pointer to the help."""
     context = getattr(error, "ctx", None)
     path = context.command_path if context else "buquet"
-    text = one_line(shortened(_what_is_wrong(error, context)))
+    text = one_line(shortened(_describe_usage_error(error, context)))
     stop = "" if text.endswith((".", "?")) else "."
     return f"{text}{stop} See '{path} --help'."
 
 
-def _what_is_wrong(error: Any, context: Any) -> str:
-    """Say what is wrong, also if an option comes from the environment or is misplaced."""
+def _describe_usage_error(error: Any, context: Any) -> str:
+    """Describe a usage error, including invalid variables and misplaced global options."""
     if context is None:
         return str(error.format_message())
     option: Any = getattr(error, "param", None)
     name = getattr(error, "option_name", None)
-    source = option and getattr(context.get_parameter_source(option.name), "name", None)
-    if source == "ENVIRONMENT":
+    if option and source_of(context, option.name) == "ENVIRONMENT":
         value = option.resolve_envvar_value(context)
         reason = f"{value!r} is neither true nor false" if option.is_flag else error.message
         return f"Invalid value for {option.envvar}: {reason}"

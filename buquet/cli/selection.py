@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 from attrs import evolve, frozen
 
-from buquet.cli.options import AnyTaskIds, QueueNames, Statuses, listed, parse_past, whole
+from buquet.cli.options import AnyTaskIds, QueueNames, Statuses, integer, parse_past, split_names
 from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.client.change.actions import Action
@@ -24,7 +24,7 @@ from buquet.errors import BuquetError, InvalidOptions
 from buquet.process.loading import load_worker
 
 
-def _time(what: str) -> Any:
+def _time_option(what: str) -> Any:
     return typer.Option(
         parser=parse_past,
         metavar="TIME|DURATION",
@@ -32,12 +32,8 @@ def _time(what: str) -> Any:
     )
 
 
-def _text(metavar: str, what: str) -> Any:
-    return typer.Option(metavar=metavar, help=what)
-
-
 @frozen(kw_only=True)
-class Which:
+class Selector:
     """The options that select tasks. A task must match all filters that are given."""
 
     task_ids: AnyTaskIds = None
@@ -52,18 +48,20 @@ class Which:
         ),
     ] = None
     queue_name: QueueNames = None
-    since: Annotated[Any, _time("since this time; 2h means 2 hours ago")] = None
-    until: Annotated[Any, _time("before this time")] = None
+    since: Annotated[Any, _time_option("since this time; 2h means 2 hours ago")] = None
+    until: Annotated[Any, _time_option("before this time")] = None
     worker: Annotated[
         str | None,
-        _text("ID", "Only tasks that this worker ran last."),
+        typer.Option(metavar="ID", help="Only tasks that this worker ran last."),
     ] = None
     error: Annotated[
-        str | None, _text("TEXT", "Only tasks whose last error contains this string.")
+        str | None,
+        typer.Option(metavar="TEXT", help="Only tasks whose last error contains this string."),
     ] = None
-    input: Annotated[str | None, _text("TEXT", "Only tasks whose input contains this string.")] = (
-        None
-    )
+    input: Annotated[
+        str | None,
+        typer.Option(metavar="TEXT", help="Only tasks whose input contains this string."),
+    ] = None
     retrying: Annotated[
         bool, typer.Option("--retrying", help="Only tasks that are pending after a failed attempt.")
     ] = False
@@ -75,7 +73,7 @@ class Which:
         typer.Option(
             "--limit",
             "-n",
-            parser=whole(0, 1_000_000_000),
+            parser=integer(0, 1_000_000_000),
             metavar="N",
             help="Maximum number of tasks.",
         ),
@@ -87,7 +85,7 @@ class Which:
 
     @property
     def has_filters(self) -> bool:
-        """Whether there are any filters. A limit is none."""
+        """Whether any filter is set. `--limit` is not a filter."""
         given = (self.task_type, self.since, self.until, self.worker, self.error, self.input)
         return bool(self.statuses or self.queue_name or self.retrying or self.waiting) or any(
             each is not None for each in given
@@ -97,21 +95,19 @@ class Which:
     def only_type(self) -> str | None:
         """The task type, if it is the only filter and no pattern."""
         is_plain = self.task_type is not None and not set("*?[") & set(self.task_type)
-        return self.task_type if is_plain and self == Which(task_type=self.task_type) else None
+        return self.task_type if is_plain and self == Selector(task_type=self.task_type) else None
 
     def filters(self, now: datetime, default: Collection[TaskStatus] | None = None) -> Filters:
-        """Return the filters as the library takes them, without the limit.
+        """Return the filters for the library, without the limit.
 
-        Args:
-            now: the store's time, from which durations count back.
-            default: the statuses that are meant if none is given.
+        Durations count back from `now`. `default` gives the statuses if `--status` is not set.
         """
         return {
             "status": self.statuses or default,
             "task_type": self.task_type,
-            "queue_name": listed(self.queue_name),
-            "since": _moment(self.since, now),
-            "until": _moment(self.until, now),
+            "queue_name": split_names(self.queue_name),
+            "since": _absolute_time(self.since, now),
+            "until": _absolute_time(self.until, now),
             "worker": self.worker,
             "error": self.error,
             "input": self.input,
@@ -120,11 +116,7 @@ class Which:
         }
 
     def find(self, session: Session, queue: Queue, action: Action) -> list[str]:
-        """Return the ids of the tasks that fit the filters, and an action.
-
-        Raises:
-            InvalidOptions: if no filter is given, or the types of a named queue are not known.
-        """
+        """Return the ids of the tasks that match the filters and that an action applies to."""
         if not self.has_filters:
             raise InvalidOptions("Specify the tasks: pass their ids, or filters such as --status.")
         filters = self.filters(queue.now(), action.default_statuses) | {"limit": self.limit}
@@ -132,11 +124,11 @@ class Which:
         wanted = select(session, queue, filters)
         show.note_late(queue.inspector.late(evolve(wanted, limit=None)))
         ids = list(action.ids_in_order(queue.inspector.tasks(wanted)))
-        warn_of_unknown(wanted)
+        warn_about_unknown_queues(wanted)
         return ids
 
 
-def _moment(given: datetime | timedelta | None, now: datetime) -> datetime | None:
+def _absolute_time(given: datetime | timedelta | None, now: datetime) -> datetime | None:
     return earlier(now, given) if isinstance(given, timedelta) else given
 
 
@@ -144,15 +136,15 @@ def _moment(given: datetime | timedelta | None, now: datetime) -> datetime | Non
 
 
 def select(session: Session, queue: Queue, filters: Filters) -> Selection:
-    """Check filters, and look up the types of their queues."""
+    """Validate filters, and resolve their queue names to task types."""
     wanted = queue.inspector.select(filters)
-    if wanted.queues and wanted.queues.unknown and learn_from_app(session, queue):
+    if wanted.queues and wanted.queues.unknown and load_queue_names(session, queue):
         return queue.inspector.select(filters)
     return wanted
 
 
-def learn_from_app(session: Session, queue: Queue) -> bool:
-    """Import the configured `app`, and tell a queue its functions. Return whether there is one.
+def load_queue_names(session: Session, queue: Queue) -> bool:
+    """Import the configured `app` to learn its functions' queues. Return whether there is one.
 
     Call this only if no live worker knows the answer: `app` may not be importable here.
     """
@@ -169,7 +161,7 @@ def learn_from_app(session: Session, queue: Queue) -> bool:
     return True
 
 
-def warn_of_unknown(wanted: Selection) -> None:
-    """Say if tasks were left out because their queue is not known."""
+def warn_about_unknown_queues(wanted: Selection) -> None:
+    """Warn if tasks were left out because their named queue is unknown."""
     if wanted.notice:
         show.warn(texts.clean(wanted.notice))

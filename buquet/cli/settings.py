@@ -1,9 +1,8 @@
 """Defaults for options, from the environment and a configuration file.
 
-The file is buquet.toml, or `[tool.buquet]` in pyproject.toml. In both, options have the names that
-they have on the command line. All else is up to click, which gets the file as its `default_map`:
-flags win over the environment, and that wins over the file. Only schedules are no defaults, but
-what `buquet schedule sync` saves.
+The file is buquet.toml, or `[tool.buquet]` in pyproject.toml. Its keys are the names of the
+command-line options. click gets the file as its `default_map`, so flags override the environment,
+which overrides the file. The file also declares the schedules for `buquet schedule sync`.
 """
 
 from __future__ import annotations
@@ -37,11 +36,11 @@ _DEEP_KEY = re.compile(r"""(?:\.[ \t]*+(?:[\w-]++|"[^"\n]*+"|'[^'\n]*+')[ \t]*+)
 
 @frozen
 class Setting:
-    """A default that the file gives to an option."""
+    """An option's default from the configuration file."""
 
     value: Any
     place: str
-    """Where in the file it stands: `worker.threads`."""
+    """The dotted key in the file, such as `worker.threads`."""
 
 
 Defaults = dict[tuple[str, ...], Setting]
@@ -57,10 +56,10 @@ class Settings:
     options: Defaults = field(factory=dict)
     schedules: list[Periodic] = field(factory=list)
     faults: list[str] = field(factory=list)
-    """What is wrong, and where."""
+    """A message for each mistake in the file."""
 
     def default_map(self) -> dict[str, Any]:
-        """Return the defaults as click takes them."""
+        """Return the defaults as click's nested `default_map`."""
         found: dict[str, Any] = {}
         for (*commands, name), setting in self.options.items():
             table = found
@@ -80,7 +79,7 @@ def options_of(command: Any) -> dict[str, Any]:
     }
 
 
-def name_variables(context: typer.Context) -> None:
+def set_envvar_names(context: typer.Context) -> None:
     """Let variables such as BUQUET_WORKER_MAX_TASKS set the defaults of a command's options."""
     for name, option in options_of(context.command).items():
         option.envvar = f"{context.auto_envvar_prefix}_{name.upper()}"
@@ -94,14 +93,15 @@ def settings_of(context: Any) -> Settings:
     return found
 
 
-def overridden(context: Any) -> Iterator[str]:
+def override_warnings(context: Any) -> Iterator[str]:
     """Describe each setting of the chosen profile that a variable overrides for this command."""
     for each in (context.find_root(), context):
         for option in options_of(each.command).values():
             setting = settings_of(each).options.get((*each.command_path.split()[1:], option.name))
             if setting is None or not setting.place.startswith(f"{PROFILES}."):
                 continue
-            if _source(each, option) != "ENVIRONMENT" or _source(context, option) == "COMMANDLINE":
+            is_typed_later = source_of(context, option.name) == "COMMANDLINE"
+            if source_of(each, option.name) != "ENVIRONMENT" or is_typed_later:
                 continue
             if (value := option.resolve_envvar_value(each)) != setting.value:
                 both = f"{option.envvar}={value} overrides {setting.place}={setting.value}"
@@ -110,17 +110,18 @@ def overridden(context: Any) -> Iterator[str]:
                 yield f"{both}. Unset the variable to use the profile."
 
 
-def is_typed(context: Any, *names: str) -> bool:
+def is_on_command_line(context: Any, *names: str) -> bool:
     """Return whether any of these options is among the arguments, before or after the command."""
     return any(
-        option.name in names and _source(each, option) == "COMMANDLINE"
+        option.name in names and source_of(each, option.name) == "COMMANDLINE"
         for each in (context.find_root(), context)
         for option in each.command.params
     )
 
 
-def _source(context: Any, option: Any) -> str | None:
-    return getattr(context.get_parameter_source(option.name), "name", None)
+def source_of(context: Any, name: str) -> str | None:
+    """Return the source of a parameter's value: COMMANDLINE, ENVIRONMENT, DEFAULT_MAP, DEFAULT."""
+    return getattr(context.get_parameter_source(name), "name", None)
 
 
 def use_file(context: typer.Context, profile: str | None) -> None:
@@ -132,12 +133,7 @@ def use_file(context: typer.Context, profile: str | None) -> None:
 
 
 def load(context: typer.Context, profile: str | None) -> Settings:
-    """Read the configuration file that applies in the current folder.
-
-    Args:
-        context: that of the whole program.
-        profile: the name of the profile whose settings win over the others.
-    """
+    """Read the configuration file for the current folder, with a profile's settings on top."""
     reader = _Reader(context)
     table = reader.find()
     if reader.faults:
@@ -253,14 +249,14 @@ class _Reader:
                 self.add_fault(place, f"{value!r} is not valid. Use {wanted}")
             return value
         many = [str(each) for each in value] if isinstance(value, list) else [str(value)]
-        text = many if option.multiple else self._anchored(",".join(many))
+        text = many if option.multiple else self._resolve_path(",".join(many))
         try:
             option.process_value(self.context, text)
         except typer.BadParameter as error:
             self.add_fault(place, error.message)
         return text
 
-    def _anchored(self, text: str) -> str:
+    def _resolve_path(self, text: str) -> str:
         """Make the relative path of a queue relative to the folder of the file."""
         name = text.removeprefix(_RELATIVE)
         if self.path is None or name == text or Path(name).is_absolute():
@@ -284,7 +280,7 @@ def _read_toml(path: Path) -> dict[str, Any]:
 
 
 def _hint(command: Any, name: str) -> str:
-    """Say what to do about a setting that a command does not have."""
+    """Return advice for an unknown setting."""
     if name in ("tool", "buquet"):
         return f"In {OWN_FILE}, leave out 'tool.buquet': write url = … at the top, and [worker]"
     below = getattr(command, "commands", {})

@@ -1,4 +1,4 @@
-"""Changes of tasks: of one at once, of many after a confirmation."""
+"""Changes tasks: a single task at once, and several after a confirmation."""
 
 from __future__ import annotations
 
@@ -18,67 +18,66 @@ from buquet.core.times import parse_duration, rfc3339
 from buquet.dashboard import filters
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page, Redirect
-from buquet.dashboard.widgets import View, button, facts, hidden, label_of, notice, short
+from buquet.dashboard.widgets import View, button, facts, hidden, label_of, notice, short_id
 from buquet.errors import BuquetError, InvalidOptions, StoreError
 
-AT_A_TIME = 250
-"""How many tasks are changed before it is seen whether time is up."""
+CHUNK_SIZE = 250
+"""How many tasks are changed between two checks of `TIME_LIMIT`."""
 
-LONGEST = 10.0
-"""Seconds after which no others are begun: the page then offers to go on."""
+TIME_LIMIT = 10.0
+"""Seconds after which a bulk change stops, and the page offers to continue."""
 
-MOST_COUNTED = 1_000
-MOST_REQUESTS = 300
-"""How many tasks are counted, and how often the store is read for it, before people confirm."""
+MAX_COUNTED = 1_000
+MAX_REQUESTS = 300
+"""The most tasks counted, and the most requests made, for a confirmation page."""
 
-CLOCKS_AGREE = timedelta(seconds=1)
-"""How far the time of a change may be ahead of the time here."""
+CLOCK_TOLERANCE = timedelta(seconds=1)
+"""How far a task's time of change may be ahead of this process's clock."""
 
-ARCHIVES = "The originals are archived, which removes them from this list."
+ARCHIVE_NOTE = "The originals are archived, which removes them from this list."
 
-NONE = texts.count(0, "task")
+NO_TASKS = texts.count(0, "task")
 
-MOST_ERRORS = 20
-"""How many errors are shown."""
+MAX_ERRORS_SHOWN = 20
 
 Form = Mapping[str, Sequence[str]]
 
 
 def change(view: View, form: Form) -> Page | Redirect:
-    """Make the change that a form asks for.
+    """Apply the change that a form requests.
 
     Raises:
         InvalidOptions: if it names no change, or no tasks.
         BuquetError: if it comes from the page of a task that can't be changed so.
     """
-    wanted = _Wanted.of(view, form)
+    wanted = _ChangeForm.of(view, form)
     if "which" not in form and wanted.ids and len(wanted.ids) == 1:
         return _change_one(view, wanted)
     return _outcome(view, wanted, _change_many(view, wanted))
 
 
 def confirmation(view: View) -> Page:
-    """Ask whether to make a change, as the list of tasks names it in the URL.
+    """Return the page that asks to confirm the change in the URL.
 
     Raises:
         InvalidOptions: if it names no change, or no tasks.
     """
-    wanted = _Wanted.of(view, view.request.query)
+    wanted = _ChangeForm.of(view, view.request.query)
     number = texts.count(len(wanted.ids), "task") if wanted.ids else _count(view, wanted)
     verb, _, adverb = label_of(wanted.name).partition(" ")
     label = f"{verb} {number} {adverb}".strip()
     back = tag.a("Back", href=view.link("tasks", **wanted.chosen))
-    if number == NONE:
+    if number == NO_TASKS:
         return Page(
             title=f"No tasks to {label_of(wanted.name).lower()}",
-            body=markup(wanted.told(), tag.p(back)),
+            body=markup(wanted.description(), tag.p(back)),
         )
     return Page(
         title=f"{label}?",
         body=markup(
             tag.p(wanted.action.meaning),
-            tag.p(ARCHIVES) if wanted.archives else None,
-            wanted.told(),
+            tag.p(ARCHIVE_NOTE) if wanted.archives else None,
+            wanted.description(),
             view.form(
                 wanted.tasks(),
                 deadline_field() if wanted.action.has_deadline else None,
@@ -92,24 +91,24 @@ def confirmation(view: View) -> Page:
 
 
 @frozen
-class _Wanted:
-    """What a form asks for."""
+class _ChangeForm:
+    """A parsed request to change tasks."""
 
     name: str
     action: Action
     ttl: str
-    """The new deadline of what is to run again, as it was typed."""
+    """The new deadline for replayed or resubmitted tasks, as typed."""
     ids: tuple[str, ...] | None
     """The tasks that were selected; None for all that match the filters."""
     chosen: Mapping[str, str]
-    """The filters."""
+    """The filters, by name."""
     asked_at: datetime
-    """When people were asked whether to make the change."""
+    """When the confirmation page was shown."""
     selection: Selection
     dependents: bool
 
     @classmethod
-    def of(cls, view: View, form: Form) -> _Wanted:
+    def of(cls, view: View, form: Form) -> _ChangeForm:
         name = form.get("do", [""])[0]
         action, chosen, now = action_named(name), filters.given(form), view.queue.now()
         asked_at = filters.time(form.get("asked_at", [""])[0], now) or now
@@ -124,8 +123,8 @@ class _Wanted:
         )
         if action.is_for_later:
             selection = evolve(selection, due_after=now)
-        # What changes while people think is not what they were asked about.
-        latest = min(asked_at, now) + CLOCKS_AGREE
+        # Leave out tasks that have changed since the confirmation page was shown.
+        latest = min(asked_at, now) + CLOCK_TOLERANCE
         until = min(selection.until or latest, latest)
         return cls(
             name,
@@ -140,7 +139,7 @@ class _Wanted:
 
     @property
     def archives(self) -> bool:
-        """Whether it archives what it copies, so that it goes on with the others if repeated."""
+        """Whether the originals are archived, so that a repeat continues with the other tasks."""
         return self.action.makes_copies and self.ids is None
 
     def apply(self, view: View, ids: Sequence[str]) -> ChangeReport:
@@ -154,7 +153,7 @@ class _Wanted:
         return view.queue.change_many(self.name, ids, by=view.request.viewer.name, **options)
 
     def tasks(self) -> Markup:
-        """Return fields that name the same tasks again."""
+        """Return hidden fields that select the same tasks."""
         return markup(
             hidden("which", "selected" if self.ids else "all"),
             hidden("asked_at", rfc3339(self.asked_at)),
@@ -162,24 +161,24 @@ class _Wanted:
             (hidden(name, text) for name, text in self.chosen.items()),
         )
 
-    def told(self) -> Markup:
-        """Say in words which tasks are meant."""
+    def description(self) -> Markup:
+        """Return a description of the selected tasks."""
         if self.ids is not None:
-            return tag.p("Tasks: ", ", ".join(map(short, self.ids)))
+            return tag.p("Tasks: ", ", ".join(map(short_id, self.ids)))
         named = {name.capitalize(): text for name, text in self.chosen.items()}
         statuses = ", ".join(sorted(self.selection.statuses))
         return markup(facts(named | {"Status": statuses}), notice(self.selection.notice))
 
 
 def _deadline(ttl: str) -> dict[str, timedelta | None]:
-    """Return the option for a deadline field. An empty one leaves the function's own in force."""
+    """Parse the deadline field. If it is empty, the function's own deadline applies."""
     return {"ttl": None if ttl.lower() == "none" else parse_duration(ttl)} if ttl else {}
 
 
-def _change_one(view: View, wanted: _Wanted) -> Page | Redirect:
+def _change_one(view: View, wanted: _ChangeForm) -> Page | Redirect:
     report = wanted.apply(view, wanted.ids or ())
     if report.errors and report.changed:  # some of its dependents were refused
-        return _outcome(view, wanted, _Done(list(report.changed), dict(report.errors)))
+        return _outcome(view, wanted, _Result(list(report.changed), dict(report.errors)))
     for error in report.errors.values():
         raise error
     return Redirect(
@@ -195,51 +194,51 @@ def deadline_field() -> Markup:
 
 
 def dependents_field() -> Markup:
-    """Return the box to replay what was cancelled because of a task, too."""
+    """Return the "Replay dependents" checkbox."""
     return tag.label(tag.input(type="checkbox", name="dependents"), "Replay dependents too")
 
 
-def _count(view: View, wanted: _Wanted) -> str:
-    """Say how many tasks match, as far as that can be found out in a moment."""
-    search = view.queue.inspector.tasks(wanted.selection, MOST_REQUESTS)
-    number = sum(1 for _ in islice(search, MOST_COUNTED))
-    is_all = number < MOST_COUNTED and not search.is_cut
+def _count(view: View, wanted: _ChangeForm) -> str:
+    """Return the number of matching tasks as text, or a lower bound if there are many."""
+    search = view.queue.inspector.tasks(wanted.selection, MAX_REQUESTS)
+    number = sum(1 for _ in islice(search, MAX_COUNTED))
+    is_all = number < MAX_COUNTED and not search.is_cut
     return texts.count(number, "task") if is_all else f"{number:,} tasks or more"
 
 
 @define
-class _Done:
-    """What has become of many tasks."""
+class _Result:
+    """The result of a bulk change."""
 
     changed: list[Task] = field(factory=list)
     errors: dict[str, BuquetError] = field(factory=dict)
     is_over: bool = True
-    """Whether all were tried."""
+    """Whether all selected tasks were tried."""
     untried: tuple[str, ...] | None = None
     """The selected tasks that are left; None if filters find the tasks."""
 
 
-def _change_many(view: View, wanted: _Wanted) -> _Done:
-    clock, done = view.queue.store.clock, _Done()
-    end = clock.monotonic() + LONGEST
+def _change_many(view: View, wanted: _ChangeForm) -> _Result:
+    clock, done = view.queue.store.clock, _Result()
+    end = clock.monotonic() + TIME_LIMIT
     found: Iterable[str] = wanted.ids or wanted.action.ids_in_order(
         view.queue.inspector.tasks(wanted.selection)
     )
     ids = iter(found)
-    while some := list(islice(ids, AT_A_TIME)):
+    while some := list(islice(ids, CHUNK_SIZE)):
         report = wanted.apply(view, some)
         done.changed += report.changed
         done.errors |= report.errors
         has_failed = any(isinstance(each, StoreError) for each in report.errors.values())
         if has_failed or clock.monotonic() >= end:
             done.untried = tuple(ids) if wanted.ids else None
-            done.is_over = len(some) < AT_A_TIME or done.untried == ()
+            done.is_over = len(some) < CHUNK_SIZE or done.untried == ()
             break
     return done
 
 
-def _outcome(view: View, wanted: _Wanted, done: _Done) -> Page:
-    errors = [tag.li(each) for each in list(done.errors.values())[:MOST_ERRORS]]
+def _outcome(view: View, wanted: _ChangeForm, done: _Result) -> Page:
+    errors = [tag.li(each) for each in list(done.errors.values())[:MAX_ERRORS_SHOWN]]
     left = len(done.errors) - len(errors)
     asked = sum(task.status is TaskStatus.RUNNING for task in done.changed)
     again = view.form(

@@ -1,4 +1,4 @@
-"""The overview of a queue: what waits, what runs, and how much ends."""
+"""The overview page: waiting, running and ended tasks, limits and workers."""
 
 from __future__ import annotations
 
@@ -16,30 +16,33 @@ from buquet.dashboard import filters
 from buquet.dashboard.chart import chart
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page
-from buquet.dashboard.snapshot import LOOK_EVERY, Snapshot
+from buquet.dashboard.snapshot import REFRESH_SECONDS, Snapshot
 from buquet.dashboard.widgets import (
     Order,
     View,
     ago,
-    bar,
+    badge,
     button,
     hidden,
     late_warning,
     notice,
-    short,
+    progress_bar,
+    short_id,
     table,
     wrappable,
 )
 
-MOST_TASKS = 20
-"""How many running tasks of a worker are shown."""
+MAX_TASKS_SHOWN = 20
+"""How many running tasks are listed per worker."""
 
-ESTIMATE = "~ marks estimates: there are too many tasks to read them all."
-CUT = "+ means that there may be more, also of other types. The command buquet stats counts all."
+ESTIMATE_NOTE = "~ marks estimates: there are too many tasks to read them all."
+PARTIAL_NOTE = (
+    "+ means that there may be more, also of other types. The command buquet stats counts all."
+)
 
-UNKNOWN = "The sums leave out the types whose queue no live worker reports."
+UNKNOWN_QUEUE_NOTE = "The sums leave out the types whose queue no live worker reports."
 
-LATELY = (
+LEGEND = (
     "Waiting: for dependencies. Late: past the deadline. "
     "Failed, expired and cancelled: in the last day."
 )
@@ -54,13 +57,13 @@ UNFINISHED = {
     "Oldest": "oldest_due_at",
     "Running": "running",
 }
-"""What is shown of the unfinished tasks of a type, and the field of a `Backlog` that has it."""
+"""The columns for unfinished tasks, each with its field of `Backlog`."""
 
 ENDED = {
     status.capitalize(): status
     for status in (TaskStatus.FAILED, TaskStatus.EXPIRED, TaskStatus.CANCELLED)
 }
-"""What is counted for the last day."""
+"""The columns for tasks that ended in the last day, each with its status."""
 
 COLUMNS = (*UNFINISHED, *ENDED)
 
@@ -78,21 +81,21 @@ def overview(view: View) -> Page:
             chart(found.ended),
             _queues(view, found) if found.stats.has_named_queues else None,
             _types(view, found),
-            tag.p(ESTIMATE, class_="note")
+            tag.p(ESTIMATE_NOTE, class_="note")
             if found.stats.is_estimate or found.stats.sampled
             else None,
-            tag.p(CUT, class_="note") if found.stats.cut else None,
+            tag.p(PARTIAL_NOTE, class_="note") if found.stats.cut else None,
             None if is_paused else _pause_many(view, found),
             _limits(view, found.stats) if found.stats.limits else None,
             tag.h2("Workers"),
             _workers(view, found),
         ),
-        refresh_after=LOOK_EVERY,
+        refresh_after=REFRESH_SECONDS,
     )
 
 
 def _pause_many(view: View, found: Snapshot) -> Markup | None:
-    """Offer to pause everything, or a Django queue, which has only rows for its functions."""
+    """Return the buttons that pause everything, or a Django queue, which has no row of its own."""
     counted = found.stats.by_name
     queues = {each.task_type for each in counted} - {each.name for each in counted}
     return view.form(
@@ -113,14 +116,14 @@ def _resume_all(view: View) -> Markup:
 
 
 def _queues(view: View, found: Snapshot) -> Markup:
-    """Return the sums of each named queue, and the heading of the types below them."""
+    """Return the table of named queues, and the heading for the table of types."""
     stats = found.stats
 
     def row(name: str, counts: Counts) -> tuple[object, ...]:
         is_paused = QUEUE + name in stats.paused
         label = tag.div(
             tag.a(wrappable(name), href=view.link("tasks", queue=name)),
-            tag.span("paused", class_="badge paused") if is_paused else None,
+            badge("paused") if is_paused else None,
         )
         numbers = _numbers(view, found, counts, queue=name)
         return label, *numbers, _pause(view, "queue", name, is_paused=is_paused)
@@ -133,7 +136,7 @@ def _queues(view: View, found: Snapshot) -> Markup:
         tag.h2("Queues"),
         notice(ignoring_queue_pauses(alive)) if has_pauses else None,
         table(("Queue", *COLUMNS, ""), rows, empty="", label="Tasks by queue", numbers=COLUMNS),
-        tag.p(UNKNOWN, class_="note") if has_unknown else None,
+        tag.p(UNKNOWN_QUEUE_NOTE, class_="note") if has_unknown else None,
         tag.h2("Types"),
     )
 
@@ -145,7 +148,7 @@ def _types(view: View, found: Snapshot) -> Markup:
     unused = (Counts(key, key, Backlog(key)) for key in others if not key.startswith(QUEUE))
     types = [*counted, *unused]
     order = Order(
-        view.request, _values(found.stats), default="Type", largest_first={*COLUMNS} - {"Oldest"}
+        view.request, _sort_keys(found.stats), default="Type", largest_first={*COLUMNS} - {"Oldest"}
     )
     shown = table(
         ("Type", *COLUMNS, ""),
@@ -155,11 +158,10 @@ def _types(view: View, found: Snapshot) -> Markup:
         numbers=COLUMNS,
         order=order,
     )
-    return markup(shown, tag.p(LATELY, class_="note") if types else None)
+    return markup(shown, tag.p(LEGEND, class_="note") if types else None)
 
 
-def _values(stats: Stats) -> Mapping[str, Callable[[Counts], Any]]:
-    """Return what the columns say of a row, to sort by."""
+def _sort_keys(stats: Stats) -> Mapping[str, Callable[[Counts], Any]]:
 
     def waiting(name: str, counts: Counts) -> Any:
         return getattr(counts.unfinished, name) or None
@@ -186,7 +188,7 @@ def _row(view: View, found: Snapshot, counts: Counts) -> Iterator[object]:
         note = QUEUE + (stats.queue_of(counts.task_type) or "not known")
     yield tag.div(
         tag.a(wrappable(name), href=view.link("tasks", type=name)),
-        tag.span("paused", class_="badge paused") if stats.is_paused(counts) else None,
+        badge("paused") if stats.is_paused(counts) else None,
         tag.span("no worker", class_="badge paused") if is_unserved else None,
         tag.div(note, class_="note") if note else None,
     )
@@ -195,7 +197,7 @@ def _row(view: View, found: Snapshot, counts: Counts) -> Iterator[object]:
 
 
 def _numbers(view: View, found: Snapshot, counts: Counts, **chosen: str) -> Iterator[object]:
-    """Yield the cells of `COLUMNS`. Each leads to its tasks, by the chosen filters."""
+    """Yield the cells of `COLUMNS`. Each links to the list of its tasks."""
     unfinished = counts.unfinished
 
     def tasks(number: int, status: TaskStatus = TaskStatus.PENDING, **query: str) -> Markup | None:
@@ -271,8 +273,7 @@ def _workers(view: View, found: Snapshot) -> Markup:
 
 
 def _state(record: WorkerRecord, found: Snapshot) -> Markup:
-    state = "lapsed" if record.is_lapsed_at(found.now) else "healthy"
-    return tag.span(state, class_=f"badge {state}")
+    return badge("lapsed" if record.is_lapsed_at(found.now) else "healthy")
 
 
 def _running(view: View, record: WorkerRecord) -> Markup | None:
@@ -280,11 +281,11 @@ def _running(view: View, record: WorkerRecord) -> Markup | None:
         return None
     shown = [
         tag.li(
-            tag.a(short(task_id), href=view.link("tasks", task_id)),
+            tag.a(short_id(task_id), href=view.link("tasks", task_id)),
             f" {record.names.get(task_id, '')} ",
-            bar(record.progress[task_id]) if task_id in record.progress else None,
+            progress_bar(record.progress[task_id]) if task_id in record.progress else None,
         )
-        for task_id in record.running[:MOST_TASKS]
+        for task_id in record.running[:MAX_TASKS_SHOWN]
     ]
     left = len(record.running) - len(shown)
     return tag.ul(shown, tag.li(f"and {texts.count(left, 'more', 'more')}") if left else None)
@@ -292,11 +293,11 @@ def _running(view: View, record: WorkerRecord) -> Markup | None:
 
 # --- the summary
 
-NOBODY = "Tasks are ready, but no worker is alive. Start one to run them."
+NO_WORKERS_WARNING = "Tasks are ready, but no worker is alive. Start one to run them."
 
 
 def summary(view: View, found: Snapshot) -> Markup:
-    """Return the numbers of all types together. Each leads to its tasks."""
+    """Return the totals over all types. Each links to the list of its tasks."""
     waiting, workers = found.stats.unfinished.values(), found.stats.workers
     ready = sum(each.ready for each in waiting)
     near = sum(each.near_expiration for each in waiting)
@@ -335,6 +336,6 @@ def summary(view: View, found: Snapshot) -> Markup:
 
 def _worker_warning(stats: Stats) -> Markup | None:
     if not stats.workers and any(each.ready for each in stats.unfinished.values()):
-        return tag.p(NOBODY, class_="warning")
+        return notice(NO_WORKERS_WARNING)
     text = f"No running worker has a handler for {texts.some(stats.unserved, 400)}."
-    return tag.p(text, class_="warning") if stats.unserved else None
+    return notice(text) if stats.unserved else None

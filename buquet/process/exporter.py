@@ -13,13 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from tempfile import TemporaryDirectory
 
-from prometheus_client import (
-    REGISTRY,
-    CollectorRegistry,
-    multiprocess,
-    start_http_server,
-    values,
-)
+from prometheus_client import REGISTRY, CollectorRegistry, multiprocess, start_http_server, values
 
 from buquet.errors import BuquetError
 from buquet.events.lazy_metrics import FOLDER
@@ -27,16 +21,11 @@ from buquet.events.lazy_metrics import FOLDER
 logger = logging.getLogger(__name__)
 
 NUMBER = "BUQUET_METRICS_NUMBER"
-"""Tells a process its number."""
+"""The environment variable that gives a supervised process its number."""
 
 
 def serve(port: int | None, host: str, registry: CollectorRegistry = REGISTRY) -> None:
-    """Serve metrics from a thread until this process ends, if a port is given.
-
-    Args:
-        port: at which port; 0 for any that is free.
-        host: at which address.
-        registry: which metrics; those of this process unless given.
+    """Serve metrics from a thread, if a port is given. Port 0 picks any free port.
 
     Raises:
         BuquetError: if the address can't be used.
@@ -54,7 +43,7 @@ def serve(port: int | None, host: str, registry: CollectorRegistry = REGISTRY) -
 
 
 @contextmanager
-def serving_sums(port: int | None, host: str) -> Iterator[Callable[[int], dict[str, str]]]:
+def serving_totals(port: int | None, host: str) -> Iterator[Callable[[int], dict[str, str]]]:
     """Serve the sums of several processes, if a port is given.
 
     Yields:
@@ -70,12 +59,12 @@ def serving_sums(port: int | None, host: str) -> Iterator[Callable[[int], dict[s
         yield lambda number: {FOLDER: folder, NUMBER: str(number)}
 
 
-def count_with_others() -> None:
-    """Count in the files of this process's number, if the supervisor has assigned one."""
+def use_shared_files() -> None:
+    """Keep metrics in the files for this process's number, if the supervisor has assigned one."""
     number, pid = os.environ.pop(NUMBER, None), os.getpid()
     if number is None:
         return
-    multiprocess.mark_process_dead(number)  # what the one before has found is no longer so
+    multiprocess.mark_process_dead(number)  # the previous process's gauges are stale
 
     def name() -> str:
         return number if os.getpid() == pid else str(os.getpid())  # a handler may have forked
@@ -83,6 +72,6 @@ def count_with_others() -> None:
     values.ValueClass = values.MultiProcessValue(name)
 
 
-def count_alone() -> None:
-    """Count in memory. Each child of a worker would otherwise leave files in the shared folder."""
+def use_memory() -> None:
+    """Keep metrics in memory, or each isolated child would leave files in the shared folder."""
     values.ValueClass = values.MutexValue

@@ -1,4 +1,4 @@
-"""What long-running commands log: to stderr, readably, in colours on a terminal, or as JSON.
+"""Logging for long-running commands: text or JSON on stderr.
 
 Everything that a handler logs, through any library, names its task.
 """
@@ -26,7 +26,7 @@ _NOT_EXTRA = {*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "
 
 
 class LogFormat(StrEnum):
-    """How log records are written."""
+    """The format of log records."""
 
     TEXT = "text"
     JSON = "json"
@@ -84,7 +84,7 @@ class JsonFormatter(_Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Write a record with its `extra` fields. Our own are left out where they are None."""
-        told: dict[str, Any] = {
+        values: dict[str, Any] = {
             "time": rfc3339(datetime.fromtimestamp(record.created, UTC)),
             "level": record.levelname,
             "logger": record.name,
@@ -96,7 +96,7 @@ class JsonFormatter(_Formatter):
             "exc": self.formatException(record.exc_info) if record.exc_info else record.exc_text,
             "stack": record.stack_info,
         }
-        line = {name: value for name, value in told.items() if value is not None}
+        line = {name: value for name, value in values.items() if value is not None}
         for name, value in vars(record).items():
             if name not in _NOT_EXTRA and name not in ("task_id", "task_type"):
                 line[f"extra_{name}" if name in line else str(name)] = _as_json(value)
@@ -133,8 +133,8 @@ class StderrHandler(logging.Handler):
 
 def _notice(dropped: int) -> logging.LogRecord:
     text = "%s dropped: stderr was full, and nobody read it."
-    told = (texts.count(dropped, "log line", "log lines"),)
-    return logging.LogRecord(__name__, logging.WARNING, __file__, 0, text, told, None)
+    values = (texts.count(dropped, "log line", "log lines"),)
+    return logging.LogRecord(__name__, logging.WARNING, __file__, 0, text, values, None)
 
 
 def log_to_stderr(
@@ -163,7 +163,7 @@ def log_to_stderr(
         ours.handlers, ours.propagate = [], True
     for chatty in ("boto3", "botocore"):
         logging.getLogger(chatty).setLevel(logging.WARNING)
-    # It warns with tracebacks of answers that were cut short; the store tells of those itself.
+    # urllib3 logs tracebacks for truncated responses, which the store reports itself.
     logging.getLogger("urllib3").setLevel(logging.ERROR)
 
 

@@ -23,7 +23,7 @@ from buquet.client.registry import Registry
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler
 from buquet.handlers.hooks import Hook
-from buquet.process.loading import explained
+from buquet.process.loading import explaining_import_errors
 from buquet.store.location import url_of
 from buquet.worker.execute.isolation.blueprint import Blueprint, HandlerReference, Parts, Script
 from buquet.worker.execute.isolation.references import SCRIPT, NotImportable, Reference, name_of
@@ -31,7 +31,7 @@ from buquet.worker.worker import Worker, parts_of
 
 
 def rebuild(blueprint: Blueprint) -> Parts:
-    """Return the parts of the worker.
+    """Rebuild the worker, and return its parts.
 
     Raises:
         ConfigurationError: if one can't be imported, or the queue is not the worker's.
@@ -41,7 +41,7 @@ def rebuild(blueprint: Blueprint) -> Parts:
     sys.argv = blueprint.argv
     with suppress(OSError):  # a handler in a thread may have taken the worker elsewhere
         os.chdir(blueprint.folder)
-    with explained("__main__"):
+    with explaining_import_errors("__main__"):
         if blueprint.script is not None:
             _import_script(blueprint.script)
         worker = _worker(blueprint)
@@ -107,7 +107,7 @@ def _add_handler(worker: Worker, task_type: str, handler: HandlerReference) -> N
 
 
 def _hooks(kind: str, wanted: list[Reference], present: list[Hook]) -> Iterator[Hook]:
-    """Yield the worker's hooks in its order: those that the import has registered, and the rest."""
+    """Yield the hooks in the worker's order. Reuse registered hooks, and import the rest."""
     present = present.copy()
     for reference in wanted:
         hook = next((each for each in present if name_of(each) == reference.name), None)

@@ -9,36 +9,27 @@ import traceback
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from buquet.clock import Clock, SystemClock
+from buquet.clock import SystemClock
 from buquet.worker.execute.tracebacks import is_installed
 
 logger = logging.getLogger(__name__)
 
-LOOK_EVERY = 0.5
-"""Seconds between two checks of the files: there are a few hundred of them at most."""
+POLL_SECONDS = 0.5
+"""The time between two checks of the source files, of which there are a few hundred at most."""
 
 
 class SourceWatcher:
-    """Calls a function once, when the source of an imported module changes.
+    """Calls `on_change` once, in its own thread, when the source of an imported module changes.
 
-    Args:
-        on_change: is called in the watching thread.
-        more: files to look at besides, such as those of a module that can't be imported.
-        clock: the time.
+    `more` adds other files to watch, such as those of a module that failed to import.
     """
 
-    def __init__(
-        self,
-        on_change: Callable[[], None],
-        *,
-        more: Iterable[Path] = (),
-        clock: Clock | None = None,
-    ) -> None:
+    def __init__(self, on_change: Callable[[], None], *, more: Iterable[Path] = ()) -> None:
         self.changed: Path | None = None
         self._on_change = on_change
         self._more = tuple(more)
         self._seen = {path: _stamp(path) for path in self._files()}
-        self._stop = (clock or SystemClock()).event()
+        self._stop = SystemClock().event()
         self._thread = threading.Thread(target=self._run, name="buquet-reload", daemon=True)
 
     def __enter__(self) -> SourceWatcher:
@@ -52,7 +43,7 @@ class SourceWatcher:
         """Wait until something has changed."""
         self._thread.join()
 
-    def look(self) -> Path | None:
+    def find_change(self) -> Path | None:
         """Return a file that has changed since it was first seen."""
         for path in self._files():
             stamp = _stamp(path)
@@ -61,8 +52,8 @@ class SourceWatcher:
         return None
 
     def _run(self) -> None:
-        while self.changed is None and not self._stop.wait(LOOK_EVERY):
-            self.changed = self.look()
+        while self.changed is None and not self._stop.wait(POLL_SECONDS):
+            self.changed = self.find_change()
         if self.changed is not None:
             logger.info("%s has changed.", self.changed.name)
             self._on_change()
@@ -77,7 +68,7 @@ def sources() -> set[Path]:
     return {Path(name) for name in names if name and not is_installed(name)}
 
 
-def culprits(error: BaseException) -> set[Path]:
+def files_in_traceback(error: BaseException) -> set[Path]:
     """Return the files that were involved in an error: any of them may need a fix."""
     found: set[Path] = set()
     cause: BaseException | None = error

@@ -22,7 +22,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from buquet.clock import Clock, Event, SystemClock
-from buquet.process.exits import TIDY_SECONDS, last_resort
+from buquet.process.exits import CLEANUP_SECONDS, exit_deadline
 from buquet.process.lifeline import NOW, Lifeline
 from buquet.worker.signals import answering
 
@@ -46,10 +46,7 @@ WAKE = getattr(signal, "SIGURG", signal.SIGTERM)
 class StopRequests:
     """Counts the requests to stop this process: 1 gracefully, 2 at once, 3 now.
 
-    Args:
-        act: called with each new count, in a thread of its own: one call that hangs keeps none of
-            those that follow.
-        clock: the local clock.
+    `act` is called with each new count in its own thread, so a call that hangs blocks no later one.
     """
 
     def __init__(self, act: Callable[[int], None], clock: Clock | None = None) -> None:
@@ -94,14 +91,13 @@ class StopRequests:
 
 
 @contextmanager
-def hearing(requests: StopRequests, on_main: Callable[[], None] = lambda: None) -> Iterator[None]:
-    """Handle the signals that ask a process to stop. Call it on the main thread only.
+def handling_signals(
+    requests: StopRequests, on_main: Callable[[], None] = lambda: None
+) -> Iterator[None]:
+    """Count stop signals in `requests`. Call this on the main thread only.
 
-    One that is ignored, such as SIGHUP under `nohup`, stays so.
-
-    Args:
-        requests: is told of each.
-        on_main: called on the main thread after each of them, and after `WAKE`.
+    An ignored signal, such as SIGHUP under `nohup`, stays ignored. `on_main` is called on the
+    main thread after each stop signal, and after `WAKE`.
     """
 
     def on_signal(number: int, frame: Any) -> None:  # noqa: ARG001 -- as signal wants it
@@ -126,20 +122,18 @@ def hearing(requests: StopRequests, on_main: Callable[[], None] = lambda: None) 
 
 
 @contextmanager
-def until_told_to_stop(clock: Clock, code: int) -> Iterator[Event]:
-    """Yield an event that a signal sets, for work that can stop between two steps.
+def stop_on_signal(clock: Clock, code: int) -> Iterator[Event]:
+    """Yield an event that a stop signal sets, for work that can stop between two steps.
 
-    Args:
-        clock: makes the event.
-        code: the exit code if the step does not end in time, or at a second signal.
+    If the step does not end in time, or at a second signal, the process exits with `code`.
     """
     stop = clock.event()
 
     def on_request(count: int) -> None:
-        last_resort.within(TIDY_SECONDS if count == GRACEFULLY else 0, code)
+        exit_deadline.exit_within(CLEANUP_SECONDS if count == GRACEFULLY else 0, code)
         stop.set()
 
-    with hearing(StopRequests(on_request)):
+    with handling_signals(StopRequests(on_request)):
         yield stop
 
 

@@ -34,7 +34,7 @@ STORE_OF_TEST = "BUQUET_STORE_OF_TEST"
 
 @define(eq=False)
 class Sandbox:
-    """What lasts for one test."""
+    """The state that lasts for one test."""
 
     queue: Queue | None = None
     """The fixture `buquet_queue`, if the test uses it."""
@@ -42,9 +42,9 @@ class Sandbox:
     cleanups: ExitStack = field(factory=ExitStack)
 
 
-_of_pytest: list[Sandbox] = []
-_of_unittest: WeakKeyDictionary[object, Sandbox] = WeakKeyDictionary()
-_used: WeakSet[MemoryStore] = WeakSet()
+_pytest_sandboxes: list[Sandbox] = []
+_unittest_sandboxes: WeakKeyDictionary[object, Sandbox] = WeakKeyDictionary()
+_memory_stores: WeakSet[MemoryStore] = WeakSet()
 """The sites' stores in memory, which are emptied between tests."""
 _lock = threading.RLock()
 
@@ -70,21 +70,21 @@ class Redirect:
         if not isinstance(queue.store, MemoryStore):
             return sandbox.queue or queue
         with _lock:
-            _used.add(queue.store)
+            _memory_stores.add(queue.store)
         return queue if queue.immediate else sandbox.queue or queue
 
 
 @contextmanager
 def one_test(queue: Queue | None = None) -> Iterator[None]:
-    """Mark the duration of a pytest test, or of the queue that it asks for."""
-    if not _of_pytest:
+    """Mark the duration of a pytest test, or of its `buquet_queue` fixture."""
+    if not _pytest_sandboxes:
         _empty_stores()
-    _of_pytest.append(evolve(_current() or Sandbox(), queue=queue))
+    _pytest_sandboxes.append(evolve(_current() or Sandbox(), queue=queue))
     try:
         yield
     finally:
-        ended = _of_pytest.pop()
-        if not _of_pytest:
+        ended = _pytest_sandboxes.pop()
+        if not _pytest_sandboxes:
             ended.cleanups.close()
 
 
@@ -96,7 +96,7 @@ def after_test(cleanup: Callable[[], object]) -> bool:
 
 
 def is_importing() -> bool:
-    """Return whether this thread is importing a module, as the first test that needs it does."""
+    """Return whether this thread is importing a module, which a test may be the first to do."""
     frame = inspect.currentframe()
     while frame is not None and not _module(frame).startswith(_RUNNERS):
         if frame.f_code.co_name == "<module>" and _module(frame) != "__main__":
@@ -118,11 +118,7 @@ def confined_to(queue: Queue) -> Iterator[None]:
 
 
 def require_store_of_test(queue: Queue, advice: str) -> None:
-    """Keep a process that a test has started from serving another store, such as the real one.
-
-    Raises:
-        ConfigurationError: if the queue is not the test's.
-    """
+    """Raise `ConfigurationError` if a process started by a test would serve another store."""
     meant, url = os.environ.get(STORE_OF_TEST), url_of(queue.store)
     if meant and (meant != url or meant == "memory:") and not is_test_run():
         own = "a separate queue in memory" if url == "memory:" else url
@@ -146,7 +142,9 @@ def worker_per_test(immediate: Immediate, make: Callable[[], Join]) -> Join:
 
 def is_test_run() -> bool:
     """Return whether pytest, unittest or `manage.py test` is running, even between tests."""
-    return bool(_of_pytest) or any(_module(each).startswith(_RUNNERS) for each in _main_stack())
+    return bool(_pytest_sandboxes) or any(
+        _module(each).startswith(_RUNNERS) for each in _main_stack()
+    )
 
 
 def in_memory(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -164,14 +162,14 @@ def copy_hooks(source: Queue, target: Queue) -> None:
 
 
 def add_missing(hooks: Iterable[Hook], target: list[Any]) -> None:
-    """Put the hooks that a list lacks before its own, which were registered later."""
+    """Prepend the hooks that `target` lacks. Its own hooks were registered later."""
     known = list(map(inspect.unwrap, target))  # middleware is wrapped anew for each queue
     target[:0] = [each for each in hooks if inspect.unwrap(each) not in known]
 
 
 def _current() -> Sandbox | None:
-    if _of_pytest:
-        return _of_pytest[-1]
+    if _pytest_sandboxes:
+        return _pytest_sandboxes[-1]
     for frame in _main_stack():
         if _module(frame) == "unittest.case" and frame.f_code.co_name in ("run", "debug"):
             return _sandbox_of(frame.f_locals["self"])
@@ -181,18 +179,18 @@ def _current() -> Sandbox | None:
 def _sandbox_of(test: Any) -> Sandbox:
     """Return the sandbox of a unittest test, which begins when it first asks for a queue."""
     with _lock:
-        if test not in _of_unittest:
-            _of_unittest[test] = Sandbox()
+        if test not in _unittest_sandboxes:
+            _unittest_sandboxes[test] = Sandbox()
             _empty_stores()
-            test.addCleanup(_of_unittest[test].cleanups.close)
+            test.addCleanup(_unittest_sandboxes[test].cleanups.close)
             test.addCleanup(_empty_stores)  # the next test may drain before it asks
-        return _of_unittest[test]
+        return _unittest_sandboxes[test]
 
 
 def _empty_stores() -> None:
-    """Empty them in place, so that the workers and hooks of a test class stay attached."""
+    """Empty the stores in place, so that the workers and hooks of a test class stay attached."""
     with _lock:
-        for store in _used:
+        for store in _memory_stores:
             while page := store.list(""):
                 store.delete(each.key for each in page)
 

@@ -10,10 +10,10 @@ from attrs import evolve
 from rich.cells import cell_len
 from rich.text import Text
 
-from buquet.cli.options import QueueNames, listed
+from buquet.cli.options import QueueNames, split_names
 from buquet.cli.output import show
-from buquet.cli.output.tables import cell, fitting, squeezed
-from buquet.cli.selection import select, warn_of_unknown
+from buquet.cli.output.tables import cell, truncate, truncate_middle
+from buquet.cli.selection import select, warn_about_unknown_queues
 from buquet.cli.session import Session
 from buquet.client.query.counts import Counts, total
 from buquet.client.query.stats import Stats, late_in
@@ -22,7 +22,7 @@ from buquet.core import texts
 from buquet.core.backlog import Backlog
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import TaskStatus
-from buquet.core.records import EVERYTHING, QUEUE
+from buquet.core.records import EVERYTHING, QUEUE, WorkerRecord
 from buquet.core.times import json_values
 
 _ENDED = sorted(INDEXED_STATUSES)
@@ -50,14 +50,20 @@ def stats(session: Session, *, queue_name: QueueNames = None) -> None:
 
 def count(session: Session, queue: Queue, queue_name: list[str] | None) -> Stats:
     """Count all tasks, or those of some named queues."""
-    wanted = select(session, queue, {"queue_name": listed(queue_name)})
+    wanted = select(session, queue, {"queue_name": split_names(queue_name)})
     found = queue.inspector.stats(queue.workers(), wanted.queues, is_quick=False)
-    warn_of_unknown(wanted)
+    warn_about_unknown_queues(wanted)
     return found
 
 
+def live_workers(queue: Queue) -> list[WorkerRecord]:
+    """Return the workers whose leases have not lapsed."""
+    now = queue.now()
+    return [each for each in queue.workers() if not each.is_lapsed_at(now)]
+
+
 def backlog_as_json(found: Mapping[str, Backlog], *but: str) -> dict[str, Any]:
-    """Return backlogs by task type as JSON values, without the fields named."""
+    """Return backlogs by task type as JSON values, without the fields in `but`."""
     return {name: json_values(each, "task_type", *but) for name, each in sorted(found.items())}
 
 
@@ -127,7 +133,7 @@ def unserved(found: Stats, width: int = 200) -> str:
 
 
 def note_pauses(paused: Collection[str]) -> None:
-    """Say on stderr what is paused, if anything is: it explains why tasks wait."""
+    """Note any pauses on stderr, since they explain why tasks wait."""
     if paused:
         what = "everything" if EVERYTHING in paused else ", ".join(map(texts.clean, paused))
         only = "" if EVERYTHING in paused or len(paused) > 1 else f" {what}"
@@ -161,7 +167,7 @@ def _numbers(found: Stats) -> Iterator[tuple[str, str, int]]:
 
 
 def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
-    """Return the lines of a table.
+    """Yield the lines of the table of counts.
 
     To make it fit, it leaves out empty columns, then cuts the modules of long names, and last
     gives them a line of their own.
@@ -180,17 +186,17 @@ def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
         # Functions of different modules may have one name.
         fits = name == row[0] or (name and short.count(name) == 1)
         if not fits:
-            yield Text(squeezed(row[0], width), "bold" if is_bold else "")
+            yield Text(truncate_middle(row[0], width), "bold" if is_bold else "")
         line = Text(cell(name if fits else "", first), "bold" if is_bold else "")
         for text, each, style in zip(row[1:], widths, _NUMBER_STYLES, strict=True):
             if each:
                 line.append(f"  {text:>{each}}", "" if row is rows[0] else style)
         yield line
-    yield from _marks(found)
+    yield from _footnotes(found)
 
 
 def _widths(rows: Sequence[tuple[str, ...]], width: int) -> tuple[int, list[int]]:
-    """Return the width of the names, and those of the other columns: 0 for one to leave out."""
+    """Return the widths of the name column and of the other columns; 0 hides a column."""
     longest, *widths = (max(map(cell_len, column)) for column in zip(*rows, strict=True))
 
     def room() -> int:
@@ -219,10 +225,10 @@ def _shortened(name: str, width: int) -> str:
     if cell_len(name) <= width:
         return name
     function = cell_len(name.rpartition(".")[2])
-    return squeezed(name, width) if function + len("  ..") <= width else ""
+    return truncate_middle(name, width) if function + len("  ..") <= width else ""
 
 
-def _marks(found: Stats) -> Iterator[Text]:
+def _footnotes(found: Stats) -> Iterator[Text]:
     if any(each.unfinished.waiting for each in found.by_name):
         yield Text("WAIT: for dependencies.", "dim")
     if found.is_estimate or found.sampled:
@@ -236,10 +242,10 @@ def limit_lines(found: Stats, width: int) -> Iterator[Text]:
     for each in found.limits:
         ready = f"{found.marked(each.ready, TaskStatus.PENDING)} ready"
         state = texts.clean(", ".join(filter(None, (each.terms, ready))))
-        label = squeezed(texts.clean(f"Limit {each.label}"), width - len(state) - 2)
+        label = truncate_middle(texts.clean(f"Limit {each.label}"), width - len(state) - 2)
         yield Text.assemble((f"{label}: ", "bold"), state)
         if holders := ", ".join(f"{name} ({slots})" for name, slots in each.holders.items()):
-            yield Text(fitting(f"  held by {texts.clean(holders)}", width), "dim")
+            yield Text(truncate(f"  held by {texts.clean(holders)}", width), "dim")
     if found.other_limits:
         yield Text(f"and {texts.count(found.other_limits, 'more limit')}", "dim")
 

@@ -19,8 +19,8 @@ from buquet.process import exporter, stdout
 from buquet.process.exits import DONE
 from buquet.process.logs import log_to_stderr
 from buquet.process.service import LOOPBACK
-from buquet.process.stopping import until_told_to_stop
-from buquet.sweeper import Sweeper, SweepReport
+from buquet.process.stopping import stop_on_signal
+from buquet.sweeper import Sweeper
 
 logger = logging.getLogger("buquet.cli.commands.sweep")  # users filter their logs by this name
 
@@ -47,9 +47,9 @@ def sweeper(
         raise typer.BadParameter("--interval must be at least one second")
     level = logging.WARNING if session.quiet else logging.INFO
     with (
-        stdout.for_json_alone(session.as_json),
+        stdout.reserved_for_json(session.as_json),
         session.queue_with_hooks(target) as queue,
-        until_told_to_stop(queue.store.clock, DONE) as stop,  # even in the middle of a sweep
+        stop_on_signal(queue.store.clock, DONE) as stop,  # even in the middle of a sweep
     ):
         log_to_stderr(debug=session.debug, level=level, log_format=log_format)
         exporter.serve(metrics_port, metrics_host)
@@ -58,13 +58,10 @@ def sweeper(
         logger.info("Sweeping every %s.", format_duration(span))
         site = session.site
         with site.relaying() if site and site.queue is queue else nullcontext():
-            _log_backlog(sweeping.sweep_once(ahead=3 * span))
+            backlog = sweeping.sweep_once(ahead=3 * span).backlog
+            ready = sum(each.ready for each in backlog.values())
+            logger.info("%s ready.", texts.count(ready, "task"))
             sweeping.run(stop, interval=span)
     logger.info("The sweeper has stopped.")
     if session.as_json:
         show.say_json(dict(events))
-
-
-def _log_backlog(report: SweepReport) -> None:
-    ready = sum(backlog.ready for backlog in report.backlog.values())
-    logger.info("%s ready.", texts.count(ready, "task"))

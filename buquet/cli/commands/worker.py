@@ -16,8 +16,8 @@ from buquet.cli.options import (
     MetricsPort,
     WorkerTarget,
     duration,
-    listed,
-    whole,
+    integer,
+    split_names,
 )
 from buquet.cli.session import Session
 from buquet.cli.settings import settings_of
@@ -26,27 +26,27 @@ from buquet.process.loading import require_current_folder
 from buquet.process.service import LOOPBACK, Overrides
 from buquet.worker.settings import GRACE, LEASE, POLL_MAX, THREADS
 
-MOST_PROCESSES = 256
+MAX_PROCESSES = 256
 
 RELOAD_GRACE = timedelta(seconds=1)
-"""The grace period when the source has changed: its author is waiting."""
+"""The grace period with `--reload`. It is short, because a developer is waiting."""
 
 
 def _default(value: int | timedelta) -> str:
-    """Return the note for an option's help that names its default."""
+    """Return the "[default: …]" suffix of a help text."""
     shown = format_duration(value) if isinstance(value, timedelta) else value
     return f"  [default: {shown}]"
 
 
 @frozen(kw_only=True)
 class WorkerOptions:
-    """The options of the command. One that is None leaves the setting to the `Worker`."""
+    """The options of `buquet worker`. None keeps the `Worker`'s own setting."""
 
     target: WorkerTarget = None
     threads: Annotated[
         int | None,
         typer.Option(
-            parser=whole(1, 1000),
+            parser=integer(1, 1000),
             metavar="N",
             help=f"How many tasks run at a time.{_default(THREADS)}",
         ),
@@ -54,7 +54,7 @@ class WorkerOptions:
     processes: Annotated[
         int | None,
         typer.Option(
-            parser=whole(1, MOST_PROCESSES),
+            parser=integer(1, MAX_PROCESSES),
             metavar="N",
             help="Run N processes, and replace those that die.",
         ),
@@ -90,7 +90,9 @@ class WorkerOptions:
     max_tasks: Annotated[
         int | None,
         typer.Option(
-            parser=whole(1, 10**9), metavar="N", help="Exit after about N tasks.  [default: never]"
+            parser=integer(1, 10**9),
+            metavar="N",
+            help="Exit after about N tasks.  [default: never]",
         ),
     ] = None
     no_check: Annotated[
@@ -117,7 +119,7 @@ class WorkerOptions:
         return self.processes is not None or self.reload
 
     def settings(self) -> Overrides:
-        """Return the settings of the `Worker` to replace."""
+        """Return the `Worker` settings that the options override."""
         reload_grace = RELOAD_GRACE if self.reload else None
         every = {
             "threads": self.threads,
@@ -135,11 +137,7 @@ class WorkerOptions:
         return cast(Overrides, {name: value for name, value in every.items() if value is not None})
 
     def service(self, session: Session) -> process.Service:
-        """Return what to run.
-
-        Raises:
-            BadParameter: if options contradict each other, or the health file can't be written.
-        """
+        """Validate the options, and return them as a `Service`."""
         if self.burst and self.reload:
             raise typer.BadParameter("--burst and --reload can't be combined: use one")
         target, settings = session.worker(self.target), self.settings()
@@ -184,7 +182,7 @@ def _health_file(given: Path) -> Path:
     return path
 
 
-def _names(given: list[str] | None, demand: str) -> tuple[str, ...] | None:
-    if (names := listed(given)) == ():
-        raise typer.BadParameter(demand)
+def _names(given: list[str] | None, error: str) -> tuple[str, ...] | None:
+    if (names := split_names(given)) == ():
+        raise typer.BadParameter(error)
     return names

@@ -30,8 +30,8 @@ def report_new(session: Session, tasks: Sequence[Task], queue: Queue) -> None:
 
 
 @contextmanager
-def named_if_output_is_lost(ids: Sequence[str], done: str) -> Iterator[None]:
-    """If stdout can't be written, name the tasks on stderr, since they have been changed."""
+def ids_to_stderr_on_failure(ids: Sequence[str], done: str) -> Iterator[None]:
+    """If stdout can't be written, list the changed tasks on stderr instead."""
     try:
         yield
         stdout.flush()
@@ -47,23 +47,20 @@ def named_if_output_is_lost(ids: Sequence[str], done: str) -> Iterator[None]:
         raise typer.Exit(code) from None
 
 
-def code_of_many(errors: Collection[BuquetError], *, is_all: bool = False) -> int:
-    """Report why tasks were skipped. Return the exit code.
+def report_errors(errors: Collection[BuquetError], *, is_all: bool = False) -> int:
+    """Print the error of each skipped task, and return the exit code.
 
-    Args:
-        errors: one for each such task.
-        is_all: whether there are no other tasks. A lone error is raised then: its exit code says
-            more.
+    `is_all` says that no task succeeded. A single error is then raised, for its own exit code.
     """
     if is_all and len(errors) == 1:
         raise next(iter(errors))
     for error in errors:
-        show.error(f"{texts.clean(error)}")
-    of_store = error_of_store(errors)
-    return code_of(of_store) if of_store else FAILED if errors else DONE
+        show.error(texts.clean(error))
+    store_error = first_store_error(errors)
+    return code_of(store_error) if store_error else FAILED if errors else DONE
 
 
-def error_of_store(errors: Iterable[BuquetError]) -> StoreError | None:
+def first_store_error(errors: Iterable[BuquetError]) -> StoreError | None:
     """Return the first error that means that the store can't be used, if any."""
-    of_store = (each for each in errors if isinstance(each, StoreError))
-    return next((each for each in of_store if not isinstance(each, Contention)), None)
+    store_error = (each for each in errors if isinstance(each, StoreError))
+    return next((each for each in store_error if not isinstance(each, Contention)), None)

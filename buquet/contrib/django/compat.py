@@ -29,25 +29,26 @@ else:
 _PACKAGES = [name for name in ("django.tasks", "django_tasks") if find_spec(name)]
 
 
-def _of_each(module: str, *names: str) -> tuple[Any, ...]:
-    """Return what the packages have under any of these names, which differ between versions."""
+def _from_each_package(module: str, *names: str) -> tuple[Any, ...]:
+    """Return the objects of these names from both packages. Names differ between versions."""
     modules = (f"{package}.{module}" for package in _PACKAGES)
     found = (vars(import_module(each)) for each in modules if find_spec(each))
     return tuple(dict.fromkeys(each[name] for each in found for name in names if name in each))
 
 
 def _error(*names: str) -> Any:
-    kinds = _of_each("exceptions", *names)
+    kinds = _from_each_package("exceptions", *names)
     return kinds[0] if len(kinds) == 1 else type(names[0], kinds, {"__module__": __name__})
 
 
-TASK_CLASSES = _of_each("base", "Task")
+TASK_CLASSES = _from_each_package("base", "Task")
 InvalidTask = _error("InvalidTask", "InvalidTaskError")
 TaskResultDoesNotExist = _error("TaskResultDoesNotExist")
 TaskResultMismatch = _error("TaskResultMismatch")
 
 _SIGNALS = {
-    name: _of_each("signals", name) for name in ("task_enqueued", "task_started", "task_finished")
+    name: _from_each_package("signals", name)
+    for name in ("task_enqueued", "task_started", "task_finished")
 }
 
 
@@ -59,7 +60,7 @@ def send(name: str, result: TaskResult, sender: type | None = None) -> None:
 
 @contextmanager
 def raised_as(kind: type[Exception]) -> Iterator[None]:
-    """Turn an error of Django's own code into the one that both packages' users can catch."""
+    """Re-raise one package's error as `kind`, which the users of both packages can catch."""
     try:
         yield
     except Exception as error:

@@ -1,4 +1,4 @@
-"""Looks after the database connections of a worker's threads."""
+"""Manages the database connections of a worker's threads."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _savepoints = count()
 
 @contextmanager
 def usable_connections() -> Iterator[None]:
-    """Within this block, make this thread use only database connections that still work.
+    """Give a block working database connections, as Django does for a request.
 
-    A connection belongs to a thread, and those of a worker live for long. Django looks after them
-    before and after a request, and there is none here. One that is in a transaction already stays
-    open: that is the one of a test around it. The log of queries that `DEBUG` keeps starts empty.
+    Connections belong to threads, and a worker's threads are long-lived. A connection that is
+    already in a transaction stays open, since it belongs to a surrounding test. The query log
+    that `DEBUG` keeps starts empty.
     """
     in_use = {each.alias for each in _opened() if each.in_atomic_block}
     for each in _opened():
@@ -41,8 +41,8 @@ def usable_connections() -> Iterator[None]:
     finally:
         for each in _opened():
             if each.alias not in in_use:
-                _leave(each)
-                _kept()[each.alias] = each
+                _release(each)
+                _thread_connections()[each.alias] = each
 
 
 @contextmanager
@@ -95,7 +95,7 @@ def warn_of_small_pools(threads: int) -> None:
 
 
 def _pool_size(database: Mapping[str, Any]) -> int | None:
-    """Return the most connections that a pool holds, by the defaults of its driver."""
+    """Return the maximum size of a database's connection pool, given its driver's defaults."""
     if not (pool := database.get("OPTIONS", {}).get("pool")):
         return None
     options: Mapping[str, int] = pool if isinstance(pool, Mapping) else {}
@@ -115,8 +115,8 @@ def _renew(connection: Any) -> None:
         connection.close()
 
 
-def _leave(connection: Any) -> None:
-    """Close a connection that failed, or has reached its age; free it of any transaction."""
+def _release(connection: Any) -> None:
+    """Close a connection that has failed, is too old, or is stuck in a transaction."""
     if connection.in_atomic_block:  # a timeout has struck on the way into `atomic`
         connection.close()
         del connections[connection.alias]
@@ -124,17 +124,17 @@ def _leave(connection: Any) -> None:
         connection.close_if_unusable_or_obsolete()
 
 
-def _kept() -> dict[str, Any]:
+def _thread_connections() -> dict[str, Any]:
     """Return the connections to close when this thread ends, by alias."""
     if not hasattr(_thread, "kept"):
-        _thread.kept, _thread.life = {}, _Life()
+        _thread.kept, _thread.life = {}, _ThreadSentinel()
         finalize(_thread.life, _close, _thread.kept, os.getpid()).atexit = False
     kept: dict[str, Any] = _thread.kept
     return kept
 
 
-class _Life:
-    """Is freed when its thread ends."""
+class _ThreadSentinel:
+    """A thread-local object, whose finalizer runs when its thread ends."""
 
 
 def _close(kept: dict[str, Any], pid: int) -> None:

@@ -1,4 +1,4 @@
-"""Handlers for `django.tasks`: one per queue name, which hands each function to one of its own."""
+"""Handlers for `django.tasks`: one per queue name, which delegates to one per function."""
 
 from __future__ import annotations
 
@@ -15,12 +15,7 @@ from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
 from django.core.signals import setting_changed
 
-from buquet.contrib.django.compat import (
-    InvalidTask,
-    Task,
-    TaskContext,
-    send,
-)
+from buquet.contrib.django.compat import InvalidTask, Task, TaskContext, send
 from buquet.contrib.django.functions import find
 from buquet.contrib.django.parameters import DjangoParameters
 from buquet.contrib.django.queues import PREFIX, queue_handlers, site_hooks
@@ -31,14 +26,14 @@ from buquet.handlers import resolve
 from buquet.handlers.handler import TIMEOUT_SECONDS, Handler, submit_options
 from buquet.worker import TaskContext as Attempt
 
-MOMENT = 0.5
-"""How many seconds a coroutine has beyond its timeout, for the worker to note that time is up."""
+TIMEOUT_MARGIN = 0.5
+"""Extra seconds before a coroutine is cancelled, so that the worker notices the timeout first."""
 
-UNKNOWN = (ImportError, ImproperlyConfigured, InvalidTask, SuspiciousOperation)
-"""What `task_of` raises for a function, backend or queue name that this code does not have."""
+LOOKUP_ERRORS = (ImportError, ImproperlyConfigured, InvalidTask, SuspiciousOperation)
+"""The errors of `task_of` for an unknown function, backend or queue name."""
 
 cancels: ContextVar[set[Callable[[], object]]] = ContextVar("cancels")
-"""Cancel the coroutines that the current worker is running, from any thread."""
+"""Thread-safe callbacks that cancel the current worker's running coroutines."""
 
 _handlers: dict[str, tuple[Task, Handler]] = {}
 _limited: dict[str, str] = {}
@@ -60,7 +55,7 @@ class BuquetContext(TaskContext):  # type: ignore[misc]  # Django has no types
 
 
 def handler_of_queue(name: str) -> Handler:
-    """Return the handler of a queue name, which the site's queues know from then on.
+    """Return the handler of a queue name, and register it with the site's queues.
 
     Raises:
         InvalidOptions: if the name can't be part of a task type.
@@ -129,14 +124,14 @@ def _run(input: Any, context: Attempt) -> Any:  # noqa: ARG001 -- the result has
         handler = handler_named(task.module_path)
         usual = handler.timeout_seconds if handler else TIMEOUT_SECONDS
         limit = context.task.timeout_seconds or usual
-        call = partial(async_to_sync(_within), limit + MOMENT, call)
+        call = partial(async_to_sync(_await_with_timeout), limit + TIMEOUT_MARGIN, call)
     return call()
 
 
 def _task_to_run(stored: StoredTask) -> Task:
     try:
         return task_of(stored)
-    except UNKNOWN as error:
+    except LOOKUP_ERRORS as error:
         if not is_django_task(stored):
             raise
         raise HandlerOutdated(
@@ -144,8 +139,8 @@ def _task_to_run(stored: StoredTask) -> Task:
         ) from error
 
 
-async def _within(seconds: float, call: Callable[[], Awaitable[Any]]) -> Any:
-    """Await a coroutine for so long at the most. No exception in its thread would reach it."""
+async def _await_with_timeout(seconds: float, call: Callable[[], Awaitable[Any]]) -> Any:
+    """Await a call with a timeout. The watchdog's exception would not reach a coroutine."""
     task: Any = asyncio.current_task()
     cancel = partial(asyncio.get_running_loop().call_soon_threadsafe, task.cancel)
     cancels.get().add(cancel)

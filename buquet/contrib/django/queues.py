@@ -27,41 +27,41 @@ from buquet.store.location import open_store, url_of
 from buquet.testing import sandbox
 
 DEFAULT_FILE = "queue.db"
-"""Where the tasks are unless a setting says otherwise: a file in `BASE_DIR`."""
+"""The default store: a file of this name in `BASE_DIR`."""
 
 DEFAULT = "default"
-"""The backend in `TASKS` that is meant unless another is named."""
+"""The alias of the default backend in `TASKS`."""
 
 PREFIX = DJANGO
-"""What the type of a task of `django.tasks` begins with; the name of its queue follows."""
+"""The prefix of the task types of `django.tasks`. The queue name follows it."""
 
 queue_opened = Signal()
 """Sent with each new `queue`."""
 
 queue_handlers: dict[str, Handler] = {}
-"""The handlers of the queue names that this process has met, by task type."""
+"""The handlers of the queue names seen so far, by task type."""
 
 site_hooks = TaskHooks()
-"""Those of `tasks`, which cover the functions of `django.tasks` too."""
+"""The hooks of `tasks`, which also cover the functions of `django.tasks`."""
 
 redirect = sandbox.Redirect()
 
-_announced: WeakSet[Queue] = WeakSet()
+_prepared: WeakSet[Queue] = WeakSet()
 _opened: list[tuple[dict[str, Any], Queue]] = []
 _stand_ins: dict[Queue, Queue] = {}
-"""What tests use in place of the real queues."""
+"""The in-memory queue that replaces each real queue in tests."""
 _aliases: WeakKeyDictionary[Queue, set[str]] = WeakKeyDictionary()
 """The backends that each queue has served, by `_first_alias`."""
-_lasting: dict[tuple[str, str], list[Hook]] = {}
-"""What the site has registered on its queues, by backend and kind. The queues of tests get it."""
+_site_wide_hooks: dict[tuple[str, str], list[Hook]] = {}
+"""The hooks registered outside tests, by backend and kind. Queues in tests inherit them."""
 _overrides = 0
 """How many overrides of the settings that name stores are in force."""
 _lock = threading.RLock()
 renew_lock_after_fork(sys.modules[__name__], threading.RLock)
 
 
-class _Registered(list[Any]):
-    """A queue's hooks of one kind. The site's outlast the queue, and a test's end with the test."""
+class _HookList(list[Any]):
+    """A queue's hooks of one kind. Site-wide hooks outlast the queue; a test's hooks don't."""
 
     def __init__(self, hooks: Iterable[Hook], kind: str, aliases: set[str]) -> None:
         super().__init__(hooks)
@@ -73,7 +73,7 @@ class _Registered(list[Any]):
             sandbox.after_test(partial(self._discard, hook)) or _overrides
         ):
             for alias in tuple(self._aliases):
-                _lasting.setdefault((alias, self._kind), []).append(hook)
+                _site_wide_hooks.setdefault((alias, self._kind), []).append(hook)
 
     def _discard(self, hook: Hook) -> None:
         with suppress(ValueError):
@@ -95,8 +95,8 @@ def open_queue(options: Mapping[str, Any], alias: str = DEFAULT) -> Queue:
             queue = _stand_in(queue, options)
         queue = redirect.instead_of(queue)
         _share_hooks(queue, _first_alias(alias), is_test_run=is_test_run)
-        if queue not in _announced:
-            _announced.add(queue)
+        if queue not in _prepared:
+            _prepared.add(queue)
             queue.intake.handlers.maps.append(queue_handlers)
             queue_opened.send(None, queue=queue)
     return queue
@@ -105,16 +105,18 @@ def open_queue(options: Mapping[str, Any], alias: str = DEFAULT) -> Queue:
 def _share_hooks(queue: Queue, alias: str, *, is_test_run: bool) -> None:
     if queue not in _aliases:
         aliases = _aliases[queue] = set()
-        queue.hooks.expired = _Registered(queue.hooks.expired, "expired", aliases)
-        queue.intake.middleware = _Registered(queue.intake.middleware, "middleware", aliases)
+        queue.hooks.expired = _HookList(queue.hooks.expired, "expired", aliases)
+        queue.intake.middleware = _HookList(queue.intake.middleware, "middleware", aliases)
     _aliases[queue].add(alias)
     if is_test_run:
-        sandbox.add_missing(_lasting.get((alias, "expired"), ()), queue.hooks.expired)
-        sandbox.add_missing(_lasting.get((alias, "middleware"), ()), queue.intake.middleware)
+        sandbox.add_missing(_site_wide_hooks.get((alias, "expired"), ()), queue.hooks.expired)
+        sandbox.add_missing(
+            _site_wide_hooks.get((alias, "middleware"), ()), queue.intake.middleware
+        )
 
 
 def _first_alias(alias: str) -> str:
-    """Return the first backend in the site's real settings that has the store of this one."""
+    """Return the first backend in the site's real settings that shares this alias's store."""
     places = _real_backends()
     if alias not in places:
         return next(iter(places), alias) if alias == DEFAULT else alias
@@ -122,8 +124,8 @@ def _first_alias(alias: str) -> str:
 
 
 def is_of_site(queue: Queue) -> bool:
-    """Return whether `open_queue` has returned a queue."""
-    return queue in _announced
+    """Return whether a queue came from `open_queue`."""
+    return queue in _prepared
 
 
 def _connect(options: Mapping[str, Any]) -> Queue:
@@ -144,7 +146,7 @@ def configured_backends() -> dict[str, Mapping[str, Any]]:
 
 @cache
 def real_places() -> list[dict[str, Any]]:
-    """Return where the site's stores are. Call it at startup, before a test changes settings."""
+    """Return the locations of the site's stores. Call it before a test changes the settings."""
     places = [{}, *_real_backends().values()]
     return [_default_store(each) | each or {"url": os.environ.get("BUQUET_URL")} for each in places]
 
@@ -170,7 +172,7 @@ def _real_urls() -> set[str]:
 def _is_off_limits(queue: Queue, options: Mapping[str, Any]) -> bool:
     """Return whether a test must not use a queue.
 
-    A suite that leaves Django's database and email as they are means the store that it names too.
+    A suite that uses the real database and email is assumed to want its configured store, too.
     """
     has_test_database = "pytest_django" in sys.modules or hasattr(mail, "outbox")
     is_meant = options.keys() & sandbox.PLACE and not options.get("immediate")
@@ -192,7 +194,7 @@ def _stand_in(real: Queue, options: Mapping[str, Any]) -> Queue:
 
 
 def share_store(one: Queue, other: Queue) -> bool:
-    """Return whether two queues have the same tasks, whatever else they were opened with."""
+    """Return whether two queues use the same store, whatever their other options."""
     place = url_of(one.store)
     return one.store is other.store or (place != "memory:" and place == url_of(other.store))
 
@@ -203,8 +205,8 @@ def _default_store(options: Mapping[str, Any]) -> dict[str, Path]:
     return {} if is_named or base is None else {"path": Path(base) / DEFAULT_FILE}
 
 
-def _forget(*, setting: str, enter: bool = False, **_: Any) -> None:
-    """Open queues anew once a test has changed the settings."""
+def _reset_queues(*, setting: str, enter: bool = False, **_: Any) -> None:
+    """Close and forget all queues when a test changes the settings."""
     global _overrides  # noqa: PLW0603 -- as the settings are
     if setting in ("TASKS", "BASE_DIR"):
         with _lock:
@@ -217,4 +219,4 @@ def _forget(*, setting: str, enter: bool = False, **_: Any) -> None:
             _stand_ins.clear()
 
 
-setting_changed.connect(_forget)
+setting_changed.connect(_reset_queues)

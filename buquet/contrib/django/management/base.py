@@ -1,13 +1,15 @@
-"""What the commands have in common."""
+"""The base class and helpers of the management commands."""
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Mapping
+from argparse import ArgumentTypeError
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
+import typer
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from buquet.client.queue import Queue
@@ -28,7 +30,7 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
     """A command for a queue of this site."""
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the option that all have."""
+        """Add `--backend`."""
         parser.add_argument(
             "--backend",
             default=DEFAULT,
@@ -37,11 +39,7 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
         )
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the command. What goes wrong is told in a line.
-
-        Raises:
-            CommandError: if a setting is wrong, or the store can't be used.
-        """
+        """Run the command. Raise buquet's errors as `CommandError`, which Django prints briefly."""
         self._is_quiet = options.get("verbosity") == 0
         try:
             return super().execute(*args, **options)
@@ -64,19 +62,8 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
             self.say(f"{name}: {number}")
 
 
-def add_queue_name(parser: CommandParser) -> None:
-    """Add the option that selects named queues. A site needs them to make its worker."""
-    parser.add_argument(
-        "--queue-name",
-        type=names,
-        action="extend",
-        metavar="NAME,...",
-        help="Only these named queues. [default: all]",
-    )
-
-
 def export_worker(given: Mapping[str, Any]) -> None:
-    """Tell each process, through the environment, which worker of which site to make."""
+    """Set the environment variables from which worker processes build the site's worker."""
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
     with suppress(ConfigurationError):  # where each backend has a store of its own
         # Else a configuration file, meant for `buquet list` and the like, would name another.
@@ -86,7 +73,7 @@ def export_worker(given: Mapping[str, Any]) -> None:
 
 
 def worker_for_hooks(backend: str) -> Worker | None:
-    """Make the site's worker, whose hooks a sweep calls. A site that has none is still swept."""
+    """Create the site's worker for its hooks, which a sweep calls; None if it has no tasks."""
     for queue_names in (None, [DEFAULT]):  # with `QUEUES: []`, a worker needs a name
         with suppress(ConfigurationError):
             return make_worker(backend, queue_names)
@@ -100,6 +87,18 @@ def relay_before_prune(queue: Queue) -> None:
         Backlog(queue).relay()
 
 
+def for_argparse(parse: Callable[[str], Any]) -> Callable[[str], Any]:
+    """Return a parser that raises the errors that argparse expects."""
+
+    def parse_text(text: str) -> Any:
+        try:
+            return parse(text)
+        except typer.BadParameter as error:
+            raise ArgumentTypeError(error.message) from error
+
+    return parse_text
+
+
 def names(text: str) -> list[str]:
-    """Parse names with commas between them."""
+    """Split a comma-separated list."""
     return [name for each in text.split(",") if (name := each.strip())]

@@ -1,4 +1,4 @@
-"""The rows that commits have left behind: workers and sweeps submit them, `doctor` names them."""
+"""Relays the rows that commits have left in the outbox, and reports stuck rows to `doctor`."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 5.0
 OVERDUE = timedelta(minutes=1)
-MOST_NAMED = 20
-"""How many refused rows of a database `doctor` names."""
+MAX_ROWS_LISTED = 20
+"""How many refused rows `doctor` lists per database."""
 
 
 class Backlog:
-    """The rows for one queue, in all databases."""
+    """The outbox rows for one queue, in all databases."""
 
     def __init__(self, queue: Queue, *, at_a_time: int = rounds.AT_A_TIME) -> None:
         self.stopping = threading.Event()
@@ -53,22 +53,22 @@ class Backlog:
             wanted = Q(error="")
 
     def _with_rows(self) -> list[str]:
-        """Return the databases that have rows. Ask all at once, and leave out those that hang."""
+        """Return the databases that have rows. Query them in parallel, and skip any that hang."""
         answers: dict[str, Callable[[], bool]] = {}
         for database in self._databases:
-            with self._guarding(database):
+            with self._logging_errors(database):
                 # A transaction would show its own rows, which may yet be rolled back.
                 if not connections[database].in_atomic_block:
                     answers[database] = threads.ask(database, partial(_has_rows, database))
         found = []
         for database, answer in answers.items():
-            with self._guarding(database):
+            with self._logging_errors(database):
                 found += [database] if answer() else []
         return found
 
     def _relay(self, database: str, wanted: Q) -> int:
         submitted, relay = 0, Relay(database, lambda submit: threads.start(submit).result)
-        with self._guarding(database):
+        with self._logging_errors(database):
             if table.exists(database):
                 rows = table.rows(database).filter(wanted)
                 rows = rows.exclude(backend__in=self._other_backends())
@@ -80,8 +80,8 @@ class Backlog:
         return submitted
 
     @contextmanager
-    def _guarding(self, database: str) -> Iterator[None]:
-        """Log an error once: it must stop no worker, and no other database."""
+    def _logging_errors(self, database: str) -> Iterator[None]:
+        """Log a database's error once, and swallow it so that other databases are still served."""
         try:
             yield
         except Exception as error:  # noqa: BLE001 -- of any driver
@@ -145,13 +145,13 @@ class SiteWorker(Worker):
             return super().run(burst=burst)
 
     def drain(self, **options: Any) -> RunReport:
-        """Relay, and then run what is due as `Worker.drain` does."""
+        """Relay the outbox, then run the due tasks as `Worker.drain` does."""
         if self.queue.immediate is None:
             Backlog(self.queue, at_a_time=1).relay()  # so that tests see the order of the calls
         return super().drain(**options)
 
     def stop(self, *, at_once: bool = False) -> None:
-        """Relay and claim nothing more: see `Worker.stop`."""
+        """Stop relaying and claiming: see `Worker.stop`."""
         if self._backlog:
             self._backlog.stopping.set()
         super().stop(at_once=at_once)
@@ -177,9 +177,9 @@ def _faults(database: str) -> Iterator[str]:
         return
     rows = table.rows(database).defer("call")
     refused = rows.exclude(error="")
-    for row in refused[:MOST_NAMED]:
+    for row in refused[:MAX_ROWS_LISTED]:
         yield describe_refusal(database, row)
-    if (count := refused.count()) > MOST_NAMED:
+    if (count := refused.count()) > MAX_ROWS_LISTED:
         yield f"In all, {count:,} rows of {table.NAME} in database {database!r} have an error."
     overdue = rows.filter(error="", created_at__lt=timezone.now() - OVERDUE)
     for backend, count in overdue.order_by("backend").values_list("backend").annotate(Count("pk")):
