@@ -25,10 +25,10 @@ WELL_KNOWN = 1.5
 """How precisely, in seconds, the time must be known: a date has whole seconds, and takes time to
 arrive."""
 
-ENOUGH_ANSWERS = 3
+MAX_UNDATED_RESPONSES = 3
 """After this many responses without a date, no more are expected to have one."""
 
-LONGEST_ANSWER = 30.0
+LONGEST_RESPONSE = 30.0
 """A response that took longer, in seconds, does not tell the time. No request may take so long, so
 the process was suspended in between."""
 
@@ -72,7 +72,7 @@ class Clock(Protocol):
         """Sleep."""
 
 
-_SLEEPLESS: int | None = getattr(
+_SUSPEND_AWARE_CLOCK: int | None = getattr(
     time, "CLOCK_MONOTONIC_RAW" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None
 )
 """A monotonic clock that goes on while the machine sleeps."""
@@ -90,7 +90,11 @@ class SystemClock:
 
         On Linux and macOS it includes suspended time, so a commit knows that it took too long.
         """
-        return time.monotonic() if _SLEEPLESS is None else time.clock_gettime(_SLEEPLESS)
+        return (
+            time.monotonic()
+            if _SUSPEND_AWARE_CLOCK is None
+            else time.clock_gettime(_SUSPEND_AWARE_CLOCK)
+        )
 
     def event(self) -> Event:
         """Make an event."""
@@ -135,13 +139,13 @@ class StoreClock:
     def has_answer(self) -> bool:
         """Whether the time is known, or no response will ever tell it."""
         self._notice_jump()
-        return self._is_known or self._undated >= ENOUGH_ANSWERS
+        return self._is_known or self._undated >= MAX_UNDATED_RESPONSES
 
     def observe(self, date: datetime | None, sent: float, received: float) -> None:
         """Learn from one response. After several without a date, the local time is used."""
         if date is None:
             self._undated += 1
-            if self._undated == ENOUGH_ANSWERS and not self._is_known:
+            if self._undated == MAX_UNDATED_RESPONSES and not self._is_known:
                 logger.warning(
                     "The store does not report its time (its responses have no Date header), so "
                     "this machine's clock is used. Keep the clocks of all machines in sync."
@@ -160,7 +164,7 @@ class StoreClock:
                     low, high = both
             self._bounds, self._bounds_at = (low, high), self._local.monotonic()
             self._wall_lead = self._read_wall_lead()
-            self._is_known = self._is_known or high - low <= LONGEST_ANSWER
+            self._is_known = self._is_known or high - low <= LONGEST_RESPONSE
             if self._is_known:
                 self.jumped_at = None
             if high - low <= WELL_KNOWN:

@@ -12,7 +12,7 @@ from buquet.core.model import Revision, Task, TaskStatus
 from buquet.errors import TaskFailed
 from buquet.events.hooks import current_task
 
-MOST_REPEATS = 1000
+MAX_REPEATS = 1000
 """How often one submit lets a task be put off, or functions submit themselves."""
 
 
@@ -71,8 +71,8 @@ class Eager:
             self._tracked[task.id] = _Tracked(queue, callers | {task.name}, is_own)
             self._repeats += is_hook or task.name in callers
             if task.status is TaskStatus.PENDING and task.id not in self._due:
-                self._put_off(task)
-            if self._repeats > MOST_REPEATS:
+                self._postpone(task)
+            if self._repeats > MAX_REPEATS:
                 self._stop(task)
 
     def observe(self, commit: Commit) -> None:
@@ -91,7 +91,7 @@ class Eager:
                 self._later.pop(task.id, None)
                 self._due[task.id] = self._now
             elif task.status is TaskStatus.PENDING:
-                self._put_off(task)
+                self._postpone(task)
 
     def _end(self, task: Task, revision: Revision, error: AttemptError | None) -> None:
         self._later.pop(task.id, None)
@@ -104,7 +104,7 @@ class Eager:
     def _is_own(self, task: Task) -> bool:
         return task.id in self._tracked and self._tracked[task.id].is_own
 
-    def _put_off(self, task: Task) -> None:
+    def _postpone(self, task: Task) -> None:
         due = order.micros(task.available_at)
         if not order.has_fixed_time(task):
             due += self._now - order.micros(task.updated_at)
@@ -144,7 +144,7 @@ class Eager:
         self.is_behind = False
         for task in [each for each in self._later.values() if self._due[each.id] <= self._now]:
             queue = self._tracked[task.id].queue
-            if task.retry_count + task.reschedule_count > MOST_REPEATS:
+            if task.retry_count + task.reschedule_count > MAX_REPEATS:
                 self._stop(task)
             elif not (task.has_dependencies and queue.get(task.id).is_waiting):
                 queue.change_many("run_now", [task.id])
@@ -154,7 +154,7 @@ class Eager:
         queue = self._tracked[task.id].queue
         queue.change_many("cancel", [task.id], reason="it repeats for ever in eager mode")
         error = RecursionError(
-            f"{task.name} was submitted or put off more than {MOST_REPEATS:,} times within one "
+            f"{task.name} was submitted or put off more than {MAX_REPEATS:,} times within one "
             "eager submit, and was cancelled. Give it an end, or test it with immediate=True."
         )
         self._errors.insert(0, error)

@@ -50,7 +50,7 @@ class Loop:
         self.batches: list[str] = []
         self._outer = current_loop()
         self._workers: dict[Callable[[], Iterable[Join]], None] = {}
-        self._has_news = False
+        self._has_new_work = False
         self._members: dict[Join, Member] = {}
 
     @contextmanager
@@ -69,7 +69,7 @@ class Loop:
     def call(self, workers: Callable[[], Iterable[Join]]) -> None:
         """Have the workers of a queue take part, since a task has been submitted to it."""
         self._workers[workers] = None
-        self._has_news = True
+        self._has_new_work = True
 
     @property
     def is_alone(self) -> bool:
@@ -87,7 +87,7 @@ class Loop:
     def drain(self, join: Join, member: Member) -> None:
         """Run what is due for a worker that has been started, and all that this leads to."""
         self.eager.is_own_turn = False
-        self._members, self._has_news = {join: member}, True
+        self._members, self._has_new_work = {join: member}, True
         try:
             self.run()
         finally:
@@ -100,15 +100,15 @@ class Loop:
             BaseException: see `Eager.raise_error`.
         """
         self.has_begun, started = True, self._members
-        while self._has_news or self.eager.jump():
+        while self._has_new_work or self.eager.jump():
             # Workers start anew, and so learn of the handlers and pauses that tasks have added.
-            self._has_news, self._members = False, dict(started)
+            self._has_new_work, self._members = False, dict(started)
             with ExitStack() as stack:
-                while self._advance(self._joined(stack)):
+                while self._advance(self._start_workers(stack)):
                     pass
         self.eager.raise_error()
 
-    def _joined(self, stack: ExitStack) -> Sequence[Member]:
+    def _start_workers(self, stack: ExitStack) -> Sequence[Member]:
         for join in [join for workers in tuple(self._workers) for join in workers()]:
             if join not in self._members:
                 self._members[join] = stack.enter_context(join(self))

@@ -68,19 +68,19 @@ class Submit:
         """Remember a batch. Without a time, it may turn out to be that of another submit."""
         if self.owner and created_at:
             self.owner.batches.append(batch_id)
-        if created_at is None and (known := _known.get(batch_id)):
+        if created_at is None and (known := _submitted_batches.get(batch_id)):
             if owner_of(batch_id) is None:
-                _known[batch_id] = known._replace(owner=self.owner)
+                _submitted_batches[batch_id] = known._replace(owner=self.owner)
             return
         fixed = tuple(n for n, each in enumerate(items) if each.options.get("schedule_at"))
         if self.is_timed and not (self.owner or fixed) and self._has_clock_moved(created_at):
-            _known.pop(batch_id, None)
+            _submitted_batches.pop(batch_id, None)
             return
         numbers = array("I", [each.number for each in items])
         lag = self.lag(created_at) if created_at else 0
-        _known[batch_id] = _Batch(self, self.owner, numbers, fixed, lag)
-        if len(_known) > KEPT:
-            _known.popitem(last=False)  # atomic, where an iterator would not be
+        _submitted_batches[batch_id] = _Batch(self, self.owner, numbers, fixed, lag)
+        if len(_submitted_batches) > KEPT:
+            _submitted_batches.popitem(last=False)  # atomic, where an iterator would not be
 
     @classmethod
     def _has_clock_moved(cls, created_at: datetime | None) -> bool:
@@ -103,12 +103,15 @@ class _Batch(NamedTuple):
         return min(keys.task_number(task.id), len(self.numbers) - 1)
 
 
-_known: OrderedDict[str, _Batch] = OrderedDict()
+_submitted_batches: OrderedDict[str, _Batch] = OrderedDict()
 
 
 def place_of(task: Task) -> Place:
     """Return the place of a pending task. Those of one call count as submitted at one time."""
-    due, known = micros(max(task.available_at, task.created_at)), _known.get(task.batch_id)
+    due, known = (
+        micros(max(task.available_at, task.created_at)),
+        _submitted_batches.get(task.batch_id),
+    )
     if known is None:
         return Place(-task.priority, due, 0, micros(task.created_at))
     if task.version == 1 and not has_fixed_time(task):
@@ -118,14 +121,14 @@ def place_of(task: Task) -> Place:
 
 def of_submit(task: Task) -> tuple[int, int, int]:
     """Return a key that sorts tasks in the order of their submits."""
-    known = _known.get(task.batch_id)
+    known = _submitted_batches.get(task.batch_id)
     lag = known.submit.lag(task.created_at) if known else 0
     return micros(task.created_at) - lag, *place_of(task)[2:]
 
 
 def first_place(entry: keys.Entry, modified: datetime) -> Place:
     """Return the best place that a task may have in a batch that has not been read."""
-    due, known = round(entry.due * 1e6), _known.get(entry.batch_id)
+    due, known = round(entry.due * 1e6), _submitted_batches.get(entry.batch_id)
     if known is None:
         return Place(-entry.priority, due, 0, micros(modified))
     lag = max(known.lag, 0) if known.fixed or not entry.is_first else known.lag
@@ -134,14 +137,14 @@ def first_place(entry: keys.Entry, modified: datetime) -> Place:
 
 def has_fixed_time(task: Task) -> bool:
     """Return whether a task waits for the `schedule_at` of its submit, and not for a delay."""
-    known = _known.get(task.batch_id)
+    known = _submitted_batches.get(task.batch_id)
     is_waiting = task.available_at > task.created_at and not task.attempt + task.reschedule_count
     return is_waiting and known is not None and known.position(task) in known.fixed
 
 
 def owner_of(batch_id: str) -> Owner | None:
     """Return the loop within which a batch was submitted, while that is under way."""
-    known = _known.get(batch_id)
+    known = _submitted_batches.get(batch_id)
     return known.owner if known and known.owner and known.owner.is_open else None
 
 

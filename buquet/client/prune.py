@@ -31,7 +31,7 @@ from buquet.ledger.payloads import payload_keys
 from buquet.ledger.reader import OF_ONE_BATCH
 from buquet.store import PAGE, Listed, Store, check_deleting, walk
 
-PORTION = 5 * PAGE
+KEYS_PER_SWEEP = 5 * PAGE
 """How many keys one sweep examines."""
 
 TURN = timedelta(hours=1)
@@ -71,7 +71,7 @@ class _Kept:
 
 
 @frozen
-class _Old:
+class _Prunable:
     """A batch to delete, and everything that belongs to it."""
 
     key: str
@@ -114,7 +114,7 @@ class Pruner:
         self._selection = selection
         self._is_dry = is_dry
         self._is_checked = is_dry
-        self._left: Iterator[Listed] = iter(())
+        self._remaining_keys: Iterator[Listed] = iter(())
         self._begins_at = EPOCH
         # By age: workers that keep tasks for longer must not keep this one from deleting them.
         self._turn = Lock(ledger, f"prune-{format_duration(older_than)}")
@@ -129,7 +129,7 @@ class Pruner:
         report = PruneReport()
         store = self._ledger.store
         # In turn: what goes with a batch must not be taken for something that is left over.
-        for found in (walk(store, keys.BATCHES), _belongings(store)):
+        for found in (walk(store, keys.BATCHES), _walk_auxiliary_keys(store)):
             while page := list(islice(found, PAGE)):
                 self._prune_among(page, report)
         return report
@@ -150,33 +150,33 @@ class Pruner:
         """
         report, now = PruneReport(), self._ledger.now()
         try:
-            page = list(islice(self._left, PORTION))
+            page = list(islice(self._remaining_keys, KEYS_PER_SWEEP))
             if not page and now >= self._begins_at:
-                self._left, self._begins_at = self._from_anywhere(), now + PAUSE
-                page = list(islice(self._left, PORTION))
+                self._remaining_keys, self._begins_at = self._walk_from_random_key(), now + PAUSE
+                page = list(islice(self._remaining_keys, KEYS_PER_SWEEP))
         except BuquetError:
             # After a failure, this generator would continue behind keys that it has not seen.
-            self._left, self._begins_at = iter(()), now
+            self._remaining_keys, self._begins_at = iter(()), now
             raise
         self._prune_among(page, report)
         return report
 
-    def _from_anywhere(self) -> Iterator[Listed]:
+    def _walk_from_random_key(self) -> Iterator[Listed]:
         """Iterate over all keys from a random one on, since workers may be short-lived."""
         store, start = self._ledger.store, f"{keys.BATCHES}{self._ledger.digits(8)}"
         return chain(
             walk(store, keys.BATCHES, after=start),
             takewhile(lambda listed: listed.key <= start, walk(store, keys.BATCHES)),
-            _belongings(store),
+            _walk_auxiliary_keys(store),
         )
 
     def _prune_among(self, page: Sequence[Listed], report: PruneReport) -> None:
         now = self._ledger.now()
         old = [each.key for each in page if now - each.modified > self._older_than]
-        self._delete_orphans(list(filter(_owner, old)), report)
+        self._delete_orphans(list(filter(_batch_id_of, old)), report)
         limits = [key for key in old if key.startswith(keys.LIMITS)]
         if limits and not self._is_dry:
-            self._check()
+            self._check_store()
             list(act_on_each(partial(self._delete_if_idle, now), limits, name="prune"))
         keys_of_batches = list(filter(keys.batch_id_of, old))
         batches = list(act_on_each(partial(self._read, now), keys_of_batches, name="prune"))
@@ -186,9 +186,9 @@ class Pruner:
                 report.kept += each.kept
                 report.reserved += each.reserved
                 report.needed += each.needed
-        self._delete([each for each in batches if isinstance(each, _Old)], report)
+        self._delete([each for each in batches if isinstance(each, _Prunable)], report)
 
-    def _read(self, now: datetime, key: str) -> _Old | _Kept | BuquetError | None:
+    def _read(self, now: datetime, key: str) -> _Prunable | _Kept | BuquetError | None:
         """Read a batch. Return what to delete with it, or what is kept in it."""
         batch_id = keys.batch_id_of(key)
         try:
@@ -203,7 +203,7 @@ class Pruner:
             return error
         batch = loaded.batch
         others = (*index.all_ended_keys(batch), *chain(*map(payload_keys, batch.tasks)))
-        return _Old(key, loaded.etag, len(batch.tasks), first_key, others)
+        return _Prunable(key, loaded.etag, len(batch.tasks), first_key, others)
 
     def _kept(self, batch: Batch, now: datetime) -> _Kept | None:
         old = [
@@ -222,10 +222,10 @@ class Pruner:
         """
         return task.status.is_final and now - task.updated_at > self._older_than
 
-    def _delete(self, batches: Sequence[_Old], report: PruneReport) -> None:
+    def _delete(self, batches: Sequence[_Prunable], report: PruneReport) -> None:
         store = self._ledger.store
         if not self._is_dry and batches:
-            self._check()
+            self._check_store()
             store.delete([batch.first for batch in batches if batch.first])
             is_gone = act_on_each(
                 lambda batch: store.delete_if(batch.key, batch.etag), batches, name="prune"
@@ -243,7 +243,7 @@ class Pruner:
         if saved.etag and record.write and is_idle:
             self._ledger.store.delete_if(key, saved.etag)
 
-    def _check(self) -> None:
+    def _check_store(self) -> None:
         if not self._is_checked:
             check_deleting(self._ledger.store)
             self._is_checked = True
@@ -256,7 +256,7 @@ class Pruner:
     def _is_orphan(self, key: str) -> bool:
         """Return whether no task wants a large payload, or a key under which it would be listed."""
         try:
-            loaded = self._ledger.load(_owner(key) or "")
+            loaded = self._ledger.load(_batch_id_of(key) or "")
         except OF_ONE_BATCH:
             return False
         if loaded is None:
@@ -265,12 +265,12 @@ class Pruner:
         return key not in wanted
 
 
-def _belongings(store: Store) -> Iterator[Listed]:
+def _walk_auxiliary_keys(store: Store) -> Iterator[Listed]:
     """Walk what belongs to tasks, and may have outlived them."""
     return chain(walk(store, keys.PAYLOADS), walk(store, keys.ENDED), walk(store, keys.LIMITS))
 
 
-def _owner(key: str) -> str | None:
+def _batch_id_of(key: str) -> str | None:
     """Return the id of the batch to which something belongs; None if it is nothing of the kind."""
     ended, task_id = keys.parse_ended(key), keys.payload_task(key)
     return ended.batch_id if ended else task_id and keys.batch_id_of_task(task_id)

@@ -158,10 +158,10 @@ class Queue:
             SubmitUnclear: if it is unclear whether the task is stored.
             StoreError: if the task is not stored.
         """
-        with self._held_back():
+        with self._deferring_runs():
             tasks = self._store_one(task_type, input, options)
-            self._run(tasks)
-        return self._as_run(tasks)[0]
+            self._run_immediately(tasks)
+        return self._with_results(tasks)[0]
 
     @contextmanager
     def batching(self) -> Iterator[None]:
@@ -205,12 +205,12 @@ class Queue:
         resolve.check_batch_size(batch_size)
         now = self.now()
         resolve.terms(options, now)
-        with self._held_back():
+        with self._deferring_runs():
             with self._submitting(options) as submission:
                 items = list(self.intake.items(tasks, options, now))
                 submission.tasks = insert.store_all(self.ledger, items, batch_size)
-            self._run(submission.tasks)
-        return list(self._as_run(submission.tasks))
+            self._run_immediately(submission.tasks)
+        return list(self._with_results(submission.tasks))
 
     def submit_stream(
         self,
@@ -237,7 +237,7 @@ class Queue:
             items = self.intake.items(tasks, options, now)
         if self.immediate is not None:
             return self._run_each(items)
-        return self._streamed(insert.store_stream(self.ledger, items, batch_size))
+        return self._calling_hooks(insert.store_stream(self.ledger, items, batch_size))
 
     def now(self) -> datetime:
         """Return the store's time, by which deadlines are judged."""
@@ -296,7 +296,7 @@ class Queue:
                 the iteration, if the types of a named queue are not known.
         """
         given: Filters = {"status": status, "task_type": task_type, "limit": limit, **filters}
-        return self._selected(self.inspector.select(given))
+        return self._matching_tasks(self.inspector.select(given))
 
     def stats(self, *, queue_name: str | Iterable[str] | None = None) -> Stats:
         """Count unfinished tasks, and the failed, expired and cancelled ones of the last day.
@@ -386,7 +386,7 @@ class Queue:
             InvalidOptions: if neither ids nor filters are given, or both.
             StoreError: if the store can't be reached; some may have been cancelled by then.
         """
-        ids = self._chosen(task_ids, filters, "cancel")
+        ids = self._ids_or_matches(task_ids, filters, "cancel")
         with self.hooks.called_after():
             return update.cancel_many(self.ledger, ids, by=by, reason=reason, is_dry=dry_run)
 
@@ -493,7 +493,7 @@ class Queue:
         resolve.known(options, ReplayManyOptions)
         filters, deadline = selection.split(options)
         resolve.deadline(deadline, self.now())
-        ids = self._chosen(task_ids, filters, "replay")
+        ids = self._ids_or_matches(task_ids, filters, "replay")
         return self.change_many(
             "replay", ids, by=by, dry_run=dry_run, dependents=dependents, **deadline
         )
@@ -544,9 +544,9 @@ class Queue:
         filters, own = selection.split(options)
         resolve.check_batch_size(batch_size)
         resolve.terms(own, self.now())
-        ids = self._chosen(task_ids, filters, "resubmit")
+        ids = self._ids_or_matches(task_ids, filters, "resubmit")
         of_each = cast(SubmitOptions, own)
-        with self._held_back():
+        with self._deferring_runs():
             with self._submitting(of_each) as submission:
                 report = resubmit.resubmit_many(
                     self.ledger,
@@ -557,8 +557,8 @@ class Queue:
                     by=by,
                 )
                 submission.tasks = report.changed
-            self._run(report.changed)
-        return evolve(report, changed=tuple(self._as_run(report.changed)))
+            self._run_immediately(report.changed)
+        return evolve(report, changed=tuple(self._with_results(report.changed)))
 
     def archive(self, task_id: str, *, by: str | None = None) -> Task:
         """Set aside a task that has ended: it leaves the lists of failed and expired tasks.
@@ -592,7 +592,7 @@ class Queue:
         Raises:
             InvalidOptions: if neither ids nor filters are given, or both.
         """
-        ids = self._chosen(task_ids, filters, "archive")
+        ids = self._ids_or_matches(task_ids, filters, "archive")
         return self.change_many("archive", ids, by=by, dry_run=dry_run)
 
     def change_many(
@@ -647,7 +647,7 @@ class Queue:
         Raises:
             InvalidOptions: if it is no task type or queue name, or if both are given.
         """
-        names = _pausable(task_type, queue_name)
+        names = _pause_keys(task_type, queue_name)
         new = dict.fromkeys(names, Pause(self.now(), by or self.ledger.by))
         self.ledger.control.change(lambda old: evolve(old, paused={**new, **old.paused}))
 
@@ -660,7 +660,10 @@ class Queue:
         Raises:
             InvalidOptions: as `pause` does, or if everything is paused, these tasks included.
         """
-        names, ends_all = _pausable(task_type, queue_name), task_type is None and queue_name is None
+        names, ends_all = (
+            _pause_keys(task_type, queue_name),
+            task_type is None and queue_name is None,
+        )
 
         def edit(control: Control) -> Control:
             if EVERYTHING in control.paused and EVERYTHING not in names:
@@ -743,15 +746,15 @@ class Queue:
         with self.intake.submission(options, task_type) as submission, self.hooks.called_after():
             yield submission
 
-    def _held_back(self) -> AbstractContextManager[object]:
-        """In immediate mode, run the tasks that the block passes to `_run` at its end."""
+    def _deferring_runs(self) -> AbstractContextManager[object]:
+        """In immediate mode, run the tasks that the block submits at its end."""
         return self.immediate.held_back() if self.immediate else nullcontext()
 
-    def _run(self, tasks: Sequence[Task]) -> None:
-        if self.immediate and not self._are_for_the_caller(tasks):
+    def _run_immediately(self, tasks: Sequence[Task]) -> None:
+        if self.immediate and not self._will_worker_run(tasks):
             self.immediate.run(tasks)
 
-    def _as_run(self, tasks: Sequence[Task]) -> Sequence[Task]:
+    def _with_results(self, tasks: Sequence[Task]) -> Sequence[Task]:
         """Return new tasks; in immediate mode, with their results."""
         if self.immediate is None:
             return tasks
@@ -761,7 +764,7 @@ class Queue:
             for task, now in zip(tasks, found, strict=True)
         ]
 
-    def _are_for_the_caller(self, tasks: Sequence[Task]) -> bool:
+    def _will_worker_run(self, tasks: Sequence[Task]) -> bool:
         """Return whether a handler of `Worker.run` has submitted tasks that its worker will run."""
         parent = current_task.get()
         worker = self.reporter.running.get(parent.worker_id or "") if parent else None
@@ -776,13 +779,13 @@ class Queue:
     def _run_each(self, items: Iterable[Item]) -> Iterator[Task]:
         """Store none ahead: it would run before its turn, as a task that was left from earlier."""
         for item in items:
-            with self._held_back():
+            with self._deferring_runs():
                 with self.hooks.called_after():
                     tasks = insert.store_all(self.ledger, [item], 1)
-                self._run(tasks)
-            yield from self._as_run(tasks)
+                self._run_immediately(tasks)
+            yield from self._with_results(tasks)
 
-    def _streamed(self, tasks: Iterator[Task]) -> Iterator[Task]:
+    def _calling_hooks(self, tasks: Iterator[Task]) -> Iterator[Task]:
         while True:
             with self.hooks.called_after():
                 task = next(tasks, None)
@@ -794,7 +797,7 @@ class Queue:
         loaded = self.ledger.load(keys.batch_id_of_task(keys.check_task_id(task_id)))
         return task_in(loaded.batch if loaded else None, task_id)
 
-    def _selected(self, wanted: Selection) -> Iterator[Task]:
+    def _matching_tasks(self, wanted: Selection) -> Iterator[Task]:
         yield from self.inspector.tasks(wanted)
         self._log_notice(wanted)
 
@@ -802,7 +805,7 @@ class Queue:
         if wanted.notice:
             logger.warning("%s", wanted.notice)
 
-    def _chosen(
+    def _ids_or_matches(
         self, task_ids: Iterable[str] | None, filters: Mapping[str, Any], action: str
     ) -> Sequence[str]:
         """Return the given ids, or those of the tasks that match the filters."""
@@ -815,7 +818,7 @@ class Queue:
         if task_ids is not None:
             return update.normalized(task_ids)
         wanted = self.inspector.select(cast(Filters, filters), ACTIONS[action].default_statuses)
-        return [task.id for task in self._selected(wanted)]
+        return [task.id for task in self._matching_tasks(wanted)]
 
     def _change(self, task_id: str, name: str, by: str | None, /, **options: Any) -> Task:
         action = action_named(name, options)
@@ -865,7 +868,7 @@ def connect(
     return queue
 
 
-def _pausable(task_type: str | None, queue_name: str | Iterable[str] | None) -> list[str]:
+def _pause_keys(task_type: str | None, queue_name: str | Iterable[str] | None) -> list[str]:
     """Return the keys of pauses. The type may be a key as `Queue.paused` gives it."""
     if queue_name is not None and task_type is not None:
         raise InvalidOptions("Pass a task type or a queue name, not both.")

@@ -12,7 +12,7 @@ from buquet.concurrency.shield import shielded
 T = TypeVar("T")
 R = TypeVar("R")
 
-AT_A_TIME = 8
+DEFAULT_THREADS = 8
 """How many items are processed at a time by default."""
 
 
@@ -21,7 +21,7 @@ def act_on_each(
     items: Iterable[T],
     *,
     name: str,
-    threads: int = AT_A_TIME,
+    threads: int = DEFAULT_THREADS,
     key: Callable[[T], object] = id,
 ) -> Generator[R]:
     """Process items in several threads, and yield the results in the order of the items.
@@ -41,7 +41,7 @@ def act_on_each(
         yield from map(act, items)
         return
     pool = ThreadPoolExecutor(threads, f"buquet-{name}")
-    under_way: deque[tuple[object, Future[R]]] = deque()
+    in_flight: deque[tuple[object, Future[R]]] = deque()
     failures: list[BaseException] = []
 
     def guarded(item: T) -> R:
@@ -56,18 +56,18 @@ def act_on_each(
     try:
         for item in items:
             own = key(item)
-            _await_all(future for other, future in under_way if other == own)
-            under_way.append((own, _begun(pool, guarded, item)))
-            if len(under_way) >= 2 * threads:
-                yield _result(under_way.popleft()[1])
-        while under_way:
-            yield _result(under_way.popleft()[1])
+            _await_all(future for other, future in in_flight if other == own)
+            in_flight.append((own, _submit(pool, guarded, item)))
+            if len(in_flight) >= 2 * threads:
+                yield _result(in_flight.popleft()[1])
+        while in_flight:
+            yield _result(in_flight.popleft()[1])
     finally:
         with shielded():
             pool.shutdown(cancel_futures=True)
 
 
-def _begun(pool: ThreadPoolExecutor, act: Callable[[T], R], item: T) -> Future[R]:
+def _submit(pool: ThreadPoolExecutor, act: Callable[[T], R], item: T) -> Future[R]:
     with shielded():
         try:
             return pool.submit(act, item)

@@ -29,25 +29,25 @@ class Shield:
         self._lock = threading.Lock()
         self._thread = threading.get_ident()
         self._depth = 0
-        self._waiting: type[BaseException] | None = None
-        self._on_its_way: type[BaseException] | None = None
+        self._deferred: type[BaseException] | None = None
+        self._in_flight: type[BaseException] | None = None
 
     def __enter__(self) -> None:
         try:
             self._lock.acquire()
             self._depth += 1
-            if self._on_its_way is not None:
-                self._waiting = self._on_its_way
-                self._call_back()
+            if self._in_flight is not None:
+                self._deferred = self._in_flight
+                self._revoke()
         finally:
             self._lock.release()
 
     def __exit__(self, *_: object) -> None:
         with self._lock:
             self._depth -= 1
-            waiting = self._waiting if self._depth == 0 else None
+            waiting = self._deferred if self._depth == 0 else None
             if waiting is not None:
-                self._waiting = None
+                self._deferred = None
         if waiting is not None:
             raise waiting
 
@@ -55,32 +55,32 @@ class Shield:
         """Raise an exception in the thread: soon, or when it leaves the shield."""
         with self._lock:
             if self._depth:
-                self._waiting = error
+                self._deferred = error
             else:
-                self._on_its_way = error
-                _raise_in(self._thread, self._marked(error))
+                self._in_flight = error
+                _raise_in(self._thread, self._tracking_arrival(error))
 
     def clear(self) -> None:
         """Revoke a pending interruption. Call this unshielded, in the thread itself."""
         try:
             self._lock.acquire()
             self._depth = 0
-            self._waiting = None
+            self._deferred = None
             # Revoking one that was never sent would hang CPython 3.11 under a profiler or debugger.
-            if self._on_its_way is not None:
-                self._call_back()
+            if self._in_flight is not None:
+                self._revoke()
         finally:
             self._lock.release()
 
-    def _call_back(self) -> None:
+    def _revoke(self) -> None:
         _raise_in(self._thread, None)
-        self._on_its_way = None
+        self._in_flight = None
 
-    def _marked(self, error: type[BaseException]) -> type[BaseException]:
+    def _tracking_arrival(self, error: type[BaseException]) -> type[BaseException]:
         """Return a subclass of the error that notes when it has arrived."""
 
         def arrive(_: BaseException, *__: object) -> None:
-            self._on_its_way = self._waiting = None
+            self._in_flight = self._deferred = None
 
         return type(error.__name__, (error,), {"__init__": arrive, "__module__": error.__module__})
 

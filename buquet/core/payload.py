@@ -32,7 +32,7 @@ _TEXT = frozenset({str})
 _LONG = 1000
 """From how many bytes on a text is measured only once, wherever it stands in a payload."""
 
-_Known = dict[int, tuple[int, int]]
+_Measured = dict[int, tuple[int, int]]
 """Sizes and depths, by identity."""
 
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
@@ -112,7 +112,7 @@ def order(value: Any) -> tuple[int, Any]:
     return (1, value) if isinstance(value, str) else (2, canonical(value))
 
 
-def _measure(value: Any, path: str, depth: int, known: _Known) -> tuple[int, int]:
+def _measure(value: Any, path: str, depth: int, known: _Measured) -> tuple[int, int]:
     """Check a value; return how many bytes it takes as JSON at least, and how deeply it nests.
 
     Lists that hold the same list twice, and so on, are small in memory and endless as JSON. So what

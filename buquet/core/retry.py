@@ -37,7 +37,7 @@ def _seconds(span: float | timedelta) -> float:
 
 _is_wait = _checker(lambda seconds: 0 < seconds <= LONGEST_WAIT, "above 0 and at most a year")
 _is_factor = _checker(lambda factor: 1 <= factor <= sys.float_info.max, "of at least 1")
-_is_part = _checker(lambda part: 0 <= part <= 1, "from 0 to 1")
+_is_fraction = _checker(lambda part: 0 <= part <= 1, "from 0 to 1")
 
 
 @frozen
@@ -50,7 +50,7 @@ class RetryPolicy:
     """By which factor each wait is longer than the previous one."""
     max_seconds: float = field(default=3600.0, converter=_seconds, validator=_is_wait)
     """No wait is longer than this."""
-    jitter: float = field(default=0.5, validator=_is_part)
+    jitter: float = field(default=0.5, validator=_is_fraction)
     """The fraction of a wait that is random: 0 for none of it, 1 for all."""
 
     extra: Mapping[str, Any] = field(factory=dict, kw_only=True, repr=False)

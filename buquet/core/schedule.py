@@ -25,7 +25,7 @@ from buquet.core.retry import RetryPolicy
 from buquet.core.times import format_duration, rfc3339
 from buquet.errors import InvalidOptions
 
-MOST_CAUGHT_UP = 100
+MAX_CATCH_UP = 100
 """How many missed runs `CatchUp.ALL` makes up for at most: the latest ones."""
 
 SHORTEST_INTERVAL = 1.0
@@ -49,7 +49,7 @@ class CatchUp(StrEnum):
     """None of them."""
 
 
-_CAUGHT_UP = {CatchUp.NONE: 0, CatchUp.LATEST: 1, CatchUp.ALL: MOST_CAUGHT_UP}
+_CAUGHT_UP = {CatchUp.NONE: 0, CatchUp.LATEST: 1, CatchUp.ALL: MAX_CATCH_UP}
 
 
 def _catch_up(value: Any) -> CatchUp:
@@ -207,7 +207,7 @@ class Schedule:
                 yield self.starts_at + number * step
             return
         # Cron looks for what comes before a time.
-        late = moment + timedelta(microseconds=1) + self._set_back(moment)
+        late = moment + timedelta(microseconds=1) + self._clock_shift(moment)
         past = dropwhile(lambda due: due > moment, self._cron(late, reverse=True))
         yield from takewhile(lambda due: due >= self.starts_at, past)
 
@@ -215,7 +215,7 @@ class Schedule:
         found = CronSim(parse_cron(self.cron or ""), moment.astimezone(self._zone), reverse=reverse)
         return (due.astimezone(UTC) for due in found)
 
-    def _set_back(self, moment: datetime) -> timedelta:
+    def _clock_shift(self, moment: datetime) -> timedelta:
         """Return by how much clocks are set back, if the moment is in an hour that comes twice.
 
         Cron takes the second one for the first.

@@ -10,7 +10,7 @@ from typing import cast
 from attrs import frozen
 
 from buquet.client.query import stats
-from buquet.client.query.listing import Metered
+from buquet.client.query.listing import MeteredStore
 from buquet.client.query.stats import Stats
 from buquet.client.queue import Queue
 from buquet.concurrency.fork import renew_lock_after_fork
@@ -83,7 +83,7 @@ class SnapshotCache:
         return found.now < moment <= self._queue.now()
 
     def _take(self) -> tuple[Snapshot | BuquetError, int]:
-        queue, store = self._queue, Metered(self._queue.store)
+        queue, store = self._queue, MeteredStore(self._queue.store)
         if not isinstance(queue.store, SqlStore):  # whose reads are free
             queue = Queue(cast(Store, store))
         try:

@@ -55,19 +55,19 @@ class HookRunner(Forkable):
 
     def __init__(self, *, by_loop: bool = False) -> None:
         self._by_loop = by_loop
-        self._of_loops: dict[Owner, deque[Callable[[], object]]] = {}
+        self._pending_by_loop: dict[Owner, deque[Callable[[], object]]] = {}
         self.expired: list[Hook] = []
         self.contexts: list[Callable[[], AbstractContextManager[object]]] = []
         """Make what surrounds each call to a hook, such as the application context of a site."""
         self._pending: deque[Callable[[], object]] = deque()
-        self._hosts: list[Callable[[], None]] = []
+        self._wake_workers: list[Callable[[], None]] = []
         watch_forks(self)
 
     def after_fork_in_child(self) -> None:
         """Leave pending calls to the parent, and make those of the child in its own thread."""
         self._pending.clear()
-        self._of_loops.clear()
-        self._hosts.clear()
+        self._pending_by_loop.clear()
+        self._wake_workers.clear()
 
     def collect(self, hooks: Sequence[Hook], *arguments: Any) -> None:
         """Queue calls to these hooks."""
@@ -77,8 +77,8 @@ class HookRunner(Forkable):
     def call_later(self, calls: Sequence[Callable[[], object]]) -> None:
         """Queue calls of our own, which take their place among those to hooks."""
         loop = submitter.get() if self._by_loop else None
-        (self._of_loops.setdefault(loop, deque()) if loop else self._pending).extend(calls)
-        for wake in tuple(self._hosts) if calls else ():
+        (self._pending_by_loop.setdefault(loop, deque()) if loop else self._pending).extend(calls)
+        for wake in tuple(self._wake_workers) if calls else ():
             wake()
 
     @contextmanager
@@ -87,7 +87,7 @@ class HookRunner(Forkable):
         try:
             yield
         finally:
-            if not self._hosts:
+            if not self._wake_workers:
                 self.run_pending()
 
     @contextmanager
@@ -96,18 +96,18 @@ class HookRunner(Forkable):
 
         `wake` is called under locks, so it must not block.
         """
-        self._hosts.append(wake)
+        self._wake_workers.append(wake)
         try:
             yield
         finally:
-            self._hosts.remove(wake)
+            self._wake_workers.remove(wake)
             self.run_pending()
 
     def run_pending(self) -> None:
         """Make the pending calls. Hold no lock here, since this may block."""
-        for loop, calls in tuple(self._of_loops.items()):
+        for loop, calls in tuple(self._pending_by_loop.items()):
             if not loop.is_open:
-                self._of_loops.pop(loop, None)
+                self._pending_by_loop.pop(loop, None)
             if not loop.is_open or loop is submitter.get():
                 _call_each(calls)
         _call_each(self._pending)

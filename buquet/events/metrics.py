@@ -27,7 +27,7 @@ _TTL_BUCKETS = (1, 10, 60, 300, 900, 3600, 6 * 3600, 86400, 7 * 86400, 30 * 8640
 _DURATION_BUCKETS = (0.01, 0.05, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 900, 3600)
 
 
-class _Counting(Forkable):
+class _ForkGuard(Forkable):
     """Keeps the process from forking while one of its threads counts or scrapes.
 
     prometheus_client has locks. A child that inherited one from a thread that it does not have
@@ -51,12 +51,12 @@ class _Counting(Forkable):
         self.lock = threading.RLock()
 
 
-_counting = _Counting()
+_fork_guard = _ForkGuard()
 
 
 class _ForkSafe(MetricWrapperBase):
     def collect(self) -> list[Metric]:
-        with _counting.lock:
+        with _fork_guard.lock:
             return list(super().collect())
 
 
@@ -113,28 +113,28 @@ _FUNCTION_DURATION = _Histogram(
 _REQUESTS = _Counter("buquet_store_requests", "Requests sent to the store.", ["operation"])
 
 
-def _found_by_sweeps(name: str, text: str, label: str = "task_type") -> Gauge:
+def _sweep_gauge(name: str, text: str, label: str = "task_type") -> Gauge:
     # One process sweeps at a time, and the others report 0, so the largest value is right.
     return _Gauge(f"buquet_{name}", text, [label], multiprocess_mode="livemax")
 
 
-_READY = _found_by_sweeps("tasks_ready", "Tasks due now, at the last sweep.")
-_NEAR_EXPIRATION = _found_by_sweeps(
+_READY = _sweep_gauge("tasks_ready", "Tasks due now, at the last sweep.")
+_NEAR_EXPIRATION = _sweep_gauge(
     "tasks_near_expiration",
     "Ready, retrying and waiting tasks with a deadline within five minutes, at the last sweep.",
 )
-_OLDEST = _found_by_sweeps(
+_OLDEST = _sweep_gauge(
     "oldest_ready_task_seconds",
     "How long the oldest task that is due had been waiting, at the last sweep.",
 )
-_LAPSED = _found_by_sweeps(
+_LAPSED = _sweep_gauge(
     "workers_lapsed", "Workers that died or went silent in the last hour, by host.", "host"
 )
 
 
 def observe_commit(commit: Commit) -> None:
     """Count what a commit changed."""
-    with _counting.lock:
+    with _fork_guard.lock:
         for task, revision in commit.revisions:
             _count(task, revision)
 
@@ -169,19 +169,19 @@ def _events_of(task_type: str, function: str) -> Mapping[str, Counter]:
 
 def count_lost_race(batch: Batch) -> None:
     """Count a commit that lost a race."""
-    with _counting.lock:
+    with _fork_guard.lock:
         _CONFLICTS.labels(batch.task_type).inc()
 
 
 def count_request(operation: str) -> None:
     """Count a request sent to the store."""
-    with _counting.lock:
+    with _fork_guard.lock:
         _REQUESTS.labels(operation).inc()
 
 
 def expect(task_types: Iterable[str]) -> None:
     """Start the counters of task types at 0, so that the first failure shows as an increase."""
-    with _counting.lock:
+    with _fork_guard.lock:
         for task_type in task_types:
             for counter in _BY_EVENT.values():
                 counter.labels(task_type)
@@ -209,7 +209,7 @@ def _set(gauge: Gauge, found: Mapping[str, float]) -> None:
     """Set a gauge for each label, and reset those that are no longer found to 0."""
     labels = _labels.setdefault(gauge, set())
     labels.update(found)
-    with _counting.lock:
+    with _fork_guard.lock:
         for label in tuple(labels):
             gauge.labels(label).set(found.get(label, 0))
 

@@ -63,12 +63,12 @@ class Reporter:
             self._log_error(task, revision, error)
             if error.is_failure:
                 collect(
-                    author.error + self._of_registry(task, author).error,
+                    author.error + self._registry_hooks(task, author).error,
                     error.task,
                     error.exception,
                 )
         if event == "retried":
-            hooks = author.retry + self._of_registry(task, author).retry
+            hooks = author.retry + self._registry_hooks(task, author).retry
             collect(hooks, _as_retried(task, revision, error))
         elif event in _ENDS:
             self._report_end(task, revision, author, error)
@@ -77,7 +77,7 @@ class Reporter:
         self, task: Task, revision: Revision, author: TaskHooks, error: AttemptError | None
     ) -> None:
         event, collect = revision.event, self._hooks.collect
-        own = self._of_registry(task, author)
+        own = self._registry_hooks(task, author)
         self._log_end(task, revision)
         for prefix, hook in tuple(self.finished.items()):
             if task.task_type.startswith(prefix) and _has_run(task, revision):
@@ -86,15 +86,18 @@ class Reporter:
             collect(author.success + own.success, task)
         elif event == "failed":
             is_own = revision.by == task.worker_id and author is not _NO_HOOKS
-            collect((author if is_own else self._stand_in(task, author)).failed + own.failed, task)
+            collect(
+                (author if is_own else self._choose_reporter(task, author)).failed + own.failed,
+                task,
+            )
         elif event == "expired":
             collect(self._hooks.expired + own.expired, task)
 
-    def _of_registry(self, task: Task, author: TaskHooks) -> TaskHooks:
+    def _registry_hooks(self, task: Task, author: TaskHooks) -> TaskHooks:
         handler = author.handlers.get(task.task_type) or self._handlers.get(task.task_type)
         return handler.hooks if handler else _NO_HOOKS
 
-    def _stand_in(self, task: Task, author: TaskHooks) -> TaskHooks:
+    def _choose_reporter(self, task: Task, author: TaskHooks) -> TaskHooks:
         """Choose the one worker that reports a lost worker's task; among equals, the newest."""
         running = [each.worker for each in tuple(self.running.values())]
 

@@ -22,7 +22,7 @@ CONTEXT = "context"
 """The parameter that receives the `TaskContext`. It is not part of the input."""
 
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-_NAMELESS = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_POSITIONAL)
+_POSITIONAL_ONLY = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_POSITIONAL)
 
 
 class WholeInput:
@@ -326,7 +326,9 @@ def _takes_context(function: Callable[..., Any], name: str) -> bool:
 
 
 def _require_names(signature: inspect.Signature, name: str) -> None:
-    nameless = [each.name for each in signature.parameters.values() if each.kind in _NAMELESS]
+    nameless = [
+        each.name for each in signature.parameters.values() if each.kind in _POSITIONAL_ONLY
+    ]
     if nameless:
         raise ConfigurationError(
             f"{name} can't be a task: its arguments are stored by name, and "

@@ -20,7 +20,7 @@ from buquet.handlers.options import CARRIED_OVER, Deadline, SubmitOptions
 HEADERS_LENGTH = 16 * 1024
 """How many characters the headers of a task may have, names included."""
 
-OUR_SPELLING = {
+OPTION_HINTS = {
     "bind": "Give the function a parameter named context, or call current_context().",
     "name": 'Pass the name first, as in @tasks.task("send_email").',
     "retries": "Did you mean 'max_retries'?",
@@ -33,7 +33,7 @@ OUR_SPELLING = {
 }
 """What to write for the options that people bring from other queues."""
 
-USUAL_POLICY = RetryPolicy()
+DEFAULT_RETRY_POLICY = RetryPolicy()
 
 
 @frozen(kw_only=True, slots=False)
@@ -51,7 +51,7 @@ class Terms:
 
 
 KEY_OPTIONS = frozenset({"unique", "idempotency_key"})
-_ABOUT_KEYS = ("unique_for", "on_conflict", "idempotency_ttl", "idempotency_scope")
+_NEED_A_KEY = ("unique_for", "on_conflict", "idempotency_ttl", "idempotency_scope")
 
 _ALTERNATIVES = (
     Deadline.__annotations__.keys(),
@@ -68,7 +68,7 @@ def check_batch_size(batch_size: int) -> int:
     Raises:
         InvalidOptions: if it is not from 1 to 65,536.
     """
-    return _whole(batch_size, "batch_size", 1, TASK_NUMBERS)
+    return _int_in_range(batch_size, "batch_size", 1, TASK_NUMBERS)
 
 
 def terms(options: Mapping[str, Any], now: datetime) -> Terms:
@@ -90,7 +90,7 @@ def terms(options: Mapping[str, Any], now: datetime) -> Terms:
             f"and its deadline is {rfc3339(expires_at)}. Schedule it before its deadline."
         )
     policy = given.get("retry_policy")
-    policy = USUAL_POLICY if policy is None else policy
+    policy = DEFAULT_RETRY_POLICY if policy is None else policy
     if not isinstance(policy, RetryPolicy):
         raise InvalidOptions(f"retry_policy must be a RetryPolicy, not {policy!r}.")
     timeout, reschedules = given.get("timeout_seconds"), given.get("max_reschedules")
@@ -98,12 +98,12 @@ def terms(options: Mapping[str, Any], now: datetime) -> Terms:
         available_at=available_at,
         expires_at=expires_at,
         timeout_seconds=None if timeout is None else _timeout(timeout),
-        max_retries=_whole(given.get("max_retries", 3), "max_retries", 0, 1_000_000),
+        max_retries=_int_in_range(given.get("max_retries", 3), "max_retries", 0, 1_000_000),
         retry_policy=policy,
-        priority=_whole(given.get("priority", 0), "priority", -100, 100),
+        priority=_int_in_range(given.get("priority", 0), "priority", -100, 100),
         max_reschedules=None
         if reschedules is None
-        else _whole(reschedules, "max_reschedules", 0, 1_000_000),
+        else _int_in_range(reschedules, "max_reschedules", 0, 1_000_000),
         headers=headers(given.get("headers")),
     )
 
@@ -225,14 +225,14 @@ def known(options: Mapping[str, Any], kind: type) -> Mapping[str, Any]:
     unknown = options.keys() - kind.__annotations__.keys()
     if unknown:
         names = ", ".join(sorted(kind.__annotations__))
-        advice = f"{OUR_SPELLING.get(min(unknown), '')} Valid options: {names}.".lstrip()
+        advice = f"{OPTION_HINTS.get(min(unknown), '')} Valid options: {names}.".lstrip()
         raise TypeError(f"Unknown option {min(unknown)!r}. {advice}")
     return options
 
 
 def _require_key(given: Mapping[str, Any]) -> None:
     """Refuse options that would be ignored. A key that is None is one that a call has removed."""
-    idle = next((name for name in _ABOUT_KEYS if given.get(name) is not None), None)
+    idle = next((name for name in _NEED_A_KEY if given.get(name) is not None), None)
     if idle and not KEY_OPTIONS & given.keys():
         raise InvalidOptions(f"{idle} needs a key: pass unique or idempotency_key, too.")
 
@@ -282,7 +282,7 @@ def _timeout(value: Any) -> float:
     return float(in_seconds(value))
 
 
-def _whole(value: Any, name: str, low: int, high: int) -> int:
+def _int_in_range(value: Any, name: str, low: int, high: int) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
         raise InvalidOptions(f"{name} must be an int from {low:,} to {high:,}, not {value!r}.")
     return value

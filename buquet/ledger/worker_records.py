@@ -25,7 +25,7 @@ from buquet.store import Listed, Store, walk
 
 logger = logging.getLogger(__name__)
 
-LAPSED_IS_BELIEVED = timedelta(seconds=10)
+LAPSED_CACHE_TTL = timedelta(seconds=10)
 """How long the record of a lapsed worker is not read again."""
 
 SILENCE = timedelta(seconds=30)
@@ -176,8 +176,8 @@ class WorkerRecords:
         until, seen_at = self._leases.get(worker_id, (EPOCH, EPOCH))
         # A lease that was seen before it ran out may have been renewed since.
         was_lapsed = max(until, claimed_until) <= seen_at
-        is_believed = was_lapsed and now - seen_at < LAPSED_IS_BELIEVED
-        if until <= now and not is_believed:
+        is_cached = was_lapsed and now - seen_at < LAPSED_CACHE_TTL
+        if until <= now and not is_cached:
             record = self.read(worker_id)
             until = record.lease_expires_at if record else EPOCH
             if len(self._leases) > 1000:

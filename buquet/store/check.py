@@ -128,8 +128,8 @@ def _run_once(store: Store, check: Callable[[Store, str], None]) -> None:
     store.delete([key])
 
 
-def _require(is_so: bool, feature: str, problem: str) -> None:
-    if not is_so:
+def _require(condition: bool, feature: str, problem: str) -> None:
+    if not condition:
         raise _unsuitable(feature, problem)
 
 

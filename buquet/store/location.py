@@ -27,13 +27,13 @@ LONGEST_NAME = 255
 NOT_IN_NAMES = re.compile(r"[\0-\x1f\ud800-\udc7f\udd00-\udfff]")
 """Control characters (a trailing line feed from an env file, for example) and lone surrogates."""
 
-LONGEST_PATIENCE = 3600.0
+MAX_GIVE_UP_AFTER = 3600.0
 
-MOST_THREADS = 10_000
+MAX_THREADS = 10_000
 """urllib3 fills a list with as many places for connections."""
 
 S3_OPTIONS = ("client", "config", "endpoint_url", "region_name", "session", "threads")
-TEXTS = {"url", "bucket", "prefix", "endpoint_url", "region_name"}
+STRING_OPTIONS = {"url", "bucket", "prefix", "endpoint_url", "region_name"}
 OPTIONS = ("bucket", "clock", "give_up_after", "on_request", "path", "prefix", *S3_OPTIONS)
 QUEUE_OPTIONS = ("by", "coalesce", "doorbell", "immediate", "url")
 """What `connect` takes besides: people misspell these, too."""
@@ -89,11 +89,11 @@ def open_store(
         ConfigurationError: if that names no store, or more than one, or says what does not fit it.
     """
     _check_options(s3_options)
-    _check_texts({"url": url, "bucket": bucket, "prefix": prefix} | s3_options)
+    _check_strings({"url": url, "bucket": bucket, "prefix": prefix} | s3_options)
     patience = in_seconds(give_up_after)
-    if patience is not None and not _is_patience(patience):
+    if patience is not None and not _is_valid_deadline(patience):
         raise ConfigurationError(
-            f"give_up_after must be a number of seconds above 0 and at most {LONGEST_PATIENCE:g}, "
+            f"give_up_after must be a number of seconds above 0 and at most {MAX_GIVE_UP_AFTER:g}, "
             f"not {give_up_after!r}."
         )
     location = _locate(url, bucket, prefix or "", path)
@@ -135,7 +135,7 @@ def parse_url(url: str) -> Location:
         ConfigurationError: if it is none.
     """
     if url.strip(" ") != url:
-        raise ConfigurationError(f"{_shown(url)} has leading or trailing whitespace. Remove it.")
+        raise ConfigurationError(f"{_redacted(url)} has leading or trailing whitespace. Remove it.")
     scheme, _, rest = url.partition(":")
     place = PLACE.fullmatch(rest)
     if scheme == "s3" and place and BUCKET.fullmatch(place["bucket"]):
@@ -145,10 +145,10 @@ def parse_url(url: str) -> Location:
         return Location("sqlite", path)
     if scheme == "memory" and rest in ("", "//"):
         return Location("memory")
-    raise ConfigurationError(f"{_shown(url)} is not a store URL. Use one like {EXAMPLES}.")
+    raise ConfigurationError(f"{_redacted(url)} is not a store URL. Use one like {EXAMPLES}.")
 
 
-def _shown(text: str) -> str:
+def _redacted(text: str) -> str:
     """Quote a URL for an error, without the user and the password that it may have."""
     return repr(re.sub(r"^(\w+://)?.*@", r"\1…@", text))
 
@@ -162,7 +162,9 @@ def _locate(
         raise ConfigurationError(f"{' and '.join(named)} each name a store. Pass one of them.")
     if bucket is not None:
         if not BUCKET.fullmatch(bucket):
-            raise ConfigurationError(f"Invalid bucket name {_shown(bucket)}. Check the spelling.")
+            raise ConfigurationError(
+                f"Invalid bucket name {_redacted(bucket)}. Check the spelling."
+            )
         return Location("s3", bucket, prefix)
     if path is not None:
         if not isinstance(path, str | PathLike):
@@ -204,24 +206,24 @@ def _check_path(path: str) -> None:
             )
 
 
-def _check_texts(given: Mapping[str, Any]) -> None:
-    for name in TEXTS & given.keys():
+def _check_strings(given: Mapping[str, Any]) -> None:
+    for name in STRING_OPTIONS & given.keys():
         value = given[name]
         if value is not None and not isinstance(value, str):
             hint = " Pass the path of a file as path=." if isinstance(value, PathLike) else ""
             raise ConfigurationError(f"{name} must be a string, not {value!r}.{hint}")
 
 
-def _is_patience(seconds: Any) -> bool:
-    return isinstance(seconds, int | float) and 0 < seconds <= LONGEST_PATIENCE
+def _is_valid_deadline(seconds: Any) -> bool:
+    return isinstance(seconds, int | float) and 0 < seconds <= MAX_GIVE_UP_AFTER
 
 
 def _check_options(options: Mapping[str, Any]) -> None:
     """Refuse options that no store takes, and a number of threads that is none."""
     threads = options.get("threads", 1)
-    if not isinstance(threads, int) or not 1 <= threads <= MOST_THREADS:
+    if not isinstance(threads, int) or not 1 <= threads <= MAX_THREADS:
         raise ConfigurationError(
-            f"threads must be an integer from 1 to {MOST_THREADS:,}, not {threads!r}."
+            f"threads must be an integer from 1 to {MAX_THREADS:,}, not {threads!r}."
         )
     known = sorted((*OPTIONS, *QUEUE_OPTIONS))
     for name in options:

@@ -34,7 +34,7 @@ TRUSTED_FOR = timedelta(hours=1)
 
 
 @frozen
-class _Seen:
+class _Snapshot:
     """A batch as it was last read."""
 
     entry: Entry
@@ -45,7 +45,7 @@ class _Seen:
     is_running: bool
 
     @classmethod
-    def of(cls, batch: Batch, now: datetime) -> _Seen:
+    def of(cls, batch: Batch, now: datetime) -> _Snapshot:
         ids = tuple(task.id for task in batch.unfinished)
         pending = sum(task.status is TaskStatus.PENDING for task in batch.active)
         return cls(index.entry_of(batch), now, hash(ids), pending, pending < len(batch.active))
@@ -67,16 +67,16 @@ class BlockedBatches:
         self._ledger = ledger
         self._is_unserved = is_unserved
         self._threads = threads
-        self._by_key: dict[str, tuple[_Seen, dict[str, int]]] = {}
+        self._by_key: dict[str, tuple[_Snapshot, dict[str, int]]] = {}
         """Each batch, and what was unfinished in those that it waits for."""
-        self._awaited: dict[str, _Seen] = {}
+        self._awaited: dict[str, _Snapshot] = {}
         self._listed: set[str] = set()
         self._reviewed_at = EPOCH
 
     def note(self, batch: Batch, awaited: Iterable[Batch | None], now: datetime) -> None:
         """Remember a batch with nothing to do, and the batches that its check has read."""
-        own = _Seen.of(batch, now)
-        others = {each.id: _Seen.of(each, now) for each in awaited if each and each.unfinished}
+        own = _Snapshot.of(batch, now)
+        others = {each.id: _Snapshot.of(each, now) for each in awaited if each and each.unfinished}
         if others or not batch.waiting:
             self._awaited.update(others)
             self._by_key[own.entry.key] = own, {k: each.unfinished for k, each in others.items()}
@@ -131,23 +131,25 @@ class BlockedBatches:
             found.update(each.batch_id for each in map(keys.parse_ended, recent) if each)
         return found
 
-    def _refreshed(self, awaited: Collection[_Seen], now: datetime) -> dict[str, _Seen]:
+    def _refreshed(self, awaited: Collection[_Snapshot], now: datetime) -> dict[str, _Snapshot]:
         """Read batches again, except those that can't have run while their entry is in place."""
 
-        def read(old: _Seen) -> _Seen | None:
+        def read(old: _Snapshot) -> _Snapshot | None:
             try:
                 loaded = self._ledger.load(old.entry.batch_id)
             except BuquetError:  # the checks of its dependents report it
                 return None
-            return _Seen.of(loaded.batch, now) if loaded else None
+            return _Snapshot.of(loaded.batch, now) if loaded else None
 
-        there = self._find(sorted(each.entry.key for each in awaited if self._is_held(each, now)))
+        there = self._find(
+            sorted(each.entry.key for each in awaited if self._is_tracked_by_entry(each, now))
+        )
         same = [each for each in awaited if each.entry.key in there]
         others = [each for each in awaited if each.entry.key not in there]
         fresh = act_on_each(read, others, threads=self._threads, name="sweep")
         return {each.entry.batch_id: each for each in (*same, *fresh) if each}
 
-    def _is_held(self, seen: _Seen, now: datetime) -> bool:
+    def _is_tracked_by_entry(self, seen: _Snapshot, now: datetime) -> bool:
         """Return whether a batch would lose its entry if one of its tasks completed."""
         entry = seen.entry
         must_move = entry.is_waiting or entry.due > now.timestamp()

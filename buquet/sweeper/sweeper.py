@@ -169,7 +169,7 @@ class Sweeper:
         if full:
             self._reindex(report)
             self._tidy_checks(now, report)
-        self._forget(lapsed, now, report)
+        self._delete_dead_workers(lapsed, now, report)
         self._seen = {key: seen for key, seen in self._seen.items() if seen[0] > now}
         if metrics := lazy_metrics.load():
             metrics.observe_sweep(report.backlog, lapsed, now)
@@ -195,7 +195,7 @@ class Sweeper:
                 else:
                     count(found.entry, pending)
 
-        for left, done in self._on_each(self._visit, worth_a_visit()):
+        for left, done in self._visit_each(self._visit, worth_a_visit()):
             report.add(done)
             if left:
                 count(*left)
@@ -277,12 +277,12 @@ class Sweeper:
         if dead:  # they may have claimed or ended tasks since their last heartbeat
             self._blocked.forget()
         lost = {keys.batch_id_of_task(task_id) for record in dead for task_id in record.running}
-        for done in self._on_each(self._visit_lost, sorted(lost)):
+        for done in self._visit_each(self._visit_lost, sorted(lost)):
             report.add(done)
         if not report.errors:
             self._recovered = {record.id: record.lease_expires_at for record in lapsed}
 
-    def _on_each(self, visit: Callable[[_T], _R], chosen: Iterable[_T]) -> Iterator[_R]:
+    def _visit_each(self, visit: Callable[[_T], _R], chosen: Iterable[_T]) -> Iterator[_R]:
         """Visit batches, and call their hooks as it goes: a sweep that is killed loses few."""
         with closing(act_on_each(visit, chosen, threads=self._threads, name="sweep")) as results:
             for result in results:
@@ -298,7 +298,7 @@ class Sweeper:
             optimistic = is_late and not self._has_lost_a_race
             return self._ledger.read_entry(found.entry, found.modified, optimistic=optimistic)
 
-        batch, done = self._settled(found.entry.batch_id, read)
+        batch, done = self._read_and_settle(found.entry.batch_id, read)
         if batch is None:
             return None if done["tidied"] else (found.entry, None), done
         entry = index.entry_of(batch)
@@ -309,9 +309,9 @@ class Sweeper:
         return left if batch.unfinished else None, done
 
     def _visit_lost(self, batch_id: str) -> Counter[str]:
-        return self._settled(batch_id, lambda: self._ledger.load(batch_id))[1]
+        return self._read_and_settle(batch_id, lambda: self._ledger.load(batch_id))[1]
 
-    def _settled(
+    def _read_and_settle(
         self, batch_id: str, read: Callable[[], Loaded | Standing | None]
     ) -> tuple[Batch | None, Counter[str]]:
         """Read a batch and settle it. Return it, and what was done by the names of a report.
@@ -432,7 +432,9 @@ class Sweeper:
             self._ledger.store.delete(old)
             report.tidied += len(old)
 
-    def _forget(self, lapsed: list[WorkerRecord], now: datetime, report: SweepReport) -> None:
+    def _delete_dead_workers(
+        self, lapsed: list[WorkerRecord], now: datetime, report: SweepReport
+    ) -> None:
         """Delete the records of workers that died long ago and whose tasks have been recovered."""
         for record in lapsed:
             if now - record.lease_expires_at > FORGET_WORKER:

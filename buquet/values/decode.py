@@ -88,7 +88,7 @@ def _literal(value: Any, hint: Any) -> Any:
 # --- containers
 
 
-def _misshapen(value: Any, hint: Any) -> Any:
+def _pass_through(value: Any, hint: Any) -> Any:
     """Pass on a value of another shape, unless the annotation has a type that JSON lacks."""
     forms = (Form.COLLECTION, Form.MAPPING, Form.REFINED, Form.OTHER)
     if all(
@@ -105,13 +105,13 @@ def _items(value: list[Any], kinds: Iterator[Any]) -> list[Any]:
 
 def _collection(value: Any, hint: Any) -> Any:
     if not isinstance(value, list):
-        return _misshapen(value, hint)
+        return _pass_through(value, hint)
     return hints.COLLECTIONS[hints.class_of(hint)](_items(value, hints.item_hints(hint)))
 
 
 def _mapping(value: Any, hint: Any) -> Any:
     if not isinstance(value, dict):
-        return _misshapen(value, hint)
+        return _pass_through(value, hint)
     keys, items, *_ = (*get_args(hint), Any, Any)
     found = {_key(key, keys): decode(each, items, f".{key}") for key, each in value.items()}
     if len(found) < len(value):
@@ -162,7 +162,7 @@ def _record(value: Any, hint: Any) -> Any:
     if not isinstance(value, dict):
         raise invalid(hint)
     kind, kinds = hints.class_of(hint), hints.field_hints(hint)
-    if unknown := _strays(value, hint) - defaults.members(value, defaults.OPTIONAL):
+    if unknown := _unknown_members(value, hint) - defaults.members(value, defaults.OPTIONAL):
         raise unknown_field(min(unknown), hint)
     found, errors = [], []
     for field in hints.fields(kind):
@@ -187,7 +187,7 @@ def _constructed(kind: Any, found: list[tuple[Any, Any]]) -> Any:
     return record
 
 
-def _strays(value: dict[str, Any], hint: Any) -> set[str]:
+def _unknown_members(value: dict[str, Any], hint: Any) -> set[str]:
     return value.keys() - {each.name for each in hints.fields(hints.class_of(hint))}
 
 
@@ -217,7 +217,9 @@ def _union(value: Any, hint: Any) -> Any:
 
 def _choose(value: Any, hint: Any, members: list[Any]) -> Any:
     fitting = [each for each in members if hints.has_shape(value, each)]
-    records = {each: _gap(value, each) for each in fitting if hints.form_of(each) is Form.RECORD}
+    records = {
+        each: _field_mismatch(value, each) for each in fitting if hints.form_of(each) is Form.RECORD
+    }
     nearest = min(records.values(), default=(0, False))
     found: list[Any] = []
     errors = []
@@ -230,26 +232,26 @@ def _choose(value: Any, hint: Any, members: list[Any]) -> Any:
         except Misfit as error:
             errors.append(error)
     if found:
-        return _best(value, found)
+        return _best_reading(value, found)
     if errors:  # a class that has all the fields is the one meant, so its error counts
-        raise min(errors, key=_remoteness)
+        raise min(errors, key=_error_rank)
     if isinstance(value, dict) and Form.RECORD in map(hints.form_of, members):
         raise Unknown("", f"has a tag that fits none of {hint}")
-    return _misshapen(value, hint)
+    return _pass_through(value, hint)
 
 
-def _gap(value: dict[str, Any], hint: Any) -> tuple[int, bool]:
+def _field_mismatch(value: dict[str, Any], hint: Any) -> tuple[int, bool]:
     """Return how many members of an object a record lacks, and whether it has other fields."""
     fields = hints.fields(hints.class_of(hint))
-    return len(_strays(value, hint)), any(each.name not in value for each in fields)
+    return len(_unknown_members(value, hint)), any(each.name not in value for each in fields)
 
 
-def _remoteness(error: Misfit) -> tuple[bool, bool]:
+def _error_rank(error: Misfit) -> tuple[bool, bool]:
     is_unknown = isinstance(error, Unknown)
     return not error.path and not is_unknown, is_unknown and error.path.count(".") == 1
 
 
-def _best(value: Any, found: list[Any]) -> Any:
+def _best_reading(value: Any, found: list[Any]) -> Any:
     """Prefer the reading that would be stored as this value: a date is also a valid datetime."""
     if len(found) > 1:
         found = [each for each in found if matches(value, each)] or found

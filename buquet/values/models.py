@@ -55,12 +55,15 @@ def validate(document: Any, kind: Any) -> Any:
     Raises:
         Misfit: if it is not valid.
     """
-    return _validate(_readable(document, kind), kind)
+    return _validate(_to_validation_aliases(document, kind), kind)
 
 
 def read(document: Any, kind: Any) -> Any:
     """Like `validate`, but keep unset fields unset, and ignore no field that was passed."""
-    readable, lean = _readable(document, kind), _readable(document, kind, OPTIONAL)
+    readable, lean = (
+        _to_validation_aliases(document, kind),
+        _to_validation_aliases(document, kind, OPTIONAL),
+    )
     try:
         model = _validate(readable, kind)
     except Misfit:
@@ -109,7 +112,7 @@ def _is_used(part: dict[str, Any], key: str, document: Any, kind: Any) -> bool:
 
     def outcome(**options: Any) -> Any:
         with suppress(Exception):  # a validator may raise anything, and `extra` needs pydantic 2.12
-            model = _validate(_readable(document, kind, OPTIONAL), kind, **options)
+            model = _validate(_to_validation_aliases(document, kind, OPTIONAL), kind, **options)
             return model.model_dump(exclude_unset=True, warnings=False)
         return None
 
@@ -124,7 +127,7 @@ def _is_used(part: dict[str, Any], key: str, document: Any, kind: Any) -> bool:
     return other is None or (is_repeatable and other != usual)
 
 
-def _readable(value: Any, hint: Any, ignored: int = 0) -> Any:
+def _to_validation_aliases(value: Any, hint: Any, ignored: int = 0) -> Any:
     """Move members from where a model writes them to where it reads them.
 
     Those that are no fields are left out if they have the flag `ignored`.
@@ -136,27 +139,27 @@ def _readable(value: Any, hint: Any, ignored: int = 0) -> Any:
         hint = min(hint, *others, key=lambda each: _distance(value, each))
     form, kinds = hints.form_of(hint), hints.declared(hint)
     if _is_root(hint):
-        return _readable(value, kinds["root"], ignored)
+        return _to_validation_aliases(value, kinds["root"], ignored)
     if isinstance(value, list):
         items = hints.item_hints(hint)
-        return [_readable(each, next(items), ignored) for each in value]
+        return [_to_validation_aliases(each, next(items), ignored) for each in value]
     names, rest = (
         _keys(hint),
         hints.bare((Any, *get_args(hint))[-1]) if form is Form.MAPPING else Any,
     )
     gone = defaults.members(value, ignored) - names.keys() if names else ()
     found = {
-        key: _readable(each, kinds.get(names.get(key, ""), rest), ignored)
+        key: _to_validation_aliases(each, kinds.get(names.get(key, ""), rest), ignored)
         for key, each in value.items()
         if key not in gone
     }
-    for key, (first, *steps) in _moves(hint).items():
+    for key, (first, *steps) in _alias_paths(hint).items():
         if key in found and first not in value:
-            found[first] = _placed(found.pop(key), steps, found.get(first))
+            found[first] = _set_at_path(found.pop(key), steps, found.get(first))
     return found
 
 
-def _placed(value: Any, steps: list[Any], into: Any) -> Any:
+def _set_at_path(value: Any, steps: list[Any], into: Any) -> Any:
     """Put a value at the end of an `AliasPath`."""
     if not steps:
         return value
@@ -165,7 +168,7 @@ def _placed(value: Any, steps: list[Any], into: Any) -> Any:
         into = {step: None, **(into or {})}
     else:
         into = [*(into or ()), *[None] * (abs(step) + 1 - len(into or ()))]
-    into[step] = _placed(value, rest, into[step])
+    into[step] = _set_at_path(value, rest, into[step])
     return into
 
 
@@ -177,7 +180,7 @@ def _distance(value: Any, hint: Any) -> tuple[bool, int, int]:
     is_list = hints.form_of(hint) in (Form.COLLECTION, Form.NAMED_TUPLE)
     if isinstance(value, list) or is_list or _is_root(hint):
         return not _is_root(hint) and isinstance(value, list) != is_list, 0, 0
-    return False, len(value.keys() - (_keys(hint) or value)), len(_moves(hint))
+    return False, len(value.keys() - (_keys(hint) or value)), len(_alias_paths(hint))
 
 
 def _paths(kind: Any, name: str) -> list[list[Any]]:
@@ -190,7 +193,7 @@ def _paths(kind: Any, name: str) -> list[list[Any]]:
 
 
 @lru_cache(maxsize=1024)
-def _moves(hint: Any) -> dict[str, list[Any]]:
+def _alias_paths(hint: Any) -> dict[str, list[Any]]:
     """Return where a model reads each key that it writes but does not read."""
     fields = hint.model_fields if hints.is_model(hint) else {}
     taken = {path[0] for name in fields for path in _paths(hint, name)}

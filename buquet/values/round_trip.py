@@ -44,7 +44,7 @@ def argument(value: Any, hint: Any, path: str, losses: list[str]) -> Any:
     for difference in _differences(value, received, path):
         if not isinstance(difference, _Loss):
             raise difference
-        losses.append(_told(difference, hint, path))
+        losses.append(_describe_loss(difference, hint, path))
     return document
 
 
@@ -60,7 +60,7 @@ def result(value: Any, hint: Any, losses: list[str]) -> tuple[Any, str]:
         if hint is Any
         else _reread(value, document, hint, "output")
     )
-    losses += (_told(each, hint, "output") for each in check)
+    losses += (_describe_loss(each, hint, "output") for each in check)
     whole = {"output": document}
     if flag := refined_flag(value, document, hint):
         whole = defaults.Flagged(whole, {"output": flag})
@@ -91,7 +91,9 @@ def untyped(value: Any, path: str, losses: list[str]) -> Any:
         if not isinstance(part, dict | list | tuple) or depth > payload.MAX_DEPTH:
             return str(part) if scalars.is_lazy_text(part) else part
         if id(part) not in done and isinstance(part, dict):
-            losses.extend(_told(each, Any, path) for each in _repeats(part, place))
+            losses.extend(
+                _describe_loss(each, Any, path) for each in _repeated_form_fields(part, place)
+            )
             found = {
                 str(key) if scalars.is_lazy_text(key) else key: visit(
                     each, f"{place}.{key}", depth + 1
@@ -171,7 +173,7 @@ def _encoded(value: Any, hint: Any, path: str) -> Any:
     return document
 
 
-def _told(difference: InvalidPayload, hint: Any, path: str) -> str:
+def _describe_loss(difference: InvalidPayload, hint: Any, path: str) -> str:
     """Describe a loss. In a typed value, the keys of a dict are data, and so are left out."""
     place = difference.path.removeprefix(path)
     if names := {name for each in hints.reachable(hint) for name in hints.declared(each)}:
@@ -192,8 +194,8 @@ def _omissions(value: Any, document: Any, path: str) -> Iterator[InvalidPayload]
     if hints.is_model(type(value)):
         yield from _reread(value, document, type(value), path)
     elif isinstance(document, dict) and (isinstance(value, dict) or has_fields(value)):
-        yield from _repeats(value, path)
-        if has_fields(value) and _state(value):
+        yield from _repeated_form_fields(value, path)
+        if has_fields(value) and _extra_attributes(value):
             with suppress(Misfit):
                 yield from _lost_state(value, decode(document, type(value)), path)
         parts = value if isinstance(value, dict) else attributes(value)
@@ -222,12 +224,12 @@ def _differences(
         yield from _lost_state(sent, received, path)
     elif isinstance(received, list) and isinstance(sent, (tuple, deque) if is_field else deque):
         yield _Loss(path, _changed(sent, received, path).reason)
-    yield from _repeats(sent, path)
+    yield from _repeated_form_fields(sent, path)
     for part, counterpart, place in _parts(sent, received, path):
         yield from _differences(part, counterpart, place, is_field=is_field)
 
 
-def _repeats(value: Any, path: str) -> Iterator[_Loss]:
+def _repeated_form_fields(value: Any, path: str) -> Iterator[_Loss]:
     """Find the repeated fields of a form, as Django and Werkzeug hold it."""
     if isinstance(value, dict) and hasattr(type(value), "getlist"):
         form: Any = value
@@ -238,8 +240,8 @@ def _repeats(value: Any, path: str) -> Iterator[_Loss]:
 
 
 def _lost_state(sent: Any, received: Any, path: str) -> Iterator[_Loss]:
-    theirs = _state(received)
-    for name, each in _state(sent).items():
+    theirs = _extra_attributes(received)
+    for name, each in _extra_attributes(sent).items():
         # Such as a lock, which the constructor makes anew and which equals no other.
         kind: Any = type(each)
         is_remade = kind.__eq__ is object.__eq__ and kind is type(theirs.get(name))
@@ -252,7 +254,7 @@ def _lost_state(sent: Any, received: Any, path: str) -> Iterator[_Loss]:
             yield _Loss(f"{path}.{name}", f"would arrive as {state}")
 
 
-def _state(instance: Any) -> dict[str, Any]:
+def _extra_attributes(instance: Any) -> dict[str, Any]:
     """Return the attributes that are neither fields nor cached properties."""
     kind, fields = type(instance), attributes(instance)
     return {

@@ -237,4 +237,4 @@ def test_single_submits_keep_their_order_on_a_frozen_system_clock_and_cost_no_me
     worker.drain()
 
     assert ran == list(range(15))
-    assert not any(task.batch_id in order._known for task in timed[1:])
+    assert not any(task.batch_id in order._submitted_batches for task in timed[1:])

@@ -87,7 +87,7 @@ def test_a_thread_that_has_nothing_to_call_back_can_be_profiled() -> None:
 def test_an_interruption_on_its_way_is_not_let_into_the_shield() -> None:
     passed: list[str] = []
     shield = shielded()
-    shield._on_its_way = Interrupted  # sent, and CPython takes its time
+    shield._in_flight = Interrupted  # sent, and CPython takes its time
 
     with pytest.raises(Interrupted):  # noqa: PT012 -- where it is raised is the point
         with shield:
@@ -95,7 +95,7 @@ def test_an_interruption_on_its_way_is_not_let_into_the_shield() -> None:
         passed.append("after")
 
     assert passed == ["within"]
-    assert shield._on_its_way is None
+    assert shield._in_flight is None
 
 
 def test_each_thread_has_its_own_shield() -> None:

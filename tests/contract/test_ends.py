@@ -576,7 +576,7 @@ def test_the_table_has_a_script_for_each_way_to_end():
     def ends(name):
         for call in ast.walk(functions[name]):
             callee = ast.unparse(call.func) if isinstance(call, ast.Call) else None
-            if callee == "_become":
+            if callee == "_with_revision":
                 given = call.args[3:4] + [
                     each.value for each in call.keywords if each.arg == "status"
                 ]

@@ -69,7 +69,7 @@ def secure_dependencies(
     try:
         marks.mark(ledger, [] if is_dry else [(task.batch_id, others)])
     except UnknownDependency as error:
-        raise _gone(task, error.task_id) from None
+        raise _deleted_dependency_error(task, error.task_id) from None
 
 
 def _require_usable(
@@ -81,7 +81,7 @@ def _require_usable(
         is_same = batch and any(mark.batch_id == task.batch_id for mark in batch.marks)
         for task_id, each in tasks_in(batch if is_same else None, own).items():
             if each is None:
-                raise _gone(task, task_id)
+                raise _deleted_dependency_error(task, task_id)
             is_failed = has_failed(each) and task_id not in revived
             if is_failed and task.on_dependency_failure != "run":
                 advice = (
@@ -93,6 +93,6 @@ def _require_usable(
                 raise CannotReplay(task.id, task.status, reason)
 
 
-def _gone(task: Task, dependency_id: str) -> CannotReplay:
+def _deleted_dependency_error(task: Task, dependency_id: str) -> CannotReplay:
     reason = f"Its dependency {dependency_id} was deleted. Resubmit it with other dependencies."
     return CannotReplay(task.id, task.status, reason)

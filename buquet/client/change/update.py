@@ -122,8 +122,8 @@ class BulkChange:
                     return task
                 try:
                     changed = self.transition(task, mine)
-                    _require_alone(task, changed, batch, results)
-                    self._secure(task, changed, secured)
+                    _require_key_free(task, changed, batch, results)
+                    self._prepare_replay(task, changed, secured)
                     results[task.id] = changed
                 except InvalidTransition as error:
                     results[task.id] = error
@@ -144,7 +144,7 @@ class BulkChange:
             return dict.fromkeys(task_ids or (batch_id,), error)
         return {task_id: TaskNotFound(task_id) for task_id in task_ids} | results
 
-    def _secure(self, task: Task, new: Task, secured: set[object]) -> None:
+    def _prepare_replay(self, task: Task, new: Task, secured: set[object]) -> None:
         """Prepare a replay. The tasks of a batch usually share their dependencies."""
         is_replay = new.is_waiting and task.status.is_final
         if is_replay and (terms := (task.needs, task.on_dependency_failure)) not in secured:
@@ -191,7 +191,7 @@ def normalized(task_ids: Iterable[str]) -> list[str]:
     )
 
 
-def _require_alone(old: Task, new: Task, batch: Batch, results: Results) -> None:
+def _require_key_free(old: Task, new: Task, batch: Batch, results: Results) -> None:
     """Refuse to revive a second task with the same key."""
     if not (keys.is_named(batch.id) and old.status.is_final and not new.status.is_final):
         return

@@ -12,9 +12,9 @@ from buquet.errors import InvalidOptions, TaskNotFound, shortened
 SHORTEST = 4
 """The fewest digits of an id that are accepted."""
 
-_TYPED = re.compile(r"([0-9a-f]{1,32})(?:(?:…|\.{2,3})([0-9a-f]{4}))?")
-_WHOLE = 32
-_OF_BATCH = 28
+_SHORT_ID = re.compile(r"([0-9a-f]{1,32})(?:(?:…|\.{2,3})([0-9a-f]{4}))?")
+_ID_DIGITS = 32
+_BATCH_DIGITS = 28
 _GROUPS = (8, 12, 16, 20)
 
 
@@ -40,16 +40,16 @@ def whole_id(inspector: Inspector, typed: str) -> str:
         AmbiguousId: if there are several.
         InvalidOptions: if it is too short.
     """
-    match = _TYPED.fullmatch(typed.strip().lower().replace("-", ""))
+    match = _SHORT_ID.fullmatch(typed.strip().lower().replace("-", ""))
     if match is None:
         raise NotAnId(typed)
     digits, number = match.groups("")
     if len(digits) < SHORTEST:
         raise InvalidOptions(f"{typed!r} is too short for an id: type at least {SHORTEST} digits.")
     start = _with_dashes(digits)
-    if len(digits) == _WHOLE and not number:
+    if len(digits) == _ID_DIGITS and not number:
         return start
-    batch_ids = inspector.batch_ids(_with_dashes(digits[:_OF_BATCH]))
+    batch_ids = inspector.batch_ids(_with_dashes(digits[:_BATCH_DIGITS]))
     if len(batch_ids) > 1:
         raise AmbiguousId(f"Several tasks have ids that start with {typed!r}. Type more digits.")
     if not batch_ids:

@@ -25,7 +25,7 @@ from buquet.errors import DamagedObject
 from buquet.ledger.ledger import Ledger
 from buquet.store import walk
 
-MOST_READS_FOR_NAMES = 20
+MAX_READS_FOR_NAMES = 20
 """How many batches one view reads for the names that older workers do not report."""
 
 
@@ -166,7 +166,7 @@ class Inspector:
         live = (each for each in workers if not each.is_lapsed_at(now))
         unnamed = (one for each in live for one in each.running if one not in each.names)
         batch_ids = dict.fromkeys(map(keys.batch_id_of_task, unnamed))
-        batches = map(self.readable_batch, islice(batch_ids, MOST_READS_FOR_NAMES))
+        batches = map(self.readable_batch, islice(batch_ids, MAX_READS_FOR_NAMES))
         names = {task.id: task.name for batch in batches if batch for task in batch.tasks}
         names |= {one: str(name) for each in workers for one, name in each.names.items()}
         return tuple(

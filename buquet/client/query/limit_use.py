@@ -11,7 +11,7 @@ from buquet.core import slots
 from buquet.core.records import WorkerRecord
 from buquet.ledger.ledger import Ledger
 
-MOST_LIMITS = 20
+MAX_LIMITS = 20
 """How many limits are read: those with the most waiting tasks."""
 
 
@@ -90,4 +90,4 @@ def busiest(
             task_name=names.get(key, ""),
         )
 
-    return tuple(map(read, in_use[:MOST_LIMITS])), len(in_use[MOST_LIMITS:])
+    return tuple(map(read, in_use[:MAX_LIMITS])), len(in_use[MAX_LIMITS:])

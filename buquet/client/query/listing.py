@@ -38,11 +38,11 @@ much for pending tasks, since a batch without an object takes two reads."""
 REPORTED = "Tasks that ended since their worker's last heartbeat are not at the top yet."
 
 
-class SpentAll(Exception):
+class BudgetExhausted(Exception):
     """Raised when a store has been read as often as it may be."""
 
 
-class Metered:
+class MeteredStore:
     """Counts how often a store is read, and refuses once that is too often.
 
     Args:
@@ -72,7 +72,7 @@ class Metered:
     def _spend(self) -> None:
         with self._lock:
             if self.spent >= self._most:
-                raise SpentAll
+                raise BudgetExhausted
             self.spent += 1
 
 
@@ -89,17 +89,17 @@ class Search:
         self._wanted = wanted
         self._workers = ledger.workers
         self._most = math.inf if isinstance(ledger.store, SqlStore) else most_requests
-        self._meter = Metered(ledger.store, self._most)
+        self._meter = MeteredStore(ledger.store, self._most)
         self._ledger = ledger if math.isinf(self._most) else Ledger(cast(Store, self._meter))
         self._listed: ListedCandidates | None = None
-        self._has_spent_all = False
+        self._is_exhausted = False
         self.examined = 0
         """How many tasks have been read so far."""
 
     @property
     def is_cut(self) -> bool:
         """Whether tasks may be missing so far, because the requests did not suffice."""
-        return self._has_spent_all or (self._listed is not None and self._listed.is_partial)
+        return self._is_exhausted or (self._listed is not None and self._listed.is_partial)
 
     @property
     def is_reported(self) -> bool:
@@ -130,8 +130,8 @@ class Search:
             yield from self._from_batches(evolve(wanted, statuses=unfinished))
         try:
             yield from heapq.merge(*map(self._ended, indexed), key=ended_at, reverse=True)
-        except SpentAll:
-            self._has_spent_all = True
+        except BudgetExhausted:
+            self._is_exhausted = True
 
     def _ended(self, status: TaskStatus) -> Iterator[Task]:
         wanted, store = evolve(self._wanted, statuses=[status]), self._ledger.store
@@ -145,7 +145,7 @@ class Search:
 
     def _from_batches(self, wanted: Selection) -> Iterator[Task]:
         """Read batches in order. Hold each task back until no later batch can have a newer one."""
-        store, held, seen = self._ledger.store, _HeldBack(), set()
+        store, held, seen = self._ledger.store, _SortBuffer(), set()
         found: Iterable[Candidate]
         if isinstance(store, SqlStore):
             found, precision = sql.candidates(store, wanted), timedelta.resolution
@@ -161,8 +161,8 @@ class Search:
                 batch = read_batch(self._ledger, each.batch_id, each.entry)
                 held.add(self._matching(batch.tasks if batch else (), wanted))
                 yield from held.release(after=each.modified - precision)
-        except SpentAll:
-            self._has_spent_all = True
+        except BudgetExhausted:
+            self._is_exhausted = True
         yield from held.release(after=None)
 
     def _pages_left(self) -> float:
@@ -179,7 +179,7 @@ class Search:
                 self._ledger.pass_over(task.batch_id, error)
 
 
-class _HeldBack:
+class _SortBuffer:
     """Tasks that have been read and not yet yielded, by batch, each with its newest last."""
 
     def __init__(self) -> None:

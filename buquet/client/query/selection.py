@@ -36,36 +36,36 @@ class QueueFilter:
 
     names: tuple[str, ...]
     queue_by_type: Mapping[str, str]
-    _met: set[str] = field(factory=set, init=False)
-    _unplaced: set[str] = field(factory=set, init=False)
+    _seen_queues: set[str] = field(factory=set, init=False)
+    _types_without_queue: set[str] = field(factory=set, init=False)
 
     def has(self, task_type: str) -> bool:
         """Return whether a type is known to belong to one of the queues."""
         name = queue_of(task_type, self.queue_by_type)
         if name is None:
-            self._unplaced.add(task_type)
+            self._types_without_queue.add(task_type)
         else:
-            self._met.add(name)
+            self._seen_queues.add(name)
         return name in self.names
 
     @property
     def unknown(self) -> list[str]:
         """The names that no known function has, and no task of `django.tasks` so far."""
-        return sorted(set(self.names) - self._met - set(self.queue_by_type.values()))
+        return sorted(set(self.names) - self._seen_queues - set(self.queue_by_type.values()))
 
     @property
     def notice(self) -> str:
         """Why tasks may be missing so far; empty if none are."""
         if unknown := self.unknown:
-            known = sorted({*self.queue_by_type.values(), *self._met})
+            known = sorted({*self.queue_by_type.values(), *self._seen_queues})
             others = f" Known queues: {', '.join(known)}." if known else ""
             return (
                 f"Can't tell which task types queue {unknown[0]!r} has: neither a live worker nor "
                 f"this process knows it.{others} {_ADVICE}"
             )
-        if not self._unplaced:
+        if not self._types_without_queue:
             return ""
-        types = texts.some(sorted(self._unplaced))
+        types = texts.some(sorted(self._types_without_queue))
         return f"Can't tell the queue of {types}, so those tasks are left out. {_ADVICE}"
 
     def require_known(self) -> None:

@@ -35,7 +35,7 @@ from buquet.store.base import SqlStore
 LOOKUP_COST = 20
 """About how many rows a scan passes in the time of one lookup by key."""
 
-MOST_LOOKUPS = 20_000
+MAX_LOOKUPS = 20_000
 
 _MINUTE, _MICROS, _ID, _REST = slice(17), slice(19, 27), slice(28, 64), slice(64, None)
 """The parts of an entry's key."""
@@ -71,7 +71,7 @@ def candidates(store: SqlStore, wanted: Selection) -> Iterator[Candidate]:
     filters = "".join(f" AND {each}" for each in _filters(wanted))
     query = " UNION ALL ".join(
         f"SELECT key, modified FROM buquet_objects WHERE {each}{filters}"
-        for each in _places(store, wanted)
+        for each in _row_conditions(store, wanted)
     )
     # The second query starts over: a cursor would miss batches that have changed in between.
     for limit in (RECENT, -1):
@@ -82,7 +82,7 @@ def candidates(store: SqlStore, wanted: Selection) -> Iterator[Candidate]:
             return
 
 
-def _places(store: SqlStore, wanted: Selection) -> Iterator[str]:
+def _row_conditions(store: SqlStore, wanted: Selection) -> Iterator[str]:
     """Yield conditions for the rows that may hold tasks of the wanted statuses."""
     statuses = set(wanted.statuses)
     if TaskStatus.PENDING in statuses and not wanted.are_started:
@@ -149,8 +149,8 @@ def _ended(store: SqlStore, status: TaskStatus, since: int) -> str:
 def _objects_of(store: SqlStore, batch_id: str, where: str) -> str:
     """Return a condition for the batches of some keys: lookups if they are few, else a scan."""
     chosen = f"key IN (SELECT 'tasks/' || {batch_id} || '.json' FROM buquet_objects WHERE {where})"
-    number = len(store.select(f"SELECT 1 FROM buquet_objects WHERE {where} LIMIT {MOST_LOOKUPS}"))
-    are_few = number < MOST_LOOKUPS and has_over(store, number * LOOKUP_COST, keys.BATCHES)
+    number = len(store.select(f"SELECT 1 FROM buquet_objects WHERE {where} LIMIT {MAX_LOOKUPS}"))
+    are_few = number < MAX_LOOKUPS and has_over(store, number * LOOKUP_COST, keys.BATCHES)
     return chosen if are_few else f"{_OBJECTS} AND +{chosen}"
 
 
@@ -181,7 +181,9 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
     started = set(map(keys.batch_id_of, is_plain))
     groups = list(_first_entries(store, now, but=started))
     # The key tells the times of a single task. In a batch, they may differ.
-    unclear = _unclear(store, [key for entry, alike in groups if entry.count > 1 for key in alike])
+    unclear = _mixed_batches(
+        store, [key for entry, alike in groups if entry.count > 1 for key in alike]
+    )
     for entry, alike in groups:
         is_older = entry.micros is None or entry.name.startswith(DJANGO)  # such keys tell less
         if is_older or may_be_late(entry, now) != entry.has_expired_at(now):
@@ -222,7 +224,7 @@ def _first_entries(
             yield entry, alike
 
 
-def _unclear(store: SqlStore, entry_keys: list[str]) -> dict[str, bool]:
+def _mixed_batches(store: SqlStore, entry_keys: list[str]) -> dict[str, bool]:
     """Return the first entries whose tasks may differ, and whether each is a plain batch."""
     if not entry_keys:
         return {}

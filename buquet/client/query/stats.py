@@ -278,7 +278,7 @@ class _Census:
             self._read(sql.count_unfinished(self.ledger.store, self.tally, self.now), workers)
         else:
             every = chain(first, entries)
-            self._estimate(self._some(every) if self.is_quick else every, workers)
+            self._estimate(self._sample_entries(every) if self.is_quick else every, workers)
 
     def _read(self, batch_ids: Collection[str], workers: Iterable[WorkerRecord]) -> None:
         """Count the tasks of batches by reading them."""
@@ -290,7 +290,7 @@ class _Census:
                 backlog.count_batch(batch, self.now, leases)
                 self.tally.add(backlog, batch.name, entry_of(batch).limit)
 
-    def _some(self, entries: Iterator[Entry]) -> list[Entry]:
+    def _sample_entries(self, entries: Iterator[Entry]) -> list[Entry]:
         """Return the oldest entries, and also the next to come due, however many lie between."""
         found = list(islice(entries, QUICK_DUE))
         if len(found) == QUICK_DUE:

@@ -13,10 +13,10 @@ from buquet.core.dependencies import has_failed, tasks_in
 from buquet.core.model import Task, TaskStatus
 from buquet.ledger.ledger import Ledger
 
-MOST_BATCHES = 40
+MAX_BATCHES = 40
 """How many batches are read for a tree."""
 
-MOST_BRANCHES, MOST_NODES, DEEPEST = 10, 50, 5
+MAX_BRANCHES, MAX_NODES, MAX_DEPTH = 10, 50, 5
 """How many dependencies are shown for one task and in all, and how many levels."""
 
 
@@ -53,7 +53,7 @@ class TreeReader:
     def __init__(self, ledger: Ledger) -> None:
         self._needs = ledger.dependencies.needs
         self._read = cache(partial(read_batch, ledger))
-        self._nodes_left = MOST_NODES
+        self._nodes_left = MAX_NODES
 
     def node(self, task: Task, depth: int = 0) -> Node:
         """Read the dependencies of a task, and theirs unless they have completed."""
@@ -63,12 +63,12 @@ class TreeReader:
         is_strict = task.on_dependency_failure != "run"
         start = max(task.cursor or 0, 0) if is_strict and task.is_waiting else 0
         are_done = is_strict and task.started_at is not None
-        reads = MOST_BATCHES - self._read.cache_info().currsize if depth < DEEPEST else 0
+        reads = MAX_BATCHES - self._read.cache_info().currsize if depth < MAX_DEPTH else 0
         found: dict[str, Task | None] = {}
         for batch_id, own in runs[start : start + reads]:
             found |= tasks_in(self._read(batch_id), own)
         order = sorted(found, key=lambda each: (not has_failed(found[each]), _is_done(found[each])))
-        shown = list(islice(order, min(MOST_BRANCHES, self._nodes_left)))
+        shown = list(islice(order, min(MAX_BRANCHES, self._nodes_left)))
         self._nodes_left -= len(shown)
         completed = sum(sizes[:start]) + sum(map(_is_done, found.values()))
         return Node(

@@ -47,15 +47,17 @@ def wait_for(
     unfinished = list(dict.fromkeys(ids))
     loaded: dict[str, Loaded | None] = {}
     pause = FIRST_PAUSE
-    with _stirred(ledger, {keys.batch_id_of_task(task_id) for task_id in ids}) as stirred:
+    with _change_event(
+        ledger, {keys.batch_id_of_task(task_id) for task_id in ids}
+    ) as changed_event:
         while unfinished := _read(ledger, unfinished, loaded):
             left = end - clock.monotonic()
             if left <= 0:
                 raise WaitTimeout(unfinished, timedelta(seconds=max(span or 0, 0)))
             with shielded():  # a handler's timeout gets through between two waits
-                has_stirred = stirred.wait(min(pause, left))
-                stirred.clear()
-            if not has_stirred:
+                has_changed = changed_event.wait(min(pause, left))
+                changed_event.clear()
+            if not has_changed:
                 pause = min(pause * 1.5, LONGEST_PAUSE)
     return tuple(ledger.fill(_task(loaded, task_id)) for task_id in ids)
 
@@ -69,19 +71,19 @@ def _is_span(seconds: float) -> bool:
 
 
 @contextmanager
-def _stirred(ledger: Ledger, batch_ids: set[str]) -> Iterator[Event]:
+def _change_event(ledger: Ledger, batch_ids: set[str]) -> Iterator[Event]:
     """Provide an event that each change of these batches through this ledger sets."""
-    stirred = ledger.store.clock.event()
+    changed_event = ledger.store.clock.event()
 
-    def stir(commit: Commit) -> None:
+    def on_commit(commit: Commit) -> None:
         if commit.new.id in batch_ids:
-            stirred.set()
+            changed_event.set()
 
-    ledger.observers.append(stir)
+    ledger.observers.append(on_commit)
     try:
-        yield stirred
+        yield changed_event
     finally:
-        ledger.observers.remove(stir)
+        ledger.observers.remove(on_commit)
 
 
 def _read(ledger: Ledger, task_ids: list[str], loaded: dict[str, Loaded | None]) -> list[str]:

@@ -67,7 +67,7 @@ class Planner:
     def replace(self, saved: Saved | None, new: Schedule, now: datetime) -> Saved | None:
         """Write and plan a new version of a schedule; None if another write came first."""
         old = saved.schedule if saved else None
-        new = self._begun(new, old, now)
+        new = self._restarted(new, old, now)
         if old is not None:
             new = self._inherit(new, old, now)
         seconds = self._ledger.control.expect_schedules().plan_ahead_seconds
@@ -87,7 +87,7 @@ class Planner:
         kept = set(map(old.batch_id, missed))
         return evolve(new, withdrawn=tuple(each for each in new.withdrawn if each not in kept))
 
-    def _begun(self, new: Schedule, old: Schedule | None, now: datetime) -> Schedule:
+    def _restarted(self, new: Schedule, old: Schedule | None, now: datetime) -> Schedule:
         """Return a schedule of which nothing is planned, and which withdraws what was."""
         # A run planned by an older version must not pass for a run of the new one.
         changed_at = max(now, old.changed_at + SMALLEST_STEP) if old else now
@@ -97,7 +97,7 @@ class Planner:
     def _corrected(self, saved: Saved, now: datetime, until: datetime) -> Saved:
         """Withdraw what an older version had planned, or a clock that was ahead."""
         if saved.schedule.is_misplanned(now, until):
-            begun = self._begun(saved.schedule, saved.schedule, now)
+            begun = self._restarted(saved.schedule, saved.schedule, now)
             saved = self._records.write(begun, saved.etag) or saved
         return self.withdraw(saved)
 
@@ -151,14 +151,14 @@ class Planner:
         """Store one run, unless somebody else has. Return whether it was new."""
         facts = self._ledger.facts(f"schedule {schedule.name}")
         if facts.now - read_at > PRUNED_AFTER / 2:  # it may have been stored, run and pruned since
-            raise _held_up(schedule)
+            raise _suspension_error(schedule)
         item = build.item(0, schedule.task_type, schedule.input, note=schedule.input_defaults)
         terms = Terms(
             available_at=due,
             expires_at=schedule.deadline(due),
             **{name: getattr(schedule, name) for name in CARRIED_OVER},
         )
-        absent = _absent(schedule, schedule.batch_id(due))
+        absent = _empty_batch(schedule, schedule.batch_id(due))
         task = build.task(keys.task_id(absent.id, 0), item, terms, facts)
         absent = evolve(absent, labels=item.labels)
         new = index.with_tasks(absent, [task], facts.now, facts.tail)
@@ -171,7 +171,7 @@ class Planner:
             return True
         current = result.current
         if current is None or current.etag is None:
-            raise _held_up(schedule)
+            raise _suspension_error(schedule)
         if any(facts.now - task.updated_at > PRUNED_AFTER / 2 for task in current.batch.tasks):
             # Once it is recorded, it could be pruned while another planner is about to store it. A
             # write keeps it for another day.
@@ -210,17 +210,17 @@ class Planner:
             return evolve(cancelled)  # written even if it has ended: see `_store`
 
         try:
-            self._ledger.change(batch_id, edit, absent=_absent(schedule, batch_id))
+            self._ledger.change(batch_id, edit, absent=_empty_batch(schedule, batch_id))
         except DamagedObject as error:
             self._ledger.pass_over(batch_id, error)
 
 
-def _absent(schedule: Schedule, batch_id: str) -> Batch:
+def _empty_batch(schedule: Schedule, batch_id: str) -> Batch:
     """Return the batch of a run as long as it is empty."""
     return index.new_batch(batch_id, schedule.task_type, schedule.priority)
 
 
-def _held_up(schedule: Schedule) -> StoreUnavailable:
+def _suspension_error(schedule: Schedule) -> StoreUnavailable:
     return StoreUnavailable(
         f"This process was suspended while it planned schedule {schedule.name!r}."
     )

@@ -72,7 +72,7 @@ class Schedules:
             ScheduleNotFound: if there is none of this name.
         """
         saved = self._records.read(name)
-        return _found(saved.schedule if saved else None, name)
+        return _require_schedule(saved.schedule if saved else None, name)
 
     # --- change
 
@@ -133,7 +133,9 @@ class Schedules:
         Raises:
             ScheduleNotFound: if there is none of this name.
         """
-        return self._change(name, lambda old, _: evolve(_found(old, name), is_enabled=True))
+        return self._change(
+            name, lambda old, _: evolve(_require_schedule(old, name), is_enabled=True)
+        )
 
     def disable(self, name: str) -> Schedule:
         """Disable a schedule. Runs that are planned for later are cancelled.
@@ -141,7 +143,9 @@ class Schedules:
         Raises:
             ScheduleNotFound: if there is none of this name.
         """
-        return self._change(name, lambda old, _: evolve(_found(old, name), is_enabled=False))
+        return self._change(
+            name, lambda old, _: evolve(_require_schedule(old, name), is_enabled=False)
+        )
 
     def delete(self, name: str) -> None:
         """Delete a schedule. Runs that are planned for later are cancelled.
@@ -213,7 +217,7 @@ def _with_warnings(schedule: Schedule) -> Schedule:
     return schedule
 
 
-def _found(schedule: Schedule | None, name: str) -> Schedule:
+def _require_schedule(schedule: Schedule | None, name: str) -> Schedule:
     if schedule is None:
         raise ScheduleNotFound(name)
     return schedule

@@ -61,7 +61,7 @@ class QueueConfig:
             close = get_close_matches(name.lower(), known, n=1)
             hint = f"Did you mean {close[0]!r}?" if close else f"Valid options: {', '.join(known)}."
             raise ConfigurationError(
-                f"Unknown option {name!r}. {resolve.OUR_SPELLING.get(name, hint)}"
+                f"Unknown option {name!r}. {resolve.OPTION_HINTS.get(name, hint)}"
             )
         return open_queue(self._options(STORE_OPTIONS), self.alias)
 

@@ -38,7 +38,7 @@ DJANGO_OPTIONS = {each.name for each in fields(Task)}
 
 FUNCTION_OPTIONS = HANDLER_ONLY - DJANGO_OPTIONS
 
-_OUR_SPELLING = resolve.OUR_SPELLING | {
+_OUR_SPELLING = resolve.OPTION_HINTS | {
     "bind": "Write takes_context=True, or call current_context().",
     "name": "A task is named by its path. List former ones in aliases.",
     "eta": "Write run_after.",

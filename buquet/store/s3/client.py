@@ -63,7 +63,7 @@ class S3Client:
     _settings: ClientSettings
     lock: Any = field(factory=threading.RLock, init=False)  # a signal handler may use the store
     """Held while a client is made."""
-    _here: threading.local = field(factory=threading.local, init=False)
+    _local: threading.local = field(factory=threading.local, init=False)
     _session: Any = field(default=None, init=False)
     _clients: dict[float | None, Any] = field(factory=dict, init=False)
     """By the limit on their timeouts."""
@@ -84,7 +84,7 @@ class S3Client:
         """Make one call. With `may_cut`, it times out early if it stalls."""
         is_hasty = may_cut and self._stalls.expects_quick(operation, params)
         with self.wire.watching():
-            client = self._here.client = self.current(timeout, is_hasty=is_hasty)
+            client = self._local.client = self.current(timeout, is_hasty=is_hasty)
             with self._stalls.timing(operation, params):
                 answer = getattr(client, operation)(**params)
             if "Body" in answer:
@@ -121,7 +121,7 @@ class S3Client:
     def renew(self) -> None:
         """Look for credentials again, unless another thread has done so since our last call."""
         with self.lock:
-            used = getattr(self._here, "client", None)
+            used = getattr(self._local, "client", None)
             if self._given is None and used in self._clients.values():
                 self._clients = {}
 

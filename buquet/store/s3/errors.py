@@ -85,7 +85,7 @@ OF_CREDENTIALS = (Verdict.STALE_CREDENTIALS, Verdict.NO_CREDENTIALS)
 BOTO_RETRIES = " (reached max retries: 0)"
 """What boto3 says of its own retries, which are off. It would be taken for ours."""
 
-_SIGNS = {
+_CODES = {
     Verdict.MISSING: "NoSuchKey",
     Verdict.UNCHANGED: "304",
     Verdict.LOST: "412",
@@ -128,9 +128,9 @@ The error code takes precedence over the status. Exceptions are given by name, b
 version of botocore has them all.
 """
 
-_BY_SIGN = {sign: verdict for verdict, signs in _SIGNS.items() for sign in signs.split()}
+_BY_CODE = {sign: verdict for verdict, signs in _CODES.items() for sign in signs.split()}
 
-_OF_SETTINGS = re.compile(r"CERTIFICATE|WRONG_VERSION_NUMBER|\[Errno 2\]|Failed to parse")
+_SETTINGS_ERROR = re.compile(r"CERTIFICATE|WRONG_VERSION_NUMBER|\[Errno 2\]|Failed to parse")
 """What the HTTP client says if it can't even connect with its settings."""
 
 
@@ -141,7 +141,7 @@ def judge(error: Exception, *, is_sent: bool = False) -> Verdict:
         error: what boto3 raised.
         is_sent: whether the request had been sent by then, so that it may have taken effect.
     """
-    answer = _answer_of(error)
+    answer = _response_of(error)
     if answer:
         code = _code_of(error) or ""
         status = answer.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
@@ -149,18 +149,18 @@ def judge(error: Exception, *, is_sent: bool = False) -> Verdict:
             return Verdict.FULL
         is_broken = status >= 500 or status < 300
         unknown = Verdict.BROKEN if is_broken else Verdict.REFUSED
-        verdict = _BY_SIGN.get(code) or _BY_SIGN.get(str(status), unknown)
+        verdict = _BY_CODE.get(code) or _BY_CODE.get(str(status), unknown)
         return Verdict.OVERLOADED if verdict is Verdict.BUSY and is_broken else verdict
-    if _OF_SETTINGS.search(str(getattr(error, "kwargs", {}).get("error"))):
+    if _SETTINGS_ERROR.search(str(getattr(error, "kwargs", {}).get("error"))):
         return Verdict.SETTINGS
     names = (each.__name__ for each in type(error).__mro__)
     unknown = Verdict.BROKEN if is_sent else Verdict.SETTINGS
-    return next((_BY_SIGN[name] for name in names if name in _BY_SIGN), unknown)
+    return next((_BY_CODE[name] for name in names if name in _BY_CODE), unknown)
 
 
 def retry_after(error: Exception) -> float:
     """Return how many seconds the store asks to wait (`Retry-After`), or 0."""
-    headers = _answer_of(error).get("ResponseMetadata", {}).get("HTTPHeaders", {})
+    headers = _response_of(error).get("ResponseMetadata", {}).get("HTTPHeaders", {})
     try:
         return max(float(headers.get("retry-after", 0)), 0.0)
     except ValueError:  # a date, which S3 does not send
@@ -185,7 +185,7 @@ def explain(
         unclear: the kind of error, if it was a write that may have taken effect.
     """
     detail = (str(error) or repr(error)).replace(BOTO_RETRIES, "").rstrip(".: ")
-    kind, text = _WORDS.get(verdict, (StoreRefused, "refused a request: {}."))
+    kind, text = _MESSAGES.get(verdict, (StoreRefused, "refused a request: {}."))
     explained = kind(f"The {bucket} {text.format(detail)}")
     if unclear:
         explained = unclear(
@@ -198,13 +198,13 @@ def explain(
     return explained
 
 
-def _answer_of(error: Exception) -> dict[str, Any]:
+def _response_of(error: Exception) -> dict[str, Any]:
     answer = getattr(error, "response", None)
     return answer if isinstance(answer, dict) else {}
 
 
 def _code_of(error: Exception) -> str | None:
-    code = _answer_of(error).get("Error", {}).get("Code")
+    code = _response_of(error).get("Error", {}).get("Code")
     return None if code is None else str(code)  # it is no text if the XML is odd
 
 
@@ -256,6 +256,6 @@ _TEXTS: dict[type[StoreError], dict[Verdict, str]] = {
         ),
     },
 }
-_WORDS = {
+_MESSAGES = {
     verdict: (kind, text) for kind, texts in _TEXTS.items() for verdict, text in texts.items()
 }

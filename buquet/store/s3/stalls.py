@@ -36,12 +36,12 @@ class Stalls:
         self._clock = clock
         self._was_last_slow = False
         # By thread, or the quick responses of others could cut every try of a slow request short.
-        self._here = threading.local()
+        self._local = threading.local()
 
     def expects_quick(self, operation: str, params: dict[str, Any]) -> bool:
         """Return whether a request is small, and neither the last nor the last like it was slow."""
         is_small = len(params.get("Body", b"")) <= SMALL and operation != "delete_objects"
-        was_slow = self._was_last_slow or getattr(self._here, _kind(operation, params), False)
+        was_slow = self._was_last_slow or getattr(self._local, _kind(operation, params), False)
         return is_small and not was_slow
 
     @contextmanager
@@ -52,7 +52,7 @@ class Stalls:
             yield
         finally:
             is_slow = self._was_last_slow = self._clock.monotonic() - begun > QUICK
-            setattr(self._here, _kind(operation, params), is_slow)
+            setattr(self._local, _kind(operation, params), is_slow)
 
 
 def _kind(operation: str, params: dict[str, Any]) -> str:

@@ -42,7 +42,7 @@ logger = logging.getLogger(__name__)
 DROP_AFTER = 1.0
 """How many seconds a dropped key waits, so that others are deleted with it."""
 
-MOST_THREADS = 1008
+MAX_THREADS = 1008
 """One connection for each thread that a worker may have, and some for its services. They are
 opened as needed, so a high limit costs nothing; with a low one, some are discarded under load."""
 
@@ -95,7 +95,7 @@ class S3Store(Store, Forkable):
         config: Any = None,
         endpoint_url: str | None = None,
         region_name: str | None = None,
-        threads: int = MOST_THREADS,
+        threads: int = MAX_THREADS,
         give_up_after: float | timedelta | None = None,
         clock: Clock | None = None,
         on_request: Callable[[str], None] | None = None,
@@ -123,9 +123,9 @@ class S3Store(Store, Forkable):
         """Set up what a process must not share with a forked child: client, locks and drops."""
         self._wire = Wire(self.clock, self._on_request, stops_retries=self._given is not None)
         self._client = S3Client(self._wire, Stalls(self.clock), self._given, self._settings)
-        self._here = threading.local()
+        self._local = threading.local()
         self._drops = Drops(self.delete, self.clock)
-        self._asking_time = threading.Lock()
+        self._time_lock = threading.Lock()
         self._time_problem: StoreError | None = None
         self._unresolved_jump: float | None = None
 
@@ -144,7 +144,7 @@ class S3Store(Store, Forkable):
         if unless:
             params["IfNoneMatch"] = unless
             answers.append(Verdict.UNCHANGED)
-        answer = self._ask("get_object", params, answers=answers)
+        answer = self._request("get_object", params, answers=answers)
         if isinstance(answer, Verdict) or answer["ETag"] == unless:
             return None
         return Stored(answer["Body"], answer["ETag"])
@@ -161,20 +161,22 @@ class S3Store(Store, Forkable):
         # stores an empty object if the sender dies after the head, and the old object is gone.
         params = {"Key": self.prefix + key, "Body": body, "ContentMD5": content_md5(body)}
         if if_match:
-            answer = self._ask_if_match("put_object", params, if_match)
+            answer = self._request_if_match("put_object", params, if_match)
         elif if_absent:
-            answer = self._ask("put_object", params | {"IfNoneMatch": "*"}, answers=[Verdict.LOST])
+            answer = self._request(
+                "put_object", params | {"IfNoneMatch": "*"}, answers=[Verdict.LOST]
+            )
         else:
-            answer = self._ask("put_object", params)
+            answer = self._request("put_object", params)
         return Conflict() if isinstance(answer, Verdict) else str(answer["ETag"])
 
     def commit(self, change: Change) -> str | Conflict:
         """Add the entries, put the object on its condition, and drop the entries soon."""
-        self._here.is_committing = True
+        self._local.is_committing = True
         try:
             etag = commit_in_steps(self, change, self._drops.add)
         finally:
-            self._here.is_committing = False
+            self._local.is_committing = False
         self._drops.flush_if_due()
         return etag
 
@@ -183,16 +185,16 @@ class S3Store(Store, Forkable):
         objects = [{"Key": self.prefix + key} for key in keys]
         if len(objects) <= FEW:
             for each in objects:
-                self._ask("delete_object", each, answers=[Verdict.MISSING])
+                self._request("delete_object", each, answers=[Verdict.MISSING])
             return
         for begin in range(0, len(objects), BULK):
             bulk = {"Objects": objects[begin : begin + BULK], "Quiet": True}
-            answer = self._ask("delete_objects", {"Delete": bulk})
+            answer = self._request("delete_objects", {"Delete": bulk})
             self._check_deleted(answer.get("Errors", []))
 
     def delete_if(self, key: str, etag: str) -> bool:
         """Delete an object if it has this etag; return whether that was so."""
-        answer = self._ask_if_match("delete_object", {"Key": self.prefix + key}, etag)
+        answer = self._request_if_match("delete_object", {"Key": self.prefix + key}, etag)
         return not isinstance(answer, Verdict)
 
     def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
@@ -208,7 +210,7 @@ class S3Store(Store, Forkable):
         tokens: set[str] = set()
         while len(found) < limit:
             params = {"Prefix": self.prefix + prefix, "MaxKeys": limit - len(found)}
-            answer = self._ask("list_objects_v2", params | start)
+            answer = self._request("list_objects_v2", params | start)
             try:
                 page = [
                     Listed(each["Key"][len(self.prefix) :], _in_utc(each["LastModified"]))
@@ -216,7 +218,8 @@ class S3Store(Store, Forkable):
                 ]
             except KeyError as error:
                 raise StoreUnsuitable(
-                    f"{error.args[0]} in listings", f"The {self._place()} lists objects without it."
+                    f"{error.args[0]} in listings",
+                    f"The {self._where()} lists objects without it.",
                 ) from error
             found += [each for each in page if each.key > after]  # a store may not know StartAfter
             if not answer.get("IsTruncated"):  # a short page need not be the last
@@ -231,7 +234,7 @@ class S3Store(Store, Forkable):
             else:
                 raise StoreUnsuitable(
                     "paging through listings",
-                    f"The {self._place()} reports more keys under {prefix!r} after {after!r}, but "
+                    f"The {self._where()} reports more keys under {prefix!r} after {after!r}, but "
                     "returns none.",
                 )
             after = last
@@ -264,7 +267,7 @@ class S3Store(Store, Forkable):
     def _learn_time(self) -> None:
         seen = self._time_problem
         self._patience()  # the wait for another thread counts, too
-        with self._asking_time:
+        with self._time_lock:
             if self._time_problem is not None and self._time_problem is not seen:
                 raise self._time_problem  # another thread has just failed
             try:
@@ -295,13 +298,13 @@ class S3Store(Store, Forkable):
         """Start anew."""
         self._begin()
 
-    def _ask_if_match(self, operation: str, params: dict[str, Any], etag: str) -> Any:
+    def _request_if_match(self, operation: str, params: dict[str, Any], etag: str) -> Any:
         """Make a request on the condition of an etag, in the form that this store accepts.
 
         Some Ceph servers send etags in quotes, but match them only without.
         """
         # For a missing object, AWS sends 404, and others 412.
-        ask = partial(self._ask, answers=(Verdict.LOST, Verdict.MISSING))
+        ask = partial(self._request, answers=(Verdict.LOST, Verdict.MISSING))
         bare, wants_bare = etag.strip('"'), self._wants_bare_etags.get(operation)
         answer = ask(operation, params | {"IfMatch": bare if wants_bare else etag})
         if answer is Verdict.LOST and wants_bare is None and bare != etag:
@@ -328,16 +331,16 @@ class S3Store(Store, Forkable):
         except StoreError:
             raise
         except Exception as error:
-            raise explain(error, judge(error), self._place(), "a client") from error
+            raise explain(error, judge(error), self._where(), "a client") from error
         patience = Patience(self.clock, self.give_up_after)
         if patience.is_over:
             raise StoreUnavailable(
-                f"The {self._place()} took more than {self.give_up_after} seconds for one "
+                f"The {self._where()} took more than {self.give_up_after} seconds for one "
                 "operation. Try again later, or raise give_up_after."
             )
         return patience
 
-    def _ask(
+    def _request(
         self, operation: str, params: dict[str, Any], *, answers: Sequence[Verdict] = ()
     ) -> Any:
         """Make a request, and retry it where that is safe.
@@ -347,7 +350,7 @@ class S3Store(Store, Forkable):
         is_write = operation == "put_object"
         is_conditional = is_write and bool(answers)
         # Whoever commits finds out what became of an unclear write, and sends it again.
-        is_repeatable = not is_conditional or getattr(self._here, "is_committing", False)
+        is_repeatable = not is_conditional or getattr(self._local, "is_committing", False)
         params = {"Bucket": self.bucket, **params}
         patience = self._patience()
         is_renewed = False
@@ -374,7 +377,7 @@ class S3Store(Store, Forkable):
                         StoreUnclear if is_conditional and verdict is Verdict.RACING else unclear
                     )
                     feature = "conditional writes" if is_conditional else operation
-                    place = self._place()
+                    place = self._where()
                     raise explain(error, verdict, place, feature, unclear=unclear) from error
 
     def _check_deleted(self, undeleted: Sequence[Any]) -> None:
@@ -385,9 +388,9 @@ class S3Store(Store, Forkable):
             error = ClientError({"Error": each}, "DeleteObjects")
             verdict = judge(error)
             if verdict is not Verdict.MISSING:
-                raise explain(error, verdict, self._place(), "delete_objects") from error
+                raise explain(error, verdict, self._where(), "delete_objects") from error
 
-    def _place(self) -> str:
+    def _where(self) -> str:
         return f"bucket {self.bucket!r} ({self._client.where()})"
 
 

@@ -16,7 +16,7 @@ from buquet.clock import Clock, StoreClock
 from buquet.errors import StoreMisconfigured
 from buquet.store.s3.errors import TRIES, BadResponse, Verdict, judge
 
-HOOKS = {"before-call": "_prepare", "before-send": "_see_request", "needs-retry": "_see_outcome"}
+HOOKS = {"before-call": "_prepare", "before-send": "_on_send", "needs-retry": "_on_response"}
 """The events of boto3 that a `Wire` hooks into, and its methods for them."""
 
 WITH_ETAG = ("GetObject", "PutObject")
@@ -26,15 +26,15 @@ ROOTS = {"ListObjectsV2": b"<ListBucketResult", "DeleteObjects": b"<DeleteResult
 ERROR = b"<Error>"
 """The root element of an error. S3 may send one with status 200; botocore sees to that."""
 
-SHOWN = 60
+QUOTED_BYTES = 60
 """How many bytes of an unexpected answer an error quotes."""
 
 BODILESS = (204, 304)
 
-OF_MOTO = "x-amzn-requestid"
+MOTO_HEADER = "x-amzn-requestid"
 """A header of the answers that moto's `mock_aws` gives within the process. They have no length."""
 
-PACKED = {"gzip", "deflate", "br", "zstd"}
+COMPRESSIONS = {"gzip", "deflate", "br", "zstd"}
 """Encodings in which a gateway may send what we stored as it is. We ask for none."""
 
 PARTIAL = 206
@@ -61,36 +61,36 @@ class Wire:
         self._clock = clock
         self._on_request = on_request
         self._stops_retries = stops_retries
-        self._here = threading.local()
+        self._local = threading.local()
 
     def attach(self, client: Any) -> None:
         """Hook into the events of a client."""
         for event in HOOKS:  # hooks of any service come before those that botocore has for S3
-            client.meta.events.register(f"{event}.*.*", self._see)
+            client.meta.events.register(f"{event}.*.*", self._dispatch)
 
     def detach(self, client: Any) -> None:
         """Remove the hooks."""
         for event in HOOKS:
-            client.meta.events.unregister(f"{event}.*.*", self._see)
+            client.meta.events.unregister(f"{event}.*.*", self._dispatch)
 
     @property
     def is_sent(self) -> bool:
         """Whether the last call of this thread got as far as sending its request."""
-        return bool(getattr(self._here, "is_sent", False))
+        return bool(getattr(self._local, "is_sent", False))
 
     @contextmanager
     def watching(self) -> Iterator[None]:
         """See the requests that this thread makes."""
         # A signal handler may make a request in the middle of another.
-        was_ours = getattr(self._here, "is_ours", False)
-        self._here.is_ours, self._here.is_sent = True, False
+        was_ours = getattr(self._local, "is_ours", False)
+        self._local.is_ours, self._local.is_sent = True, False
         try:
             yield
         finally:
-            self._here.is_ours = was_ours
+            self._local.is_ours = was_ours
 
-    def _see(self, event_name: str, **event: Any) -> None:
-        if getattr(self._here, "is_ours", False):
+    def _dispatch(self, event_name: str, **event: Any) -> None:
+        if getattr(self._local, "is_ours", False):
             name, _, operation = event_name.split(".")
             getattr(self, HOOKS[name])(operation, event)
 
@@ -99,16 +99,16 @@ class Wire:
             request = event["params"]
             request["headers"]["Content-MD5"] = content_md5(request["body"])
 
-    def _see_request(self, operation: str, event: dict[str, Any]) -> None:
+    def _on_send(self, operation: str, event: dict[str, Any]) -> None:
         request = event["request"]
         request.headers.pop("Expect", None)  # it would cost each write another round trip
         _refuse_odd_credentials(request.headers)
         if self._on_request:
             self._on_request(re.findall("[A-Z][a-z]*", operation)[0].lower())  # such as GetObject
-        self._here.is_for_aws = AWS in request.url
-        self._here.is_sent, self._here.sent = True, self._clock.monotonic()
+        self._local.is_for_aws = AWS in request.url
+        self._local.is_sent, self._local.sent = True, self._clock.monotonic()
 
-    def _see_outcome(self, operation: str, event: dict[str, Any]) -> None:
+    def _on_response(self, operation: str, event: dict[str, Any]) -> None:
         """Check a response. Raise a failure that botocore must not retry, which ends the call."""
         from botocore.exceptions import ClientError
 
@@ -119,12 +119,12 @@ class Wire:
         response, parsed = event["response"]
         _check_response(response, operation)
         date = _parse_date(response.headers.get("date", ""))
-        self.store_clock.observe(date, self._here.sent, self._clock.monotonic())
+        self.store_clock.observe(date, self._local.sent, self._clock.monotonic())
         if "Error" in parsed:
             error = ClientError(parsed, operation)
             verdict = judge(error)
             # Only AWS redirects to other regions. Elsewhere botocore would follow them for ever.
-            is_dead_end = verdict is Verdict.MISPLACED and not self._here.is_for_aws
+            is_dead_end = verdict is Verdict.MISPLACED and not self._local.is_for_aws
             if is_dead_end or (self._stops_retries and verdict in TRIES):
                 raise error
 
@@ -141,9 +141,9 @@ def _check_response(response: Any, operation: str) -> None:
         "headers": response.headers,
         "body": None if is_stream else response.content,
     }
-    if not _is_whole(answer, operation):
+    if not _is_complete(answer, operation):
         raise BadResponse(f"the connection was closed in the middle of the response to {operation}")
-    if not _is_of_s3(answer, operation):
+    if not _is_from_s3(answer, operation):
         raise BadResponse(f"the response to {operation} is not from S3: got {_described(answer)}")
 
 
@@ -167,25 +167,25 @@ def _parse_date(text: str) -> datetime | None:
         return None
 
 
-def _is_whole(answer: dict[str, Any], operation: str) -> bool:
+def _is_complete(answer: dict[str, Any], operation: str) -> bool:
     """Return whether an answer is complete. Streams are checked while they are read."""
     headers, status, body = answer["headers"], answer["status_code"], answer["body"]
     length = headers.get("Content-Length", "")
     is_measured = length.isdigit() and (not isinstance(body, bytes) or len(body) == int(length))
     is_chunked = headers.get("Transfer-Encoding", "").lower() == "chunked"
-    has_end = is_measured or is_chunked or status in BODILESS or OF_MOTO in headers
+    has_end = is_measured or is_chunked or status in BODILESS or MOTO_HEADER in headers
     is_half = headers.get("ETag", "").count('"') == 1
     return has_end and not (status == 200 and operation in WITH_ETAG and is_half)
 
 
-def _is_of_s3(answer: dict[str, Any], operation: str) -> bool:
+def _is_from_s3(answer: dict[str, Any], operation: str) -> bool:
     """Return whether a successful answer comes from an S3 server."""
     status, body = answer["status_code"], answer["body"]
     begin = body[:1000] if isinstance(body, bytes) else b""
     if not 200 <= status < 300 or ERROR in begin:
         return True
     if operation in WITH_ETAG:
-        is_packed = answer["headers"].get("Content-Encoding") in PACKED
+        is_packed = answer["headers"].get("Content-Encoding") in COMPRESSIONS
         return bool(answer["headers"].get("ETag")) and status != PARTIAL and not is_packed
     if operation == "DeleteObject":
         return status in (200, 204) and (not begin.strip() or b"<Delete" in begin)
@@ -197,7 +197,9 @@ def _described(answer: dict[str, Any]) -> str:
     if coding := answer["headers"].get("Content-Encoding"):
         kind += f" in {coding}"
     body = answer["body"]
-    what = repr(body[:SHOWN]) if isinstance(body, bytes) else "no complete object with an ETag"
+    what = (
+        repr(body[:QUOTED_BYTES]) if isinstance(body, bytes) else "no complete object with an ETag"
+    )
     return f"status {answer['status_code']}, {kind}, {what}"
 
 

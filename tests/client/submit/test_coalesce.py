@@ -82,7 +82,7 @@ def behind_one(
 
 
 def waiting(queue: Queue) -> int:
-    return sum(len(alike._waiting) for alike in queue._coalescer._alike.values())
+    return sum(len(alike._waiting) for alike in queue._coalescer._groups.values())
 
 
 def submits(queue: Queue, count: int, **options: Any) -> list[Callable[[], Task]]:
@@ -259,11 +259,11 @@ def test_within_a_block_of_batching_and_not_outside_of_it(world: World, store: G
 
     with queue.batching(), queue.batching():
         assert queue.submit("ok", 1).input == 1
-        assert len(queue._coalescer._alike) == 1
-    queue._coalescer._alike.clear()
+        assert len(queue._coalescer._groups) == 1
+    queue._coalescer._groups.clear()
 
     assert queue.submit("ok", 2).input == 2
-    assert queue._coalescer._alike == {}
+    assert queue._coalescer._groups == {}
 
 
 def test_connect_takes_it_as_an_option(tmp_path: Any) -> None:

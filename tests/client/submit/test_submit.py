@@ -23,7 +23,7 @@ from buquet import (
     TaskNotFound,
     TaskStatus,
 )
-from buquet.concurrency.fan_out import AT_A_TIME
+from buquet.concurrency.fan_out import DEFAULT_THREADS
 from buquet.core.payload import PAYLOAD_LIMIT
 from buquet.store import Conflict, Store
 from buquet.testing import FaultyStore
@@ -342,7 +342,7 @@ def test_a_long_stream_is_held_a_few_batches_at_a_time(world: World) -> None:
         ahead = max(ahead, pulled - given)
 
     assert given == total
-    assert ahead <= (2 * AT_A_TIME + 1) * size
+    assert ahead <= (2 * DEFAULT_THREADS + 1) * size
     assert len(world.ready()) == total // size
 
 

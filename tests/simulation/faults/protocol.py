@@ -12,7 +12,7 @@ from buquet.core.index import Standing
 from buquet.core.model import FLAT_KEYS, FOLLOW_UP, TaskStatus, changed
 from buquet.errors import StoreError, StoreUnclear
 from buquet.ledger.compare_and_set import Lost
-from buquet.ledger.worker_records import LAPSED_IS_BELIEVED
+from buquet.ledger.worker_records import LAPSED_CACHE_TTL
 from buquet.worker.scheduler.ready_queue import LATE, OWN
 from tests.simulation.faults.planting import (
     Catalog,
@@ -109,7 +109,7 @@ add(
 add(
     "G2",
     "a writer that was held up does not write its entries once more",
-    f"{LEDGER}._add_again",
+    f"{LEDGER}._rewrite_entries",
     skip,
 )
 
@@ -228,7 +228,7 @@ def _(_original, reader):
 @wrap("G3", "a worker that was seen alive is not looked at again", f"{RECORDS}._lease")
 def _(lease, records, worker_id, claimed_until, now):
     until, seen_at = records._leases.get(worker_id, (EPOCH, EPOCH))
-    is_recent = now - seen_at < LAPSED_IS_BELIEVED
+    is_recent = now - seen_at < LAPSED_CACHE_TTL
     return until if is_recent else lease(records, worker_id, claimed_until, now)
 
 
@@ -254,7 +254,7 @@ add(
 # --- transitions
 
 
-@wrap("G6", "a retry that would come too late is made", "core.transitions._put_off")
+@wrap("G6", "a retry that would come too late is made", "core.transitions._postpone")
 def _(put_off, task, *rest):
     return changed(put_off(changed(task, expires_at=None), *rest), expires_at=task.expires_at)
 
@@ -438,7 +438,7 @@ add("G2", "only the latest task with a key is kept", "client.submit.unique.KEPT_
 add(
     "unique",
     "a unique task is stored whatever there is under its key",
-    "client.submit.unique._standing",
+    "client.submit.unique._key_holder",
     returns(None),
 )
 
@@ -535,7 +535,9 @@ def _(first_key, batch):
     return first_key(_without(FLAT_KEYS, batch))
 
 
-@wrap("index", "what lists an ended task stays when that is gone", "client.prune._belongings")
+@wrap(
+    "index", "what lists an ended task stays when that is gone", "client.prune._walk_auxiliary_keys"
+)
 def _(belongings, store):
     return (each for each in belongings(store) if not each.key.startswith(keys.ENDED))
 

@@ -293,7 +293,7 @@ def test_threads_that_ask_for_the_time_of_a_store_that_hangs_wait_for_one_answer
     for thread in threads:
         thread.start()
     assert stub.begun.acquire(timeout=20)
-    await_true(store._asking_time.locked)
+    await_true(store._time_lock.locked)
     stub.go_on.set()
     for thread in threads:
         thread.join(20)
