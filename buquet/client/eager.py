@@ -160,11 +160,9 @@ class Eager:
         self._errors.insert(0, error)
 
     def raise_error(self) -> None:
-        """End the loop.
+        """Raise the last exception of the submit's first failed task, if any.
 
-        Raises:
-            BaseException: the last one of the first task that has failed, of the submit's own.
-            RecursionError: if the tasks would never end.
+        If the tasks would never end, raise `RecursionError`.
         """
         if self._errors:
             raise self._errors[0]

@@ -14,12 +14,9 @@ from buquet.errors import ConfigurationError
 
 
 class Immediate:
-    """Runs what has been submitted before `submit` returns.
+    """Runs submitted tasks before `submit` returns. `eager` is the queue, in eager mode.
 
     Otherwise everything is as usual: the same JSON, the same deadlines, the same handlers.
-
-    Args:
-        eager: the queue, if it is eager.
     """
 
     def __init__(self, eager: Changes | None = None) -> None:

@@ -94,11 +94,7 @@ class Loop:
             self._members = {}
 
     def run(self) -> None:
-        """Run what has been submitted, and all that this leads to.
-
-        Raises:
-            BaseException: see `Eager.raise_error`.
-        """
+        """Run the submitted tasks, and the tasks that they lead to. See `Eager.raise_error` too."""
         self.has_begun, started = True, self._members
         while self._has_new_work or self.eager.jump():
             # Workers start anew, and so learn of the handlers and pauses that tasks have added.

@@ -84,16 +84,9 @@ class _Prunable:
 
 
 class Pruner:
-    """Deletes tasks that ended long ago.
+    """Deletes the selected tasks that last changed at least `older_than` ago, a day or more.
 
-    Args:
-        ledger: where they are.
-        older_than: how long ago the last task of a batch must have changed.
-        selection: which tasks to delete; a batch is kept as long as it has others.
-        is_dry: count only.
-
-    Raises:
-        InvalidOptions: if `older_than` is less than a day.
+    A batch is kept as long as it has any other task. With `is_dry`, tasks are only counted.
     """
 
     def __init__(
@@ -135,19 +128,11 @@ class Pruner:
         return report
 
     def try_turn(self) -> bool:
-        """Return whether it is this worker's turn, among those with the same `prune_after`.
-
-        Raises:
-            StoreError: if the store can't be used.
-        """
+        """Return whether it is this worker's turn, among all with the same `prune_after`."""
         return self._turn.try_acquire(TURN)
 
     def prune_some(self) -> PruneReport:
-        """Prune among the next few thousand keys; after the last one, rest for a day.
-
-        Raises:
-            StoreError: as `prune` does.
-        """
+        """Prune among the next few thousand keys; after the last one, rest for a day."""
         report, now = PruneReport(), self._ledger.now()
         try:
             page = list(islice(self._remaining_keys, KEYS_PER_SWEEP))

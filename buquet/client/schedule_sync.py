@@ -32,11 +32,7 @@ class SyncReport:
 
 
 def sync_schedules(queue: Queue, given: Sequence[Declaration], *, prune: bool) -> SyncReport:
-    """Save schedules, and delete their owners' orphans or warn of them.
-
-    Raises:
-        BuquetError: as `Schedules.save` does.
-    """
+    """Save schedules, and delete their owners' orphans or warn of them."""
     saved: list[Schedule] = []
     owners: list[Owner] = []
     for owner, schedules in given:

@@ -26,16 +26,12 @@ def act_on_each(
 ) -> Generator[R]:
     """Process items in several threads, and yield the results in the order of the items.
 
-    If one fails, or the caller is interrupted, no more are started, and those in progress end
-    before the error is raised. Their results are not yielded, so `act` must itself record whatever
-    must not be forgotten.
+    Items are taken lazily, a few ahead. Items with the same `key` are processed one after another.
+    `name` names the threads.
 
-    Args:
-        act: what to do with each item.
-        items: taken as they are needed, a few ahead.
-        name: the name of the threads, for people who debug.
-        threads: how many items at a time.
-        key: items that have the same key are processed one after another.
+    If an item fails, or the caller is interrupted, no more are started, and the running items end
+    before the error is raised. Their results are not yielded, so `act` must itself record any
+    result that matters.
     """
     if threads == 1 or (isinstance(items, Sized) and len(items) <= 1):
         yield from map(act, items)

@@ -99,14 +99,9 @@ class Backlog:
         )
 
     def count_batch(self, batch: Batch, now: datetime, leases: Mapping[str, datetime]) -> None:
-        """Add the tasks of a batch, exactly.
+        """Add the tasks of a batch, exactly. `leases` has the lease ends from workers' records.
 
-        What a lost worker had is ready for others. What is past its deadline never runs.
-
-        Args:
-            batch: the batch.
-            now: the time.
-            leases: until when workers are known to be alive, by their records.
+        A lost worker's tasks count as ready, and tasks past their deadline as late.
         """
         self.late += sum(is_late(task, now, leases) for task in batch.unfinished)
         follow_ups = batch.unfinished[len(batch.active) + len(batch.waiting) :]

@@ -73,11 +73,7 @@ def _new_revisions(old: Batch | None, new: Batch) -> Iterator[tuple[Task, Revisi
 
 
 def task_in(batch: Batch | None, task_id: str) -> Task:
-    """Return the task with this id from the batch that should hold it.
-
-    Raises:
-        TaskNotFound: if there is none.
-    """
+    """Return a task from the batch that should hold it, or raise `TaskNotFound`."""
     task = batch.task(keys.check_task_id(task_id)) if batch else None
     if task is None:
         raise TaskNotFound(task_id)

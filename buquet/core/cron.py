@@ -107,11 +107,7 @@ def surprises(line: str, timezone: str) -> Iterator[str]:
 
 
 def parse_cron(text: str) -> str:
-    """Return a cron line of five fields.
-
-    Raises:
-        InvalidOptions: if it is none, or is never due.
-    """
+    """Return a cron line of five fields. Raise `InvalidOptions` if it is invalid or never due."""
     if not isinstance(text, str):
         raise InvalidOptions(
             f"{text!r} is not a cron expression. Pass a string such as '0 3 * * *'. "
@@ -135,11 +131,7 @@ def parse_cron(text: str) -> str:
 
 
 def zone(name: str) -> tzinfo:
-    """Return a time zone by its name, such as `Europe/Berlin`.
-
-    Raises:
-        InvalidOptions: if this machine knows none of that name.
-    """
+    """Return a time zone by its name, such as `Europe/Berlin`, or raise `InvalidOptions`."""
     if name == "UTC":
         return UTC
     try:

@@ -42,14 +42,10 @@ def has_failed(task: Task | None) -> bool:
 
 
 def checked(task: Task, needs: str, facts: Facts, read: Read, failures: Collection[str]) -> Task:
-    """Return a waiting task as its dependencies leave it: unblocked, ended, or still waiting.
+    """Check a waiting task's dependencies, and return it unblocked, ended or still waiting.
 
-    Args:
-        task: the task.
-        needs: its dependencies.
-        facts: the time, and who checks.
-        read: gives a batch as it is stored, and is told which are likely to follow.
-        failures: batches to read out of turn, since a dependency has failed in them.
+    `read` loads a batch, and is told which batches are likely to follow. The batches in `failures`
+    are read first, since a dependency has failed in them.
     """
     runs, is_strict = id_runs.by_batch(needs), task.on_dependency_failure != "run"
     order, cursor = list(runs), task.cursor or 0

@@ -53,9 +53,7 @@ def dumps(value: Any) -> bytes:
 def size(value: Any, path: str) -> int:
     """Check that an input or output is JSON and not too large; return its size in bytes.
 
-    Args:
-        value: the payload.
-        path: what to call it in errors: `input` or `output`.
+    `path` names the value in errors: `input` or `output`.
 
     Raises:
         InvalidPayload: naming the path of the first value that is not JSON.

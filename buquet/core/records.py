@@ -123,11 +123,7 @@ class Control:
 
 
 def queue_names(given: Any) -> tuple[str, ...]:
-    """Check the option `queue_name`: one name, or several.
-
-    Raises:
-        InvalidOptions: if there is none, or one is not valid.
-    """
+    """Return the names in the option `queue_name`, or raise `InvalidOptions`."""
     are_many = isinstance(given, Iterable) and not isinstance(given, str)
     names = tuple(given) if are_many else (given,)
     for name in names or ("",):

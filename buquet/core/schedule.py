@@ -112,11 +112,7 @@ class Schedule:
     """Fields of a newer version, kept as they came."""
 
     def __attrs_post_init__(self) -> None:
-        """Refuse times that make no sense.
-
-        Raises:
-            InvalidOptions: saying what is wrong.
-        """
+        """Raise `InvalidOptions` for times that make no sense."""
         if (self.cron is None) == (self.every_seconds is None):
             raise InvalidOptions(
                 f"Schedule {self.name!r} needs either cron or every, but not both."
@@ -224,12 +220,7 @@ class Schedule:
         return local.replace(fold=1).astimezone(UTC) - local.replace(fold=0).astimezone(UTC)
 
     def to_plan(self, now: datetime, until: datetime) -> list[datetime]:
-        """Return the runs that are to be planned: those up to `until`, and missed ones.
-
-        Args:
-            now: the time.
-            until: how far to plan ahead.
-        """
+        """Return the due times to plan: the missed runs, and the runs up to `until`."""
         if not self.is_enabled:
             return []
         missed = takewhile(lambda due: due > self.planned_until, self.back_from(now))

@@ -45,10 +45,7 @@ _TIMESTAMP = re.compile(r"\d{10,}(?:\.\d+)?", re.ASCII)
 
 
 def parse_duration(text: str) -> timedelta:
-    """Read a duration: numbers with units `ms s m h d w`, or a plain number of seconds.
-
-    Raises:
-        InvalidOptions: if it is not a duration, e.g. empty, negative, or in months.
+    """Parse numbers with the units `ms s m h d w`, or plain seconds; or raise `InvalidOptions`.
 
     >>> parse_duration("1h30m")
     datetime.timedelta(seconds=5400)
@@ -68,11 +65,7 @@ def parse_duration(text: str) -> timedelta:
 
 
 def seconds(given: Duration, *, what: str) -> timedelta:
-    """Return seconds or a timedelta as a timedelta, or name the value that is neither.
-
-    Raises:
-        InvalidOptions: if it is not a number, not finite, or too large.
-    """
+    """Return seconds or a timedelta as a timedelta. `InvalidOptions` calls a bad value `what`."""
     if isinstance(given, timedelta):
         return given
     number = in_seconds(given)
@@ -96,11 +89,7 @@ def count_seconds(number: float) -> str:
 
 
 def later(moment: datetime, span: timedelta, *, what: str) -> datetime:
-    """Return the time that is `span` after another, or name the value that leads too far.
-
-    Raises:
-        InvalidOptions: if it is beyond the year 9999.
-    """
+    """Return `moment + span`. Beyond the year 9999, raise `InvalidOptions` that names `what`."""
     try:
         return moment + span
     except OverflowError as error:
@@ -140,11 +129,7 @@ def aware(_: object, attribute: Attribute[Any], value: Any) -> None:
 
 
 def moment(value: Any, name: str = "now") -> datetime:
-    """Return a datetime in UTC; one without a zone is local time, as Python has it.
-
-    Raises:
-        InvalidOptions: if it is no datetime, or has no counterpart in UTC.
-    """
+    """Return a datetime in UTC, or raise `InvalidOptions`. A naive datetime is local time."""
     if not isinstance(value, datetime):
         hint = " Use datetime.fromisoformat()." if isinstance(value, str) else ""
         raise InvalidOptions(f"{name} must be a datetime, not {value!r}.{hint}")
@@ -177,11 +162,7 @@ def rfc3339(moment: datetime) -> str:
 
 
 def parse_time(text: str) -> datetime:
-    """Parse a time in ISO 8601. One without a zone is local time.
-
-    Raises:
-        InvalidOptions: if it is anything else.
-    """
+    """Parse a time in ISO 8601, or raise `InvalidOptions`. Without a zone, it is local time."""
     if found := _ISO.fullmatch(text.strip().upper()):
         offset = "Z" if found["utc"] else found["offset"] or ""
         with suppress(ValueError):
@@ -196,11 +177,7 @@ def parse_time(text: str) -> datetime:
 
 
 def parse_past(text: str) -> datetime | timedelta:
-    """Parse a time, or how long ago it was.
-
-    Raises:
-        InvalidOptions: if it is neither, or could be both.
-    """
+    """Parse a time, or how long ago it was. Raise `InvalidOptions` if it is neither, or both."""
     advice = "Write e.g. 2026-12-24T17:00:00Z, or 2h for two hours ago."
     if LIKE_A_TIME.fullmatch(text.strip()) or _TIMESTAMP.fullmatch(text.strip()):
         raise InvalidOptions(f"{text!r} is ambiguous: a time, or seconds ago? {advice}")

@@ -47,10 +47,9 @@ submitter: ContextVar[Owner | None] = ContextVar("buquet_loop", default=None)
 
 
 class HookRunner(Forkable):
-    """Queues the calls to hooks that a queue's commits cause, and makes them later.
+    """Queues the hook calls that commits cause, and makes them later.
 
-    Args:
-        by_loop: whether each loop makes the calls that it has caused, as in immediate mode.
+    With `by_loop`, as in immediate mode, each loop makes the calls that it has caused.
     """
 
     def __init__(self, *, by_loop: bool = False) -> None:

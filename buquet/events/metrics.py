@@ -39,15 +39,12 @@ class _ForkGuard(Forkable):
         watch_forks(self)
 
     def before_fork(self) -> None:
-        """Wait until no other thread is counting."""
         self.lock.acquire()
 
     def after_fork_in_parent(self) -> None:
-        """Resume."""
         self.lock.release()
 
     def after_fork_in_child(self) -> None:
-        """Start anew."""
         self.lock = threading.RLock()
 
 

@@ -175,11 +175,7 @@ class Handler:
         return self.options.get("limit")
 
     def limit_key(self, limit: Limit, input: Any) -> LimitKey:
-        """Return under which key of its limit a stored input falls.
-
-        Raises:
-            InvalidOptions: if it has none.
-        """
+        """Return the limit key of a stored input, or raise `InvalidOptions`."""
         if limit.per is None:
             return LimitKey(limit)
         given = self.parameters.arguments(

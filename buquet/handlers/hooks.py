@@ -98,16 +98,7 @@ def hooks_of(owner: HookDecorators) -> TaskHooks:
 
 
 def register(hook: Function, hooks: list[Hook], *takes: str) -> Function:
-    """Add a hook.
-
-    Args:
-        hook: the function.
-        hooks: those to add it to.
-        takes: the names of its arguments.
-
-    Raises:
-        ConfigurationError: if it is no plain function, or takes other arguments.
-    """
+    """Add a hook to a list. Raise `ConfigurationError` unless it accepts the arguments `takes`."""
     require_plain(hook)
     if not _takes(hook, takes):
         raise ConfigurationError(
@@ -118,11 +109,7 @@ def register(hook: Function, hooks: list[Hook], *takes: str) -> Function:
 
 
 def register_middleware(surround: Function, middleware: list[Any]) -> Function:
-    """Add a function that returns a context manager, or has one `yield`.
-
-    Raises:
-        ConfigurationError: if it is no plain function.
-    """
+    """Add a function that returns a context manager, or has one `yield`."""
     manager: Any = surround
     if inspect.isgeneratorfunction(surround):
         manager = contextmanager(manager)
@@ -142,11 +129,7 @@ def _takes(hook: Hook, arguments: Iterable[str]) -> bool:
 
 
 def require_plain(function: Callable[..., object]) -> None:
-    """Refuse coroutine and generator functions, since calling one runs nothing.
-
-    Raises:
-        ConfigurationError: saying which, and what to do.
-    """
+    """Raise `ConfigurationError` for a coroutine or generator function: a call runs nothing."""
     if not callable(function):
         raise ConfigurationError(f"{function!r} is not a function, and can't be called.")
     inner: Any = function

@@ -34,11 +34,7 @@ class Rate:
 
 
 def parse_rate(text: Any) -> Rate:
-    """Read a rate such as `10/m` or `100/15m`: whole numbers, and one of s, m, h and d.
-
-    Raises:
-        InvalidOptions: if the text is not a rate.
-    """
+    """Parse a rate such as `10/m` or `100/15m`, or raise `InvalidOptions`."""
     match = _RATE.fullmatch(text.strip()) if isinstance(text, str) else None
     if match is None or int(match[1]) == 0:
         raise InvalidOptions(f"{text!r} is not a rate. Write e.g. 5/s, 10/m, 100/15m or 1000/d.")
@@ -105,11 +101,7 @@ class LimitKey:
 
 
 def check_limit(limit: object, function: Callable[..., Any] | None) -> None:
-    """Check the option `limit` of a handler, and that a function has the arguments of `per`.
-
-    Raises:
-        InvalidOptions: if it is not a `Limit`, or its `per` does not fit.
-    """
+    """Raise `InvalidOptions` unless `limit` is a `Limit` whose `per` fits the function."""
     if limit is None:
         return
     if not isinstance(limit, Limit):
@@ -141,11 +133,7 @@ def _takes_any(function: Callable[..., Any]) -> bool:
 def key_for(
     limit: Limit, per: str | Callable[..., object], given: Any, *, by_name: bool
 ) -> LimitKey:
-    """Return the key of one task, given its arguments `by_name`, or else its input.
-
-    Raises:
-        InvalidOptions: if `per` has no value for it.
-    """
+    """Return a task's limit key from its arguments or its input, or raise `InvalidOptions`."""
     if isinstance(per, str) and not (isinstance(given, Mapping) and per in given):
         raise InvalidOptions(f"Limit {limit.name!r} is per {per!r}, but this task has no {per!r}.")
     try:

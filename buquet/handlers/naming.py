@@ -49,11 +49,7 @@ def aliases(function: Callable[..., Any], task_type: str) -> set[str]:
 
 
 def declared_aliases(given: Any, task_type: str) -> tuple[str, ...]:
-    """Check the option `aliases` of a task type.
-
-    Raises:
-        InvalidOptions: if it is not a list of other task types.
-    """
+    """Return the option `aliases` of a task type, or raise `InvalidOptions`."""
     if not isinstance(given, list | tuple | set | frozenset):
         raise InvalidOptions(
             f"aliases must be a list of task types, such as ['old.name'], not {given!r}."

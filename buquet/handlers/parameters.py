@@ -52,11 +52,7 @@ class WholeInput:
         return input
 
     def arguments(self, input: Any) -> Any:
-        """Return what the function receives, defaults included.
-
-        Raises:
-            Exception: what an attempt would raise for this input.
-        """
+        """Return the function's arguments, with defaults. Raise as an attempt would."""
         return input
 
     def spellings(self, input: Any, name: str) -> list[Any]:  # noqa: ARG002 -- for subclasses
@@ -207,11 +203,7 @@ class Parameters(WholeInput):
             return self.types.stored(arguments, "input", schema, losses)
 
     def match(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-        """Return the arguments of a call by name.
-
-        Raises:
-            TypeError: if the function does not take these arguments.
-        """
+        """Return the arguments of a call by name. Raise `TypeError` if they do not fit."""
         try:
             bound = self._bind(args, kwargs)
         except TypeError as error:
@@ -238,11 +230,7 @@ class Parameters(WholeInput):
         return bound
 
     def require_object(self, given: Any) -> None:
-        """Refuse an input that is not an object with the function's arguments by name.
-
-        Raises:
-            InvalidPayload: if it is no object.
-        """
+        """Raise `InvalidPayload` unless the input is an object, with the arguments by name."""
         if not isinstance(given, Mapping):
             example = ", ".join(f'"{name}": …' for name in self._signature.parameters)
             kind = type(given).__name__
@@ -304,11 +292,7 @@ def _without(arguments: dict[str, Any], defaults: Mapping[str, Any]) -> dict[str
 
 
 def _takes_context(function: Callable[..., Any], name: str) -> bool:
-    """Return whether a handler takes `(input, context)` rather than `(input)`.
-
-    Raises:
-        ConfigurationError: if it takes neither.
-    """
+    """Return whether a handler takes `(input, context)`. Refuse one that can't take `(input)`."""
     try:
         parameters = list(signature_of(function).parameters.values())
     except (TypeError, ValueError):

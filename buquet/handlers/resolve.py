@@ -63,11 +63,7 @@ _ALTERNATIVES = (
 
 
 def check_batch_size(batch_size: int) -> int:
-    """Return a batch size, if it is valid.
-
-    Raises:
-        InvalidOptions: if it is not from 1 to 65,536.
-    """
+    """Return a valid batch size, or raise `InvalidOptions`."""
     return _int_in_range(batch_size, "batch_size", 1, TASK_NUMBERS)
 
 
@@ -109,11 +105,7 @@ def terms(options: Mapping[str, Any], now: datetime) -> Terms:
 
 
 def deadline(options: Mapping[str, Any], start: datetime) -> datetime | None:
-    """Work out a deadline from `ttl`, `ttl_seconds` or `expires_at`; None if none is given.
-
-    Raises:
-        InvalidOptions: if more than one is given, or it is out of range.
-    """
+    """Compute the deadline from `ttl`, `ttl_seconds` or `expires_at`; None if none is given."""
     return _moment(known(options, Deadline), start, *Deadline.__annotations__)
 
 
@@ -132,11 +124,7 @@ def merged(defaults: SubmitOptions, given: SubmitOptions) -> SubmitOptions:
 
 
 def headers(value: Any) -> dict[str, str]:
-    """Return a copy of headers, if they are valid.
-
-    Raises:
-        InvalidOptions: if they are not a dict of texts, or too long.
-    """
+    """Return a copy of valid headers, or raise `InvalidOptions`."""
     if value is None:
         return {}
     is_mapping = isinstance(value, Mapping)
@@ -217,11 +205,7 @@ def like(task: Task | Schedule, options: SubmitOptions) -> SubmitOptions:
 
 
 def known(options: Mapping[str, Any], kind: type) -> Mapping[str, Any]:
-    """Return the options, if all of them exist.
-
-    Raises:
-        TypeError: if one does not; the message lists those that do.
-    """
+    """Return the options. Raise `TypeError`, which lists the valid names, for an unknown option."""
     unknown = options.keys() - kind.__annotations__.keys()
     if unknown:
         names = ", ".join(sorted(kind.__annotations__))
@@ -254,11 +238,7 @@ def _moment(given: Mapping[str, Any], start: datetime, *names: str) -> datetime 
 
 
 def span(value: Any, name: str) -> timedelta:
-    """Return seconds or a timedelta as a timedelta.
-
-    Raises:
-        InvalidOptions: if it is neither, or negative.
-    """
+    """Return seconds or a timedelta as a timedelta. Raise `InvalidOptions` if it is negative."""
     length = _length(value, name)
     if length < timedelta(0):
         raise InvalidOptions(f"{name} must not be negative, but is {length.total_seconds():g} s.")

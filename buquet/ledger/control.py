@@ -22,12 +22,7 @@ TRIES = 10
 
 
 class ControlRecord:
-    """The object that holds it.
-
-    Args:
-        store: where it is.
-        tries: counts tries, with waits in between.
-    """
+    """Reads and changes the control object."""
 
     def __init__(self, store: Store, tries: Tries) -> None:
         self._store = store
@@ -54,11 +49,7 @@ class ControlRecord:
             return Control(has_schedules=True), stored.etag
 
     def change(self, edit: Callable[[Control], Control]) -> Control:
-        """Change it, whoever else does. Return the result.
-
-        Raises:
-            StoreError: if it could not be written.
-        """
+        """Apply an edit, retrying lost races, and return the result."""
         for _ in self._tries(TRIES):
             old, etag = self._read()
             new = edit(old)

@@ -41,11 +41,7 @@ class LimitRecords:
             return _decoded(key, self._store.get(keys.limit_key(key)))
 
     def write(self, key: str, old: SavedLimit, new: LimitRecord) -> SavedLimit:
-        """Replace a limit if it is unchanged. Return what is there then: `new`, or the winner's.
-
-        Raises:
-            StoreError: if it could not be written, or nobody can tell.
-        """
+        """Replace a limit if it is unchanged. Return `new`, or the record of the race's winner."""
         result = put_if_unchanged(
             self._store,
             keys.limit_key(key),

@@ -30,9 +30,6 @@ class Lock:
         """Acquire the lock for a span of time, unless somebody else holds it.
 
         Acquiring it again while more than half of the span is left costs no request.
-
-        Raises:
-            StoreError: if the store can't be reached, or refuses the write.
         """
         is_due = self._etag and not self._is_mine and self._until <= self._ledger.now()
         # Its holder has probably renewed it, and a read costs a twelfth of a refused write.
@@ -51,11 +48,7 @@ class Lock:
         return False
 
     def release(self) -> None:
-        """Let another process acquire the lock at once, if this one holds it.
-
-        Raises:
-            StoreError: if the store can't be reached, or refuses the write.
-        """
+        """Let another process acquire the lock at once, if this one holds it."""
         if self._is_mine and (now := self._ledger.now()) < self._until:
             self._write(now, timedelta(0))
 

@@ -34,12 +34,7 @@ class Saved:
 
 
 class ScheduleRecords:
-    """The schedules in a store.
-
-    Args:
-        store: where they are.
-        tries: counts tries, with waits in between.
-    """
+    """The schedules in a store."""
 
     def __init__(self, store: Store, tries: Tries) -> None:
         self._store = store
@@ -86,11 +81,7 @@ class ScheduleRecords:
             return None
 
     def write(self, schedule: Schedule, etag: str | None) -> Saved | None:
-        """Write a schedule in the place of the one with this etag; None if others were faster.
-
-        Raises:
-            StoreError: if it could not be written, or nobody can tell.
-        """
+        """Replace the schedule with this etag; None if another write came first."""
         key, body = keys.schedule_key(schedule.name), codec.encode_record(schedule)
         result = put_if_unchanged(self._store, key, body, expected=etag, tries=self._tries)
         return None if isinstance(result, Lost) else Saved(schedule, result)

@@ -31,11 +31,9 @@ class Watermark:
         return self._after
 
     def advance(self, now: datetime, after: str | None) -> None:
-        """Begin later next time.
+        """Move the watermark up after a walk that began at `now`.
 
-        Args:
-            now: the time at which the walk began.
-            after: the key up to which it found nothing of use; None if it found nothing at all.
+        The walk found nothing of use up to the key `after`; None means nothing at all.
         """
         self._after = min(recent(now), max(self._after, after or recent(now)))
 

@@ -39,12 +39,7 @@ TRIES = 5
 
 
 class WorkerRecords:
-    """The records in a store.
-
-    Args:
-        store: where they are.
-        tries: counts tries, with waits in between.
-    """
+    """The workers' records in a store."""
 
     def __init__(self, store: Store, tries: Tries) -> None:
         self._store = store
@@ -69,16 +64,9 @@ class WorkerRecords:
         return record
 
     def write(self, record: WorkerRecord, etag: str | None) -> str:
-        """Write a worker's record in the place of its last one; return its etag.
+        """Replace the worker's record that has this etag, or create it; return the new etag.
 
         On that condition: else one that the network holds back could take the place of a newer one.
-
-        Args:
-            record: what to write.
-            etag: that of the last one, as far as is known; None if there should be none.
-
-        Raises:
-            StoreError: if it could not be written, or nobody can tell.
         """
         key, body = keys.worker_key(record.id), codec.encode_record(record)
         for _ in self._tries(TRIES):
@@ -131,11 +119,9 @@ class WorkerRecords:
     def all(
         self, *, silent_at: datetime | None = None, listing: Iterable[Listed] | None = None
     ) -> Iterator[WorkerRecord]:
-        """Read the records of all workers, or only of those that are silent.
+        """Read the records of all workers, or only of the workers that are silent at a time.
 
-        Args:
-            silent_at: the time by which a worker counts as silent if it has not written lately.
-            listing: their keys, if they were just listed.
+        `listing` saves a request if the records have just been listed.
         """
         for listed in walk(self._store, keys.WORKERS) if listing is None else listing:
             if silent_at is None or silent_at - listed.modified >= SILENCE:

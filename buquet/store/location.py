@@ -129,11 +129,7 @@ def url_of(store: Store) -> str:
 
 
 def parse_url(url: str) -> Location:
-    """Read the URL of a store.
-
-    Raises:
-        ConfigurationError: if it is none.
-    """
+    """Parse the URL of a store, or raise `ConfigurationError`."""
     if url.strip(" ") != url:
         raise ConfigurationError(f"{_redacted(url)} has leading or trailing whitespace. Remove it.")
     scheme, _, rest = url.partition(":")

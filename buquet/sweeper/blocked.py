@@ -57,10 +57,7 @@ class _Snapshot:
 class BlockedBatches:
     """The batches in which a sweep had nothing to do, and the batches that they wait for.
 
-    Args:
-        ledger: where they are.
-        is_unserved: whether the tasks of an entry are paused, or have no live worker.
-        threads: how many batches are read at a time.
+    `is_unserved` tells whether an entry's tasks are paused, or have no live worker.
     """
 
     def __init__(self, ledger: Ledger, is_unserved: Callable[[Entry], bool], threads: int) -> None:

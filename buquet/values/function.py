@@ -84,13 +84,10 @@ class Annotations:
     def stored(
         self, arguments: Mapping[str, Any], path: str, schema: Any, losses: list[str]
     ) -> dict[str, Any]:
-        """Return arguments as JSON.
+        """Return arguments as JSON, and add to `losses` the parts that will not arrive.
 
-        Args:
-            arguments: by name.
-            path: what to call them in errors.
-            schema: if it is a class, it allows typed values where the function takes plain JSON.
-            losses: gets what does not arrive of a value that is accepted.
+        `path` names the arguments in errors. If `schema` is a class, it allows typed values where
+        the function takes plain JSON.
 
         Raises:
             InvalidPayload: naming a value that can't be stored, or would not arrive as it is.
@@ -133,11 +130,7 @@ class Annotations:
         }
 
     def arguments(self, input: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a stored input as the function's arguments.
-
-        Raises:
-            Misfit: naming a value that can't be converted.
-        """
+        """Convert a stored input to the function's arguments, or raise `Misfit`."""
         arguments, errors, refined = {}, [], members(input, REFINED)
         for name, value in input.items():
             try:
@@ -151,11 +144,7 @@ class Annotations:
         return arguments
 
     def result(self, output: Any, note: str) -> Any:
-        """Return a stored output as the function's return type.
-
-        Raises:
-            InvalidPayload: naming a value that can't be converted.
-        """
+        """Convert a stored output to the function's return type, or raise `InvalidPayload`."""
         whole, hint = flagged({"output": output}, note), self._hints[_RETURN]
         was_refined = bool(members(whole, REFINED))
         try:

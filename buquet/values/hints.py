@@ -153,11 +153,7 @@ def fields(kind: Any) -> tuple[Any, ...]:
 
 @lru_cache(maxsize=1024)
 def field_hints(hint: Any) -> dict[str, Any]:
-    """Return the annotations of a class.
-
-    Raises:
-        NameError: if one can't be resolved.
-    """
+    """Return the annotations of a class. Raise `NameError` if one can't be resolved."""
     kind = class_of(hint)
     if is_model(kind):
         return {name: each.annotation for name, each in kind.model_fields.items()}
@@ -220,11 +216,7 @@ def members(hint: Any) -> tuple[Any, ...]:
 
 @lru_cache(maxsize=1024)
 def is_plain(hint: Any) -> bool:
-    """Return whether an annotation leaves JSON as it is.
-
-    Raises:
-        NameError: if an annotation in one of its classes can't be resolved.
-    """
+    """Return whether an annotation leaves JSON unchanged. Raise `NameError` if it is unresolved."""
     return _is_plain(hint, set())
 
 

@@ -19,11 +19,7 @@ from buquet.values.problems import Misfit, Unknown, foremost, unknown_field
 
 
 def write(model: Any, path: str) -> Any:
-    """Return a model's own JSON.
-
-    Raises:
-        InvalidPayload: if pydantic can't write it.
-    """
+    """Return a model's own JSON, or raise `InvalidPayload`."""
     try:
         return model.model_dump(mode="json", by_alias=True, round_trip=True, warnings=False)
     except (ValueError, TypeError) as error:
@@ -50,11 +46,7 @@ def with_flags(value: Any, stored: Any, hint: Any) -> Any:
 
 
 def validate(document: Any, kind: Any) -> Any:
-    """Return JSON as a model, by the model's own rules.
-
-    Raises:
-        Misfit: if it is not valid.
-    """
+    """Return JSON as a model, by the model's own rules, or raise `Misfit`."""
     return _validate(_to_validation_aliases(document, kind), kind)
 
 

@@ -51,11 +51,7 @@ def write(value: Any) -> str | float:
 
 
 def read(value: Any, kind: Any) -> Any:
-    """Return JSON as one of the `TYPES`.
-
-    Raises:
-        Misfit: if it is not one.
-    """
+    """Return JSON as one of the `TYPES`, or raise `Misfit`."""
     kind = refined(kind) or kind
     try:
         if issubclass(kind, timedelta):

@@ -47,11 +47,7 @@ def require_schema(given: Any, name: str) -> None:
 
 
 def check(value: Any, schema: type | Validator | None, path: str) -> None:
-    """Check JSON against a schema, if there is one.
-
-    Raises:
-        InvalidPayload: saying what is wrong, and where.
-    """
+    """Check JSON against a schema, if there is one. `InvalidPayload` says where it fails."""
     if schema is None:
         return
     if isinstance(schema, type):

@@ -111,12 +111,7 @@ ACTIONS: Mapping[str, Action] = {
 
 
 def action_named(name: str, options: Collection[str] = ()) -> Action:
-    """Look up an action that is to be given these options.
-
-    Raises:
-        InvalidOptions: if there is no such action.
-        TypeError: if it has no such option.
-    """
+    """Look up an action, and check that it takes these options."""
     if name not in ACTIONS:
         raise InvalidOptions(f"Unknown action {name!r}. Valid actions: {', '.join(ACTIONS)}.")
     action = ACTIONS[name]

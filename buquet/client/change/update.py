@@ -62,11 +62,7 @@ class BulkChange:
     results: Results = field(factory=dict, init=False)
 
     def apply(self, task_ids: Sequence[str]) -> None:
-        """Apply it to these tasks.
-
-        Raises:
-            StoreError: if the store can't be used; `results` has what was done.
-        """
+        """Apply the transition to tasks. After a `StoreError`, `results` has the part done."""
         batches: dict[str, list[str]] = {}
         for task_id in task_ids:
             if keys.is_task_id(task_id):
@@ -76,11 +72,7 @@ class BulkChange:
         self.apply_to_batches(batches)
 
     def apply_to_batches(self, batches: Mapping[str, Sequence[str]]) -> None:
-        """Apply it to the given tasks of each batch, or to the unfinished ones if none are given.
-
-        Raises:
-            StoreError: if the store can't be used; `results` has what was done.
-        """
+        """Call `apply_to_batch` for several batches in parallel, and collect the results."""
         done: list[str] = []
 
         def act(batch_id: str) -> None:
@@ -99,11 +91,7 @@ class BulkChange:
             raise
 
     def apply_to_batch(self, batch_id: str, task_ids: Sequence[str] = ()) -> Results:
-        """Apply it to these tasks of one batch, or to the unfinished ones if none are given.
-
-        Raises:
-            StoreError: if the store can't be used.
-        """
+        """Apply the transition to these tasks of one batch; with none, to its unfinished tasks."""
         results: Results = {}
 
         def edit(batch: Batch, facts: Facts) -> Batch:
@@ -178,11 +166,7 @@ def change_many(change: BulkChange, task_ids: Iterable[str]) -> ChangeReport:
 
 
 def normalized(task_ids: Iterable[str]) -> list[str]:
-    """Return each id once, in the form that the store uses; accept a single one.
-
-    Raises:
-        TaskNotFound: if something is not even text, such as a task.
-    """
+    """Return one id or many, deduplicated and in their stored form."""
     return list(
         dict.fromkeys(
             each.strip().lower() if isinstance(each, str) else keys.check_task_id(each)
@@ -219,11 +203,7 @@ def report_of(ids: Sequence[str], results: Results) -> ChangeReport:
 
 
 def require_ended(task: Task, _: Facts | None = None) -> Task:
-    """Return a task that may be resubmitted.
-
-    Raises:
-        CannotResubmit: if it has not ended.
-    """
+    """Return a task that may be resubmitted, or raise `CannotResubmit`."""
     if not task.status.is_final:
         raise CannotResubmit(task.id, task.status, "It will still run.")
     return task
@@ -267,11 +247,7 @@ class CancelReport:
 def cancel_many(
     ledger: Ledger, task_ids: Iterable[str], *, by: str | None, reason: str, is_dry: bool = False
 ) -> CancelReport:
-    """Cancel tasks by their ids.
-
-    Raises:
-        StoreError: if the store can't be used; some may have been cancelled by then.
-    """
+    """Cancel tasks by their ids."""
     ids = normalized(task_ids)
     transition = partial(transitions.cancel, reason=reason)
     change = BulkChange(ledger, transition, by, is_dry=is_dry)
@@ -282,12 +258,7 @@ def cancel_many(
 def cancel_by_type(
     ledger: Ledger, task_type: str, *, by: str | None, reason: str, is_dry: bool
 ) -> CancelReport:
-    """Cancel all unfinished tasks of a type or name, found by the keys of the index alone.
-
-    Raises:
-        InvalidOptions: if it is no task type.
-        StoreError: if the store can't be used; some may have been cancelled by then.
-    """
+    """Cancel all unfinished tasks of a type or name, found by the keys of the index alone."""
     known_type = keys.check_task_type(task_type)
     wanted = Selection.of({"task_type": known_type})
     found = (each.entry for each in ledger.entries() if wanted.may_have(each.entry))

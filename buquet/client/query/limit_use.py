@@ -58,12 +58,8 @@ def busiest(
 ) -> tuple[tuple[LimitUse, ...], int]:
     """Read the busiest limits. Return them, and how many others are in use.
 
-    Args:
-        ledger: the ledger.
-        ready: the number of due tasks for each limit that has due or running ones.
-        names: the name of one of those tasks, for each limit.
-        alive: the records of live workers.
-        now: the time.
+    For each limit with due or running tasks, `ready` has the number of due tasks, and `names` the
+    name of one task.
     """
     workers = {each.id: each for each in alive}
     held = {key for each in workers.values() for key in each.limits}

@@ -43,12 +43,7 @@ class BudgetExhausted(Exception):
 
 
 class MeteredStore:
-    """Counts how often a store is read, and refuses once that is too often.
-
-    Args:
-        store: the store.
-        most: how many times it may be read.
-    """
+    """Counts the reads of a store, and refuses more than `most`."""
 
     def __init__(self, store: Store, most: float = math.inf) -> None:
         self._store = store
@@ -77,13 +72,7 @@ class MeteredStore:
 
 
 class Search:
-    """The selected tasks, last changed first.
-
-    Args:
-        ledger: where they are.
-        wanted: which.
-        most_requests: after how many requests to stop. SQLite is always searched in full.
-    """
+    """The selected tasks, last changed first. Except on SQLite, it stops after `most_requests`."""
 
     def __init__(self, ledger: Ledger, wanted: Selection, most_requests: float = math.inf) -> None:
         self._wanted = wanted

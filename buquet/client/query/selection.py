@@ -69,11 +69,7 @@ class QueueFilter:
         return f"Can't tell the queue of {types}, so those tasks are left out. {_ADVICE}"
 
     def require_known(self) -> None:
-        """Keep a finished search for an unknown queue from passing for an empty queue.
-
-        Raises:
-            InvalidOptions: if a name is still unknown.
-        """
+        """Raise `InvalidOptions` for an unknown queue name, so that it does not look empty."""
         if self.unknown:
             raise InvalidOptions(self.notice)
 
@@ -137,16 +133,9 @@ class Selection:
         default: Collection[TaskStatus] = tuple(TaskStatus),
         queue_by_type: Callable[[], Mapping[str, str]] = dict,
     ) -> Selection:
-        """Check filters.
+        """Check filters, and return their selection. `default` has the statuses if none is given.
 
-        Args:
-            given: the filters.
-            default: the statuses to select if none is given.
-            queue_by_type: reads the queue names of types, if a filter needs them.
-
-        Raises:
-            TypeError: if a filter does not exist.
-            InvalidOptions: if one is not valid.
+        `queue_by_type` is called only if a filter needs the queue names of types.
         """
         unknown = given.keys() - Filters.__annotations__.keys()
         if unknown:

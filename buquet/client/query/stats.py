@@ -142,14 +142,10 @@ def count(
     *,
     is_quick: bool = False,
 ) -> Stats:
-    """Count unfinished tasks, and those that ended in the last day.
+    """Count unfinished tasks, and the tasks that ended in the last day.
 
-    Args:
-        ledger: the ledger.
-        workers: the records of all workers.
-        queue_by_type: the known queue names of types.
-        only: the queues whose tasks, workers, limits and pauses count; by default, all.
-        is_quick: whether to bound the requests, for a view that is refreshed all the time.
+    `only` restricts the tasks, workers, limits and pauses to some queues. `is_quick` bounds the
+    requests, for a view that refreshes constantly.
     """
     census = _Census(ledger, ledger.now(), is_quick and not isinstance(ledger.store, SqlStore))
     alive = [record for record in workers if not record.is_lapsed_at(census.now)]

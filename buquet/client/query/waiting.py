@@ -24,18 +24,7 @@ LONGEST_PAUSE = 2.0
 def wait_for(
     ledger: Ledger, task_ids: tuple[str, ...], timeout: float | timedelta | None
 ) -> tuple[Task, ...]:
-    """Wait until all have ended; return them in the order given.
-
-    Args:
-        ledger: where they are.
-        task_ids: which.
-        timeout: how long to wait, in seconds or as a timedelta; None for ever.
-
-    Raises:
-        TaskNotFound: if one does not exist.
-        WaitTimeout: if the time is up; it says which have not ended.
-        InvalidOptions: if the timeout is not valid.
-    """
+    """Wait until tasks have ended, and return them in the order given. See `Queue.wait`."""
     span = in_seconds(timeout)
     if span is not None and not _is_span(span):
         raise InvalidOptions(

@@ -135,12 +135,7 @@ _SETTINGS_ERROR = re.compile(r"CERTIFICATE|WRONG_VERSION_NUMBER|\[Errno 2\]|Fail
 
 
 def judge(error: Exception, *, is_sent: bool = False) -> Verdict:
-    """Say what an exception means for the call that raised it.
-
-    Args:
-        error: what boto3 raised.
-        is_sent: whether the request had been sent by then, so that it may have taken effect.
-    """
+    """Classify an exception from boto3. If the request `is_sent`, it may have taken effect."""
     answer = _response_of(error)
     if answer:
         code = _code_of(error) or ""
@@ -175,14 +170,10 @@ def explain(
     *,
     unclear: type[StoreUnclear] | None = None,
 ) -> StoreError:
-    """Make the error that the caller sees.
+    """Build the error for the caller from boto3's exception and its verdict.
 
-    Args:
-        error: what boto3 raised.
-        verdict: what that means.
-        bucket: names the bucket, and where it is.
-        feature: what the store must have for the call.
-        unclear: the kind of error, if it was a write that may have taken effect.
+    `bucket` describes the bucket, and `feature` what the call needs of the store. `unclear` is the
+    error class for a write that may have taken effect.
     """
     detail = (str(error) or repr(error)).replace(BOTO_RETRIES, "").rstrip(".: ")
     kind, text = _MESSAGES.get(verdict, (StoreRefused, "refused a request: {}."))

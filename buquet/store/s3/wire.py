@@ -44,14 +44,11 @@ AWS = ".amazonaws.com"
 
 
 class Wire:
-    """Hooks into the events of a client: prepares requests, and checks the answers.
+    """Hooks into the events of a client: prepares requests, and checks responses.
+
+    With `stops_retries`, it suppresses the client's own retries.
 
     If the user passed the client in, it also carries requests of others. Those are left alone.
-
-    Args:
-        clock: the local clock.
-        on_request: called with the kind of each request that is sent.
-        stops_retries: whether the client may have retries of its own, which must not run.
     """
 
     def __init__(
