@@ -17,27 +17,27 @@ logger = logging.getLogger(__name__)
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 LARGEST_CORRECTION = timedelta(seconds=5)
-"""If a store's time goes back by more than this, its clock was reset, and we follow it."""
+"""If a store's time goes back by more than this, its clock was reset, and buquet follows it."""
 
 SKEW_WORTH_A_WARNING = timedelta(seconds=10)
 
 WELL_KNOWN = 1.5
-"""How precisely, in seconds, the time must be known: a date has whole seconds, and takes time to
-arrive."""
+"""The precision, in seconds, at which the store's time counts as known. A date has whole seconds,
+and takes time to arrive."""
 
 MAX_UNDATED_RESPONSES = 3
 """After this many responses without a date, no more are expected to have one."""
 
 LONGEST_RESPONSE = 30.0
-"""A response that took longer, in seconds, does not tell the time. No request may take so long, so
-the process was suspended in between."""
+"""A response that took more seconds than this is not used for the time. No request may take so
+long, so the process was suspended meanwhile."""
 
 DRIFT = 0.001
 """By how many seconds two clocks may drift apart per second; each is slewed by up to half of it."""
 
 JUMP = 1.0
-"""If the wall clock moves by more seconds against the monotonic one, it was set, or the
-monotonic one stood still while the machine slept."""
+"""If the wall clock moves by more seconds than this against the monotonic clock, it was set, or the
+machine has slept."""
 
 
 class Event(Protocol):
@@ -137,7 +137,7 @@ class StoreClock:
 
     @property
     def has_answer(self) -> bool:
-        """Whether the time is known, or no response will ever tell it."""
+        """Whether the time is known, or the store's responses have no date."""
         self._notice_jump()
         return self._is_known or self._undated >= MAX_UNDATED_RESPONSES
 

@@ -89,7 +89,7 @@ class InvalidPayload(BuquetError, TypeError):
     path: str
     """Where in the value the problem is, e.g. `input.users[3].born`."""
     reason: str
-    """What is wrong there."""
+    """The problem with the value at that path."""
 
     def __str__(self) -> str:
         return shortened(f"{self.path} {self.reason}.")
@@ -352,7 +352,7 @@ class StoreError(BuquetError):
     """The root of errors about the store."""
 
     code: str | None = None
-    """The store's own word for it, such as `InternalError` or `SQLITE_FULL`, if it gave one."""
+    """The store's own error code, such as `InternalError` or `SQLITE_FULL`, if it gave one."""
 
 
 class StoreUnavailable(StoreError):
@@ -416,7 +416,7 @@ class DamagedObject(BuquetError):
 
     key: str
     reason: str
-    """What is wrong with it."""
+    """The problem with the object."""
 
     def __str__(self) -> str:
         return f"The object {self.key!r} can't be read: {self.reason}. It was left unchanged."
@@ -427,7 +427,7 @@ class LossyValueWarning(UserWarning):
 
 
 class HandlerOutdated(BuquetError):
-    """Raised in an attempt if the task needs newer code than this worker has. Internal."""
+    """Raised internally in an attempt if the task needs newer code than this worker has."""
 
 
 class HandlerSignal(Exception):
@@ -460,7 +460,7 @@ class RetryableError(HandlerSignal):
 
 
 def retry_delay(error: BaseException) -> float | None:
-    """Return after how many seconds an error asks to be retried, if it says."""
+    """Return the seconds after which an error asks to be retried; None if it does not say."""
     return vars(error).get("_buquet_delay")
 
 
@@ -474,7 +474,7 @@ def in_seconds(span: Any) -> Any:
 
 
 def plain_number(value: Any) -> Any:
-    """Return a `Decimal`, a `Fraction` or the like as a float, and any other value as it is."""
+    """Return a `Decimal`, a `Fraction` or the like as a float, and any other value unchanged."""
     is_other = isinstance(value, Number) and not isinstance(value, int | float | complex)
     return float(value) if is_other else value
 

@@ -30,11 +30,11 @@ OWN_SCOPE = "on commit"
 
 @frozen
 class Captured:
-    """A checked call with all its defaults and headers. Storing it applies nothing more."""
+    """A checked call with all its defaults and headers, ready to be stored as it is."""
 
     item: Item
     task_id: str | None
-    """The id that its task will have; None if it has a key, which may lead to another task."""
+    """The id that the task will have; None if it has a key, which may lead to another task."""
 
 
 def prepare(queue: Queue | None, call: Call) -> Call:
@@ -104,7 +104,7 @@ def _has_own_key(queue: Queue, task_type: str, input: Any, own: SubmitOptions) -
 
 
 def _with_key(item: Item, key: str) -> Item:
-    """Give an item a key that decides its id. Options that were meant for another key go."""
+    """Give an item a key that decides its id, and drop the options meant for another key."""
     meant_for_others = ("unique_for", "idempotency_ttl", "on_conflict")
     kept: Any = {name: it for name, it in item.options.items() if name not in meant_for_others}
     own = SubmitOptions(unique=key, idempotency_scope=OWN_SCOPE)
@@ -112,7 +112,7 @@ def _with_key(item: Item, key: str) -> Item:
 
 
 def copy_of_input(input: Any) -> Any:
-    """Copy plain JSON. Converting other values has copied them, and a submit refuses the rest."""
+    """Copy plain JSON. Converted values are copies already, and a submit refuses the rest."""
     with suppress(InvalidPayload):
         if payload.is_plain(input):
             payload.size(input, "input")  # a list that contains itself has no copy

@@ -1,4 +1,4 @@
-"""Eager mode: immediate mode without delays, in which a submit raises what its task fails with."""
+"""Eager mode: immediate mode without delays, in which a submit raises its task's exception."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from buquet.errors import TaskFailed
 from buquet.events.hooks import current_task
 
 MAX_REPEATS = 1000
-"""How often one submit lets a task be put off, or functions submit themselves."""
+"""How often a task may be postponed, or functions may submit themselves, within one submit."""
 
 
 class Changes(Protocol):
-    """What eager mode needs of a queue."""
+    """The methods of `Queue` that eager mode needs."""
 
     def get(self, task_id: str, /) -> Task:
         """See `Queue.get`."""
@@ -29,9 +29,9 @@ class Changes(Protocol):
 class _Tracked(NamedTuple):
     queue: Changes
     callers: frozenset[str]
-    """Its name, and those of the tasks that led to it."""
+    """The names of the task and of the tasks that led to it."""
     is_own: bool
-    """Whether the outermost submit has led to it, and not a task that was left from earlier."""
+    """Whether the task stems from the outermost submit, and not from a leftover task."""
 
 
 class Eager:
@@ -43,9 +43,9 @@ class Eager:
 
     def __init__(self) -> None:
         self.is_own_turn = True
-        """Whether the task that began last is one of the outermost submit."""
+        """Whether the task that started last stems from the outermost submit."""
         self.is_behind = False
-        """Whether a task is due by this time, and not yet by the store's."""
+        """Whether a task is due by eager time, but not yet by the store's."""
         self._now = 0  # in epoch microseconds, like the due times
         self._tracked: dict[str, _Tracked] = {}
         self._due: dict[str, int] = {}
@@ -59,7 +59,7 @@ class Eager:
         return bool(self._now)
 
     def add(self, queue: Changes, submitted: Sequence[Task], *, is_nested: bool) -> None:
-        """Take tasks that have been submitted; nested ones by a handler or a hook."""
+        """Track submitted tasks. `is_nested` means that a handler or a hook submitted them."""
         parent = current_task.get()
         # Hooks have no current task. Whatever they submit may lead back to them.
         is_hook = parent is None and is_nested
@@ -76,7 +76,7 @@ class Eager:
                 self._stop(task)
 
     def observe(self, commit: Commit) -> None:
-        """Note the tasks that the loop puts off, and why others fail."""
+        """Record the tasks that the loop postpones, and the errors of failed tasks."""
         for task, revision in commit.revisions:
             if revision.event == "claimed":
                 self.is_own_turn = self._is_own(task)
@@ -140,7 +140,7 @@ class Eager:
         return True
 
     def bring_forward(self) -> None:
-        """Make the tasks due in the store whose time has come."""
+        """Make the tasks that are due by eager time due in the store too."""
         self.is_behind = False
         for task in [each for each in self._later.values() if self._due[each.id] <= self._now]:
             queue = self._tracked[task.id].queue

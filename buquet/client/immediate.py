@@ -21,9 +21,9 @@ class Immediate:
 
     def __init__(self, eager: Changes | None = None) -> None:
         self.workers: list[Join] = []
-        """One for each worker of this process."""
+        """Starts each worker of this process for a loop."""
         self.fallbacks: list[Join] = []
-        """Those of sites, which run what the others leave."""
+        """Starts the workers of sites, which run the tasks that `workers` leave."""
         self.started: list[Callable[..., object]] = []
         """The startup hooks that `workers` have called. A fallback does not call them again."""
         self._eager = eager
@@ -42,9 +42,9 @@ class Immediate:
 
     @contextmanager
     def held_back(self) -> Iterator[Loop]:
-        """Run what is submitted within the block at its end, and keep other threads from it.
+        """Run the tasks submitted within the block at its end, and hide them from other threads.
 
-        Within a handler or a hook, it runs when its turn comes in the loop that is under way.
+        Within a handler or a hook, they run in their turn in the current loop.
         """
         if loop := current_loop():
             yield loop
@@ -55,7 +55,7 @@ class Immediate:
             loop.run()
 
     def run(self, submitted: Sequence[Task] = ()) -> None:
-        """Run these tasks and all else that is due: at once, unless they are held back.
+        """Run these tasks and all other due tasks: at once, or at the end of `held_back`.
 
         Raises:
             ConfigurationError: if there is no worker.
@@ -75,6 +75,6 @@ class Immediate:
         return [*self.workers, *self.fallbacks]
 
     def observe(self, commit: Commit) -> None:
-        """Tell the loop of an eager submit what becomes of its tasks."""
+        """Pass a commit to the current eager loop."""
         if loop := current_loop():
             loop.eager.observe(commit)

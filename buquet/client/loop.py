@@ -17,7 +17,7 @@ from buquet.client.order import Place
 from buquet.events.hooks import submitter
 
 Bid = tuple[Place, int]
-"""The place of a worker's next task, and its rank: of two that have the task, the first wins."""
+"""The place of a worker's next task, and the worker's rank, which breaks ties."""
 
 
 class Member(Protocol):
@@ -30,7 +30,7 @@ class Member(Protocol):
         """Do a job, but claim no task behind the rival's. Return whether there was one."""
 
     def look_again(self) -> bool:
-        """Look for more work, now that no worker has any. Return whether there may be some."""
+        """Look for more work, since no worker has any. Return whether there may be some."""
 
     def wait(self) -> bool:
         """Wait for a task that is nearly due. Return whether there may be one."""
@@ -41,7 +41,7 @@ Join = Callable[["Loop"], AbstractContextManager[Member]]
 
 
 class Loop:
-    """One `drain`, or one submit in immediate mode, with all that it leads to."""
+    """One `drain`, or one submit in immediate mode, with all the tasks that it leads to."""
 
     def __init__(self) -> None:
         self.eager = Eager()
@@ -55,7 +55,7 @@ class Loop:
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
-        """Receive the submits of this context, and of those that are copied from it."""
+        """Receive the submits of this context, and of its copies."""
         token, self.is_open = submitter.set(self), True
         try:
             yield
@@ -67,7 +67,7 @@ class Loop:
             self.batches = []
 
     def call(self, workers: Callable[[], Iterable[Join]]) -> None:
-        """Have the workers of a queue take part, since a task has been submitted to it."""
+        """Add a queue's workers to the loop, since a task has been submitted to that queue."""
         self._workers[workers] = None
         self._has_new_work = True
 
@@ -85,7 +85,7 @@ class Loop:
         return owner is not None and owner is not loop
 
     def drain(self, join: Join, member: Member) -> None:
-        """Run what is due for a worker that has been started, and all that this leads to."""
+        """Run a started worker's due tasks, and the tasks that they lead to."""
         self.eager.is_own_turn = False
         self._members, self._has_new_work = {join: member}, True
         try:

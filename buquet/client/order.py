@@ -22,22 +22,22 @@ from buquet.core.model import Task
 from buquet.events.hooks import Owner, submitter
 
 KEPT = 5000
-"""Of how many batches the order is remembered: as many as a worker keeps in its table."""
+"""For how many batches the order is remembered: as many as a worker keeps in its table."""
 
 
 _serials = count(1)
 
 
 class Place(NamedTuple):
-    """Where a task stands. The least is next."""
+    """A task's place in the order. The smallest runs next."""
 
     negated_priority: int
     due: int
-    """In epoch microseconds."""
+    """The due time, in epoch microseconds."""
     serial: int
-    """That of its submit; 0 if that is unknown."""
+    """The serial number of the task's submit; 0 if unknown."""
     number: int
-    """Its position in its submit; if that is unknown, when it was stored."""
+    """The task's position in its submit; if that is unknown, when it was stored."""
 
 
 class _Item(Protocol):
@@ -54,10 +54,11 @@ class Submit:
     serial: int = field(factory=_serials.__next__)
     owner: Owner | None = field(factory=submitter.get)
     is_timed: bool = False
-    """Whether it stores a single task by the machine's clock, which usually tells its place."""
+    """Whether the call stores a single task by the machine's clock, which usually gives its
+    place."""
     _began: datetime | None = None
     _latest: ClassVar[datetime] = EPOCH
-    """When the last such task was created. Tests can freeze the machine's clock, too."""
+    """When the last timed task was created. Tests can freeze the machine's clock, too."""
 
     def lag(self, created_at: datetime) -> int:
         """Return how many microseconds after the call's first batch another was made."""
@@ -65,7 +66,7 @@ class Submit:
         return micros(created_at) - micros(self._began)
 
     def note(self, batch_id: str, items: Sequence[_Item], created_at: datetime | None) -> None:
-        """Remember a batch. Without a time, it may turn out to be that of another submit."""
+        """Remember a batch. Without a time, it may turn out to belong to another submit."""
         if self.owner and created_at:
             self.owner.batches.append(batch_id)
         if created_at is None and (known := _submitted_batches.get(batch_id)):
@@ -99,7 +100,7 @@ class _Batch(NamedTuple):
     lag: int
 
     def position(self, task: Task) -> int:
-        """The batch of a unique task has others before it, and only the last is remembered."""
+        """Return a task's position in its batch. Only a unique key's last task is known."""
         return min(keys.task_number(task.id), len(self.numbers) - 1)
 
 
@@ -107,7 +108,7 @@ _submitted_batches: OrderedDict[str, _Batch] = OrderedDict()
 
 
 def place_of(task: Task) -> Place:
-    """Return the place of a pending task. Those of one call count as submitted at one time."""
+    """Return the place of a pending task. The tasks of one call count as submitted at once."""
     due, known = (
         micros(max(task.available_at, task.created_at)),
         _submitted_batches.get(task.batch_id),
@@ -143,7 +144,7 @@ def has_fixed_time(task: Task) -> bool:
 
 
 def owner_of(batch_id: str) -> Owner | None:
-    """Return the loop within which a batch was submitted, while that is under way."""
+    """Return the loop within which a batch was submitted, while that loop is running."""
     known = _submitted_batches.get(batch_id)
     return known.owner if known and known.owner and known.owner.is_open else None
 

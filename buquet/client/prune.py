@@ -1,4 +1,4 @@
-"""Deletes tasks that ended long ago, and objects that belong to none.
+"""Deletes tasks that ended long ago, and objects that belong to no task.
 
 A batch is deleted only if it is unchanged since it was read, so a task that is replayed meanwhile
 is kept. Its first entry, which could bring it back, is deleted before it; the rest of the index,
@@ -35,7 +35,7 @@ KEYS_PER_SWEEP = 5 * PAGE
 """How many keys one sweep examines."""
 
 TURN = timedelta(hours=1)
-"""How long others wait before they take over from a worker that prunes and dies."""
+"""How long other workers wait before they take over from a pruning worker that has died."""
 
 PAUSE = timedelta(days=1)
 """How long sweeps wait before they start again with the first key."""
@@ -45,7 +45,7 @@ ALL_ENDED = Selection(statuses=[status for status in TaskStatus if status.is_fin
 
 @define(kw_only=True)
 class PruneReport:
-    """What was deleted, or would be."""
+    """The counts of a prune, or of its dry run."""
 
     tasks: int = 0
     batches: int = 0
@@ -63,7 +63,7 @@ class PruneReport:
 
 @frozen
 class _Kept:
-    """How many matching tasks a batch has that must stay, as `PruneReport` counts them."""
+    """The matching tasks of a batch that must be kept, counted as in `PruneReport`."""
 
     kept: int
     reserved: int
@@ -80,7 +80,7 @@ class _Prunable:
     first: str | None
     """The key of its first entry."""
     others: tuple[str, ...]
-    """The keys under which its tasks are listed, and those of their payloads."""
+    """The ended keys and payload keys of the batch's tasks."""
 
 
 class Pruner:
@@ -174,7 +174,7 @@ class Pruner:
         self._delete([each for each in batches if isinstance(each, _Prunable)], report)
 
     def _read(self, now: datetime, key: str) -> _Prunable | _Kept | BuquetError | None:
-        """Read a batch. Return what to delete with it, or what is kept in it."""
+        """Read a batch. Return the keys to delete with it, or the counts of its kept tasks."""
         batch_id = keys.batch_id_of(key)
         try:
             loaded = self._ledger.load(batch_id) if batch_id else None
@@ -239,7 +239,7 @@ class Pruner:
         self._ledger.store.delete([] if self._is_dry else orphans)
 
     def _is_orphan(self, key: str) -> bool:
-        """Return whether no task wants a large payload, or a key under which it would be listed."""
+        """Return whether a payload or an ended key belongs to no task."""
         try:
             loaded = self._ledger.load(_batch_id_of(key) or "")
         except OF_ONE_BATCH:
@@ -251,11 +251,11 @@ class Pruner:
 
 
 def _walk_auxiliary_keys(store: Store) -> Iterator[Listed]:
-    """Walk what belongs to tasks, and may have outlived them."""
+    """Walk the payloads, ended keys and limits, which may have outlived their tasks."""
     return chain(walk(store, keys.PAYLOADS), walk(store, keys.ENDED), walk(store, keys.LIMITS))
 
 
 def _batch_id_of(key: str) -> str | None:
-    """Return the id of the batch to which something belongs; None if it is nothing of the kind."""
+    """Return the id of the batch that owns a payload or an ended key; None for other keys."""
     ended, task_id = keys.parse_ended(key), keys.payload_task(key)
     return ended.batch_id if ended else task_id and keys.batch_id_of_task(task_id)

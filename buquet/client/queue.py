@@ -777,7 +777,7 @@ class Queue:
         )
 
     def _run_each(self, items: Iterable[Item]) -> Iterator[Task]:
-        """Store none ahead: it would run before its turn, as a task that was left from earlier."""
+        """Store and run one task at a time: a task stored ahead would run early, as a leftover."""
         for item in items:
             with self._deferring_runs():
                 with self.hooks.called_after():

@@ -55,11 +55,11 @@ class Registry(HookDecorators):
         while frame is not None and frame.f_code.co_name == "__init__":
             frame = frame.f_back
         self._globals = frame.f_globals if frame else {}
-        """Those of the module that created it."""
+        """The globals of the module that created the registry."""
         self.handlers: dict[str, Handler] = {}
         """The handlers declared so far, by task type, with those of included registries."""
         self._aliases: dict[str, Handler] = {}
-        """Those that have aliases, by these."""
+        """The handlers that have aliases, by alias."""
         self.schedules: dict[str, Periodic] = {}
         """The schedules declared so far, by name, with those of included registries."""
         self._queue: Queue | None = None
@@ -97,7 +97,7 @@ class Registry(HookDecorators):
     def _add(
         self, handlers: Collection[Handler] = (), schedules: Collection[Periodic] = ()
     ) -> None:
-        """Add declarations here and to all that include it, or nowhere if a name is taken."""
+        """Add declarations to this registry and its includers, or nowhere if a name is taken."""
         registries = _reachable([self], lambda each: each._includers)  # noqa: SLF001
         for each in registries:
             each._require_free_names(handlers, schedules)  # noqa: SLF001
@@ -152,7 +152,7 @@ class Registry(HookDecorators):
         return self._queue
 
     def declaration(self) -> Declaration:
-        """Return its schedules, and what identifies it from one deploy to the next."""
+        """Return the registry's schedules, and its identity across deploys."""
         name, folder = self.name, ""
         if name is None:
             file, spec = Path(self._globals.get("__file__") or ""), self._globals.get("__spec__")
@@ -283,7 +283,7 @@ class Registry(HookDecorators):
     def _to_schedule(
         self, function: Callable[P, R]
     ) -> tuple[TaskFunction[P, R], Handler, Callable[..., Any]]:
-        """Return a function as a task, its handler, and what turns arguments into a call."""
+        """Return a function as a task, its handler, and a function that builds its calls."""
         task = function if isinstance(function, TaskFunction) else self.task(function)
         return task, task.handler, task._call_of  # noqa: SLF001
 

@@ -1,4 +1,4 @@
-"""Saves the schedules that an app declares, and finds those that it no longer does (orphans)."""
+"""Saves the schedules that an app declares, and finds the orphans that it has dropped."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Declaration = tuple[Owner, Sequence[Periodic]]
 
 @frozen
 class SyncReport:
-    """What a sync did."""
+    """The schedules that a sync has saved and deleted."""
 
     saved: list[Schedule]
     deleted: list[str]
@@ -64,7 +64,7 @@ def orphans(queue: Queue, schedules: Iterable[Schedule]) -> list[str]:
 
 
 def describe_orphans(names: Iterable[str]) -> str:
-    """Say which schedules are orphans, and what to do."""
+    """Return a message that names the orphans, and says how to delete them."""
     return (
         f"These schedules are still stored, but no longer declared: {', '.join(names)}. "
         "Delete them with `buquet schedule sync --prune`."

@@ -10,19 +10,19 @@ from weakref import WeakKeyDictionary, WeakSet
 
 
 class Forkable:
-    """Something that must prepare for forks of its process. Register it with `watch_forks`."""
+    """An object that must prepare for forks of its process. Register it with `watch_forks`."""
 
     has_connections = False
-    """Whether it must also start anew after a fork without Python's hooks: see `notice_fork`."""
+    """Whether it must also be reset after a fork that skips Python's hooks: see `notice_fork`."""
 
     def before_fork(self) -> None:
         """Prepare, in the parent."""
 
     def after_fork_in_parent(self) -> None:
-        """Resume."""
+        """Resume, in the parent."""
 
     def after_fork_in_child(self) -> None:
-        """Start anew."""
+        """Reset the state that the child must not share."""
 
 
 class Forks:
@@ -44,13 +44,13 @@ class Forks:
             self._forkables.add(forkable)
 
     def before(self) -> None:
-        """Prepare all, and keep other threads from forking."""
+        """Prepare all objects, and keep other threads from forking."""
         self._gate.acquire()
         self._forking.extend(self._forkables)
         self._call_each("before_fork")
 
     def after_in_parent(self) -> None:
-        """Let all resume."""
+        """Resume all objects in the parent."""
         try:
             self._call_each("after_fork_in_parent")
         finally:
@@ -58,7 +58,7 @@ class Forks:
             self._gate.release()
 
     def after_in_child(self) -> None:
-        """Let all start anew."""
+        """Reset all objects in the child."""
         try:
             self._call_each("after_fork_in_child")
         finally:
@@ -66,7 +66,7 @@ class Forks:
             self._gate, self._pid = threading.RLock(), os.getpid()
 
     def notice(self) -> None:
-        """Have connections start anew if C code has forked this process, as uWSGI does.
+        """Reset connections if C code has forked this process, as uWSGI does.
 
         Call this before using a connection. Other state is left alone, since the caller may be in
         the middle of using it.
@@ -80,7 +80,7 @@ class Forks:
             self._pid = os.getpid()
 
     def _call_each(self, method: str) -> None:
-        """Call a method of all, even if one raises; then raise that error."""
+        """Call a method on every object, even if a call raises; then raise that error."""
         with ExitStack() as left:
             for forkable in self._forking:
                 left.callback(getattr(forkable, method))

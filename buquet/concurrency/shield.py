@@ -77,7 +77,7 @@ class Shield:
         self._in_flight = None
 
     def _tracking_arrival(self, error: type[BaseException]) -> type[BaseException]:
-        """Return a subclass of the error that notes when it has arrived."""
+        """Return a subclass of the error that records when it is raised."""
 
         def arrive(_: BaseException, *__: object) -> None:
             self._in_flight = self._deferred = None

@@ -26,14 +26,14 @@ class Backlog:
     scheduled: int = 0
     """Scheduled for later, including retries."""
     near_expiration: int = 0
-    """With a deadline within the next five minutes, unless they are postponed. In an estimate, all
-    of a batch with such a deadline."""
+    """Tasks with a deadline within five minutes, unless postponed. An estimate counts every task of
+    a batch with such a deadline."""
     oldest_due_at: datetime | None = None
-    """When the oldest of the ready ones was due."""
+    """When the oldest ready task was due."""
     running: int = 0
-    """Running, or claimed. The keys of entries do not tell."""
+    """Running or claimed. The keys of entries do not show this."""
     retrying: int = 0
-    """Those of the scheduled ones that wait after a failed attempt."""
+    """Scheduled tasks that wait after a failed attempt."""
     waiting: int = 0
     """Waiting for dependencies, and so neither ready nor scheduled."""
     late: int = 0
@@ -52,7 +52,7 @@ class Backlog:
     def add(
         self, number: int, due_at: datetime, now: datetime, *, is_near: bool, is_retry: bool
     ) -> None:
-        """Add ready or scheduled tasks that are alike."""
+        """Add ready or scheduled tasks that share a due time."""
         self.near_expiration += number * (is_near and (is_retry or due_at <= now))
         if due_at > now:
             self.scheduled += number
@@ -135,11 +135,11 @@ def is_retrying(task: Task) -> bool:
 
 
 def is_likely_retry(entry: Entry) -> bool:
-    """Guess whether an entry that is not due yet waits for a retry: that is why most have moved."""
+    """Guess whether a future entry waits for a retry, the usual reason for an entry to move."""
     first_generation = 1 if is_named(entry.batch_id) else 0
     return entry.generation > first_generation and not entry.is_waiting
 
 
 def backlog_of(found: dict[str, Backlog], task_type: str) -> Backlog:
-    """Return the backlog of a type; a new one if it has none yet."""
+    """Return the backlog of a type, and create it if it is missing."""
     return found.setdefault(task_type, Backlog(task_type))

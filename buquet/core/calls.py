@@ -1,4 +1,4 @@
-"""Tasks whose input names their function. All that the layers below `contrib` know of Django."""
+"""Tasks whose input names a Django function: all that layers below `contrib` know of Django."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def function_of(task_type: str, input: Any) -> str:
 
 
 def kind_of(task_type: str, function: str) -> str:
-    """Return what selects a handler: the task type, and the Django function if there is one."""
+    """Return the string that selects a handler: the task type, and any Django function."""
     return f"{task_type} {function}" if function else task_type
 
 

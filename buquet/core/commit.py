@@ -1,4 +1,4 @@
-"""What a commit changed in a batch."""
+"""`Commit`: the changes that one write makes to a batch."""
 
 from __future__ import annotations
 
@@ -18,17 +18,18 @@ class AttemptError:
     """The exception that ended an attempt. The store keeps only its text."""
 
     task: Task
-    """As it was claimed."""
+    """The task as it was claimed."""
     exception: BaseException
     exc_info: Any
-    """What the log shows of it."""
+    """The traceback for the log."""
     logger: str
     is_failure: bool = True
-    """False if it asks to run the task later, which fails only a task that has waited enough."""
+    """False if the exception asks to run the task later. That fails only a task that has waited too
+    long."""
 
 
 Errors = Mapping[str, AttemptError]
-"""By task id."""
+"""The errors of attempts, by task id."""
 
 
 @frozen(slots=False)
@@ -36,31 +37,31 @@ class Commit:
     """A change of a batch, which has taken effect when observers see it."""
 
     old: Batch | None
-    """The batch before it; None if this is its submit."""
+    """The batch before the commit; None for a submit."""
     new: Batch
-    """The batch after it."""
+    """The batch after the commit."""
     at: datetime
-    """The time at which it was worked out, by the store's clock."""
+    """When the commit was prepared, by the store's clock."""
     revisions: tuple[tuple[Task, Revision], ...]
-    """What it changes, with the tasks as they are after it."""
+    """Each new revision, with its task as the commit leaves it."""
     added: tuple[str, ...]
-    """The keys of the index that are written before it."""
+    """The index keys that are written before the batch."""
     dropped: tuple[str, ...]
-    """The keys that are deleted after it."""
+    """The index keys that are deleted after the batch is written."""
     errors: Errors = field(factory=dict)
-    """Those of the attempts whose outcomes it stores."""
+    """The errors of the attempts whose outcomes the commit stores."""
 
     @classmethod
     def of(
         cls, old: Batch | None, new: Batch, at: datetime, errors: Errors | None = None
     ) -> Commit:
-        """Work out what changes between two states of a batch."""
+        """Compute the commit between two states of a batch."""
         added, dropped = index.difference(old, new)
         return cls(old, new, at, tuple(_new_revisions(old, new)), added, dropped, errors or {})
 
     @property
     def is_claim(self) -> bool:
-        """Whether it only claims tasks. If it gets lost, they are pending again."""
+        """Whether the commit only claims tasks. If it is lost, they are simply pending again."""
         return bool(self.revisions) and all(each.event == "claimed" for _, each in self.revisions)
 
 

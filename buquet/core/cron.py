@@ -94,7 +94,7 @@ def _unwrapped(field: _Field, term: str) -> str:
 
 
 def surprises(line: str, timezone: str) -> Iterator[str]:
-    """Describe what in a valid line and zone does not mean what it seems to."""
+    """Describe the parts of a valid line and zone that do not mean what they seem to."""
     for field, text in zip(_FIELDS, parse_cron(line).split(), strict=True):
         found = re.fullmatch(r"(?:\*|\d+|0-59|0-23)/(\d+)", text)
         if found and len(field.values) % int(found[1]):

@@ -25,7 +25,7 @@ REFINED = 8
 """An argument or result has instances of pydantic's URL and date types, not their strings."""
 
 NOTE_LIMIT = 32 * 1024
-"""How long a note may be. It is rewritten with each change of its batch."""
+"""The most characters in a note, which is rewritten with each change of its batch."""
 
 
 class Flagged(dict[str, Any]):
@@ -78,7 +78,7 @@ def note_of(value: Any) -> str:
 
 
 def flagged(value: Any, note: str) -> Any:
-    """Return a copy of a payload with the flags of a note, unless that is about another one."""
+    """Return a copy of a payload with a note's flags, unless the note is for another payload."""
     if not 0 < len(note) <= NOTE_LIMIT or not note.startswith(f"{_digest(value)}:"):
         return payload.copy(value)
     try:

@@ -19,19 +19,19 @@ MARK_HOLDS_FOR = timedelta(hours=1)
 """How long a mark keeps its tasks for a dependent that is not stored yet, or not yet replayed."""
 
 SAVED_AFTER, MOST_READS = 8, 200
-"""How many ended batches are worth a write of the cursor, and how many one check passes at most."""
+"""After how many ended batches the cursor is saved, and the most batches that a check reads."""
 
 READ_AHEAD = 15
 """How many more batches a check reads in parallel, once it has passed twice as many."""
 
 Wakes = dict[str, set[str]]
-"""The batches to check, each with the batches in which a dependency of it has not completed."""
+"""The ids of the batches to check, each with the batches in which a dependency has failed."""
 
 Read = Callable[[str, Sequence[str]], Batch | None]
 
 
 def tasks_in(batch: Batch | None, runs: str) -> dict[str, Task | None]:
-    """Return some tasks of a batch by id, with None for those that it lacks."""
+    """Return some tasks of a batch by id, with None for a missing task."""
     there = {task.id: task for task in batch.tasks} if batch else {}
     return {task_id: there.get(task_id) for task_id in id_runs.unpack(runs)}
 
@@ -91,7 +91,7 @@ def _have_ended(tasks: Iterable[Task | None]) -> bool:
 
 
 def marked(batch: Batch, marks: Collection[Mark]) -> Batch:
-    """Return the batch with new marks, which replace older ones that say the same."""
+    """Return the batch with new marks, which replace older marks for the same tasks."""
     new = {(mark.batch_id, mark.tasks): mark for mark in (*batch.marks, *marks)}
     return changed(batch, marks=tuple(new.values()))
 

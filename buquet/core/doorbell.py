@@ -1,4 +1,4 @@
-"""What a ring of the doorbell says, and which entries need one (docs/protocol.md).
+"""The content of a ring, and the entries that need one (docs/protocol.md).
 
 Times are the store's, in epoch seconds.
 """
@@ -14,7 +14,7 @@ from buquet.core.keys import Entry
 from buquet.core.model import TaskStatus
 
 HORIZON = 3700.0
-"""An entry that is due more seconds ahead needs no ring: workers list at least once an hour."""
+"""An entry due more than this many seconds ahead needs no ring: workers list at least hourly."""
 
 BUSY_GAP = 1.0
 """Rings less than this many seconds apart cost more than listings do."""
@@ -22,8 +22,8 @@ BUSY_GAP = 1.0
 LONGEST_COVER = 30.0
 
 RUNG_WITHIN = 3.0
-"""How many seconds after its time in a listing an entry has been rung for. That time is rounded
-down, a ring takes up to a second, and clocks differ."""
+"""The most seconds between an entry's listed time and its ring. That time is rounded down, a ring
+takes up to a second, and clocks differ."""
 
 
 class Ring(NamedTuple):
@@ -31,11 +31,11 @@ class Ring(NamedTuple):
 
     at: float = 0.0
     cover: float = 0.0
-    """For how many seconds it stands for later entries too. Workers list then, and nobody rings."""
+    """For how many seconds the ring covers later entries too. Workers keep listing meanwhile."""
 
     @property
     def until(self) -> float:
-        """Entries that are written from then on need another ring."""
+        """The end of the cover. Entries written later need another ring."""
         return self.at + self.cover
 
     def covers(self, now: float) -> bool:
@@ -56,7 +56,7 @@ def next_ring(last: Ring | None, now: float) -> Ring:
 
 
 def needs_ring(commit: Commit) -> bool:
-    """Return whether a commit has written an entry that workers have to hear of."""
+    """Return whether a commit has written an entry that workers must be told of."""
     entry = index.entry_of(commit.new)
     has_pending = any(task.status is TaskStatus.PENDING for task in commit.new.unfinished)
     return has_pending and entry.key in commit.added and is_rung_for(entry, commit.at.timestamp())
@@ -74,7 +74,7 @@ def encode(ring: Ring) -> bytes:
 
 
 def decode(body: bytes, now: float) -> Ring:
-    """Read a ring. One that is damaged or from the future counts as none, and covers nothing."""
+    """Read a ring. A damaged ring, or a ring from the future, covers nothing."""
     try:
         found = codec.loads(body)
         ring = Ring(float(found["at"]), float(found["cover"]))

@@ -12,7 +12,7 @@ _RUNS = re.compile(rf"{_RUN}(?: {_RUN})*+")
 
 
 def pack(ids: Iterable[str]) -> str:
-    """Write ids in their order."""
+    """Pack ids into a string, in their order."""
     runs: list[str] = []
     first, more = "", 0
     for each in ids:
@@ -26,7 +26,7 @@ def pack(ids: Iterable[str]) -> str:
 
 
 def unpack(runs: str) -> Iterator[str]:
-    """Iterate over the ids."""
+    """Iterate over the ids in a packed string."""
     for run in runs.split():
         first, _, more = run.partition("+")
         start = int(first[-4:], 16)

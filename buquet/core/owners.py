@@ -24,7 +24,7 @@ class Owner:
     declared: Mapping[str, str] = field(factory=dict)
     """The fingerprints of its schedules, by name."""
     dropped: Mapping[str, str] = field(factory=dict)
-    """The same for those that it no longer declares."""
+    """The fingerprints of the schedules that it no longer declares, by name."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
     def succeeds(self, old: Owner, served: Collection[str]) -> bool:
@@ -41,7 +41,7 @@ class Owner:
         return self.name == old.name and (is_in_its_place or not types.isdisjoint(self.task_types))
 
     def has_dropped(self, schedule: Schedule) -> bool:
-        """Return whether a schedule is its orphan. One that others have saved since is theirs."""
+        """Return whether a schedule is this owner's orphan, and nobody has saved it since."""
         return self.dropped.get(schedule.name) == fingerprint(schedule)
 
 

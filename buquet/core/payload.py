@@ -19,7 +19,7 @@ MAX_DEPTH = 100
 """How deep the lists and objects of a payload may be nested."""
 
 MAX_DIGITS = 4300
-"""How long an integer may be: beyond this Python itself refuses to read it."""
+"""The most digits in an integer. Python itself refuses to parse more."""
 
 _TOO_MANY_DIGITS = 10**MAX_DIGITS
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
@@ -30,10 +30,10 @@ _PLAIN = frozenset({str, int, float, bool, type(None)})
 _TEXT = frozenset({str})
 
 _LONG = 1000
-"""From how many bytes on a text is measured only once, wherever it stands in a payload."""
+"""The size in bytes from which a string is measured only once, however often it occurs."""
 
 _Measured = dict[int, tuple[int, int]]
-"""Sizes and depths, by identity."""
+"""The size and depth of each measured value, by its `id`."""
 
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 
@@ -99,7 +99,7 @@ def is_plain(value: Any) -> bool:
 
 
 def canonical(value: Any) -> str:
-    """Write a payload so that equal ones read the same, whatever the order of their keys."""
+    """Serialize a payload so that equal payloads give the same string, in any order of keys."""
     return json.dumps(value, sort_keys=True, allow_nan=False)
 
 
@@ -111,10 +111,10 @@ def order(value: Any) -> tuple[int, Any]:
 
 
 def _measure(value: Any, path: str, depth: int, known: _Measured) -> tuple[int, int]:
-    """Check a value; return how many bytes it takes as JSON at least, and how deeply it nests.
+    """Check a value; return a lower bound of its size as JSON, and its depth.
 
-    Lists that hold the same list twice, and so on, are small in memory and endless as JSON. So what
-    may take long is measured once, and `known` from then on by its identity.
+    Nested lists that share their items are small in memory and huge as JSON. So containers and long
+    strings are measured once, and cached in `known`.
     """
     kind = type(value)
     if depth <= MAX_DEPTH and kind in _PLAIN and (kind is not str or value.isascii()):
@@ -148,7 +148,7 @@ def _items(value: Any, path: str) -> Iterator[tuple[int, Any, str]]:
 
 
 def scalar_size(value: Any, path: str) -> int:
-    """Check a value that holds no others; return how many bytes it takes at least."""
+    """Check a scalar, and return a lower bound of its size as JSON."""
     match value:
         case None | bool():
             return 4

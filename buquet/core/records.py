@@ -1,4 +1,4 @@
-"""What is stored beside tasks: the records of workers, and the switches of the queue."""
+"""The records beside tasks: workers' heartbeats, and the queue's pauses and switches."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Ended:
 
 @frozen(kw_only=True)
 class WorkerRecord:
-    """What a worker reports with each heartbeat."""
+    """The state that a worker reports with each heartbeat."""
 
     id: str
     host: str
@@ -65,9 +65,9 @@ class WorkerRecord:
     running: tuple[str, ...] = ()
     """The ids of the tasks that it has claimed."""
     names: Mapping[str, str] = field(factory=dict, repr=False)
-    """Their names, by task id. Workers of 0.2 and earlier report none."""
+    """The names of its running tasks, by task id. Workers of 0.2 and earlier report none."""
     progress: Mapping[str, Progress] = field(factory=dict)
-    """The progress that their handlers have reported, by task id."""
+    """The progress of its running tasks, by task id."""
     counters: Mapping[str, int] = field(factory=dict)
     """How many tasks it has completed, failed, …"""
     ended: tuple[Ended, ...] = ()
@@ -83,7 +83,7 @@ class WorkerRecord:
     queue_by_type: Mapping[str, str] = field(factory=dict, repr=False)
     """The queue name of each type that it knows, served or not. Workers of 0.3 report none."""
     unrung_at: datetime | None = field(default=None, validator=aware, repr=False)
-    """When the last entry was written that it found without a ring of the doorbell."""
+    """The write time of the last entry that it found without a ring, in epoch seconds; or 0."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
     @property

@@ -76,7 +76,7 @@ class Schedule:
     task_type: str
     input: Any = field(default=None, repr=False)
     input_defaults: str = field(default="", repr=False)
-    """As in a task."""
+    """See `Task.input_defaults`."""
     cron: str | None = None
     """Five fields, or a shorthand such as `@daily`. Days and hours are in the time zone."""
     every_seconds: float | None = None
@@ -103,7 +103,7 @@ class Schedule:
     is_declared: bool = False
     """Whether it is declared in the code of a worker, which updates it when it starts."""
     changed_at: datetime
-    """When it was changed last. What had been planned by then for later is withdrawn."""
+    """When the schedule last changed. Runs that were planned for after that are withdrawn."""
     planned_until: datetime
     """The runs up to here have been planned."""
     withdrawn: tuple[str, ...] = field(default=(), repr=False)
@@ -146,11 +146,11 @@ class Schedule:
         return zone(self.timezone)
 
     def batch_id(self, due: datetime) -> str:
-        """Return the id of the batch for one run: whoever plans it, it is the same."""
+        """Return the id of a run's batch, which is the same for every planner."""
         return keys.named_batch_id("schedule", self.name, rfc3339(self.changed_at), rfc3339(due))
 
     def is_like(self, other: Schedule) -> bool:
-        """Return whether both say the same, whatever has been planned of them."""
+        """Return whether two schedules are equal, apart from how far they are planned."""
         progress = ("changed_at", "planned_until", "withdrawn")
         return self == evolve(other, **{name: getattr(self, name) for name in progress})
 
@@ -163,7 +163,7 @@ class Schedule:
 
     @property
     def zoned_rhythm(self) -> str:
-        """The same, with the time zone of a cron line even if it is UTC."""
+        """`rhythm`, with the time zone of a cron line even if it is UTC."""
         return f"{self.cron} {self.timezone}" if self.cron else self.rhythm
 
     @property
@@ -236,7 +236,7 @@ class Schedule:
         return [due for due in missed if next(self.back_from(due), None) == due][-most:]
 
     def is_misplanned(self, now: datetime, until: datetime) -> bool:
-        """Return whether a clock that was ahead has planned it, for somebody who plans `until`."""
+        """Return whether a fast clock has planned the schedule far beyond `until`."""
         return self.planned_until > max(until, now + PLANNED_WITHIN)
 
     def planned_last(self) -> Iterator[datetime]:

@@ -18,12 +18,12 @@ BLOCK = 1.0
 
 @frozen
 class Holder:
-    """A worker that holds slots. With none, it is in line for the next one."""
+    """A worker that holds slots. With zero slots, it is in line for the next free slot."""
 
     worker_id: str
     slots: int
     until: datetime = field(converter=moment)
-    """When that ends, unless the worker's record says otherwise."""
+    """When the hold ends, unless the worker's heartbeats renew it."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
 
@@ -35,7 +35,7 @@ class LimitRecord:
     value: str = ""
     concurrency: int | None = None
     rate: str | None = None
-    """These four are for views. Each worker goes by its own code."""
+    """`name`, `value`, `concurrency` and `rate` are only for display. Workers follow their code."""
     holders: tuple[Holder, ...] = ()
     last_start: float = 0.0
     """The latest reserved start, in epoch seconds. So a new rate applies at once."""
@@ -44,7 +44,7 @@ class LimitRecord:
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
     def slots_for(self, worker_id: str, concurrency: int) -> int:
-        """Return how many slots a worker may hold in all. One stays free for each ahead in line."""
+        """Return how many slots a worker may hold. One stays free for each worker ahead in line."""
         held = sum(each.slots for each in self.holders if each.worker_id != worker_id)
         line = (each.worker_id for each in self.holders if not each.slots)
         ahead = len(list(takewhile(lambda each: each != worker_id, line)))

@@ -15,7 +15,7 @@ _STEPS = (86400, 3600, 60, 1)
 
 
 def clean(value: Any) -> str:
-    r"""Return text in which nothing can move a cursor, ring a bell or turn the text around.
+    r"""Escape the characters that could move a cursor, ring a bell or reverse the text.
 
     >>> clean("a\x1b[2Jb")
     'a\\x1b[2Jb'
@@ -54,7 +54,7 @@ def relative(moment: datetime, now: datetime, *, units: int = 2) -> str:
 
 
 def when(moment: datetime, now: datetime) -> str:
-    """Write a time both ways.
+    """Write a time as both absolute and relative.
 
     >>> noon = datetime(2026, 12, 24, 12, tzinfo=UTC)
     >>> when(noon, noon - timedelta(days=1))
@@ -64,7 +64,7 @@ def when(moment: datetime, now: datetime) -> str:
 
 
 def payload(value: Any) -> str:
-    """Write an input or output as JSON, with the characters that it has.
+    """Write an input or output as JSON, without escaping non-ASCII characters.
 
     >>> payload({"to": "Zoë"})
     '{"to": "Zoë"}'

@@ -97,7 +97,7 @@ def later(moment: datetime, span: timedelta, *, what: str) -> datetime:
 
 
 def earlier(moment: datetime, span: timedelta) -> datetime:
-    """Return the time that is `span` before another, or the first there is if that is too long."""
+    """Return `moment - span`, or the earliest datetime if that overflows."""
     try:
         return moment - span
     except OverflowError:
@@ -147,7 +147,7 @@ def moment(value: Any, name: str = "now") -> datetime:
 
 
 def json_values(value: Any, *but: str) -> dict[str, Any]:
-    """Return the fields of an attrs value as JSON values, without `extra` and those named."""
+    """Return an attrs instance's fields as JSON values, except `extra` and the fields in `but`."""
     return asdict(
         value,
         filter=lambda attribute, _: attribute.name not in ("extra", *but),

@@ -10,7 +10,7 @@ from buquet.core.records import QUEUE, WorkerRecord, pauses_of, reported_queues
 
 
 def as_of(task: Task, now: datetime) -> datetime:
-    """Return now, or when a task last changed if that is later: its writer's clock was ahead."""
+    """Return `now`, or the task's last change if its writer's clock was ahead."""
     return max(now, task.updated_at)
 
 
@@ -20,7 +20,7 @@ def is_due(task: Task, now: datetime) -> bool:
 
 
 def waited(task: Task, now: datetime) -> timedelta | None:
-    """Return the time from due to its start, its end or now; None if it never came due."""
+    """Return how long a task waited from due until its start, end or now; None if never due."""
     span = (_start(task) or task.ended_at or now) - max(task.available_at, task.created_at)
     if span >= timedelta(0):
         return span
@@ -29,13 +29,13 @@ def waited(task: Task, now: datetime) -> timedelta | None:
 
 
 def ran(task: Task, now: datetime) -> timedelta | None:
-    """Return the time from its start to its end or now; None if it has not started."""
+    """Return how long a task ran until its end or now; None if it has not started."""
     start = _start(task)
     return max((task.ended_at or now) - start, timedelta(0)) if start else None
 
 
 def _start(task: Task) -> datetime | None:
-    """Return when it started, unless it was put back to wait after that."""
+    """Return when a task started, unless it was postponed after that."""
     if task.status is TaskStatus.PENDING or task.started_at is None:
         return None
     return task.started_at if task.started_at >= task.available_at else None

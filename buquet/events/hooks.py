@@ -35,15 +35,15 @@ current_task: ContextVar[Task | None] = ContextVar("buquet_task", default=None)
 
 
 class Owner(Protocol):
-    """A loop, which runs the tasks that are submitted within it."""
+    """A loop that runs the tasks submitted within it."""
 
     is_open: bool
     batches: list[str]
-    """The ids of those that have been submitted within it."""
+    """The ids of the batches submitted within the loop."""
 
 
 submitter: ContextVar[Owner | None] = ContextVar("buquet_loop", default=None)
-"""The loop that is to run the tasks which this context submits."""
+"""The loop that will run the tasks submitted in this context."""
 
 
 class HookRunner(Forkable):
@@ -57,13 +57,13 @@ class HookRunner(Forkable):
         self._pending_by_loop: dict[Owner, deque[Callable[[], object]]] = {}
         self.expired: list[Hook] = []
         self.contexts: list[Callable[[], AbstractContextManager[object]]] = []
-        """Make what surrounds each call to a hook, such as the application context of a site."""
+        """Factories of the context managers around each hook call, such as a site's app context."""
         self._pending: deque[Callable[[], object]] = deque()
         self._wake_workers: list[Callable[[], None]] = []
         watch_forks(self)
 
     def after_fork_in_child(self) -> None:
-        """Leave pending calls to the parent, and make those of the child in its own thread."""
+        """Leave pending calls to the parent, and make the child's calls in its own thread."""
         self._pending.clear()
         self._pending_by_loop.clear()
         self._wake_workers.clear()
@@ -74,7 +74,7 @@ class HookRunner(Forkable):
             self.call_later([partial(self.guarded, hook, *arguments) for hook in tuple(hooks)])
 
     def call_later(self, calls: Sequence[Callable[[], object]]) -> None:
-        """Queue calls of our own, which take their place among those to hooks."""
+        """Queue buquet's own calls, in order with the hook calls."""
         loop = submitter.get() if self._by_loop else None
         (self._pending_by_loop.setdefault(loop, deque()) if loop else self._pending).extend(calls)
         for wake in tuple(self._wake_workers) if calls else ():

@@ -15,7 +15,7 @@ queue is opened, or is another process that shares their folder."""
 
 
 def load() -> ModuleType | None:
-    """Return the module `metrics`; None if nobody could ever read them."""
+    """Import and return the module `metrics`; None if nothing could read the metrics."""
     if is_command and not ("prometheus_client" in sys.modules or FOLDER in os.environ):
         return None
     from buquet.events import metrics  # noqa: PLC0415

@@ -130,7 +130,7 @@ _LAPSED = _sweep_gauge(
 
 
 def observe_commit(commit: Commit) -> None:
-    """Count what a commit changed."""
+    """Count the changes of a commit."""
     with _fork_guard.lock:
         for task, revision in commit.revisions:
             _count(task, revision)
@@ -187,7 +187,7 @@ def expect(task_types: Iterable[str]) -> None:
 def observe_sweep(
     backlog: Mapping[str, Backlog], lapsed: Iterable[WorkerRecord], now: datetime
 ) -> None:
-    """Set the gauges to what a sweep has found."""
+    """Set the gauges to a sweep's findings."""
     expect(backlog)
     found = backlog.items()
     _set(_READY, {name: each.ready for name, each in found})
@@ -197,13 +197,13 @@ def observe_sweep(
 
 
 def forget_sweep() -> None:
-    """Set the gauges to 0, since another process is sweeping now and reports what it finds."""
+    """Set the gauges to 0, since another process sweeps and reports now."""
     for gauge in (_READY, _NEAR_EXPIRATION, _OLDEST, _LAPSED):
         _set(gauge, {})
 
 
 def _set(gauge: Gauge, found: Mapping[str, float]) -> None:
-    """Set a gauge for each label, and reset those that are no longer found to 0."""
+    """Set a gauge for each label, and reset the labels that are no longer found to 0."""
     labels = _labels.setdefault(gauge, set())
     labels.update(found)
     with _fork_guard.lock:

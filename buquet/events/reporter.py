@@ -1,4 +1,4 @@
-"""Reports what a commit did to tasks: log lines and hooks, whoever in the process made it.
+"""Reports committed changes to tasks through log lines and hooks.
 
 Nothing else reports an outcome, so one that is not stored is not reported either.
 """
@@ -27,7 +27,7 @@ _queue_log = logging.getLogger("buquet.client.hooks")
 _ENDS = frozenset({"completed", "failed", "expired", "cancelled"})
 
 NO_THREAD = "its deadline passed while it waited for a thread"
-"""Why a claimed task expires. Its last attempt is counted, but has not run."""
+"""The expiry reason of a claimed task. Its last attempt is counted, but has not run."""
 
 
 _NO_HOOKS = TaskHooks()
@@ -39,14 +39,14 @@ class Reporter:
 
     _hooks: HookRunner
     _handlers: Mapping[str, Handler]
-    """Those that this process knows, by task type, for the hooks of their registries."""
+    """The handlers that this process knows, by task type, for the hooks of their registries."""
     running: dict[str, TaskHooks] = field(factory=dict)
     """The hooks of the running workers, by worker id."""
     standby: list[TaskHooks] = field(factory=list)
-    """Those of all workers with `on_failed`, running or not, for the tasks of lost workers."""
+    """The hooks of all workers with `on_failed`, running or not, for the tasks of lost workers."""
     finished: dict[str, Hook] = field(factory=dict)
-    """By prefix of task types: called with each task that ends after it has run, and the exception
-    of the attempt that ended it, or None."""
+    """Hooks by task type prefix. Each gets every task that ends after running, and the exception of
+    its last attempt or None."""
 
     def observe_commit(self, commit: Commit) -> None:
         """Report each change once."""
@@ -98,7 +98,7 @@ class Reporter:
         return handler.hooks if handler else _NO_HOOKS
 
     def _choose_reporter(self, task: Task, author: TaskHooks) -> TaskHooks:
-        """Choose the one worker that reports a lost worker's task; among equals, the newest."""
+        """Choose the worker that reports a lost worker's task; among equals, the newest."""
         running = [each.worker for each in tuple(self.running.values())]
 
         def rank(hooks: TaskHooks) -> tuple[bool, ...]:

@@ -1,4 +1,4 @@
-"""Handlers: what code declares for a task type, once for producers and workers.
+"""Handlers: the declaration of a task type, which producers and workers share.
 
 A producer applies the defaults and checks the input. A worker runs the function, decides by its
 exceptions whether to retry, and checks the output.
@@ -84,16 +84,16 @@ class Handler:
     """
 
     task_type: str
-    """The `Task.name` of its tasks."""
+    """The `Task.name` of the handler's tasks."""
     function: Callable[..., Any]
     options: Mapping[str, Any] = field(factory=dict, repr=False)
     """See `HandlerOptions`."""
     takes_arguments: bool = False
     """Whether the input holds the function's arguments, and is not itself the argument."""
     functions: Callable[[str], Handler | None] | None = field(default=None, repr=False)
-    """If several functions share its type: finds the handler of one, by `Task.name`."""
+    """If several functions share the task type: looks up a function's handler by `Task.name`."""
     hooks: TaskHooks = field(factory=TaskHooks, repr=False, kw_only=True)
-    """Those of its registry."""
+    """The hooks of the handler's registry."""
     parameters: WholeInput = field(repr=False, kw_only=True)
     defaults: SubmitOptions = field(repr=False, kw_only=True)
     """The options with which its tasks are submitted by default."""
@@ -110,7 +110,7 @@ class Handler:
         return given | {"timeout_seconds": None} if "timeout_seconds" in given else given
 
     def __attrs_post_init__(self) -> None:
-        """Refuse what would otherwise fail only in a worker."""
+        """Refuse options that would otherwise fail only in a worker."""
         resolve.known(self.options, HandlerOptions)
         resolve.terms(submit_options(self.options), EPOCH)
         for name in ("retry_on", "give_up_on"):
@@ -125,7 +125,7 @@ class Handler:
             )
 
     def _option(self, name: str, usual: Any) -> Any:
-        """Return an option. None undoes a registry's default, and so stands for the usual value."""
+        """Return an option. None undoes a registry's default, and gives the built-in default."""
         given = self.options.get(name)
         return usual if given is None else given
 
@@ -142,7 +142,7 @@ class Handler:
 
     @property
     def queue_name(self) -> str:
-        """The name by which workers select it."""
+        """The name of the queue by which workers select the handler."""
         given = self._option("queue_name", DEFAULT_QUEUE)
         if not (isinstance(given, str) and re.fullmatch(r"[\w.:-]*", given)):
             raise InvalidOptions(
@@ -171,7 +171,7 @@ class Handler:
 
     @property
     def limit(self) -> Limit | None:
-        """Its limit for the whole fleet."""
+        """The shared limit, if there is one."""
         return self.options.get("limit")
 
     def limit_key(self, limit: Limit, input: Any) -> LimitKey:
@@ -193,7 +193,7 @@ class Handler:
         return self.parameters.call(input, context)
 
     def is_worth_a_retry(self, error: BaseException) -> bool:
-        """Return whether to retry an attempt that raised this."""
+        """Return whether to retry an attempt that raised this error."""
         if isinstance(error, PermanentError | RetryableError):
             return isinstance(error, RetryableError)
         if isinstance(error, self._option("give_up_on", ())):
@@ -201,7 +201,7 @@ class Handler:
         return isinstance(error, self._option("retry_on", BaseException))
 
     def stored_output(self, value: Any) -> Output:
-        """Return a copy of what the function has returned, as JSON.
+        """Convert the function's return value to JSON for the store.
 
         The work is done, so what would not be read back as it was is only noted as a loss.
 
@@ -219,7 +219,7 @@ class Handler:
 
 
 def submit_options(options: Mapping[str, Any]) -> SubmitOptions:
-    """Return a function's options without those that only its handler has."""
+    """Return a function's options without the handler-only options."""
     return cast(SubmitOptions, {key: it for key, it in options.items() if key not in HANDLER_ONLY})
 
 

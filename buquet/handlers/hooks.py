@@ -1,4 +1,4 @@
-"""The hooks and middleware that a worker has for all its tasks, and a registry for its own."""
+"""Registers hooks and middleware: a worker's apply to all its tasks, a registry's to its own."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class HookDecorators:
 
 
 def hooks_of(owner: HookDecorators) -> TaskHooks:
-    """Return what has been registered. Not a method, since it is no public API."""
+    """Return an owner's registered hooks. It is not a method, since it is not public API."""
     return owner._task_hooks  # noqa: SLF001
 
 

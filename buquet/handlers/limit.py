@@ -27,7 +27,7 @@ LONGEST_NAME = 128
 
 @frozen
 class Rate:
-    """How many tasks may start in how many seconds."""
+    """The most tasks that may start within a number of seconds."""
 
     count: int
     seconds: float
@@ -59,7 +59,7 @@ class Limit:
     its values has a limit of its own."""
 
     def __attrs_post_init__(self) -> None:
-        """Refuse what would otherwise fail only in a worker."""
+        """Refuse arguments that would otherwise fail only in a worker."""
         name, number = self.name, self.concurrency
         if not (isinstance(name, str) and 0 < len(name) <= LONGEST_NAME and name.isprintable()):
             raise InvalidOptions(
@@ -96,7 +96,7 @@ class LimitKey:
 
     @property
     def key(self) -> str:
-        """The digest that names its object, and labels the entries of its tasks."""
+        """The digest that names the limit's object, and labels the entries of its tasks."""
         return hashlib.sha256(json.dumps([self.limit.name, self.value]).encode()).hexdigest()[:16]
 
 
@@ -152,7 +152,7 @@ def _call(per: Callable[..., object], arguments: Mapping[str, Any]) -> object:
 
 
 def _text(value: object) -> str:
-    """Write a value alike in every process, whether it arrives typed or as JSON."""
+    """Format a value identically in every process, whether it arrives typed or as JSON."""
     if isinstance(value, Enum):
         return _text(value.value)
     if isinstance(value, date):

@@ -35,7 +35,7 @@ def type_of(function: Callable[..., Any]) -> str:
 
 
 def aliases(function: Callable[..., Any], task_type: str) -> set[str]:
-    """Return what differently started processes call a task type that `type_of` has named."""
+    """Return the names that differently started processes give a type that `type_of` named."""
     module = getattr(function, "__module__", "")
     file = getattr(sys.modules.get(module), "__file__", None)
     if not file or task_type != type_of(function):
@@ -76,7 +76,7 @@ def _module_names(file: Path, *, is_script: bool) -> frozenset[str]:
 
 
 def _is_used_by_bare_name(file: Path) -> bool:
-    """Return whether a file is a script, or one beside it imports it without its package.
+    """Return whether a file is a script, or a sibling file imports it without its package.
 
     Otherwise, a name as common as `tasks.send` probably belongs to another application.
     """

@@ -26,7 +26,7 @@ class Deadline(TypedDict, total=False):
     ttl: Duration | None
     """The deadline, counted from when the task is due."""
     ttl_seconds: Duration | None
-    """The same."""
+    """The same as `ttl`."""
     expires_at: datetime | None
     """The deadline: start before this, or never."""
 
@@ -37,7 +37,7 @@ class SubmitOptions(Deadline, total=False):
     schedule_at: datetime | None
     """When the task is due: it does not start earlier."""
     delay: Duration | None
-    """The same, from now."""
+    """How long from now the task is due."""
     timeout_seconds: Duration | None
     """How long one attempt may run."""
     max_retries: int
@@ -49,7 +49,7 @@ class SubmitOptions(Deadline, total=False):
     max_reschedules: int | None
     """How often a handler may reschedule it; None for no limit."""
     headers: Mapping[str, str] | None
-    """A dict of texts that travel with the task, for middleware; up to 16,384 characters."""
+    """Strings that travel with the task, for middleware; up to 16,384 characters in all."""
 
     depends_on: HasId | UUID | str | Collection[HasId | UUID | str] | None
     """The tasks that must complete before it starts: a task, an id, or a list of either."""
@@ -92,4 +92,4 @@ CARRIED_OVER = (
     "max_reschedules",
     "headers",
 )
-"""The options that a task takes over from the task or schedule that it repeats."""
+"""The options that a task inherits from the task or schedule that it repeats."""

@@ -1,4 +1,4 @@
-"""How a function takes its input: from a call to a stored input, and back."""
+"""Converts a function's call to a stored input, and back."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class WholeInput:
         return Any
 
     def passed(self, input: Any) -> Any:
-        """Return what the caller has passed, as JSON. A schema checks this."""
+        """Return the arguments that the caller passed, as JSON, for the schema check."""
         return input
 
     def arguments(self, input: Any) -> Any:
@@ -94,7 +94,7 @@ class WholeInput:
 
 
 class Parameters(WholeInput):
-    """Those of a function whose input is an object with its arguments by name.
+    """The parameters of a function whose input is an object with its arguments by name.
 
     Raises:
         ConfigurationError: if an argument can't be stored that way.
@@ -102,7 +102,7 @@ class Parameters(WholeInput):
 
     _wants_context = False
     _requires_context = False
-    """Even if it is an ordinary argument: version 0.1 never stored one."""
+    """Whether `context` is required. Version 0.1 never stored it, even as an ordinary argument."""
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         require_plain(function)
@@ -116,7 +116,7 @@ class Parameters(WholeInput):
         )
 
     def _take(self, function: Callable[..., Any], name: str, signature: inspect.Signature) -> None:
-        """Note the parameters that callers fill."""
+        """Record the parameters that callers fill."""
         self._function, self._name, self._signature = function, name, signature
         kinds = {each.kind: each.name for each in signature.parameters.values()}
         self._variadic = kinds.get(inspect.Parameter.VAR_KEYWORD, "")
@@ -124,7 +124,7 @@ class Parameters(WholeInput):
 
     @property
     def types(self) -> Annotations:
-        """Their annotations. These are resolved late, since they may name later definitions."""
+        """The parameters' annotations, resolved late since they may name later definitions."""
         if self._types is None or self._types.are_stale:
             self._types = Annotations(self._function, self._signature)
         return self._types
@@ -141,7 +141,7 @@ class Parameters(WholeInput):
 
     @cached_property
     def defaults(self) -> dict[str, Any]:
-        """Their default values, by name."""
+        """The parameters' default values, by name."""
         parameters = self._signature.parameters.values()
         return {each.name: each.default for each in parameters if each.default is not each.empty}
 
@@ -176,7 +176,7 @@ class Parameters(WholeInput):
             return self.types.stored(input, path, schema, losses)
 
     def losses(self, input: Any, path: str) -> list[str]:
-        """Look at each argument."""
+        """Describe the classes that storing each argument would lose."""
         return list(self.types.lost_classes(input, path)) if isinstance(input, dict) else []
 
     def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:

@@ -1,4 +1,4 @@
-"""Checks the options of a submit, merges them with defaults, and works out their times."""
+"""Checks the options of a submit, merges them with defaults, and computes their times."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ OPTION_HINTS = {
     "eta": "Write schedule_at.",
     "expires": "Write ttl, or expires_at.",
 }
-"""What to write for the options that people bring from other queues."""
+"""Advice for option names that users bring from other queues."""
 
 DEFAULT_RETRY_POLICY = RetryPolicy()
 
@@ -59,7 +59,7 @@ _ALTERNATIVES = (
     frozenset({"unique_for", "idempotency_ttl"}),
     KEY_OPTIONS,
 )
-"""Options that stand for each other: one that is given replaces them all among defaults."""
+"""Groups of options that exclude each other. A given option overrides its group's defaults."""
 
 
 def check_batch_size(batch_size: int) -> int:
@@ -68,7 +68,7 @@ def check_batch_size(batch_size: int) -> int:
 
 
 def terms(options: Mapping[str, Any], now: datetime) -> Terms:
-    """Check the options, and work out their times from now.
+    """Check the options, and compute their absolute times from `now`.
 
     Raises:
         TypeError: if an option does not exist; the message lists those that do.
@@ -196,7 +196,7 @@ def _check_dependency_options(given: Mapping[str, Any]) -> None:
 
 
 def like(task: Task | Schedule, options: SubmitOptions) -> SubmitOptions:
-    """Return the options for resubmitting a task: its own, except for its times."""
+    """Return the options for repeating a task or schedule: its own, except for its times."""
     own = {name: getattr(task, name) for name in CARRIED_OVER}
     if isinstance(task, Task) and task.needs:
         own["depends_on"] = Needs(task.needs)
@@ -215,14 +215,14 @@ def known(options: Mapping[str, Any], kind: type) -> Mapping[str, Any]:
 
 
 def _require_key(given: Mapping[str, Any]) -> None:
-    """Refuse options that would be ignored. A key that is None is one that a call has removed."""
+    """Refuse options that need a key if there is none. A call may remove a key with None."""
     idle = next((name for name in _NEED_A_KEY if given.get(name) is not None), None)
     if idle and not KEY_OPTIONS & given.keys():
         raise InvalidOptions(f"{idle} needs a key: pass unique or idempotency_key, too.")
 
 
 def _moment(given: Mapping[str, Any], start: datetime, *names: str) -> datetime | None:
-    """Return the one of these options that is given: a time, or a duration from `start`."""
+    """Return the time that one of these options gives, directly or as a duration from `start`."""
     named = [name for name in names if given.get(name) is not None]
     if not named:
         return None

@@ -1,4 +1,4 @@
-"""What operators have paused: one small object that workers and sweepers read regularly."""
+"""The queue's pauses and switches: one small object that workers and sweepers read regularly."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ class ControlRecord:
         self._store = store
         self._tries = tries
         self.last = Control()
-        """What `read` has last found."""
+        """The result of the latest `read`."""
 
     def read(self) -> Control:
-        """Read what has been switched."""
+        """Read the pauses and switches."""
         self.last = control = self._read()[0]
         return control
 

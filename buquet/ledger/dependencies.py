@@ -1,4 +1,4 @@
-"""Reads the tasks that a task depends on, and those that depend on it."""
+"""Reads a task's dependencies and dependents."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Reads = dict[str, Batch | None]
 
 
 class Dependencies:
-    """Both directions of `depends_on`."""
+    """Follows `depends_on` in both directions."""
 
     def __init__(self, reader: BatchReader) -> None:
         self._reader = reader
@@ -44,9 +44,9 @@ class Dependencies:
     def check(
         self, batch: Batch, facts: Facts, failures: Collection[str] = (), read: Reads | None = None
     ) -> Batch:
-        """Unblock or end the waiting tasks of a batch, in memory, as their dependencies say.
+        """Unblock or end the waiting tasks of a batch, in memory, by their dependencies.
 
-        An empty `read` is filled with the batches that the result rests on.
+        If `read` is given empty, it receives the batches on which the result is based.
         """
         if not batch.waiting:
             return batch
@@ -67,7 +67,7 @@ class Dependencies:
             return batch
 
     def _read(self, found: Reads, batch_id: str, ahead: Sequence[str]) -> Batch | None:
-        """Read a batch once. On a remote store, read those that are likely to follow with it."""
+        """Read a batch once. On a remote store, also read the batches likely to follow."""
         if batch_id not in found and ahead and not self._reader.store.shares_commits:
             ids = [each for each in (batch_id, *ahead) if each not in found]
             with suppress(DamagedObject):  # it counts only when its turn comes
@@ -78,7 +78,7 @@ class Dependencies:
         return found[batch_id]
 
     def of(self, task: Task) -> dict[str, Task | None]:
-        """Read the dependencies of a task by id, with None for those that are gone."""
+        """Read a task's dependencies by id, with None for a deleted dependency."""
         runs = id_runs.by_batch(self.needs(task))
         found: dict[str, Task | None] = {}
         batches = act_on_each(self.batch, runs, name="dependencies")
@@ -87,7 +87,7 @@ class Dependencies:
         return found
 
     def on(self, task_ids: Collection[str]) -> Iterator[Task]:
-        """Read the tasks that depend on any of these, a batch at a time."""
+        """Read the dependents of these tasks, a batch at a time."""
         ids = set(task_ids)
         names_one = cache(lambda runs: not ids.isdisjoint(id_runs.unpack(runs)))
         own = filter(None, map(self.batch, sorted({*map(keys.batch_id_of_task, ids)})))
@@ -96,7 +96,7 @@ class Dependencies:
             yield from (task for task in batch.tasks if names_one(self.needs(task)))
 
     def is_in_force(self, mark: Mark, now: datetime) -> bool:
-        """Return whether the tasks of a mark must be kept for the batch that it names."""
+        """Return whether a mark still protects its tasks from pruning."""
         is_recent = now - mark.at < dependencies.MARK_HOLDS_FOR
         try:
             batch = self.batch(mark.batch_id)

@@ -1,4 +1,4 @@
-"""Tells workers that there is something new to list.
+"""Tells workers that there are new entries to list.
 
 A store with a `revision` does that by itself. In any other, writers overwrite one small object.
 That is only a hint: if a ring is lost, workers find its tasks later.
@@ -26,23 +26,23 @@ RING_WITHIN = 0.75
 """How many seconds a writer waits for its ring. The next coalesced write waits a quarter more."""
 
 QUIET_GAP, QUIET_FOR = 10.0, 600.0
-"""A writer that has found the doorbell silent for the first number of seconds takes the queue for
-quiet during the second. Then it rings without a read, unless it has just rung itself."""
+"""After QUIET_GAP seconds without a ring, a writer treats the queue as quiet for QUIET_FOR seconds.
+It then rings without reading first, unless it has just rung itself."""
 
 REFUSED_PAUSE = 600.0
 """For how many seconds a request that the store has refused is not made again."""
 
 FAILED_PAUSE = 10
-"""After any other failure, the pause is this many times as long as the request took."""
+"""After a failure that may be temporary, pause for this many times the request's duration."""
 
 
 class Reading(NamedTuple):
-    """What the doorbell says."""
+    """The result of reading the doorbell."""
 
     version: object
     """Changes with each ring."""
     ring: Ring | None = None
-    """None for a store's revision: it costs nothing to read, and each write changes it."""
+    """None for a store's revision, which is free to read and changes with each write."""
 
 
 class Doorbell:
@@ -50,7 +50,7 @@ class Doorbell:
 
     def __init__(self, store: Store) -> None:
         self.is_rung = True
-        """Whether it is an object that writers ring: not if it is off, or a store's revision."""
+        """Whether writers ring: False if the doorbell is off, or the store has a revision."""
         self._store = store
         self._last = Ring()
         self._quiet_until = 0.0
@@ -93,7 +93,7 @@ class Doorbell:
             self._try("ring", lambda: self._write(self._last_ring()))
 
     def _last_ring(self) -> Ring | None:
-        """Return the last ring; None if it can't be read. On a quiet queue, any old one will do."""
+        """Return the last ring; None if unreadable. On a quiet queue, a cached ring will do."""
         now = self._now()
         if self._last.until + QUIET_GAP < now < self._quiet_until:
             return self._last

@@ -20,11 +20,11 @@ logger = logging.getLogger(__name__)
 
 @frozen
 class SavedLimit:
-    """A limit as it is in the store."""
+    """A limit's record and its etag."""
 
     record: LimitRecord
     etag: str | None
-    """None if it has no object."""
+    """None if the limit has no object yet."""
 
 
 @frozen
@@ -36,7 +36,7 @@ class LimitRecords:
     _tries: Tries
 
     def read(self, key: str) -> SavedLimit:
-        """Read a limit. One that nobody has used is empty."""
+        """Read a limit. An unused limit is empty."""
         with shielded():
             return _decoded(key, self._store.get(keys.limit_key(key)))
 

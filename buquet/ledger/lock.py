@@ -1,6 +1,6 @@
-"""Locks for chores: one process at a time does what all would otherwise do.
+"""Locks for chores, so that only one process at a time does them.
 
-This saves work and requests. It is safe for two to take the same turn.
+They save work and requests. Nothing breaks if two processes hold a lock at once.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from buquet.store import Stored
 
 
 class Lock:
-    """A lock with a lease, kept in an object. What is known of it is cached, to save requests."""
+    """A lock with a lease, kept in an object. Its state is cached, to save requests."""
 
     def __init__(self, ledger: Ledger, chore: str) -> None:
         self._ledger = ledger

@@ -1,4 +1,4 @@
-"""Tells observers of commits, whatever they raise."""
+"""Notifies the observers of commits, and tracks commits whose outcome is unclear."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class UnclearCommits(Forkable):
         watch_forks(self)
 
     def after_fork_in_child(self) -> None:
-        """Leave them to the parent."""
+        """Leave the commits to the parent."""
         self._by_write.clear()
 
     def add(self, commit: Commit, etag: str | None) -> None:
@@ -44,7 +44,7 @@ class UnclearCommits(Forkable):
             self._by_write.pop(write, None)
 
     def recheck(self, read: Callable[[str], object], before: datetime) -> None:
-        """Read their batches, and forget those made before a time: they had no effect."""
+        """Read the commits' batches, and forget commits older than `before`: they had no effect."""
         for write, (commit, _) in self._by_write.copy().items():
             with suppress(DamagedObject):
                 read(commit.new.id)
@@ -52,7 +52,7 @@ class UnclearCommits(Forkable):
                 self._by_write.pop(write, None)
 
     def resolve(self, batch: Batch, etag: str | None) -> Commit | None:
-        """Forget the commits that a read decides. Return the one that took effect, once."""
+        """Forget the commits that a read decides. Return the commit that took effect, once."""
         found = None
         for write, (commit, expected) in self._by_write.copy().items():
             is_decided = commit.new.id == batch.id and etag != expected
@@ -63,7 +63,7 @@ class UnclearCommits(Forkable):
 
 
 def notify(observers: Sequence[Callable[[_T], None]], event: _T) -> None:
-    """Call all observers. If one raises, that is only logged: the write has taken effect.
+    """Call all observers. Their errors are only logged, since the write has taken effect.
 
     Raises:
         KeyboardInterrupt: if Ctrl-C was pressed meanwhile.

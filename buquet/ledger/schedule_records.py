@@ -1,4 +1,4 @@
-"""The schedules of a queue, as they are in the store."""
+"""Reads and writes the stored schedules of a queue."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ logger = logging.getLogger(__name__)
 OWNERS = "schedule-owners.json"
 
 SETTLED_AFTER = timedelta(seconds=2)
-"""How old an object must be when it is read, for its time to say whether it has changed since: on
-S3 these times are whole seconds."""
+"""How old an object must be before its modification time can validate a cached copy. On S3, these
+times are whole seconds."""
 
 
 @frozen
 class Saved:
-    """A schedule as it is in the store, and the etag that says so."""
+    """A stored schedule and its etag."""
 
     schedule: Schedule
     etag: str
@@ -40,7 +40,7 @@ class ScheduleRecords:
         self._store = store
         self._tries = tries
         self._known: dict[str, tuple[datetime, Saved]] = {}
-        """What was read lately, by key, with the time of the object: it costs no read again."""
+        """Cached schedules by key, each with the modification time of its object."""
 
     def read(self, name: str) -> Saved | None:
         """Read a schedule; None if there is none.
@@ -54,11 +54,11 @@ class ScheduleRecords:
         return Saved(codec.decode_schedule(stored.body, key), stored.etag) if stored else None
 
     def all(self) -> Iterator[Saved]:
-        """Read all schedules, by name; those that have not changed without a request."""
+        """Read all schedules, in order of name. Unchanged schedules come from the cache."""
         return filter(None, map(self.current, self.listed()))
 
     def listed(self) -> list[Listed]:
-        """List the schedules, and forget those that are gone."""
+        """List the schedules, and drop deleted schedules from the cache."""
         found, known = list(walk(self._store, keys.SCHEDULES)), self._known
         self._known = {each.key: known[each.key] for each in found if each.key in known}
         return found

@@ -1,4 +1,4 @@
-"""Where a walk of the index begins, so that it need not pass entries that are of no use to it."""
+"""Remembers where a walk of the index can start, so that it skips old, useless entries."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LOOK_BACK_EVERY = timedelta(hours=1)
 
 @define(eq=False)
 class Watermark:
-    """The key up to which there is nothing of use, and nothing new will be written."""
+    """A key below which no entry is of use, and no new entry will be written."""
 
     _after: str = field(default=keys.ready_after(0), init=False)
     _looked_back_at: datetime = field(default=EPOCH, init=False)

@@ -26,7 +26,7 @@ from buquet.store import Listed, Store, walk
 logger = logging.getLogger(__name__)
 
 LAPSED_CACHE_TTL = timedelta(seconds=10)
-"""How long the record of a lapsed worker is not read again."""
+"""How long a worker counts as lapsed before its record is read again."""
 
 SILENCE = timedelta(seconds=30)
 """A worker that wrote its record within this time is alive."""
@@ -81,7 +81,7 @@ class WorkerRecords:
         self._store.delete([keys.worker_key(worker_id)])
 
     def leave_recent(self, record: WorkerRecord, most: int) -> None:
-        """Add the recent batches of a stopping worker to those of the workers before it."""
+        """Add a stopping worker's recent batches to the record of stopped workers."""
         for _ in self._tries(2 * TRIES, within=2.0):
             earlier, etag = self._stopped()
             both = [each for one in (*earlier, record) for each in one.recent.items()]
@@ -130,9 +130,9 @@ class WorkerRecords:
                     yield record
 
     def live(self, now: datetime, *, but: str) -> list[WorkerRecord]:
-        """Return the other workers that are alive, by one listing.
+        """Return the other live workers, with one listing.
 
-        Each record is read once, for what does not change: its types, and the span of its lease.
+        Each record is read only once, since a worker's types and lease duration never change.
         """
         known, live = {}, []
         for listed in walk(self._store, keys.WORKERS):

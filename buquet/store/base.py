@@ -21,12 +21,12 @@ PAGE = 1000
 
 
 REQUIRED = frozenset({"clock", "get", "put", "commit", "delete", "list", "now"})
-"""What every store must have. This never grows: any other member of `Store` has a default."""
+"""The members that every store must have. All others have defaults, so this set never grows."""
 
 
 @frozen
 class Stored:
-    """An object: its bytes, and the etag that says which version of it this is."""
+    """An object's bytes and etag."""
 
     body: bytes
     etag: str
@@ -56,9 +56,10 @@ class Change:
     add: tuple[str, ...] = ()
     drop: tuple[str, ...] = ()
     is_conditional: bool = field(default=True, kw_only=True)
-    """Whether the put depends on `if_match`. If not, nobody else may ever write this key."""
+    """Whether the put depends on `if_match`. If not, no other writer may ever use this key."""
     is_durable: bool = field(default=True, kw_only=True)
-    """Whether it must survive a power cut now, or only once a later durable change does."""
+    """Whether the change must survive a power cut at once, not only after a later durable
+    change."""
     begun: float = field(kw_only=True)
     """When work on the change began, by the store's `clock.monotonic`."""
 
@@ -154,7 +155,7 @@ class Store(Protocol):
         return None
 
     def flush(self) -> None:
-        """Delete the dropped entries that are still waiting for it."""
+        """Delete the dropped entries whose deletion is still pending."""
         return
 
     def close(self) -> None:
@@ -175,7 +176,7 @@ def commit_in_steps(
 ) -> str | Conflict:
     """Commit on a store that has no transactions.
 
-    Index first, so that what is decided can be found; tidy last, so that it can be found till then.
+    New entries are written first and old entries deleted last, so the batch can always be found.
     """
     for key in change.add:
         _add_entry(store, key)
@@ -210,7 +211,7 @@ def walk(store: Store, prefix: str, *, after: str = "") -> Iterator[Listed]:
 
 
 def with_defaults(store: Store) -> Store:
-    """Return a store that has every member of `Store`: this one, or a wrapper if it lacks any.
+    """Return the store itself, or a wrapper that adds the members of `Store` that it lacks.
 
     A subclass of `Store` inherits the defaults. A class that only follows the protocol does not.
     """

@@ -24,7 +24,7 @@ TRIES = 5
 
 
 class _Refused(Exception):
-    """A request was refused although its condition held. It has a feature and a problem."""
+    """A request was refused although its condition held. Its arguments: feature and problem."""
 
 
 def check_store(store: Store) -> None:
@@ -41,7 +41,7 @@ def check_store(store: Store) -> None:
 
 
 def check_deleting(store: Store) -> None:
-    """Check that the store has what pruning needs.
+    """Check that the store has the features that pruning needs.
 
     Raises:
         StoreUnsuitable: if it does not.

@@ -19,10 +19,10 @@ from buquet.store.base import Store
 from buquet.store.memory import MemoryStore
 
 LONGEST_PREFIX = 700
-"""In bytes. S3 allows keys of 1,024, and buquet adds up to 300 to the prefix."""
+"""The longest prefix, in bytes. S3 allows keys of 1,024, and buquet adds up to 300."""
 
 LONGEST_NAME = 255
-"""Of a file, in bytes, on nearly all systems."""
+"""The longest file name on nearly all systems, in bytes."""
 
 NOT_IN_NAMES = re.compile(r"[\0-\x1f\ud800-\udc7f\udd00-\udfff]")
 """Control characters (a trailing line feed from an env file, for example) and lone surrogates."""
@@ -30,13 +30,13 @@ NOT_IN_NAMES = re.compile(r"[\0-\x1f\ud800-\udc7f\udd00-\udfff]")
 MAX_GIVE_UP_AFTER = 3600.0
 
 MAX_THREADS = 10_000
-"""urllib3 fills a list with as many places for connections."""
+"""The limit of `threads`. urllib3 preallocates a list with a place for each connection."""
 
 S3_OPTIONS = ("client", "config", "endpoint_url", "region_name", "session", "threads")
 STRING_OPTIONS = {"url", "bucket", "prefix", "endpoint_url", "region_name"}
 OPTIONS = ("bucket", "clock", "give_up_after", "on_request", "path", "prefix", *S3_OPTIONS)
 QUEUE_OPTIONS = ("by", "coalesce", "doorbell", "immediate", "url")
-"""What `connect` takes besides: people misspell these, too."""
+"""Options of `connect` itself, for spelling suggestions."""
 
 EXAMPLES = (
     "s3://my-bucket/prefix, sqlite:///queue.db (in this directory), sqlite:////var/lib/queue.db "
@@ -180,7 +180,7 @@ def _locate(
 
 
 def _check_prefix(prefix: str) -> None:
-    """Refuse what can't be part of a key everywhere; SeaweedFS 4.48 makes one slash of two."""
+    """Refuse a prefix that some store can't keep. SeaweedFS 4.48 merges double slashes."""
     parts = prefix.strip("/").split("/")
     has_odd_part = parts != [""] and not {"", ".", ".."}.isdisjoint(parts)
     if has_odd_part or not prefix.isprintable() or len(prefix.encode()) > LONGEST_PREFIX:
@@ -215,7 +215,7 @@ def _is_valid_deadline(seconds: Any) -> bool:
 
 
 def _check_options(options: Mapping[str, Any]) -> None:
-    """Refuse options that no store takes, and a number of threads that is none."""
+    """Refuse unknown options, and an invalid number of threads."""
     threads = options.get("threads", 1)
     if not isinstance(threads, int) or not 1 <= threads <= MAX_THREADS:
         raise ConfigurationError(

@@ -24,7 +24,7 @@ from buquet.ledger.ledger import Ledger
 from buquet.store import PAGE, walk
 
 FEW = 20
-"""Up to so many blocked batches are cheaper to read than to watch."""
+"""Up to this many blocked batches are cheaper to read than to track."""
 
 GETS_PER_LIST = 12
 """How many reads cost as much as one listing."""
@@ -65,7 +65,8 @@ class BlockedBatches:
         self._is_unserved = is_unserved
         self._threads = threads
         self._by_key: dict[str, tuple[_Snapshot, dict[str, int]]] = {}
-        """Each batch, and what was unfinished in those that it waits for."""
+        """Each blocked batch by its entry's key, with a hash of each awaited batch's unfinished
+        tasks."""
         self._awaited: dict[str, _Snapshot] = {}
         self._listed: set[str] = set()
         self._reviewed_at = EPOCH
@@ -89,11 +90,11 @@ class BlockedBatches:
         return own.pending if is_blocked and not entry.has_expired_at(now) else None
 
     def forget(self) -> None:
-        """Have all batches read again."""
+        """Forget all batches, so that they are read again."""
         self._by_key, self._awaited = {}, {}
 
     def review(self, now: datetime) -> None:
-        """Forget the batches that may have changed, or whose dependencies have. Before a sweep."""
+        """Before a sweep, forget the batches that may have changed, or whose dependencies have."""
         self._by_key = {key: each for key, each in self._by_key.items() if key in self._listed}
         self._listed = set()
         if self._reviewed_at <= now < self._reviewed_at + RECHECK_EVERY:
@@ -129,7 +130,7 @@ class BlockedBatches:
         return found
 
     def _refreshed(self, awaited: Collection[_Snapshot], now: datetime) -> dict[str, _Snapshot]:
-        """Read batches again, except those that can't have run while their entry is in place."""
+        """Read batches again, unless an unmoved entry shows that they have not run."""
 
         def read(old: _Snapshot) -> _Snapshot | None:
             try:
@@ -154,7 +155,7 @@ class BlockedBatches:
         return seen.is_trusted_at(now) and (must_move or is_stuck)
 
     def _find(self, wanted: list[str]) -> set[str]:
-        """Find sorted keys in the index, for as long as that is cheaper than reading them."""
+        """Find sorted keys in the index, while listing is cheaper than reading their batches."""
         found: set[str] = set()
         place = pages = 0
         while len(wanted) - place >= GETS_PER_LIST and place >= (pages - 1) * GETS_PER_LIST:

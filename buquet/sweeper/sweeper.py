@@ -1,4 +1,4 @@
-"""The sweeper: expires late tasks, and recovers those of dead workers."""
+"""`Sweeper`: expires late tasks, and recovers the tasks of dead workers."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ _R = TypeVar("_R")
 
 @define(kw_only=True)
 class SweepReport:
-    """What a sweep did, and what it saw."""
+    """The actions and findings of a sweep."""
 
     visited: int = 0
     """Batches read."""
@@ -106,8 +106,8 @@ class Sweeper:
         self._declared_queues = queue.inspector.declared_queues
         self._threads = threads
         self._seen: dict[str, tuple[datetime, int]] = {}
-        """For batches already read: when there is next something to do, and how many of the tasks
-        that the entry counts are not pending. By the key of the entry."""
+        """For each batch already read, by its entry's key: when it next needs a visit, and how many
+        of the entry's tasks are not pending."""
         self._recovered: dict[str, datetime] = {}
         """The dead workers whose batches have been visited, by id, with the end of their lease."""
         self._blocked = BlockedBatches(queue.ledger, self._is_unserved, threads)
@@ -272,7 +272,7 @@ class Sweeper:
     # --- visits
 
     def _recover_lost(self, lapsed: list[WorkerRecord], report: SweepReport) -> None:
-        """Visit the batches of dead workers, since the entry of a parked one is not due."""
+        """Visit the batches of dead workers, since a parked batch's entry is not due."""
         dead = [each for each in lapsed if self._recovered.get(each.id) != each.lease_expires_at]
         if dead:  # they may have claimed or ended tasks since their last heartbeat
             self._blocked.forget()
@@ -290,7 +290,7 @@ class Sweeper:
                     yield result
 
     def _visit(self, found: ListedEntry) -> tuple[tuple[Entry, int | None] | None, Counter[str]]:
-        """Settle a batch. Return its entry and ready tasks if any are left, and what was done."""
+        """Settle a batch. Return its entry and ready tasks if any are left, and the counts."""
 
         def read() -> Loaded | Standing:
             # Late tasks are expired by a commit, which is lost if there is an object after all.
@@ -314,7 +314,7 @@ class Sweeper:
     def _read_and_settle(
         self, batch_id: str, read: Callable[[], Loaded | Standing | None]
     ) -> tuple[Batch | None, Counter[str]]:
-        """Read a batch and settle it. Return it, and what was done by the names of a report.
+        """Read a batch and settle it. Return it, and counts by the field names of `SweepReport`.
 
         A batch that can't be read or written is logged and counted.
         """
@@ -327,7 +327,7 @@ class Sweeper:
         return batch, Counter(events) + Counter(visited=1, tidied=int(found is Standing.STALE))
 
     def _settle(self, current: Loaded) -> tuple[Batch, list[str]]:
-        """Write what `settle` finds to do, retrying lost races. Return the batch and events."""
+        """Commit the changes of `settle`, retrying lost races. Return the batch and the events."""
         for _ in self._ledger.tries(10):
             facts = self._ledger.facts()
             awaited: Reads = {}
@@ -375,7 +375,7 @@ class Sweeper:
         return self._fleet
 
     def _remember(self, batch: Batch, now: datetime) -> None:
-        """Remember when there is next something to do in a batch, so that it is not read before."""
+        """Remember when a batch next needs a visit, so that it is not read before."""
         # Due tasks may be claimed at any moment by a worker that then dies, so always read them.
         due = index.next_event(batch, self._ledger.workers.leases(batch, now))
         if batch.waiting:

@@ -1,4 +1,4 @@
-"""Turns JSON into what an annotation asks for.
+"""Converts JSON to the type that an annotation names.
 
 Nothing is coerced: None and values of plain JSON types stay as they are, as in a Python call.
 """
@@ -21,7 +21,7 @@ from buquet.values.problems import Misfit, Unknown, foremost, invalid, name_of, 
 Hook = Callable[[Any, Any], Any]
 
 _tried: ContextVar[dict[Any, Any]] = ContextVar("tried")
-"""What the unions within a union have given. Each of its members would read them again."""
+"""Cached results of nested unions, which each member of the outer union would decode again."""
 
 _refines = ContextVar("refines", default=True)
 
@@ -89,7 +89,7 @@ def _literal(value: Any, hint: Any) -> Any:
 
 
 def _pass_through(value: Any, hint: Any) -> Any:
-    """Pass on a value of another shape, unless the annotation has a type that JSON lacks."""
+    """Pass on a value of the wrong shape, unless the annotation has a type that JSON lacks."""
     forms = (Form.COLLECTION, Form.MAPPING, Form.REFINED, Form.OTHER)
     if all(
         hints.form_of(each) in forms and all(map(hints.is_plain, get_args(each)))
@@ -120,7 +120,7 @@ def _mapping(value: Any, hint: Any) -> Any:
 
 
 def _key(text: str, hint: Any) -> Any:
-    """Read a key. One that JSON has as a number or a list is stored as the text of that."""
+    """Decode a dict key. A key that is a number or a list is stored as its JSON text."""
     if hints.takes_as_it_is(hint, text):
         return text
     try:

@@ -1,6 +1,6 @@
-"""Turns typed values into JSON.
+"""Converts typed values to JSON.
 
-It goes by the value, since going by the annotation would drop the fields of a subclass.
+The value's own type decides, since following the annotation would drop a subclass's fields.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from buquet.values.flags import flags_of
 from buquet.values.hints import Form
 
 _LONG = 1000
-"""From how many bytes on a part is converted only once: shared parts could take endless time."""
+"""The size in bytes from which a part is converted only once. Shared parts could take forever."""
 
 
 def encode(value: Any, path: str) -> Any:
@@ -42,11 +42,11 @@ class Encoder:
     def __init__(self, path: str, hint: Any = Any) -> None:
         self._path, self._hint = path, hint
         self._size = 0
-        """How many bytes it has written, at least."""
+        """A lower bound of the bytes written so far."""
         self._long: dict[int, tuple[Any, Any, int]] = {}
-        """Values with their JSON and its size, by identity."""
+        """Converted large parts by their `id`, each with its JSON and size."""
         self._flags: dict[Any, dict[str, int]] = {}
-        """Equal flags share their memory."""
+        """Interned flags, so that equal flags share their memory."""
 
     def write(self, value: Any, path: str, depth: int = 0) -> Any:
         """Return a part of the value as JSON."""

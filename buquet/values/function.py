@@ -18,7 +18,7 @@ from buquet.values.encode import encode
 from buquet.values.problems import Misfit, NewerResult, Unknown, foremost
 
 _RETURN, _OTHERS = "->", "**"
-"""Stand for the result and for `**kwargs` among the names of parameters."""
+"""The keys for the result and for `**kwargs`, beside the names of parameters."""
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format
@@ -50,11 +50,11 @@ class Annotations:
         self._globals = _globals_of(function)
         self._names_seen = len(self._globals)
         self._hints: dict[str, Any] = {}
-        """By name. `Any` stands for all that need no conversion."""
+        """The annotations by parameter name, with `Any` where no conversion is needed."""
         self._declared: dict[str, Any] = {}
-        """The same as they are written."""
+        """The annotations by parameter name, as they are written."""
         self._unresolved: dict[str, str] = {}
-        """The reasons, by name."""
+        """Why an annotation can't be resolved, by parameter name."""
         for each in signature.parameters.values():
             name = _OTHERS if each.kind is each.VAR_KEYWORD else each.name
             self._add(name, each.annotation, function)
@@ -119,11 +119,11 @@ class Annotations:
             yield from round_trip.lost_classes(value, hint, f"{path}.{name}")
 
     def lost_result_classes(self, value: Any) -> Iterator[str]:
-        """Describe the same of a result."""
+        """Describe the parts of a result that arrive without their annotated class."""
         return round_trip.lost_classes(value, self._declared.get(_RETURN, Any), "output")
 
     def normalized(self, input: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a stored input so that equal calls are equal JSON, also once a class has grown."""
+        """Normalize a stored input, so that equal calls stay equal when a class gains fields."""
         return {
             name: each if self._hint(name) is Any else round_trip.normalized(each, self._hint(name))
             for name, each in input.items()

@@ -45,7 +45,7 @@ class Form(Enum):
 
     SCALAR = auto()
     REFINED = auto()
-    """A URL or date type of pydantic. JSON that is not one arrives as it is."""
+    """A URL or date type of pydantic. JSON that is not valid for it arrives unchanged."""
     ENUM = auto()
     MODEL = auto()
     RECORD = auto()
@@ -133,7 +133,7 @@ def attributes(instance: Any) -> dict[str, Any]:
 
 
 def are_equal(one: Any, other: Any) -> bool:
-    """Compare values of any class. An array, for one, has no single answer."""
+    """Compare values of any class. A comparison that raises, as an array's does, is False."""
     with suppress(Exception):
         return bool(one == other)
     return False
@@ -178,14 +178,14 @@ def declared(hint: Any) -> dict[str, Any]:
 
 
 def item_hints(hint: Any) -> abc.Iterator[Any]:
-    """Return the annotations of the items of a list or tuple, without end."""
+    """Return an endless iterator over the annotations of a list's or tuple's items."""
     parts = [*declared(hint).values()] or [bare(each) for each in get_args(hint) if each is not ...]
     return repeat(parts[0]) if len(parts) == 1 else chain(parts, repeat(Any))
 
 
 @lru_cache(maxsize=1024)
 def reachable(hint: Any) -> list[Any]:
-    """Return an annotation and all those within it, bare."""
+    """Return an annotation and all annotations nested in it, bare."""
     found = [bare(hint)]
     for each in found:
         parts = () if form_of(each) is Form.LITERAL else map(bare, get_args(each))

@@ -100,7 +100,7 @@ def _misfit(error: Mapping[str, Any]) -> Misfit:
 
 
 def _is_used(part: dict[str, Any], key: str, document: Any, kind: Any) -> bool:
-    """Return whether a validator takes a member that is no field, such as a former name."""
+    """Return whether a validator uses a member that is not a field, such as a former name."""
 
     def outcome(**options: Any) -> Any:
         with suppress(Exception):  # a validator may raise anything, and `extra` needs pydantic 2.12

@@ -46,7 +46,7 @@ def unknown_field(name: str, kind: Any) -> Unknown:
 
 
 def foremost(errors: Iterable[Misfit]) -> Misfit:
-    """Choose the error to report. Code that knows a new field may accept the others too."""
+    """Choose the error to report. Code that knows a new field may accept the other values too."""
     return max(errors, key=lambda each: isinstance(each, Unknown))
 
 
@@ -57,7 +57,7 @@ def name_of(kind: Any) -> str:
 
 @contextmanager
 def warning(name: str) -> Iterator[list[str]]:
-    """Collect the losses of a function's arguments, and warn of them unless these are refused."""
+    """Collect the losses of a function's arguments, and warn of them unless the block raises."""
     losses: list[str] = []
     yield losses
     warn(name, losses)
@@ -85,5 +85,5 @@ class Output:
 
     value: Any
     note: str = ""
-    """Which of its fields were left to their defaults."""
+    """Which fields of the result were left to their defaults."""
     losses: tuple[str, ...] = ()

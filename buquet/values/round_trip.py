@@ -1,7 +1,7 @@
 """Encodes an argument or a result, and checks that it would arrive as it was sent.
 
-An argument whose fields would change is refused. A result never is, since the work is done. That,
-and whatever is lost beside the fields, is a loss: the caller warns of it.
+An argument whose fields would change is refused. A result is never refused, since the work is done.
+A changed result, and any lost state other than fields, is a *loss*: the caller warns of it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _SEQUENCES = (list, tuple, deque)
 
 
 class _Loss(InvalidPayload):
-    """A difference for which no value is refused."""
+    """A difference that causes a warning, not an error."""
 
 
 def argument(value: Any, hint: Any, path: str, losses: list[str]) -> Any:
@@ -79,10 +79,7 @@ def refined_flag(value: Any, document: Any, hint: Any) -> int:
 
 
 def untyped(value: Any, path: str, losses: list[str]) -> Any:
-    """Return a value that no annotation describes with its lazy strings evaluated.
-
-    What is not JSON is left for the caller to refuse.
-    """
+    """Evaluate the lazy strings in an unannotated value. The caller refuses non-JSON parts."""
     if payload.is_plain(value):
         return value
     done: dict[int, tuple[Any, Any]] = {}  # shared parts could take endless time
@@ -133,9 +130,9 @@ def lost_classes(value: Any, hint: Any, path: str) -> Iterator[str]:
 
 
 def normalized(stored: Any, hint: Any) -> Any:
-    """Return JSON in the one spelling of its value, without what defaults imply.
+    """Return JSON in the canonical form of its value, without the members that defaults imply.
 
-    It keeps its own if its classes would mask a part, or add one, such as a new id.
+    The stored form is kept if decoding would mask a part, or add a part such as a new id.
     """
     with suppress(InvalidPayload):
         losses: list[str] = []
@@ -190,7 +187,7 @@ def _reread(value: Any, document: Any, hint: Any, path: str) -> Iterator[Invalid
 
 
 def _omissions(value: Any, document: Any, path: str) -> Iterator[InvalidPayload]:
-    """Find what JSON leaves out of a value, or masks."""
+    """Find the parts of a value that its JSON omits or masks."""
     if hints.is_model(type(value)):
         yield from _reread(value, document, type(value), path)
     elif isinstance(document, dict) and (isinstance(value, dict) or has_fields(value)):
@@ -210,7 +207,7 @@ def _omissions(value: Any, document: Any, path: str) -> Iterator[InvalidPayload]
 def _differences(
     sent: Any, received: Any, path: str, *, is_field: bool = False
 ) -> Iterator[InvalidPayload]:
-    """Find what has changed. JSON may stand for a typed value, such as a string for a UUID."""
+    """Find the changed parts. JSON may stand for a typed value, such as a string for a UUID."""
     if sent is None or isinstance(sent, str | int | float) or scalars.is_lazy_text(sent):
         is_converted = received is not None and not isinstance(received, str | int | float)
         if is_field and not is_converted and sent != received:
@@ -267,7 +264,7 @@ def _extra_attributes(instance: Any) -> dict[str, Any]:
 
 
 def _is_alike(sent: Any, received: Any) -> bool:
-    """Compare two values, apart from those that they contain."""
+    """Compare two values, but not their items."""
     if has_fields(sent):
         # Pydantic makes a subclass for `Page[int]`, which equals a `Page`.
         return type(sent) is type(received) or bool(sent == received)

@@ -1,4 +1,4 @@
-"""The JSON form of standard types that hold no other values."""
+"""The JSON form of standard scalar types, such as UUID and date."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TYPES = (UUID, Decimal, PurePath, date, time, timedelta)
 
 _MICROSECOND = timedelta(microseconds=1)
 _EXACT = Context(prec=28)
-"""The application's own context may round, or read any text as NaN."""
+"""A decimal context of our own. The application's may round, or read any text as NaN."""
 
 
 @lru_cache(maxsize=1024)
@@ -66,7 +66,7 @@ def read(value: Any, kind: Any) -> Any:
 
 
 def zone_of(value: Any) -> object:
-    """Return what identifies a value's time zone: its offset if that is fixed, or else its name."""
+    """Identify a value's time zone: by its offset if that is fixed, or else by its name."""
     zone = getattr(value, "tzinfo", None)
     if zone is None:
         return None

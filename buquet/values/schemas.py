@@ -93,7 +93,7 @@ def _exactly(*allowed: type) -> Callable[[Any, Any], Any]:
 
 
 def _list_hook(kind: Any, converter: Converter) -> Callable[[Any, Any], Any]:
-    """Check a list, tuple or set. In JSON each is a list, and a text is not one of letters."""
+    """Check a list, tuple or set. Each must be a JSON list: a string does not pass for one."""
     as_list: Any = GenericAlias(list, next(iter(get_args(kind)), Any))
     read, require_list = list_structure_factory(as_list, converter), _exactly(list)
     return lambda value, _: read(require_list(value, kind), as_list)

@@ -1,4 +1,4 @@
-"""The table of bulk actions. `Queue`, the command line and the dashboard all go by it."""
+"""The table of bulk actions, which `Queue`, the command line and the dashboard share."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ class Action:
     """A way to change tasks."""
 
     done: str
-    """What the tasks are then: `replayed`."""
+    """The past participle for reports, such as `replayed`."""
     meaning: str
-    """What that means, for people who don't know the word."""
+    """A sentence that explains the action to operators."""
     transition: Callable[..., Task]
     """Changes one task, given the facts and the options."""
     options: Collection[str] = ()
     """The names of its options."""
     statuses: Collection[TaskStatus]
-    """Which tasks it can change."""
+    """The statuses of the tasks that the action can change."""
     default_statuses: Collection[TaskStatus] = Factory(lambda self: self.statuses, takes_self=True)
-    """Which tasks filters select unless they name a status."""
+    """The statuses that filters select unless they name a status."""
     is_for_later: bool = False
     """Whether filters select only the tasks that are not due yet."""
     wakes: bool = False

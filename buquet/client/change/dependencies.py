@@ -17,7 +17,7 @@ from buquet.ledger.ledger import Ledger
 
 
 def dependencies_first(tasks: Iterable[Task]) -> Iterator[str]:
-    """Yield the ids of tasks without dependencies as they come, and then the others in order."""
+    """Yield the ids of tasks without dependencies at once, then the rest in dependency order."""
     needs: dict[str, str] = {}
     for task in tasks:
         if task.has_dependencies:
@@ -36,7 +36,7 @@ def needs_of(task: Task) -> str:
 
 
 def levels(needs: Mapping[str, str]) -> Iterator[list[str]]:
-    """Split ids, given with what each task needs, into groups that need only earlier groups."""
+    """Split ids, given with their dependencies, into groups that depend only on earlier groups."""
     # The nodes are the distinct lists, since thousands of tasks may share a long one.
     sharing: dict[str, list[str]] = {}
     for task_id, runs in needs.items():

@@ -1,4 +1,4 @@
-"""Replays tasks together with those that depend on them."""
+"""Replays tasks together with their dependents."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from buquet.errors import BuquetError, CannotReplay, StoreError
 
 
 def replay_in_order(change: BulkChange, task_ids: Iterable[str]) -> ChangeReport:
-    """Replay tasks. Those that were refused get a second try, after their dependencies."""
+    """Replay tasks. A refused task gets a second try, after its dependencies."""
     ids = update.normalized(task_ids)
     needs: dict[str, str] = {}
 

@@ -156,7 +156,7 @@ def _copies(
 
 
 def _latest_copy(task_id: str, new: Results, read: Callable[[str], Batch | None]) -> str:
-    """Return the id of the task that has taken this one's place, or else its own."""
+    """Return the id of a task's latest copy, or its own id if it has none."""
     passed = set()
     while task_id not in passed:
         passed.add(task_id)

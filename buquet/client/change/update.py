@@ -35,13 +35,13 @@ Results = dict[str, Task | BuquetError]
 
 @frozen(kw_only=True)
 class ChangeReport:
-    """What an operation on many tasks did."""
+    """The result of an operation on many tasks."""
 
     changed: tuple[Task, ...] = ()
     """The changed tasks, or the new ones of `resubmit_many`, in the order in which their ids were
     given."""
     errors: Mapping[str, BuquetError] = field(factory=dict)
-    """Why each of the others was not changed, by id."""
+    """Why each remaining task was not changed, by id."""
 
 
 @define
@@ -54,9 +54,9 @@ class BulkChange:
     wake: bool = False
     """Whether pollers must read the batches at once."""
     is_dry: bool = False
-    """Whether to change nothing, and only find out what would happen."""
+    """Whether this is a dry run, which changes nothing."""
     task_type: str | None = None
-    """The type or name of the tasks, where none are given."""
+    """The type or name that selects the tasks if no ids are given."""
     revived: Container[str] = ()
     """For a dry run, the tasks that would have been replayed by now."""
     results: Results = field(factory=dict, init=False)
@@ -185,7 +185,7 @@ def _require_key_free(old: Task, new: Task, batch: Batch, results: Results) -> N
 
 
 def results_of(change: BulkChange, ids: Sequence[str]) -> Results:
-    """Make a change. If the store can't be used, record that error for all the others."""
+    """Make a change. If the store fails, record its error for all remaining tasks."""
     try:
         change.apply(ids)
     except StoreError as error:
@@ -211,7 +211,7 @@ def require_ended(task: Task, _: Facts | None = None) -> Task:
 
 @frozen(kw_only=True)
 class CancelReport:
-    """The outcome of `cancel_many`: ids of tasks."""
+    """The outcome of `cancel_many`, as task ids."""
 
     cancelled: tuple[str, ...] = ()
     """Cancelled, now or before."""
@@ -220,7 +220,7 @@ class CancelReport:
     ended: tuple[str, ...] = ()
     """Already ended in another way, and left alone."""
     not_found: tuple[str, ...] = ()
-    """There are no such tasks."""
+    """Ids that no task has."""
     errors: Mapping[str, str] = field(factory=dict)
     """Why batches could not be read or changed, by batch id."""
 

@@ -30,10 +30,10 @@ CLOCKS_AGREE = timedelta(minutes=1)
 write."""
 
 FEW_OBJECTS = 20_000
-"""Up to about how many batches are listed in full, rather than found through workers' records."""
+"""Up to about this many batches are listed in full, not found through workers' records."""
 
 FEW_READS = 20
-"""Up to how many batches are simply read, rather than ruled out by another listing."""
+"""Up to this many batches are simply read, not ruled out by another listing."""
 
 RECENT = 120
 """How many recent tasks are cheap to find: two pages of a list. A worker reports as many."""
@@ -46,11 +46,11 @@ class Candidate:
     batch_id: str
     modified: datetime
     entry: Entry | None = None
-    """The entry that led to it, if any."""
+    """The entry that led to the batch, if any."""
 
 
 def candidates_of(listed: Iterable[Listed], wanted: Selection) -> Iterator[Candidate]:
-    """Turn keys of entries and batches into candidates, except those that the key rules out."""
+    """Turn the keys of entries and batches into candidates, unless a key rules its batch out."""
     earliest = wanted.since - CLOCKS_AGREE if wanted.since else EPOCH
     for each in listed:
         if entry := keys.parse_entry(each.key):
@@ -72,7 +72,7 @@ class ListedCandidates:
     is_partial: bool = field(default=False, init=False)
     """Whether a listing was cut short, so that batches may be missing."""
     is_reported: bool = field(default=False, init=False)
-    """Whether the first batches are those that workers named in their last heartbeats."""
+    """Whether the first batches come from workers' last heartbeats."""
 
     def __iter__(self) -> Iterator[Candidate]:
         """Find the candidates, as they are needed."""
@@ -82,7 +82,7 @@ class ListedCandidates:
         yield from self._started() if wanted.are_started else self._by_time()
 
     def _for_later(self) -> Iterator[Candidate]:
-        """Find most of what is scheduled or retrying. The rest shares a batch with due tasks."""
+        """Find most scheduled or retrying tasks. The rest share a batch with due tasks."""
         now = self._store.now()
         listed = self._walk(keys.READY, after=keys.ready_after(keys.minute_of(now)))
         for each in _newest_first(listed):
@@ -173,7 +173,7 @@ class ListedCandidates:
         yield from _newest_first(each for each in objects if each.batch_id in unfinished)
 
     def _likely_running(self, front: list[Candidate]) -> Iterator[Candidate]:
-        """Guess. These have no time, so that their tasks are not held back to be sorted."""
+        """Guess the running batches. They get no time, so their tasks are not held for sorting."""
         for record in self._workers.all():
             for task_id in record.running:
                 yield Candidate(keys.batch_id_of_task(task_id), EPOCH)
@@ -184,7 +184,7 @@ class ListedCandidates:
     def _walk(
         self, prefix: str, first: list[Listed] | None = None, *, after: str = ""
     ) -> list[Candidate]:
-        """List as many keys as may be listed. `first` is the first page, if it is known."""
+        """List keys, up to the page budget. `first` is the first page, if it is known."""
         listed = list(first or ())
         if first is None or len(first) == PAGE:
             pages = max(self._pages_left(), 1)

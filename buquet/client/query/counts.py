@@ -41,7 +41,7 @@ def total(name: str, parts: Iterable[Counts]) -> Counts:
 
 @define
 class Tally:
-    """Collects counts."""
+    """Collects counts by task type and name."""
 
     _is_wanted: Callable[[str], bool] = lambda _: True
     """Whether to count the tasks of a type."""
@@ -49,7 +49,7 @@ class Tally:
     ready_by_limit: Counter[str] = field(factory=Counter)
     """The due tasks of each shared limit that has due or running ones, by its key."""
     name_by_limit: dict[str, str] = field(factory=dict)
-    """The name of one of those tasks."""
+    """The name of one due or running task of each shared limit, by its key."""
 
     def add(self, found: Backlog, name: str, limit: str) -> None:
         """Add unfinished tasks that have one name, and one limit or none."""
@@ -59,7 +59,7 @@ class Tally:
             self.name_by_limit.setdefault(limit, name)
 
     def of(self, task_type: str, name: str) -> Counts:
-        """Return the counts to add to."""
+        """Return the mutable counts of a type and name."""
         found = self._counts.get((name, task_type))
         if found is None:
             found = Counts(task_type, name, Backlog(task_type))
@@ -89,7 +89,7 @@ class Tally:
 
 @frozen
 class Late:
-    """How many tasks the next sweep will expire."""
+    """The number of tasks that the next sweep will expire."""
 
     number: int = 0
     is_estimate: bool = False
@@ -98,14 +98,14 @@ class Late:
     """Whether any worker is alive; None if their records were not read."""
 
     def advice(self, command: str) -> str:
-        """Say how to get a sweep."""
+        """Return advice on how to get a sweep."""
         if self.has_workers is False:
             return f"Start a worker, or run {command}."
         return f"Live workers sweep every minute by default. To sweep now, run {command}."
 
     @property
     def notice(self) -> str:
-        """What every view says of them; empty if there are none."""
+        """The sentence that views show for late tasks; empty if there are none."""
         if not self.number:
             unsure = "Some tasks may be waiting for a sweep, though a sample had none."
             return unsure if self.is_estimate else ""
@@ -124,7 +124,7 @@ def may_be_late(entry: Entry, now: datetime) -> bool:
 
 
 def by_batch(entries: Iterable[Entry], count: Callable[[Entry], int], reads: int) -> Counter[str]:
-    """Count the late tasks in some batches, and assume the same share in others like them.
+    """Count the late tasks in a sample of batches, and extrapolate to similar batches.
 
     A key can't tell: the task with its deadline may have run, and the others may have none.
     """

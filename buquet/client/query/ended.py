@@ -22,7 +22,7 @@ from buquet.store import walk
 logger = logging.getLogger(__name__)
 
 SORTED_TOGETHER = 50
-"""How many batches are read and sorted at most before the next task is yielded."""
+"""The most batches that are read and sorted before the next task is yielded."""
 
 KEPT_BATCHES = 64
 """How many batches are remembered while walking the index, since several keys may lead to one."""
@@ -57,7 +57,7 @@ class EndedIndex:
                 yield key, listed.modified
 
     def tasks_of(self, key: EndedKey, modified: datetime) -> list[Task]:
-        """Return the tasks that a key stands for. Delete an old one that stands for none."""
+        """Return the tasks that an ended key lists. Delete an old key that lists none."""
         try:
             tasks, read_at = self._read(key.batch_id)
         except OF_ONE_BATCH as error:

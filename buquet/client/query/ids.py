@@ -58,7 +58,7 @@ def whole_id(inspector: Inspector, typed: str) -> str:
 
 
 def or_first(typed: str) -> str:
-    """Let the first group of an id name the first task of its batch. Too lax for a change."""
+    """Expand an id's first group to its batch's first task. Too lax for commands that write."""
     return f"{typed}…0000" if re.fullmatch("[0-9a-fA-F]{8}", typed) else typed
 
 

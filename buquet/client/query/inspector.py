@@ -56,7 +56,7 @@ class Inspector:
     def select(
         self, given: Filters, default: Collection[TaskStatus] = tuple(TaskStatus)
     ) -> Selection:
-        """Check filters as `Selection.of` does, and look up the types of their queues."""
+        """Check filters as `Selection.of` does, and look up the task types of their queues."""
         return Selection.of(given, default=default, queue_by_type=self.queue_by_type)
 
     def limit_of(self, task: Task, workers: Collection[WorkerRecord]) -> LimitUse | None:
@@ -85,7 +85,7 @@ class Inspector:
         return ((each.entry.batch_id, each.modified) for each in self._ledger.entries())
 
     def batch_ids(self, start: str) -> set[str]:
-        """Return the ids of unfinished batches that start so, and of up to two others."""
+        """Return the ids with this prefix: of all unfinished batches, and of up to two others."""
         objects = self._ledger.store.list(keys.BATCHES + start, limit=2)
         batch_ids = {batch_id for each in objects if (batch_id := keys.batch_id_of(each.key))}
         listed = (each.key for each in walk(self._ledger.store, keys.READY) if start in each.key)
@@ -93,7 +93,7 @@ class Inspector:
         return batch_ids | {each for each in unfinished if each.startswith(start)}
 
     def count_stale_entries(self, limit: int) -> int:
-        """Count how many of the first entries of the index their batches have left behind."""
+        """Count the stale entries among the first entries of the index."""
         entries = (each.entry for each in islice(self._ledger.entries(), limit))
         return sum(
             index.standing(each, self.batch(each.batch_id)) is Standing.STALE for each in entries
@@ -136,7 +136,7 @@ class Inspector:
         return TreeReader(self._ledger).node(task)
 
     def dependents(self, task_id: str) -> Iterator[Task]:
-        """Iterate over the tasks that depend on one, up to a batch that can't be read."""
+        """Iterate over a task's dependents, and stop at a batch that can't be read."""
         try:
             yield from self._ledger.dependencies.on([task_id])
         except DamagedObject as error:
@@ -182,7 +182,7 @@ class Inspector:
         known: Mapping[str, str] | None = None,
         is_quick: bool = True,
     ) -> Stats:
-        """Count tasks with heartbeats that have been read; for a live view, with few requests.
+        """Count tasks, given the workers' records. With `is_quick`, make few requests.
 
         `known` has the queue names of types, if they have been looked up.
 

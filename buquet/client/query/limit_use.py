@@ -1,4 +1,4 @@
-"""Who holds the shared limits, and how many tasks wait for them."""
+"""The holders of shared limits, and how many tasks wait for them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from buquet.core.records import WorkerRecord
 from buquet.ledger.ledger import Ledger
 
 MAX_LIMITS = 20
-"""How many limits are read: those with the most waiting tasks."""
+"""How many limits are read. The limits with the most waiting tasks come first."""
 
 
 @frozen(kw_only=True)
@@ -21,7 +21,8 @@ class LimitUse:
 
     key: str
     name: str
-    """Empty, like the next three, until a worker has used the limit with this value."""
+    """The limit's name. Until a worker has used this value of `per`, the name, value, concurrency
+    and rate are empty."""
     value: str
     concurrency: int | None
     rate: str | None
@@ -34,7 +35,7 @@ class LimitUse:
 
     @property
     def label(self) -> str:
-        """What views call it."""
+        """The limit's display name."""
         return (
             f"{self.name} {self.value}".strip()
             or f"{self.key[:8]} for {self.task_name or 'no task'}"
@@ -42,7 +43,7 @@ class LimitUse:
 
     @property
     def terms(self) -> str:
-        """What it allows, and how many slots are held, in words."""
+        """The held slots and the rate, in words."""
         held = (
             f"{sum(self.holders.values())} of {self.concurrency} held" if self.concurrency else ""
         )

@@ -32,14 +32,14 @@ PAGE_REQUESTS = 140
 """How many requests the first page of a view may make, besides reading workers' records."""
 
 SHARE_OF_READS = 0.38
-"""How much of a budget is not spent on listing keys, but kept for reading batches. It is twice as
-much for pending tasks, since a batch without an object takes two reads."""
+"""The share of a request budget that is reserved for reading batches. It is doubled for pending
+tasks, since a batch without an object takes two reads."""
 
 REPORTED = "Tasks that ended since their worker's last heartbeat are not at the top yet."
 
 
 class BudgetExhausted(Exception):
-    """Raised when a store has been read as often as it may be."""
+    """Raised when a `MeteredStore` has used up its requests."""
 
 
 class MeteredStore:
@@ -92,7 +92,7 @@ class Search:
 
     @property
     def is_reported(self) -> bool:
-        """Whether the first tasks are those that workers named in their last heartbeats."""
+        """Whether the first tasks come from workers' last heartbeats."""
         return self._listed is not None and self._listed.is_reported
 
     def __iter__(self) -> Iterator[Task]:
@@ -169,7 +169,7 @@ class Search:
 
 
 class _SortBuffer:
-    """Tasks that have been read and not yet yielded, by batch, each with its newest last."""
+    """Tasks that have been read but not yet yielded, by batch, the newest last."""
 
     def __init__(self) -> None:
         self._batches: list[list[Task]] = []

@@ -32,7 +32,7 @@ _STRING_OR_SPACE = re.compile(r'("(?:\\.|[^"\\])*"?)|\s+')
 
 @define(eq=False)
 class QueueFilter:
-    """Matches the task types of some queues, and remembers the types that it could not place."""
+    """Matches the task types of some queues, and remembers the types with an unknown queue."""
 
     names: tuple[str, ...]
     queue_by_type: Mapping[str, str]
@@ -50,7 +50,7 @@ class QueueFilter:
 
     @property
     def unknown(self) -> list[str]:
-        """The names that no known function has, and no task of `django.tasks` so far."""
+        """The queue names that no known function has, nor any task of `django.tasks` so far."""
         return sorted(set(self.names) - self._seen_queues - set(self.queue_by_type.values()))
 
     @property
@@ -171,7 +171,7 @@ class Selection:
 
     @property
     def are_started(self) -> bool:
-        """Whether it only has unfinished tasks that a worker has claimed at some time."""
+        """Whether all selected tasks are unfinished, and have been claimed before."""
         return bool(self.retrying) or set(self.statuses) == {TaskStatus.RUNNING}
 
     def may_have(self, entry: Entry) -> bool:

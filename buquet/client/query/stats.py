@@ -37,10 +37,10 @@ from buquet.store import PAGE
 from buquet.store.base import SqlStore
 
 READ_AT_MOST = 100
-"""Up to how many unfinished batches `stats` reads, to count exactly."""
+"""Up to this many unfinished batches, `stats` reads them all and counts exactly."""
 
 LATE_SAMPLE = 20
-"""Beyond that, how many batches with a past deadline are read in a bucket."""
+"""How many batches with a past deadline are sampled in a bucket with too many to read."""
 
 QUICK_DUE = 52 * PAGE
 QUICK_LATER = 10 * PAGE
@@ -75,11 +75,11 @@ class Stats:
     limits: tuple[LimitUse, ...] = ()
     """The shared limits that are held or needed: the twenty with the most ready tasks."""
     other_limits: int = 0
-    """How many more there are."""
+    """How many more limits are in use."""
     sampled: Collection[TaskStatus] = ()
     """The final statuses whose counts a live view has estimated from a sample."""
     cut: Collection[TaskStatus] = ()
-    """The statuses of which there are more tasks than a live view counts."""
+    """The statuses that have more tasks than a live view counts."""
     queue_by_type: Mapping[str, str] = field(factory=dict, repr=False)
     """The queue names of the types that live workers or this process know."""
 
@@ -205,7 +205,7 @@ def types_of_running(record: WorkerRecord, task_id: str, counted: Iterable[Count
 
 
 def ignoring_queue_pauses(alive: Iterable[WorkerRecord]) -> str:
-    """Return a warning of the live workers that are too old to obey the pause of a named queue."""
+    """Return a warning about live workers that are too old to obey a named queue's pause."""
     older = [each.id for each in alive if not each.queue_by_type]
     if not older:
         return ""
@@ -223,7 +223,7 @@ def late_in(found: Stats) -> Late:
 
 
 def count_late(ledger: Ledger, wanted: Selection) -> Late:
-    """Count the tasks that a selection will have only once a sweep has expired them."""
+    """Count the tasks that will match a selection once a sweep has expired them."""
     if TaskStatus.EXPIRED not in wanted.statuses or TaskStatus.PENDING in wanted.statuses:
         return Late()
     census, is_sql = _Census(ledger, ledger.now(), True), isinstance(ledger.store, SqlStore)
@@ -249,7 +249,7 @@ def count_late(ledger: Ledger, wanted: Selection) -> Late:
 
 @define
 class _Census:
-    """One count, and how exact it is."""
+    """A count in progress, and how exact it is."""
 
     ledger: Ledger
     now: datetime
@@ -330,7 +330,7 @@ class _Census:
         yield from ((entry, found.pop(entry.batch_id, 0)) for entry in past)
 
     def _estimate(self, entries: Iterable[Entry], workers: Iterable[WorkerRecord]) -> None:
-        """Count from the index, and trust live workers about what is running."""
+        """Count from the index, and take the running tasks from live workers' heartbeats."""
         self.is_estimate, now = True, self.now
         reported = {
             task_id: each

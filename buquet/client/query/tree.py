@@ -22,13 +22,13 @@ MAX_BRANCHES, MAX_NODES, MAX_DEPTH = 10, 50, 5
 
 @frozen
 class Node:
-    """A task, and some of its dependencies: first the failed ones, then the unfinished."""
+    """A task and some of its dependencies: the failed first, then the unfinished."""
 
     id: str
     task: Task | None
-    """None if it was pruned, or can't be read."""
+    """The task; None if it was pruned, or can't be read."""
     total: int = 0
-    """How many dependencies it has; 0 also where they no longer matter."""
+    """The number of the task's dependencies; 0 also if they no longer matter."""
     completed: int = 0
     is_exact: bool = True
     """Whether the state of each dependency is known. If not, more may have completed."""
@@ -56,7 +56,7 @@ class TreeReader:
         self._nodes_left = MAX_NODES
 
     def node(self, task: Task, depth: int = 0) -> Node:
-        """Read the dependencies of a task, and theirs unless they have completed."""
+        """Read a task's dependencies, and recurse into the uncompleted ones."""
         runs = list(id_runs.by_batch(self._needs(task)).items())
         sizes = [sum(1 for _ in id_runs.unpack(own)) for _, own in runs]
         # The batches before the cursor have completed, or the task would not be waiting.

@@ -52,7 +52,7 @@ def wait_for(
 
 
 def _is_span(seconds: float) -> bool:
-    """Return whether this is a number of seconds. It may be infinite."""
+    """Return whether a value is a number of seconds, which may be infinite."""
     try:
         return isinstance(seconds, int | float) and not math.isnan(seconds)
     except OverflowError:

@@ -63,12 +63,12 @@ class Periodic:
     options: ScheduleOptions = field(repr=False)
 
     def __attrs_post_init__(self) -> None:
-        """Refuse what would otherwise keep a worker from starting."""
+        """Refuse options that would otherwise keep a worker from starting."""
         make_schedule(self.name, self.task_type, self.input, self.options, None, EPOCH)
 
 
 def with_defaults(given: ScheduleOptions, of_submit: Mapping[str, Any]) -> ScheduleOptions:
-    """Return the options of a schedule, over those of a submit that its runs can have."""
+    """Merge a schedule's options over the submit options that its runs can have."""
     defaults: Any = {name: of_submit[name] for name in (*CARRIED_OVER, "ttl") if name in of_submit}
     if "ttl_seconds" in of_submit and defaults.get("ttl") is None:
         seconds = of_submit["ttl_seconds"]
@@ -84,7 +84,7 @@ def make_schedule(
     old: Schedule | None,
     now: datetime,
 ) -> Schedule:
-    """Create a schedule from its options. One that has begun keeps its start time."""
+    """Create a schedule from its options. A schedule that has begun keeps its start time."""
     payload.size(input, "input")  # refuses what is not JSON
     given = dict(resolve.known(options, ScheduleOptions))
     every, ttl = given.pop("every", None), given.pop("ttl", None)

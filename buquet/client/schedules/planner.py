@@ -41,7 +41,7 @@ AHEAD = timedelta(minutes=3)
 
 @frozen
 class Planner:
-    """Stores the runs of schedules, and withdraws those of their older versions."""
+    """Stores the runs of schedules, and withdraws the runs of their older versions."""
 
     _ledger: Ledger
     _records: ScheduleRecords
@@ -88,14 +88,14 @@ class Planner:
         return evolve(new, withdrawn=tuple(each for each in new.withdrawn if each not in kept))
 
     def _restarted(self, new: Schedule, old: Schedule | None, now: datetime) -> Schedule:
-        """Return a schedule of which nothing is planned, and which withdraws what was."""
+        """Return a schedule with no planned runs, which withdraws the runs of `old`."""
         # A run planned by an older version must not pass for a run of the new one.
         changed_at = max(now, old.changed_at + SMALLEST_STEP) if old else now
         withdrawn = (*old.withdrawn, *self._planned(old, now)) if old else ()
         return evolve(new, changed_at=changed_at, planned_until=now, withdrawn=withdrawn)
 
     def _corrected(self, saved: Saved, now: datetime, until: datetime) -> Saved:
-        """Withdraw what an older version had planned, or a clock that was ahead."""
+        """Withdraw the runs that an older version or a fast clock had planned."""
         if saved.schedule.is_misplanned(now, until):
             begun = self._restarted(saved.schedule, saved.schedule, now)
             saved = self._records.write(begun, saved.etag) or saved
@@ -113,7 +113,7 @@ class Planner:
         return sum(stored)
 
     def _retract(self, schedule: Schedule) -> None:
-        """Cancel what was just planned, if the schedule has changed in the meantime."""
+        """Cancel the runs just planned, if the schedule has changed in the meantime."""
         saved = self._records.read(schedule.name)
         now = self._ledger.now()
         if saved is not None:
@@ -216,7 +216,7 @@ class Planner:
 
 
 def _empty_batch(schedule: Schedule, batch_id: str) -> Batch:
-    """Return the batch of a run as long as it is empty."""
+    """Return a run's batch before it has a task."""
     return index.new_batch(batch_id, schedule.task_type, schedule.priority)
 
 

@@ -1,4 +1,4 @@
-"""Marks the tasks that others are about to wait for. That comes first, so that none is pruned."""
+"""Marks dependencies before their dependents are stored, so that none is pruned meanwhile."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Marked:
     """The batches in which a dependency had already failed."""
 
     def require_fresh(self, facts: Facts) -> None:
-        """Refuse to store a dependent whose marks may lapse before it is there."""
+        """Refuse to store a dependent whose marks may lapse before the write ends."""
         if facts.now - self.at > dependencies.MARK_HOLDS_FOR / 2:
             raise StoreUnavailable(
                 "Recording the dependencies took over half an hour, so the task was not stored. "

@@ -31,7 +31,7 @@ def _refuse_password(endpoint: str | None) -> None:
 
 @frozen
 class ClientSettings:
-    """What a client is made from. The fields are arguments of `S3Store`."""
+    """The arguments of `S3Store` that configure its boto3 client."""
 
     session: Any
     config: Any
@@ -42,7 +42,7 @@ class ClientSettings:
 
     @property
     def longest_timeout(self) -> float:
-        """The number of seconds from which a limit on the timeouts changes nothing."""
+        """The client's own longest timeout, in seconds. A higher cap has no effect."""
         if self.config is None:
             return READ_TIMEOUT
         given = (self.config.connect_timeout, self.config.read_timeout)
@@ -66,7 +66,7 @@ class S3Client:
     _local: threading.local = field(factory=threading.local, init=False)
     _session: Any = field(default=None, init=False)
     _clients: dict[float | None, Any] = field(factory=dict, init=False)
-    """By the limit on their timeouts."""
+    """The boto3 clients, by the cap on their timeouts."""
     _is_handed_out: bool = field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -97,7 +97,7 @@ class S3Client:
         return self.current()
 
     def current(self, timeout: float | None = None, *, is_hasty: bool = False) -> Any:
-        """Return a client of this process; ours waits for at most `timeout` seconds."""
+        """Return a boto3 client. Unless the user gave it, it waits at most `timeout` seconds."""
         timeout = timeout or self._settings.give_up_after
         if is_hasty and not self._is_handed_out:
             timeout = first_timeout(timeout)

@@ -1,4 +1,4 @@
-"""Turns what boto3 raises into errors of our own.
+"""Translates boto3's exceptions into buquet's errors.
 
 `judge` says what an exception means for the call, `explain` makes the error that the caller sees.
 Nothing else goes past these two: boto3 lets through whatever its credential providers and parsers
@@ -28,7 +28,7 @@ class BadResponse(Exception):
 
 
 class Verdict(Enum):
-    """What an exception means."""
+    """The meaning of an exception from boto3."""
 
     MISSING = auto()
     """There is no such object."""
@@ -49,11 +49,11 @@ class Verdict(Enum):
     BROKEN = auto()
     """The connection broke or the store failed: the request may or may not have taken effect."""
     STALE_CREDENTIALS = auto()
-    """They have expired, or have been replaced: there may be new ones."""
+    """The credentials have expired or been replaced, so there may be new ones."""
     SKEWED = auto()
     """The signature is dated too far from the store's time."""
     NO_CREDENTIALS = auto()
-    """boto3 could not get any, so nothing was sent."""
+    """boto3 found no credentials, so nothing was sent."""
     DENIED = auto()
     FULL = auto()
     """There is no room left, or a quota is used up: nothing was done."""
@@ -61,7 +61,7 @@ class Verdict(Enum):
     MISPLACED = auto()
     """The bucket is in another region, or behind another endpoint."""
     LACKING = auto()
-    """The store does not have what was asked for."""
+    """The store does not implement the request."""
     REFUSED = auto()
     """Refused for another reason."""
     SETTINGS = auto()
@@ -76,14 +76,14 @@ TRIES = {
     Verdict.UNREACHED: 4,
     Verdict.BROKEN: 7,
 }
-"""What is retried, and how many tries it has without a `give_up_after`. A conditional write that is
-`BROKEN` is not sent again."""
+"""The verdicts that are retried, with their tries if there is no `give_up_after`. A conditional
+write that is `BROKEN` is not sent again."""
 
 OF_CREDENTIALS = (Verdict.STALE_CREDENTIALS, Verdict.NO_CREDENTIALS)
-"""What a new client may fix: boto3 looks for credentials only when it makes one."""
+"""The verdicts that a new client may fix: boto3 looks for credentials only when it creates one."""
 
 BOTO_RETRIES = " (reached max retries: 0)"
-"""What boto3 says of its own retries, which are off. It would be taken for ours."""
+"""boto3's remark on its own retries, which are off. Users would mistake it for buquet's."""
 
 _CODES = {
     Verdict.MISSING: "NoSuchKey",
@@ -122,7 +122,7 @@ _CODES = {
     Verdict.SETTINGS: "InvalidBucketName",
     Verdict.REFUSED: "InvalidObjectState",  # it is in an archive
 }
-"""What stands for each: HTTP statuses, error codes of S3, and exceptions of boto3 or their bases.
+"""The signs of each verdict: HTTP statuses, S3 error codes, and boto3 exceptions or their bases.
 
 The error code takes precedence over the status. Exceptions are given by name, because not every
 version of botocore has them all.
@@ -131,7 +131,7 @@ version of botocore has them all.
 _BY_CODE = {sign: verdict for verdict, signs in _CODES.items() for sign in signs.split()}
 
 _SETTINGS_ERROR = re.compile(r"CERTIFICATE|WRONG_VERSION_NUMBER|\[Errno 2\]|Failed to parse")
-"""What the HTTP client says if it can't even connect with its settings."""
+"""Matches the HTTP client's errors for settings with which it can't even connect."""
 
 
 def judge(error: Exception, *, is_sent: bool = False) -> Verdict:

@@ -1,4 +1,4 @@
-"""Tells a request that has stalled from a store that is slow.
+"""Distinguishes a stalled request from a slow store.
 
 AWS advises to send a request of under 512 KB again after two seconds, on a new connection. On a
 store that always takes longer, that would double every request. So a try is cut short only while
@@ -18,10 +18,10 @@ STALLED_AFTER = 2.0
 """Seconds of silence after which a small request is sent again."""
 
 QUICK = 1.0
-"""Within how many seconds a response is quick."""
+"""The most seconds that a quick response takes."""
 
 SMALL = 512_000
-"""Up to how many bytes a request is small."""
+"""The most bytes in a small request."""
 
 
 def first_timeout(timeout: float | None) -> float | None:
@@ -39,14 +39,14 @@ class Stalls:
         self._local = threading.local()
 
     def expects_quick(self, operation: str, params: dict[str, Any]) -> bool:
-        """Return whether a request is small, and neither the last nor the last like it was slow."""
+        """Return whether a request is small, and neither the last request nor its kind was slow."""
         is_small = len(params.get("Body", b"")) <= SMALL and operation != "delete_objects"
         was_slow = self._was_last_slow or getattr(self._local, _kind(operation, params), False)
         return is_small and not was_slow
 
     @contextmanager
     def timing(self, operation: str, params: dict[str, Any]) -> Iterator[None]:
-        """Note how long a try takes."""
+        """Record whether a try was slow."""
         begun = self._clock.monotonic()
         try:
             yield

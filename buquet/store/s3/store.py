@@ -50,14 +50,14 @@ BULK = 1000
 """How many keys one DeleteObjects takes."""
 
 FEW = 3
-"""So many keys are deleted one by one. AWS closes the connection after a DeleteObjects, and a new
-one costs three round trips."""
+"""Up to this many keys are deleted one by one. AWS closes the connection after a DeleteObjects, and
+a new connection costs three round trips."""
 
 NO_KEY = "locks/none"
 """A key that does not exist. Reading it tells the time, and needs only the right to read."""
 
 DIRECTORY_BUCKETS = ("--x-s3", "--xa-s3")
-"""How the names of AWS's directory buckets end, and those of their access points."""
+"""The name suffixes of AWS's directory buckets and their access points."""
 
 
 class S3Store(Store, Forkable):
@@ -112,7 +112,8 @@ class S3Store(Store, Forkable):
         self._on_request = on_request
         self._given = client
         self._wants_bare_etags: dict[str, bool] = {}
-        """By operation, once an `If-Match` of it has succeeded."""
+        """Whether the store needs etags without quotes, by operation, once an `If-Match` has
+        succeeded."""
         self._settings = ClientSettings(
             session, config, endpoint_url, region_name, threads, self.give_up_after
         )
@@ -120,7 +121,7 @@ class S3Store(Store, Forkable):
         watch_forks(self)
 
     def _begin(self) -> None:
-        """Set up what a process must not share with a forked child: client, locks and drops."""
+        """Set up the state that a forked child must not share: client, locks and dropped keys."""
         self._wire = Wire(self.clock, self._on_request, stops_retries=self._given is not None)
         self._client = S3Client(self._wire, Stalls(self.clock), self._given, self._settings)
         self._local = threading.local()
@@ -278,7 +279,7 @@ class S3Store(Store, Forkable):
                 raise
 
     def flush(self) -> None:
-        """Delete the dropped entries that are still waiting for it."""
+        """Delete the dropped entries whose deletion is still pending."""
         self._drops.flush()
 
     def close(self) -> None:
@@ -324,7 +325,7 @@ class S3Store(Store, Forkable):
         return stored is not None and stored.etag == etag
 
     def _patience(self) -> Patience:
-        """Start to wait for the store. Loading boto3 comes first: it is not the store's fault."""
+        """Start a call's retry timer. boto3 is loaded first, so that its import does not count."""
         notice_fork()
         try:
             self._client.current(is_hasty=True)
@@ -430,12 +431,12 @@ class Drops:
             self._keys += keys
 
     def flush_if_due(self) -> None:
-        """Delete them if the oldest has waited long enough, or if they fill a request."""
+        """Delete the keys if the oldest has waited long enough, or if they fill a request."""
         if self._keys and (len(self._keys) >= BULK or self._clock.monotonic() >= self._due):
             self.flush()
 
     def flush(self) -> None:
-        """Delete them now."""
+        """Delete the waiting keys now."""
         with self._lock:
             keys, self._keys = self._keys, []
         try:
@@ -450,7 +451,7 @@ class Drops:
 
 @frozen
 class BucketSettings:
-    """The settings of a bucket. What the store does not tell, or not to this user, is None."""
+    """A bucket's settings, for advice only. A setting that can't be read is None."""
 
     region: str | None
     endpoint: str

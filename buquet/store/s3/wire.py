@@ -1,4 +1,4 @@
-"""Sees the requests to S3 and their answers: prepares the ones, and checks the others."""
+"""Hooks into boto3 to prepare requests to S3 and to check their responses."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ HOOKS = {"before-call": "_prepare", "before-send": "_on_send", "needs-retry": "_
 
 WITH_ETAG = ("GetObject", "PutObject")
 ROOTS = {"ListObjectsV2": b"<ListBucketResult", "DeleteObjects": b"<DeleteResult"}
-"""The root elements of the answers."""
+"""The XML root element of each operation's response."""
 
 ERROR = b"<Error>"
-"""The root element of an error. S3 may send one with status 200; botocore sees to that."""
+"""The XML root element of an error. S3 may send it with status 200, which botocore handles."""
 
 QUOTED_BYTES = 60
-"""How many bytes of an unexpected answer an error quotes."""
+"""How many bytes of an unexpected response an error quotes."""
 
 BODILESS = (204, 304)
 
 MOTO_HEADER = "x-amzn-requestid"
-"""A header of the answers that moto's `mock_aws` gives within the process. They have no length."""
+"""A header that marks the in-process responses of moto's `mock_aws`, which have no length."""
 
 COMPRESSIONS = {"gzip", "deflate", "br", "zstd"}
-"""Encodings in which a gateway may send what we stored as it is. We ask for none."""
+"""The encodings in which a gateway may compress an object. buquet asks for none."""
 
 PARTIAL = 206
-"""The status of a part of an object. We ask for whole ones."""
+"""The status of a partial object. buquet asks only for whole objects."""
 
 AWS = ".amazonaws.com"
 
@@ -77,7 +77,7 @@ class Wire:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """See the requests that this thread makes."""
+        """Apply the hooks to this thread's requests within the block."""
         # A signal handler may make a request in the middle of another.
         was_ours = getattr(self._local, "is_ours", False)
         self._local.is_ours, self._local.is_sent = True, False

@@ -14,7 +14,7 @@ from attrs import frozen
 from buquet.errors import StoreUnavailable
 
 LARGE_WRITE = 2**20
-"""The size in bytes from which a write is worth a look at the disk."""
+"""The size in bytes from which a write first checks the free space."""
 
 _UNUSED = "SELECT freelist_count * page_size FROM pragma_freelist_count, pragma_page_size"
 
@@ -59,7 +59,7 @@ class Disk:
     advice: str = "Free some space"
 
     def shortage(self, path: Path, size: int) -> StoreUnavailable:
-        """Say that data of this size does not fit. Its pages may be up to half empty."""
+        """Return the error for data that does not fit. Its pages may be up to half empty."""
         least = max(self.copies * size, self.free)
         return StoreUnavailable(
             f"{str(path)!r} was not compacted: {self.name} has {_megabytes(self.free)} MB free, "

@@ -1,4 +1,4 @@
-"""Turns what sqlite3 raises into errors of our own."""
+"""Translates sqlite3's exceptions into buquet's errors."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from buquet.errors import (
 from buquet.store.sqlite.library import ADVICE
 
 _BUSY = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL)
-"""The last is said when too many open a write-ahead log at the same time."""
+"""The codes of a locked file. SQLITE_PROTOCOL comes when too many open a write-ahead log at
+once."""
 
 _LOCKED = (
     "is locked by another transaction: {}. Try again later. If your own program holds the lock, "
@@ -70,7 +71,7 @@ def is_full(error: Exception) -> bool:
 
 @contextmanager
 def translated(path: Path) -> Iterator[None]:
-    """Turn what sqlite3 raises into errors of ours that name the file."""
+    """Translate sqlite3's exceptions into buquet's errors, which name the file."""
     try:
         yield
     except sqlite3.Error as error:
@@ -78,7 +79,7 @@ def translated(path: Path) -> Iterator[None]:
 
 
 def explain(error: sqlite3.Error, path: Path) -> StoreError:
-    """Make the error that the caller sees."""
+    """Build the error for the caller from sqlite3's exception."""
     if _is_folder(path.parent) is False:
         return StoreNotFound(
             f"There is no directory {str(path.parent)!r} for {path.name!r}. Create it."
