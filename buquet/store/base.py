@@ -11,7 +11,7 @@ from attrs import field, frozen
 
 from buquet.clock import Clock
 from buquet.concurrency.shield import shielded
-from buquet.errors import StoreError, StoreUnavailable, StoreUnclear, StoreUnsuitable
+from buquet.errors import StoreError, StoreUnavailable, StoreUnclear, StoreUnsuitable, SubmitUnclear
 
 COMMIT_TIME_LIMIT = 300.0
 """Seconds after which a writer abandons a commit. Pollers rely on it (docs/protocol.md)."""
@@ -232,3 +232,24 @@ class _Wrapper:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__store, name)
+
+
+class BusyStoreUnclear(StoreUnclear):
+    """A write is unclear only because the store responded that it is too busy."""
+
+
+class BusySubmitUnclear(SubmitUnclear, StoreUnavailable):
+    """A submit is unclear only because the store responded that it is too busy.
+
+    A 503 does not promise that nothing was written. But programs catch `StoreUnavailable` around a
+    submit to handle a busy store, so this error is both.
+    """
+
+
+def unclear_submit(task_ids: Iterable[str], error: StoreUnclear) -> SubmitUnclear:
+    """Make the error of a submit whose write is unclear."""
+    if not isinstance(error, BusyStoreUnclear):
+        return SubmitUnclear(task_ids, str(error))
+    busy = BusySubmitUnclear(task_ids, str(error))
+    busy.code = error.code
+    return busy

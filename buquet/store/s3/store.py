@@ -21,9 +21,18 @@ from buquet.errors import (
     StoreUnsuitable,
     in_seconds,
 )
-from buquet.store.base import PAGE, Change, Conflict, Listed, Store, Stored, commit_in_steps
+from buquet.store.base import (
+    PAGE,
+    BusyStoreUnclear,
+    Change,
+    Conflict,
+    Listed,
+    Store,
+    Stored,
+    commit_in_steps,
+)
 from buquet.store.patience import Patience, is_in_operation
-from buquet.store.s3.client import ClientSettings, S3Client
+from buquet.store.s3.client import ClientSettings, S3Client, Stalls
 from buquet.store.s3.errors import (
     BOTO_RETRIES,
     OF_CREDENTIALS,
@@ -33,9 +42,7 @@ from buquet.store.s3.errors import (
     judge,
     retry_after,
 )
-from buquet.store.s3.stalls import Stalls
 from buquet.store.s3.wire import Wire, content_md5
-from buquet.store.unclear import BusyStoreUnclear
 
 logger = logging.getLogger(__name__)
 
