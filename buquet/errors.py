@@ -100,7 +100,7 @@ class PayloadTooLarge(InvalidPayload):
     """Raised when an input or output is larger than a task may carry."""
 
     size: int
-    """Its size as JSON in bytes. Counting stops at the limit, so it may be larger."""
+    """The payload's size as JSON in bytes. Counting stops at the limit, so it may be larger."""
     limit: int
     """The largest size allowed, in bytes."""
     reason: str = field(init=False)
@@ -217,7 +217,7 @@ class TaskExpired(TaskNotCompleted):
     """Raised by `Task.result` when no attempt could start before the deadline."""
 
     expired_at: datetime | None
-    """When it was marked expired."""
+    """When the task was marked expired."""
     last_error: str | None = None
     """The error of the last attempt; None if there was none."""
 
@@ -226,7 +226,7 @@ class TaskExpired(TaskNotCompleted):
 
     @property
     def reason(self) -> str:
-        """Why it expired, as a sentence."""
+        """Why the task expired, as a sentence."""
         if self.cause:
             return f"{self.cause}."
         if self.last_error is None:
@@ -295,7 +295,7 @@ class UniqueConflict(BuquetError):
     task_type: str
     """The type of that task."""
     status: str | None = None
-    """Its status, if only the input differs."""
+    """The status of that task, if only the input differs."""
     has_other_dependencies: bool = False
 
     def __str__(self) -> str:

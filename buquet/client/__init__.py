@@ -1,1 +1,1 @@
-"""What producers and operators use: submit tasks, find them, wait for them, change them."""
+"""The API of producers and operators: submit, find, wait for and change tasks."""

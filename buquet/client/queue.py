@@ -68,7 +68,7 @@ class Queue:
     """A task queue in a store. Threads can share it, and it can be used after a fork.
 
     Args:
-        store: where the tasks are.
+        store: the store that holds the tasks.
         by: the author of changes, recorded in histories; the default is the user and host.
         coalesce: whether tasks that threads submit at the same time share writes.
         doorbell: whether submits ring the doorbell, and workers read it. See `connect`.
@@ -106,7 +106,7 @@ class Queue:
         self.schedules = Schedules(self.ledger, self.intake, self.hooks)
         """Recurring tasks."""
         self.opener: partial[Queue] | None = None
-        """The call of `connect` that made it, for a child process to repeat."""
+        """The call of `connect` that made the queue, for a child process to repeat."""
         self._coalescer = Coalescer(self.ledger)
         self._batching: set[object] = {self} if coalesce else set()
         """A token for each reason to coalesce submits: the option, and open `batching` blocks."""
@@ -248,7 +248,7 @@ class Queue:
         """Read a task.
 
         Raises:
-            TaskNotFound: if there is none with this id.
+            TaskNotFound: if no task has this id.
         """
         return self.ledger.fill(self._read(task_id))
 
@@ -257,7 +257,7 @@ class Queue:
         """Read the history of a task: its first change and the last fifty.
 
         Raises:
-            TaskNotFound: if there is none with this id.
+            TaskNotFound: if no task has this id.
         """
         return self._read(task_id).history
 
@@ -268,7 +268,7 @@ class Queue:
         It is None if the task is not running, or if its handler has not reported any.
 
         Raises:
-            TaskNotFound: if there is none with this id.
+            TaskNotFound: if no task has this id.
         """
         return self.ledger.workers.progress(self._read(task_id))
 
@@ -339,7 +339,7 @@ class Queue:
             timeout: how long to wait, in seconds or as a timedelta; None for ever.
 
         Raises:
-            TaskNotFound: if there is none with this id.
+            TaskNotFound: if no task has this id.
             WaitTimeout: if the time is up; it says which tasks have not ended.
         """
         found = waiting.wait_for(self.ledger, tuple(keys.each_id(task_ids)), timeout)
@@ -352,12 +352,12 @@ class Queue:
         ignore it. Cancelling twice changes nothing.
 
         Args:
-            task_id: the task.
-            reason: why, for its history.
+            task_id: the id of the task.
+            reason: the reason, for its history.
             by: who cancels it, for its history.
 
         Raises:
-            TaskNotFound: if there is none with this id.
+            TaskNotFound: if no task has this id.
             CannotCancel: if it has ended in another way.
         """
         return self._change(task_id, "cancel", by, reason=reason)
@@ -376,8 +376,8 @@ class Queue:
         Tasks that have ended are left alone.
 
         Args:
-            task_ids: which; or name them by filters.
-            reason: why, for their histories.
+            task_ids: the ids of the tasks; or select them by filters.
+            reason: the reason, for their histories.
             dry_run: change nothing, and report what would happen.
             by: who cancels them, for their histories.
             **filters: see `Filters`. They match only unfinished tasks.
@@ -399,13 +399,13 @@ class Queue:
         missed.
 
         Args:
-            task_type: which type.
+            task_type: the type of the tasks.
             dry_run: change nothing, and report what would happen.
-            reason: why, for their histories.
+            reason: the reason, for their histories.
             by: who cancels them, for their histories.
 
         Raises:
-            InvalidOptions: if it is no task type.
+            InvalidOptions: if the task type is not valid.
             StoreError: if the store can't be reached; some may have been cancelled by then.
         """
         with self.hooks.called_after():
@@ -417,7 +417,7 @@ class Queue:
         """Expire a pending task now, whatever its deadline.
 
         Raises:
-            TaskNotFound: if there is none with this id.
+            TaskNotFound: if no task has this id.
             CannotExpire: if it is not pending.
         """
         return self._change(task_id, "expire", by)
@@ -426,7 +426,7 @@ class Queue:
         """Make a task that is scheduled or waits for a retry due now. Its deadline stays.
 
         Raises:
-            TaskNotFound: if there is none with this id.
+            TaskNotFound: if no task has this id.
             CannotRunNow: if it is not pending.
         """
         return self._change(task_id, "run_now", by)
@@ -442,14 +442,14 @@ class Queue:
         """Make a failed or cancelled task pending again. It keeps its id; its counters start at 0.
 
         Args:
-            task_id: the task.
+            task_id: the id of the task.
             dependents: also replay the tasks that were cancelled because of it. One that can't be
                 is logged; `replay_many` reports it.
             by: who replays it, for its history.
             **deadline: a new deadline: `ttl`, `ttl_seconds` or `expires_at`.
 
         Raises:
-            TaskNotFound: if there is none with this id.
+            TaskNotFound: if no task has this id.
             CannotReplay: if it has not failed or been cancelled, or if its deadline has passed and
                 no new one is given.
             InvalidOptions: if the new deadline is not valid.
@@ -476,7 +476,7 @@ class Queue:
         """Replay many tasks, with one write per batch.
 
         Args:
-            task_ids: which; or name them by filters, such as `status="failed"`.
+            task_ids: the ids of the tasks; or select them by filters, such as `status="failed"`.
             dry_run: change nothing, and report what would happen.
             by: who replays them, for their histories.
             dependents: also replay the tasks that were cancelled because of them.
@@ -504,7 +504,7 @@ class Queue:
         The deadline, schedule and key are not copied: pass new ones.
 
         Raises:
-            TaskNotFound: if there is none with this id.
+            TaskNotFound: if no task has this id.
             CannotResubmit: if it has not ended.
             BuquetError: as `submit` does.
         """
@@ -527,7 +527,7 @@ class Queue:
         interrupted, repeat it: it continues where it stopped.
 
         Args:
-            task_ids: which; or name them by filters, such as `status="expired"`.
+            task_ids: the ids of the tasks; or select them by filters, such as `status="expired"`.
             batch_size: how many tasks share a write at most.
             archive: whether to archive tasks selected by their ids, too.
             by: who archives them, for their histories.
@@ -564,7 +564,7 @@ class Queue:
         """Set aside a task that has ended: it leaves the lists of failed and expired tasks.
 
         Raises:
-            TaskNotFound: if there is none with this id.
+            TaskNotFound: if no task has this id.
             CannotArchive: if it has not ended.
         """
         return self._change(task_id, "archive", by)
@@ -580,7 +580,7 @@ class Queue:
         """Archive many tasks, with one write per batch.
 
         Args:
-            task_ids: which; or name them by filters, such as `status="cancelled"`.
+            task_ids: the ids of the tasks; or select them by filters, such as `status="cancelled"`.
             dry_run: change nothing, and report what would happen.
             by: who archives them, for their histories.
             **filters: see `Filters`. Unless a status is given, failed, cancelled and expired tasks
@@ -608,7 +608,7 @@ class Queue:
 
         Args:
             action: `run_now`, `cancel`, `expire`, `replay`, `resubmit` or `archive`.
-            task_ids: which.
+            task_ids: the ids of the tasks.
             dry_run: change nothing, and report what would happen.
             by: who changes them, for their histories.
             **options: `reason` to cancel, a new deadline and `dependents` to replay, and

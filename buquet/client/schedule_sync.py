@@ -85,7 +85,7 @@ def _save_all(queue: Queue, schedules: Sequence[Periodic], *, is_code: bool) -> 
 
 
 def _record(queue: Queue, owners: Sequence[Owner], saved: Sequence[Schedule]) -> list[str]:
-    """Record what owners declare now, and return the names of their orphans."""
+    """Record the owners' current schedules, and return the names of their orphans."""
     if not owners or not (saved or queue.ledger.control.read().has_schedules):
         return []
     records, known = _records(queue), {keys.schedule_key(each.name) for each in saved}

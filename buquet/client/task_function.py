@@ -27,7 +27,7 @@ class _HasQueue(Protocol):
 
 
 def no_attribute(function: object, name: str, verb: str) -> AttributeError:
-    """Return the error for a missing attribute, with our spelling for those of other queues."""
+    """Return the error for a missing attribute, with advice for the verbs of other queues."""
     is_verb = name in ("delay", "apply_async", "send", "schedule", "enqueue", "submit")
     advice = f". Write .{verb}(…), or .using(…).{verb}(…) with options." if is_verb else ""
     text = f"{type(function).__name__!r} object has no attribute {name!r}{advice}"
@@ -55,7 +55,7 @@ class TaskFunction(Generic[P, R]):
             raise no_attribute(self, name, "submit")
 
     def __reduce__(self) -> str:
-        """Pickle it by its name, like the plain function: a handler may use a pool of processes."""
+        """Pickle the task by name, like a plain function: a handler may use a process pool."""
         return self.handler.name
 
     @property

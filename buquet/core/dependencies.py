@@ -13,7 +13,7 @@ MOST = 100_000
 """How many dependencies a task may have."""
 
 RECHECK_EVERY = timedelta(minutes=3)
-"""How often a waiting task is checked, in case whoever should have woken it has died."""
+"""How often a waiting task is checked, in case the process that should wake it has died."""
 
 MARK_HOLDS_FOR = timedelta(hours=1)
 """How long a mark keeps its tasks for a dependent that is not stored yet, or not yet replayed."""

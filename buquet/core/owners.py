@@ -1,4 +1,4 @@
-"""Which app declares which schedules, and which of them it has dropped (orphans)."""
+"""The apps that declare schedules, and the schedules that they have dropped (orphans)."""
 
 from __future__ import annotations
 
@@ -55,12 +55,10 @@ class Owners:
     def with_deploy(
         self, new: Owner, others: Sequence[Schedule], served: Collection[str]
     ) -> tuple[Owners, Owner]:
-        """Record what an app declares now. Return all owners, and the app with its orphans.
+        """Record an app's current schedules. Return all owners, and the app with its orphans.
 
-        Args:
-            new: the app. It takes over its schedules from whoever declared them before.
-            others: the stored schedules that this deploy does not declare.
-            served: the task types of live workers.
+        The app takes its schedules over from any earlier owner. `others` are the stored schedules
+        that it does not declare, and `served` the task types of live workers.
         """
         mine = [each for each in self.owners if new.succeeds(each, served)]
         before, owned = _schedules(mine), _schedules(self.owners)
@@ -79,7 +77,7 @@ class Owners:
 
 
 def fingerprint(schedule: Schedule) -> str:
-    """Return a digest of what a schedule runs, when, and whether code declared it."""
+    """Return a digest of a schedule's task, its timing, and whether code declared it."""
     parts = [schedule.is_declared, schedule.task_type, schedule.input, schedule.rhythm]
     return keys.named_batch_id(payload.canonical(parts))
 

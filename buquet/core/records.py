@@ -31,7 +31,7 @@ class Progress:
     """From 0 to 1."""
     text: str
     at: datetime = field(validator=aware)
-    """When it was reported."""
+    """When the progress was reported."""
     data: Any = field(default=None, kw_only=True)
     """JSON for programs, as the text is for people."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
@@ -63,7 +63,7 @@ class WorkerRecord:
     lease_expires_at: datetime = field(validator=aware)
     """When its claims end without another heartbeat."""
     running: tuple[str, ...] = ()
-    """The ids of the tasks that it has claimed."""
+    """The ids of the tasks that the worker has claimed."""
     names: Mapping[str, str] = field(factory=dict, repr=False)
     """The names of its running tasks, by task id. Workers of 0.2 and earlier report none."""
     progress: Mapping[str, Progress] = field(factory=dict)
@@ -75,7 +75,7 @@ class WorkerRecord:
     recent: Mapping[str, Any] = field(factory=dict, repr=False)
     """The batches of the last tasks that it ended, each with the time in epoch seconds."""
     version: str = "0.1.0"
-    """The version of buquet that it runs. 0.1.0 did not report it."""
+    """The worker's version of buquet. 0.1.0 did not report it."""
     limits: tuple[str, ...] = field(default=(), repr=False)
     """The keys of the shared limits whose slots this heartbeat renews."""
     held_back: tuple[str, ...] = field(default=(), repr=False)
@@ -88,7 +88,7 @@ class WorkerRecord:
 
     @property
     def takes_turns(self) -> bool:
-        """Whether it polls in turn with others, and reads format 3."""
+        """Whether the worker polls in turn with others, and reads format 3."""
         return self.version != "0.1.0"
 
     def is_lapsed_at(self, now: datetime) -> bool:
@@ -116,7 +116,7 @@ class Control:
     paused: Mapping[str, Pause] = field(factory=dict)
     """The task types that are paused; `*` stands for all, and `queue mail` for a named queue."""
     has_schedules: bool = False
-    """Whether there may be schedules. If not, nobody needs to look for them."""
+    """Whether there may be schedules. If not, sweepers skip the listing."""
     plan_ahead_seconds: float = 0.0
     """How far a sweeper with a long interval plans. A new schedule must last until it sweeps."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)

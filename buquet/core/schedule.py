@@ -39,7 +39,7 @@ _NAME = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 
 
 class CatchUp(StrEnum):
-    """Which missed runs to make up for after nobody has planned for a while."""
+    """Which missed runs to make up for after a time without a sweeper."""
 
     LATEST = "latest"
     """Only the latest."""
@@ -101,7 +101,7 @@ class Schedule:
 
     is_enabled: bool = True
     is_declared: bool = False
-    """Whether it is declared in the code of a worker, which updates it when it starts."""
+    """Whether the schedule is declared in code, so that a starting worker updates it."""
     changed_at: datetime
     """When the schedule last changed. Runs that were planned for after that are withdrawn."""
     planned_until: datetime
@@ -156,7 +156,7 @@ class Schedule:
 
     @property
     def rhythm(self) -> str:
-        """When it runs, in words: its interval, or its cron line and time zone."""
+        """The timing in words: the interval, or the cron line and time zone."""
         if self.every_seconds is not None:
             return f"every {format_duration(timedelta(seconds=self.every_seconds))}"
         return f"{self.cron}{'' if self.timezone == 'UTC' else f' {self.timezone}'}"

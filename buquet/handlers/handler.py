@@ -50,7 +50,7 @@ class HandlerOptions(SubmitOptions, total=False):
     aliases: Sequence[str]
     """Former names of the task type. Tasks that are stored under these run too."""
     queue_name: str | None
-    """Selects it for `buquet worker --queue-name`; `default` unless given. It is not stored."""
+    """The name for `buquet worker --queue-name`; `default` unless given. It is not stored."""
     concurrency: int | None
     """How many tasks of the type a process runs at a time."""
     rate: str | None

@@ -77,11 +77,11 @@ class WholeInput:
             )
 
     def losses(self, input: Any, path: str) -> list[str]:  # noqa: ARG002 -- for subclasses
-        """Describe the classes that annotations name, and that storing an input would lose."""
+        """Describe the annotated classes that storing an input would lose."""
         return []
 
     def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:
-        """Return a result that is not plain JSON as JSON and its note, and add to the losses.
+        """Convert a typed result to JSON and a note of its defaults. Add lost parts to `losses`.
 
         Raises:
             InvalidPayload: naming a value that can't be stored.

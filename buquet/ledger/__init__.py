@@ -1,1 +1,1 @@
-"""Where tasks meet the store: batches, the records of workers, and locks."""
+"""Joins tasks and the store: reads and writes batches, workers' records and locks."""

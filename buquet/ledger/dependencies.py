@@ -33,7 +33,7 @@ class Dependencies:
         return loaded.batch if loaded else None
 
     def needs(self, task: Task) -> str:
-        """Return the dependencies of a task, as `id_runs` writes them."""
+        """Return a task's dependencies, packed by `id_runs`."""
         if "needs" not in unread(task):
             return task.needs or ""
         digest = task.apart["needs"]

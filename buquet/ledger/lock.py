@@ -27,7 +27,7 @@ class Lock:
         self._is_mine = False
 
     def try_acquire(self, span: timedelta) -> bool:
-        """Acquire the lock for a span of time, unless somebody else holds it.
+        """Acquire the lock for a span of time, unless another process holds it.
 
         Acquiring it again while more than half of the span is left costs no request.
         """

@@ -65,7 +65,7 @@ class Change:
 
     @property
     def if_absent(self) -> bool:
-        """Whether it creates an object that must not exist yet."""
+        """Whether the change creates an object that must not exist yet."""
         return self.is_conditional and self.if_match is None
 
 
@@ -92,7 +92,7 @@ class Store(Protocol):
         """Read an object; None if there is none, or if its etag is `unless`."""
 
     def get_many(self, keys: Sequence[str]) -> dict[str, Stored]:
-        """Read up to a few hundred objects by key, leaving out those that do not exist."""
+        """Read up to a few hundred objects by key. Missing objects are left out."""
         return {key: stored for key in keys if (stored := self.get(key))}
 
     def put(

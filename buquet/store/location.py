@@ -78,7 +78,7 @@ def open_store(
         url: `s3://bucket/prefix`, `sqlite:///relative.db`, `sqlite:////absolute.db` or `memory:`.
         bucket: the name of an S3 bucket, instead of a URL.
         prefix: what all keys in the bucket begin with.
-        path: of a SQLite file, instead of a URL.
+        path: the path of a SQLite file, instead of a URL.
         give_up_after: how many seconds an operation, such as a submit, waits for a store that does
             not answer, or a locked file. Then it raises `StoreUnavailable`.
         clock: the local clock.

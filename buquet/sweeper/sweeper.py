@@ -89,7 +89,7 @@ class Sweeper:
     Sweeps may overlap with each other and with workers: each change takes effect once.
 
     Args:
-        queue: the queue.
+        queue: the queue to sweep.
         threads: how many batches are visited at a time.
         prune_after: how long after their end to delete tasks; None keeps them.
 

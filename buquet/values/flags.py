@@ -17,7 +17,7 @@ _OBJECTS = (Form.RECORD, Form.MODEL, Form.MAPPING, Form.TYPED_DICT)
 
 
 def flags_of(instance: Any, hint: Any) -> dict[str, int]:
-    """Return the flags of a record's or model's fields by name. `hint` is that of the whole value.
+    """Return the flags of an instance's fields by name. `hint` annotates the outermost value.
 
     Only a model knows what was passed. In a record, a value that equals its default counts as left.
     """

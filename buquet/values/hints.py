@@ -1,4 +1,4 @@
-"""Reads annotations: which of them ask for a conversion, and of what kind."""
+"""Classifies annotations by the conversion that they need."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ class Action:
     runs_again: bool = False
     """Whether ended tasks run again, so that their dependencies must be changed first."""
     makes_copies: bool = False
-    """Whether it submits new tasks. Then its transition only checks the old ones."""
+    """Whether the action submits new tasks. Then its transition only checks the originals."""
 
     @property
     def has_deadline(self) -> bool:

@@ -92,7 +92,7 @@ def resubmit_many(
 def _archive_copied(
     ledger: Ledger, originals: Sequence[Task], copies: Sequence[Task], by: str | None
 ) -> Mapping[str, BuquetError]:
-    """Archive originals. If somebody else has just resubmitted one, withdraw our copy.
+    """Archive originals. If another process has just resubmitted a task, withdraw our copy.
 
     Returns:
         Why originals were not archived, by id: `CannotResubmit` if the copy was withdrawn.
@@ -122,7 +122,7 @@ def _archive_copied(
 
 
 def _withdraw(copy: Task, facts: Facts) -> Task:
-    """Cancel a task that has not started, and archive it: nobody must resubmit it.
+    """Cancel a copy that has not started, and archive it so that it is not resubmitted.
 
     Raises:
         CannotCancel: if it has started, or if its key leads to a task of somebody else.

@@ -52,7 +52,8 @@ class Tally:
     """The name of one due or running task of each shared limit, by its key."""
 
     def add(self, found: Backlog, name: str, limit: str) -> None:
-        """Add unfinished tasks that have one name, and one limit or none."""
+        """Add a backlog under its task name, and under its shared limit's key unless that is
+        empty."""
         self.of(found.task_type, name).unfinished.merge(found)
         if limit and (found.ready or found.running) and self._is_wanted(found.task_type):
             self.ready_by_limit[limit] += found.ready
@@ -119,7 +120,7 @@ class Late:
 
 
 def may_be_late(entry: Entry, now: datetime) -> bool:
-    """Return whether a deadline in a batch may have passed. Its key rounds the first one up."""
+    """Return whether a batch may have a late task. Its key rounds the deadline up to a second."""
     return entry.has_expired_at(now + timedelta(seconds=1))
 
 

@@ -225,7 +225,7 @@ def _first_entries(
 
 
 def _mixed_batches(store: SqlStore, entry_keys: list[str]) -> dict[str, bool]:
-    """Return the first entries whose tasks may differ, and whether each is a plain batch."""
+    """Return the first entries whose tasks may differ in their times, and whether each is plain."""
     if not entry_keys:
         return {}
     rows = store.select(

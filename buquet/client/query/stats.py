@@ -69,7 +69,7 @@ class Stats:
     """Whether there were too many batches to read, so that only the index was counted. In a batch
     that is being worked on, tasks that have just started or ended may still count as ready."""
     by_name: tuple[Counts, ...] = ()
-    """The same counts for each `Task.name`, which tells the functions of a Django queue apart."""
+    """The counts for each `Task.name`, which tells the functions of a Django queue apart."""
     unserved: tuple[str, ...] = ()
     """The types of pending tasks for which no live worker has a handler."""
     limits: tuple[LimitUse, ...] = ()

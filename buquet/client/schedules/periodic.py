@@ -31,9 +31,9 @@ class PeriodicOptions(TypedDict, total=False):
     timezone: str | tzinfo
     """The time zone of the cron line, such as `Europe/Berlin`; UTC by default."""
     starts_at: datetime | None
-    """The first time at which it may run; now by default."""
+    """No run is due before this time; now by default."""
     ends_at: datetime | None
-    """It runs only before this time."""
+    """No run is due at or after this time."""
     catch_up: CatchUp | str
     """Which missed runs to make up for: see `CatchUp`."""
     ttl: Duration | str | None
@@ -50,7 +50,7 @@ class ScheduleOptions(PeriodicOptions, total=False):
     """The options of `save`."""
 
     cron: str | None
-    """When it runs: a cron line such as `0 3 * * *`, or a shorthand such as `@daily`."""
+    """A cron line such as `0 3 * * *`, or a shorthand such as `@daily`."""
 
 
 @frozen

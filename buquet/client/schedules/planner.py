@@ -148,7 +148,7 @@ class Planner:
         return [schedule.batch_id(due) for due in (*schedule.to_plan(now, now), *coming, *far)]
 
     def _store(self, schedule: Schedule, due: datetime, read_at: datetime) -> bool:
-        """Store one run, unless somebody else has. Return whether it was new."""
+        """Store one run, unless another planner has. Return whether it was new."""
         facts = self._ledger.facts(f"schedule {schedule.name}")
         if facts.now - read_at > PRUNED_AFTER / 2:  # it may have been stored, run and pruned since
             raise _suspension_error(schedule)

@@ -45,13 +45,7 @@ TRIES = 10
 
 
 class Schedules:
-    """The schedules of a queue: `queue.schedules`.
-
-    Args:
-        ledger: where they and their tasks are.
-        intake: checks their inputs.
-        hooks: are called for tasks that expire on the way.
-    """
+    """The schedules of a queue: `queue.schedules`."""
 
     def __init__(self, ledger: Ledger, intake: Intake, hooks: HookRunner) -> None:
         self._ledger = ledger
@@ -59,7 +53,7 @@ class Schedules:
         self._intake = intake
         self._planner = Planner(ledger, self._records, hooks)
 
-    # --- what there is
+    # --- read
 
     def __iter__(self) -> Iterator[Schedule]:
         """Read all schedules, by name."""
@@ -69,7 +63,7 @@ class Schedules:
         """Read a schedule.
 
         Raises:
-            ScheduleNotFound: if there is none of this name.
+            ScheduleNotFound: if no schedule has this name.
         """
         saved = self._records.read(name)
         return _require_schedule(saved.schedule if saved else None, name)
@@ -131,7 +125,7 @@ class Schedules:
         """Enable a schedule again, from now on.
 
         Raises:
-            ScheduleNotFound: if there is none of this name.
+            ScheduleNotFound: if no schedule has this name.
         """
         return self._change(
             name, lambda old, _: evolve(_require_schedule(old, name), is_enabled=True)
@@ -141,7 +135,7 @@ class Schedules:
         """Disable a schedule. Runs that are planned for later are cancelled.
 
         Raises:
-            ScheduleNotFound: if there is none of this name.
+            ScheduleNotFound: if no schedule has this name.
         """
         return self._change(
             name, lambda old, _: evolve(_require_schedule(old, name), is_enabled=False)
@@ -151,7 +145,7 @@ class Schedules:
         """Delete a schedule. Runs that are planned for later are cancelled.
 
         Raises:
-            ScheduleNotFound: if there is none of this name.
+            ScheduleNotFound: if no schedule has this name.
         """
         try:
             self.disable(name)
@@ -167,7 +161,7 @@ class Schedules:
         """Submit a task of a schedule now, whenever the next run is due.
 
         Raises:
-            ScheduleNotFound: if there is none of this name.
+            ScheduleNotFound: if no schedule has this name.
         """
         schedule = self.get(name)
         deadline = schedule.deadline(self._ledger.now())

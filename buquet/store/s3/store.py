@@ -75,7 +75,7 @@ class S3Store(Store, Forkable):
     listing; `flush` does it at once.
 
     Args:
-        bucket: its name.
+        bucket: the name of the bucket.
         prefix: what all keys begin with, for several queues in one bucket.
         client: a ready boto3 client, used for everything. After a fork the child must not use it.
         session: a boto3 session to make the client with.

@@ -60,7 +60,7 @@ def _code(error: BaseException | None) -> int:
 
 
 def is_busy(error: BaseException | None) -> bool:
-    """Return whether somebody else holds the lock."""
+    """Return whether an error means that another connection holds the lock."""
     return _code(error) in _BUSY
 
 
