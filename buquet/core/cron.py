@@ -66,7 +66,7 @@ def normalized(line: Any, timezone: Any) -> tuple[Any, Any]:
             raise InvalidOptions(f"Got two time zones, {found[1]!r} and {timezone!r}. Remove one.")
         timezone, line = _zone_name(found[1]), found[2]
     given = line.split()
-    plain = list(map(_plain, _FIELDS, given)) if len(given) == len(_FIELDS) else given
+    plain = list(map(_standard_field, _FIELDS, given)) if len(given) == len(_FIELDS) else given
     return (line if plain == given else " ".join(plain)), timezone
 
 
@@ -75,15 +75,15 @@ def _zone_name(given: Any) -> Any:
     return "UTC" if name in ("utc", "Z") else name
 
 
-def _plain(field: _Field, text: str) -> str:
+def _standard_field(field: _Field, text: str) -> str:
     if text == "?" and field.name.startswith("day"):
         return "*"
     for word in field.words.split():
         text = re.sub(rf"\b({word[:3]}){word[3:]}\b", r"\1", text, flags=re.IGNORECASE)
-    return ",".join(map(partial(_unwrapped, field), text.split(",")))
+    return ",".join(map(partial(_expand_wrapping_range, field), text.split(",")))
 
 
-def _unwrapped(field: _Field, term: str) -> str:
+def _expand_wrapping_range(field: _Field, term: str) -> str:
     """List the values of a range that wraps around, such as 23-6."""
     if found := re.fullmatch(r"(\w+)-(\w+)(?:/([1-9]\d?))?", term):
         first, last = field.number(found[1]), field.number(found[2])

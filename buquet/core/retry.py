@@ -18,7 +18,7 @@ LONGEST_WAIT = 366 * 86400
 """No retry policy waits longer, in seconds."""
 
 
-def _checker(is_allowed: Callable[[float], bool], allowed: str) -> Any:
+def _number_validator(is_allowed: Callable[[float], bool], allowed: str) -> Any:
     """Make the validator of a field that takes only some numbers."""
 
     def check(_: object, attribute: Attribute[float], value: Any) -> None:
@@ -35,9 +35,11 @@ def _seconds(span: float | timedelta) -> float:
     return cast(float, in_seconds(span))
 
 
-_is_wait = _checker(lambda seconds: 0 < seconds <= LONGEST_WAIT, "above 0 and at most a year")
-_is_factor = _checker(lambda factor: 1 <= factor <= sys.float_info.max, "of at least 1")
-_is_fraction = _checker(lambda part: 0 <= part <= 1, "from 0 to 1")
+_is_wait = _number_validator(
+    lambda seconds: 0 < seconds <= LONGEST_WAIT, "above 0 and at most a year"
+)
+_is_factor = _number_validator(lambda factor: 1 <= factor <= sys.float_info.max, "of at least 1")
+_is_fraction = _number_validator(lambda part: 0 <= part <= 1, "from 0 to 1")
 
 
 @frozen

@@ -21,7 +21,7 @@ def is_due(task: Task, now: datetime) -> bool:
 
 def waited(task: Task, now: datetime) -> timedelta | None:
     """Return how long a task waited from due until its start, end or now; None if never due."""
-    span = (_start(task) or task.ended_at or now) - max(task.available_at, task.created_at)
+    span = (_last_start(task) or task.ended_at or now) - max(task.available_at, task.created_at)
     if span >= timedelta(0):
         return span
     # By a clock that is ahead, it came due before this one's now, or before its end.
@@ -30,11 +30,11 @@ def waited(task: Task, now: datetime) -> timedelta | None:
 
 def ran(task: Task, now: datetime) -> timedelta | None:
     """Return how long a task ran until its end or now; None if it has not started."""
-    start = _start(task)
+    start = _last_start(task)
     return max((task.ended_at or now) - start, timedelta(0)) if start else None
 
 
-def _start(task: Task) -> datetime | None:
+def _last_start(task: Task) -> datetime | None:
     """Return when a task started, unless it was postponed after that."""
     if task.status is TaskStatus.PENDING or task.started_at is None:
         return None

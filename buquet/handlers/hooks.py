@@ -100,7 +100,7 @@ def hooks_of(owner: HookDecorators) -> TaskHooks:
 def register(hook: Function, hooks: list[Hook], *takes: str) -> Function:
     """Add a hook to a list. Raise `ConfigurationError` unless it accepts the arguments `takes`."""
     require_plain(hook)
-    if not _takes(hook, takes):
+    if not _accepts_arguments(hook, takes):
         raise ConfigurationError(
             f"{name_of(hook)} can't be used for this hook: it must take ({', '.join(takes)})."
         )
@@ -118,7 +118,7 @@ def register_middleware(surround: Function, middleware: list[Any]) -> Function:
     return surround
 
 
-def _takes(hook: Hook, arguments: Iterable[str]) -> bool:
+def _accepts_arguments(hook: Hook, arguments: Iterable[str]) -> bool:
     try:
         signature_of(hook).bind(*arguments)
     except TypeError:

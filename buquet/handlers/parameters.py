@@ -163,9 +163,11 @@ class Parameters(WholeInput):
         given, defaults = {} if input is None else input, self.stored_defaults
         if not isinstance(given, dict):
             return [input]
-        shortest = as_stored = _without(given, defaults)
+        shortest = as_stored = _without_defaults(given, defaults)
         if self.are_typed:
-            shortest = _without(self.types.normalized(given), self.types.normalized(defaults))
+            shortest = _without_defaults(
+                self.types.normalized(given), self.types.normalized(defaults)
+            )
         return [shortest, input, defaults | given, as_stored, *([] if shortest else [None])]
 
     def stored(self, input: Any, path: str, schema: Any) -> Any:
@@ -255,8 +257,8 @@ class Parameters(WholeInput):
         except Unknown as error:
             raise HandlerOutdated(str(error)) from None
         except Misfit as error:
-            if unknown := self._unknown(given):
-                raise self._outdated(unknown[0]) from None
+            if unknown := self._unknown_names(given):
+                raise self._outdated_error(unknown[0]) from None
             raise PermanentError(str(error)) from error.__cause__
 
     def call(self, input: Any, context: Any) -> Any:
@@ -267,23 +269,23 @@ class Parameters(WholeInput):
             return self._function(**arguments, **({CONTEXT: context} if is_wanted else {}))
         except TypeError as error:
             # The signature alone does not tell, since a decorator may take arguments of its own.
-            for name in self._unknown(arguments):
+            for name in self._unknown_names(arguments):
                 if f"unexpected keyword argument '{name}'" in str(error):
-                    raise self._outdated(name) from None
+                    raise self._outdated_error(name) from None
             if error.__traceback__ and error.__traceback__.tb_next:  # the function's own
                 raise
             raise InvalidPayload(
                 "input", f"does not match the function's parameters: {error}"
             ) from None
 
-    def _unknown(self, arguments: Mapping[str, Any]) -> list[str]:
+    def _unknown_names(self, arguments: Mapping[str, Any]) -> list[str]:
         return [] if self._variadic else sorted(arguments.keys() - self._signature.parameters)
 
-    def _outdated(self, name: str) -> HandlerOutdated:
+    def _outdated_error(self, name: str) -> HandlerOutdated:
         return HandlerOutdated(f"input.{name} is not a parameter of {self._name}().")
 
 
-def _without(arguments: dict[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
+def _without_defaults(arguments: dict[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
     return {
         key: each
         for key, each in arguments.items()

@@ -51,7 +51,7 @@ def decode(value: Any, hint: Any, path: str = "") -> Any:
     except Misfit as error:
         raise error.under(path) from error.__cause__
     except Exception as error:  # a class may raise anything for a value that it refuses
-        raise _refused(error, hint).under(path) from error
+        raise _refusal_error(error, hint).under(path) from error
 
 
 @lru_cache(maxsize=1024)
@@ -60,7 +60,7 @@ def _reader(hint: Any) -> tuple[Hook | None, Any]:
     return None if hints.is_plain(hint) else _READERS[hints.form_of(hint)], hint
 
 
-def _refused(error: BaseException, hint: Any) -> Misfit:
+def _refusal_error(error: BaseException, hint: Any) -> Misfit:
     return Misfit("", f"is not a valid {name_of(hint)}: {str(error).rstrip('.')}")
 
 
@@ -176,10 +176,10 @@ def _record(value: Any, hint: Any) -> Any:
             errors.append(error)
     if errors:
         raise foremost(errors)
-    return _constructed(kind, found)
+    return _construct_record(kind, found)
 
 
-def _constructed(kind: Any, found: list[tuple[Any, Any]]) -> Any:
+def _construct_record(kind: Any, found: list[tuple[Any, Any]]) -> Any:
     record = kind(**{getattr(it, "alias", it.name): item for it, item in found if it.init})
     for field, item in found:
         if not field.init:

@@ -28,7 +28,7 @@ def flags_of(instance: Any, hint: Any) -> dict[str, int]:
             continue
         value = getattr(instance, name, dataclasses.MISSING)
         if _is_default(value, default):
-            is_implied = (kind, name) not in _distinguishing(hint)
+            is_implied = (kind, name) not in _discriminating_fields(hint)
             flags[name] = OPTIONAL | (IMPLIED if is_implied else 0) | (UNSET if is_model else 0)
         elif is_model:  # from a factory, such as an id, or changed in place
             flags[name] = UNSET | (OPTIONAL if isinstance(value, Hashable) else 0)
@@ -65,7 +65,7 @@ def _default(field: Any) -> Any:
 
 
 @lru_cache(maxsize=1024)
-def _distinguishing(hint: Any) -> set[tuple[Any, str]]:
+def _discriminating_fields(hint: Any) -> set[tuple[Any, str]]:
     """Return the fields that tell the classes in a union apart: their tags, or else all of them."""
     found = set()
     for union in hints.reachable(hint):

@@ -77,7 +77,7 @@ def bare(hint: Any) -> Any:
         return bare(hint.__supertype__)
     if type(class_of(hint)).__name__ == "TypeAliasType":  # of typing, or typing_extensions
         try:
-            return bare(_filled(class_of(hint).__value__, hint))
+            return bare(_substitute_type_variables(class_of(hint).__value__, hint))
         except NameError:
             return Any
     return hint if isinstance(hint, abc.Hashable) else Any
@@ -165,7 +165,7 @@ def field_hints(hint: Any) -> dict[str, Any]:
                 variables = getattr(found[name], "__parameters__", ())
                 if name not in own and (variables or isinstance(found[name], TypeVar)):
                     found[name] = each
-    return {name: _filled(each, hint) for name, each in found.items()}
+    return {name: _substitute_type_variables(each, hint) for name, each in found.items()}
 
 
 @lru_cache(maxsize=1024)
@@ -270,7 +270,7 @@ def has_tags(value: Any, hint: Any) -> bool:
     )
 
 
-def _filled(hint: Any, generic: Any) -> Any:
+def _substitute_type_variables(hint: Any, generic: Any) -> Any:
     """Replace the type variables in an annotation with the arguments of the class that has it."""
     variables = getattr(class_of(generic), "__parameters__", ())
     given = dict(zip(variables, get_args(generic), strict=False))

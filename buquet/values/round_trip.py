@@ -58,7 +58,7 @@ def result(value: Any, hint: Any, losses: list[str]) -> tuple[Any, str]:
     check = (
         _omissions(value, document, "output")
         if hint is Any
-        else _reread(value, document, hint, "output")
+        else _round_trip_differences(value, document, hint, "output")
     )
     losses += (_describe_loss(each, hint, "output") for each in check)
     whole = {"output": document}
@@ -178,7 +178,9 @@ def _describe_loss(difference: InvalidPayload, hint: Any, path: str) -> str:
     return f"{path}{place} {difference.reason}"
 
 
-def _reread(value: Any, document: Any, hint: Any, path: str) -> Iterator[InvalidPayload]:
+def _round_trip_differences(
+    value: Any, document: Any, hint: Any, path: str
+) -> Iterator[InvalidPayload]:
     try:
         yield from _differences(value, decode(document, hint, path), path)
     except Exception as error:  # noqa: BLE001 -- the user's code runs, and may quote the value
@@ -189,7 +191,7 @@ def _reread(value: Any, document: Any, hint: Any, path: str) -> Iterator[Invalid
 def _omissions(value: Any, document: Any, path: str) -> Iterator[InvalidPayload]:
     """Find the parts of a value that its JSON omits or masks."""
     if hints.is_model(type(value)):
-        yield from _reread(value, document, type(value), path)
+        yield from _round_trip_differences(value, document, type(value), path)
     elif isinstance(document, dict) and (isinstance(value, dict) or has_fields(value)):
         yield from _repeated_form_fields(value, path)
         if has_fields(value) and _extra_attributes(value):
@@ -211,16 +213,16 @@ def _differences(
     if sent is None or isinstance(sent, str | int | float) or scalars.is_lazy_text(sent):
         is_converted = received is not None and not isinstance(received, str | int | float)
         if is_field and not is_converted and sent != received:
-            yield _changed(sent, received, path)
+            yield _change_error(sent, received, path)
         return
     if not _is_alike(sent, received) and (is_field or not isinstance(sent, dict | list | tuple)):
-        yield _changed(sent, received, path)
+        yield _change_error(sent, received, path)
         return
     if has_fields(sent):
         is_field = True
         yield from _lost_state(sent, received, path)
     elif isinstance(received, list) and isinstance(sent, (tuple, deque) if is_field else deque):
-        yield _Loss(path, _changed(sent, received, path).reason)
+        yield _Loss(path, _change_error(sent, received, path).reason)
     yield from _repeated_form_fields(sent, path)
     for part, counterpart, place in _parts(sent, received, path):
         yield from _differences(part, counterpart, place, is_field=is_field)
@@ -305,7 +307,7 @@ def _entries(sent: Any, received: Any, path: str) -> Iterator[tuple[Any, Any, st
         yield sent[key], received[other], f"{path}.{key}"
 
 
-def _changed(sent: Any, received: Any, path: str) -> InvalidPayload:
+def _change_error(sent: Any, received: Any, path: str) -> InvalidPayload:
     kind, other = type(sent).__name__, type(received).__name__
     if kind != other:
         return InvalidPayload(

@@ -78,10 +78,10 @@ class ListedCandidates:
         """Find the candidates, as they are needed."""
         wanted = self._wanted
         if wanted.retrying or (wanted.due_after and set(wanted.statuses) == {TaskStatus.PENDING}):
-            yield from self._for_later()
-        yield from self._started() if wanted.are_started else self._by_time()
+            yield from self._scheduled_batches()
+        yield from self._claimed_batches() if wanted.are_started else self._by_time()
 
-    def _for_later(self) -> Iterator[Candidate]:
+    def _scheduled_batches(self) -> Iterator[Candidate]:
         """Find most scheduled or retrying tasks. The rest share a batch with due tasks."""
         now = self._store.now()
         listed = self._walk(keys.READY, after=keys.ready_after(keys.minute_of(now)))
@@ -133,7 +133,7 @@ class ListedCandidates:
         are_many = len(first) == PAGE and first[-1].key < last_of_few
         if are_many and TaskStatus.COMPLETED in self._wanted.statuses:
             records = (*self._workers.all(), *self._workers.stopped())
-            reported = _newest_first(chain.from_iterable(map(self._reported, records)))
+            reported = _newest_first(chain.from_iterable(map(self._from_heartbeat, records)))
             # What an idle worker did long ago is not recent if others, now gone, have worked since.
             floor = sorted(each.modified for each in first)[-FEW_READS]
             if recent := [each for each in reported[:RECENT] if each.modified >= floor]:
@@ -141,7 +141,7 @@ class ListedCandidates:
                 return recent, recent[-1].modified
         return self._walk(keys.BATCHES, first), EPOCH
 
-    def _reported(self, record: WorkerRecord) -> Iterator[Candidate]:
+    def _from_heartbeat(self, record: WorkerRecord) -> Iterator[Candidate]:
         latest = self._store.now().timestamp() + CLOCKS_AGREE.total_seconds()
         listed = (
             Listed(keys.batch_key(batch_id), EPOCH + timedelta(seconds=at))
@@ -150,7 +150,7 @@ class ListedCandidates:
         )
         return candidates_of(listed, self._wanted)
 
-    def _started(self) -> Iterator[Candidate]:
+    def _claimed_batches(self) -> Iterator[Candidate]:
         """Find unfinished batches that a worker has written: they have an entry and an object."""
         first = self._store.list(keys.READY)
         front = list(candidates_of(first, self._wanted))

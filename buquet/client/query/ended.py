@@ -33,7 +33,7 @@ class EndedIndex:
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
-        self._read = lru_cache(KEPT_BATCHES)(self._read_anew)
+        self._read = lru_cache(KEPT_BATCHES)(self._read_uncached)
 
     def tasks(self, status: TaskStatus, since: int, until: int | None) -> Iterator[Task]:
         """Iterate over the tasks that ended in a status between two minutes, newest first."""
@@ -69,16 +69,16 @@ class EndedIndex:
             if task.status is key.status and minute_of(ended_at(task)) == key.minute
         ]
         if not found and read_at - modified > STRAY_AGE:
-            self._tidy(key)
+            self._delete_stale_key(key)
         return found
 
-    def _read_anew(self, batch_id: str) -> tuple[tuple[Task, ...], datetime]:
+    def _read_uncached(self, batch_id: str) -> tuple[tuple[Task, ...], datetime]:
         """Read tasks, and return when the read began: a young key may have become wanted since."""
         begun = self._ledger.now()
         loaded = self._ledger.load(batch_id)
         return loaded.batch.tasks if loaded else (), begun
 
-    def _tidy(self, key: EndedKey) -> None:
+    def _delete_stale_key(self, key: EndedKey) -> None:
         try:
             self._ledger.store.delete([key.key])
         except StoreAccessDenied as error:  # without the right to delete it is left to others

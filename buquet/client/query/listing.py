@@ -101,9 +101,9 @@ class Search:
         Raises:
             InvalidOptions: at the end, if the types of a wanted queue are not known.
         """
-        return islice(self._checked(), self._wanted.limit)
+        return islice(self._checking_queues(), self._wanted.limit)
 
-    def _checked(self) -> Iterator[Task]:
+    def _checking_queues(self) -> Iterator[Task]:
         yield from self._tasks()
         if self._wanted.queues and not self.is_cut:
             self._wanted.queues.require_known()

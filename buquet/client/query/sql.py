@@ -95,11 +95,11 @@ def _row_conditions(store: SqlStore, wanted: Selection) -> Iterator[str]:
         yield _OBJECTS
         return
     if TaskStatus.PENDING in statuses:
-        yield _started(store)
+        yield _unfinished_objects(store)
     elif TaskStatus.RUNNING in statuses:
-        yield f"{_started(store)} AND {_contains('lease_id')}"
+        yield f"{_unfinished_objects(store)} AND {_contains('lease_id')}"
     for status in statuses.intersection(INDEXED_STATUSES):
-        yield _ended(store, status, 0)
+        yield _ended_objects(store, status, 0)
     if TaskStatus.ARCHIVED in statuses:
         yield f"{_OBJECTS} AND {_contains('archived')}"
 
@@ -135,12 +135,12 @@ def _contains(word: str) -> str:
     return f"{_TEXT} LIKE '%{word}%'"
 
 
-def _started(store: SqlStore) -> str:
+def _unfinished_objects(store: SqlStore) -> str:
     """Return a condition for the objects of unfinished batches."""
     return _objects_of(store, _BATCH_OF_ENTRY, _ENTRIES)
 
 
-def _ended(store: SqlStore, status: TaskStatus, since: int) -> str:
+def _ended_objects(store: SqlStore, status: TaskStatus, since: int) -> str:
     """Return a condition for the batches with tasks that ended in a status since a minute."""
     prefix, last = keys.ended_prefix(status), EndedKey(status, since, "~").key
     return _objects_of(store, "substr(key, -36)", f"key > '{prefix}' AND key < '{last}'")
@@ -160,7 +160,7 @@ def _objects_of(store: SqlStore, batch_id: str, where: str) -> str:
 def count_ended(store: SqlStore, tally: Tally, status: TaskStatus, since: int) -> None:
     """Count the tasks that ended in a status since a minute."""
     rows = store.select(
-        f"SELECT {_NAMES}, count(*) FROM {_tasks(_ended(store, status, since))}"
+        f"SELECT {_NAMES}, count(*) FROM {_tasks(_ended_objects(store, status, since))}"
         " AND json_extract(value, '$.status') = :status"
         " AND json_extract(value, '$.updated_at') >= :since GROUP BY 1",
         status=str(status),
@@ -176,7 +176,9 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
     Those have running tasks, or use another feature that decides which tasks may start.
     """
     is_plain = dict(
-        store.select(f"SELECT key, {_IS_PLAIN} FROM buquet_objects WHERE {_started(store)}")
+        store.select(
+            f"SELECT key, {_IS_PLAIN} FROM buquet_objects WHERE {_unfinished_objects(store)}"
+        )
     )
     started = set(map(keys.batch_id_of, is_plain))
     groups = list(_first_entries(store, now, but=started))

@@ -176,10 +176,10 @@ def count(
         cut=tuple(census.cut),
         queue_by_type=queue_by_type,
     )
-    return _narrowed(found, only, alive) if only else found
+    return _restricted_to_queues(found, only, alive) if only else found
 
 
-def _narrowed(found: Stats, only: QueueFilter, alive: Iterable[WorkerRecord]) -> Stats:
+def _restricted_to_queues(found: Stats, only: QueueFilter, alive: Iterable[WorkerRecord]) -> Stats:
     """Leave out the workers, limits and pauses of other queues."""
     names = {name for each in found.by_name for name in (each.task_type, each.name)}
     keys = {EVERYTHING, *names, *found.queue_by_type, *(QUEUE + name for name in only.names)}
