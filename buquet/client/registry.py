@@ -135,8 +135,7 @@ class Registry(HookDecorators):
         return self._root()._own_queue()  # noqa: SLF001
 
     def _root(self) -> Registry:
-        """Return the registry that provides the queue: the last bound includer, or this
-        registry."""
+        """Return the registry that provides the queue: the last bound includer, or itself."""
         if not self._includers:
             return self
         roots = [each._root() for each in reversed(self._includers)]  # noqa: SLF001

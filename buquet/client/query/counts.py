@@ -52,8 +52,7 @@ class Tally:
     """The name of one due or running task of each shared limit, by its key."""
 
     def add(self, found: Backlog, name: str, limit: str) -> None:
-        """Add a backlog under its task name, and under its shared limit's key unless that is
-        empty."""
+        """Add a backlog under its task name, and under its limit's key if there is one."""
         self.of(found.task_type, name).unfinished.merge(found)
         if limit and (found.ready or found.running) and self._is_wanted(found.task_type):
             self.ready_by_limit[limit] += found.ready
