@@ -160,7 +160,8 @@ class App:
             }
         }
         for hooks in astuple(site_hooks, recurse=False):
-            hooks.clear()
+            if isinstance(hooks, list):
+                hooks.clear()
             self._stack.callback(hooks.clear)
         self._stack.enter_context(override_settings(TASKS=backends))
         (self._folder / "child_settings.py").write_text(

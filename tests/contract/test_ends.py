@@ -267,7 +267,7 @@ OPTIONS = {
     "anyway": {"on_dependency_failure": "run"},
 }
 
-RUNNER, RUN, QUEUE = "worker.execute.runner", "worker.run", "events.hooks"
+RUNNER, RUN, QUEUE = "worker.execute.runner", "worker.run", "client.hooks"
 
 
 class End(NamedTuple):
