@@ -162,7 +162,7 @@ class App:
         for hooks in astuple(site_hooks, recurse=False):
             if isinstance(hooks, list):
                 hooks.clear()
-            self._stack.callback(hooks.clear)
+                self._stack.callback(hooks.clear)
         self._stack.enter_context(override_settings(TASKS=backends))
         (self._folder / "child_settings.py").write_text(
             f"import datetime\nINSTALLED_APPS = ['buquet.contrib.django']\nTASKS = {backends!r}"
