@@ -1,19 +1,17 @@
-"""Expires tasks at their deadlines and calls their hooks, also while all pool threads are busy."""
+"""Expires tasks at their deadlines, also while all pool threads are busy."""
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
 from datetime import datetime
 from functools import partial
 
 from attrs import define, field
 
-from buquet.clock import Event
+from buquet.client.hooks import diverted
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, lateness
-from buquet.core.batch import Commit
 from buquet.core.index import Standing
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import WorkerRecord
@@ -21,7 +19,7 @@ from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import OF_ONE_BATCH, ListedEntry, Loaded
 from buquet.worker.dispatcher import Dispatcher
-from buquet.worker.threads import Threads
+from buquet.worker.hook_threads import HookThreads
 
 logger = logging.getLogger(__name__)
 
@@ -41,19 +39,15 @@ LONGEST_WAIT = 60.0
 
 @define(eq=False)
 class Expiry:
-    """Two threads of a worker that sweeps. A long sweep or a slow hook delays no expiry."""
+    """A thread of a worker that sweeps. It is not the sweeper's, since a sweep may take long."""
 
     _ledger: Ledger
     _dispatcher: Dispatcher
-    _threads: Threads
+    _hook_threads: HookThreads
     _record: WorkerRecord
     """The worker's own, as at its start."""
-    _has_hooks: Event = field(init=False)
     _fleet: tuple[WorkerRecord, ...] = field(default=(), init=False)
     _fleet_until: float = field(default=0.0, init=False)
-
-    def __attrs_post_init__(self) -> None:
-        self._has_hooks = self._ledger.store.clock.event()
 
     def run(self) -> None:
         """Expire tasks until the dispatcher closes."""
@@ -69,34 +63,17 @@ class Expiry:
             except (BuquetError, RuntimeError) as error:  # the system may have no more threads
                 logger.warning("Could not expire late tasks; trying again: %s", error)
 
-    def call_hooks(self, run_pending: Callable[[], None]) -> None:
-        """Call the hooks of expired tasks until the dispatcher closes."""
-        while True:
-            self._has_hooks.wait()
-            self._has_hooks.clear()
-            if self._dispatcher.is_closed:  # the run calls the rest: this thread may be cut off
-                return
-            run_pending()
-
-    def observe(self, commit: Commit) -> None:
-        """Have hooks called after an expiry. A pool thread calls those of its own writes."""
-        has_expired = any(each.event == "expired" for _, each in commit.revisions)
-        if has_expired and not self._threads.is_in_pool():
-            self._has_hooks.set()
-
     def stop(self) -> None:
-        """Wake both threads, once the dispatcher is closed."""
+        """Wake the thread, once the dispatcher is closed."""
         self._dispatcher.expiry_timer.wake()
-        self._has_hooks.set()
 
     def _expire_all(self, late: list[ListedEntry]) -> None:
         store = self._ledger.store
         if any(each.entry.task_type not in self._record.task_types for each in late):
             self._read_fleet()
         threads = LOCAL_THREADS if store.shares_commits else REMOTE_THREADS
-        for _ in act_on_each(self._visit, late, name="expiry", threads=threads):
-            if self._dispatcher.is_closed:
-                break
+        for _ in act_on_each(self._visit_in_turn, late, name="expiry", threads=threads):
+            pass
         store.flush()  # so that the next worker in line need not read them
 
     def _read_fleet(self) -> None:
@@ -104,6 +81,12 @@ class Expiry:
         now = self._ledger.store.clock.monotonic()
         if now >= self._fleet_until:
             self._fleet, self._fleet_until = tuple(self._ledger.workers.all()), now + FLEET_KEPT
+
+    def _visit_in_turn(self, listed: ListedEntry) -> None:
+        self._hook_threads.wait_for_room()
+        if not self._dispatcher.is_closed:
+            with diverted(self._hook_threads):
+                self._visit(listed)
 
     def _visit(self, listed: ListedEntry) -> None:
         entry, deadline = listed.entry, math.inf

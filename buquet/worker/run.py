@@ -7,13 +7,14 @@ import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from datetime import timedelta
 from functools import partial
 from itertools import count
 
 from attrs import evolve
 
 from buquet.client import metrics
-from buquet.client.hooks import Hook
+from buquet.client.hooks import Hook, diverted
 from buquet.client.queue import Queue
 from buquet.client.reporter import WorkerHooks
 from buquet.clock import Clock, Event
@@ -24,6 +25,7 @@ from buquet.ledger.identity import host_name
 from buquet.ledger.ledger import Ledger
 from buquet.sweeper import Sweeper
 from buquet.version import VERSION
+from buquet.worker import hook_threads
 from buquet.worker.claim.claimed_batch import Shared
 from buquet.worker.claim.claims import Claims
 from buquet.worker.claim.shared_limits import SharedLimits
@@ -37,6 +39,7 @@ from buquet.worker.expiry import Expiry
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.health import HealthFile
 from buquet.worker.heartbeat import Heartbeat
+from buquet.worker.hook_threads import HookThreads
 from buquet.worker.jobs import Claim, Lease, Outcome, released
 from buquet.worker.just_submitted import JustSubmitted
 from buquet.worker.messages import Candidate, Turns
@@ -152,9 +155,8 @@ class Run(Forkable):
         self.threads = Threads(clock, self.timer)
         self._events = Events(settings.id, queue, self.heartbeat, shared.ends_when_idle)
         self._observers = [self.claims.observe, self._events.observe]
-        self._expiry = Expiry(ledger, self.dispatcher, self.threads, record)
-        if sweeps:
-            self._observers.append(self._expiry.observe)
+        self._hook_threads = HookThreads()
+        self._expiry = Expiry(ledger, self.dispatcher, self._hook_threads, record)
 
     def work(self, stop: Event) -> RunReport:
         """Work on threads until `stop` is set or, in a burst, until nothing is due.
@@ -281,10 +283,16 @@ class Run(Forkable):
         start("watchdog", self.watchdog.run, self.watchdog.stop)
         interval = self._settings.sweep_interval
         if interval is not None and not self._burst:
-            sweeper = Sweeper(self._queue, threads=1, prune_after=self._settings.prune_after)
-            start("sweeper", partial(sweeper.run, over, interval=interval), over.set)
+            start("sweeper", partial(self._sweep, over, interval), over.set)
             start("expiry", self._expiry.run, self._expiry.stop)
-            self.threads.start_in_pool(partial(self._expiry.call_hooks, self._run_hooks), "hooks")
+            serve = partial(self._hook_threads.serve, partial(end_if_forked, self._pid))
+            for number in range(hook_threads.THREADS):
+                self.threads.start_in_pool(serve, f"hooks-{number + 1}")
+
+    def _sweep(self, over: Event, interval: timedelta) -> None:
+        sweeper = Sweeper(self._queue, threads=1, prune_after=self._settings.prune_after)
+        with diverted(self._hook_threads):
+            sweeper.run(over, interval=interval)
 
     def _end(self) -> None:
         """Stop in order: new work, the pool, and last the heartbeat, which guards the claims."""
@@ -292,6 +300,7 @@ class Run(Forkable):
         try:
             unstarted = self.dispatcher.close()
             self._expiry.stop()
+            self._hook_threads.close()
             self.claims.release(unstarted)
             is_over = self.threads.join_pool(self._settings.grace)
             if not is_over and (running := len(self.claims.all())):
@@ -301,6 +310,7 @@ class Run(Forkable):
             self._end_claims()
         finally:
             self.threads.stop_services(SERVICES_END_WITHIN)
+            self._queue.hooks.call_later(self._hook_threads.take_rest())
 
     def _end_claims(self) -> None:
         """Release all remaining claims, and wait a moment for writes in progress."""
@@ -348,13 +358,10 @@ class Run(Forkable):
     def _serve(self) -> None:
         """Do jobs until the dispatcher closes. Each pool thread runs this."""
         while self._do_next():
-            self._run_hooks()
-
-    def _run_hooks(self) -> None:
-        try:
-            self._queue.hooks.run_pending()
-        finally:
-            end_if_forked(self._pid)
+            try:
+                self._queue.hooks.run_pending()
+            finally:
+                end_if_forked(self._pid)
 
     def _do_next(self) -> bool:
         """Do the next job; return whether there may be more for this thread.

@@ -65,10 +65,6 @@ class Threads:
         for thread in (*(each for each, _ in self._services), *self._scans):
             thread.join(within)
 
-    def is_in_pool(self) -> bool:
-        """Return whether the calling thread is one of the pool."""
-        return threading.current_thread() in self._pool
-
     def start_in_pool(self, serve: Callable[[], None], name: str = "") -> None:
         """Start a thread that runs users' code, and so gets the grace period to end.
 

@@ -12,8 +12,8 @@ from buquet.testing import FakeClock
 from buquet.worker.scheduler.pace import PROBATION
 from scripts.bench.counting import CountingStore
 
-LOOPS = 6
-"""Poller, heartbeat, watchdog, sweeper, expiry, hooks: when they all rest, time may pass."""
+LOOPS = 5
+"""Poller, heartbeat, watchdog, sweeper, expiry: when they all rest, time may pass."""
 
 STEP = 0.5
 """Seconds between two reads of the doorbell. A longer step of the clock would skip some."""

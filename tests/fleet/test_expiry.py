@@ -120,14 +120,62 @@ def test_during_a_long_sweep_and_with_nearly_a_thousand_batches(fleet):
     assert busy.latest(ids) <= POLL_MAX + 1
 
 
-def test_a_slow_hook_delays_no_expiry(fleet):
-    Busy(fleet, 1)
-    fleet.workers[0].on_expired(lambda _: fleet.bucket.clock.sleep(100))
+def test_one_slow_hook_delays_no_other(fleet):
+    busy = Busy(fleet, 1)
+    fleet.workers[0].on_expired(lambda task: fleet.bucket.clock.sleep(task.input))
 
-    ids = [fleet.submit(0, ttl_seconds=ttl) for ttl in (7, 10)]
+    ids = [fleet.submit(takes, ttl_seconds=ttl) for takes, ttl in ((100, 7), (0, 10))]
     fleet.run(11)
 
-    assert [fleet.queue.get(each).status for each in ids] == ["expired"] * 2
+    assert busy.latest(ids) <= 1
+
+
+@pytest.fixture
+def slow_hooks(fleet):
+    """Let 200 tasks expire on an idle worker whose hook takes 0.2 s. Return the calls."""
+    called = []
+    fleet.queue.pause("work")
+    fleet.start(threads=2, grace=8, types=["work", "other"])
+    fleet.workers[0].on_expired(lambda task: (fleet.bucket.clock.sleep(0.2), called.append(task)))
+    for _ in range(200):
+        fleet.submit(0, ttl_seconds=3)
+    fleet.run(5)
+    return called
+
+
+def test_slow_hooks_delay_no_start(fleet, slow_hooks):
+    ids = fleet.traffic(1, 8, takes=0, task_type="other")
+    fleet.run(2)
+
+    assert 0 < len(slow_hooks) < 200
+    assert max(fleet.waits.get(each, 99) for each in ids) <= 2
+
+
+def test_a_worker_that_stops_has_called_the_hook_of_each_expiry(fleet, slow_hooks):
+    fleet.engine.start(fleet.processes[0], "stop", fleet.workers[0].stop)
+    fleet.run(8)
+
+    assert 0 < len(slow_hooks) == len(fleet.bucket.list("ended/expired/")) < 200
+    assert not fleet.queue.workers()
+
+
+def test_the_backlog_of_slow_hooks_stays_short(fleet, slow_hooks):
+    fleet.workers[0].on_expired(lambda _: fleet.bucket.clock.sleep(2))
+
+    fleet.run(40)
+
+    assert len(fleet.bucket.list("ended/expired/")) - len(slow_hooks) <= 80
+
+
+def test_tasks_expire_while_all_hooks_hang(fleet):
+    Busy(fleet, 1)
+    fleet.workers[0].on_expired(lambda _: fleet.bucket.clock.sleep(1000))
+
+    for ttl in [7] * 20 + [12]:
+        fleet.submit(0, ttl_seconds=ttl)
+    fleet.run(13 + POLL_MAX)
+
+    assert len(fleet.bucket.list("ended/expired/")) == 21
 
 
 @pytest.mark.parametrize(

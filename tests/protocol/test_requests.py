@@ -529,7 +529,7 @@ def idle(
     worker.task("job")(lambda input: None)
     thread = threading.Thread(target=worker.run)
     thread.start()
-    loops = 3 if sweep_interval is None else 6  # also the sweeper, expiry and hooks
+    loops = 3 if sweep_interval is None else 5  # also the sweeper and expiry
     pass_time(world, 5, loops)
     world.queue().ledger.doorbell.ring()
     pass_time(world, 55, loops)  # until the pauses have grown to the ceiling

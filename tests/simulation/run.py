@@ -60,6 +60,7 @@ THREADED = (
     "worker.dispatcher",
     "worker.execute.isolation.pool",
     "worker.execute.watchdog",
+    "worker.hook_threads",
     "worker.threads",
     "worker.wakes",
     "worker.worker",

@@ -154,7 +154,7 @@ def test_a_stop_does_not_wait_for_a_sweep_that_takes_long(monkeypatch: pytest.Mo
     store = HoldsSweepsUp(world)
     worker = world.worker(world.queue(store, seed=2), threads=1)
     thread = started(worker.run)
-    world.clock.await_waiters(6)  # poller, heartbeat, watchdog, sweeper, expiry and hooks
+    world.clock.await_waiters(5)  # poller, heartbeat, watchdog, sweeper and expiry
     world.clock.advance(minutes=1)
     assert store.is_asked.wait(30)
 

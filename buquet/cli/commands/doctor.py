@@ -148,7 +148,8 @@ def _doorbell(queue: Queue) -> Iterator[Finding]:
         "Upgrade producers of 0.3 or earlier, remove doorbell=False, or allow them s3:PutObject "
         f"on {DOORBELL}."
     )
-    yield judged("doorbell", fault if unrung_at else "", "No task was found without a ring.")
+    fine = "No task was found without a ring. Workers with doorbell=False don't look for any."
+    yield judged("doorbell", fault if unrung_at else "", fine)
 
 
 def _index(queue: Queue) -> Iterator[Finding]:

@@ -2,6 +2,7 @@
 
 import json
 import math
+from contextlib import nullcontext
 
 from buquet.core import doorbell, keys
 from buquet.core.doorbell import Ring
@@ -107,7 +108,7 @@ add(
 
 add("overdue", "no expiry thread", "worker.expiry.Expiry.run", skip)
 add("overdue", "only the first in line ever expires", f"{DEADLINES}.IN_LINE", 1)
-add("hook", "hooks wait for the pool", "worker.expiry.Expiry.observe", skip)
+add("hook", "hooks wait for the pool", "worker.expiry.diverted", lambda *_: nullcontext())
 add(
     "overdue",
     "a batch's later deadlines are forgotten",
