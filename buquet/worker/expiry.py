@@ -83,9 +83,8 @@ class Expiry:
             self._fleet, self._fleet_until = tuple(self._ledger.workers.all()), now + FLEET_KEPT
 
     def _visit_in_turn(self, listed: ListedEntry) -> None:
-        self._hook_threads.wait_for_room()
-        if not self._dispatcher.is_closed:
-            with diverted(self._hook_threads):
+        with self._hook_threads.room_for(listed.entry.count), diverted(self._hook_threads):
+            if not self._dispatcher.is_closed:
                 self._visit(listed)
 
     def _visit(self, listed: ListedEntry) -> None:
@@ -112,8 +111,13 @@ class Expiry:
             facts = ledger.facts(worker_id)
             batch = ledger.dependencies.check(current.batch, facts)
             batch = ledger.settle(batch, facts, but=worker_id, why_late=why_late)
-            result = current if batch is current.batch else ledger.commit(current, batch, facts)
+            if batch is current.batch:
+                return batch
+            result = ledger.commit(current, batch, facts)
             if isinstance(result, Loaded):
+                self._hook_threads.add(
+                    [lambda: None]
+                )  # without hooks, this shows that none is slow
                 return result.batch
             if result.current is None:
                 return None

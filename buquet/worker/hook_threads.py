@@ -8,30 +8,35 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
 from buquet.client.hooks import Call
+from buquet.clock import Clock
 
 THREADS = 2
 """Few, since each may open a database connection. One slow hook does not hold up the rest."""
 
-MOST_WAITING = 8
-"""With more calls waiting, a writer waits before its next batch."""
+BACKLOG_SECONDS = 2.0
+"""How long the calls that wait, or are about to, may take. The calls of one batch always fit."""
 
 LONGEST_WAIT = 5.0
-"""It goes on if no call has begun for so many seconds: tasks must expire even if hooks hang."""
+"""A writer goes on if no call has begun for so many seconds: tasks must expire if hooks hang."""
 
 
 class HookThreads:
     """The calls that wait for the threads, which each run `serve`."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
         self._calls: deque[Call] = deque()
+        self._expected = 0  # calls of the writes in progress
+        self._begun = 0  # calls
+        self._seconds = 0.1  # for a call, lately
+        self._is_closed = False
         self._lock = threading.RLock()
         self._has_calls = threading.Condition(self._lock)
         self._has_room = threading.Condition(self._lock)
-        self._begun = 0
-        self._is_closed = False
 
     def add(self, calls: Sequence[Call]) -> None:
         """Queue calls."""
@@ -39,29 +44,52 @@ class HookThreads:
             self._calls.extend(calls)
             self._has_calls.notify(len(calls))
 
-    def wait_for_room(self) -> None:
-        """Wait until few calls are left."""
+    def wait_for_room(self, calls: int = 0) -> None:
+        """Wait until some more calls would not make the backlog too long."""
         with self._has_room:
-            begun = None
-            while len(self._calls) > MOST_WAITING and not self._is_closed and begun != self._begun:
-                begun = self._begun
-                self._has_room.wait(LONGEST_WAIT)
+            begun, give_up_at = None, 0.0
+            while self._is_too_long(calls) and not self._is_closed:
+                now = self._clock.monotonic()
+                if begun != self._begun:
+                    begun, give_up_at = self._begun, now + LONGEST_WAIT
+                elif now >= give_up_at:
+                    return
+                self._has_room.wait(give_up_at - now)
+
+    def _is_too_long(self, more: int) -> bool:
+        waiting = self._expected + len(self._calls)
+        return waiting > 0 and (waiting + more) * self._seconds > BACKLOG_SECONDS * THREADS
+
+    @contextmanager
+    def room_for(self, calls: int) -> Iterator[None]:
+        """Surround a write that may cause so many calls."""
+        with self._has_room:
+            self.wait_for_room(calls)
+            self._expected += calls
+        try:
+            yield
+        finally:
+            with self._has_room:
+                self._expected -= calls
+                self._has_room.notify_all()
 
     def serve(self, after_each: Callable[[], None]) -> None:
         """Make calls until `close` has been called and none is left."""
         while call := self._next():
+            begun = self._clock.monotonic()
             try:
                 call()
             finally:
                 after_each()
+            self._seconds += 0.2 * (self._clock.monotonic() - begun - self._seconds)
 
     def _next(self) -> Call | None:
         with self._has_calls:
+            self._has_room.notify_all()
             while not (self._calls or self._is_closed):
                 self._has_calls.wait()
             self._begun += 1
-            if len(self._calls) <= 1:
-                self._has_room.notify_all()
+            self._has_room.notify_all()
             return self._calls.popleft() if self._calls else None
 
     def close(self) -> None:

@@ -155,7 +155,7 @@ class Run(Forkable):
         self.threads = Threads(clock, self.timer)
         self._events = Events(settings.id, queue, self.heartbeat, shared.ends_when_idle)
         self._observers = [self.claims.observe, self._events.observe]
-        self._hook_threads = HookThreads()
+        self._hook_threads = HookThreads(clock)
         self._expiry = Expiry(ledger, self.dispatcher, self._hook_threads, record)
 
     def work(self, stop: Event) -> RunReport:

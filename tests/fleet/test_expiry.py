@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 
 from buquet.client.submit import build, insert
+from buquet.core.codec import decode_batch
 from tests.fleet.test_order import POLL_MAX
 
 LONG, HEAVY = pytest.mark.long, pytest.mark.heavy
@@ -120,6 +121,17 @@ def test_during_a_long_sweep_and_with_nearly_a_thousand_batches(fleet):
     assert busy.latest(ids) <= POLL_MAX + 1
 
 
+@LONG
+def test_ten_thousand_tasks_in_batches_on_one_worker(fleet):
+    busy = Busy(fleet, 1)
+    deadline = fleet.engine.now() + timedelta(seconds=10)
+
+    ids = [each for _ in range(100) for each in fleet.submit_batch([0] * 100, expires_at=deadline)]
+    fleet.run(10 + POLL_MAX + 1)
+
+    assert busy.latest(ids) <= POLL_MAX + 1
+
+
 def test_one_slow_hook_delays_no_other(fleet):
     busy = Busy(fleet, 1)
     fleet.workers[0].on_expired(lambda task: fleet.bucket.clock.sleep(task.input))
@@ -130,15 +142,22 @@ def test_one_slow_hook_delays_no_other(fleet):
     assert busy.latest(ids) <= 1
 
 
-@pytest.fixture
-def slow_hooks(fleet):
+def count_expired(fleet):
+    batches = (
+        decode_batch(fleet.bucket.get(each.key).body, "") for each in fleet.bucket.list("tasks/")
+    )
+    return sum(task.status == "expired" for batch in batches for task in batch.tasks)
+
+
+@pytest.fixture(params=[1, 40], ids=["single", "in batches"])
+def slow_hooks(fleet, request):
     """Let 200 tasks expire on an idle worker whose hook takes 0.2 s. Return the calls."""
     called = []
     fleet.queue.pause("work")
     fleet.start(threads=2, grace=8, types=["work", "other"])
     fleet.workers[0].on_expired(lambda task: (fleet.bucket.clock.sleep(0.2), called.append(task)))
-    for _ in range(200):
-        fleet.submit(0, ttl_seconds=3)
+    for _ in range(200 // request.param):
+        fleet.submit_batch([0] * request.param, ttl_seconds=3)
     fleet.run(5)
     return called
 
@@ -155,7 +174,7 @@ def test_a_worker_that_stops_has_called_the_hook_of_each_expiry(fleet, slow_hook
     fleet.engine.start(fleet.processes[0], "stop", fleet.workers[0].stop)
     fleet.run(8)
 
-    assert 0 < len(slow_hooks) == len(fleet.bucket.list("ended/expired/")) < 200
+    assert 0 < len(slow_hooks) == count_expired(fleet) < 200
     assert not fleet.queue.workers()
 
 
@@ -164,18 +183,18 @@ def test_the_backlog_of_slow_hooks_stays_short(fleet, slow_hooks):
 
     fleet.run(40)
 
-    assert len(fleet.bucket.list("ended/expired/")) - len(slow_hooks) <= 80
+    assert count_expired(fleet) - len(slow_hooks) <= 80
 
 
 def test_tasks_expire_while_all_hooks_hang(fleet):
     Busy(fleet, 1)
     fleet.workers[0].on_expired(lambda _: fleet.bucket.clock.sleep(1000))
 
-    for ttl in [7] * 20 + [12]:
+    for ttl in [7] * 60 + [12]:
         fleet.submit(0, ttl_seconds=ttl)
     fleet.run(13 + POLL_MAX)
 
-    assert len(fleet.bucket.list("ended/expired/")) == 21
+    assert count_expired(fleet) == 61
 
 
 @pytest.mark.parametrize(
