@@ -2,7 +2,8 @@
 
 A commit is observed under locks, where no user code may run, so calls are only queued there. The
 thread that made the write makes them afterwards. While a worker runs, one of its pool threads does,
-but never its heartbeat, where a slow hook would cost the lease.
+but never its heartbeat, where a slow hook would cost the lease. The calls of its expiries and
+sweeps are diverted to threads of their own.
 """
 
 from __future__ import annotations
@@ -42,6 +43,32 @@ class Owner(Protocol):
     """The ids of the batches submitted within the loop."""
 
 
+Call = Callable[[], object]
+
+
+class Callers(Protocol):
+    """Threads that make the calls of another thread."""
+
+    def add(self, calls: Sequence[Call]) -> None:
+        """Queue calls, without blocking."""
+
+    def wait_for_room(self) -> None:
+        """Wait until the backlog of calls is short."""
+
+
+_callers: ContextVar[Callers | None] = ContextVar("buquet_hook_callers", default=None)
+
+
+@contextmanager
+def diverted(callers: Callers) -> Iterator[None]:
+    """Leave the calls that this thread's writes cause within the block to other threads."""
+    token = _callers.set(callers)
+    try:
+        yield
+    finally:
+        _callers.reset(token)
+
+
 submitter: ContextVar[Owner | None] = ContextVar("buquet_loop", default=None)
 """The loop that will run the tasks submitted in this context."""
 
@@ -54,11 +81,11 @@ class HookRunner(Forkable):
 
     def __init__(self, *, by_loop: bool = False) -> None:
         self._by_loop = by_loop
-        self._pending_by_loop: dict[Owner, deque[Callable[[], object]]] = {}
+        self._pending_by_loop: dict[Owner, deque[Call]] = {}
         self.expired: list[Hook] = []
         self.contexts: list[Callable[[], AbstractContextManager[object]]] = []
         """Factories of the context managers around each hook call, such as a site's app context."""
-        self._pending: deque[Callable[[], object]] = deque()
+        self._pending: deque[Call] = deque()
         self._wake_workers: list[Callable[[], None]] = []
         watch_forks(self)
 
@@ -73,8 +100,11 @@ class HookRunner(Forkable):
         if hooks:
             self.call_later([partial(self.guarded, hook, *arguments) for hook in tuple(hooks)])
 
-    def call_later(self, calls: Sequence[Callable[[], object]]) -> None:
+    def call_later(self, calls: Sequence[Call]) -> None:
         """Queue buquet's own calls, in order with the hook calls."""
+        if callers := _callers.get():
+            callers.add(calls)
+            return
         loop = submitter.get() if self._by_loop else None
         (self._pending_by_loop.setdefault(loop, deque()) if loop else self._pending).extend(calls)
         for wake in tuple(self._wake_workers) if calls else ():
@@ -86,7 +116,9 @@ class HookRunner(Forkable):
         try:
             yield
         finally:
-            if not self._wake_workers:
+            if callers := _callers.get():
+                callers.wait_for_room()
+            elif not self._wake_workers:
                 self.run_pending()
 
     @contextmanager
@@ -135,7 +167,7 @@ class HookRunner(Forkable):
                 raise
 
 
-def _call_each(calls: deque[Callable[[], object]]) -> None:
+def _call_each(calls: deque[Call]) -> None:
     while calls:
         try:
             call = calls.popleft()

@@ -59,6 +59,7 @@ THREADED = (
     "worker.dispatcher",
     "worker.execute.isolation.children",
     "worker.execute.watchdog",
+    "worker.hook_threads",
     "worker.threads",
     "worker.wakes",
     "worker.worker",
