@@ -5,9 +5,15 @@ from typing import Any
 
 import pytest
 
+from tests.support.helpers import wait_until
 from tests.support.s3_servers import S3Server
 
 Cli = Callable[..., Any]
+
+
+def sweep_and_list(cli, url):
+    cli("sweep", "--url", url)
+    return cli("list", "-s", "expired", "--url", url).stdout
 
 
 def test_the_commands_do_the_same_on_s3(
@@ -20,11 +26,12 @@ def test_the_commands_do_the_same_on_s3(
     late = cli("submit", "-t", "fax", "--ttl", "0", "--url", url).stdout.strip()
 
     worked = command("worker", worker_module, "--burst", "--json", "--url", url, env=moto.env)
-    cli("sweep", "--url", url)
+    # Each connection knows the bucket's time to a second, so the first sweep may come too early.
+    wait_until(lambda: "fax" in sweep_and_list(cli, url))
 
     assert json.loads(worked.stdout)["completed"] == 1
     assert 'output: {"got": 1}\n' in cli("status", task_id[:12], "--url", url).stdout
-    assert cli("list", "-s", "expired", "--url", url).stdout.startswith(f"{late}\texpired\tfax\t")
+    assert sweep_and_list(cli, url).startswith(f"{late}\texpired\tfax\t")
 
 
 def test_a_worker_does_not_wait_for_a_bucket_that_is_not_there(
