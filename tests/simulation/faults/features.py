@@ -260,7 +260,7 @@ def _(find, blocked, wanted):
 
 @wrap("recheck", "sweeps skip waiting tasks", "sweeper.Sweeper._is_worth_a_visit")
 def _(is_worth_a_visit, sweeper, found, place, now):
-    return is_worth_a_visit(sweeper, evolve(found, modified=now), place, now)
+    return is_worth_a_visit(sweeper, found._replace(modified=now), place, now)
 
 
 @wrap("recheck", "a worker without a sweeper does not recheck", "worker.wakes.Wakes.__init__")
