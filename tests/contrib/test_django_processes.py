@@ -71,9 +71,10 @@ def test_a_change_of_the_source_restarts_the_worker_and_releases_its_tasks(tmp_p
 
 
 @pytest.mark.long
-def test_manage_py_checks_the_settings_of_a_site_that_has_imported_no_tasks(tmp_path: Path) -> None:
+@pytest.mark.parametrize("apps", ["", "INSTALLED_APPS = INSTALLED_APPS[:2]"], ids=["all", "ours"])
+def test_manage_py_checks_the_settings_of_a_site_that_has_imported_no_tasks(tmp_path, apps) -> None:
     (tmp_path / "shop.py").touch()
-    (tmp_path / "settings.py").write_text(SETTINGS + MISSPELT)
+    (tmp_path / "settings.py").write_text(SETTINGS + MISSPELT + apps)
 
     run = subprocess.run(
         [sys.executable, "-m", "django", "check"],

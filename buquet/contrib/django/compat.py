@@ -20,6 +20,7 @@ if find_spec("django.tasks"):
     from django.tasks.signals import task_enqueued, task_finished, task_started
     from django.utils.json import normalize_json
 else:
+    import django_tasks.checks  # noqa: F401 -- so that TASKS is checked without its app, too
     from django_tasks import TaskContext, TaskResult, TaskResultStatus, task_backends
     from django_tasks.backends.base import BaseTaskBackend
     from django_tasks.base import Task, TaskError
