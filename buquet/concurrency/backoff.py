@@ -6,7 +6,7 @@ import math
 
 
 def backoff_seconds(doublings: int, *, first: float, longest: float) -> float:
-    """Return `first`, doubled so many times, and at most `longest`. Callers add their own jitter.
+    """Return `first`, doubled `doublings` times, and at most `longest`. Callers add jitter.
 
     >>> [backoff_seconds(number, first=0.5, longest=3.0) for number in range(5)]
     [0.5, 1.0, 2.0, 3.0, 3.0]

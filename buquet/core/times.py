@@ -17,9 +17,9 @@ Duration = float | timedelta
 """Seconds or a timedelta. Every argument that is a duration takes both."""
 
 _UNITS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
-_PLAIN = re.compile(r"\d+(?:\.\d+)?", re.ASCII)
-_PART = re.compile(rf"({_PLAIN.pattern})\s*(ms|[smhdw])", re.ASCII)
-_WHOLE = re.compile(rf"(?:{_PART.pattern}\s*)+", re.ASCII)
+_NUMBER = re.compile(r"\d+(?:\.\d+)?", re.ASCII)
+_NUMBER_WITH_UNIT = re.compile(rf"({_NUMBER.pattern})\s*(ms|[smhdw])", re.ASCII)
+_DURATION = re.compile(rf"(?:{_NUMBER_WITH_UNIT.pattern}\s*)+", re.ASCII)
 
 LIKE_A_TIMESTAMP = re.compile(r"1[5-9]\d{8}(?:\d{3})?")
 LIKE_A_TIME = re.compile(
@@ -56,11 +56,11 @@ def parse_duration(text: str) -> timedelta:
             f"{text!r} is ambiguous: it looks like a time, but a duration is needed. "
             f"Write e.g. 7d, or {given}s for seconds."
         )
-    if _PLAIN.fullmatch(given):
+    if _NUMBER.fullmatch(given):
         return seconds(float(given), what="the duration")
-    if len(given) > _LONGEST or not _WHOLE.fullmatch(given):
+    if len(given) > _LONGEST or not _DURATION.fullmatch(given):
         raise InvalidOptions(f"{text!r} is not a duration. Write e.g. 90s, 5m, 1h30m, 7d or 500ms.")
-    total = sum(float(number) * _UNITS[unit] for number, unit in _PART.findall(given))
+    total = sum(float(number) * _UNITS[unit] for number, unit in _NUMBER_WITH_UNIT.findall(given))
     return seconds(total, what="the duration")
 
 

@@ -14,7 +14,7 @@ from attrs import frozen
 
 from buquet.client.change.actions import ACTIONS
 from buquet.client.query.ids import or_first, whole_id
-from buquet.client.query.listing import PAGE_REQUESTS, REPORTED
+from buquet.client.query.listing import HEARTBEAT_LAG_NOTICE, PAGE_REQUESTS
 from buquet.client.query.selection import Selection
 from buquet.core import texts, timing
 from buquet.core.model import Task, TaskStatus, without_unread
@@ -154,7 +154,7 @@ def _find(
     if search.is_cut:
         note = _partial_search_note(view, search.examined, further, has_found=bool(found))
     elif search.is_reported and found and not note:
-        note = tag.p(REPORTED, class_="note")
+        note = tag.p(HEARTBEAT_LAG_NOTICE, class_="note")
     # A bucket gives the order only roughly.
     return ResultPage(order.first(found[:PER_PAGE], PER_PAGE), number, len(found) > PER_PAGE, note)
 

@@ -10,8 +10,8 @@ FOLDER = "PROMETHEUS_MULTIPROC_DIR"
 """The variable that tells prometheus_client to count in the files of a folder."""
 
 is_command = False
-"""Whether this process is a run of `buquet`. There, any reader of the metrics is imported before a
-queue is opened, or is another process that shares their folder."""
+"""Whether this process is the `buquet` command. If so, metrics are loaded only if they have a
+reader: prometheus_client is already imported, or PROMETHEUS_MULTIPROC_DIR is set."""
 
 
 def load() -> ModuleType | None:

@@ -101,7 +101,7 @@ class Plan:
         if self.health_file is not None:
             numbers = range(1, self.processes + 1)
             others = [health.file_of(self.health_file, number) for number in numbers]
-            health.touch_as_oldest(self.health_file, others)
+            health.copy_oldest_mtime(self.health_file, others)
 
 
 @define(eq=False)

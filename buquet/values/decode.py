@@ -49,9 +49,9 @@ def decode(value: Any, hint: Any, path: str = "") -> Any:
         found = value if value is None or read is None else read(value, hint)
         return payload.copy(value) if found is value else found
     except Misfit as error:
-        raise error.under(path) from error.__cause__
+        raise error.with_path_prefix(path) from error.__cause__
     except Exception as error:  # a class may raise anything for a value that it refuses
-        raise _refusal_error(error, hint).under(path) from error
+        raise _refusal_error(error, hint).with_path_prefix(path) from error
 
 
 @lru_cache(maxsize=1024)

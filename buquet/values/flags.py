@@ -13,7 +13,7 @@ from buquet.values import hints
 from buquet.values.hints import Form
 
 _VARIES = object()
-_OBJECTS = (Form.RECORD, Form.MODEL, Form.MAPPING, Form.TYPED_DICT)
+_JSON_OBJECT_FORMS = (Form.RECORD, Form.MODEL, Form.MAPPING, Form.TYPED_DICT)
 
 
 def flags_of(instance: Any, hint: Any) -> dict[str, int]:
@@ -72,7 +72,7 @@ def _discriminating_fields(hint: Any) -> set[tuple[Any, str]]:
         rivals = [
             member
             for member in hints.members(union)
-            if any(hints.form_of(each) in _OBJECTS for each in hints.reachable(member))
+            if any(hints.form_of(each) in _JSON_OBJECT_FORMS for each in hints.reachable(member))
         ]
         for one, other in permutations(rivals, 2):
             theirs = _literals(other)

@@ -73,7 +73,7 @@ def read(document: Any, kind: Any) -> Any:
         for key in () if own.model_config.get("extra") else sorted(unknown):
             if key not in own.model_computed_fields and (own, key) not in used:
                 if not _is_used(stored, key, document, kind):
-                    raise unknown_field(key, own).under(path)
+                    raise unknown_field(key, own).with_path_prefix(path)
                 used.add((own, key))
         value.model_fields_set.difference_update(map(names.get, defaults.members(stored, UNSET)))
     return model

@@ -22,7 +22,7 @@ _LIBRARY = re.compile(r"(buquet|django|django_tasks|contextlib)\b")
 class Misfit(InvalidPayload):
     """Raised for a value that does not fit its annotation. Its path grows on the way up."""
 
-    def under(self, place: str) -> Misfit:
+    def with_path_prefix(self, place: str) -> Misfit:
         """Return the same error, as seen from the value that contains this one."""
         return type(self)(place + self.path, self.reason)
 

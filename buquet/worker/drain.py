@@ -165,7 +165,7 @@ class Drain(Run):
             first_place(candidate.entry, candidate.modified)
         )
 
-    def is_next(self, batch: Batch, *, with_result: bool) -> bool:
+    def has_turn(self, batch: Batch, *, with_result: bool) -> bool:
         """Return whether the write of a batch may claim its next task."""
         place = self._note(batch)
         is_outdated = self._has_checks() or self._has_missed_a_submit()
@@ -182,7 +182,7 @@ class Drain(Run):
             return False
         return self._rival is None or (place, self._rank) < self._rival
 
-    def note_keys(self, ready: Iterable[str]) -> None:
+    def note_due_times(self, ready: Iterable[str]) -> None:
         """Remember when entries are due, so that the wait for a retry passes none."""
         for entry in map(keys.parse_entry, ready if self._retries else ()):
             if entry and not entry.is_waiting and entry.task_type in self._registry.handlers:
@@ -202,7 +202,7 @@ class Drain(Run):
         if commit.new.unfinished:
             self._observed.add(commit.new.id)
             self._note(commit.new)
-            self.note_keys([index.entry_of(commit.new).key])
+            self.note_due_times([index.entry_of(commit.new).key])
 
     def _note(self, batch: Batch) -> Place:
         pending = (each for each in batch.active if each.status is TaskStatus.PENDING)

@@ -35,7 +35,7 @@ def file_of(path: Path, number: int) -> Path:
     return path.with_name(f"{path.name}.{number}")
 
 
-def touch_as_oldest(path: Path, others: Iterable[Path]) -> None:
+def copy_oldest_mtime(path: Path, others: Iterable[Path]) -> None:
     """Set a file's time to the oldest time of some other files, if all of those exist."""
     with suppress(OSError):  # one does not exist yet, or the disk is full: then the file ages
         oldest = min(other.stat().st_mtime_ns for other in others)

@@ -21,7 +21,7 @@ BACKLOG_SECONDS = 2.0
 """How long the calls that wait, or are about to, may take. The calls of one batch always fit."""
 
 LONGEST_WAIT = 5.0
-"""A writer goes on if no call has begun for so many seconds: tasks must expire if hooks hang."""
+"""A writer goes on if no call has begun for this many seconds: tasks must expire if hooks hang."""
 
 
 class HookThreads:
@@ -62,7 +62,7 @@ class HookThreads:
 
     @contextmanager
     def room_for(self, calls: int) -> Iterator[None]:
-        """Surround a write that may cause so many calls."""
+        """Wait until the backlog has room for `calls` more, and keep that room during a write."""
         with self._has_room:
             self.wait_for_room(calls)
             self._expected += calls

@@ -41,7 +41,7 @@ class JustSubmitted:
     def note_page(self, page: Sequence[Listed]) -> None:
         """Remember the entries that lie just ahead."""
         if self._turns:
-            self._turns.note_keys(each.key for each in page)
+            self._turns.note_due_times(each.key for each in page)
         for listed in page if self._polled_at < self._until else ():
             entry = keys.parse_entry(listed.key)
             if entry and not entry.is_waiting and self._polled_at < entry.due <= self._until:

@@ -43,7 +43,7 @@ class Verdict(NamedTuple):
     is_lasting: bool = False
     """Whether the wait is long enough to take the task out of the ready queue."""
     room: float = 0
-    """How many such tasks may be claimed without asking the store for a slot or a start."""
+    """How many tasks of the kind may be claimed before the store is asked about a shared limit."""
 
 
 class Candidate(NamedTuple):
@@ -118,10 +118,10 @@ class Turns(Protocol):
     def place_of_batch(self, candidate: Candidate) -> Place:
         """Return the place of a batch's next task; for an unread batch, the earliest possible."""
 
-    def is_next(self, batch: Batch, *, with_result: bool) -> bool:
+    def has_turn(self, batch: Batch, *, with_result: bool) -> bool:
         """Return whether the write of a batch may claim its next task."""
 
-    def note_keys(self, ready: Iterable[str]) -> None:
+    def note_due_times(self, ready: Iterable[str]) -> None:
         """Take keys that a scan has listed."""
 
 

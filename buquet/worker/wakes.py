@@ -16,9 +16,11 @@ from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import ListedEntry, Loaded
 from buquet.store import Listed
 
-LARGE_JOIN, PAUSE = 8, 1.0
-"""A join over more batches than this is checked about once in so many seconds by a worker.
-Where reads are free, it is checked ten times as often."""
+LARGE_JOIN = 8
+"""A join over more batches than this is large: a worker does not check it after each of them."""
+
+JOIN_CHECK_SECONDS = 1.0
+"""The interval between checks of a large join. Where reads are free, it is a tenth of this."""
 
 
 @frozen
@@ -122,7 +124,7 @@ class Wakes:
         parts = len(id_runs.by_batch(self._ledger.dependencies.needs(task)))
         if parts > LARGE_JOIN:
             # At random, so that one worker moves the cursor before the next reads the same parts.
-            pause = PAUSE / 10 if self._ledger.store.shares_commits else PAUSE
+            pause = JOIN_CHECK_SECONDS / (10 if self._ledger.store.shares_commits else 1)
             until = now + pause * self._ledger.chance.uniform(0.5, 1.5)
             with self._lock:
                 self._paused_until = {k: at for k, at in self._paused_until.items() if at > now}

@@ -24,7 +24,7 @@ from buquet.process.supervisor import (
     describe_exit,
 )
 from buquet.testing import FakeClock
-from buquet.worker.health import HealthFile, file_of, touch_as_oldest
+from buquet.worker.health import HealthFile, copy_oldest_mtime, file_of
 
 
 def supervisor(**plan: object) -> tuple[Supervisor, Slot]:
@@ -228,12 +228,12 @@ def test_a_health_file_has_the_time_of_the_oldest(tmp_path: Path) -> None:
     path = tmp_path / "health"
     others = [file_of(path, 1), file_of(path, 2)]
     others[0].touch()
-    touch_as_oldest(path, others)
+    copy_oldest_mtime(path, others)
     assert not path.exists()
 
     others[1].touch()
     os.utime(others[1], (1000, 1000))
-    touch_as_oldest(path, others)
+    copy_oldest_mtime(path, others)
 
     assert path.stat().st_mtime == 1000
 

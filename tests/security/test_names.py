@@ -11,7 +11,7 @@ import pytest
 
 from buquet import ConfigurationError, InvalidOptions, Queue, TaskNotFound, connect
 from buquet.core.keys import parse_entry
-from buquet.worker.health import HealthFile, touch_as_oldest
+from buquet.worker.health import HealthFile, copy_oldest_mtime
 from tests.support.helpers import World
 
 TRICKS = [
@@ -108,7 +108,7 @@ def test_a_health_file_that_is_a_link_changes_no_content_of_what_it_leads_to(
     (tmp_path / "health").symlink_to(tmp_path / "precious")
 
     HealthFile(tmp_path / "health").touch()
-    touch_as_oldest(tmp_path / "health", [tmp_path / "precious"])
+    copy_oldest_mtime(tmp_path / "health", [tmp_path / "precious"])
 
     assert (tmp_path / "precious").read_text() == "content"
 

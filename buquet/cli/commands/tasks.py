@@ -24,7 +24,7 @@ from buquet.cli.task_ids import find_ids
 from buquet.client.query.counts import Late
 from buquet.client.query.ended import KEPT_BATCHES
 from buquet.client.query.ids import or_first, whole_id
-from buquet.client.query.listing import PAGE_REQUESTS, REPORTED
+from buquet.client.query.listing import HEARTBEAT_LAG_NOTICE, PAGE_REQUESTS
 from buquet.client.queue import Queue
 from buquet.core import keys, texts, timing
 from buquet.core.backlog import is_late
@@ -258,7 +258,7 @@ def list_tasks(
         found = iter(search)
         number = lists.show_list(islice(found, most), queue.now(), layout or usual, names)
         if search.is_reported and number == most:
-            show.note(REPORTED)
+            show.note(HEARTBEAT_LAG_NOTICE)
         if selector.limit is None and number == most and next(found, None) is not None:
             show.note(f"Showing only the first {number}. Use --limit N or --all to see more.")
         elif search.is_cut:

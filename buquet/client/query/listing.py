@@ -35,7 +35,9 @@ SHARE_OF_READS = 0.38
 """The share of a request budget that is reserved for reading batches. It is doubled for pending
 tasks, since a batch without an object takes two reads."""
 
-REPORTED = "Tasks that ended since their worker's last heartbeat are not at the top yet."
+HEARTBEAT_LAG_NOTICE = (
+    "Tasks that ended since their worker's last heartbeat are not at the top yet."
+)
 
 
 class BudgetExhausted(Exception):

@@ -56,7 +56,7 @@ _NAMES = "json_extract(value, '$.task_type', '$.function', '$.input.task')"
 
 
 def has_over(store: SqlStore, number: int, prefix: str) -> bool:
-    """Return whether more than so many keys have a prefix."""
+    """Return whether more than `number` keys have a prefix."""
     query = "SELECT key FROM buquet_objects WHERE key > :prefix ORDER BY key LIMIT 1 OFFSET :number"
     return any(
         key.startswith(prefix) for (key,) in store.select(query, prefix=prefix, number=number)

@@ -88,7 +88,7 @@ class Stats:
         return queue_of(task_type, self.queue_by_type)
 
     def is_paused(self, counts: Counts) -> bool:
-        """Return whether some tasks are paused by their type, name or queue."""
+        """Return whether the tasks in `counts` are paused by their type, name or queue."""
         covering = pauses_of(self.paused, counts.task_type, counts.name, self.queue_by_type)
         return bool({*covering} - {EVERYTHING})
 
@@ -297,7 +297,7 @@ class _Census:
         return found
 
     def late_by_batch(self, entries: list[Entry], wanted: Selection, reads: int) -> Counter[str]:
-        """Count the late tasks that will match once they are expired, by reading some batches."""
+        """Count the late tasks that `wanted` matches once expired, in up to `reads` batches."""
         ledger, now = self.ledger, self.now
 
         def count_in(entry: Entry) -> int:

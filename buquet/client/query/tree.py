@@ -1,4 +1,4 @@
-"""The dependencies of a task as a tree with progress, for a bounded number of reads."""
+"""Builds the tree of a task's dependencies and their progress, with a limited number of reads."""
 
 from __future__ import annotations
 

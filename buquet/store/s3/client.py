@@ -52,9 +52,11 @@ class Stalls:
         self._local = threading.local()
 
     def expects_quick(self, operation: str, params: dict[str, Any]) -> bool:
-        """Return whether a request is small, and neither the last request nor its kind was slow."""
+        """Return whether a request is small, and neither the last one nor its class was slow."""
         is_small = len(params.get("Body", b"")) <= SMALL and operation != "delete_objects"
-        was_slow = self._was_last_slow or getattr(self._local, _kind(operation, params), False)
+        was_slow = self._was_last_slow or getattr(
+            self._local, _latency_class(operation, params), False
+        )
         return is_small and not was_slow
 
     @contextmanager
@@ -65,11 +67,11 @@ class Stalls:
             yield
         finally:
             is_slow = self._was_last_slow = self._clock.monotonic() - begun > QUICK
-            setattr(self._local, _kind(operation, params), is_slow)
+            setattr(self._local, _latency_class(operation, params), is_slow)
 
 
-def _kind(operation: str, params: dict[str, Any]) -> str:
-    """Conditional writes are a kind of their own: on some stores they wait for each other."""
+def _latency_class(operation: str, params: dict[str, Any]) -> str:
+    """Conditional writes are a class of their own: on some stores they wait for each other."""
     return f"{operation}_if" if params.keys() & {"IfMatch", "IfNoneMatch"} else operation
 
 

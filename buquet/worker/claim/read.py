@@ -18,7 +18,7 @@ from buquet.worker.claim.requeue import DAMAGED_AGAIN, offer, postpone, requeue
 from buquet.worker.claim.write import Write, write_group
 from buquet.worker.messages import LOOK_AGAIN, Candidate, LimitRequest
 
-LEFT_TO_PEER = 60.0
+CONTENDED_SECONDS = 60.0
 """For how many seconds after a peer's last claim in a batch other batches come first."""
 
 COMMIT_GRACE_SECONDS = 0.1
@@ -164,7 +164,7 @@ def _note_peer_claims(context: ClaimContext, batch: Batch, now: datetime) -> flo
         return 0.0
     with context.dispatcher.scheduling() as scheduler:
         scheduler.peer_seen(theirs[0].worker_id or "", batch.taken)
-    return max(task.updated_at for task in theirs).timestamp() + LEFT_TO_PEER
+    return max(task.updated_at for task in theirs).timestamp() + CONTENDED_SECONDS
 
 
 def refresh(context: ClaimContext, held: ClaimedBatch) -> None:

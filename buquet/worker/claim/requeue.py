@@ -19,7 +19,7 @@ DAMAGED_AGAIN = 600.0
 
 
 def offer(context: ClaimContext, candidate: Candidate) -> None:
-    """Enter a candidate into the scheduler's table, and have the poll loop wake for it."""
+    """Give a candidate to the scheduler, and have the poll loop wake for it."""
     with context.dispatcher.scheduling() as scheduler:
         scheduler.batch_seen(candidate)
     if (seconds := candidate.not_before - context.ledger.now().timestamp()) > 0:
@@ -33,7 +33,7 @@ def postpone(context: ClaimContext, candidate: Candidate, seconds: float) -> Non
 
 
 def let_go(context: ClaimContext, batches: Sequence[ClaimedBatch]) -> None:
-    """Enter what is left of batches into the table, and close those without claims."""
+    """Return the unclaimed tasks of batches to the scheduler, and close batches without claims."""
     ended, taken = [], []
     for held in batches:
         if held.outcomes:
@@ -59,7 +59,7 @@ def let_go(context: ClaimContext, batches: Sequence[ClaimedBatch]) -> None:
 def _offer_rest(
     context: ClaimContext, scheduler: Scheduler, held: ClaimedBatch, now: datetime
 ) -> None:
-    """Enter the unclaimed tasks of a batch in which this worker has claims."""
+    """Offer the scheduler the unclaimed tasks of a batch in which this worker has claims."""
     candidate = Candidate.of(held.batch, now)
     if not candidate.is_taken:
         not_before = max(candidate.not_before, now.timestamp() + held.backoff.left())

@@ -1,6 +1,10 @@
 """Writes a group of batches: each commit stores results, settles its batch, and claims more tasks.
 
 A store that shares commits gets the whole group in one call. On S3 a group has one batch.
+
+Each try has five steps: `_draft` applies results and finds claimable tasks, `_reserve` lets the
+scheduler choose, `Ledger.commit_many` writes, `_conclude` records the answer, and `_hand_over`
+gives the new claims to the pool. After a lost race, the next try starts from the winner's batch.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ claims_logger = logging.getLogger("buquet.worker.claim.claims")  # users filter 
 TRIES = 20
 """How often a pool thread tries a write while others keep winning the race."""
 
-TRIES_IN_PASSING = 3
+TRIES_OUTSIDE_POOL = 3
 """How often any other thread tries, since it has more to do."""
 
 
@@ -42,8 +46,9 @@ class Write:
     """One batch of a group: what to write, and how that ended."""
 
     held: ClaimedBatch
+    """This worker's copy of the batch, with its claims and unwritten results."""
     may_claim: bool = True
-    """Only a pool thread may, since it will soon be free."""
+    """Whether the write may claim tasks. Only a pool thread may, since it will soon be free."""
     is_next: bool = False
     """Whether the thread has taken the batch from the ready queue, to claim tasks."""
     checks_dependencies: bool = False
@@ -118,14 +123,15 @@ def _let_go_or_continue(context: ClaimContext, writes: Sequence[Write]) -> list[
 
 
 def _commit(context: ClaimContext, writes: Sequence[Write]) -> None:
-    """Commit batches, and those that lose a race again. A write that fails gets its `error`."""
+    """Commit batches, retrying those that lose a race. A write that fails gets its `error`."""
     writes = [write for write in writes if write.is_next or write.outcomes]
     if not writes:
         return
-    tries = TRIES if writes[0].may_claim else TRIES_IN_PASSING
+    tries = TRIES if writes[0].may_claim else TRIES_OUTSIDE_POOL
     # A first entry may be outdated without any race, and a pause would move a test's clock.
     free_try = [0] if context.turns and writes[0].held.loaded.etag is None else []
     for number in chain(free_try, context.ledger.tries(tries)):
+        # The later tries only store results: a worker that keeps losing leaves the tasks to peers.
         writes = _try(context, writes, may_claim=number < TRIES // 2)
         if not writes:
             return
@@ -167,7 +173,7 @@ def _draft(context: ClaimContext, write: Write, *, may_claim: bool, may_ask: boo
     batch = ledger.settle(batch, facts, but=context.worker_id, why_late=why_late)
     ending = [each.claim for each in held.unwritten(write.outcomes)]
     if turns and may_claim:
-        may_claim = turns.is_next(batch, with_result=not write.is_next)
+        may_claim = turns.has_turn(batch, with_result=not write.is_next)
     if not (may_claim and batch.unfinished):
         return _Draft(write, facts, batch, ending)
     tasks, limit = held.choice.claimable(batch, facts.now, ending)
@@ -265,7 +271,7 @@ def _handle_error(context: ClaimContext, write: Write) -> None:
     """After a failure, pause the results of the batch, or without results, all claims."""
     held, backoff = write.held, context.dispatcher.backoff
     if isinstance(write.error, StoreRefused):
-        write.error = _write_apart(context, held, write.outcomes, write.error, refusals=1)
+        write.error = _bisect_refused(context, held, write.outcomes, write.error, refusals=1)
     if write.error is None:
         held.backoff.succeed()
     elif write.outcomes:
@@ -289,7 +295,7 @@ def _handle_error(context: ClaimContext, write: Write) -> None:
         backoff.succeed()
 
 
-def _write_apart(
+def _bisect_refused(
     context: ClaimContext,
     held: ClaimedBatch,
     outcomes: Sequence[Outcome],
@@ -328,7 +334,7 @@ def _write_results(
     write = Write(held, may_claim=False, outcomes=outcomes)
     _commit(context, [write])
     if isinstance(write.error, StoreRefused):
-        return _write_apart(context, held, outcomes, write.error, refusals=refusals + 1)
+        return _bisect_refused(context, held, outcomes, write.error, refusals=refusals + 1)
     return write.error
 
 

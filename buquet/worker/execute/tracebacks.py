@@ -71,11 +71,11 @@ def describe(error: BaseException, handler: str | None = None) -> str:
 
 def summary(error: BaseException) -> str:
     """Return the class and the message of an error."""
-    kind, text = type(error).__name__, _cut(_text(error), LOG_LIMIT)
+    kind, text = type(error).__name__, _cut(_safe_str(error), LOG_LIMIT)
     return f"{kind}: {text}" if text else kind
 
 
-def _text(value: object) -> str:
+def _safe_str(value: object) -> str:
     try:
         return str(value)
     except BaseException:  # noqa: BLE001 -- whatever its __str__ raises is no reason to lose it
@@ -108,7 +108,7 @@ def exc_info(error: BaseException) -> tuple[type[BaseException], BaseException, 
 def shortened(error: BaseException) -> BaseException:
     """Return an error, or a look-alike for the log if it or a cause has a huge message or notes."""
     chain = [error, *(each for each, _ in _causes(error) if not isinstance(each, ChildTraceback))]
-    if all(len(text(each)) <= LOG_LIMIT for each in chain for text in (_text, _notes)):
+    if all(len(text(each)) <= LOG_LIMIT for each in chain for text in (_safe_str, _notes)):
         return error
     copies: dict[int, BaseException] = {}
 
@@ -119,7 +119,7 @@ def shortened(error: BaseException) -> BaseException:
                 members = list(map(copy, of.exceptions))
                 made = stand_in(*names, ExceptionGroup)(_cut(of.message, LOG_LIMIT), members)
             else:
-                made = stand_in(*names, Exception)(_cut(_text(of), LOG_LIMIT))
+                made = stand_in(*names, Exception)(_cut(_safe_str(of), LOG_LIMIT))
             made.__notes__ = _cut(_notes(of), LOG_LIMIT).splitlines()
             copies[id(of)] = made.with_traceback(of.__traceback__)
         return copies[id(of)]
@@ -133,7 +133,7 @@ def shortened(error: BaseException) -> BaseException:
 
 def _notes(error: BaseException) -> str:
     notes = vars(error).get("__notes__", [])
-    return "\n".join(map(_text, notes if isinstance(notes, list) else [notes]))
+    return "\n".join(map(_safe_str, notes if isinstance(notes, list) else [notes]))
 
 
 def stand_in(module: str, qualname: str, *bases: type) -> Any:

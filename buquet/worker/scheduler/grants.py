@@ -29,7 +29,7 @@ KEPT_REMOTE, KEPT_LOCAL = 1.0, 0.1
 """For how many seconds an unused slot is kept for the next task, on S3 and on SQLite."""
 
 LOOKS_PER_POLL = 100
-"""If more keys than this are full, only so many are read again in each `poll_max`."""
+"""The most limit keys that are read again in each `poll_max`, to see if they are still full."""
 
 MAX_SPENT = 200_000
 """How many spent rates a worker remembers although no task may be waiting for them."""

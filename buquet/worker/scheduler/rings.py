@@ -17,7 +17,7 @@ DOUBTED_FOR = 86400.0
 """For how many seconds a worker does not rely on the doorbell after an entry without a ring."""
 
 BUSY_AFTER = 4.0
-"""After so many seconds of covers, a ring only renews the cover, and polls keep their pace."""
+"""After this many seconds of covers, a ring only renews the cover, and polls keep their pace."""
 
 
 class _Silence(NamedTuple):
@@ -26,7 +26,7 @@ class _Silence(NamedTuple):
     since: float = math.inf
     until: float = 0.0
 
-    def proves_unrung(self, written_at: float) -> bool:
+    def proves_missing_ring(self, written_at: float) -> bool:
         return self.since < written_at < self.until - RUNG_WITHIN
 
 
@@ -91,7 +91,7 @@ class Rings:
             self.has_rung |= self._silence.since < math.inf
             self._last_silence, self._awaited_at = self._silence, math.inf
         self._ring, self._silence = ring, _Silence(ring.until, now)
-        if self._silence.proves_unrung(self._awaited_at):
+        if self._silence.proves_missing_ring(self._awaited_at):
             self.unrung_at, self._awaited_at = max(self.unrung_at, self._awaited_at), math.inf
 
     def note_poll(self) -> None:
@@ -113,7 +113,9 @@ class Rings:
         may_be_covered = written_at <= self._next_cover_until
         if may_be_covered or not doorbell.is_rung_for(entry, written_at - RUNG_WITHIN):
             return
-        if self._silence.proves_unrung(written_at) or self._last_silence.proves_unrung(written_at):
+        if self._silence.proves_missing_ring(written_at) or self._last_silence.proves_missing_ring(
+            written_at
+        ):
             self.unrung_at = max(self.unrung_at, written_at)
         elif written_at > self._silence.since:
             self._awaited_at = min(self._awaited_at, written_at)

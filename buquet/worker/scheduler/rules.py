@@ -9,7 +9,7 @@ from typing import NamedTuple
 from buquet.core.model import Task
 from buquet.core.records import EVERYTHING, QUEUE
 from buquet.handlers.handler import Handler
-from buquet.worker.jobs import AHEAD_IN_BATCH, AHEAD_SECONDS, Claim, must_be_alone
+from buquet.worker.jobs import AHEAD_SECONDS, SHARED_WRITE_SECONDS, Claim, must_be_alone
 from buquet.worker.messages import Candidate, Reason, Verdict
 from buquet.worker.scheduler.grants import Grants
 from buquet.worker.scheduler.ready_queue import MARGIN, Cost
@@ -119,7 +119,9 @@ class Rules:
         if not self._mode.prefetches:
             return 0
         seconds = max(self._usage.durations.get(kind, math.inf), 1e-6)
-        is_large = self._mode.is_remote and left > 2 * self._threads and seconds <= AHEAD_IN_BATCH
+        is_large = (
+            self._mode.is_remote and left > 2 * self._threads and seconds <= SHARED_WRITE_SECONDS
+        )
         return self._threads * max(int(min(AHEAD_SECONDS / seconds, AHEAD_PER_THREAD)), is_large)
 
     def needs_thread(self, task: Task) -> bool:

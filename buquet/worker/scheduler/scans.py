@@ -155,7 +155,7 @@ class Scans:
         self.polled_at, self._look_back_at = now - self._poll_max, 0
 
     def merge(self, kind: ScanKind, page: Sequence[Listed], now: float) -> list[ListedEntry]:
-        """Enter a page into the table, and find where to go on. Return the entries that are due."""
+        """Add a page of keys to the candidates, and advance the scan. Return the due entries."""
         scan, table, found = self._under_way[kind], self._table, []
         polled_at = scan.begun if kind is ScanKind.POLL else 0.0
         end = keys.ready_after(int(now + self._poll_max) // 60 + 1)

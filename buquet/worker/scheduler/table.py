@@ -210,7 +210,7 @@ class Table:
         """When the next candidate is ready."""
         return self._alarms[0].at if self._alarms else math.inf
 
-    def wake(self, now: float) -> None:
+    def queue_ready(self, now: float) -> None:
         """Queue the candidates that have become ready."""
         while self._alarms and self._alarms[0].at <= now:
             row = self.rows.get(heappop(self._alarms).key)

@@ -294,10 +294,12 @@ def _(end_write, held, outcomes):
 
 
 @wrap(
-    "result", "a result that is refused once fails its attempt", "worker.claim.write._write_apart"
+    "result",
+    "a result that is refused once fails its attempt",
+    "worker.claim.write._bisect_refused",
 )
-def _(write_apart, *arguments, refusals):
-    return write_apart(*arguments, refusals=3)
+def _(bisect_refused, *arguments, refusals):
+    return bisect_refused(*arguments, refusals=3)
 
 
 add(
