@@ -112,7 +112,10 @@ def _with_key(item: Item, key: str) -> Item:
 
 
 def copy_of_input(input: Any) -> Any:
-    """Copy plain JSON. Converted values are copies already, and a submit refuses the rest."""
+    """Return a copy of `input` if it is plain JSON, and otherwise `input` itself.
+
+    Other inputs need no copy: a converted value is a copy already, and a submit refuses the rest.
+    """
     with suppress(InvalidPayload):
         if payload.is_plain(input):
             payload.size(input, "input")  # a list that contains itself has no copy

@@ -24,13 +24,13 @@ class Member(Protocol):
     """A worker while it takes part in a loop."""
 
     def next_place(self) -> Place:
-        """Return the place of its next job."""
+        """Return where this worker's next job stands in the order of tasks."""
 
     def step(self, rank: int, rival: Bid | None) -> bool:
         """Do a job, but claim no task behind the rival's. Return whether there was one."""
 
     def look_again(self) -> bool:
-        """Look for more work, since no worker has any. Return whether there may be some."""
+        """Poll again, since no worker has a job. Return whether there may be new work."""
 
     def wait(self) -> bool:
         """Wait for a task that is nearly due. Return whether there may be one."""

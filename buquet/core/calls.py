@@ -1,4 +1,4 @@
-"""Tasks whose input names a Django function: all that layers below `contrib` know of Django."""
+"""Recognizes tasks that call a Django function. Layers below `contrib` know no more of Django."""
 
 from __future__ import annotations
 

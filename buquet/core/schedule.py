@@ -32,8 +32,8 @@ SHORTEST_INTERVAL = 1.0
 """The shortest interval, in seconds."""
 
 PLANNED_WITHIN = timedelta(days=7)
-"""If a schedule is planned further ahead than this, a clock that was wrong has planned it. A worker
-that sweeps once a day plans three days."""
+"""How far ahead a schedule can plausibly be planned; any further is blamed on a wrong clock. Even a
+worker that sweeps only once a day plans just three days ahead."""
 
 _NAME = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 

@@ -60,7 +60,7 @@ class LimitRecord:
 def is_renewed(key: str, record: WorkerRecord | None, now: datetime) -> bool:
     """Return whether a worker's heartbeats keep its slots of a limit.
 
-    It has to name the limit. Otherwise a write that it has given up on would hold a slot for as
-    long as it lives.
+    The worker's record must list `key`. Otherwise an unclear write that the worker has given up on
+    would hold a slot for as long as the worker lives.
     """
     return record is not None and not record.is_lapsed_at(now) and key in record.limits

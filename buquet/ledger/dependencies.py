@@ -15,7 +15,7 @@ from buquet.errors import DamagedObject
 from buquet.ledger.reader import BatchReader
 
 KEPT_LISTS = 8
-"""How many long lists of dependencies a process keeps. A join is checked many times."""
+"""How many long lists of dependencies a process caches, since a join is checked many times."""
 
 Reads = dict[str, Batch | None]
 
@@ -46,7 +46,7 @@ class Dependencies:
     ) -> Batch:
         """Unblock or end the waiting tasks of a batch, in memory, by their dependencies.
 
-        If `read` is given empty, it receives the batches on which the result is based.
+        Pass an empty dict as `read` to receive the batches on which the result is based.
         """
         if not batch.waiting:
             return batch

@@ -116,7 +116,7 @@ class Doorbell:
             return False
 
     def _now(self) -> float:
-        """Err on the late side, so that no writer relies on a cover that has ended."""
+        """Return the store's latest possible time, so that no writer relies on an ended cover."""
         return self._store.latest().timestamp()
 
     def _try(self, action: str, request: Callable[[], Reading | None]) -> Reading | None:
@@ -142,7 +142,10 @@ class Doorbell:
 
 
 def _ends_within(seconds: float, action: Callable[[], None]) -> bool:
-    """Wait for an action in another thread: timeouts of requests don't cover every way to hang."""
+    """Run `action` in another thread, and return whether it ends within `seconds`.
+
+    A thread is needed because request timeouts don't cover every way to hang.
+    """
     context = copy_context()
     raised: list[BaseException] = []
 

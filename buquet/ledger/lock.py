@@ -48,7 +48,7 @@ class Lock:
         return False
 
     def release(self) -> None:
-        """Let another process acquire the lock at once, if this one holds it."""
+        """Let another process acquire the lock at once, if this process holds it."""
         if self._is_mine and (now := self._ledger.now()) < self._until:
             self._write(now, timedelta(0))
 

@@ -23,11 +23,11 @@ Observer = Callable[[Commit], None]
 block, and must not call user code."""
 
 MAX_UNCLEAR = 256
-"""How many unclear commits are kept. The batches of some are never read again."""
+"""The most unclear commits that are kept, since some of their batches are never read again."""
 
 
 class UnclearCommits(Forkable):
-    """Commits that may have taken effect. The next read of their batch tells."""
+    """Commits that may or may not have taken effect, kept until a read of their batch decides."""
 
     def __init__(self) -> None:
         self._by_write: dict[str, tuple[Commit, str | None]] = {}
@@ -52,7 +52,7 @@ class UnclearCommits(Forkable):
                 self._by_write.pop(write, None)
 
     def resolve(self, batch: Batch, etag: str | None) -> Commit | None:
-        """Forget the commits that a read decides. Return the commit that took effect, once."""
+        """Forget the commits that this read of `batch` decides. Return any that took effect."""
         found = None
         for write, (commit, expected) in self._by_write.copy().items():
             is_decided = commit.new.id == batch.id and etag != expected

@@ -33,7 +33,7 @@ class Watermark:
     def advance(self, now: datetime, after: str | None) -> None:
         """Move the watermark up after a walk that began at `now`.
 
-        The walk found nothing of use up to the key `after`; None means nothing at all.
+        The walk found no useful entry up to the key `after`, or none at all if `after` is None.
         """
         self._after = min(recent(now), max(self._after, after or recent(now)))
 

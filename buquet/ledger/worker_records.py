@@ -66,7 +66,7 @@ class WorkerRecords:
     def write(self, record: WorkerRecord, etag: str | None) -> str:
         """Replace the worker's record that has this etag, or create it; return the new etag.
 
-        On that condition: else one that the network holds back could take the place of a newer one.
+        The write is conditional, so that a delayed request can't overwrite a newer record.
         """
         key, body = keys.worker_key(record.id), codec.encode_record(record)
         for _ in self._tries(TRIES):
@@ -81,7 +81,7 @@ class WorkerRecords:
         self._store.delete([keys.worker_key(worker_id)])
 
     def leave_recent(self, record: WorkerRecord, most: int) -> None:
-        """Add a stopping worker's recent batches to the record of stopped workers."""
+        """Add a stopping worker's recent batches to the record of stopped workers; keep `most`."""
         for _ in self._tries(2 * TRIES, within=2.0):
             earlier, etag = self._stopped()
             both = [each for one in (*earlier, record) for each in one.recent.items()]
@@ -119,7 +119,7 @@ class WorkerRecords:
     def all(
         self, *, silent_at: datetime | None = None, listing: Iterable[Listed] | None = None
     ) -> Iterator[WorkerRecord]:
-        """Read the records of all workers, or only of the workers that are silent at a time.
+        """Read the records of all workers, or only of those that are silent as of `silent_at`.
 
         `listing` saves a request if the records have just been listed.
         """

@@ -65,8 +65,8 @@ class BlockedBatches:
         self._is_unserved = is_unserved
         self._threads = threads
         self._by_key: dict[str, tuple[_Snapshot, dict[str, int]]] = {}
-        """Each blocked batch by its entry's key, with a hash of each awaited batch's unfinished
-        tasks."""
+        """By entry key: the snapshot of a blocked batch, and a map from the id of each batch that
+        it waits for to a hash of that batch's unfinished tasks."""
         self._awaited: dict[str, _Snapshot] = {}
         self._listed: set[str] = set()
         self._reviewed_at = EPOCH

@@ -57,7 +57,10 @@ def name_of(kind: Any) -> str:
 
 @contextmanager
 def warning(name: str) -> Iterator[list[str]]:
-    """Collect the losses of a function's arguments, and warn of them unless the block raises."""
+    """Yield a list for messages about lossy arguments of the function `name`.
+
+    Unless the block raises, the messages are then issued as `LossyValueWarning`s.
+    """
     losses: list[str] = []
     yield losses
     warn(name, losses)

@@ -30,8 +30,9 @@ FIRST, LAST = Place(-(10**9), 0, 0, 0), Place(10**9, 0, 0, 0)
 class Drain(Run):
     """Follows the same plan as any run, in the calling thread and in an exact order.
 
-    On S3, it saves the requests that only serve the order: it stays with a batch that it has
-    begun, claims with a result, and checks a large join no more often than a worker does.
+    On S3, a drain gives up some exactness to save requests: it stays with a batch that it has
+    begun, claims in the same write as a result, and checks a large join no more often than a worker
+    does.
 
     Args:
         retries: whether to wait for tasks that this run postpones.
@@ -69,7 +70,7 @@ class Drain(Run):
 
     @contextmanager
     def started(self) -> Iterator[Drain]:
-        """Be at work within the block, without timeouts or long waits.
+        """Keep the drain started within the block. It enforces no timeouts and makes no long waits.
 
         Raises:
             StoreError: if the store can't be reached.
@@ -90,7 +91,7 @@ class Drain(Run):
     # --- for the loop
 
     def next_place(self) -> Place:
-        """Return the place of the next job."""
+        """Poll if needed, and return where this drain's next job stands in the order of tasks."""
         if not self.lease.allows_claims(self._ledger.now()):
             self.heartbeat.beat()
         self._expected = LAST
@@ -183,7 +184,7 @@ class Drain(Run):
         return self._rival is None or (place, self._rank) < self._rival
 
     def note_due_times(self, ready: Iterable[str]) -> None:
-        """Remember when entries are due, so that the wait for a retry passes none."""
+        """Remember when entries are due, so that a wait for a retry does not sleep past them."""
         for entry in map(keys.parse_entry, ready if self._retries else ()):
             if entry and not entry.is_waiting and entry.task_type in self._registry.handlers:
                 self._delayed[entry.key] = entry.due

@@ -31,15 +31,15 @@ LOCAL_THREADS = 4
 TRIES = 10
 
 FLEET_KEPT = 5.0
-"""For how many seconds the records of workers are reused for the reasons of expiries."""
+"""For how many seconds workers' records are cached to explain why tasks expired."""
 
 LONGEST_WAIT = 60.0
-"""Seconds after which the time of the next deadline is checked again: clocks may be set."""
+"""The longest wait for the next deadline, in seconds, since the clock may be reset meanwhile."""
 
 
 @define(eq=False)
 class Expiry:
-    """A thread of a worker that sweeps. It is not the sweeper's, since a sweep may take long."""
+    """The expiry thread of a sweeping worker. It is separate, since a sweep may take long."""
 
     _ledger: Ledger
     _dispatcher: Dispatcher
@@ -47,7 +47,7 @@ class Expiry:
     _record: WorkerRecord
     """The worker's own record, as at its start."""
     _next_deadlines: dict[str, float] = field(factory=dict, init=False)
-    """For the batches that were just read, by the keys of their entries."""
+    """The next deadline in each batch that was just read, by the key of its entry."""
     _fleet: tuple[WorkerRecord, ...] = field(default=(), init=False)
     _fleet_until: float = field(default=0.0, init=False)
 
@@ -80,7 +80,7 @@ class Expiry:
         store.flush()  # so that the next worker in line need not read them
 
     def _read_fleet(self) -> None:
-        """The roster may be too old to tell whether any worker has a type."""
+        """Refresh the cached worker records: the roster may be too old to show all types."""
         now = self._ledger.store.clock.monotonic()
         if now >= self._fleet_until:
             self._fleet, self._fleet_until = tuple(self._ledger.workers.all()), now + FLEET_KEPT

@@ -24,7 +24,7 @@ class HandlerRegistry(Forkable):
     """The handlers of a worker."""
 
     handlers: dict[str, Handler] = field(factory=dict)
-    """By their task types, and by the aliases of these."""
+    """The handlers by task type and by alias."""
     _aliases: set[str] = field(factory=set, init=False)
     _functions: dict[str, Handler] = field(factory=dict, init=False)
     """The handlers of the Django functions that have come up, by kind."""
@@ -77,7 +77,7 @@ class HandlerRegistry(Forkable):
             del self.handlers[name]
 
     def only(self, task_types: Collection[str]) -> HandlerRegistry:
-        """Return a registry of some of the handlers."""
+        """Return a registry with only the handlers of `task_types`."""
         chosen = {self.handlers[name] for name in task_types}
         return HandlerRegistry(
             {name: each for name, each in self.handlers.items() if each in chosen},

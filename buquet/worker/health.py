@@ -36,7 +36,7 @@ def file_of(path: Path, number: int) -> Path:
 
 
 def copy_oldest_mtime(path: Path, others: Iterable[Path]) -> None:
-    """Set a file's time to the oldest time of some other files, if all of those exist."""
+    """Set the modification time of `path` to the oldest among `others`, if they all exist."""
     with suppress(OSError):  # one does not exist yet, or the disk is full: then the file ages
         oldest = min(other.stat().st_mtime_ns for other in others)
         path.touch()

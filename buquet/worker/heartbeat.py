@@ -30,7 +30,8 @@ BEATS_PER_LEASE = 3
 
 PROGRESS_GAP_LOCAL = 0.25
 PROGRESS_GAP_REMOTE = 2.0
-"""How many seconds after a beat new progress may cause the next. Remote writes cost money."""
+"""The fewest seconds between a beat and an extra beat for new progress. The gap is longer on a
+remote store, where writes cost money."""
 
 _ENDS = (TaskStatus.COMPLETED, TaskStatus.FAILED, TaskStatus.EXPIRED)
 
@@ -45,7 +46,7 @@ class Heartbeat:
     _lease: Lease
     """The worker's lease, which each beat renews."""
     _claims: Claims
-    """The worker's claims. Every third of the lease, they look for cancel requests."""
+    """The worker's claims. They are checked for cancel requests every third of the lease."""
     _dispatcher: Dispatcher
     """Leads to the scheduler, which is told of pauses every third of the lease."""
     control: Control = field(factory=Control, init=False)
@@ -55,7 +56,7 @@ class Heartbeat:
     _ended: Counter[tuple[int, TaskStatus]] = field(factory=Counter, init=False)
     """How many tasks have ended, by minute and status."""
     _recent: deque[tuple[str, datetime]] = field(factory=lambda: deque(maxlen=RECENT), init=False)
-    """The last tasks that have ended. No index leads to completed ones, so lists start here."""
+    """The latest tasks to end. Task lists start from these, since completed tasks have no index."""
     _etag: str | None = field(default=None, init=False)
     _has_lapsed: bool = field(default=False, init=False)
     _is_stopped: bool = field(default=False, init=False)

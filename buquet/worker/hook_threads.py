@@ -1,7 +1,7 @@
 """Calls the hooks of expiries and sweeps outside the pool, whose threads may all be busy.
 
-Those writes may come by the thousand. If hooks are slow, the writers wait for them: a backlog of
-hooks would be lost when the worker stops.
+Expiries and sweeps may end thousands of tasks at once. If hooks are slow, the writing threads wait
+for them, because a backlog of hook calls would be lost when the worker stops.
 """
 
 from __future__ import annotations
@@ -15,17 +15,18 @@ from buquet.clock import Clock
 from buquet.events.hooks import Call
 
 THREADS = 2
-"""Few, since each may open a database connection. One slow hook does not hold up the rest."""
+"""How many threads call hooks: few, since each may open a database connection, but enough that one
+slow hook does not hold up the rest."""
 
 BACKLOG_SECONDS = 2.0
-"""How long the calls that wait, or are about to, may take. The calls of one batch always fit."""
+"""The most seconds of queued and expected hook calls. An empty backlog admits any one batch."""
 
 LONGEST_WAIT = 5.0
 """A writer goes on if no call has begun for this many seconds: tasks must expire if hooks hang."""
 
 
 class HookThreads:
-    """The calls that wait for the threads, which each run `serve`."""
+    """A queue of hook calls, made by the threads that run `serve`."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -45,7 +46,7 @@ class HookThreads:
             self._has_calls.notify(len(calls))
 
     def wait_for_room(self, calls: int = 0) -> None:
-        """Wait until some more calls would not make the backlog too long."""
+        """Wait until the backlog has room for `calls` more calls, or the hooks seem to hang."""
         with self._has_room:
             begun, give_up_at = None, 0.0
             while self._is_too_long(calls) and not self._is_closed:

@@ -18,8 +18,9 @@ from buquet.worker.messages import Turns
 class JustSubmitted:
     """Keeps a drain or a burst from ending before tasks that only seem delayed are due.
 
-    Two processes may disagree about the store's time by `WELL_KNOWN` seconds. An entry that lies no
-    further ahead may be delayed, or due by its writer's clock. Only its batch tells which.
+    Two processes may disagree about the store's time by `WELL_KNOWN` seconds. So an entry that is
+    due within that time may be really delayed, or already due by its writer's clock. Only a read of
+    its batch tells which.
     """
 
     def __init__(self, ledger: Ledger, turns: Turns | None = None) -> None:

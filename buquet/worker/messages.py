@@ -122,7 +122,7 @@ class Turns(Protocol):
         """Return whether the write of a batch may claim its next task."""
 
     def note_due_times(self, ready: Iterable[str]) -> None:
-        """Take keys that a scan has listed."""
+        """Note when the entries are due whose keys a scan has listed in `ready`."""
 
 
 class Reservation(NamedTuple):
@@ -157,7 +157,7 @@ class PageRequest(NamedTuple):
 
 
 class PageResult(NamedTuple):
-    """What follows from a page of a scan."""
+    """The scheduler's response to one page of a scan."""
 
     next_page: PageRequest | None
     """None at the end of the scan."""
@@ -210,14 +210,14 @@ class Plan(NamedTuple):
 
 
 class LimitRequest(NamedTuple):
-    """Why a thread reads the object of a shared limit."""
+    """A request to check a shared limit, or to take or give back its slots and starts."""
 
     key: str
     limit: Limit | None = None
     """None to give back unused slots and starts."""
     kind: str = ""
     tasks: int = 0
-    """For how many tasks of a batch to get room; 0 only to look whether there is any."""
+    """How many tasks of a batch need room; 0 only checks whether the limit has room."""
     value: str = ""
 
 

@@ -44,7 +44,8 @@ class Poller:
     _reading: Reading | None = field(default=None, init=False)
     _read_doorbell_at: float = field(default=0.0, init=False)
     _known_types: set[str] = field(factory=set)
-    """The types that need no warning: it has been logged, or the worker was told to skip them."""
+    """The task types that need no warning of a missing handler: those already warned of, and those
+    that the worker was told to skip."""
 
     def run(self, should_stop: Callable[[], bool], spawn: Spawn, *, burst: bool = False) -> None:
         """Follow the plan until told to stop or, in a burst, until nothing is left to do.

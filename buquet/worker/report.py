@@ -35,8 +35,8 @@ class Tally:
     _heartbeat: Heartbeat
     _has_end: bool
     later: dict[str, datetime] = field(factory=dict, init=False)
-    """When each task is due that this run has postponed, by id. Only a burst or a drain keeps
-    these: a worker that stays does not hear when peers finish them."""
+    """The due time of each task that this run has postponed, by id. Only a burst or a drain keeps
+    these: a long-running worker does not hear when peers finish the tasks."""
 
     def observe(self, commit: Commit) -> None:
         """Count what this worker has written."""

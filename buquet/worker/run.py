@@ -256,7 +256,7 @@ class Run(Forkable):
                 self._ledger.observers.remove(each)
 
     def after_fork_in_child(self) -> None:
-        """Ignore the child's commits: our locks may be held by threads that it does not have."""
+        """Stop observing commits: our locks may be held by threads that the child does not have."""
         self._stop_observing()
 
     def _begin(self, first_beat: Callable[[], object]) -> None:
@@ -362,7 +362,8 @@ class Run(Forkable):
     def _do_next(self) -> bool:
         """Do the next job; return whether there may be more for this thread.
 
-        The caller must not know the job: it would keep the last input until the next task comes.
+        This is a separate method so that no variable keeps a task's input alive while the thread
+        waits for its next job.
         """
         job = self._next_job()
         return job is not None and self.do(job)
@@ -409,7 +410,7 @@ class Run(Forkable):
 
 
 def once_there(act: Callable[[], None], clock: Clock, stop: Event) -> bool:
-    """Do something that needs the store, and retry while that is unavailable.
+    """Call `act`, and retry while the store is unavailable.
 
     Returns:
         Whether it was done. If not, `stop` was set first.

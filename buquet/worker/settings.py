@@ -26,7 +26,7 @@ LONGEST = timedelta(days=1)
 
 
 def _span(given: Duration | None) -> Any:
-    """Return seconds as a timedelta. `_check_span` refuses any other value by its name."""
+    """Convert seconds to a timedelta. Leave invalid values for `_check_span` to report by name."""
     try:
         return given if given is None else seconds(given, what="")
     except InvalidOptions:

@@ -37,7 +37,7 @@ def answering(numbers: Iterable[int], answer: Callable[[int, Any], None]) -> Ite
 
 
 class _Answers(Forkable):
-    """One stack for the process, since a fork must undo nested calls in order."""
+    """The stack of replaced signal handlers: one per process, so a fork undoes them in order."""
 
     def __init__(self) -> None:
         self.replaced: list[tuple[int, Any]] = []
@@ -45,7 +45,7 @@ class _Answers(Forkable):
         watch_forks(self)
 
     def restore(self, depth: int) -> None:
-        """Have signals answered as when the stack was this deep."""
+        """Restore replaced signal handlers until only `depth` are left on the stack."""
         while len(self.replaced) > depth:
             signal.signal(*self.replaced.pop())
 
@@ -54,11 +54,11 @@ class _Answers(Forkable):
         self._blocked = signal.pthread_sigmask(signal.SIG_BLOCK, dict(self.replaced))
 
     def after_fork_in_parent(self) -> None:
-        """Let them come."""
+        """Unblock the signals."""
         signal.pthread_sigmask(signal.SIG_SETMASK, self._blocked)
 
     def after_fork_in_child(self) -> None:
-        """Let them come, but not to our answer, nor by our pipe to the parent."""
+        """Restore the original handlers, detach the parent's wakeup pipe, and unblock signals."""
         if self.replaced:
             signal.set_wakeup_fd(-1)
         self.restore(0)

@@ -59,7 +59,7 @@ class Threads:
             self._scans = [*(each for each in self._scans if each.is_alive()), thread]
 
     def stop_services(self, within: float) -> None:
-        """Stop all services, and wait for each for at most this many seconds."""
+        """Stop all services, and wait up to `within` seconds for each thread."""
         for _, stop in self._services:
             stop()
         for thread in (*(each for each, _ in self._services), *self._scans):

@@ -1,4 +1,4 @@
-"""Keeps, times and makes the checks of batches that wait for dependencies."""
+"""Schedules and runs the checks of batches that wait for dependencies."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ class Wakes:
             return self._next_recheck() is not None
 
     def take(self, due_by: float) -> Wake | None:
-        """Take the next check if it is due by a time. `do` must follow."""
+        """Take the next check if it is due by `due_by`. The caller must pass it to `do`."""
         with self._lock:
             wake = self._next()
             if wake is None or wake.due > due_by:
@@ -101,7 +101,7 @@ class Wakes:
             return self._pending.pop(wake.batch_id)
 
     def take_recheck(self) -> Wake | None:
-        """Take a recheck. `do` must follow."""
+        """Take the next recheck, if there is one. The caller must pass it to `do`."""
         with self._lock:
             if (key := self._next_recheck()) is None:
                 return None
@@ -119,7 +119,7 @@ class Wakes:
         return next(free, None)
 
     def _pace(self, batch: Batch) -> bool:
-        """Put off the next check of a large join, and return whether it is one."""
+        """Return whether `batch` is a large join, and if so, put off its next check."""
         task, now = batch.waiting[0], self._ledger.store.clock.monotonic()
         parts = len(id_runs.by_batch(self._ledger.dependencies.needs(task)))
         if parts > LARGE_JOIN:

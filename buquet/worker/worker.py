@@ -441,12 +441,12 @@ class Worker(HookDecorators):
 
 
 def join_of(worker: Worker) -> Join:
-    """Return what makes a worker take part in a loop. Not a method, as it is not public."""
+    """Return the function that joins `worker` to a loop. Not a method, as it is not public."""
     return worker._join  # noqa: SLF001
 
 
 def parts_of(worker: Worker, task_types: Collection[str] | None = None) -> Parts:
-    """Return what attempts of these types, or of any, need. Not a method, as it is not public."""
+    """Return the parts that attempts of `task_types` (None for all) need. Not a public method."""
     registries, handlers = tuple(with_included(worker._registries)), worker._registry  # noqa: SLF001
     hooks = worker._hooks_for(task_types)  # noqa: SLF001
     return Parts(

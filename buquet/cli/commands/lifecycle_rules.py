@@ -138,5 +138,5 @@ def _removes_versions(rule: Rule) -> bool:
 
 
 def _removes_markers(rule: Rule) -> bool:
-    """S3 removes delete markers under a rule that expires objects by age, too."""
+    """Return whether a rule removes delete markers. Rules that expire objects by age do too."""
     return any(map(rule.get("Expiration", {}).get, ("ExpiredObjectDeleteMarker", "Days")))

@@ -32,7 +32,7 @@ def require_version() -> None:
 
 
 def has_wal_reset_bug() -> bool:
-    """Return whether the SQLite library of this process lacks the fix."""
+    """Return whether the SQLite library of this process has the WAL-reset bug."""
     version = sqlite3.sqlite_version_info
     has_backport = (3, 44, 6) <= version < (3, 45) or (3, 50, 7) <= version < (3, 51)
     return version < (3, 51, 3) and not has_backport

@@ -1,7 +1,8 @@
 """Finds the tasks of a batch that can be claimed together: they share a handler and a limit key.
 
-Usually that is all of them. But a producer that lacks the code, such as the command line, puts
-tasks with different keys into one batch, and version 0.1 mixed Django functions.
+Usually all tasks of a batch qualify. But a producer without the handler's code, such as the command
+line, puts tasks with different keys into one batch, and batches from version 0.1 may mix Django
+functions.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class Choice:
     _dispatcher: Dispatcher
     _turns: Turns | None = None
     _limits: dict[tuple[str, int], LimitKey] = field(factory=dict, init=False)
-    """By the id and version of a task."""
+    """The limit key of each pending task, by the task's id and version."""
 
     def claimable(
         self, batch: Batch, now: datetime, ending: Sequence[Claim]

@@ -15,11 +15,11 @@ from buquet.worker.dispatcher import CHORE_WITHIN, Chore
 from buquet.worker.messages import LimitRequest
 
 TIDY_SECONDS, TIDY_ALONE_SECONDS = 0.2, 1.0
-"""How long the entries of finished batches wait for a bulk delete: beside peers, which would read
-them, and alone."""
+"""How many seconds the entries of finished batches wait for a bulk delete: in a worker with peers,
+which would read those entries, and in a worker that is alone."""
 
 LAST_CHORES_WITHIN = 2.0
-"""For how many seconds a stopping worker begins chores. Sweeps and leases see to the rest."""
+"""For how many seconds a stopping worker starts chores. Sweeps and lease expiry cover the rest."""
 
 
 @define(eq=False)
@@ -38,7 +38,7 @@ class Chores:
             self._context.dispatcher.wakes.do(chore, self._check_and_claim if may_claim else None)
 
     def _check_and_claim(self, loaded: Loaded) -> bool:
-        """Unblock and claim the tasks of a batch in one write. Return False if it is not next."""
+        """Unblock and claim a batch's tasks in one write. Return False if the batch is not next."""
         context = self._context
         with context.dispatcher.scheduling() as scheduler:
             is_next = not (scheduler.verdict(loaded.batch.task_type).reason or scheduler.first())

@@ -15,10 +15,10 @@ from buquet.worker.jobs import Claim, Outcome
 def with_outcomes(
     batch: Batch, outcomes: Sequence[Outcome], known: Mapping[str, str | None], facts: Facts
 ) -> Batch:
-    """Return the batch with results in it, and without unknown claims in this worker's name.
+    """Return the batch with `outcomes` applied, and this worker's unknown claims released.
 
-    Such a claim comes from a write that took effect although the store gave no clear answer. This
-    worker's heartbeat would keep it from others for as long as it lives.
+    An unknown claim comes from an unclear write that took effect. Unless it is released, the
+    heartbeat keeps its task from other workers for as long as this worker lives.
 
     Args:
         batch: the batch.

@@ -19,7 +19,7 @@ from buquet.worker.claim.write import Write, write_group
 from buquet.worker.messages import LOOK_AGAIN, Candidate, LimitRequest
 
 CONTENDED_SECONDS = 60.0
-"""For how many seconds after a peer's last claim in a batch other batches come first."""
+"""For how many seconds other batches take precedence over a batch in which a peer has claimed."""
 
 COMMIT_GRACE_SECONDS = 0.1
 """How long a commit may take from writing its entry to writing its batch."""
@@ -113,7 +113,7 @@ def _read(
 
 
 def _has_room(context: ClaimContext, candidate: Candidate, now: float) -> bool:
-    """Look at the shared limit of a batch, so that the batch is not read while it has to wait."""
+    """Return whether a candidate's shared limit has room, so that its batch is worth a read."""
     handler = context.registry.find(candidate.kind)
     if not (handler and handler.limit) or candidate.deadline <= now:
         return True
@@ -127,7 +127,7 @@ def _has_room(context: ClaimContext, candidate: Candidate, now: float) -> bool:
 def _load(
     context: ClaimContext, candidate: Candidate, now: datetime, *, is_alone: bool
 ) -> Loaded | None:
-    """Return the batch of a candidate. Return None if its entry leads nowhere, or not yet."""
+    """Return the batch of a candidate; None if its entry is stale, or its commit is unfinished."""
     # Beside peers a batch may have changed, and a GET costs a twelfth of a refused PUT.
     age = (now - candidate.modified).total_seconds()
     if candidate.loaded and age < (COMMIT_TIME_LIMIT / 2 if is_alone else COMMIT_GRACE_SECONDS):
@@ -149,7 +149,7 @@ def _load(
 
 
 def _note_peer_claims(context: ClaimContext, batch: Batch, now: datetime) -> float:
-    """Learn from the claims of live peers in a batch. Return until when it is theirs, or 0."""
+    """Report live peers' claims to the scheduler. Return until when they have the batch, or 0."""
     if not batch.writes:  # nobody has claimed in it yet
         return 0.0
     leases = context.ledger.workers.leases(batch, now)

@@ -71,7 +71,7 @@ def _offer_rest(
 
 
 def requeue(context: ClaimContext, loaded: Loaded, contended_until: float, choice: Choice) -> None:
-    """Have a batch without claims of this worker read again when there is something to do in it."""
+    """Schedule the next read of a batch in which this worker has no claims."""
     batch, now = loaded.batch, context.ledger.now()
     candidate = Candidate.of(batch, now)
     if candidate.entry.is_waiting and not candidate.entry.has_expired_at(now):

@@ -20,7 +20,8 @@ TRIES = 5
 """How many races a write of a limit may lose in a row."""
 
 FRESH_FOR = 0.1
-"""For how many seconds a limit is written without another read. A refused write costs more."""
+"""For how many seconds a read of a limit is fresh enough to base a write on. It is short, since a
+refused write costs more than another read."""
 
 
 class _Look(NamedTuple):
@@ -38,7 +39,7 @@ class SharedLimits:
     """The limits that were just found to have room, by key. Guarded by the scheduler's lock."""
 
     def ask(self, request: LimitRequest) -> bool:
-        """Look at a limit, take room or give it back. Return False if that needed no request.
+        """Check a limit, or take or give back slots and starts. Return whether the store was asked.
 
         Raises:
             StoreError: if the limit can't be read or written, unless room is given back.

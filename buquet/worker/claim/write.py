@@ -35,7 +35,7 @@ TRIES = 20
 """How often a pool thread tries a write while others keep winning the race."""
 
 TRIES_OUTSIDE_POOL = 3
-"""How often any other thread tries, since it has more to do."""
+"""How often a thread outside the pool tries a write: less often, since it has other duties."""
 
 
 NOTHING_RESERVED = Reservation()
@@ -231,7 +231,7 @@ def _change_of(draft: _Draft) -> tuple[Loaded, Batch, Facts, Errors]:
 def _conclude(
     context: ClaimContext, draft: _Draft, answer: Loaded | Lost[Loaded] | BuquetError | None
 ) -> None:
-    """Take the ledger's answer to a draft; None if there was nothing to write."""
+    """Apply the ledger's answer to a draft. `answer` is None if there was nothing to write."""
     held = draft.write.held
     if isinstance(answer, BuquetError):
         draft.write.error = answer
@@ -268,7 +268,7 @@ def _hand_over(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
 
 
 def _handle_error(context: ClaimContext, write: Write) -> None:
-    """After a failure, pause the results of the batch, or without results, all claims."""
+    """After a failed write, pause the batch's results; if the write had none, pause all claims."""
     held, backoff = write.held, context.dispatcher.backoff
     if isinstance(write.error, StoreRefused):
         write.error = _bisect_refused(context, held, write.outcomes, write.error, refusals=1)
@@ -303,11 +303,11 @@ def _bisect_refused(
     *,
     refusals: int,
 ) -> BuquetError | None:
-    """Write results that the store refuses together in halves, down to the result at fault.
+    """Split refused results in halves and write each half, to find the result at fault.
 
-    A refusal may pass, so a single result is sent again. It is at fault only if the store takes the
-    batch without it, and then refuses it once more. That attempt counts as failed, with the store's
-    message.
+    A refusal may be temporary, so a single result is sent again. The result is at fault only if the
+    store accepts the batch without it, and then refuses the result once more. Its attempt then
+    counts as failed, with the store's message.
 
     Returns:
         The error that has kept a result from being written, if any.

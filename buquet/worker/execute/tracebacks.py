@@ -93,7 +93,7 @@ def _cut(text: str, limit: int) -> str:
 def exc_info(error: BaseException) -> tuple[type[BaseException], BaseException, Any] | None:
     """Return the traceback to log, starting with the user's code.
 
-    An error that buquet raises on purpose, such as for an output that is not JSON, needs none.
+    Return None for an error that buquet raises on purpose, as for an output that is not JSON.
     """
     if isinstance(error.__cause__, ChildTraceback):
         return (type(error), shortened(error), None) if error.__cause__.logged else None

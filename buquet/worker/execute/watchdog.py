@@ -37,7 +37,7 @@ class TimedAttempt:
     thread: threading.Thread = field(factory=threading.current_thread)
     shield: Shield = field(factory=shielded)
     deadline: float = math.inf
-    """The monotonic time at which to interrupt the attempt, and after that, to abandon it."""
+    """The monotonic time at which to interrupt the attempt or, once interrupted, to abandon it."""
     is_interrupted: bool = False
     is_abandoned: bool = False
     is_over: bool = False

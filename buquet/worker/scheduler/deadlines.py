@@ -1,4 +1,4 @@
-"""The deadlines that listings have shown, and when it is this worker's turn to see to each."""
+"""Tracks the deadlines of listed entries, and this worker's turn to expire each batch."""
 
 from __future__ import annotations
 
@@ -14,18 +14,19 @@ from buquet.worker.messages import PageRequest
 from buquet.worker.scheduler.roster import Roster
 
 KEPT = 2000
-"""How many entries are kept, or up to twice as many. Sweeps and idle threads expire the others."""
+"""How many entries remain after a trim, which happens at twice this number. Sweeps and idle threads
+expire the others."""
 
 AT_ONCE = 250
 """How many late batches are handed out together."""
 
 EARLY = 0.2
-"""A key shows a deadline rounded up to a second. Its batch is read this much sooner, so that a task
-expires within a second."""
+"""How many seconds before the deadline in its key a batch is read. Keys round deadlines up to a
+second, and a task should expire within a second."""
 
 IN_LINE = 8
-"""How many workers see to a late batch, one after another within twice `poll_max`. All but the
-first usually find it done."""
+"""How many workers check a late batch, one after another within twice `poll_max`. All but the first
+usually find its tasks expired already."""
 
 
 @define(eq=False)
@@ -61,7 +62,7 @@ class Deadlines:
         self._alarms.pop(key, None)
 
     def keep_listed(self, request: PageRequest, page: Sequence[Listed]) -> None:
-        """Forget the entries that a page would show if they were still there."""
+        """Forget the entries that lie in the range of `page` but are missing from it."""
         if self._alarms:
             last = page[-1].key if len(page) >= request.limit else "~"
             unlisted = self._alarms.keys() - {each.key for each in page}
@@ -70,7 +71,7 @@ class Deadlines:
                     del self._alarms[key]
 
     def take_late(self, now: float) -> list[ListedEntry]:
-        """Return the entries whose turn has come. Each comes again, unless `move` follows."""
+        """Return the entries whose turn has come. Each comes up again unless `move` is called."""
         if now < self.next_at:
             return []
         late = [each for each in self._alarms.values() if each.deadline <= now]
@@ -86,7 +87,7 @@ class Deadlines:
         return [each.listed for each in taken]
 
     def move(self, key: str, deadline: float) -> None:
-        """Take the next deadline that a read has found in a batch; infinite if there is none."""
+        """Set an entry's next deadline, as read from its batch; infinite if there is none."""
         if alarm := self._alarms.get(key):
             alarm.deadline, self.next_at = deadline, min(self.next_at, deadline)
 

@@ -1,7 +1,8 @@
 """A worker's slots and starts of shared limits, and the writes that take and return them.
 
 A slot is taken before the claim that uses it, and given back after the result. The worker's
-heartbeat renews it in between. Times are in epoch seconds.
+heartbeat renews it in between. A start is a reserved time at which one task may begin under a
+shared rate. Times are in epoch seconds.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ START_WITHIN = 1.0
 """How many seconds after its time a reserved start may still be used. This bounds a burst."""
 
 CONFIRM_EVERY = 10.0
-"""For how many seconds slots are handed from task to task without a look at who is in line."""
+"""For how many seconds slots pass from task to task before the worker checks for waiting peers."""
 
 KEPT_REMOTE, KEPT_LOCAL = 1.0, 0.1
 """For how many seconds an unused slot is kept for the next task, on S3 and on SQLite."""
@@ -32,11 +33,11 @@ LOOKS_PER_POLL = 100
 """The most limit keys that are read again in each `poll_max`, to see if they are still full."""
 
 MAX_SPENT = 200_000
-"""How many spent rates a worker remembers although no task may be waiting for them."""
+"""The most keys with a spent rate that a worker remembers, even if no task waits for them."""
 
 
 class Demand(NamedTuple):
-    """What a worker could do with a limit."""
+    """The tasks that a worker has for one limit key."""
 
     tasks: int
     """How many tasks are known to be due."""
@@ -53,12 +54,13 @@ class _Grant:
     seen_at: float
     concurrency: int | None = None
     spacing: float = 0.0
-    """Neither is set before the first request."""
+    """The seconds between two starts. This and `concurrency` are set by the first request."""
     slots: int = 0
     used: int = 0
     """How many claims the worker has under the key, or is making."""
     stored: int | None = None
-    """How many slots the object gives this worker, or may: 0 for a place in line."""
+    """How many slots the stored limit gives this worker, or may give after an unclear write. 0
+    means a place in line."""
     is_certain: bool = True
     """Whether `stored` is known to be right. False from a failed write or a lapsed lease to the
     next write."""
@@ -156,14 +158,14 @@ class Grants:
         self._grants[key] = _Grant(now, idle_since=now)
 
     def take(self, key: str, count: int, now: float) -> list[float]:
-        """Use room for some claims. Return their starts."""
+        """Use the slots and starts of `key` for `count` claims. Return the start times."""
         grant = self._grants[key]
         valid = grant.starts[grant.lapsed(now) :]
         grant.used, grant.starts = grant.used + count, valid[count:]
         return valid[:count]
 
     def end(self, key: str, count: int, now: float, refund: Sequence[float] = ()) -> None:
-        """Note that claims have ended, or were not made and leave their starts unused."""
+        """Free the slots of `count` claims. `refund` holds any starts that went unused."""
         grant = self._grants[key]
         if grant.used >= grant.slots:
             grant.idle_since = now
@@ -172,7 +174,7 @@ class Grants:
             self._closed.pop(key, None)
 
     def spend(self, key: str, start: float, now: float) -> None:
-        """Note that a start was used. It takes no read to know that a slow rate is spent."""
+        """Note that `start` was used. If that spends a slow rate, close the key without a read."""
         grant = self._grants[key]
         if not (grant.starts or grant.is_busy) and len(self._closed) < MAX_SPENT:
             self._close(key, Reason.SHARED_RATE, start + grant.spacing - BLOCK, now)
@@ -205,7 +207,7 @@ class Grants:
         return True
 
     def is_short(self, key: str, record: LimitRecord, more: int) -> bool:
-        """Return whether a key has too few slots left for some more tasks."""
+        """Return whether `record` leaves this worker too few slots for `more` further tasks."""
         grant = self._grants[key]
         most = grant.concurrency or 0
         return record.slots_for(self._worker_id, most) < min(grant.used + more, most)
@@ -354,7 +356,7 @@ class Grants:
         return requests
 
     def idle_times(self, now: float) -> dict[str, float]:
-        """Return when to give back the surplus of each key, or without one, to forget the key."""
+        """Return when to give back each key's surplus, or to forget a key that has no surplus."""
         # Slots for which it has no thread would keep peers idle.
         has_too_many = sum(each.slots for each in self._grants.values()) > self._threads
         kept_for = 0 if has_too_many and self._roster.peers else self._kept_for

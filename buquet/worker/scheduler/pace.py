@@ -16,7 +16,7 @@ WATCH_EVERY = 0.025
 """Seconds between two reads of a store's revision, which are free."""
 
 KEYS_A_SECOND = 5000
-"""How many keys the polls of such a store may go through: that takes a few percent of a core."""
+"""How many keys per second polls may list on a store with a revision: a few percent of a core."""
 
 READS = 10
 """How often an idle worker reads the doorbell per `poll_max`. Each peer adds one for the fleet."""
@@ -97,7 +97,7 @@ class Pace:
         return Times(min(poll_at, max(unaided, scans.needed_at)), self._next_read())
 
     def _since_win(self, moment: float) -> float:
-        """Return a pause that is short after a win. Each empty poll adds half."""
+        """Return half the time from the last successful poll to `moment`, as a growing pause."""
         return (moment - self.won_at) / 2
 
     def _next_poll(self, pause: float) -> float:

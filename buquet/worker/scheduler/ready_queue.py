@@ -21,8 +21,8 @@ JUMPS = 3
 """How many tasks at risk may start for each older task of their priority."""
 
 OVERTAKEN, OWN, OTHERS, CONTENDED = range(4)
-"""The tiers that order batches before their age, beside peers: batches that were left behind, this
-worker's share, the shares of peers, and batches in which a peer has claimed."""
+"""The tiers that order batches ahead of their age when the worker has peers: batches that their
+owner left behind, this worker's share, peers' shares, and batches in which a peer has claimed."""
 
 
 class LaneKey(NamedTuple):
@@ -44,7 +44,7 @@ WAITING = LaneKey(-math.inf, kind="(waiting)")
 
 
 class Cost(NamedTuple):
-    """For how many seconds a task occupies the fleet's threads, and for how many its limit."""
+    """The seconds for which one task occupies the fleet's threads, and its limit."""
 
     pool: float
     limit: float
@@ -109,8 +109,8 @@ class ReadyQueue:
     def keep_settled(self, now: float) -> None:
         """Remove the candidates whose place may have changed since they were pushed.
 
-        What is left has no limit, is not at risk, and is in this worker's share or another's. That
-        is most of a long backlog, which would take too long to put in order after each scan.
+        A candidate stays if it has no limit, is not at risk, and is in the tier `OWN` or `OTHERS`.
+        That keeps most of a long backlog, which would take too long to sort after each scan.
         """
         heaps, tickets, reached = self._by_age, self._tickets, self._reached[-1]
         safe_after = max([now + MARGIN, *self._risky_until.values()])

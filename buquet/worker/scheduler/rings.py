@@ -14,10 +14,10 @@ from buquet.core.keys import Entry
 from buquet.ledger.doorbell import Reading
 
 DOUBTED_FOR = 86400.0
-"""For how many seconds a worker does not rely on the doorbell after an entry without a ring."""
+"""For how many seconds a worker distrusts the doorbell after finding an entry without a ring."""
 
 BUSY_AFTER = 4.0
-"""After this many seconds of covers, a ring only renews the cover, and polls keep their pace."""
+"""After this many seconds of unbroken cover, a ring no longer triggers an extra poll."""
 
 
 class _Silence(NamedTuple):
@@ -48,7 +48,8 @@ class Rings:
     _busy_since: float = math.inf
     """Since when each reading has found a cover."""
     _next_cover_until: float = 0.0
-    """When the cover after a long one would end. A ring without a read may overwrite it unseen."""
+    """When the cover that follows a long cover would end. A writer that rings without reading may
+    overwrite that cover before this worker sees it."""
     _silence: _Silence = field(factory=_Silence)
     _last_silence: _Silence = field(factory=_Silence)
     """The silence that the last ring has ended. The poll for that ring may find older entries."""
@@ -67,7 +68,7 @@ class Rings:
         return self.is_readable and not (is_doubted or may_be_covered)
 
     def note_reading(self, reading: Reading | None, now: float, polled_at: float) -> None:
-        """Take what the doorbell says; None if it could not be read."""
+        """Record a reading of the doorbell. `reading` is None if the doorbell could not be read."""
         self.read_at, self.is_readable = now, reading is not None
         self.is_revision = reading is not None and reading.ring is None
         if reading is None:
@@ -106,7 +107,7 @@ class Rings:
         self._next_cover_until = 0.0
 
     def note_entry(self, entry: Entry, modified: datetime) -> None:
-        """Take a listed entry whose writer should have rung, unless its tasks are for later."""
+        """Check whether a listed entry got the ring that it needed. Delayed entries need none."""
         if self.is_revision or not self.is_readable:
             return
         written_at = modified.timestamp()

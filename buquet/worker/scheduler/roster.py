@@ -37,15 +37,15 @@ class Seat:
         return self.size == 1 or self.place_in_line(batch_id) == 0
 
     def place_in_line(self, batch_id: str) -> int:
-        """Return how many ranks this worker is behind the one in whose share a batch is."""
+        """Return how many ranks this worker is behind the worker whose share holds the batch."""
         # Not by the first digits: those order the batches that are due at the same time.
         return (self.rank - int(batch_id[4:8], 16)) % self.size
 
     def next_turn(self, polled_at: float, pause: float, poll_max: float) -> float:
-        """Return the last turn within a pause, or else the first one after it.
+        """Return this worker's last turn within `pause` of `polled_at`, or else its next turn.
 
-        Each worker has one turn a round. An idle one takes one turn per `poll_max`, chosen so that
-        the polls of an idle fleet are evenly spaced too.
+        Each worker has one turn per round. An idle worker takes one turn per `poll_max`, chosen so
+        that the polls of an idle fleet are evenly spaced too.
         """
         if self.size == 1:
             return polled_at + min(max(pause, TURN), poll_max)
@@ -75,7 +75,7 @@ class Roster:
     _seat_among_all: Seat = field(factory=Seat)
     read_at: float = 0.0
     is_needed: bool = False
-    """Whether the worker has read a batch since then, or seen a new deadline."""
+    """Whether the worker has read a batch or seen a new deadline since `read_at`."""
     is_stale: bool = False
     """Whether an unknown worker's claim has been seen since the last read."""
 
@@ -104,7 +104,7 @@ class Roster:
     def update(
         self, types: Collection[str], live: Collection[WorkerRecord] | None, now: float
     ) -> bool:
-        """Take the records of live workers, if they were read. Return whether seats changed."""
+        """Update the roster from `live`, unless that is None. Return whether the seats changed."""
         self.read_at, self.is_needed, self.is_stale = now, False, False
         if live is not None:
             self.records = {each.id: each for each in live if each.id != self._worker_id}
@@ -120,9 +120,10 @@ class Roster:
         return seats != before
 
     def place_in_line(self, entry: Entry) -> int:
-        """Return how many workers see to a late batch before this one.
+        """Return how many workers get their turn to expire a late batch before this worker.
 
-        Those that serve its type come first: they have its hooks, and know why it is late.
+        Workers that serve the batch's type come first: they have its hooks, and know why it is
+        late.
         """
         if seat := self._seats.get(entry.task_type):
             return seat.place_in_line(entry.batch_id)

@@ -40,7 +40,7 @@ class Rules:
         self, threads: int, mode: Mode, usage: Usage, roster: Roster, grants: Grants
     ) -> None:
         self.handlers: Mapping[str, Handler] = {}
-        """By kind. Django functions are added as they come up."""
+        """The handlers by kind. Django functions are added as they come up."""
         self.paused: frozenset[str] = frozenset()
         self._threads, self._mode = threads, mode
         self._usage, self._roster, self._grants = usage, roster, grants
@@ -127,7 +127,8 @@ class Rules:
     def needs_thread(self, task: Task) -> bool:
         """Return whether a task must not be prefetched.
 
-        It may kill its worker, can't be retried, or could expire here while a peer is free.
+        That is so if the task may kill its worker, can't be retried, or could expire here while a
+        peer is free.
         """
         is_pressing = bool(self._roster.peers) and deadline_of(task) < self._now + MARGIN
         return task.lost_count > 0 or task.max_retries == 0 or is_pressing
@@ -147,11 +148,11 @@ class Rules:
     # --- events
 
     def set_time(self, now: float, monotonic: float, *, may_claim: bool) -> None:
-        """Take the time, and whether the worker's lease and state allow claims."""
+        """Set the time, and whether the worker's lease and state allow claims."""
         self._now, self._monotonic, self._may_claim = now, monotonic, may_claim
 
     def set_handlers(self, handlers: Mapping[str, Handler]) -> None:
-        """Take the handlers by kind."""
+        """Set the handlers, by kind, and derive their limits."""
         self.handlers = dict(handlers)
         limits = {kind: self._usage.limit_of(handler) for kind, handler in handlers.items()}
         self._local_limits = {kind: limit for kind, limit in limits.items() if limit}
@@ -160,7 +161,7 @@ class Rules:
         }
 
     def set_paused(self, paused: Collection[str]) -> None:
-        """Take the paused types, functions and queues."""
+        """Set the paused types, functions and queues."""
         self.paused = frozenset(paused)
 
     def take_room(self, first: Task, count: int) -> None:
@@ -171,7 +172,7 @@ class Rules:
             self._lone_task_id = first.id if must_be_alone(first) else None
 
     def end_attempt(self, task: Task) -> None:
-        """Let other tasks start again, if this one had to run alone."""
+        """Let other tasks start again, if `task` had to run alone."""
         if self._lone_task_id == task.id:
             self._lone_task_id = None
 

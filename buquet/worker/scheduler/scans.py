@@ -45,8 +45,8 @@ class _Scan:
     lanes: frozenset[LaneKey] = frozenset()
     """The lanes that the scan refills."""
     unseen: set[str] = field(factory=set)
-    """The keys of the candidates in range that no page has shown yet. At the end they are
-    removed."""
+    """The keys of the candidates in range that no page has shown yet. Any that are still unseen
+    when the scan ends leave the table."""
     after: str | None = None
     """The key after which the next page begins; None at the end."""
     resume_at: float = math.inf
@@ -68,7 +68,7 @@ class Scans:
     polled_at: float = 0.0
     _look_back_at: float = 0.0
     needed_at: float = math.inf
-    """From when on polls are needed without a ring: for entries that were seen, and not kept."""
+    """When polls must resume even without a ring, to find entries that were seen but not kept."""
     poll_size: int = 0
     """How many keys the last poll has listed."""
     _under_way: dict[ScanKind, _Scan] = field(factory=dict)
@@ -120,7 +120,7 @@ class Scans:
         return None if scan.after is None else PageRequest(scan.after, scan.limit)
 
     def begin(self, kind: ScanKind, now: float, *, whole: bool) -> None:
-        """Begin a scan, or resume the one that has failed. With `whole`, a poll lists all."""
+        """Begin a scan, or resume a failed scan. With `whole`, a poll lists all due entries."""
         if kind in self._under_way:
             self._under_way[kind].resume_at = math.inf
             return
@@ -183,7 +183,7 @@ class Scans:
         return found
 
     def expect(self, due: float) -> None:
-        """Note that an entry will be due that is not in the table."""
+        """Have a poll come in time for an entry outside the table that falls due at `due`."""
         self.needed_at = min(self.needed_at, due - self._poll_max)
 
     def _enter(self, scan: _Scan, listed: Listed, polled_at: float, now: float) -> Entry | None:
@@ -241,7 +241,7 @@ class Scans:
             self._seen_until, self.poll_size = scan.begun, scan.size
 
     def fail(self, kind: ScanKind, now: float) -> None:
-        """Note that a listing has failed. Whatever is wrong further back, polls must go on."""
+        """Note that a scan has failed. Polls go on, even if older keys can't be listed."""
         self._under_way[kind].resume_at = now + self._poll_max
         if kind is ScanKind.POLL:
             del self._under_way[kind]

@@ -1,7 +1,8 @@
 """The candidates that a worker knows of, in bounded memory.
 
-Of a long lane only the front is kept, and the rest is listed again when it is needed. So whatever
-should run next is in memory, however much is older or has to wait.
+A lane is a group of candidates with the same `LaneKey`. Only the front of a long lane is kept, and
+the rest is listed again when needed. So the batch that should run next is always in memory, however
+many others are older or have to wait.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ WORTH_A_LISTING = 16
 """About how many reads cost as much as one listing."""
 
 MAX_HINTS = 200
-"""Of how many taken entries a claim tells other workers."""
+"""The most taken entries that a claim reports to other workers."""
 
 TIDIED_WITHIN = 60.0
 """An entry that was to be deleted, and is still listed after this many seconds, is read again."""
@@ -94,7 +95,7 @@ class Table:
         self.lanes: defaultdict[LaneKey, Lane] = defaultdict(Lane)
         self.dropped: OrderedDict[str, float] = OrderedDict()
         self.unlabelled: dict[str, str] = {}
-        """The limit keys of entries that were cut off, if it took a read to learn them."""
+        """The limit keys that only a read revealed, for entries cut from a lane, by entry key."""
         self._queue = queue
         self._roster = roster
         self._rules = rules
@@ -345,12 +346,12 @@ class Table:
         return due, since, until
 
     def count_at_least(self, tasks: Mapping[LaneKey, int]) -> None:
-        """Take how many tasks a scan has found in each lane so far."""
+        """Raise each lane's task count to the number that a scan has found so far."""
         for name, lane in self.lanes.items():
             lane.tasks = max(lane.tasks, tasks.get(name, 0))
 
     def recount(self, tasks: Mapping[LaneKey, int], *, is_whole: bool) -> None:
-        """Take how many tasks a scan has found in each lane: all, or the new ones."""
+        """Set each lane's task count from a scan if `is_whole`; otherwise add to the count."""
         for name, lane in self.lanes.items():
             lane.tasks = tasks.get(name, 0) + (0 if is_whole else lane.tasks)
 
@@ -361,7 +362,7 @@ class Table:
                 lane.reads_left, lane.is_refilling = math.inf, False
 
     def remove_unlisted(self, keys: Collection[str], until: Position) -> None:
-        """Remove the candidates that a scan up to a position has not come across."""
+        """Remove the candidates in `keys` that lie before `until`: a scan has not found them."""
         for key in keys:
             if key not in self.rows or self.rows[key].candidate.entry.position < until:
                 self.remove(key)
@@ -380,7 +381,7 @@ class Table:
         return " ".join([*self._hints.values()][-MAX_HINTS:])
 
     def apply_claim_hints(self, hints: str, now: float, until: float) -> None:
-        """Postpone the candidates that a peer calls taken. Each only once: a hint may be wrong."""
+        """Postpone the candidates that `hints` report as taken, once each: a hint may be wrong."""
         digests = set(hints.split(" ", MAX_HINTS))
         for key, row in tuple(self.rows.items()) if hints else ():
             each = row.candidate

@@ -23,7 +23,7 @@ class LocalLimit:
         self._claims = 0
 
     def room(self, now: float, ending: int = 0) -> int:
-        """Return how many tasks may be claimed, in a write that ends some other claims."""
+        """Return how many tasks may be claimed, in a write that ends `ending` other claims."""
         return int(min(self._concurrency - self._claims + ending, self._tokens_at(now)))
 
     def opens_in(self, now: float) -> float:

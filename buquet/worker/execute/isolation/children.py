@@ -58,8 +58,8 @@ class Aborted(Exception):
 class Child:
     """A child process and its guard. One thread uses it at a time, but any may call `kill`.
 
-    Between attempts, the child is in the guard's process group. During one, it leads a group of
-    its own. That tells the programs that an attempt leaves behind from those of a startup hook.
+    Between attempts, the child is in the guard's process group. During an attempt, it leads its own
+    group, so that programs left by the attempt can be told from those of a startup hook.
 
     Raises:
         OSError: if the system can't start another process.
@@ -213,7 +213,7 @@ SHUTDOWN_SECONDS = 3.0
 
 
 class ChildPool:
-    """Lends children to the threads of a worker. None outlives its `with` block.
+    """Lends child processes to a worker's threads. No child outlives the pool's `with` block.
 
     Children are started on demand, at most one per thread, and reused.
     """
@@ -224,7 +224,8 @@ class ChildPool:
         isolated = sorted({each.task_type for each in served if each.options.get("isolate")})
         self._describe = partial(Blueprint.of, parts, settings, isolated, current_folder())
         self._blueprint = self._describe() if isolated else None
-        """Made on demand for the functions of `django.tasks`, which only their tasks name."""
+        """None if no handler is known to be isolated. It is then made on demand, since a function
+        of `django.tasks` is unknown until a task names it."""
         self._handlers = parts.handlers
         self._lock = threading.Lock()
         self._idle: list[Child] = []
