@@ -23,7 +23,8 @@ from buquet.store.patience import begin_operation, without_retries
 logger = logging.getLogger(__name__)
 
 RING_WITHIN = 0.75
-"""How many seconds a writer waits for its ring. The next coalesced write waits a quarter more."""
+"""How many seconds a writer waits for its ring. It leaves room within one second for the next
+coalesced write, which lingers for a quarter of the time that this write took."""
 
 QUIET_GAP, QUIET_FOR = 10.0, 600.0
 """After QUIET_GAP seconds without a ring, a writer treats the queue as quiet for QUIET_FOR seconds.

@@ -117,9 +117,8 @@ class Expiry:
                 return batch
             result = ledger.commit(current, batch, facts)
             if isinstance(result, Loaded):
-                self._hook_threads.add(
-                    [lambda: None]
-                )  # without hooks, this shows that none is slow
+                # Without hooks, only this call shows the threads that calls are quick.
+                self._hook_threads.add([lambda: None])
                 return result.batch
             if result.current is None:
                 return None
