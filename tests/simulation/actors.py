@@ -155,7 +155,10 @@ class Part:
         except SubmitUnclear as error:
             found = self.store.last_look
             is_new = not act.key  # under a key, the same task may have had another input before
-            if is_new and isinstance(found, Stored) and error.task_ids[0].encode() in found.body:
+            # The mark in a dependency names the batch too, before the batch is stored.
+            is_own = error.task_ids[0] in self.store.last_look_at
+            is_seen = isinstance(found, Stored) and error.task_ids[0].encode() in found.body
+            if is_new and is_own and is_seen:
                 report("G1: a submit was stored and seen, and called unclear")
         except (StoreError, UniqueConflict, UnknownDependency):
             self._note_refusal({each["token"] for each in inputs})

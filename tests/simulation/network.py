@@ -70,6 +70,8 @@ class SimStore(Store):
     """The commits under way, by the thread that makes them."""
     last_look: Any = None
     """What the last read gave, or the error that it ended with."""
+    last_look_at: str = ""
+    """The key of that read."""
     clock: SimClock = field(init=False)
     _store_clock: StoreClock = field(init=False)
     _told: tuple[float | None, datetime] = (None, START)
@@ -85,6 +87,7 @@ class SimStore(Store):
         if key == DOORBELL:
             return self._call_doorbell("get", b"")
         self.gets += key not in (NO_KEY, control.KEY)
+        self.last_look_at = key
         try:
             self.last_look = self._call("get", key, partial(self.server.get, key, unless=unless))
         except StoreUnavailable as error:
