@@ -263,9 +263,11 @@ class ProgressRules(Rules):
             if self._limit(task, worker) or self._may_start_at(task, worker) == math.inf:
                 continue
             stored_at, due = self._stored_at[task.id], _seconds(task.available_at)
+            # Polls of a backlog that fills a page skip entries that are not yet due.
+            awaits_poll = self._backlog >= self._plan.page or self._may_leave_to_peer(task, worker)
             bounds = {
                 "prompt": stored_at + self.hearing.within(task, worker),
-                "punctual": due + worker.poll * self._may_leave_to_peer(task, worker),
+                "punctual": due + worker.poll * awaits_poll,
                 "idle": self._paused_until.get(task.task_type, -math.inf)
                 + worker.lease / 3
                 + 2 * worker.poll,
