@@ -20,7 +20,7 @@ import typer
 from attrs import define, field, frozen
 
 from buquet.cli import reading
-from buquet.client.schedules.schedules import Periodic
+from buquet.client.schedules import Periodic
 from buquet.errors import BuquetError
 
 OWN_FILE = "buquet.toml"

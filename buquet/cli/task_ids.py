@@ -8,7 +8,6 @@ from collections.abc import Iterable, Iterator
 
 from buquet.cli import reading
 from buquet.cli.output import show
-from buquet.client.query.ids import whole_id
 from buquet.client.queue import Queue
 from buquet.errors import BuquetError, InvalidOptions, StoreError
 
@@ -71,7 +70,7 @@ def find_ids(queue: Queue, typed: Iterable[str]) -> tuple[list[str], list[Buquet
     errors: list[BuquetError] = []
     for each in read_ids(typed):
         try:
-            found.append(whole_id(queue.inspector, each))
+            found.append(queue.inspector.whole_id(each))
         except StoreError:
             raise
         except BuquetError as error:
@@ -84,6 +83,6 @@ def find_dependencies(queue: Queue, typed: Iterable[str]) -> list[str]:
 
     An empty list is an error, since the command before the pipe may have failed.
     """
-    if found := [whole_id(queue.inspector, each) for each in read_ids(typed)]:
+    if found := [queue.inspector.whole_id(each) for each in read_ids(typed)]:
         return found
     raise InvalidOptions("--depends-on found no ids on stdin. Nothing was submitted.")

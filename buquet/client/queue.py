@@ -16,15 +16,14 @@ from buquet.client.change import resubmit, update
 from buquet.client.change.actions import ACTIONS, action_named
 from buquet.client.change.dependents import replay_in_order, replay_with_dependents
 from buquet.client.change.update import BulkChange, CancelReport, ChangeReport
-from buquet.client.immediate import Immediate
 from buquet.client.intake import Intake, NewTask, Submission
-from buquet.client.loop import current_loop
+from buquet.client.loop import Immediate, current_loop
 from buquet.client.prune import ALL_ENDED, Pruner, PruneReport
 from buquet.client.query import selection, waiting
 from buquet.client.query.inspector import Inspector
 from buquet.client.query.selection import Filters, MoreFilters, Selection, StatusName
 from buquet.client.query.stats import Stats
-from buquet.client.schedules.schedules import Schedules
+from buquet.client.schedules import Schedules
 from buquet.client.submit import insert
 from buquet.client.submit.build import Item
 from buquet.client.submit.coalesce import Coalescer

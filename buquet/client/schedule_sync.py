@@ -9,8 +9,7 @@ from contextlib import suppress
 from attrs import evolve, frozen
 
 from buquet.client.queue import Queue
-from buquet.client.schedules.periodic import Periodic
-from buquet.client.schedules.schedules import TRIES
+from buquet.client.schedules import TRIES, Periodic
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys
 from buquet.core.owners import FILE, Owner, fingerprint

@@ -6,8 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
-from buquet.client.query.counts import Counts
-from buquet.client.query.stats import Stats, ignoring_queue_pauses, late_in
+from buquet.client.query.stats import Counts, Stats, ignoring_queue_pauses, late_in
 from buquet.core import texts
 from buquet.core.backlog import Backlog
 from buquet.core.model import TaskStatus

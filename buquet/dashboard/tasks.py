@@ -13,7 +13,7 @@ from typing import Any
 from attrs import frozen
 
 from buquet.client.change.actions import ACTIONS
-from buquet.client.query.ids import or_first, whole_id
+from buquet.client.query.inspector import or_first
 from buquet.client.query.listing import HEARTBEAT_LAG_NOTICE, PAGE_REQUESTS
 from buquet.client.query.selection import Selection
 from buquet.core import texts, timing
@@ -74,7 +74,7 @@ _LABELS = {
 def tasks(view: View) -> Page | Redirect:
     """Return a page of the task list, or a redirect to the task whose id was entered."""
     if task_id := view.request.query.get("task", [""])[0].strip():
-        return Redirect(view.link("tasks", whole_id(view.queue.inspector, or_first(task_id))))
+        return Redirect(view.link("tasks", view.queue.inspector.whole_id(or_first(task_id))))
     chosen, order = filters.given(view.request.query), _order(view)
     try:
         wanted = filters.selection(view.queue, view.request, chosen, view.queue.now())

@@ -11,7 +11,7 @@ from typing import Any
 
 from attrs import frozen
 
-from buquet.client.query.counts import Late
+from buquet.client.query.stats import Late
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.backlog import is_retrying

@@ -12,9 +12,9 @@ from typing import TypeVar
 
 from attrs import define, evolve, field, fields
 
+from buquet.client.planner import AHEAD
 from buquet.client.prune import Pruner
 from buquet.client.queue import Queue
-from buquet.client.schedules.planner import AHEAD
 from buquet.clock import EPOCH, Event
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys, timing

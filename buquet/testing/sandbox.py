@@ -15,8 +15,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from attrs import define, evolve, field
 
-from buquet.client.immediate import Immediate
-from buquet.client.loop import Join
+from buquet.client.loop import Immediate, Join
 from buquet.client.queue import Queue
 from buquet.errors import ConfigurationError
 from buquet.handlers.hooks import Hook

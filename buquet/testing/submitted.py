@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 from buquet.client import order
 from buquet.client.queue import Queue
-from buquet.client.task_function import TaskFunction
+from buquet.client.registry import TaskFunction
 from buquet.core.model import Task
 from buquet.values.encode import matches
 

@@ -15,8 +15,7 @@ from typing import Any, TypeVar, Unpack
 
 from attrs import evolve
 
-from buquet.client.immediate import Immediate
-from buquet.client.loop import Join, Loop
+from buquet.client.loop import Immediate, Join, Loop
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry, with_included
 from buquet.client.schedule_sync import Declaration, sync_schedules

@@ -9,9 +9,9 @@ import pytest
 
 from buquet import Limit, Queue, Sweeper, Worker, connect
 from buquet.cli.commands.top import _screen
-from buquet.client.query import stats
-from buquet.client.query.counts import Late
+from buquet.client.query import counting, stats
 from buquet.client.query.selection import Selection
+from buquet.client.query.stats import Late
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import claim
@@ -50,7 +50,7 @@ def test_each_view_says_how_many_are_late(cli: Callable[..., Any], queue: Queue)
 def test_the_count_is_what_a_sweep_expires(
     place: str, read_at_most: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stats, "READ_AT_MOST", read_at_most)
+    monkeypatch.setattr(counting, "READ_AT_MOST", read_at_most)
     clock = FakeClock()
     with connect(place.format(tmp_path), clock=clock) as queue:
         Worker(queue).task("limited", limit=Limit("api", concurrency=1))(lambda _: None)
@@ -89,6 +89,6 @@ def test_a_large_queue_is_sampled_without_writes(monkeypatch: pytest.MonkeyPatch
     mixed = queue.stats().unfinished["mixed"]
     assert (mixed.late, mixed.ready) == (300, 600)
     assert "a sample had none" in late(queue, input="rare").notice
-    monkeypatch.setattr(stats, "QUICK_DUE", 200)
+    monkeypatch.setattr(counting, "QUICK_DUE", 200)
     assert late(queue).notice.startswith("At least 200 tasks")
     assert {call.op for call in store.calls} == {"get", "list"}

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from buquet import Limit, PermanentError, Queue, TaskStatus, Worker, connect
-from buquet.client.query import candidates, listing, sql, stats
+from buquet.client.query import candidates, counting, listing, sql
 from buquet.client.query.selection import Selection
 from buquet.dashboard import Dashboard
 from buquet.testing import FakeClock, FaultyStore
@@ -160,7 +160,7 @@ def test_the_overview_of_a_bucket_marks_estimates(
     assert "Ready ~3,100 " in page
     assert "Failed ~1" in page
     assert "Expired 60 " in page
-    monkeypatch.setattr(stats, "QUICK_DUE", 1000)
+    monkeypatch.setattr(counting, "QUICK_DUE", 1000)
     assert "+ oldest" in look(bucket, "").text
     assert bucket.stats().unfinished["django:default"].ready == 3100
 
@@ -191,9 +191,9 @@ def test_sql_counts_what_reading_every_batch_counts(
             clock.advance(2)
         worker.drain()
         for _ in range(3):
-            monkeypatch.setattr(stats, "READ_AT_MOST", 1000)
+            monkeypatch.setattr(counting, "READ_AT_MOST", 1000)
             read = queue.stats()
-            monkeypatch.setattr(stats, "READ_AT_MOST", 0)
+            monkeypatch.setattr(counting, "READ_AT_MOST", 0)
             assert queue.stats() == read
             clock.advance(50)
 
@@ -235,7 +235,7 @@ def test_sql_counts_the_queue_of_a_release(
     store = restore.in_sqlite(recorded, restore.clock_of(recorded), tmp_path / "queue.db")
     with Queue(store) as queue:
         read = queue.stats()
-        monkeypatch.setattr(stats, "READ_AT_MOST", 0)
+        monkeypatch.setattr(counting, "READ_AT_MOST", 0)
 
         assert queue.stats() == read
 

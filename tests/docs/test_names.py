@@ -32,7 +32,7 @@ from buquet import (
 from buquet.cli.app import app
 from buquet.cli.settings import options_of
 from buquet.client.query.selection import Filters
-from buquet.client.schedules.schedules import ScheduleOptions
+from buquet.client.schedules import ScheduleOptions
 from buquet.handlers.handler import HandlerOptions
 from buquet.handlers.options import Deadline, SubmitOptions
 from buquet.process.exporter import NUMBER as METRICS

@@ -15,8 +15,7 @@ from buquet.cli.output import show
 from buquet.cli.output.tables import cell, truncate, truncate_middle
 from buquet.cli.selection import select, warn_about_unknown_queues
 from buquet.cli.session import Session
-from buquet.client.query.counts import Counts, total
-from buquet.client.query.stats import Stats, late_in
+from buquet.client.query.stats import Counts, Stats, late_in, total
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.backlog import Backlog

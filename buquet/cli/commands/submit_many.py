@@ -15,7 +15,6 @@ from buquet.cli.options import integer, parse_moment, parse_span
 from buquet.cli.output import show
 from buquet.cli.output.report import ids_to_stderr_on_failure
 from buquet.cli.session import Call, Session
-from buquet.client.query.ids import whole_id
 from buquet.client.queue import Queue
 from buquet.client.submit.build import OPEN_BYTES
 from buquet.core import payload, texts
@@ -230,7 +229,7 @@ class TaskFile:
 
     def _whole_id(self, typed: str) -> str:
         if typed not in self._ids:
-            self._ids[typed] = whole_id(self.queue.inspector, typed)
+            self._ids[typed] = self.queue.inspector.whole_id(typed)
         return self._ids[typed]
 
     def _check_key(self, number: int, task: Call) -> None:

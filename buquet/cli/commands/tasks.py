@@ -21,10 +21,9 @@ from buquet.cli.output.tables import show_tree, tree_as_json
 from buquet.cli.selection import Selector, load_queue_names, select, warn_about_unknown_queues
 from buquet.cli.session import Session
 from buquet.cli.task_ids import find_ids
-from buquet.client.query.counts import Late
-from buquet.client.query.ended import KEPT_BATCHES
-from buquet.client.query.ids import or_first, whole_id
-from buquet.client.query.listing import HEARTBEAT_LAG_NOTICE, PAGE_REQUESTS
+from buquet.client.query.inspector import or_first
+from buquet.client.query.listing import HEARTBEAT_LAG_NOTICE, KEPT_BATCHES, PAGE_REQUESTS
+from buquet.client.query.stats import Late
 from buquet.client.queue import Queue
 from buquet.core import keys, texts, timing
 from buquet.core.backlog import is_late
@@ -145,7 +144,7 @@ def history(session: Session, *, task_id: TaskId) -> None:
     Example: buquet history 8f3a
     """
     with session.queue() as queue:
-        task = queue.get(whole_id(queue.inspector, or_first(task_id)))
+        task = queue.get(queue.inspector.whole_id(or_first(task_id)))
         if session.as_json:
             show.say_json(task.to_dict()["history"])
         else:

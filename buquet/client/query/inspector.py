@@ -3,30 +3,52 @@
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import datetime
-from itertools import islice
+from fnmatch import fnmatchcase
+from itertools import islice, pairwise
 
 from attrs import evolve, field, frozen
 
-from buquet.client.query import listing, stats
-from buquet.client.query.counts import Late
-from buquet.client.query.limit_use import LimitUse, busiest
+from buquet.client.query import counting, listing
 from buquet.client.query.selection import Filters, QueueFilter, Selection
-from buquet.client.query.stats import Stats
+from buquet.client.query.stats import Late, LimitUse, Stats
 from buquet.client.query.tree import Node, TreeReader
 from buquet.core import doorbell, index, keys
 from buquet.core.index import Standing
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import Progress, WorkerRecord, reported_queues
 from buquet.core.schedule import Schedule
-from buquet.errors import DamagedObject
+from buquet.errors import DamagedObject, InvalidOptions, TaskNotFound, shortened
 from buquet.ledger.ledger import Ledger
 from buquet.store import walk
 
 MAX_READS_FOR_NAMES = 20
 """How many batches one view reads for the names that older workers do not report."""
+
+SHORTEST = 4
+"""The fewest digits of an id that are accepted."""
+
+_SHORT_ID = re.compile(r"([0-9a-f]{1,32})(?:(?:…|\.{2,3})([0-9a-f]{4}))?")
+_ID_DIGITS = 32
+_BATCH_DIGITS = 28
+_GROUPS = (8, 12, 16, 20)
+
+
+class AmbiguousId(InvalidOptions):
+    """Raised when several ids start with the given digits."""
+
+
+class NotAnId(TaskNotFound):
+    """Raised for a word that can't be the id of a task."""
+
+    def __str__(self) -> str:
+        return shortened(
+            f"{self.task_id!r} is not a task id. `buquet list` shows the ids. "
+            "To filter tasks, use options such as --type and --status."
+        )
 
 
 @frozen
@@ -64,7 +86,9 @@ class Inspector:
         batch = self.readable_batch(task.batch_id)
         key = index.entry_of(batch).limit if batch and batch.unfinished else ""
         alive = (evolve(each, limits=(key,)) for each in workers if key in each.limits)
-        found, _ = busiest(self._ledger, {key: 1}, {key: task.name}, alive, self._ledger.now())
+        found, _ = counting.busiest(
+            self._ledger, {key: 1}, {key: task.name}, alive, self._ledger.now()
+        )
         return found[0] if found else None
 
     def batch(self, batch_id: str) -> Batch | None:
@@ -91,6 +115,48 @@ class Inspector:
         listed = (each.key for each in walk(self._ledger.store, keys.READY) if start in each.key)
         unfinished = (entry.batch_id for entry in map(keys.parse_entry, listed) if entry)
         return batch_ids | {each for each in unfinished if each.startswith(start)}
+
+    def whole_id(self, typed: str) -> str:
+        """Return the id of the only task that matches `8f3a`, or `8f3a…0012`.
+
+        Raises:
+            TaskNotFound: if there is none.
+            AmbiguousId: if there are several.
+            InvalidOptions: if it is too short.
+        """
+        match = _SHORT_ID.fullmatch(typed.strip().lower().replace("-", ""))
+        if match is None:
+            raise NotAnId(typed)
+        digits, number = match.groups("")
+        if len(digits) < SHORTEST:
+            raise InvalidOptions(
+                f"{typed!r} is too short for an id: type at least {SHORTEST} digits."
+            )
+        start = _with_dashes(digits)
+        if len(digits) == _ID_DIGITS and not number:
+            return start
+        batch_ids = self.batch_ids(_with_dashes(digits[:_BATCH_DIGITS]))
+        if len(batch_ids) > 1:
+            raise AmbiguousId(
+                f"Several tasks have ids that start with {typed!r}. Type more digits."
+            )
+        if not batch_ids:
+            raise TaskNotFound(typed)
+        return self._only_task(batch_ids.pop(), f"{start}*{number}", typed)
+
+    def _only_task(self, batch_id: str, pattern: str, typed: str) -> str:
+        batch = self.batch(batch_id)
+        tasks = batch.tasks if batch else ()
+        task_ids = [task.id for task in tasks if fnmatchcase(task.id, pattern)]
+        if len(task_ids) > 1:
+            raise AmbiguousId(
+                f"{typed!r} matches {len(task_ids)} tasks that were submitted together: "
+                f"{task_ids[0]} to {task_ids[-1]}. Type the whole id: "
+                "the last 4 digits tell them apart."
+            )
+        if not task_ids:
+            raise TaskNotFound(typed)
+        return task_ids[0]
 
     def count_stale_entries(self, limit: int) -> int:
         """Count the stale entries among the first entries of the index."""
@@ -129,7 +195,7 @@ class Inspector:
 
     def late(self, wanted: Selection) -> Late:
         """Count the tasks that a selection lacks because no sweep has expired them yet."""
-        return stats.count_late(self._ledger, wanted)
+        return counting.count_late(self._ledger, wanted)
 
     def tree(self, task: Task) -> Node:
         """Read some of the dependencies of a task, and theirs."""
@@ -190,7 +256,7 @@ class Inspector:
             InvalidOptions: if the types of a wanted queue are not known, unless the count is quick.
         """
         known = only.queue_by_type if only else known or self.queue_by_type(workers)
-        found = stats.count(self._ledger, workers, known, only, is_quick=is_quick)
+        found = counting.count(self._ledger, workers, known, only, is_quick=is_quick)
         if only and not is_quick:
             only.require_known()
         return found
@@ -208,3 +274,13 @@ def _has_needed_ring(entry: keys.Entry, written_at: float) -> bool:
     """Only a first entry is sure to have had pending tasks."""
     is_soon = doorbell.is_rung_for(entry, written_at - doorbell.RUNG_WITHIN)
     return entry.is_first and not entry.is_waiting and is_soon
+
+
+def or_first(typed: str) -> str:
+    """Expand an id's first group to its batch's first task. Too lax for commands that write."""
+    return f"{typed}…0000" if re.fullmatch("[0-9a-fA-F]{8}", typed) else typed
+
+
+def _with_dashes(digits: str) -> str:
+    cuts = (0, *(cut for cut in _GROUPS if cut < len(digits)), len(digits))
+    return "-".join(digits[begin:end] for begin, end in pairwise(cuts))

@@ -19,8 +19,8 @@ from operator import itemgetter, methodcaller
 from attrs import evolve
 
 from buquet.client.query.candidates import CLOCKS_AGREE, RECENT, Candidate, candidates_of
-from buquet.client.query.counts import Tally, may_be_late
 from buquet.client.query.selection import Selection
+from buquet.client.query.stats import Tally, may_be_late
 from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.backlog import NEAR, Backlog

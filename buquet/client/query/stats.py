@@ -1,27 +1,21 @@
-"""Counts tasks: exactly on SQLite or if there are few, otherwise from keys and heartbeats."""
+"""`Stats` and its parts: the counts of tasks, and the figures that views derive from them."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import datetime, timedelta
-from functools import cached_property, partial
-from itertools import chain, islice, takewhile
+from functools import cached_property
+from itertools import chain
 
-from attrs import define, evolve, field, frozen
+from attrs import define, field, frozen
 
-from buquet.client.query import counts, listing, sql
-from buquet.client.query.counts import Counts, Late, Tally, total
-from buquet.client.query.ended import EndedIndex
-from buquet.client.query.limit_use import LimitUse, busiest
-from buquet.client.query.selection import QueueFilter, Selection
-from buquet.concurrency.fan_out import act_on_each
-from buquet.core import keys, texts
-from buquet.core.backlog import Backlog, is_late
+from buquet.core import texts
+from buquet.core.backlog import Backlog, backlog_of
 from buquet.core.calls import DJANGO
-from buquet.core.index import INDEXED_STATUSES, PARKED_FOR, entry_of
+from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import Entry, minute_of
-from buquet.core.model import TaskStatus, changed
+from buquet.core.model import TaskStatus
 from buquet.core.records import (
     DEFAULT_QUEUE,
     EVERYTHING,
@@ -31,24 +25,6 @@ from buquet.core.records import (
     pauses_of,
     queue_of,
 )
-from buquet.ledger.ledger import Ledger
-from buquet.ledger.reader import OF_ONE_BATCH
-from buquet.store import PAGE
-from buquet.store.base import SqlStore
-
-READ_AT_MOST = 100
-"""Up to this many unfinished batches, `stats` reads them all and counts exactly."""
-
-LATE_SAMPLE = 20
-"""How many batches with a past deadline are sampled in a bucket with too many to read."""
-
-QUICK_DUE = 52 * PAGE
-QUICK_LATER = 10 * PAGE
-QUICK_ENDED = 3 * PAGE
-"""How many keys a quick count lists: from the front, of later minutes, and of each final status."""
-
-WINDOW = timedelta(days=1)
-"""How far back `stats` counts tasks that have ended."""
 
 
 @frozen
@@ -117,6 +93,153 @@ class Stats:
         return f"~{number:,}" if is_estimate else f"{number:,}"
 
 
+@frozen
+class Counts:
+    """The tasks of one type that have one name."""
+
+    task_type: str
+    name: str
+    """The function of a Django task, otherwise the type."""
+    unfinished: Backlog
+    ended: Counter[TaskStatus] = field(factory=Counter)
+    """Failed, cancelled and expired tasks of the last day."""
+
+
+@frozen(kw_only=True)
+class LimitUse:
+    """A shared limit, for one value of its `per`."""
+
+    key: str
+    name: str
+    """The limit's name. Until a worker has used this value of `per`, the name, value, concurrency
+    and rate are empty."""
+    value: str
+    concurrency: int | None
+    rate: str | None
+    holders: dict[str, int]
+    """How many slots each worker holds, by its id."""
+    ready: int
+    """How many tasks are due and need it."""
+    task_name: str = ""
+    """The name of a due or running task that needs it, if there is one."""
+
+    @property
+    def label(self) -> str:
+        """The limit's display name."""
+        return (
+            f"{self.name} {self.value}".strip()
+            or f"{self.key[:8]} for {self.task_name or 'no task'}"
+        )
+
+    @property
+    def terms(self) -> str:
+        """The held slots and the rate, in words."""
+        held = (
+            f"{sum(self.holders.values())} of {self.concurrency} held" if self.concurrency else ""
+        )
+        return ", ".join(filter(None, (held, self.rate)))
+
+
+@frozen
+class Late:
+    """The number of tasks that the next sweep will expire."""
+
+    number: int = 0
+    is_estimate: bool = False
+    is_cut: bool = False
+    has_workers: bool | None = field(default=None, eq=False)
+    """Whether any worker is alive; None if their records were not read."""
+
+    def advice(self, command: str) -> str:
+        """Return advice on how to get a sweep."""
+        if self.has_workers is False:
+            return f"Start a worker, or run {command}."
+        return f"Live workers sweep every minute by default. To sweep now, run {command}."
+
+    @property
+    def notice(self) -> str:
+        """The sentence that views show for late tasks; empty if there are none."""
+        if not self.number:
+            unsure = "Some tasks may be waiting for a sweep, though a sample had none."
+            return unsure if self.is_estimate else ""
+        about = "At least " if self.is_cut else "About " if self.is_estimate else ""
+        tasks = texts.count(
+            self.number,
+            "task is past its deadline and waits",
+            "tasks are past their deadline and wait",
+        )
+        return f"{about}{tasks} for a sweep."
+
+
+@define
+class Tally:
+    """Collects counts by task type and name."""
+
+    _is_wanted: Callable[[str], bool] = lambda _: True
+    """Whether to count the tasks of a type."""
+    _counts: dict[tuple[str, str], Counts] = field(factory=dict)
+    ready_by_limit: Counter[str] = field(factory=Counter)
+    """The due tasks of each shared limit that has due or running ones, by its key."""
+    name_by_limit: dict[str, str] = field(factory=dict)
+    """The name of one due or running task of each shared limit, by its key."""
+
+    def add(self, found: Backlog, name: str, limit: str) -> None:
+        """Add a backlog under its task name, and under its limit's key if there is one."""
+        self.of(found.task_type, name).unfinished.merge(found)
+        if limit and (found.ready or found.running) and self._is_wanted(found.task_type):
+            self.ready_by_limit[limit] += found.ready
+            self.name_by_limit.setdefault(limit, name)
+
+    def of(self, task_type: str, name: str) -> Counts:
+        """Return the mutable counts of a type and name."""
+        found = self._counts.get((name, task_type))
+        if found is None:
+            found = Counts(task_type, name, Backlog(task_type))
+            if self._is_wanted(task_type):
+                self._counts[name, task_type] = found
+        return found
+
+    def by_name(self) -> tuple[Counts, ...]:
+        """Return all counts, in the order of their names."""
+        return tuple(self._counts[each] for each in sorted(self._counts))
+
+    def unfinished_by_type(self) -> dict[str, Backlog]:
+        """Add up the unfinished tasks of each type that has been counted so far."""
+        found: dict[str, Backlog] = {}
+        for each in self._counts.values():
+            backlog_of(found, each.task_type).merge(each.unfinished)
+        return found
+
+    def ended_by_type(self) -> dict[TaskStatus, dict[str, int]]:
+        """Add up the tasks that ended, by status and type."""
+        found: dict[TaskStatus, dict[str, int]] = {status: {} for status in INDEXED_STATUSES}
+        for each in self._counts.values():
+            for status, number in each.ended.items():
+                found[status][each.task_type] = found[status].get(each.task_type, 0) + number
+        return found
+
+
+def total(name: str, parts: Iterable[Counts]) -> Counts:
+    """Add up counts of any types under one name."""
+    found = Counts("", name, Backlog(""))
+    for each in parts:
+        found.unfinished.merge(each.unfinished)
+        found.ended.update(each.ended)
+    return found
+
+
+def late_in(found: Stats) -> Late:
+    """Add up the late tasks of all types."""
+    number = sum(each.late for each in found.unfinished.values())
+    is_cut = TaskStatus.PENDING in found.cut
+    return Late(number, found.is_estimate, is_cut, bool(found.workers)) if number else Late()
+
+
+def may_be_late(entry: Entry, now: datetime) -> bool:
+    """Return whether a batch may have a late task. Its key rounds the deadline up to a second."""
+    return entry.has_expired_at(now + timedelta(seconds=1))
+
+
 def ended_lately(
     workers: Iterable[WorkerRecord], now: datetime, *, minutes: int
 ) -> tuple[Ended, ...]:
@@ -132,66 +255,6 @@ def ended_lately(
                 sum_.expired + each.expired,
             )
     return tuple(found.values())
-
-
-def count(
-    ledger: Ledger,
-    workers: Collection[WorkerRecord],
-    queue_by_type: Mapping[str, str],
-    only: QueueFilter | None = None,
-    *,
-    is_quick: bool = False,
-) -> Stats:
-    """Count unfinished tasks, and the tasks that ended in the last day.
-
-    `only` restricts the tasks, workers, limits and pauses to some queues. `is_quick` bounds the
-    requests, for a view that refreshes constantly.
-    """
-    census = _Census(ledger, ledger.now(), is_quick and not isinstance(ledger.store, SqlStore))
-    alive = [record for record in workers if not record.is_lapsed_at(census.now)]
-    served = {task_type for record in alive for task_type in record.task_types}
-    if only:
-        census.tally = Tally(only.has)
-        queue_by_type = {key: name for key, name in queue_by_type.items() if name in only.names}
-    census.count_unfinished(workers)
-    unfinished = census.tally.unfinished_by_type()
-    limits, other_limits = busiest(
-        ledger, census.tally.ready_by_limit, census.tally.name_by_limit, alive, census.now
-    )
-    census.count_ended(listing.PAGE_REQUESTS - len(limits) - census.late_reads)
-    found = Stats(
-        unfinished=unfinished,
-        running=sum(backlog.running for backlog in unfinished.values()) + census.running_elsewhere,
-        workers=len(alive),
-        ended=census.tally.ended_by_type(),
-        paused=tuple(ledger.control.read().paused),
-        is_estimate=census.is_estimate,
-        by_name=census.tally.by_name(),
-        unserved=tuple(
-            sorted({name for name, each in unfinished.items() if each.pending} - served)
-        ),
-        limits=limits,
-        other_limits=other_limits,
-        sampled=tuple(census.sampled),
-        cut=tuple(census.cut),
-        queue_by_type=queue_by_type,
-    )
-    return _restricted_to_queues(found, only, alive) if only else found
-
-
-def _restricted_to_queues(found: Stats, only: QueueFilter, alive: Iterable[WorkerRecord]) -> Stats:
-    """Leave out the workers, limits and pauses of other queues."""
-    names = {name for each in found.by_name for name in (each.task_type, each.name)}
-    keys = {EVERYTHING, *names, *found.queue_by_type, *(QUEUE + name for name in only.names)}
-    return evolve(
-        found,
-        running=sum(each.running for each in found.unfinished.values()),
-        workers=sum(
-            any(found.queue_of(key) in only.names for key in each.task_types) for each in alive
-        ),
-        paused=tuple(key for key in found.paused if key in keys),
-        limits=tuple(each for each in found.limits if each.task_name),
-    )
 
 
 def types_of_running(record: WorkerRecord, task_id: str, counted: Iterable[Counts]) -> list[str]:
@@ -213,180 +276,3 @@ def ignoring_queue_pauses(alive: Iterable[WorkerRecord]) -> str:
         f"Workers of 0.3 and earlier ignore the pause of a named queue. Alive: "
         f"{texts.some(older, 80)}. Upgrade them, or pause the queue's types."
     )
-
-
-def late_in(found: Stats) -> Late:
-    """Add up the late tasks of all types."""
-    number = sum(each.late for each in found.unfinished.values())
-    is_cut = TaskStatus.PENDING in found.cut
-    return Late(number, found.is_estimate, is_cut, bool(found.workers)) if number else Late()
-
-
-def count_late(ledger: Ledger, wanted: Selection) -> Late:
-    """Count the tasks that will match a selection once a sweep has expired them."""
-    if TaskStatus.EXPIRED not in wanted.statuses or TaskStatus.PENDING in wanted.statuses:
-        return Late()
-    census, is_sql = _Census(ledger, ledger.now(), True), isinstance(ledger.store, SqlStore)
-    by_name = Selection(statuses=wanted.statuses, task_type=wanted.task_type, queues=wanted.queues)
-    if is_sql and wanted == by_name:
-        workers = tuple(ledger.workers.all())
-        census.count_unfinished(workers)
-        number = sum(
-            each.unfinished.late
-            for each in census.tally.by_name()
-            if each.unfinished.late
-            and wanted.has_name(each.task_type, each.name)
-            and wanted.has_queue_of(each.task_type)
-        )
-        return Late(number, has_workers=not all(each.is_lapsed_at(census.now) for each in workers))
-    last = minute_of(census.now + PARKED_FOR)
-    due = takewhile(lambda each: each.entry.minute <= last, ledger.entries())
-    entries = [each.entry for each in islice(due, QUICK_DUE)]
-    reads = PAGE if is_sql else READ_AT_MOST if len(entries) <= READ_AT_MOST else LATE_SAMPLE
-    found = census.late_by_batch(entries, wanted, reads)
-    return Late(found.total(), len(found) > reads, len(entries) == QUICK_DUE)
-
-
-@define
-class _Census:
-    """A count in progress, and how exact it is."""
-
-    ledger: Ledger
-    now: datetime
-    is_quick: bool
-    tally: Tally = field(factory=Tally)
-    is_estimate: bool = False
-    sampled: list[TaskStatus] = field(factory=list)
-    cut: list[TaskStatus] = field(factory=list)
-    running_elsewhere: int = 0
-    """Running tasks that are known only from heartbeats, which do not tell their type."""
-    listed: int = 0
-    """How many keys a quick count has listed."""
-    late_reads: int = 0
-    """How many requests the sample of late batches may have taken."""
-
-    def count_unfinished(self, workers: Collection[WorkerRecord]) -> None:
-        entries = (found.entry for found in self.ledger.entries())
-        first = list(islice(entries, READ_AT_MOST + 1))
-        if len(first) <= READ_AT_MOST:
-            self._read({entry.batch_id for entry in first}, workers)
-        elif isinstance(self.ledger.store, SqlStore):
-            self._read(sql.count_unfinished(self.ledger.store, self.tally, self.now), workers)
-        else:
-            every = chain(first, entries)
-            self._estimate(self._sample_entries(every) if self.is_quick else every, workers)
-
-    def _read(self, batch_ids: Collection[str], workers: Iterable[WorkerRecord]) -> None:
-        """Count the tasks of batches by reading them."""
-        leases = {record.id: record.lease_expires_at for record in workers}
-        read = partial(listing.read_batch, self.ledger)
-        for batch in act_on_each(read, sorted(batch_ids), name="stats"):
-            if batch is not None and batch.unfinished:
-                backlog = Backlog(batch.task_type)
-                backlog.count_batch(batch, self.now, leases)
-                self.tally.add(backlog, batch.name, entry_of(batch).limit)
-
-    def _sample_entries(self, entries: Iterator[Entry]) -> list[Entry]:
-        """Return the oldest entries, and also the next to come due, however many lie between."""
-        found = list(islice(entries, QUICK_DUE))
-        if len(found) == QUICK_DUE:
-            self.cut.append(TaskStatus.PENDING)
-            after = max(found[-1].key, keys.ready_after(minute_of(self.now)))
-            found += (each.entry for each in islice(self.ledger.entries(after=after), QUICK_LATER))
-        self.listed += len(found)
-        return found
-
-    def late_by_batch(self, entries: list[Entry], wanted: Selection, reads: int) -> Counter[str]:
-        """Count the late tasks that `wanted` matches once expired, in up to `reads` batches."""
-        ledger, now = self.ledger, self.now
-
-        def count_in(entry: Entry) -> int:
-            batch = listing.read_batch(ledger, entry.batch_id, entry)
-            leases = ledger.workers.leases(batch, now) if batch else {}
-            try:
-                return sum(
-                    wanted.has(changed(task, status=TaskStatus.EXPIRED, updated_at=now))
-                    for task in (batch.tasks if batch else ())
-                    if is_late(task, now, leases)
-                )
-            except OF_ONE_BATCH as error:  # a filter on the input may have to read it
-                ledger.pass_over(entry.batch_id, error)
-                return 0
-
-        past = (each for each in entries if counts.may_be_late(each, now) and wanted.may_have(each))
-        found = counts.by_batch({each.batch_id: each for each in past}.values(), count_in, reads)
-        self.late_reads = 2 * min(len(found), reads)
-        return found
-
-    def _with_late(self, entries: Iterable[Entry]) -> Iterator[tuple[Entry, int]]:
-        """Yield each entry with the number of its late tasks."""
-        past = []
-        for entry in entries:
-            if counts.may_be_late(entry, self.now):
-                past.append(entry)
-            else:
-                yield entry, 0
-        found = self.late_by_batch(past, Selection.of({}), LATE_SAMPLE)
-        yield from ((entry, found.pop(entry.batch_id, 0)) for entry in past)
-
-    def _estimate(self, entries: Iterable[Entry], workers: Iterable[WorkerRecord]) -> None:
-        """Count from the index, and take the running tasks from live workers' heartbeats."""
-        self.is_estimate, now = True, self.now
-        reported = {
-            task_id: each
-            for each in workers
-            if not each.is_lapsed_at(now)
-            for task_id in each.running
-        }
-        running = Counter(map(keys.batch_id_of_task, reported))
-        backlogs: dict[str, Backlog] = {}  # by batch, which may have an old entry beside its own
-        named: set[tuple[str, int]] = set()
-        for entry, late_tasks in self._with_late(entries):
-            if keys.is_named(entry.batch_id):  # each planner that raced for a run left an entry
-                if (entry.batch_id, entry.generation) in named:
-                    continue
-                named.add((entry.batch_id, entry.generation))
-            not_pending = running[entry.batch_id]
-            is_parked = not_pending > 0 and entry.due > now.timestamp()
-            counted = evolve(entry, minute=minute_of(now), micros=None) if is_parked else entry
-            backlog = Backlog(entry.task_type)
-            backlog.count(counted, now, not_pending=not_pending, late=late_tasks)
-            self.tally.add(backlog, entry.name, entry.limit)
-            if not_pending:
-                backlogs[entry.batch_id] = self.tally.of(entry.task_type, entry.name).unfinished
-        for batch_id, backlog in backlogs.items():
-            backlog.running += running[batch_id]
-        # Short tasks have ended since the heartbeat, and others have taken their threads.
-        known = self.tally.by_name()
-        for task_id, record in reported.items():
-            if keys.batch_id_of_task(task_id) not in backlogs:
-                types = types_of_running(record, task_id, known)
-                if len(types) == 1 and task_id in record.names:
-                    self.tally.of(types[0], str(record.names[task_id])).unfinished.running += 1
-                else:
-                    self.running_elsewhere += 1
-
-    def count_ended(self, requests: int) -> None:
-        store, index = self.ledger.store, EndedIndex(self.ledger)
-        since, found = minute_of(self.now - WINDOW), {}
-        for status in INDEXED_STATUSES:
-            prefix = keys.ended_prefix(status)
-            if isinstance(store, SqlStore) and sql.has_over(store, READ_AT_MOST, prefix):
-                sql.count_ended(store, self.tally, status, since)
-            else:
-                most = QUICK_ENDED if self.is_quick else None
-                found[status] = list(islice(index.walk(status, since), most))
-                self.cut += [status] if len(found[status]) == most else []
-        reads = requests - (self.listed + sum(map(len, found.values()))) // PAGE
-        # The rarest status first: what it does not need of its share is left for the others.
-        for number, status in enumerate(sorted(found, key=lambda each: len(found[each]))):
-            listed = found[status]
-            size = (
-                min(len(listed), reads // (len(found) - number)) if self.is_quick else len(listed)
-            )
-            reads -= size
-            self.sampled += [status] if size < len(listed) else []
-            sample = (listed[each * len(listed) // size] for each in range(size))
-            tasks = chain.from_iterable(index.tasks_of(*each) for each in sample)
-            for names, seen in Counter((task.task_type, task.name) for task in tasks).items():
-                self.tally.of(*names).ended[status] += round(seen * len(listed) / size)

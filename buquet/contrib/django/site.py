@@ -16,10 +16,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 
 from buquet.client.queue import Queue
-from buquet.client.registry import Registry
+from buquet.client.registry import P, R, Registry, TaskFunction
 from buquet.client.schedule_sync import Declaration
-from buquet.client.schedules.periodic import PeriodicOptions
-from buquet.client.task_function import P, R, TaskFunction
+from buquet.client.schedules import PeriodicOptions
 from buquet.contrib.django.config import BACKEND, QueueConfig
 from buquet.contrib.django.queues import DEFAULT as DEFAULT  # noqa: PLC0414 -- exported
 from buquet.contrib.django.queues import (

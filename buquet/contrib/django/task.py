@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from buquet.client import capture
 from buquet.client.intake import Prepared
-from buquet.client.task_function import no_attribute
+from buquet.client.registry import no_attribute
 from buquet.contrib.django.compat import (
     InvalidTask,
     Task,

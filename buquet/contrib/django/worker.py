@@ -22,7 +22,7 @@ from django.utils import timezone, translation
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry
 from buquet.client.schedule_sync import Declaration
-from buquet.client.schedules.periodic import Periodic
+from buquet.client.schedules import Periodic
 from buquet.contrib.django.connections import usable_connections, warn_of_small_pools
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.outbox.backlog import SiteWorker

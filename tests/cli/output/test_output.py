@@ -16,8 +16,7 @@ from typer.testing import CliRunner
 from buquet import Queue, TaskStatus, Worker
 from buquet.cli.app import app
 from buquet.cli.commands.stats import show_stats
-from buquet.client.query.counts import Counts
-from buquet.client.query.stats import Stats
+from buquet.client.query.stats import Counts, Stats
 from buquet.core import texts
 from buquet.core.backlog import Backlog
 from tests.cli.terminal import on_terminal, run_with, without_colours

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 from attrs import evolve
 
-from buquet.client.schedules.planner import AHEAD
+from buquet.client.planner import AHEAD
 from buquet.clock import EPOCH
 from buquet.core import index, keys
 from buquet.core.index import Standing
@@ -34,7 +34,7 @@ COMPARE_AND_SET = "ledger.compare_and_set.compare_and_set"
 RECORDS = "ledger.worker_records.WorkerRecords"
 CLAIMED = "worker.claim.claimed_batch.ClaimedBatch"
 SCHEDULER = "worker.scheduler.scheduler.Scheduler"
-PLANNER = "client.schedules.planner.Planner"
+PLANNER = "client.planner.Planner"
 PRUNER = "client.prune.Pruner"
 
 
@@ -207,7 +207,7 @@ add(
 add(
     "index",
     "who lists deletes what is being written",
-    "client.query.ended.STRAY_AGE",
+    "client.query.listing.STRAY_AGE",
     timedelta.min,
 )
 
@@ -473,7 +473,7 @@ def _(store, planner, *rest):
 @wrap(
     "schedule",
     "an old run is pruned as soon as its schedule has changed",
-    "client.schedules.planner.evolve",
+    "client.planner.evolve",
 )
 def _(copy, value, **changes):
     """Only a copy of a batch is written, and so kept for another day."""

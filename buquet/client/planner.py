@@ -15,7 +15,6 @@ from itertools import takewhile
 
 from attrs import evolve, frozen
 
-from buquet.client.schedules.periodic import SMALLEST_STEP
 from buquet.client.submit import build
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys, transitions
@@ -90,7 +89,7 @@ class Planner:
     def _restarted(self, new: Schedule, old: Schedule | None, now: datetime) -> Schedule:
         """Return a schedule with no planned runs, which withdraws the runs of `old`."""
         # A run planned by an older version must not pass for a run of the new one.
-        changed_at = max(now, old.changed_at + SMALLEST_STEP) if old else now
+        changed_at = max(now, old.changed_at + timedelta.resolution) if old else now
         withdrawn = (*old.withdrawn, *self._planned(old, now)) if old else ()
         return evolve(new, changed_at=changed_at, planned_until=now, withdrawn=withdrawn)
 

@@ -1,1 +1,0 @@
-"""Recurring tasks."""
