@@ -250,6 +250,38 @@ def test_the_keywords_of_call_command_reach_a_supervised_worker(tmp_path: Path) 
     assert "with 7 threads" in run.stderr
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "keywords",
+    [
+        "processes=0, queue_name=[], threads=2.0",
+        "processes=True, queue_name='', burst=1, no_check=None, threads='2'",
+        "processes=1, queue_name=('default',), threads=2, prune_after=timedelta(days=36500)",
+    ],
+)
+def test_keywords_that_the_command_line_would_refuse_still_work(
+    tmp_path: Path, keywords: str
+) -> None:
+    (tmp_path / "settings.py").write_text(SETTINGS)
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop" / "tasks.py").write_text(TASKS)
+    call = f"call_command('buquet_worker', '--burst', {keywords})"
+
+    run = subprocess.run(
+        [sys.executable, "-c", WITH_KEYWORDS.partition("call_command(")[0] + call],
+        cwd=tmp_path,
+        env=os.environ | {"DJANGO_SETTINGS_MODULE": "settings"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert run.returncode == 0, run.stderr
+    assert "Process 1 has pid" in run.stderr
+    assert "Serving wait from" in run.stderr
+    assert "with 2 threads" in run.stderr
+
+
 COROUTINE = """
 import asyncio, sys
 try:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import nullcontext
-from datetime import timedelta
+from functools import partial
 from typing import Any, get_type_hints
 
+import typer
 from attrs import evolve, fields
 from django.core.management.base import CommandParser
 
-from buquet.cli.app import main
+from buquet.cli.app import app
 from buquet.cli.commands.worker import WorkerOptions
 from buquet.cli.options import split_names
 from buquet.contrib.django.management.base import WORKER, QueueCommand, export_worker, for_argparse
@@ -18,6 +19,7 @@ from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
 from buquet.core import texts
 from buquet.process import exporter
+from buquet.process.exits import run_and_exit
 from buquet.store.location import url_of
 from buquet.testing.sandbox import confined_to, is_test_run
 
@@ -35,13 +37,14 @@ class Command(QueueCommand):
         super().add_arguments(parser)
         hints = get_type_hints(WorkerOptions, include_extras=True)
         for name, default in _DEFAULTS.items():
+            flag = f"--{name.replace('_', '-')}"
             option = hints[name].__metadata__[0]
             text = (option.help or "").replace("%", "%%")
             if default is False:
-                parser.add_argument(_flag(name), action="store_true", help=text)
+                parser.add_argument(flag, action="store_true", help=text)
             else:
                 parser.add_argument(
-                    _flag(name),
+                    flag,
                     action="append" if hints[name].__origin__ == list[str] | None else "store",
                     type=for_argparse(option.parser or str),
                     metavar=option.metavar,
@@ -51,12 +54,19 @@ class Command(QueueCommand):
 
     def handle(self, **given: Any) -> None:
         """Run a worker."""
-        options = WorkerOptions(**{name: given[name] for name in _DEFAULTS})
-        given["queue_name"] = split_names(given["queue_name"])  # the site makes their handlers
+        chosen = {name: given[name] for name in _DEFAULTS if given[name] != _DEFAULTS[name]}
+        if isinstance(given["types"], str):
+            chosen["types"] = [given["types"]]
+        given["queue_name"] = chosen["queue_name"] = split_names(given["queue_name"])
+        if not given["queue_name"]:
+            del chosen["queue_name"]
+        options = WorkerOptions(**chosen)
         if self._called_from_command_line or options.is_supervised:
+            flags = ["--debug"] if given["traceback"] else []
+            flags += [] if given["verbosity"] else ["--quiet"]
             with confined_to(get_queue(given["backend"])) if is_test_run() else nullcontext():
                 export_worker(given)
-                main(["worker", WORKER, *_arguments(given)])
+                run_and_exit(partial(_run_buquet_worker, flags, chosen))
 
         exporter.serve(options.metrics_port, options.metrics_host)
         worker = make_worker(given["backend"], given["queue_name"])
@@ -67,25 +77,13 @@ class Command(QueueCommand):
         self.report({**report.done, "left for later": report.left})
 
 
-def _flag(name: str) -> str:
-    return f"--{name.replace('_', '-')}"
+def _run_buquet_worker(flags: list[str], options: Mapping[str, Any]) -> None:
+    """Run `buquet worker`. The environment and the configuration file fill in other options.
 
-
-def _arguments(given: Mapping[str, Any]) -> Iterator[str]:
-    """Turn Django's parsed options back into the arguments of `buquet worker`."""
-    if given["traceback"]:
-        yield "--debug"
-    if not given["verbosity"]:
-        yield "--quiet"
-    for name, default in _DEFAULTS.items():
-        value = given[name]
-        if value is None or value == default:
-            continue
-        if default is False:
-            yield _flag(name)
-        elif isinstance(value, timedelta):
-            yield f"{_flag(name)}={value.total_seconds():f}s"
-        elif name in ("types", "queue_name"):
-            yield f"{_flag(name)}={','.join(split_names(value) or ())}"
-        else:
-            yield f"{_flag(name)}={value}"
+    The options skip its parsers, which would refuse values that `call_command` accepts.
+    """
+    program: Any = typer.main.get_command(app)
+    command = program.commands["worker"]
+    callback = command.callback
+    command.callback = lambda **parsed: callback(**{**parsed, **options})
+    program(["worker", WORKER, *flags])
