@@ -21,7 +21,7 @@ from django.test import override_settings
 
 from buquet import ConfigurationError, Limit, Queue
 from buquet.client.schedule_sync import sync_schedules
-from buquet.contrib.django import functions, get_queue, submit_on_commit, tasks
+from buquet.contrib.django import get_queue, results, submit_on_commit, tasks
 from buquet.contrib.django.compat import BaseTaskBackend, InvalidTask
 from buquet.contrib.django.worker import make_worker
 from buquet.testing import FakeClock, assert_submitted
@@ -51,7 +51,7 @@ def deploy(monkeypatch: pytest.MonkeyPatch) -> Deploy:
         module = ModuleType("jobs")
         monkeypatch.setitem(sys.modules, "jobs", module)
         monkeypatch.setattr(tasks, "schedules", {})
-        monkeypatch.setattr(functions, "_renamed", {})
+        monkeypatch.setattr(results, "_renamed", {})
         vars(module).update(task=task, tasks=tasks, Limit=Limit)
         exec(dedent(source), vars(module))
         return module

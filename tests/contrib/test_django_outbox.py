@@ -24,8 +24,8 @@ from django.test import TestCase, override_settings
 
 from buquet import RetryPolicy, StoreUnavailable, UnknownDependency, Worker
 from buquet.contrib.django import compat, get_queue, submit_on_commit
-from buquet.contrib.django.outbox import backlog, commit, receipts, rounds, table, threads
-from buquet.contrib.django.outbox.relay import Relay
+from buquet.contrib.django.outbox import backlog, commit, table, threads
+from buquet.contrib.django.outbox.relay import MAX_RECEIPTS, Relay
 from buquet.contrib.django.worker import make_worker
 from buquet.contrib.otel import instrument
 from buquet.core import keys
@@ -548,7 +548,7 @@ def test_a_relay_keeps_the_order_of_keys_and_dependencies(site, caplog):
 
 
 def test_a_relay_takes_over_the_claims_of_a_dead_one(site, clock, monkeypatch):
-    monkeypatch.setattr(rounds, "_clock", clock)
+    monkeypatch.setattr(backlog, "_clock", clock)
     leave_rows(site, [(1, DEBOUNCE), (2, DEBOUNCE), (3, {})])
     site.rows.filter(pk=site.rows.first().pk).update(retry_at=F("created_at") + HOUR)
     start, waited = clock.monotonic(), []
@@ -557,12 +557,12 @@ def test_a_relay_takes_over_the_claims_of_a_dead_one(site, clock, monkeypatch):
     sweep()
 
     assert (site.rows.count(), inputs()) == (0, [2, 3])
-    assert waited == [0, rounds.CLAIM_SECONDS, rounds.CLAIM_SECONDS]
+    assert waited == [0, backlog.CLAIM_SECONDS, backlog.CLAIM_SECONDS]
 
 
 @pytest.mark.parametrize("database", ON_SERVERS, indirect=True)
 def test_four_relays_share_the_rows(site, moto, monkeypatch):
-    monkeypatch.setattr(rounds, "CLAIM_SECONDS", 60)  # a busy machine kills no relay
+    monkeypatch.setattr(backlog, "CLAIM_SECONDS", 60)  # a busy machine kills no relay
     for name, value in moto.env.items():
         monkeypatch.setenv(name, value)
     with backends(default={"url": moto.url()}):
@@ -604,7 +604,7 @@ def test_a_row_that_outlasts_its_task_makes_no_other(site, clock, key):
         assert (site.rows.count(), inputs()) == (0, [])
 
 
-@pytest.mark.parametrize("later", [1, receipts.MAX_RECEIPTS + 2])
+@pytest.mark.parametrize("later", [1, MAX_RECEIPTS + 2])
 def test_a_debounce_ends_with_the_last_input(site, later):
     with store_down():
         site.submit(0, **DEBOUNCE)
@@ -622,9 +622,9 @@ import os
 from django.core.management import call_command
 from django.db import connection, transaction
 from buquet.contrib.django import submit_on_commit
-from buquet.contrib.django.outbox import rounds
+from buquet.contrib.django.outbox import backlog
 
-rounds.CLAIM_SECONDS = 0
+backlog.CLAIM_SECONDS = 0
 
 def at(step):
     if step == STEP:
@@ -656,7 +656,7 @@ with connection.execute_wrapper(watch):
     ],
 )
 def test_a_kill_neither_loses_nor_repeats_a_task(site, steps, stored, monkeypatch):
-    monkeypatch.setattr(rounds, "CLAIM_SECONDS", 0)
+    monkeypatch.setattr(backlog, "CLAIM_SECONDS", 0)
     for step in steps:  # the first strikes the caller, and the others a relay
         assert site.start(f"STEP = {step!r}{KILLED}").wait(120) == -signal.SIGKILL
         finish_tasks()

@@ -17,10 +17,9 @@ from buquet.contrib.django.compat import (
     send,
 )
 from buquet.contrib.django.config import QueueConfig, describe_bad_name
-from buquet.contrib.django.functions import find
 from buquet.contrib.django.handlers import handler_of_queue
 from buquet.contrib.django.queues import PREFIX
-from buquet.contrib.django.results import is_django_task, result_of, task_of
+from buquet.contrib.django.results import find, is_django_task, result_of, task_of
 from buquet.contrib.django.task import BuquetTask, call_of, split, with_options
 from buquet.errors import InvalidOptions, TaskNotFound
 from buquet.handlers import resolve

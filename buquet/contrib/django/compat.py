@@ -5,6 +5,10 @@ Wagtail does. Both read `TASKS`, and a backend can't tell which one is calling, 
 signal and can catch every error.
 """
 
+# The imports are for other modules.
+# ruff: noqa: F401
+# mypy: implicit-reexport
+
 from __future__ import annotations
 
 from collections.abc import Iterator
@@ -20,7 +24,7 @@ if find_spec("django.tasks"):
     from django.tasks.signals import task_enqueued, task_finished, task_started
     from django.utils.json import normalize_json
 else:
-    import django_tasks.checks  # noqa: F401 -- so that TASKS is checked without its app, too
+    import django_tasks.checks  # so that TASKS is checked without its app, too
     from django_tasks import TaskContext, TaskResult, TaskResultStatus, task_backends
     from django_tasks.backends.base import BaseTaskBackend
     from django_tasks.base import Task, TaskError
@@ -68,24 +72,3 @@ def raised_as(kind: type[Exception]) -> Iterator[None]:
         if type(error) in kind.__bases__ and kind.__module__ == __name__:
             raise kind(*error.args) from None
         raise
-
-
-__all__ = [
-    "TASK_CLASSES",
-    "BaseTaskBackend",
-    "InvalidTask",
-    "Task",
-    "TaskContext",
-    "TaskError",
-    "TaskResult",
-    "TaskResultDoesNotExist",
-    "TaskResultMismatch",
-    "TaskResultStatus",
-    "normalize_json",
-    "raised_as",
-    "send",
-    "task_backends",
-    "task_enqueued",
-    "task_finished",
-    "task_started",
-]

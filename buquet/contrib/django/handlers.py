@@ -1,30 +1,44 @@
-"""Handlers for `django.tasks`: one per queue name, which delegates to one per function."""
+"""Runs the functions of `django.tasks`: the handler of a queue name delegates to theirs."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
-from inspect import iscoroutinefunction
-from typing import Any
+from inspect import Parameter, Signature, iscoroutinefunction
+from itertools import starmap, takewhile
+from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
 from django.core.signals import setting_changed
 
-from buquet.contrib.django.compat import InvalidTask, Task, TaskContext, send
-from buquet.contrib.django.functions import find
-from buquet.contrib.django.parameters import DjangoParameters
+from buquet.client.queue import Queue
+from buquet.contrib.django.compat import InvalidTask, Task, TaskContext, normalize_json, send
 from buquet.contrib.django.queues import PREFIX, queue_handlers, site_hooks
-from buquet.contrib.django.results import is_django_task, result_of, task_of
+from buquet.contrib.django.results import (
+    RETURN_VALUE,
+    find,
+    is_django_task,
+    problem_of,
+    result_of,
+    task_of,
+)
 from buquet.core.model import Task as StoredTask
-from buquet.errors import HandlerOutdated
+from buquet.errors import HandlerOutdated, InvalidPayload
 from buquet.handlers import resolve
 from buquet.handlers.handler import TIMEOUT_SECONDS, Handler, submit_options
+from buquet.handlers.parameters import Parameters
+from buquet.values import round_trip
+from buquet.values.function import signature_of
 from buquet.worker import TaskContext as Attempt
+
+if TYPE_CHECKING:
+    from buquet.worker import Worker
 
 TIMEOUT_MARGIN = 0.5
 """Extra seconds before a coroutine is cancelled, so that the worker notices the timeout first."""
@@ -102,7 +116,7 @@ def make_handler(task: Task) -> Handler:
         options,
         takes_arguments=True,
         hooks=site_hooks,
-        parameters=DjangoParameters(task, _run),
+        parameters=DjangoParameters(task),
         defaults=submit_options(own) | priority,
     )
 
@@ -112,6 +126,94 @@ def limited_handlers(backends: Collection[str]) -> list[Handler]:
     paths = [path for path, backend in _limited.copy().items() if backend in backends]
     imported = [path for path in paths if path.rpartition(".")[0] in sys.modules]
     return list(filter(None, map(handler_named, imported)))
+
+
+def signature_of_task(task: Task, *, follow_wrapped: bool = True) -> Signature:
+    """Return the parameters that callers of `enqueue` fill: all but the context."""
+    signature = signature_of(task.func, follow_wrapped=follow_wrapped)
+    parameters = list(signature.parameters.values())
+    if task.takes_context and parameters[0].kind is not Parameter.VAR_POSITIONAL:
+        del parameters[0]
+    return signature.replace(parameters=parameters)
+
+
+class DjangoParameters(Parameters):
+    """The parameters of a `django.tasks` function, which gets JSON whatever its annotations."""
+
+    def __init__(self, task: Task) -> None:
+        declared = signature_of_task(task).parameters.values()
+        signature = Signature([each.replace(annotation=Any) for each in declared])
+        self._take(task.func, task.name, signature)
+        self._backend, self._path = task.backend, task.module_path
+        self._outermost = signature_of_task(task, follow_wrapped=False)
+        positional = [each for each in declared if each.kind <= Parameter.POSITIONAL_OR_KEYWORD]
+        self._positional = [each.name for each in positional]
+        self._rest = [each.name for each in declared if each.kind is Parameter.VAR_POSITIONAL]
+
+    def passed(self, input: Any) -> dict[str, Any]:
+        """Return the arguments by name."""
+        named = dict(zip(self._positional, input["args"], strict=False))
+        rest = tuple(input["args"][len(named) :])
+        return {**named, **dict.fromkeys(self._rest if rest else (), rest), **input["kwargs"]}
+
+    def read(self, input: Any) -> Mapping[str, Any]:
+        """Return the arguments by name, with `*args` even if there are none."""
+        return dict.fromkeys(self._rest, ()) | self.passed(input)
+
+    def spellings(self, input: Any, name: str) -> list[Any]:
+        """Return equivalent forms of a call. The first passes required arguments by position."""
+        as_made, names = {**input, "task": name}, self._positional[: len(input["args"])]
+        declared = as_made | {"backend": self._backend}  # backends may share a store
+        if len(names) < len(input["args"]) or input["kwargs"].keys() & names:
+            return [declared, as_made]  # names alone don't tell it from other calls
+
+        def spelled(arguments: dict[str, Any], by_position: Collection[str]) -> Any:
+            kwargs = dict(arguments)
+            args = [kwargs.pop(each) for each in takewhile(arguments.__contains__, by_position)]
+            return declared | {"args": args, "kwargs": kwargs}
+
+        shortest, _, longest, *_ = super().spellings(self.passed(input), name)
+        required = [each for each in self._positional if each not in self.defaults]
+        usual = [(shortest, self._positional), (shortest, ()), (longest, required)]
+        return [spelled(shortest, required), as_made, *starmap(spelled, usual)]
+
+    def stored(self, input: Any, path: str, schema: Any) -> Any:  # noqa: ARG002 -- as its base
+        """Return the input unchanged."""
+        return input
+
+    def call(self, input: Any, context: Any) -> Any:
+        """Run the function as Django's own backends do.
+
+        Raises:
+            HandlerOutdated: if it does not take the arguments.
+        """
+        self._require_known(self._outermost, input)
+        try:
+            return _run(input, context)
+        except TypeError as error:
+            # A decorator may use up arguments, so only the call shows whether they are taken.
+            if str(error).startswith(f"{self._function.__qualname__}() "):
+                self._require_known(self._signature, input)
+            raise
+
+    def _require_known(self, signature: Signature, input: Any) -> None:
+        try:
+            signature.bind_partial(*input["args"], **input["kwargs"])
+        except TypeError as error:
+            raise HandlerOutdated(
+                f"This worker's {self._path} does not take the task's arguments: {error}."
+            ) from None
+
+    def losses(self, input: Any, path: str) -> list[str]:  # noqa: ARG002 -- as its base
+        """Return no losses, since annotations are ignored."""
+        return []
+
+    def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:
+        """Convert a result by Django's rules."""
+        try:
+            return normalize_json(round_trip.untyped(value, "output", losses)), ""
+        except (TypeError, ValueError) as error:
+            raise InvalidPayload(RETURN_VALUE, f"is not JSON: {error}") from error
 
 
 def _run(input: Any, context: Attempt) -> Any:  # noqa: ARG001 -- the result has it
@@ -149,3 +251,41 @@ async def _await_with_timeout(seconds: float, call: Callable[[], Awaitable[Any]]
             return await call()
     finally:
         cancels.get().remove(cancel)
+
+
+def cancel_coroutines_on_shutdown(worker: Worker) -> None:
+    """Cancel the coroutines of released tasks: Python would wait for them before it exits."""
+    running: set[Callable[[], object]] = set()
+
+    @worker.middleware
+    def collect(context: Attempt) -> Iterator[None]:  # noqa: ARG001 -- as middleware
+        cancels.set(running)
+        yield
+
+    @worker.on_shutdown
+    def cancel_coroutines() -> None:
+        for cancel in tuple(running):
+            with suppress(RuntimeError):  # it has just ended
+                cancel()
+
+
+def send_task_finished(queue: Queue) -> None:
+    """Make a queue send Django's `task_finished` whenever it ends a task that has run."""
+    queue.reporter.finished[PREFIX] = partial(_send_finished, queue)
+
+
+def _send_finished(queue: Queue, stored: StoredTask, error: BaseException | None) -> None:
+    """Send the signal once the outcome is stored, and no attempt will follow."""
+    stored = queue.get(stored.id) if stored.apart else stored
+    try:
+        result = result_of(stored, task_of(stored))
+    except LOOKUP_ERRORS:
+        return  # its attempts failed with the same error, which has been logged
+    problem = error or problem_of(stored)
+    try:
+        if problem is not None:
+            raise problem
+    except type(problem):  # type: ignore[misc]  # here receivers find it, to log or report it
+        send("task_finished", result)
+    else:
+        send("task_finished", result)

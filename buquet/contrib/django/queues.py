@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import sys
 import threading
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 from django.conf import settings
 from django.core import mail
@@ -46,13 +47,12 @@ site_hooks = TaskHooks()
 
 redirect = sandbox.Redirect()
 
-_prepared: WeakSet[Queue] = WeakSet()
 _opened: list[tuple[dict[str, Any], Queue]] = []
 _stand_ins: dict[Queue, Queue] = {}
 """The in-memory queue that replaces each real queue in tests."""
 _aliases: WeakKeyDictionary[Queue, set[str]] = WeakKeyDictionary()
 """The backends that each queue has served, by `_first_alias`."""
-_site_wide_hooks: dict[tuple[str, str], list[Hook]] = {}
+_site_wide_hooks: dict[str, dict[str, list[Hook]]] = defaultdict(lambda: defaultdict(list))
 """The hooks registered outside tests, by backend and kind. Queues in tests inherit them."""
 _overrides = 0
 """How many overrides of the settings that name stores are in force."""
@@ -73,7 +73,7 @@ class _HookList(list[Any]):
             sandbox.after_test(partial(self._discard, hook)) or _overrides
         ):
             for alias in tuple(self._aliases):
-                _site_wide_hooks.setdefault((alias, self._kind), []).append(hook)
+                _site_wide_hooks[alias][self._kind].append(hook)
 
     def _discard(self, hook: Hook) -> None:
         with suppress(ValueError):
@@ -94,25 +94,20 @@ def open_queue(options: Mapping[str, Any], alias: str = DEFAULT) -> Queue:
         if is_test_run and _is_off_limits(queue, options):
             queue = _stand_in(queue, options)
         queue = redirect.instead_of(queue)
-        _share_hooks(queue, _first_alias(alias), is_test_run=is_test_run)
-        if queue not in _prepared:
-            _prepared.add(queue)
+        if is_new := queue not in _aliases:
+            aliases = _aliases[queue] = set()
+            queue.hooks.expired = _HookList(queue.hooks.expired, "expired", aliases)
+            queue.intake.middleware = _HookList(queue.intake.middleware, "middleware", aliases)
             queue.intake.handlers.maps.append(queue_handlers)
+        alias = _first_alias(alias)
+        _aliases[queue].add(alias)
+        if is_test_run:
+            inherited = _site_wide_hooks[alias]
+            sandbox.add_missing(inherited["expired"], queue.hooks.expired)
+            sandbox.add_missing(inherited["middleware"], queue.intake.middleware)
+        if is_new:
             queue_opened.send(None, queue=queue)
     return queue
-
-
-def _share_hooks(queue: Queue, alias: str, *, is_test_run: bool) -> None:
-    if queue not in _aliases:
-        aliases = _aliases[queue] = set()
-        queue.hooks.expired = _HookList(queue.hooks.expired, "expired", aliases)
-        queue.intake.middleware = _HookList(queue.intake.middleware, "middleware", aliases)
-    _aliases[queue].add(alias)
-    if is_test_run:
-        sandbox.add_missing(_site_wide_hooks.get((alias, "expired"), ()), queue.hooks.expired)
-        sandbox.add_missing(
-            _site_wide_hooks.get((alias, "middleware"), ()), queue.intake.middleware
-        )
 
 
 def _first_alias(alias: str) -> str:
@@ -125,7 +120,7 @@ def _first_alias(alias: str) -> str:
 
 def is_of_site(queue: Queue) -> bool:
     """Return whether a queue came from `open_queue`."""
-    return queue in _prepared
+    return queue in _aliases
 
 
 def _connect(options: Mapping[str, Any]) -> Queue:

@@ -7,22 +7,29 @@ queue names by serving some types. The path of the function is in the input.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import datetime
 
 from django.conf import settings
 from django.core.exceptions import SuspiciousOperation
 from django.utils import timezone
+from django.utils.module_loading import import_string
 
-from buquet.contrib.django.compat import Task, TaskError, TaskResult, TaskResultStatus
-from buquet.contrib.django.functions import find
-from buquet.contrib.django.parameters import RETURN_VALUE
+from buquet.contrib.django.compat import TASK_CLASSES, Task, TaskError, TaskResult, TaskResultStatus
+from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.queues import PREFIX
 from buquet.core.calls import is_call
 from buquet.core.model import Task as StoredTask
 from buquet.core.model import TaskStatus
-from buquet.errors import TaskCancelled, TaskExpired, TaskFailed, TaskNotCompleted
+from buquet.errors import (
+    ConfigurationError,
+    TaskCancelled,
+    TaskExpired,
+    TaskFailed,
+    TaskNotCompleted,
+)
 
+RETURN_VALUE = "The return value"
 _BAD_RETURN_VALUE = re.compile(f"(PermanentError|InvalidPayload): {RETURN_VALUE} is not JSON")
 """Matches the error for a result that is not JSON. Workers up to 0.3 store `InvalidPayload`."""
 
@@ -33,6 +40,42 @@ _UNFINISHED = {
     TaskStatus.PENDING: TaskResultStatus.READY,
     TaskStatus.RUNNING: TaskResultStatus.RUNNING,
 }
+
+_renamed: dict[str, str] = {}
+"""The paths of functions, by their aliases."""
+
+
+def add_aliases(path: str, aliases: Iterable[str]) -> None:
+    """Register a function's former paths. Raise if another function has one of them."""
+    for alias in aliases:
+        if _renamed.setdefault(alias, path) != path:
+            raise ConfigurationError(
+                f"Both {_renamed[alias]} and {path} have the alias {alias!r}. Remove one."
+            )
+
+
+def find(path: str) -> Task:
+    """Import a task by its path, or else by an alias.
+
+    Raises:
+        ImportError: if there is none.
+        SuspiciousOperation: if the path leads to something else.
+    """
+    try:
+        return _import(path)
+    except (ImportError, SuspiciousOperation):
+        if path not in _renamed:
+            load_site()  # a web process may not have imported the new name
+        if path not in _renamed:
+            raise
+    return _import(_renamed[path])
+
+
+def _import(path: str) -> Task:
+    found = import_string(path)
+    if not isinstance(found, TASK_CLASSES):
+        raise SuspiciousOperation(f"{path!r} is not a task.")
+    return found
 
 
 def is_django_task(stored: StoredTask) -> bool:

@@ -20,8 +20,8 @@ from buquet.client.registry import P, R, Registry, TaskFunction
 from buquet.client.schedule_sync import Declaration
 from buquet.client.schedules import PeriodicOptions
 from buquet.contrib.django.config import BACKEND, QueueConfig
-from buquet.contrib.django.queues import DEFAULT as DEFAULT  # noqa: PLC0414 -- exported
 from buquet.contrib.django.queues import (
+    DEFAULT,
     PREFIX,
     configured_backends,
     is_of_site,

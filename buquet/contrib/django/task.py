@@ -19,9 +19,9 @@ from buquet.contrib.django.compat import (
     normalize_json,
     raised_as,
 )
-from buquet.contrib.django.functions import add_aliases
 from buquet.contrib.django.handlers import make_handler
 from buquet.contrib.django.queues import PREFIX
+from buquet.contrib.django.results import add_aliases
 from buquet.core import payload
 from buquet.errors import ConfigurationError, InvalidOptions
 from buquet.handlers import resolve

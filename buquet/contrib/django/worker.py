@@ -25,15 +25,16 @@ from buquet.client.schedule_sync import Declaration
 from buquet.client.schedules import Periodic
 from buquet.contrib.django.connections import usable_connections, warn_of_small_pools
 from buquet.contrib.django.loading import load_site
-from buquet.contrib.django.outbox.backlog import SiteWorker
-from buquet.contrib.django.queues import PREFIX, queue_handlers, share_store, site_hooks
-from buquet.contrib.django.site import DEFAULT, HAS_DJANGO_TASKS, get_queue, tasks, usable_backends
+from buquet.contrib.django.outbox.backlog import Backlog
+from buquet.contrib.django.queues import DEFAULT, PREFIX, queue_handlers, share_store, site_hooks
+from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue, tasks, usable_backends
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler
 from buquet.testing.sandbox import require_store_of_test, worker_per_test
 from buquet.worker import RunReport, TaskContext, Worker
 from buquet.worker.execute.processes import importing
-from buquet.worker.worker import join_of
+from buquet.worker.handlers import require_same_limits
+from buquet.worker.worker import join_of, parts_of
 
 logger = logging.getLogger(__name__)
 
@@ -75,9 +76,9 @@ def prepare_queue(*, queue: Queue, **_: Any) -> None:
     """Register the site's functions with a new queue, and its worker for immediate mode."""
     tasks.bind(queue, unless_bound=True)
     if HAS_DJANGO_TASKS:
-        from buquet.contrib.django import running  # noqa: PLC0415 -- it needs them
+        from buquet.contrib.django import handlers  # noqa: PLC0415 -- it needs them
 
-        running.send_task_finished(queue)
+        handlers.send_task_finished(queue)
     if queue.immediate is not None:
         join = worker_per_test(queue.immediate, lambda: join_of(_worker_of(queue)))
         queue.immediate.fallbacks.append(join)
@@ -86,16 +87,17 @@ def prepare_queue(*, queue: Queue, **_: Any) -> None:
 def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **settings: Any) -> Worker:
     load_site()
     served = _ServedRegistry(queue, queue_names)
-    worker = _Worker(queue, served, queue_names=queue_names, **settings)
+    worker = SiteWorker(queue, served, queue_names=queue_names, **settings)
     worker.middleware(_like_a_request)
     if usable_connections not in queue.hooks.contexts:
         queue.hooks.contexts.append(usable_connections)
     if HAS_DJANGO_TASKS:
-        from buquet.contrib.django import running  # noqa: PLC0415 -- it needs them
+        from buquet.contrib.django import handlers  # noqa: PLC0415 -- it needs them
 
-        running.check_limits(worker, served.backends)
-        running.cancel_coroutines_on_shutdown(worker)
-        running.send_task_finished(queue)  # the app may not be installed
+        own = parts_of(worker).handlers.handlers.values()
+        require_same_limits([*own, *handlers.limited_handlers(served.backends)])
+        handlers.cancel_coroutines_on_shutdown(worker)
+        handlers.send_task_finished(queue)  # the app may not be installed
     if not worker.task_types:
         raise ConfigurationError(
             "This site has no tasks. Declare functions with @tasks.task in an app's `tasks` "
@@ -104,11 +106,31 @@ def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **setti
     return worker
 
 
-class _Worker(SiteWorker):
+class SiteWorker(Worker):
+    """A worker that relays the outbox. Startup hooks would do so in isolated children, too."""
+
+    _backlog: Backlog | None = None
+
     def run(self, *, burst: bool = False) -> RunReport:
-        """Run tasks as `Worker.run` does. The number of threads is final only at this point."""
-        warn_of_small_pools(self.settings.threads)
-        return super().run(burst=burst)
+        """Run tasks as `Worker.run` does, and relay meanwhile."""
+        warn_of_small_pools(self.settings.threads)  # their number is final only now
+        self._backlog = backlog = Backlog(self.queue)
+        if burst:
+            backlog.relay()
+        with backlog.relaying():
+            return super().run(burst=burst)
+
+    def drain(self, **options: Any) -> RunReport:
+        """Relay the outbox, then run the due tasks as `Worker.drain` does."""
+        if self.queue.immediate is None:
+            Backlog(self.queue, at_a_time=1).relay()  # so that tests see the order of the calls
+        return super().drain(**options)
+
+    def stop(self, *, at_once: bool = False) -> None:
+        """Stop relaying and claiming: see `Worker.stop`."""
+        if self._backlog:
+            self._backlog.stopping.set()
+        super().stop(at_once=at_once)
 
 
 class _ServedRegistry(Registry):

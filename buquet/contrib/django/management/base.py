@@ -16,8 +16,7 @@ from buquet.client.queue import Queue
 from buquet.contrib.django.loading import has_run_checks, load_site
 from buquet.contrib.django.outbox import table
 from buquet.contrib.django.outbox.backlog import Backlog
-from buquet.contrib.django.queues import open_queue
-from buquet.contrib.django.site import DEFAULT
+from buquet.contrib.django.queues import DEFAULT, open_queue
 from buquet.contrib.django.worker import make_worker
 from buquet.errors import BuquetError, ConfigurationError
 from buquet.store.location import url_of
@@ -97,8 +96,3 @@ def for_argparse(parse: Callable[[str], Any]) -> Callable[[str], Any]:
             raise ArgumentTypeError(error.message) from error
 
     return parse_text
-
-
-def names(text: str) -> list[str]:
-    """Split a comma-separated list."""
-    return [name for each in text.split(",") if (name := each.strip())]

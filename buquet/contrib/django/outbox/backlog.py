@@ -1,4 +1,9 @@
-"""Relays the rows that commits have left in the outbox, and reports stuck rows to `doctor`."""
+"""Relays the rows that commits have left in the outbox, and reports stuck rows to `doctor`.
+
+Relays share a backlog. One claims a row by setting its `retry_at`, which means nothing else in a
+row without an error. A claim only saves requests. Receipts keep a row from being stored twice, so
+relays that ignore claims, as those of version 0.3 do, are harmless.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +11,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
@@ -17,15 +22,15 @@ from django.db.models import Count, Q
 from django.utils import timezone
 
 from buquet.client.queue import Queue
+from buquet.clock import SystemClock
 from buquet.contrib.django.connections import usable_connections
-from buquet.contrib.django.outbox import rounds, table, threads
+from buquet.contrib.django.outbox import table, threads
 from buquet.contrib.django.outbox.relay import Relay, describe_refusal
-from buquet.contrib.django.queues import share_store
-from buquet.contrib.django.site import DEFAULT, get_queue, usable_backends
+from buquet.contrib.django.queues import DEFAULT, share_store
+from buquet.contrib.django.site import get_queue, usable_backends
 from buquet.core import texts
 from buquet.errors import ConfigurationError
 from buquet.store.location import url_of
-from buquet.worker import RunReport, Worker
 
 logger = logging.getLogger(__name__)
 
@@ -34,11 +39,21 @@ OVERDUE = timedelta(minutes=1)
 MAX_ROWS_LISTED = 20
 """How many refused rows `doctor` lists per database."""
 
+AT_A_TIME = 16
+PAGE = 500
+"""How many ids are read at a time. Rows are read one by one, since an input may be large."""
+
+PAUSE_SECONDS = 0.125
+CLAIM_SECONDS = 3.0
+"""How long an idle relay waits for another relay's claim, before it takes the row over."""
+
+_clock = SystemClock()
+
 
 class Backlog:
     """The outbox rows for one queue, in all databases."""
 
-    def __init__(self, queue: Queue, *, at_a_time: int = rounds.AT_A_TIME) -> None:
+    def __init__(self, queue: Queue, *, at_a_time: int = AT_A_TIME) -> None:
         self.stopping = threading.Event()
         self._queue, self._at_a_time = queue, at_a_time
         # A queue in memory would take the rows of other processes, and lose them.
@@ -67,17 +82,39 @@ class Backlog:
         return found
 
     def _relay(self, database: str, wanted: Q) -> int:
-        submitted, relay = 0, Relay(database, lambda submit: threads.start(submit).result)
+        submitted = 0
         with self._logging_errors(database):
             if table.exists(database):
                 rows = table.rows(database).filter(wanted)
                 rows = rows.exclude(backend__in=self._other_backends())
-                for count in rounds.submit(relay, rows, self.stopping, self._at_a_time):
+                for count in self._submit_in_rounds(database, rows):
                     submitted += count
             self._failing.discard(database)
         if submitted:
             logger.info("Submitted %s from the outbox.", texts.count(submitted, "task"))
         return submitted
+
+    def _submit_in_rounds(self, database: str, rows: Any) -> Iterator[int]:
+        """Try each row once, unless another relay does. Yield how many each round stored."""
+        relay = Relay(database, lambda submit: threads.start(submit).result)
+        last, size = 0, 1  # the first round shows whether the store is up
+        while ids := list(rows.filter(pk__gt=last).values_list("pk", flat=True)[:PAGE]):
+            page, last = _Page(rows.filter(pk__range=(ids[0], ids[-1]))), ids[-1]
+            while left := page.untried():
+                if self.stopping.is_set():
+                    return
+                if not (claimed := page.claim(left, size)):
+                    page.pause()
+                    continue
+                stored: list[Any] = []
+                try:
+                    stored += relay.submit_together(claimed)
+                finally:
+                    page.release([row for row in claimed if row not in stored])
+                size = self._at_a_time
+                yield len(stored)
+            if len(ids) < PAGE:
+                return
 
     @contextmanager
     def _logging_errors(self, database: str) -> Iterator[None]:
@@ -122,6 +159,66 @@ class Backlog:
             self.stopping.wait(POLL_SECONDS)
 
 
+class _Page:
+    """A range of rows, which a relay finishes before it reads the next."""
+
+    def __init__(self, rows: Any) -> None:
+        self._rows = rows
+        self._tried: set[int] = set()
+        self._blocked_by: dict[int, set[str]] = {}
+        """The keys of the earlier rows that a row depends on."""
+        self._waited = 0.0
+        self._claims: dict[tuple[int, datetime], float] = {}
+        """The value of `_waited` when each claim was first seen. Other hosts' clocks may differ."""
+
+    def untried(self) -> list[tuple[int, str, datetime | None]]:
+        """Return the id, key and claim of the rows that are left."""
+        found = self._rows.values_list("pk", "batch_id", "retry_at")
+        refused = set(self._rows.exclude(error="").values_list("pk", flat=True))
+        return [
+            (pk, key, None if pk in refused else claim)
+            for pk, key, claim in found
+            if pk not in self._tried
+        ]
+
+    def claim(self, left: list[tuple[int, str, datetime | None]], most: int) -> list[Any]:
+        """Claim rows that need not wait for an earlier one, by their key or their dependencies."""
+        claimed: list[Any] = []
+        earlier: set[str] = set()
+        for pk, key, claim in left:
+            is_next = key not in earlier and earlier.isdisjoint(self._blocked_by.get(pk, ()))
+            if is_next and self._is_free(pk, claim) and (row := self._rows.filter(pk=pk).first()):
+                self._blocked_by[pk] = earlier & table.dependencies(row)
+                if not self._blocked_by[pk] and (row.error or self._take(pk, claim)):
+                    self._tried.add(pk)
+                    claimed.append(row)
+            if len(claimed) == most:
+                break
+            earlier.add(key)
+        return claimed
+
+    def _is_free(self, pk: int, claim: datetime | None) -> bool:
+        if claim is None:
+            return True
+        return self._waited - self._claims.setdefault((pk, claim), self._waited) >= CLAIM_SECONDS
+
+    def _take(self, pk: int, claim: datetime | None) -> bool:
+        return bool(self._unrefused(pk).filter(retry_at=claim).update(retry_at=timezone.now()))
+
+    def release(self, rows: list[Any]) -> None:
+        """Give up the claims of rows that were not stored."""
+        for row in rows:
+            self._unrefused(row.pk).update(retry_at=None)
+
+    def _unrefused(self, pk: int) -> Any:
+        return table.rows(self._rows.db).filter(pk=pk, error="")
+
+    def pause(self) -> None:
+        """Wait a moment for other relays."""
+        _clock.sleep(PAUSE_SECONDS)
+        self._waited += PAUSE_SECONDS
+
+
 def _wanted(*, retry_now: bool = False) -> Q:
     retried = Q(retry_at__isnull=False) if retry_now else Q(retry_at__lte=timezone.now())
     return Q(error="") | retried
@@ -129,32 +226,6 @@ def _wanted(*, retry_now: bool = False) -> Q:
 
 def _has_rows(database: str) -> bool:
     return bool(table.exists(database) and table.rows(database).exists())
-
-
-class SiteWorker(Worker):
-    """A worker that relays the outbox. Startup hooks would do so in isolated children, too."""
-
-    _backlog: Backlog | None = None
-
-    def run(self, *, burst: bool = False) -> RunReport:
-        """Run tasks as `Worker.run` does, and relay meanwhile."""
-        self._backlog = backlog = Backlog(self.queue)
-        if burst:
-            backlog.relay()
-        with backlog.relaying():
-            return super().run(burst=burst)
-
-    def drain(self, **options: Any) -> RunReport:
-        """Relay the outbox, then run the due tasks as `Worker.drain` does."""
-        if self.queue.immediate is None:
-            Backlog(self.queue, at_a_time=1).relay()  # so that tests see the order of the calls
-        return super().drain(**options)
-
-    def stop(self, *, at_once: bool = False) -> None:
-        """Stop relaying and claiming: see `Worker.stop`."""
-        if self._backlog:
-            self._backlog.stopping.set()
-        super().stop(at_once=at_once)
 
 
 def examine() -> Iterator[tuple[str, str, str]]:

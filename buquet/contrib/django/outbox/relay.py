@@ -1,4 +1,8 @@
-"""Submits rows and deletes them. Relays take no locks: receipts make a repeat harmless."""
+"""Submits rows and deletes them. Relays take no locks: receipts make a repeat harmless.
+
+A key is not enough: it is free once its task has ended, and a repeated debounce would bring back an
+old input. So the write that stores the task also adds the row's receipt to the batch.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +18,14 @@ from django.db import Error as DatabaseError
 from django.utils import timezone
 
 from buquet.client.capture import OWN_SCOPE
-from buquet.client.submit import unique
+from buquet.client.submit import insert, unique
+from buquet.client.submit.build import Item
 from buquet.contrib.django.outbox import table, threads
-from buquet.contrib.django.outbox.receipts import Delivery
 from buquet.contrib.django.site import get_queue
-from buquet.core import keys, texts
+from buquet.core import id_runs, keys, texts
 from buquet.core.calls import is_call
-from buquet.core.model import Task
+from buquet.core.model import Batch, Task, changed
+from buquet.core.transitions import Facts
 from buquet.errors import (
     Contention,
     StoreError,
@@ -29,25 +34,16 @@ from buquet.errors import (
     UniqueConflict,
     UnknownDependency,
 )
+from buquet.ledger.ledger import Edit, Ledger
+from buquet.store.patience import one_operation
 
 logger = logging.getLogger(__name__)
 
-PAGE = 500
-"""How many ids are read at a time. Rows are read one by one, since an input may be large."""
+MAX_RECEIPTS = 16
+"""How many receipts a batch keeps."""
 
 MAX_RETRY_DELAY = timedelta(hours=1)
 """The longest delay before a refused row is retried. Below it, the delay is the row's age."""
-
-
-def each_row(rows: Any) -> Iterator[Any]:
-    """Yield the rows of a query in order. Each row is read just before it is yielded."""
-    last = 0
-    while page := list(rows.filter(pk__gt=last).values_list("pk", flat=True)[:PAGE]):
-        for last in page:
-            yield from rows.filter(pk=last)
-        if len(page) < PAGE:
-            return
-
 
 Submit = Callable[[], Task | None]
 
@@ -175,6 +171,56 @@ class Relay:
         if unchanged.update(error=text, retry_at=retry_at) and not row.error:
             row.error, row.retry_at = text, retry_at
             logger.error("%s", describe_refusal(self.database, row))
+
+
+class _AlreadyStored(Exception):
+    """Raised with the batch if it already has the row's receipt."""
+
+
+class _MayBeStored(Exception):
+    """The batch may have dropped the row's receipt."""
+
+
+class Delivery:
+    """The submit of one row, which checks receipts within the submit's write."""
+
+    def __init__(self, ledger: Ledger, item: Item, receipt: str) -> None:
+        self._ledger, self._item, self._receipt = ledger, item, receipt
+        self._dependencies = id_runs.by_batch(item.needs)
+        self._newest_seen = ""
+
+    @one_operation
+    def submit(self) -> Task | None:
+        """Return the task, stored now or earlier; or None, to be called again if the row exists.
+
+        A row is deleted before the next one with its key is submitted. So if it still exists, its
+        receipt was not among those that the batch had dropped.
+        """
+        try:
+            return insert.store(self._ledger, [self._item], guard=self._guard)[0]
+        except _AlreadyStored as found:
+            return self._ledger.payloads.fill(found.args[0].tasks[-1])
+        except _MayBeStored:
+            return None
+
+    def _guard(self, edit: Edit) -> Edit:
+        """Make an edit check for the receipt first, and then add it."""
+
+        def edit_once(batch: Batch, facts: Facts) -> Batch:
+            receipts = batch.extra.get("receipts", [])
+            if self._receipt in receipts:
+                raise _AlreadyStored(batch)
+            new = edit(batch, facts)
+            if batch.id in self._dependencies and new.tasks == batch.tasks:  # only marked
+                return new
+            if len(receipts) >= MAX_RECEIPTS and self._newest_seen not in receipts:
+                self._newest_seen = receipts[-1]
+                raise _MayBeStored
+            return changed(
+                new, extra={**new.extra, "receipts": [*receipts, self._receipt][-MAX_RECEIPTS:]}
+            )
+
+        return edit_once
 
 
 def is_outage(error: Exception) -> bool:

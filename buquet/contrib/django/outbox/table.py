@@ -67,7 +67,8 @@ def is_relayed(database: str) -> bool:
     """
     if connections.settings[database]["ENGINE"] == "django.db.backends.dummy":
         return False
-    return _is_allowed(database) or threads.outside_of_request(partial(_is_allowed, database))
+    is_allowed = partial(_is_allowed, database)
+    return is_allowed() or threads.start_outside_of_request(is_allowed).result()
 
 
 def _is_allowed(database: str) -> bool:

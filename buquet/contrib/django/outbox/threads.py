@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextvars import Context, copy_context
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from django.db import OperationalError, connections
 
@@ -21,13 +21,13 @@ ANSWER_SECONDS = 5.0
 """How long to wait for a database, before the other databases are served without it."""
 
 _clock = SystemClock()
-_hanging: dict[str, threading.Thread] = {}
-"""The last abandoned thread of each database."""
+_hanging: dict[str, Future[Any]] = {}
+"""The last abandoned query of each database."""
 
 
 def start(function: Callable[[], T]) -> Future[T]:
     """Call a function in a daemon thread, with the caller's context."""
-    return _start(function, copy_context(), "buquet-submit")[0]
+    return _start(function, copy_context(), "buquet-submit")
 
 
 def ask(database: str, question: Callable[[], T], seconds: float | None = None) -> Callable[[], T]:
@@ -41,25 +41,22 @@ def ask(database: str, question: Callable[[], T], seconds: float | None = None) 
     is_in_memory = connection.vendor == "sqlite" and connection.is_in_memory_db()
     if is_in_memory or connection.in_atomic_block:  # another thread would not see the same rows
         return question
-    if database in _hanging and _hanging[database].is_alive():
+    if database in _hanging and not _hanging[database].done():
         raise silence
-    deadline, (future, thread) = _clock.monotonic() + seconds, _in_new_context(question)
+    deadline, future = _clock.monotonic() + seconds, start_outside_of_request(question)
 
     def answer() -> T:
         if not wait([future], max(deadline - _clock.monotonic(), 0)).done:
-            _hanging[database] = thread
+            _hanging[database] = future
             raise silence
         return future.result()
 
     return answer
 
 
-def outside_of_request(function: Callable[[], T]) -> T:
+def start_outside_of_request(function: Callable[[], T]) -> Future[T]:
     """Call a function as a relay would: with new connections, and without the caller's context."""
-    return _in_new_context(function)[0].result()
 
-
-def _in_new_context(function: Callable[[], T]) -> tuple[Future[T], threading.Thread]:
     def run() -> T:
         try:
             return function()
@@ -69,9 +66,7 @@ def _in_new_context(function: Callable[[], T]) -> tuple[Future[T], threading.Thr
     return _start(run, Context(), "buquet-outbox")
 
 
-def _start(
-    function: Callable[[], T], context: Context, name: str
-) -> tuple[Future[T], threading.Thread]:
+def _start(function: Callable[[], T], context: Context, name: str) -> Future[T]:
     future: Future[T] = Future()
 
     def run() -> None:
@@ -80,6 +75,5 @@ def _start(
         except BaseException as error:  # noqa: BLE001 -- raised in the thread that waits
             future.set_exception(error)
 
-    thread = threading.Thread(target=run, name=name, daemon=True)
-    thread.start()
-    return future, thread
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return future

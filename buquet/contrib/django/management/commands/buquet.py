@@ -4,27 +4,29 @@ from __future__ import annotations
 
 import sys
 from argparse import REMAINDER, ArgumentParser
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import redirect_stderr, redirect_stdout, suppress
+from functools import cache, partial
 from typing import Any
 
-from attrs import evolve
+from django.core.exceptions import SuspiciousOperation
 from django.core.management.base import CommandError, CommandParser
 
 from buquet.cli.app import app, main
 from buquet.cli.options import split_names
-from buquet.cli.session import Site, within
+from buquet.cli.session import Call, Site, within
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management.base import (
     WORKER,
     QueueCommand,
     export_worker,
-    names,
     relay_before_prune,
     worker_for_hooks,
 )
 from buquet.contrib.django.outbox.backlog import Backlog, examine
+from buquet.contrib.django.queues import share_store
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue
+from buquet.errors import InvalidOptions
 from buquet.testing.sandbox import confined_to
 
 _OPTIONS = ("--backend", "--queue-name", "--settings", "--pythonpath")
@@ -41,7 +43,7 @@ class Command(QueueCommand):
         super().add_arguments(parser)
         parser.add_argument(
             "--queue-name",
-            type=names,
+            type=split_names,
             action="extend",
             metavar="NAME,...",
             help="Only these named queues. [default: all]",
@@ -85,11 +87,9 @@ class Command(QueueCommand):
             relay=lambda: Backlog(queue).relay(retry_now=True),
             relaying=lambda: Backlog(queue).relaying(),
             checks=examine,
+            # A file of tasks repeats their types, and a failed import is slow.
+            stored_call=partial(_stored_call, given["backend"], cache(_function_at)),
         )
-        if HAS_DJANGO_TASKS:
-            from buquet.contrib.django.management.calls import translator  # noqa: PLC0415
-
-            site = evolve(site, stored_call=translator(given["backend"]))
         with within(site), confined_to(queue):
             if self._called_from_command_line:
                 main(["--debug", *arguments] if given["traceback"] else arguments)
@@ -108,3 +108,33 @@ def _call(arguments: Sequence[str]) -> None:
             raise CommandError(
                 f"buquet failed with exit code {end.code}. See stderr.", returncode=end.code
             ) from None
+
+
+def _function_at(path: str) -> Any:
+    """Return the `django.tasks` function with this path; None for an ordinary task type."""
+    if HAS_DJANGO_TASKS and all(map(str.isidentifier, path.split("."))):
+        from buquet.contrib.django.results import find  # noqa: PLC0415 -- it needs django.tasks
+
+        with suppress(ImportError, SuspiciousOperation):
+            return find(path)
+    return None
+
+
+def _stored_call(backend: str, function_at: Callable[[str], Any], call: Call) -> Call:
+    """Convert the path and arguments of a `django.tasks` function to the form `enqueue` stores."""
+    path, given, options = call
+    if (function := function_at(str(path))) is None:
+        return call
+    from buquet.contrib.django import handlers, task  # noqa: PLC0415 -- they need django.tasks
+
+    if not share_store(get_queue(function.backend), get_queue(backend)):
+        raise InvalidOptions(f"{path} uses another store. Pass --backend {function.backend}.")
+    arguments = {} if given is None else given
+    if not isinstance(arguments, dict):
+        raise InvalidOptions(f"The input of {path} must be a JSON object with its arguments.")
+    try:
+        handlers.signature_of_task(function).bind(**arguments)
+    except TypeError as error:
+        raise InvalidOptions(f"The input does not fit {path}: {error}.") from None
+    task_type, input, _ = task.call_of(function, function.get_backend(), (), arguments)
+    return task_type, input, options

@@ -7,11 +7,10 @@ from typing import Any
 from attrs import asdict
 from django.core.management.base import CommandError, CommandParser
 
-from buquet.cli.options import parse_span
+from buquet.cli.options import parse_span, split_names
 from buquet.contrib.django.management.base import (
     QueueCommand,
     for_argparse,
-    names,
     relay_before_prune,
 )
 from buquet.contrib.django.site import get_queue
@@ -34,7 +33,7 @@ class Command(QueueCommand):
         )
         parser.add_argument(
             "--status",
-            type=names,
+            type=split_names,
             action="extend",
             metavar="STATUS,...",
             help="Only these statuses, such as completed. [default: all that have ended]",
