@@ -13,7 +13,7 @@ import pytest
 import buquet
 from buquet import connect
 
-LAZY_PACKAGES = ["buquet", "buquet.process", "buquet.testing", "buquet.worker"]
+LAZY_PACKAGES = ["buquet", "buquet.testing", "buquet.worker"]
 
 WORKER = {"buquet.worker.worker", "buquet.worker.run", "buquet.worker.scheduler"}
 FRAMEWORKS = {"boto3", "botocore", "django", "flask", "buquet.dashboard"}

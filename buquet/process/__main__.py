@@ -3,12 +3,12 @@
 import os
 import sys
 
-from buquet.process import starting
+from buquet.process import serve, starting
 
 if __name__ == "__main__":
     starting.begin()
-    from buquet.process import Service, run_and_exit, serve
-    from buquet.process.supervisor import PATH_VARIABLE
+    from buquet.process.exits import run_and_exit
+    from buquet.process.service import PATH_VARIABLE, Service
 
     if path := os.environ.pop(PATH_VARIABLE, None):
         sys.path[:] = path.split(os.pathsep)

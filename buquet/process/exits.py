@@ -19,23 +19,10 @@ from pathlib import Path
 from types import FrameType
 from typing import NoReturn
 
+from buquet import errors
 from buquet.clock import SystemClock
 from buquet.core.texts import clean
-from buquet.errors import (
-    BuquetError,
-    ConfigurationError,
-    Contention,
-    InvalidOptions,
-    InvalidPayload,
-    InvalidTransition,
-    ScheduleNotFound,
-    StoreError,
-    SubmitUnclear,
-    TaskNotFound,
-    TooManyLostThreads,
-    UniqueConflict,
-    shortened,
-)
+from buquet.errors import BuquetError, SubmitUnclear, shortened
 from buquet.process import lifeline, stderr, stdout
 from buquet.process.stdout import OutputLost
 from buquet.testing.sandbox import is_test_run
@@ -58,24 +45,21 @@ INTERRUPTED = 130
 BROKEN_PIPE = 141
 """The code that a shell reports after SIGPIPE."""
 
-_CODES: tuple[tuple[type[BuquetError], int], ...] = (
-    (ConfigurationError, USAGE),
-    (InvalidOptions, USAGE),
-    (InvalidPayload, USAGE),
-    (TaskNotFound, NOT_FOUND),
-    (ScheduleNotFound, NOT_FOUND),
-    (UniqueConflict, NOT_ALLOWED),
-    (InvalidTransition, NOT_ALLOWED),
-    (Contention, FAILED),
-    (StoreError, NO_STORE),
-    (SubmitUnclear, NO_STORE),
-    (TooManyLostThreads, STUCK),
-)
-
 
 def code_of(error: BuquetError) -> int:
     """Return the exit code for an error."""
-    return next((code for kind, code in _CODES if isinstance(error, kind)), FAILED)
+    match error:
+        case errors.ConfigurationError() | errors.InvalidOptions() | errors.InvalidPayload():
+            return USAGE
+        case errors.TaskNotFound() | errors.ScheduleNotFound():
+            return NOT_FOUND
+        case errors.UniqueConflict() | errors.InvalidTransition():
+            return NOT_ALLOWED
+        case errors.StoreError() | SubmitUnclear() if not isinstance(error, errors.Contention):
+            return NO_STORE
+        case errors.TooManyLostThreads():
+            return STUCK
+    return FAILED
 
 
 def one_line(text: str) -> str:
@@ -127,7 +111,7 @@ def run_and_exit(main: Callable[[], object], *, debug: bool = False) -> NoReturn
         status = explain(error, debug=debug)
     code = status if isinstance(status, int) else FAILED
     exit_deadline.exit_within(EXIT_SECONDS, code)
-    lifeline.announce_exit(code)
+    lifeline.tell_supervisor(lifeline.EXIT, code)  # or the exit would count as a crash
     sys.exit(status)
 
 

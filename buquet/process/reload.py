@@ -27,7 +27,7 @@ class SourceWatcher:
     def __init__(self, on_change: Callable[[], None], *, more: Iterable[Path] = ()) -> None:
         self.changed: Path | None = None
         self._on_change = on_change
-        self._more = tuple(more)
+        self._more = set(more)
         self._seen = {path: _stamp(path) for path in self._files()}
         self._stop = SystemClock().event()
         self._thread = threading.Thread(target=self._run, name="buquet-reload", daemon=True)
@@ -43,8 +43,7 @@ class SourceWatcher:
         """Wait until something has changed."""
         self._thread.join()
 
-    def find_change(self) -> Path | None:
-        """Return a file that has changed since it was first seen."""
+    def _find_changed_file(self) -> Path | None:
         for path in self._files():
             stamp = _stamp(path)
             if self._seen.setdefault(path, stamp) != stamp:
@@ -53,19 +52,15 @@ class SourceWatcher:
 
     def _run(self) -> None:
         while self.changed is None and not self._stop.wait(POLL_SECONDS):
-            self.changed = self.find_change()
+            self.changed = self._find_changed_file()
         if self.changed is not None:
             logger.info("%s has changed.", self.changed.name)
             self._on_change()
 
     def _files(self) -> set[Path]:
-        return sources() | set(self._more)
-
-
-def sources() -> set[Path]:
-    """Return the files of all imported modules that are not installed packages."""
-    names = {getattr(module, "__file__", None) for module in list(sys.modules.values())}
-    return {Path(name) for name in names if name and not is_installed(name)}
+        """Return the files of imported modules that are not installed packages, and `more`."""
+        names = {getattr(module, "__file__", None) for module in list(sys.modules.values())}
+        return {Path(name) for name in names if name and not is_installed(name)} | self._more
 
 
 def files_in_traceback(error: BaseException) -> set[Path]:

@@ -15,6 +15,9 @@ from buquet.worker.health import file_of
 
 LOOPBACK = "127.0.0.1"
 
+PATH_VARIABLE = "BUQUET_SUPERVISOR_PATH"
+"""Gives a process the supervisor's `sys.path`, which `manage.py` may have extended."""
+
 _converter = make_converter(omit_if_default=True)
 _converter.register_unstructure_hook(timedelta, timedelta.total_seconds)
 _converter.register_structure_hook(timedelta, lambda seconds, _: timedelta(seconds=seconds))

@@ -77,7 +77,7 @@ class StopRequests:
             if not was_told:
                 logger.warning("The supervisor is gone: this process is stopping.")
 
-        _start("buquet-lifeline", listen)
+        start_thread("buquet-lifeline", listen)
 
     def _raise_to(self, count: int) -> None:
         with self._lock:
@@ -85,7 +85,7 @@ class StopRequests:
                 return
             self.count = count
         try:
-            _start("buquet-stop", lambda: self._act(count))
+            start_thread("buquet-stop", lambda: self._act(count))
         except RuntimeError:  # handlers have left the system no thread
             self._act(count)
 
@@ -111,7 +111,7 @@ def handling_signals(
     os.set_blocking(write_end, False)
     # A parent may have left them blocked.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {*SIGNALS, WAKE})
-    _start("buquet-signals", lambda: _listen(read_end, requests))
+    start_thread("buquet-signals", lambda: _listen(read_end, requests))
     descriptor_before = signal.set_wakeup_fd(write_end, warn_on_full_buffer=False)
     try:
         with answering((*SIGNALS, WAKE), on_signal):
@@ -145,5 +145,6 @@ def _listen(read_end: int, requests: StopRequests) -> None:
     os.close(read_end)
 
 
-def _start(name: str, target: Callable[[], None]) -> None:
+def start_thread(name: str, target: Callable[[], None]) -> None:
+    """Start a daemon thread."""
     threading.Thread(target=target, name=name, daemon=True).start()

@@ -17,47 +17,25 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from pathlib import Path
 from queue import Empty, SimpleQueue
 
-from attrs import define, field, frozen
+from attrs import define
 
 from buquet.clock import Clock, SystemClock
 from buquet.concurrency.backoff import backoff_seconds
-from buquet.process import lifeline
-from buquet.process.exits import (
-    AT_ONCE_SECONDS,
-    CLEANUP_SECONDS,
-    DONE,
-    EXIT_SECONDS,
-    FAILED,
-    INTERRUPTED,
-    LEFT,
-    NO_STORE,
-    REPLACE,
-    USAGE,
-)
+from buquet.process import exits, exporter, lifeline, starting, stdout, stopping
+from buquet.process.exits import DONE, LEFT, REPLACE
 from buquet.process.lifeline import Lifeline
-from buquet.process.stopping import (
-    AT_ONCE,
-    GRACEFULLY,
-    HINT,
-    SIGNALS,
-    StopRequests,
-    handling_signals,
-)
+from buquet.process.service import PATH_VARIABLE, Service
+from buquet.process.stopping import AT_ONCE, GRACEFULLY, HINT, StopRequests
 from buquet.worker import health
 from buquet.worker.execute.processes import describe_exit, python_command
 
 logger = logging.getLogger(__name__)
-
-PATH_VARIABLE = "BUQUET_SUPERVISOR_PATH"
-"""Gives a process the supervisor's `sys.path`, which `manage.py` may have extended."""
 
 FIRST_DELAY = 0.5
 MAX_DELAY = 30.0
@@ -72,7 +50,6 @@ MARGIN = 2.0
 POLL_SECONDS = 1.0
 """Seconds between two checks for messages and health files."""
 
-
 MAX_SILENT_POLLS = 600
 """A process that has been silent for this many checks, about ten minutes, is killed: a handler, in
 a regular expression for example, keeps the interpreter from running anything else, so no timeout,
@@ -80,28 +57,20 @@ heartbeat or signal gets through. Checks are counted, not seconds, since the who
 been suspended."""
 
 
-@frozen(kw_only=True)
-class Plan:
-    """The processes to run."""
-
-    command: Callable[[int], Sequence[str]]
-    """Returns the arguments of the n-th process."""
-    processes: int
-    environment: Callable[[int], Mapping[str, str]] = lambda _: {}
-    """Returns additional environment variables for the n-th process."""
-    is_burst: bool = False
-    """Whether a process that exits normally is done, and not replaced."""
-    is_reloaded: bool = False
-    """Whether the source is watched. An invalid setting is then not fatal: it may be fixed."""
-    health_file: Path | None = None
-    """Touched as long as every process touches its own, which has `.n` appended to the name."""
-
-    def touch_health_file(self) -> None:
-        """Give the health file the oldest modification time of the processes' own files."""
-        if self.health_file is not None:
-            numbers = range(1, self.processes + 1)
-            others = [health.file_of(self.health_file, number) for number in numbers]
-            health.copy_oldest_mtime(self.health_file, others)
+def supervise(service: Service) -> None:
+    """Run a service in several processes, and raise `ExitProcess` unless all end normally."""
+    service.set_up_logging(with_pid=True)
+    starting.end()
+    with (
+        exporter.serving_totals(service.metrics_port, service.metrics_host) as environment,
+        stdout.reserved_for_json(service.as_json),
+    ):
+        supervisor = Supervisor(service, environment)
+        code = supervisor.run()
+    if service.as_json:
+        stdout.say_json({"processes": service.processes or 1, **supervisor.counters})
+    if code != DONE:
+        raise exits.ExitProcess(code)
 
 
 @define(eq=False)
@@ -130,31 +99,38 @@ class Slot:
         """Whether it has no process and will get none."""
         return self.process is None and self.start_at is None
 
-    def next_delay(self, now: float) -> float:
-        """Return the delay before the replacement starts, which grows with each failure."""
+    def schedule_restart(self, now: float) -> float:
+        """Set `start_at`, and return the delay until then, which grows with each failure."""
         if now - self.spawned_at >= STABLE_SECONDS:
             self.failures = 0
         delay = backoff_seconds(self.failures, first=FIRST_DELAY, longest=MAX_DELAY)
         self.failures += 1
+        self.start_at = now + delay
         return delay
 
 
-@define(eq=False)
 class Supervisor:
-    """Starts the processes of a plan, and replaces those that die, until all have ended."""
+    """Starts the processes of a service, and replaces those that die, until all have ended.
 
-    plan: Plan
-    clock: Clock = field(factory=SystemClock)
-    counters: Counter[str] = field(factory=Counter, init=False)
-    """How many processes were started, and how many died."""
-    _slots: list[Slot] = field(init=False)
-    # Its put() may be called by a signal handler in the midst of its get().
-    _mail: SimpleQueue[Callable[[], None]] = field(factory=SimpleQueue, init=False)
-    _stops: int = field(default=0, init=False)
-    _code: int = field(default=DONE, init=False)
+    `environment` returns additional variables for the n-th process.
+    """
 
-    def __attrs_post_init__(self) -> None:
-        self._slots = [Slot(number) for number in range(1, self.plan.processes + 1)]
+    def __init__(
+        self,
+        service: Service,
+        environment: Callable[[int], Mapping[str, str]],
+        clock: Clock | None = None,
+    ) -> None:
+        self.service = service
+        self.clock = clock or SystemClock()
+        self.counters: Counter[str] = Counter()
+        """How many processes were started, and how many died."""
+        self._environment = environment
+        self._slots = [Slot(number + 1) for number in range(service.processes or 1)]
+        # Its put() may be called by a signal handler in the midst of its get().
+        self._mail: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        self._is_stopping = False
+        self._code = DONE
 
     def run(self) -> int:
         """Run the processes until they are done or told to stop.
@@ -163,7 +139,7 @@ class Supervisor:
             The exit code: 0 if all of them ended normally.
         """
         requests = StopRequests(lambda count: self._mail.put(partial(self._on_stop, count)))
-        with handling_signals(requests), self._reaping():
+        with stopping.handling_signals(requests), self._reaping():
             while not all(slot.is_over for slot in self._slots):
                 self._start_due_slots()
                 self._act_on_mail()
@@ -171,7 +147,7 @@ class Supervisor:
                     self._read_messages(slot)
                     self._kill_if_late(slot)
                 self._reap_orphans()
-                self.plan.touch_health_file()
+                self._touch_health_file()
         logger.info("All processes have exited.")
         if self._code == LEFT and self.counters["died"]:
             logger.warning(
@@ -192,26 +168,22 @@ class Supervisor:
         try:
             slot.process, slot.line = self._spawn(slot.number)
         except OSError as error:  # no memory, or no more processes: that may pass
-            delay = slot.next_delay(self.clock.monotonic())
-            slot.start_at = self.clock.monotonic() + delay
+            slot.schedule_restart(self.clock.monotonic())
             logger.warning("Process %d can't be started now: %s", slot.number, error)
             return
         self.counters["started"] += 1
         logger.info("Process %d has pid %d.", slot.number, slot.process.pid)
-        threading.Thread(
-            target=self._report_end,
-            args=(slot, slot.process),
-            name=f"buquet-process-{slot.number}",
-            daemon=True,
-        ).start()
+        watch = partial(self._report_end, slot, slot.process)
+        stopping.start_thread(f"buquet-process-{slot.number}", watch)
 
     def _spawn(self, number: int) -> tuple[subprocess.Popen[bytes], Lifeline]:
         ours, theirs = socket.socketpair()
-        variables = {**self.plan.environment(number), lifeline.VARIABLE: str(theirs.fileno())}
+        variables = {**self._environment(number), lifeline.VARIABLE: str(theirs.fileno())}
         variables[PATH_VARIABLE] = os.pathsep.join(map(str, sys.path))
+        argument = self.service.of_process(number).to_json()
         with theirs:
             process = subprocess.Popen(  # noqa: S603 -- this very program, with the options that it was given
-                [*python_command(), "-m", "buquet.process", *self.plan.command(number)],
+                [*python_command(), "-m", "buquet.process", argument],
                 stdin=subprocess.DEVNULL,
                 env=os.environ | variables,
                 pass_fds=(theirs.fileno(),),
@@ -226,16 +198,13 @@ class Supervisor:
 
     def _act_on_mail(self) -> None:
         """Wait for mail or the next deadline, and handle all mail."""
-        with suppress(Empty):
-            self._mail.get(timeout=self._time_left())()
-            while True:
-                self._mail.get_nowait()()
-
-    def _time_left(self) -> float:
         moments = [slot.start_at for slot in self._slots if slot.start_at is not None]
         moments += [slot.kill_at for slot in self._slots]
-        now = self.clock.monotonic()
-        return min([POLL_SECONDS, *(max(moment - now, 0.0) for moment in moments)])
+        seconds_left = max(min(moments, default=math.inf) - self.clock.monotonic(), 0.0)
+        with suppress(Empty):
+            self._mail.get(timeout=min(seconds_left, POLL_SECONDS))()
+            while True:
+                self._mail.get_nowait()()
 
     def _kill_if_late(self, slot: Slot) -> None:
         if slot.process is not None and slot.kill_at <= self.clock.monotonic():
@@ -254,11 +223,17 @@ class Supervisor:
         """Kill a process if it is still running after this time and a margin."""
         slot.kill_at = min(slot.kill_at, self.clock.monotonic() + seconds + MARGIN)
 
+    def _touch_health_file(self) -> None:
+        """Give the health file the oldest modification time of the processes' own files."""
+        if path := self.service.settings.get("health_file"):
+            others = [health.file_of(path, slot.number) for slot in self._slots]
+            health.copy_oldest_mtime(path, others)
+
     # --- events
 
     def _on_stop(self, count: int) -> None:
         """Stop all processes: gracefully, then at once, then by force."""
-        self._stops = max(self._stops, count)
+        self._is_stopping = True
         if count == GRACEFULLY:
             logger.info("Stopping: waiting for the processes to finish their tasks.%s", HINT)
         for slot in self._slots:
@@ -266,10 +241,10 @@ class Supervisor:
             if slot.process is None or slot.line is None:
                 continue
             if count == GRACEFULLY:
-                self._kill_after(slot, slot.grace + CLEANUP_SECONDS)
+                self._kill_after(slot, slot.grace + exits.CLEANUP_SECONDS)
                 slot.line.send(lifeline.STOP)
             elif count == AT_ONCE:
-                self._kill_after(slot, AT_ONCE_SECONDS)
+                self._kill_after(slot, exits.AT_ONCE_SECONDS)
                 slot.line.send(lifeline.NOW)
             else:
                 slot.kill_at = self.clock.monotonic()
@@ -280,29 +255,29 @@ class Supervisor:
             slot.silent_polls = 0
             if word == lifeline.GRACE:
                 slot.grace = float(more[0])
-                if self._stops:  # it was told to stop before it could say this
+                if self._is_stopping:  # it was told to stop before it could say this
                     slot.kill_at = math.inf
-                    self._kill_after(slot, slot.grace + CLEANUP_SECONDS)
+                    self._kill_after(slot, slot.grace + exits.CLEANUP_SECONDS)
             elif word == lifeline.ENDING:
-                self._kill_after(slot, slot.grace + CLEANUP_SECONDS)
+                self._kill_after(slot, slot.grace + exits.CLEANUP_SECONDS)
             elif word == lifeline.EXIT:
                 slot.announced_code = int(more[0])
-                self._kill_after(slot, EXIT_SECONDS)
+                self._kill_after(slot, exits.EXIT_SECONDS)
 
     def _on_end(self, slot: Slot, code: int) -> None:
         self._read_messages(slot)
         if slot.line is not None:
             slot.line.close()
         slot.process = slot.line = None
-        if self._stops:
+        if self._is_stopping:
             self._note_exit_during_stop(slot, code)
         elif slot.announced_code != code:
-            if self.plan.is_burst:  # its tasks can be claimed once its lease has run out
+            if self.service.burst:  # its tasks can be claimed once its lease has run out
                 self._code = max(self._code, LEFT)
             self._start_later(slot, code)
         elif code == REPLACE:
             slot.start_at = self.clock.monotonic()
-        elif code in (DONE, LEFT) and self.plan.is_burst:
+        elif code in (DONE, LEFT) and self.service.burst:
             self._code = max(self._code, code)
             logger.info("Process %d exited: nothing is due.", slot.number)
         elif self._is_fatal(code):
@@ -313,20 +288,19 @@ class Supervisor:
 
     def _note_exit_during_stop(self, slot: Slot, code: int) -> None:
         # A process that has not installed its signal handlers yet dies of the signal, with no task.
-        if code not in (DONE, LEFT, REPLACE, INTERRUPTED) and -code not in SIGNALS:
+        if code not in (DONE, LEFT, REPLACE, exits.INTERRUPTED) and -code not in stopping.SIGNALS:
             logger.warning("Process %d %s.", slot.number, describe_exit(code))
             self.counters["died"] += 1
-            self._code = self._code or FAILED
+            self._code = self._code or exits.FAILED
 
     def _is_fatal(self, code: int) -> bool:
         """Return whether a replacement would only fail in the same way."""
-        if code == USAGE:
-            return not self.plan.is_reloaded
-        return code == NO_STORE and self.plan.is_burst
+        if code == exits.USAGE:
+            return not self.service.reload  # a change of the source may fix it
+        return code == exits.NO_STORE and self.service.burst
 
     def _start_later(self, slot: Slot, code: int) -> None:
-        delay = slot.next_delay(self.clock.monotonic())
-        slot.start_at = self.clock.monotonic() + delay
+        delay = slot.schedule_restart(self.clock.monotonic())
         self.counters["died"] += code != DONE
         level = logging.INFO if code == DONE else logging.WARNING
         text = "Process %d %s; another will replace it in %g s."

@@ -19,6 +19,7 @@ from __future__ import annotations
 import secrets
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import TypeVar
 
@@ -234,7 +235,7 @@ class StoreConformance:
     def test_more_than_a_page_can_be_listed_in_order_and_deleted(self, store: Store) -> None:
         prefix = new_key()
         keys = [f"{prefix}/{n:04}" for n in range(PAGE + 5)]
-        put_all(store, keys)
+        at_once(lambda n: [store.put(key, b"") for key in keys[n::THREADS]])
 
         first = [listed.key for listed in store.list(prefix)]
         second = [listed.key for listed in store.list(prefix, after=first[-1])]
@@ -417,29 +418,13 @@ def increment(store: Store, key: str) -> None:
         outcome = store.put(key, str(int(stored.body) + 1).encode(), if_match=stored.etag)
 
 
-def put_all(store: Store, keys: list[str]) -> None:
-    """Write many empty objects in parallel."""
-    at_once(lambda n: [store.put(key, b"") for key in keys[n::THREADS]])
-
-
 def at_once(act: Callable[[int], T], threads: int = THREADS) -> list[T]:
     """Call a function in parallel threads. Return the results, or raise the first error."""
     barrier = threading.Barrier(threads)
-    outcomes: dict[int, T] = {}
-    errors: list[BaseException] = []
 
-    def run(n: int) -> None:
+    def run(n: int) -> T:
         barrier.wait()
-        try:
-            outcomes[n] = act(n)
-        except BaseException as error:  # noqa: BLE001 -- raised again in the thread of the test
-            errors.append(error)
+        return act(n)
 
-    running = [threading.Thread(target=run, args=(n,)) for n in range(threads)]
-    for thread in running:
-        thread.start()
-    for thread in running:
-        thread.join()
-    if errors:
-        raise errors[0]
-    return [outcomes[n] for n in range(threads)]
+    with ThreadPoolExecutor(threads) as pool:
+        return list(pool.map(run, range(threads)))

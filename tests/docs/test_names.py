@@ -37,7 +37,7 @@ from buquet.handlers.handler import HandlerOptions
 from buquet.handlers.options import Deadline, SubmitOptions
 from buquet.process.exporter import NUMBER as METRICS
 from buquet.process.lifeline import VARIABLE as LIFELINE
-from buquet.process.supervisor import PATH_VARIABLE
+from buquet.process.service import PATH_VARIABLE
 from buquet.store.location import open_store
 from buquet.store.memory import MemoryStore
 from buquet.store.s3 import S3Store

@@ -26,9 +26,9 @@ worker = Worker(connect(), threads=1, grace=timedelta(seconds=1), sweep_interval
 executor = ThreadPoolExecutor(1)
 
 if os.environ["LIMITS"] == "short":
-    from buquet.process import exits, stderr, worker_process
+    from buquet.process import exits, stderr
     exits.EXIT_SECONDS = stderr.PATIENCE_SECONDS = 0.3
-    worker_process.CLEANUP_SECONDS = 1
+    exits.CLEANUP_SECONDS = 1
 
 def hang():
     threading.Event().wait()

@@ -36,8 +36,8 @@ def hang():
     threading.Event().wait()
 
 if "HURRY" in os.environ:
-    from buquet.process import worker_process
-    worker_process.AT_ONCE_SECONDS = 0.5
+    from buquet.process import exits
+    exits.AT_ONCE_SECONDS = 0.5
 
 for name in os.environ.get("HANG", "").split():
     getattr(worker, name)(hang)

@@ -15,10 +15,10 @@ import pytest
 
 from buquet.process.exits import LEFT, REPLACE
 from buquet.process.lifeline import ALIVE, Lifeline
+from buquet.process.service import Service
 from buquet.process.supervisor import (
     MAX_SILENT_POLLS,
     STABLE_SECONDS,
-    Plan,
     Slot,
     Supervisor,
     describe_exit,
@@ -27,9 +27,9 @@ from buquet.testing import FakeClock
 from buquet.worker.health import HealthFile, copy_oldest_mtime, file_of
 
 
-def supervisor(**plan: object) -> tuple[Supervisor, Slot]:
+def supervisor(**given: object) -> tuple[Supervisor, Slot]:
     """A supervisor with a slot whose process has just been started."""
-    made = Supervisor(Plan(command=lambda _: [], processes=1, **plan), FakeClock())  # type: ignore[arg-type]
+    made = Supervisor(Service(target="", processes=1, **given), lambda _: {}, FakeClock())  # type: ignore[arg-type]
     (slot,) = made._slots
     slot.start_at, slot.spawned_at = None, made.clock.monotonic()
     return made, slot
@@ -40,29 +40,29 @@ def test_the_delay_grows_to_a_limit_and_starts_over_after_a_long_life() -> None:
     delays = []
     for _ in range(9):
         slot.spawned_at = now
-        delays.append(slot.next_delay(now + 1))
+        delays.append(slot.schedule_restart(now + 1))
 
     slot.spawned_at = now
 
     assert delays == [0.5, 1, 2, 4, 8, 16, 30, 30, 30]
-    assert slot.next_delay(now + STABLE_SECONDS) == 0.5
+    assert slot.schedule_restart(now + STABLE_SECONDS) == 0.5
 
 
 @pytest.mark.parametrize(
-    ("plan", "code", "delay"),
+    ("given", "code", "delay"),
     [
         ({}, 1, 0.5),
         ({}, -signal.SIGSEGV, 0.5),
         ({}, 0, 0.5),
         ({}, 5, 0.5),
         ({}, REPLACE, 0),
-        ({"is_burst": True}, REPLACE, 0),
-        ({"is_burst": True}, 1, 0.5),
-        ({"is_reloaded": True}, 2, 0.5),
+        ({"burst": True}, REPLACE, 0),
+        ({"burst": True}, 1, 0.5),
+        ({"reload": True}, 2, 0.5),
     ],
 )
-def test_a_process_that_ended_is_replaced(plan: dict[str, bool], code: int, delay: float) -> None:
-    made, slot = supervisor(**plan)
+def test_a_process_that_ended_is_replaced(given: dict[str, bool], code: int, delay: float) -> None:
+    made, slot = supervisor(**given)
     slot.announced_code = code
 
     made._on_end(slot, code)
@@ -71,13 +71,13 @@ def test_a_process_that_ended_is_replaced(plan: dict[str, bool], code: int, dela
 
 
 @pytest.mark.parametrize(
-    ("plan", "code", "exit_code"),
-    [({}, 2, 2), ({"is_burst": True}, 0, 0), ({"is_burst": True}, 5, 5)],
+    ("given", "code", "exit_code"),
+    [({}, 2, 2), ({"burst": True}, 0, 0), ({"burst": True}, 5, 5)],
 )
 def test_a_process_that_has_done_its_part_or_never_will_is_not_replaced(
-    plan: dict[str, bool], code: int, exit_code: int
+    given: dict[str, bool], code: int, exit_code: int
 ) -> None:
-    made, slot = supervisor(**plan)
+    made, slot = supervisor(**given)
     slot.announced_code = code
 
     made._on_end(slot, code)
@@ -99,11 +99,11 @@ def test_the_exit_code_tells_whether_all_left_in_order(code: int, exit_code: int
 
 
 @pytest.mark.parametrize("code", [0, 2, 5, REPLACE])
-@pytest.mark.parametrize("plan", [{}, {"is_burst": True}], ids=str)
+@pytest.mark.parametrize("given", [{}, {"burst": True}], ids=str)
 def test_an_exit_code_that_the_process_has_not_said_is_that_of_a_crash(
-    plan: dict[str, bool], code: int
+    given: dict[str, bool], code: int
 ) -> None:
-    made, slot = supervisor(**plan)
+    made, slot = supervisor(**given)
 
     made._on_end(slot, code)
 
@@ -111,7 +111,7 @@ def test_an_exit_code_that_the_process_has_not_said_is_that_of_a_crash(
 
 
 def test_a_burst_in_which_a_process_died_says_that_tasks_may_be_left() -> None:
-    made, slot = supervisor(is_burst=True)
+    made, slot = supervisor(burst=True)
     made._on_end(slot, -signal.SIGKILL)
     slot.start_at, slot.announced_code = None, 0  # its successor has been started
 

@@ -20,7 +20,7 @@ LOADERS = {
     "buquet/contrib/django/loading.py": {"import_module"},  # ROOT_URLCONF of the settings
     "buquet/lazy.py": {"import_module"},  # only modules of this package
     "buquet/process/loading.py": {"import_module"},
-    "buquet/process/rebuilding.py": {"import_module"},
+    "buquet/process/isolated.py": {"import_module"},
     "buquet/worker/execute/isolation/references.py": {"import_module"},
 }
 """What imports the module that is named on the command line, or in a child those of its worker."""

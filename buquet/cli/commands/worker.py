@@ -23,7 +23,7 @@ from buquet.cli.session import Session
 from buquet.cli.settings import settings_of
 from buquet.core.times import format_duration
 from buquet.process.loading import require_current_folder
-from buquet.process.service import LOOPBACK, Overrides
+from buquet.process.service import LOOPBACK, Overrides, Service
 from buquet.worker.settings import GRACE, LEASE, POLL_MAX, THREADS
 
 MAX_PROCESSES = 256
@@ -136,7 +136,7 @@ class WorkerOptions:
         }
         return cast(Overrides, {name: value for name, value in every.items() if value is not None})
 
-    def service(self, session: Session) -> process.Service:
+    def service(self, session: Session) -> Service:
         """Validate the options, and return them as a `Service`."""
         if self.burst and self.reload:
             raise typer.BadParameter("--burst and --reload can't be combined: use one")
@@ -144,7 +144,7 @@ class WorkerOptions:
         if self.health_file is not None:
             settings["health_file"] = _health_file(self.health_file)
         file = settings_of(session.program).path if session.program else None
-        return process.Service(
+        return Service(
             target=target,
             folder=file.parent if file else None,
             settings=settings,

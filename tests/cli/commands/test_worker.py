@@ -14,9 +14,9 @@ import pytest
 from buquet import Queue, TaskStatus, TooManyLostThreads
 from buquet.cli.commands.worker import WorkerOptions
 from buquet.cli.session import Session
-from buquet.process import Service
 from buquet.process.exits import code_of
 from buquet.process.logs import LogFormat
+from buquet.process.service import Service
 from tests.cli.conftest import WORKER_MODULE
 from tests.process.test_running import read_until, start
 

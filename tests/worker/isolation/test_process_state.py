@@ -10,7 +10,9 @@ from tests.worker.isolation.test_starting import python
 MANAGE = """
 import socket, sys
 from pathlib import Path
-from buquet.process import Service, run_and_exit, serve
+from buquet.process import serve
+from buquet.process.exits import run_and_exit
+from buquet.process.service import Service
 
 sys.path.append(str(Path("apps").resolve()))
 socket.setdefaulttimeout(30)
