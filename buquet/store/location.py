@@ -90,8 +90,9 @@ def open_store(
     """
     _check_options(s3_options)
     _check_strings({"url": url, "bucket": bucket, "prefix": prefix} | s3_options)
-    patience = in_seconds(give_up_after)
-    if patience is not None and not _is_valid_deadline(patience):
+    seconds = in_seconds(give_up_after)
+    is_in_range = isinstance(seconds, int | float) and 0 < seconds <= MAX_GIVE_UP_AFTER
+    if seconds is not None and not is_in_range:
         raise ConfigurationError(
             f"give_up_after must be a number of seconds above 0 and at most {MAX_GIVE_UP_AFTER:g}, "
             f"not {give_up_after!r}."
@@ -102,7 +103,7 @@ def open_store(
 
         _check_prefix(location.prefix)
         s3_options.setdefault("endpoint_url", os.environ.get("BUQUET_ENDPOINT_URL") or None)
-        s3_options |= {"give_up_after": patience, "clock": clock, "on_request": on_request}
+        s3_options |= {"give_up_after": seconds, "clock": clock, "on_request": on_request}
         return S3Store(location.name, location.prefix, **s3_options)
     if location.prefix or s3_options:
         what = ", ".join(["prefix"] * bool(location.prefix) + sorted(s3_options))
@@ -115,7 +116,7 @@ def open_store(
     from buquet.store.sqlite.store import SqliteStore  # noqa: PLC0415 -- not needed for S3
 
     _check_path(location.name)
-    return SqliteStore(location.name, clock=clock, give_up_after=patience)
+    return SqliteStore(location.name, clock=clock, give_up_after=seconds)
 
 
 def url_of(store: Store) -> str:
@@ -208,10 +209,6 @@ def _check_strings(given: Mapping[str, Any]) -> None:
         if value is not None and not isinstance(value, str):
             hint = " Pass the path of a file as path=." if isinstance(value, PathLike) else ""
             raise ConfigurationError(f"{name} must be a string, not {value!r}.{hint}")
-
-
-def _is_valid_deadline(seconds: Any) -> bool:
-    return isinstance(seconds, int | float) and 0 < seconds <= MAX_GIVE_UP_AFTER
 
 
 def _check_options(options: Mapping[str, Any]) -> None:

@@ -15,7 +15,7 @@ from attrs import evolve, frozen
 from botocore.config import Config  # noqa: TID251 -- the floor is boto3 alone
 
 from buquet import Queue
-from buquet.store.s3.client import CONNECT_TIMEOUT, READ_TIMEOUT
+from buquet.store.s3.client import CONNECT_TIMEOUT_SECONDS, READ_TIMEOUT_SECONDS
 from scripts.bench.s3_proxy import Wire, wire_to
 from scripts.bench.settings import folder
 from tests.support.s3_servers import S3Server, run_seaweedfs
@@ -49,8 +49,8 @@ class Site:
         """Return a boto3 client of the settings of buquet's own, with nothing around it."""
         client = (self.near if past_the_wire else self.server).client(
             config=Config(
-                connect_timeout=CONNECT_TIMEOUT,
-                read_timeout=READ_TIMEOUT,
+                connect_timeout=CONNECT_TIMEOUT_SECONDS,
+                read_timeout=READ_TIMEOUT_SECONDS,
                 max_pool_connections=MOST_CONNECTIONS,
                 request_checksum_calculation="when_required",
                 response_checksum_validation="when_required",

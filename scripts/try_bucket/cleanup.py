@@ -10,7 +10,7 @@ from typing import Any
 from buquet.store import walk
 from buquet.store.location import url_of
 from buquet.store.s3 import S3Store
-from buquet.store.s3.errors import TRIES, judge
+from buquet.store.s3.errors import classify
 from buquet.store.s3.store import read_settings
 from scripts.try_bucket.result import say
 
@@ -49,7 +49,7 @@ def _until_empty(store: S3Store, remove: Callable[[S3Store], int]) -> str:
                 return ""
         except Exception as error:  # noqa: BLE001 -- boto3 raises all kinds
             problem = str(error)
-            if judge(error) not in TRIES:  # a refusal, or the store has retried already
+            if not classify(error).value.tries:  # a refusal, or the store has retried already
                 break
             store.clock.sleep(SETTLE)
     return problem

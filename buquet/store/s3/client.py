@@ -1,121 +1,59 @@
-"""The boto3 client of a store.
+"""Creates the boto3 clients of a store, and hooks into their requests.
 
-boto3 is imported here and in the modules that this one uses on first use: that takes half a second.
+boto3 is imported on first use, since that takes half a second.
 """
 
 from __future__ import annotations
 
 import math
+import re
 import threading
-from collections.abc import Iterator
+from base64 import b64encode
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
+from hashlib import md5
 from typing import Any
 from weakref import finalize
 
-from attrs import define, field, frozen
+from attrs import define, field
 
-from buquet.clock import Clock
+from buquet.clock import Clock, StoreClock
 from buquet.errors import ConfigurationError, StoreMisconfigured
-from buquet.store.s3.wire import Wire
+from buquet.store.s3.errors import ErrorKind, check_response, classify
 
-STALLED_AFTER = 2.0
-"""Seconds of silence after which a small request is sent again."""
+CONNECT_TIMEOUT_SECONDS = 5
+READ_TIMEOUT_SECONDS = 10
 
-QUICK = 1.0
-"""The most seconds that a quick response takes."""
+STALL_SECONDS = 2.0
+"""A small request is sent again after this long without a response."""
 
-SMALL = 512_000
-"""The most bytes in a small request."""
+QUICK_RESPONSE_SECONDS = 1.0
+SMALL_REQUEST_BYTES = 512_000
 
-
-CONNECT_TIMEOUT = 5
-READ_TIMEOUT = 10
-
-
-def first_timeout(timeout: float | None) -> float | None:
-    """Shorten the timeout of a try, if that leaves as much time for the next."""
-    return STALLED_AFTER if timeout is None or timeout >= 2 * STALLED_AFTER else timeout
+HOOKS = {"before-call": "_on_call", "before-send": "_on_send", "needs-retry": "_on_response"}
+"""The methods of `RequestHooks`, by the boto3 event that calls them."""
 
 
-class Stalls:
-    """Remembers which requests were slow, to tell a stalled request from a slow store.
-
-    AWS advises to send a request of under 512 KB again after two seconds, on a new connection. On a
-    store that always takes longer, that would double every request. So a try is cut short only
-    while responses come quickly.
-    """
-
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
-        self._was_last_slow = False
-        # By thread, or the quick responses of others could cut every try of a slow request short.
-        self._local = threading.local()
-
-    def expects_quick(self, operation: str, params: dict[str, Any]) -> bool:
-        """Return whether a request is small, and neither the last one nor its class was slow."""
-        is_small = len(params.get("Body", b"")) <= SMALL and operation != "delete_objects"
-        was_slow = self._was_last_slow or getattr(
-            self._local, _latency_class(operation, params), False
-        )
-        return is_small and not was_slow
-
-    @contextmanager
-    def timing(self, operation: str, params: dict[str, Any]) -> Iterator[None]:
-        """Record whether a try was slow."""
-        begun = self._clock.monotonic()
-        try:
-            yield
-        finally:
-            is_slow = self._was_last_slow = self._clock.monotonic() - begun > QUICK
-            setattr(self._local, _latency_class(operation, params), is_slow)
-
-
-def _latency_class(operation: str, params: dict[str, Any]) -> str:
-    """Conditional writes are a class of their own: on some stores they wait for each other."""
-    return f"{operation}_if" if params.keys() & {"IfMatch", "IfNoneMatch"} else operation
-
-
-def _refuse_password(endpoint: str | None) -> None:
-    """Refuse an endpoint with a password: it has no effect, and errors and logs would show it."""
-    if endpoint is not None and "@" in endpoint:
-        raise StoreMisconfigured(
-            "The endpoint has a user or a password before an '@'. Remove them: credentials come "
-            "from boto3's usual sources, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
-        )
-
-
-@frozen
-class ClientSettings:
-    """The arguments of `S3Store` that configure its boto3 client."""
-
-    session: Any
-    config: Any
-    endpoint_url: str | None
-    region_name: str | None
-    threads: int
-    give_up_after: float | None
-
-    @property
-    def longest_timeout(self) -> float:
-        """The client's own longest timeout, in seconds. A higher cap has no effect."""
-        if self.config is None:
-            return READ_TIMEOUT
-        given = (self.config.connect_timeout, self.config.read_timeout)
-        return float(max(READ_TIMEOUT, *(each or math.inf for each in given)))
-
-
-@define(eq=False)
+@define(eq=False, kw_only=True)
 class S3Client:
     """The boto3 client of a process: made on first use, or passed in by the user.
 
     boto3 sets timeouts per client, not per request. So a request that may take long, or is close to
-    its deadline, goes through another client of the same session.
+    its deadline, goes through another client of the same session. `S3Store` describes the settings.
     """
 
-    wire: Wire
-    _stalls: Stalls
-    _given: Any
-    _settings: ClientSettings
+    _clock: Clock
+    _on_request: Callable[[str], None] | None
+    _user_client: Any
+    _user_session: Any
+    _config: Any
+    _endpoint_url: str | None
+    _region_name: str | None
+    _threads: int
+    _give_up_after: float | None
+    hooks: RequestHooks = field(init=False)
     lock: Any = field(factory=threading.RLock, init=False)  # a signal handler may use the store
     """Held while a client is made."""
     _local: threading.local = field(factory=threading.local, init=False)
@@ -123,64 +61,121 @@ class S3Client:
     _clients: dict[float | None, Any] = field(factory=dict, init=False)
     """The boto3 clients, by the cap on their timeouts."""
     _is_handed_out: bool = field(default=False, init=False)
+    _was_last_slow: bool = field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
-        if self._given is not None:
-            if not hasattr(self._given, "get_object"):
+        has_user_client = self._user_client is not None
+        self.hooks = RequestHooks(self._clock, self._on_request, stops_retries=has_user_client)
+        if has_user_client:
+            if not hasattr(self._user_client, "get_object"):
                 raise ConfigurationError(
-                    f"client must be created with boto3.client('s3'), not {self._given!r}."
+                    f"client must be created with boto3.client('s3'), not {self._user_client!r}."
                 )
             # It outlives the store, even if nobody closes that.
-            finalize(self, self.wire.detach, self._given).atexit = False
+            finalize(self, self.hooks.detach, self._user_client).atexit = False
 
-    def __call__(
-        self, operation: str, params: dict[str, Any], timeout: float | None, *, may_cut: bool
+    def send(
+        self, operation: str, params: dict[str, Any], timeout: float | None, *, is_repeatable: bool
     ) -> Any:
-        """Make one call. With `may_cut`, it times out early if it stalls."""
-        is_hasty = may_cut and self._stalls.expects_quick(operation, params)
-        with self.wire.watching():
-            client = self._local.client = self.current(timeout, is_hasty=is_hasty)
-            with self._stalls.timing(operation, params):
-                answer = getattr(client, operation)(**params)
-            if "Body" in answer:
-                answer["Body"] = answer["Body"].read()
-            return answer
+        """Send one request, and return its response with the body read.
+
+        AWS advises to send a small request again after two seconds, on a new connection. On a store
+        that always takes longer, that would double every request. So a repeatable request times out
+        early only if the last request was quick, and so was this thread's last one of its kind.
+        """
+        # On some stores, conditional writes wait for each other.
+        kind = f"{operation}_if" if params.keys() & {"IfMatch", "IfNoneMatch"} else operation
+        # By thread, or the quick responses of others could cut every try of a slow request short.
+        was_slow = self._was_last_slow or getattr(self._local, kind, False)
+        is_large = len(params.get("Body", b"")) > SMALL_REQUEST_BYTES or kind == "delete_objects"
+        expects_quick = is_repeatable and not is_large and not was_slow
+        with self.hooks.enabled():
+            client = self._local.client = self.get(timeout, expects_quick=expects_quick)
+            begun = self._clock.monotonic()
+            try:
+                response = getattr(client, operation)(**params)
+            finally:
+                is_slow = self._clock.monotonic() - begun > QUICK_RESPONSE_SECONDS
+                self._was_last_slow = is_slow
+                setattr(self._local, kind, is_slow)
+            if "Body" in response:
+                response["Body"] = response["Body"].read()
+            return response
 
     def hand_out(self) -> Any:
         """Return the client with the full timeouts, and prefer it from now on: it may get hooks."""
         self._is_handed_out = True
-        return self.current()
+        return self.get()
 
-    def current(self, timeout: float | None = None, *, is_hasty: bool = False) -> Any:
+    def get(self, timeout: float | None = None, *, expects_quick: bool = False) -> Any:
         """Return a boto3 client. Unless the user gave it, it waits at most `timeout` seconds."""
-        timeout = timeout or self._settings.give_up_after
-        if is_hasty and not self._is_handed_out:
-            timeout = first_timeout(timeout)
-        if self._given or (timeout and timeout >= self._settings.longest_timeout):
+        timeout = timeout or self._give_up_after
+        has_time_to_retry = timeout is None or timeout >= 2 * STALL_SECONDS
+        if expects_quick and has_time_to_retry and not self._is_handed_out:
+            timeout = STALL_SECONDS
+        if self._user_client or (timeout and timeout >= self._longest_timeout()):
             timeout = None
         with self.lock:  # sessions are not thread-safe
             client = self._clients.get(timeout)
             if client is None:
-                client = self._given or self._make(timeout)
-                self.wire.attach(client)
+                client = self._user_client or self._create(timeout)
+                self.hooks.attach(client)
                 self._clients[timeout] = client
             return client
 
-    def _make(self, timeout: float | None) -> Any:
+    def _longest_timeout(self) -> float:
+        """Return the longest configured timeout, in seconds. A higher cap has no effect."""
+        if self._config is None:
+            return READ_TIMEOUT_SECONDS
+        given = (self._config.connect_timeout, self._config.read_timeout)
+        return float(max(READ_TIMEOUT_SECONDS, *(each or math.inf for each in given)))
+
+    def _create(self, timeout: float | None) -> Any:
         import boto3
+        from botocore.config import Config
 
         if not self._clients:  # not the default session: it is the caller's, and not thread-safe
-            self._session = self._settings.session or boto3.Session()
-        return _new_client(self._session, self._settings, timeout)
+            self._session = self._user_session or boto3.Session()
+        ours = Config(
+            connect_timeout=CONNECT_TIMEOUT_SECONDS,
+            read_timeout=READ_TIMEOUT_SECONDS,
+            max_pool_connections=self._threads,
+            # Older stores don't know the checksums that botocore likes to add.
+            request_checksum_calculation="when_required",
+            response_checksum_validation="when_required",
+        )
+        # A conditional write that is sent twice may lose against its own first copy. So botocore
+        # never retries; `S3Store` does, where it is safe.
+        once = Config(retries={"total_max_attempts": 1, "mode": "standard"})
+        merged: Any = ours.merge(self._config or Config()).merge(once)
+        if timeout is not None:
+            capped = Config(
+                connect_timeout=min(merged.connect_timeout or timeout, timeout),
+                read_timeout=min(merged.read_timeout or timeout, timeout),
+            )
+            merged = merged.merge(capped)
+        _refuse_password(self._endpoint_url)
+        try:
+            client = self._session.client(
+                "s3",
+                region_name=self._region_name,
+                endpoint_url=self._endpoint_url,
+                config=merged,
+            )
+        except ValueError as error:  # perhaps about an endpoint that is not a URL
+            _refuse_password(str(error))
+            raise
+        _refuse_password(client.meta.endpoint_url)  # it may come from the environment
+        return client
 
-    def renew(self) -> None:
+    def renew_credentials(self) -> None:
         """Look for credentials again, unless another thread has done so since our last call."""
         with self.lock:
             used = getattr(self._local, "client", None)
-            if self._given is None and used in self._clients.values():
+            if self._user_client is None and used in self._clients.values():
                 self._clients = {}
 
-    def where(self) -> str:
+    def describe_endpoint(self) -> str:
         """Return the region and the endpoint, for messages."""
         with self.lock:
             client = next(iter(self._clients.values()), None)
@@ -193,42 +188,123 @@ class S3Client:
         with self.lock:
             clients, self._clients = self._clients, {}
         for client in clients.values():
-            self.wire.detach(client)
-            if self._given is None:
+            self.hooks.detach(client)
+            if self._user_client is None:
                 client.close()
 
 
-def _new_client(session: Any, settings: ClientSettings, timeout: float | None) -> Any:
-    from botocore.config import Config
+class RequestHooks:
+    """Hooks into the events of a client: prepares requests, and checks responses.
 
-    ours = Config(
-        connect_timeout=CONNECT_TIMEOUT,
-        read_timeout=READ_TIMEOUT,
-        max_pool_connections=settings.threads,
-        # Older stores don't know the checksums that botocore likes to add.
-        request_checksum_calculation="when_required",
-        response_checksum_validation="when_required",
-    )
-    # A conditional write that is sent twice may lose against its own first copy. So botocore never
-    # retries; `S3Store` does, where it is safe.
-    once = Config(retries={"total_max_attempts": 1, "mode": "standard"})
-    merged: Any = ours.merge(settings.config or Config()).merge(once)
-    if timeout is not None:
-        capped = Config(
-            connect_timeout=min(merged.connect_timeout or timeout, timeout),
-            read_timeout=min(merged.read_timeout or timeout, timeout),
+    With `stops_retries`, it suppresses the client's own retries.
+
+    If the user passed the client in, it also carries requests of others. Those are left alone.
+    """
+
+    def __init__(
+        self, clock: Clock, on_request: Callable[[str], None] | None, *, stops_retries: bool
+    ) -> None:
+        self.store_clock = StoreClock(clock)
+        self._clock = clock
+        self._on_request = on_request
+        self._stops_retries = stops_retries
+        self._local = threading.local()
+
+    def attach(self, client: Any) -> None:
+        """Hook into the events of a client."""
+        for event in HOOKS:  # hooks of any service come before those that botocore has for S3
+            client.meta.events.register(f"{event}.*.*", self._dispatch)
+
+    def detach(self, client: Any) -> None:
+        """Remove the hooks."""
+        for event in HOOKS:
+            client.meta.events.unregister(f"{event}.*.*", self._dispatch)
+
+    @property
+    def is_sent(self) -> bool:
+        """Whether the last call of this thread got as far as sending its request."""
+        return bool(getattr(self._local, "is_sent", False))
+
+    @contextmanager
+    def enabled(self) -> Iterator[None]:
+        """Apply the hooks to this thread's requests within the block."""
+        # A signal handler may make a request in the middle of another.
+        was_ours = getattr(self._local, "is_ours", False)
+        self._local.is_ours, self._local.is_sent = True, False
+        try:
+            yield
+        finally:
+            self._local.is_ours = was_ours
+
+    def _dispatch(self, event_name: str, **event: Any) -> None:
+        if getattr(self._local, "is_ours", False):
+            name, _, operation = event_name.split(".")
+            getattr(self, HOOKS[name])(operation, event)
+
+    def _on_call(self, operation: str, event: dict[str, Any]) -> None:
+        if operation == "DeleteObjects":  # some stores know no other checksum
+            request = event["params"]
+            request["headers"]["Content-MD5"] = content_md5(request["body"])
+
+    def _on_send(self, operation: str, event: dict[str, Any]) -> None:
+        request = event["request"]
+        request.headers.pop("Expect", None)  # it would cost each write another round trip
+        _refuse_malformed_credentials(request.headers)
+        if self._on_request:
+            self._on_request(re.findall("[A-Z][a-z]*", operation)[0].lower())  # such as GetObject
+        self._local.is_for_aws = ".amazonaws.com" in request.url
+        self._local.is_sent, self._local.sent = True, self._clock.monotonic()
+
+    def _on_response(self, operation: str, event: dict[str, Any]) -> None:
+        """Check a response. Raise a failure that botocore must not retry, which ends the call."""
+        from botocore.exceptions import ClientError
+
+        if event["response"] is None:
+            if self._stops_retries:
+                raise event["caught_exception"]
+            return
+        response, parsed = event["response"]
+        check_response(response, operation)
+        date = _parse_date(response.headers.get("date", ""))
+        self.store_clock.observe(date, self._local.sent, self._clock.monotonic())
+        if "Error" in parsed:
+            error = ClientError(parsed, operation)
+            kind = classify(error)
+            # Only AWS redirects to other regions. Elsewhere botocore would follow them for ever.
+            is_dead_end = kind is ErrorKind.WRONG_REGION and not self._local.is_for_aws
+            if is_dead_end or (self._stops_retries and kind.value.tries):
+                raise error
+
+
+def _refuse_password(endpoint: str | None) -> None:
+    """Refuse an endpoint with a password: it has no effect, and errors and logs would show it."""
+    if endpoint is not None and "@" in endpoint:
+        raise StoreMisconfigured(
+            "The endpoint has a user or a password before an '@'. Remove them: credentials come "
+            "from boto3's usual sources, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
         )
-        merged = merged.merge(capped)
-    _refuse_password(settings.endpoint_url)
+
+
+def _refuse_malformed_credentials(headers: Any) -> None:
+    """Refuse credentials that no header can hold: Python would, too, and show them in its error."""
+    for name in ("Authorization", "X-Amz-Security-Token"):
+        value = headers.get(name)
+        if value and not (value.isascii() and value.splitlines() == [value]):
+            raise StoreMisconfigured(
+                "The credentials that boto3 finds have a line break or a special character in "
+                "them, such as a curly quote. Remove it from AWS_ACCESS_KEY_ID or "
+                "AWS_SESSION_TOKEN, or wherever they come from."
+            )
+
+
+def _parse_date(text: str) -> datetime | None:
     try:
-        client = session.client(
-            "s3",
-            region_name=settings.region_name,
-            endpoint_url=settings.endpoint_url,
-            config=merged,
-        )
-    except ValueError as error:  # perhaps about an endpoint that is not a URL
-        _refuse_password(str(error))
-        raise
-    _refuse_password(client.meta.endpoint_url)  # it may come from the environment
-    return client
+        date = parsedate_to_datetime(text)
+        return date.astimezone(UTC) if date.tzinfo else None  # without a zone, it was cut short
+    except (ValueError, OverflowError):  # an odd date tells nothing
+        return None
+
+
+def content_md5(body: bytes) -> str:
+    """Return the value of the header `Content-MD5` for a body."""
+    return b64encode(md5(body, usedforsecurity=False).digest()).decode()

@@ -1,15 +1,16 @@
-"""Translates boto3's exceptions into buquet's errors.
+"""Recognizes failed S3 requests, and translates boto3's exceptions into buquet's errors.
 
-`judge` says what an exception means for the call, `explain` makes the error that the caller sees.
-Nothing else goes past these two: boto3 lets through whatever its credential providers and parsers
+Any exception can be translated, since boto3 passes on whatever its credential providers and parsers
 raise, such as a `FileNotFoundError` or a `ValueError`.
 """
 
 from __future__ import annotations
 
 import re
-from enum import Enum, auto
+from enum import Enum
 from typing import Any
+
+from attrs import evolve, frozen
 
 from buquet.errors import (
     StoreAccessDenied,
@@ -22,135 +23,152 @@ from buquet.errors import (
     StoreUnsuitable,
 )
 
+MOTO_HEADER = "x-amzn-requestid"
+"""A header that marks the in-process responses of moto's `mock_aws`, which have no length."""
+
+OPERATIONS_WITH_ETAG = ("GetObject", "PutObject")
+
+XML_ROOTS = {"ListObjectsV2": b"<ListBucketResult", "DeleteObjects": b"<DeleteResult"}
+"""The root element of each operation's response."""
+
 
 class BadResponse(Exception):
     """Raised for a response that was cut short, or that does not come from S3."""
 
 
-class Verdict(Enum):
+@frozen(eq=False)
+class Handling:
+    """How one kind of error is recognized, reported and retried."""
+
+    codes: str
+    """HTTP statuses, S3 error codes and boto3 exception classes, separated by spaces. Classes are
+    given by name, because not every version of botocore has them all."""
+    error_class: type[StoreError] = StoreRefused
+    message: str = "refused a request: {}."
+    """The text after the bucket's name, with a place for boto3's message."""
+    tries: int = 0
+    """The most tries of a request without `give_up_after`; 0 if it is never retried."""
+
+
+class ErrorKind(Enum):
     """The meaning of an exception from boto3."""
 
-    MISSING = auto()
-    """There is no such object."""
-    UNCHANGED = auto()
-    """The reader already has this version."""
-    LOST = auto()
-    """The condition of a write does not hold."""
-    RACING = auto()
-    """Another write is under way. Nothing was written, and the winner is not known yet."""
-    BUSY = auto()
-    """Rejected before anything was done."""
-    OVERLOADED = auto()
-    """Too busy, as a server error. It asks for another try, but may have taken effect."""
-    GARBLED = auto()
-    """The request was damaged on its way, and nothing was written."""
-    UNREACHED = auto()
-    """There was no connection, so nothing was done."""
-    BROKEN = auto()
-    """The connection broke or the store failed: the request may or may not have taken effect."""
-    STALE_CREDENTIALS = auto()
-    """The credentials have expired or been replaced, so there may be new ones."""
-    SKEWED = auto()
-    """The signature is dated too far from the store's time."""
-    NO_CREDENTIALS = auto()
-    """boto3 found no credentials, so nothing was sent."""
-    DENIED = auto()
-    FULL = auto()
-    """There is no room left, or a quota is used up: nothing was done."""
-    NO_BUCKET = auto()
-    MISPLACED = auto()
-    """The bucket is in another region, or behind another endpoint."""
-    LACKING = auto()
-    """The store does not implement the request."""
-    REFUSED = auto()
-    """Refused for another reason."""
-    SETTINGS = auto()
-    """boto3 can't work with its settings."""
-
-
-TRIES = {
-    Verdict.BUSY: 7,
-    Verdict.OVERLOADED: 7,
-    Verdict.GARBLED: 7,
-    Verdict.RACING: 7,
-    Verdict.UNREACHED: 4,
-    Verdict.BROKEN: 7,
-}
-"""The verdicts that are retried, with their tries if there is no `give_up_after`. A conditional
-write that is `BROKEN` is not sent again."""
-
-OF_CREDENTIALS = (Verdict.STALE_CREDENTIALS, Verdict.NO_CREDENTIALS)
-"""The verdicts that a new client may fix: boto3 looks for credentials only when it creates one."""
-
-BOTO_RETRIES = " (reached max retries: 0)"
-"""boto3's remark on its own retries, which are off. Users would mistake it for buquet's."""
-
-_CODES = {
-    Verdict.MISSING: "NoSuchKey",
-    Verdict.UNCHANGED: "304",
-    Verdict.LOST: "412",
-    Verdict.RACING: "ConditionalRequestConflict OperationAborted",
-    Verdict.BUSY: (
+    NO_SUCH_KEY = Handling("NoSuchKey")
+    NOT_MODIFIED = Handling("304")
+    PRECONDITION_FAILED = Handling("412")
+    NOT_IMPLEMENTED = Handling("405 501 NotImplemented")
+    REFUSED = Handling("InvalidObjectState")
+    """The object is archived, or the request was refused for a reason that is not listed here."""
+    CONCURRENT_WRITE = Handling(
+        "ConditionalRequestConflict OperationAborted",
+        StoreUnavailable,
+        "is busy with other writes to the same object: {}. Try again later.",
+        tries=7,
+    )
+    """Nothing was written, and the winner is not known yet."""
+    BUSY = Handling(
         "408 423 425 429 SlowDown SlowDownRead SlowDownWrite ServiceUnavailable RequestTimeout"
         " Throttling ThrottlingException ThrottledException RequestThrottled"
         " RequestThrottledException TooManyRequests TooManyRequestsException RequestLimitExceeded"
-        " BandwidthLimitExceeded"
-    ),
-    Verdict.GARBLED: "BadDigest IncompleteBody XAmzContentSHA256Mismatch",
-    Verdict.UNREACHED: "EndpointConnectionError ConnectTimeoutError ProxyConnectionError",
-    Verdict.BROKEN: (
+        " BandwidthLimitExceeded",
+        StoreUnavailable,
+        "is too busy: {}. Try again later, and with fewer requests at a time.",
+        tries=7,
+    )
+    """The request was rejected before anything was done."""
+    OVERLOADED = evolve(BUSY, codes="")
+    """Like `BUSY`, but reported as a server error, so the request may have taken effect."""
+    CORRUPTED = Handling(
+        "BadDigest IncompleteBody XAmzContentSHA256Mismatch",
+        StoreUnavailable,
+        "received a corrupted request, and did nothing: {}. Try again later. "
+        "If this persists, look for a proxy that changes requests.",
+        tries=7,
+    )
+    UNREACHABLE = Handling(
+        "EndpointConnectionError ConnectTimeoutError ProxyConnectionError",
+        StoreUnavailable,
+        "can't be reached: {}. Check endpoint and network, or try again later.",
+        tries=4,
+    )
+    BROKEN = Handling(
         "HTTPClientError HTTPError SSLError IncompleteReadError ResponseParserError ChecksumError"
-        " FlexibleChecksumError BadResponse"
-    ),
-    Verdict.STALE_CREDENTIALS: (
+        " FlexibleChecksumError BadResponse",
+        StoreUnavailable,
+        "is not responding correctly: {}. Try again later.",
+        tries=7,
+    )
+    """The request may or may not have taken effect, so a conditional write is not sent again."""
+    FULL = Handling("507", StoreUnavailable, "is full: {}. Free some space, or raise its quota.")
+    STALE_CREDENTIALS = Handling(
         "ExpiredToken ExpiredTokenException TokenRefreshRequired InvalidToken InvalidAccessKeyId"
-        " SignatureDoesNotMatch"
-    ),
-    Verdict.SKEWED: "RequestTimeTooSkewed",
-    Verdict.NO_CREDENTIALS: (
+        " SignatureDoesNotMatch",
+        StoreAccessDenied,
+        "can't be used with these credentials: {}. Check those that boto3 finds (AWS_PROFILE, "
+        "AWS_ACCESS_KEY_ID or a role): they are wrong, have expired or have been replaced.",
+    )
+    NO_CREDENTIALS = Handling(
         "NoCredentialsError PartialCredentialsError LoginError CredentialRetrievalError"
         " MetadataRetrievalError TokenRetrievalError NoAuthTokenError"
-        " RefreshWithMFAUnsupportedError SSOError"
-    ),
-    Verdict.DENIED: "401 403 AccessDenied",
-    Verdict.FULL: "507",
-    Verdict.NO_BUCKET: "404",  # a missing object has the code NoSuchKey
-    Verdict.MISPLACED: (
-        "300 301 302 303 307 308 AuthorizationHeaderMalformed IllegalLocationConstraintException"
-    ),
-    Verdict.LACKING: "405 501 NotImplemented",
-    Verdict.SETTINGS: "InvalidBucketName",
-    Verdict.REFUSED: "InvalidObjectState",  # it is in an archive
-}
-"""The signs of each verdict: HTTP statuses, S3 error codes, and boto3 exceptions or their bases.
+        " RefreshWithMFAUnsupportedError SSOError",
+        StoreAccessDenied,
+        "needs credentials, and boto3 could not get any: {}. Set AWS_PROFILE, or "
+        "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give this machine a role.",
+    )
+    CLOCK_SKEW = Handling(
+        "RequestTimeTooSkewed",
+        StoreAccessDenied,
+        "refuses requests because this machine's clock is wrong: {}. Set the clock.",
+    )
+    DENIED = Handling(
+        "401 403 AccessDenied",
+        StoreAccessDenied,
+        "denied access: {}. Check the credentials that boto3 finds (AWS_PROFILE, "
+        "AWS_ACCESS_KEY_ID or a role) and that they allow s3:GetObject, s3:PutObject, "
+        "s3:DeleteObject and s3:ListBucket; with SSE-KMS also kms:GenerateDataKey and kms:Decrypt.",
+    )
+    NO_BUCKET = Handling(
+        "404",  # a missing object has the code NoSuchKey
+        StoreNotFound,
+        "does not exist. Create it, or correct its name, region or endpoint.",
+    )
+    WRONG_REGION = Handling(
+        "300 301 302 303 307 308 AuthorizationHeaderMalformed IllegalLocationConstraintException",
+        StoreMisconfigured,
+        "is in another region or behind another endpoint: {}. Set its region ("
+        "AWS_DEFAULT_REGION or region_name) and endpoint (BUQUET_ENDPOINT_URL or endpoint_url).",
+    )
+    BAD_SETTINGS = Handling(
+        "InvalidBucketName",
+        StoreMisconfigured,
+        "can't be used with these boto3 settings: {}. Correct them. An endpoint is a URL "
+        "like 'https://s3.example.com'; AWS_CA_BUNDLE names a private certificate authority.",
+    )
 
-The error code takes precedence over the status. Exceptions are given by name, because not every
-version of botocore has them all.
-"""
 
-_BY_CODE = {sign: verdict for verdict, signs in _CODES.items() for sign in signs.split()}
+_KIND_BY_CODE = {code: kind for kind in ErrorKind for code in kind.value.codes.split()}
 
 _SETTINGS_ERROR = re.compile(r"CERTIFICATE|WRONG_VERSION_NUMBER|\[Errno 2\]|Failed to parse")
 """Matches the HTTP client's errors for settings with which it can't even connect."""
 
 
-def judge(error: Exception, *, is_sent: bool = False) -> Verdict:
+def classify(error: Exception, *, is_sent: bool = False) -> ErrorKind:
     """Classify an exception from boto3. If the request `is_sent`, it may have taken effect."""
-    answer = _response_of(error)
-    if answer:
+    response = _response_of(error)
+    if response:
         code = _code_of(error) or ""
-        status = answer.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
+        status = response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
         if "quota" in code.lower():
-            return Verdict.FULL
+            return ErrorKind.FULL
         is_broken = status >= 500 or status < 300
-        unknown = Verdict.BROKEN if is_broken else Verdict.REFUSED
-        verdict = _BY_CODE.get(code) or _BY_CODE.get(str(status), unknown)
-        return Verdict.OVERLOADED if verdict is Verdict.BUSY and is_broken else verdict
+        unknown = ErrorKind.BROKEN if is_broken else ErrorKind.REFUSED
+        kind = _KIND_BY_CODE.get(code) or _KIND_BY_CODE.get(str(status), unknown)
+        return ErrorKind.OVERLOADED if kind is ErrorKind.BUSY and is_broken else kind
     if _SETTINGS_ERROR.search(str(getattr(error, "kwargs", {}).get("error"))):
-        return Verdict.SETTINGS
+        return ErrorKind.BAD_SETTINGS
     names = (each.__name__ for each in type(error).__mro__)
-    unknown = Verdict.BROKEN if is_sent else Verdict.SETTINGS
-    return next((_BY_CODE[name] for name in names if name in _BY_CODE), unknown)
+    unknown = ErrorKind.BROKEN if is_sent else ErrorKind.BAD_SETTINGS
+    return next((_KIND_BY_CODE[name] for name in names if name in _KIND_BY_CODE), unknown)
 
 
 def retry_after(error: Exception) -> float:
@@ -162,36 +180,40 @@ def retry_after(error: Exception) -> float:
         return 0.0
 
 
-def explain(
+def to_store_error(
     error: Exception,
-    verdict: Verdict,
+    kind: ErrorKind,
     bucket: str,
     feature: str,
     *,
     unclear: type[StoreUnclear] | None = None,
 ) -> StoreError:
-    """Build the error for the caller from boto3's exception and its verdict.
+    """Translate boto3's exception into the error that the caller gets.
 
-    `bucket` describes the bucket, and `feature` what the call needs of the store. `unclear` is the
-    error class for a write that may have taken effect.
+    `bucket` describes the bucket, and `feature` names the store feature that the request needs.
+    `unclear` is the error class for a write that may have taken effect.
     """
-    detail = (str(error) or repr(error)).replace(BOTO_RETRIES, "").rstrip(".: ")
-    kind, text = _MESSAGES.get(verdict, (StoreRefused, "refused a request: {}."))
-    explained = kind(f"The {bucket} {text.format(detail)}")
+    detail = message_of(error) or repr(error)
+    translated = kind.value.error_class(f"The {bucket} {kind.value.message.format(detail)}")
     if unclear:
-        explained = unclear(
+        translated = unclear(
             f"The {bucket} gave no clear response to a write, which may or may not have taken "
             f"effect: {detail}."
         )
-    elif verdict is Verdict.LACKING:
-        explained = StoreUnsuitable(feature, f"The {bucket} responded: {detail}.")
-    explained.code = _code_of(error)
-    return explained
+    elif kind is ErrorKind.NOT_IMPLEMENTED:
+        translated = StoreUnsuitable(feature, f"The {bucket} responded: {detail}.")
+    translated.code = _code_of(error)
+    return translated
+
+
+def message_of(error: Exception) -> str:
+    """Return boto3's message without its retry count, which users would mistake for buquet's."""
+    return str(error).replace(" (reached max retries: 0)", "").rstrip(".: ")
 
 
 def _response_of(error: Exception) -> dict[str, Any]:
-    answer = getattr(error, "response", None)
-    return answer if isinstance(answer, dict) else {}
+    response = getattr(error, "response", None)
+    return response if isinstance(response, dict) else {}
 
 
 def _code_of(error: Exception) -> str | None:
@@ -199,54 +221,45 @@ def _code_of(error: Exception) -> str | None:
     return None if code is None else str(code)  # it is no text if the XML is odd
 
 
-_TEXTS: dict[type[StoreError], dict[Verdict, str]] = {
-    StoreUnavailable: {
-        Verdict.RACING: "is busy with other writes to the same object: {}. Try again later.",
-        **dict.fromkeys(
-            (Verdict.BUSY, Verdict.OVERLOADED),
-            "is too busy: {}. Try again later, and with fewer requests at a time.",
-        ),
-        Verdict.GARBLED: (
-            "received a corrupted request, and did nothing: {}. Try again later. "
-            "If this persists, look for a proxy that changes requests."
-        ),
-        Verdict.UNREACHED: "can't be reached: {}. Check endpoint and network, or try again later.",
-        Verdict.BROKEN: "is not responding correctly: {}. Try again later.",
-        Verdict.FULL: "is full: {}. Free some space, or raise its quota.",
-    },
-    StoreAccessDenied: {
-        Verdict.STALE_CREDENTIALS: (
-            "can't be used with these credentials: {}. Check those that boto3 finds (AWS_PROFILE, "
-            "AWS_ACCESS_KEY_ID or a role): they are wrong, have expired or have been replaced."
-        ),
-        Verdict.SKEWED: (
-            "refuses requests because this machine's clock is wrong: {}. Set the clock."
-        ),
-        Verdict.NO_CREDENTIALS: (
-            "needs credentials, and boto3 could not get any: {}. Set AWS_PROFILE, or "
-            "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give this machine a role."
-        ),
-        Verdict.DENIED: (
-            "denied access: {}. Check the credentials that boto3 finds (AWS_PROFILE, "
-            "AWS_ACCESS_KEY_ID or a role) and that they allow s3:GetObject, s3:PutObject, "
-            "s3:DeleteObject and s3:ListBucket; with SSE-KMS also kms:GenerateDataKey and "
-            "kms:Decrypt."
-        ),
-    },
-    StoreNotFound: {
-        Verdict.NO_BUCKET: "does not exist. Create it, or correct its name, region or endpoint."
-    },
-    StoreMisconfigured: {
-        Verdict.MISPLACED: (
-            "is in another region or behind another endpoint: {}. Set its region ("
-            "AWS_DEFAULT_REGION or region_name) and endpoint (BUQUET_ENDPOINT_URL or endpoint_url)."
-        ),
-        Verdict.SETTINGS: (
-            "can't be used with these boto3 settings: {}. Correct them. An endpoint is a URL "
-            "like 'https://s3.example.com'; AWS_CA_BUNDLE names a private certificate authority."
-        ),
-    },
-}
-_MESSAGES = {
-    verdict: (kind, text) for kind, texts in _TEXTS.items() for verdict, text in texts.items()
-}
+def check_response(response: Any, operation: str) -> None:
+    """Raise `BadResponse` for a response that was cut short, or that does not come from S3.
+
+    Neither http.client nor botocore checks this, so half a response would be taken for another one:
+    an empty listing, or a missing bucket. The same goes for the error page of a proxy.
+    """
+    status, headers = response.status_code, response.headers
+    is_stream = operation == "GetObject" and status < 300  # which is checked while it is read
+    body = None if is_stream else response.content
+    if not _is_complete(operation, status, headers, body):
+        raise BadResponse(f"the connection was closed in the middle of the response to {operation}")
+    if 200 <= status < 300 and not _is_from_s3(operation, status, headers, body or b""):
+        content_type = headers.get("Content-Type", "no Content-Type")
+        if encoding := headers.get("Content-Encoding"):
+            content_type += f" in {encoding}"
+        content = "no complete object with an ETag" if body is None else repr(body[:60])
+        raise BadResponse(
+            f"the response to {operation} is not from S3: got status {status}, {content_type}, "
+            f"{content}"
+        )
+
+
+def _is_complete(operation: str, status: int, headers: Any, body: bytes | None) -> bool:
+    length = headers.get("Content-Length", "")
+    has_length = length.isdigit() and (body is None or len(body) == int(length))
+    is_chunked = headers.get("Transfer-Encoding", "").lower() == "chunked"
+    has_end = has_length or is_chunked or status in (204, 304) or MOTO_HEADER in headers
+    has_half_etag = headers.get("ETag", "").count('"') == 1
+    return has_end and not (status == 200 and operation in OPERATIONS_WITH_ETAG and has_half_etag)
+
+
+def _is_from_s3(operation: str, status: int, headers: Any, body: bytes) -> bool:
+    start = body[:1000]
+    if b"<Error>" in start:  # S3 may send an error with status 200, which botocore handles
+        return True
+    if operation in OPERATIONS_WITH_ETAG:
+        # buquet asks only for whole, uncompressed objects.
+        is_compressed = headers.get("Content-Encoding") in ("gzip", "deflate", "br", "zstd")
+        return bool(headers.get("ETag")) and status != 206 and not is_compressed
+    if operation == "DeleteObject":
+        return status in (200, 204) and (not start.strip() or b"<Delete" in start)
+    return XML_ROOTS.get(operation, b"") in start

@@ -32,17 +32,8 @@ from buquet.store.base import (
     commit_in_steps,
 )
 from buquet.store.patience import Patience, is_in_operation
-from buquet.store.s3.client import ClientSettings, S3Client, Stalls
-from buquet.store.s3.errors import (
-    BOTO_RETRIES,
-    OF_CREDENTIALS,
-    TRIES,
-    Verdict,
-    explain,
-    judge,
-    retry_after,
-)
-from buquet.store.s3.wire import Wire, content_md5
+from buquet.store.s3.client import S3Client, content_md5
+from buquet.store.s3.errors import ErrorKind, classify, message_of, retry_after, to_store_error
 
 logger = logging.getLogger(__name__)
 
@@ -62,6 +53,9 @@ a new connection costs three round trips."""
 
 NO_KEY = "locks/none"
 """A key that does not exist. Reading it tells the time, and needs only the right to read."""
+
+CREDENTIAL_ERRORS = (ErrorKind.STALE_CREDENTIALS, ErrorKind.NO_CREDENTIALS)
+"""The errors that a new client may fix: boto3 looks for credentials only when it creates one."""
 
 DIRECTORY_BUCKETS = ("--x-s3", "--xa-s3")
 """The name suffixes of AWS's directory buckets and their access points."""
@@ -116,21 +110,27 @@ class S3Store(Store, Forkable):
         self.bucket = bucket
         self.prefix = f"{prefix.strip('/')}/" if prefix.strip("/") else ""
         self.give_up_after = in_seconds(give_up_after)
-        self._on_request = on_request
-        self._given = client
         self._wants_bare_etags: dict[str, bool] = {}
         """Whether the store needs etags without quotes, by operation, once an `If-Match` has
         succeeded."""
-        self._settings = ClientSettings(
-            session, config, endpoint_url, region_name, threads, self.give_up_after
+        self._new_client = partial(
+            S3Client,
+            clock=self.clock,
+            on_request=on_request,
+            user_client=client,
+            user_session=session,
+            config=config,
+            endpoint_url=endpoint_url,
+            region_name=region_name,
+            threads=threads,
+            give_up_after=self.give_up_after,
         )
         self._begin()
         watch_forks(self)
 
     def _begin(self) -> None:
         """Set up the state that a forked child must not share: client, locks and dropped keys."""
-        self._wire = Wire(self.clock, self._on_request, stops_retries=self._given is not None)
-        self._client = S3Client(self._wire, Stalls(self.clock), self._given, self._settings)
+        self._client = self._new_client()
         self._local = threading.local()
         self._drops = Drops(self.delete, self.clock)
         self._time_lock = threading.Lock()
@@ -148,12 +148,12 @@ class S3Store(Store, Forkable):
 
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
         """Read an object; None if there is none, or if its etag is `unless`."""
-        params, answers = {"Key": self.prefix + key}, [Verdict.MISSING]
+        params, expected = {"Key": self.prefix + key}, [ErrorKind.NO_SUCH_KEY]
         if unless:
             params["IfNoneMatch"] = unless
-            answers.append(Verdict.UNCHANGED)
-        answer = self._request("get_object", params, answers=answers)
-        if isinstance(answer, Verdict) or answer["ETag"] == unless:
+            expected.append(ErrorKind.NOT_MODIFIED)
+        answer = self._request("get_object", params, expected=expected)
+        if isinstance(answer, ErrorKind) or answer["ETag"] == unless:
             return None
         return Stored(answer["Body"], answer["ETag"])
 
@@ -171,12 +171,11 @@ class S3Store(Store, Forkable):
         if if_match:
             answer = self._request_if_match("put_object", params, if_match)
         elif if_absent:
-            answer = self._request(
-                "put_object", params | {"IfNoneMatch": "*"}, answers=[Verdict.LOST]
-            )
+            params["IfNoneMatch"] = "*"
+            answer = self._request("put_object", params, expected=[ErrorKind.PRECONDITION_FAILED])
         else:
             answer = self._request("put_object", params)
-        return Conflict() if isinstance(answer, Verdict) else str(answer["ETag"])
+        return Conflict() if isinstance(answer, ErrorKind) else str(answer["ETag"])
 
     def commit(self, change: Change) -> str | Conflict:
         """Add the entries, put the object on its condition, and drop the entries soon."""
@@ -193,7 +192,7 @@ class S3Store(Store, Forkable):
         objects = [{"Key": self.prefix + key} for key in keys]
         if len(objects) <= FEW:
             for each in objects:
-                self._request("delete_object", each, answers=[Verdict.MISSING])
+                self._request("delete_object", each, expected=[ErrorKind.NO_SUCH_KEY])
             return
         for begin in range(0, len(objects), BULK):
             bulk = {"Objects": objects[begin : begin + BULK], "Quiet": True}
@@ -203,7 +202,7 @@ class S3Store(Store, Forkable):
     def delete_if(self, key: str, etag: str) -> bool:
         """Delete an object if it has this etag; return whether that was so."""
         answer = self._request_if_match("delete_object", {"Key": self.prefix + key}, etag)
-        return not isinstance(answer, Verdict)
+        return not isinstance(answer, ErrorKind)
 
     def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
         """Return the keys that start with `prefix` and sort after `after`, in order."""
@@ -254,7 +253,7 @@ class S3Store(Store, Forkable):
         If that fails after a jump, an operation fails with it. Other callers, such as the loops of
         a worker, get the time as it was known before, until any request has a response.
         """
-        clock = self._wire.store_clock
+        clock = self._client.hooks.store_clock
         if clock.has_answer:
             return clock.now()
         jump = clock.jumped_at
@@ -270,7 +269,7 @@ class S3Store(Store, Forkable):
     def latest(self) -> datetime:
         """Return the latest time that the store's clock may show."""
         self.now()
-        return self._wire.store_clock.latest()
+        return self._client.hooks.store_clock.latest()
 
     def _learn_time(self) -> None:
         seen = self._time_problem
@@ -279,7 +278,7 @@ class S3Store(Store, Forkable):
             if self._time_problem is not None and self._time_problem is not seen:
                 raise self._time_problem  # another thread has just failed
             try:
-                while not self._wire.store_clock.has_answer:
+                while not self._client.hooks.store_clock.has_answer:
                     self.get(NO_KEY)
             except StoreError as error:
                 self._time_problem = error
@@ -312,15 +311,17 @@ class S3Store(Store, Forkable):
         Some Ceph servers send etags in quotes, but match them only without.
         """
         # For a missing object, AWS sends 404, and others 412.
-        ask = partial(self._request, answers=(Verdict.LOST, Verdict.MISSING))
+        ask = partial(
+            self._request, expected=(ErrorKind.PRECONDITION_FAILED, ErrorKind.NO_SUCH_KEY)
+        )
         bare, wants_bare = etag.strip('"'), self._wants_bare_etags.get(operation)
         answer = ask(operation, params | {"IfMatch": bare if wants_bare else etag})
-        if answer is Verdict.LOST and wants_bare is None and bare != etag:
+        if answer is ErrorKind.PRECONDITION_FAILED and wants_bare is None and bare != etag:
             # Only if the condition holds: another store might ignore a header without quotes.
             wants_bare = self._has_etag(params["Key"], etag)
             if wants_bare:
                 answer = ask(operation, params | {"IfMatch": bare})
-        if not isinstance(answer, Verdict):
+        if not isinstance(answer, ErrorKind):
             self._wants_bare_etags[operation] = bool(wants_bare)
         return answer
 
@@ -335,11 +336,11 @@ class S3Store(Store, Forkable):
         """Start a call's retry timer. boto3 is loaded first, so that its import does not count."""
         notice_fork()
         try:
-            self._client.current(is_hasty=True)
+            self._client.get(expects_quick=True)
         except StoreError:
             raise
         except Exception as error:
-            raise explain(error, judge(error), self._where(), "a client") from error
+            raise to_store_error(error, classify(error), self._where(), "a client") from error
         patience = Patience(self.clock, self.give_up_after)
         if patience.is_over:
             raise StoreUnavailable(
@@ -349,14 +350,14 @@ class S3Store(Store, Forkable):
         return patience
 
     def _request(
-        self, operation: str, params: dict[str, Any], *, answers: Sequence[Verdict] = ()
+        self, operation: str, params: dict[str, Any], *, expected: Sequence[ErrorKind] = ()
     ) -> Any:
         """Make a request, and retry it where that is safe.
 
-        Returns what boto3 returns, or the verdict on what it raised if that is among `answers`.
+        Return boto3's response, or the kind of its error if that is `expected`.
         """
         is_write = operation == "put_object"
-        is_conditional = is_write and bool(answers)
+        is_conditional = is_write and bool(expected)
         # Whoever commits finds out what became of an unclear write, and sends it again.
         is_repeatable = not is_conditional or getattr(self._local, "is_committing", False)
         params = {"Bucket": self.bucket, **params}
@@ -365,28 +366,29 @@ class S3Store(Store, Forkable):
         unclear: type[StoreUnclear] | None = None
         while True:
             try:
-                return self._client(operation, params, patience.timeout(), may_cut=is_repeatable)
+                return self._client.send(
+                    operation, params, patience.timeout(), is_repeatable=is_repeatable
+                )
             except StoreError as error:  # malformed credentials: the next call may find others
-                self._client.renew()
+                self._client.renew_credentials()
                 if unclear:
                     raise unclear(f"A write got no clear response, and then: {error}") from error
                 raise
             except Exception as error:
-                verdict = judge(error, is_sent=self._wire.is_sent)
-                if verdict in answers:
-                    return verdict
-                unclear = _unclear_after(verdict, unclear) if is_write else None
-                tries = None if is_conditional and unclear is StoreUnclear else TRIES.get(verdict)
-                if verdict in OF_CREDENTIALS and not is_renewed:
-                    self._client.renew()
+                kind = classify(error, is_sent=self._client.hooks.is_sent)
+                if kind in expected:
+                    return kind
+                unclear = _unclear_after(kind, unclear) if is_write else None
+                tries = 0 if is_conditional and unclear is StoreUnclear else kind.value.tries
+                if kind in CREDENTIAL_ERRORS and not is_renewed:
+                    self._client.renew_credentials()
                     is_renewed = True
                 elif not (tries and patience.wait(tries, at_least=retry_after(error))):
-                    unclear = (
-                        StoreUnclear if is_conditional and verdict is Verdict.RACING else unclear
-                    )
+                    if is_conditional and kind is ErrorKind.CONCURRENT_WRITE:
+                        unclear = StoreUnclear
                     feature = "conditional writes" if is_conditional else operation
                     place = self._where()
-                    raise explain(error, verdict, place, feature, unclear=unclear) from error
+                    raise to_store_error(error, kind, place, feature, unclear=unclear) from error
 
     def _check_deleted(self, undeleted: Sequence[Any]) -> None:
         """Raise the error of the first key that a bulk delete has not deleted."""
@@ -394,21 +396,19 @@ class S3Store(Store, Forkable):
 
         for each in undeleted:
             error = ClientError({"Error": each}, "DeleteObjects")
-            verdict = judge(error)
-            if verdict is not Verdict.MISSING:
-                raise explain(error, verdict, self._where(), "delete_objects") from error
+            kind = classify(error)
+            if kind is not ErrorKind.NO_SUCH_KEY:
+                raise to_store_error(error, kind, self._where(), "delete_objects") from error
 
     def _where(self) -> str:
-        return f"bucket {self.bucket!r} ({self._client.where()})"
+        return f"bucket {self.bucket!r} ({self._client.describe_endpoint()})"
 
 
-def _unclear_after(
-    verdict: Verdict, before: type[StoreUnclear] | None
-) -> type[StoreUnclear] | None:
+def _unclear_after(kind: ErrorKind, before: type[StoreUnclear] | None) -> type[StoreUnclear] | None:
     """Return the kind of error of a write, if this try or an earlier one may have taken effect."""
-    if verdict is Verdict.BROKEN:
+    if kind is ErrorKind.BROKEN:
         return StoreUnclear
-    return before or (BusyStoreUnclear if verdict is Verdict.OVERLOADED else None)
+    return before or (BusyStoreUnclear if kind is ErrorKind.OVERLOADED else None)
 
 
 def _in_utc(moment: datetime) -> datetime:
@@ -478,8 +478,8 @@ def read_settings(store: S3Store) -> BucketSettings:
         try:
             return operation(Bucket=store.bucket)
         except Exception as error:  # noqa: BLE001 -- whatever it is, nothing rests on it
-            if judge(error, is_sent=True) in TRIES:
-                failures.append(str(error).replace(BOTO_RETRIES, "").rstrip(".: "))
+            if classify(error, is_sent=True).value.tries:
+                failures.append(message_of(error))
             return {} if "NoSuchLifecycleConfiguration" in str(error) else None
 
     versions = ask(client.get_bucket_versioning)

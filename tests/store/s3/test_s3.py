@@ -443,7 +443,7 @@ def test_a_store_that_is_let_go_leaves_nothing_on_the_client_of_the_caller(moto:
     mine = moto.client()
     store = S3Store(moto.bucket, "mine", client=mine)
     store.put("key", b"body")
-    hooked = weakref.ref(store._wire)
+    hooked = weakref.ref(store._client.hooks)
 
     del store
     gc.collect()
