@@ -1,46 +1,4 @@
-"""Everything that buquet raises on purpose.
-
-```
-BuquetError
-├── ConfigurationError     a URL, a setting or an argument is wrong (a ValueError)
-├── InvalidOptions         an option is out of range, or contradicts another (a ValueError)
-├── InvalidPayload         an input or output can't be stored or converted (a TypeError)
-│   └── PayloadTooLarge    it is larger than a task may carry
-├── TaskError              about one task
-│   ├── TaskNotFound
-│   │   └── UnknownDependency
-│   ├── InvalidTransition  its status does not allow it
-│   │   └── CannotCancel, CannotReplay, CannotExpire, CannotArchive, CannotResubmit, CannotRunNow
-│   └── TaskNotCompleted   it has no output
-│       └── TaskFailed, TaskExpired, TaskCancelled, TaskUnfinished
-├── ScheduleNotFound       there is no schedule of this name
-├── WaitTimeout            wait() ran out of time; the tasks continue (a TimeoutError)
-├── UniqueConflict         the task with this key has a different input
-├── SubmitUnclear          the task may or may not be stored
-├── SubmitManyError        submit_many() stopped halfway; says which tasks are stored
-├── TooManyLostThreads     handlers ignore their timeouts: restart the process
-├── StoreError             about the store
-│   ├── StoreUnavailable   try again later
-│   │   └── StoreUnclear   … and nobody knows whether the write took effect
-│   ├── StoreRefused       the store will never accept this request: too large, for example
-│   ├── StoreAccessDenied  credentials or rights are missing
-│   ├── StoreNotFound      no such bucket, or no folder for the file
-│   ├── StoreUnsuitable    the store lacks a feature that buquet needs
-│   ├── StoreMisconfigured the region, endpoint or another setting is wrong (a ConfigurationError)
-│   └── Contention         others kept changing the same batch
-└── DamagedObject          an object in the store can't be read
-
-HandlerSignal              what a handler raises on purpose
-├── RetryableError         try again, with backoff
-├── PermanentError         fail, and do not retry
-├── RescheduleError        run again later, without using up an attempt
-└── CancelledError         the handler stops because of a cancel request
-
-TaskTimeout                raised in a handler that runs too long
-
-LossyValueWarning          a value is stored, but does not arrive whole (a UserWarning)
-```
-"""
+"""All exceptions and warnings that buquet raises on purpose. docs/api.md shows them as a tree."""
 
 from __future__ import annotations
 

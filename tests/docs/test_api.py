@@ -77,13 +77,19 @@ def test_the_default_size_of_the_connection_pool_is_that_of_the_code() -> None:
 
 
 def test_the_tree_of_errors_matches_the_code() -> None:
-    names = re.compile(r"^[│├└─ ]*((?:[A-Z]\w+(?:, )?)+)", re.MULTILINE)
-    assert errors.__doc__ is not None
-    trees = [text.partition("BuquetError\n")[2] for text in (errors.__doc__, API)]
+    tree = API.partition("## Errors\n\n```text\n")[2].partition("```")[0]
+    rows = re.findall(r"^([│├└─ ]*)((?:[A-Z]\w+(?:, )?)+)", tree, re.MULTILINE)
+    exported = {name for name in buquet.__all__ if hasattr(errors, name)}
+    shown, parents = set(), [BaseException]
 
-    mine, theirs = (names.findall(tree.partition("```")[0]) for tree in trees)
+    for indent, names in rows:
+        del parents[len(indent) // 4 + 1 :]
+        classes = [getattr(errors, name) for name in names.split(", ")]
+        assert all(issubclass(each, parents[-1]) for each in classes), names
+        shown.update(names.split(", "))
+        parents.append(classes[0])
 
-    assert mine == theirs
+    assert shown == exported
 
 
 def test_the_changelog_ends_at_this_version() -> None:
