@@ -19,12 +19,7 @@ from typing import Any, Protocol
 
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core import payload
-from buquet.core.model import (
-    PAYLOADS,
-    Task,
-    changed,
-    unread,
-)
+from buquet.core.model import PAYLOADS, Task, changed, unread
 from buquet.errors import TaskTimeout
 from buquet.handlers.hooks import Hook, name_of
 
@@ -174,11 +169,6 @@ def _call_each(calls: deque[Call]) -> None:
         except IndexError:  # another thread was faster
             return
         call()
-
-
-def about(task: Task) -> dict[str, str]:
-    """Return the `extra` of a log record about a task."""
-    return {"task_id": task.id, "task_type": task.task_type}
 
 
 def own(task: Task) -> Task:

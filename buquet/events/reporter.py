@@ -16,7 +16,7 @@ from buquet.core.commit import AttemptError, Commit
 from buquet.core.model import Revision, Task, changed, expiry_error
 from buquet.core.times import format_duration
 from buquet.errors import HandlerOutdated
-from buquet.events.hooks import HookRunner, about
+from buquet.events.hooks import HookRunner
 from buquet.handlers.handler import Handler
 from buquet.handlers.hooks import Hook, TaskHooks
 
@@ -143,7 +143,8 @@ class Reporter:
         if not logger.isEnabledFor(level):
             return
         # Without the task itself, since a sweep may queue very many lines.
-        args, extra = (task.id, task.name, *args), about(task)
+        args = (task.id, task.name, *args)
+        extra = {"task_id": task.id, "task_type": task.task_type}
 
         def log() -> None:
             with suppress(Exception):  # a broken log filter must not stop the worker

@@ -17,20 +17,13 @@ from buquet.clock import EPOCH
 from buquet.core import keys, payload
 from buquet.core.defaults import input_of
 from buquet.core.model import Task
-from buquet.errors import (
-    InvalidOptions,
-    PermanentError,
-    RetryableError,
-    in_seconds,
-)
+from buquet.errors import InvalidOptions, PermanentError, RetryableError, in_seconds
 from buquet.handlers import resolve
 from buquet.handlers.hooks import TaskHooks
 from buquet.handlers.limit import Limit, LimitKey, Rate, check_limit, key_for, parse_rate
-from buquet.handlers.naming import declared_aliases
 from buquet.handlers.options import SubmitOptions
 from buquet.handlers.parameters import Parameters, WholeInput
 from buquet.values import schemas
-from buquet.values.problems import Output
 from buquet.values.schemas import Validator
 
 TIMEOUT_SECONDS = 300.0
@@ -71,6 +64,16 @@ class HandlerOptions(SubmitOptions, total=False):
 
 HANDLER_ONLY = HandlerOptions.__annotations__.keys() - SubmitOptions.__annotations__.keys()
 """The options that workers read from the code, so that one call can't have its own."""
+
+
+@frozen
+class Output:
+    """A handler's result as it will be stored. A child process sends this to its worker."""
+
+    value: Any
+    note: str = ""
+    """Which fields of the result were left to their defaults."""
+    losses: tuple[str, ...] = ()
 
 
 @frozen(eq=False)
@@ -138,7 +141,16 @@ class Handler:
     @cached_property
     def aliases(self) -> tuple[str, ...]:
         """The former names of its task type."""
-        return declared_aliases(self._option("aliases", ()), self.task_type)
+        given = self._option("aliases", ())
+        if not isinstance(given, list | tuple | set | frozenset):
+            raise InvalidOptions(
+                f"aliases must be a list of task types, such as ['old.name'], not {given!r}."
+            )
+        if self.task_type in given:
+            raise InvalidOptions(
+                f"{self.task_type!r} can't be an alias of itself. List its former names."
+            )
+        return tuple(dict.fromkeys(map(keys.check_task_type, given)))
 
     @property
     def queue_name(self) -> str:
@@ -150,7 +162,7 @@ class Handler:
             )
         return given
 
-    @property
+    @cached_property
     def timeout_seconds(self) -> float:
         """How long an attempt may run, unless its task says otherwise."""
         return cast(float, in_seconds(self._option("timeout_seconds", TIMEOUT_SECONDS)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -100,32 +100,24 @@ def hooks_of(owner: HookDecorators) -> TaskHooks:
 def register(hook: Function, hooks: list[Hook], *takes: str) -> Function:
     """Add a hook to a list. Raise `ConfigurationError` unless it accepts the arguments `takes`."""
     require_plain(hook)
-    if not _accepts_arguments(hook, takes):
+    try:
+        signature_of(hook).bind(*takes)
+    except TypeError:
         raise ConfigurationError(
             f"{name_of(hook)} can't be used for this hook: it must take ({', '.join(takes)})."
-        )
+        ) from None
+    except ValueError:  # a builtin without a signature
+        pass
     hooks.append(hook)
     return hook
 
 
 def register_middleware(surround: Function, middleware: list[Any]) -> Function:
     """Add a function that returns a context manager, or has one `yield`."""
-    manager: Any = surround
-    if inspect.isgeneratorfunction(surround):
-        manager = contextmanager(manager)
+    manager = contextmanager(surround) if inspect.isgeneratorfunction(surround) else surround
     require_plain(manager)
     middleware.append(manager)
     return surround
-
-
-def _accepts_arguments(hook: Hook, arguments: Iterable[str]) -> bool:
-    try:
-        signature_of(hook).bind(*arguments)
-    except TypeError:
-        return False
-    except ValueError:  # a builtin without a signature
-        return True
-    return True
 
 
 def require_plain(function: Callable[..., object]) -> None:

@@ -16,11 +16,11 @@ from uuid import UUID
 from attrs import field, frozen
 
 from buquet.errors import InvalidOptions
+from buquet.handlers.parameters import is_required
 from buquet.values.function import signature_of
 
 _RATE = re.compile(r"(\d{1,9})/([1-9]\d{0,5})?([smhd])", re.ASCII)
 _PERIODS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
-
 
 LONGEST_NAME = 128
 
@@ -109,20 +109,16 @@ def check_limit(limit: object, function: Callable[..., Any] | None) -> None:
     if limit.per is None or function is None or _takes_any(function):
         return
     known = signature_of(function).parameters
-    for name in [limit.per] if isinstance(limit.per, str) else _required(limit.per):
+    if isinstance(limit.per, str):
+        names = [limit.per]
+    else:
+        names = [name for name, it in signature_of(limit.per).parameters.items() if is_required(it)]
+    for name in names:
         if name not in known:
             raise InvalidOptions(
                 f"Limit {limit.name!r} is per {name!r}, which is not an argument of the task. "
                 f"Its arguments: {', '.join(known) or 'none'}."
             )
-
-
-def _required(function: Callable[..., Any]) -> list[str]:
-    return [
-        each.name
-        for each in signature_of(function).parameters.values()
-        if each.default is each.empty and each.kind not in (each.VAR_KEYWORD, each.VAR_POSITIONAL)
-    ]
 
 
 def _takes_any(function: Callable[..., Any]) -> bool:
@@ -139,16 +135,15 @@ def key_for(
     try:
         if isinstance(per, str):
             return LimitKey(limit, _text(given[per]))
-        return LimitKey(limit, _text(_call(per, given) if by_name else per(given)))
+        if not by_name:
+            return LimitKey(limit, _text(per(given)))
+        wanted = given if _takes_any(per) else signature_of(per).parameters
+        arguments = {name: each for name, each in given.items() if name in wanted}
+        return LimitKey(limit, _text(per(**arguments)))
     except Exception as error:
         raise InvalidOptions(
             f"Limit {limit.name!r} has no key for this task: {error!r}."
         ) from error
-
-
-def _call(per: Callable[..., object], arguments: Mapping[str, Any]) -> object:
-    wanted = arguments if _takes_any(per) else signature_of(per).parameters
-    return per(**{name: each for name, each in arguments.items() if name in wanted})
 
 
 def _text(value: object) -> str:

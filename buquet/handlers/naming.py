@@ -48,17 +48,6 @@ def aliases(function: Callable[..., Any], task_type: str) -> set[str]:
     return found - {task_type}
 
 
-def declared_aliases(given: Any, task_type: str) -> tuple[str, ...]:
-    """Return the option `aliases` of a task type, or raise `InvalidOptions`."""
-    if not isinstance(given, list | tuple | set | frozenset):
-        raise InvalidOptions(
-            f"aliases must be a list of task types, such as ['old.name'], not {given!r}."
-        )
-    if task_type in given:
-        raise InvalidOptions(f"{task_type!r} can't be an alias of itself. List its former names.")
-    return tuple(dict.fromkeys(map(check_task_type, given)))
-
-
 def _name(function: Callable[..., Any]) -> str:
     return getattr(function, "__qualname__", type(function).__qualname__).replace("<locals>.", "")
 

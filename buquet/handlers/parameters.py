@@ -16,13 +16,13 @@ from buquet.handlers.hooks import require_plain
 from buquet.handlers.options import SubmitOptions
 from buquet.values import hints, round_trip
 from buquet.values.function import Annotations, resolve, signature_of
-from buquet.values.problems import Misfit, Unknown, warning
+from buquet.values.hints import Misfit, Unknown
+from buquet.values.round_trip import warning
 
 CONTEXT = "context"
 """The parameter that receives the `TaskContext`. It is not part of the input."""
 
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-_POSITIONAL_ONLY = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_POSITIONAL)
 
 
 class WholeInput:
@@ -41,11 +41,6 @@ class WholeInput:
     def are_typed(self) -> bool:
         """Whether annotations convert the input."""
         return False
-
-    @property
-    def returns(self) -> Any:
-        """The annotation by which a result is read."""
-        return Any
 
     def passed(self, input: Any) -> Any:
         """Return the arguments that the caller passed, as JSON, for the schema check."""
@@ -69,12 +64,10 @@ class WholeInput:
         Raises:
             InvalidPayload: naming a value that can't be stored.
         """
+        if not isinstance(schema, type):
+            return input
         with warning(self._name) as losses:
-            return (
-                round_trip.argument(input, schema, path, losses)
-                if isinstance(schema, type)
-                else input
-            )
+            return round_trip.argument(input, schema, path, losses)
 
     def losses(self, input: Any, path: str) -> list[str]:  # noqa: ARG002 -- for subclasses
         """Describe the annotated classes that storing an input would lose."""
@@ -86,7 +79,7 @@ class WholeInput:
         Raises:
             InvalidPayload: naming a value that can't be stored.
         """
-        return round_trip.result(value, self.returns, losses)
+        return round_trip.result(value, Any, losses)
 
     def call(self, input: Any, context: Any) -> Any:
         """Run the function with a stored input."""
@@ -110,10 +103,10 @@ class Parameters(WholeInput):
         _require_names(signature, name)
         context = signature.parameters.get(CONTEXT)
         self._wants_context = context is not None and _accepts_task_context(context, function)
-        self._requires_context = context is not None and _is_required(context)
-        self._take(
-            function, name, _without_context(signature) if self._wants_context else signature
-        )
+        self._requires_context = context is not None and is_required(context)
+        if self._wants_context:
+            signature = _without_context(signature)
+        self._take(function, name, signature)
 
     def _take(self, function: Callable[..., Any], name: str, signature: inspect.Signature) -> None:
         """Record the parameters that callers fill."""
@@ -133,11 +126,6 @@ class Parameters(WholeInput):
     def are_typed(self) -> bool:
         """Whether annotations convert some argument."""
         return not self.types.are_plain
-
-    @property
-    def returns(self) -> Any:
-        """The function's return annotation."""
-        return self.types.returns
 
     @cached_property
     def defaults(self) -> dict[str, Any]:
@@ -183,9 +171,7 @@ class Parameters(WholeInput):
 
     def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:
         """Convert a result by the return annotation."""
-        stored = super().output(value, losses)
-        losses += self.types.lost_result_classes(value)
-        return stored
+        return self.types.stored_result(value, losses)
 
     def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any], schema: Any) -> dict[str, Any]:
         """Return the input that stands for a call.
@@ -299,7 +285,7 @@ def _takes_context(function: Callable[..., Any], name: str) -> bool:
         parameters = list(signature_of(function).parameters.values())
     except (TypeError, ValueError):
         return False  # a builtin without a signature: it gets the input, as most want
-    required = [each for each in parameters if _is_required(each)]
+    required = [each for each in parameters if is_required(each)]
     positional = [each for each in parameters if each.kind in _POSITIONAL]
     takes_any = any(each.kind is inspect.Parameter.VAR_POSITIONAL for each in parameters)
     keyword_only = [each for each in required if each.kind not in _POSITIONAL]
@@ -312,14 +298,12 @@ def _takes_context(function: Callable[..., Any], name: str) -> bool:
 
 
 def _require_names(signature: inspect.Signature, name: str) -> None:
-    nameless = [
-        each.name for each in signature.parameters.values() if each.kind in _POSITIONAL_ONLY
-    ]
-    if nameless:
-        raise ConfigurationError(
-            f"{name} can't be a task: its arguments are stored by name, and "
-            f"{nameless[0]!r} can't be passed by name."
-        )
+    for each in signature.parameters.values():
+        if each.kind in (each.POSITIONAL_ONLY, each.VAR_POSITIONAL):
+            raise ConfigurationError(
+                f"{name} can't be a task: its arguments are stored by name, and "
+                f"{each.name!r} can't be passed by name."
+            )
     if next(iter(signature.parameters), "") == "self":
         raise ConfigurationError(
             f"{name} can't be a task: it takes 'self', which can't be stored. "
@@ -332,7 +316,8 @@ def _without_context(signature: inspect.Signature) -> inspect.Signature:
     return signature.replace(parameters=others)
 
 
-def _is_required(parameter: inspect.Parameter) -> bool:
+def is_required(parameter: inspect.Parameter) -> bool:
+    """Return whether every call must pass a value for a parameter."""
     variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
     return parameter.default is parameter.empty and parameter.kind not in variadic
 
@@ -342,13 +327,10 @@ def _accepts_task_context(parameter: inspect.Parameter, function: Callable[..., 
         hint = resolve(parameter.annotation, function)
     except Exception:  # noqa: BLE001 -- an annotation can be any expression
         return bool(re.search(r"TaskContext|\b(Context|Ctx)\b|^Any\b", str(parameter.annotation)))
-    return any(map(_fits_task_context, hints.members(hint)))
-
-
-def _fits_task_context(hint: Any) -> bool:
-    return (
-        hint in (inspect.Parameter.empty, Any, object)
-        or Protocol in getattr(hint, "__bases__", ())
+    return any(
+        each in (parameter.empty, Any, object)
+        or Protocol in getattr(each, "__bases__", ())
         # By name, since the worker's layer is above this one.
-        or any(each.__name__ == "TaskContext" for each in getattr(hint, "__mro__", ()))
+        or "TaskContext" in (base.__name__ for base in getattr(each, "__mro__", ()))
+        for each in hints.members(hint)
     )

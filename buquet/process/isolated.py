@@ -33,17 +33,24 @@ from buquet.handlers.hooks import Hook
 from buquet.process.loading import explaining_import_errors
 from buquet.store.location import url_of
 from buquet.worker.execute.context import call_handler
-from buquet.worker.execute.isolation.blueprint import Blueprint, HandlerReference, Parts, Script
+from buquet.worker.execute.isolation.blueprint import (
+    Blueprint,
+    HandlerReference,
+    NotImportable,
+    Parts,
+    Reference,
+    Script,
+)
 from buquet.worker.execute.isolation.channel import (
+    SCRIPT,
     STOP_SIGNALS,
     TIME_IS_UP,
     Channel,
-    Finished,
     Flags,
     Started,
+    name_of,
 )
-from buquet.worker.execute.isolation.failures import Failure
-from buquet.worker.execute.isolation.references import SCRIPT, NotImportable, Reference, name_of
+from buquet.worker.execute.isolation.results import Failure, Finished
 from buquet.worker.execute.processes import current_folder, end_if_forked, flush_output
 from buquet.worker.execute.tracebacks import describe
 from buquet.worker.jobs import Claim

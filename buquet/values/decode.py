@@ -15,10 +15,9 @@ from typing import Any, get_args
 from buquet.core import codec, defaults, payload
 from buquet.values import hints, models, scalars
 from buquet.values.encode import matches
-from buquet.values.hints import Form
-from buquet.values.problems import Misfit, Unknown, foremost, invalid, name_of, unknown_field
+from buquet.values.hints import Form, Misfit, Unknown, foremost, invalid, name_of, unknown_field
 
-Hook = Callable[[Any, Any], Any]
+Reader = Callable[[Any, Any], Any]
 
 _tried: ContextVar[dict[Any, Any]] = ContextVar("tried")
 """Cached results of nested unions, which each member of the outer union would decode again."""
@@ -51,17 +50,14 @@ def decode(value: Any, hint: Any, path: str = "") -> Any:
     except Misfit as error:
         raise error.with_path_prefix(path) from error.__cause__
     except Exception as error:  # a class may raise anything for a value that it refuses
-        raise _refusal_error(error, hint).with_path_prefix(path) from error
+        reason = f"is not a valid {name_of(hint)}: {str(error).rstrip('.')}"
+        raise Misfit(path, reason) from error
 
 
 @lru_cache(maxsize=1024)
-def _reader(hint: Any) -> tuple[Hook | None, Any]:
+def _reader(hint: Any) -> tuple[Reader | None, Any]:
     hint = hints.bare(hint)
     return None if hints.is_plain(hint) else _READERS[hints.form_of(hint)], hint
-
-
-def _refusal_error(error: BaseException, hint: Any) -> Misfit:
-    return Misfit("", f"is not a valid {name_of(hint)}: {str(error).rstrip('.')}")
 
 
 def _enum(value: Any, kind: Any) -> Any:
@@ -200,7 +196,7 @@ def _union(value: Any, hint: Any) -> Any:
         return decode(value, members[0])
     if hints.takes_as_it_is(hint, value):
         return value
-    members = [it for it in members if not scalars.refined(it) or _refined(value, it) is not value]
+    members = [it for it in members if not hints.refined(it) or _refined(value, it) is not value]
     tried = _tried.get({})
     token, key = _tried.set(tried), (id(value), hint)
     try:
@@ -262,7 +258,7 @@ def _best_reading(value: Any, found: list[Any]) -> Any:
     return min(found, key=lambda each: isinstance(each, PurePath))  # any text is a path
 
 
-_READERS: dict[Form, Hook] = {
+_READERS: dict[Form, Reader] = {
     Form.SCALAR: scalars.read,
     Form.REFINED: _refined,
     Form.ENUM: _enum,

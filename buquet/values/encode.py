@@ -1,23 +1,29 @@
-"""Converts typed values to JSON.
+"""Converts typed values to JSON, with flags on the fields that were left to their defaults.
 
 The value's own type decides, since following the annotation would drop a subclass's fields.
 """
 
 from __future__ import annotations
 
+import dataclasses
 from collections import deque
+from collections.abc import Hashable
 from contextlib import suppress
-from typing import Any
+from functools import lru_cache
+from itertools import permutations
+from typing import Any, Literal, get_args, get_origin
 
 from buquet.core import payload
-from buquet.core.defaults import Flagged
+from buquet.core.defaults import IMPLIED, OPTIONAL, UNSET, Flagged
 from buquet.errors import InvalidPayload, PayloadTooLarge
 from buquet.values import hints, models, scalars
-from buquet.values.flags import flags_of
 from buquet.values.hints import Form
 
 _LONG = 1000
 """The size in bytes from which a part is converted only once. Shared parts could take forever."""
+
+_VARIES = object()
+_JSON_OBJECT_FORMS = (Form.RECORD, Form.MODEL, Form.MAPPING, Form.TYPED_DICT)
 
 
 def encode(value: Any, path: str) -> Any:
@@ -79,18 +85,24 @@ class Encoder:
         form = hints.form_of(type(value))
         if form is Form.RECORD:
             document = self._object(hints.attributes(value), path, depth + 1)
-            flags = flags_of(value, self._hint)
+            flags = _field_flags(value, self._hint)
             flags = self._flags.setdefault(tuple(flags.items()), flags)
             return Flagged(document, flags) if flags else document
         if form is Form.MODEL:
-            written = models.write(value, path)
-            self._count(payload.size(written, path))
-            return models.with_flags(value, written, self._hint)
+            return self._model(value, path)
         if form is Form.ENUM:
             return self.write(value.value, path, depth)
         if form in (Form.SCALAR, Form.REFINED) or scalars.is_lazy_text(value):
             return self.write(scalars.write(value), path, depth)
         raise payload.unsupported(value, path)
+
+    def _model(self, model: Any, path: str) -> Any:
+        try:
+            document = model.model_dump(mode="json", by_alias=True, round_trip=True, warnings=False)
+        except (ValueError, TypeError) as error:
+            raise InvalidPayload(path, f"can't be written as JSON: {error}") from error
+        self._count(payload.size(document, path))
+        return _flag_model(model, document, self._hint)
 
     def _list(self, value: Any, path: str, depth: int) -> list[Any]:
         self._count(1 + len(value))
@@ -110,3 +122,93 @@ class Encoder:
                 raise InvalidPayload(path, f"has two keys that would both be stored as {name!r}")
             document[name] = self.write(item, f"{path}.{name}", depth)
         return document
+
+
+def _flag_model(value: Any, stored: Any, hint: Any) -> Any:
+    """Flag the defaults in the JSON of a model or one of its parts, and sort its sets."""
+    value = models.unwrap_root(value)
+    for part, key in models.nested_parts(value, stored):
+        stored[key] = _flag_model(part, stored[key], hint)
+    if isinstance(value, set | frozenset) and isinstance(stored, list):
+        stored.sort(key=payload.order)
+    if not isinstance(stored, dict) or not hints.has_fields(value):
+        return stored
+    fields, flags = getattr(type(value), "model_fields", {}), {}
+    for name, flag in _field_flags(value, hint).items():
+        key = (fields and fields[name].serialization_alias) or name
+        if fields and fields[name].default is None and stored.get(key) is None:
+            stored.pop(key, None)  # so that readers without flags tell "not given" from None
+        elif key in stored:
+            flags[key] = flag
+    return Flagged(stored, flags)
+
+
+def _field_flags(instance: Any, hint: Any) -> dict[str, int]:
+    """Return the flags of an instance's fields by name. `hint` annotates the outermost value.
+
+    Only a model knows what was passed. In a record, a value that equals its default counts as left.
+    """
+    kind: Any = type(instance)
+    is_model, flags = hints.form_of(kind) is Form.MODEL, {}
+    for name, default in _defaults(kind).items():
+        if is_model and name in instance.model_fields_set:
+            continue
+        value = getattr(instance, name, dataclasses.MISSING)
+        if _is_default(value, default):
+            is_implied = (kind, name) not in _discriminating_fields(hint)
+            flags[name] = OPTIONAL | (IMPLIED if is_implied else 0) | (UNSET if is_model else 0)
+        elif is_model:  # from a factory, such as an id, or changed in place
+            flags[name] = UNSET | (OPTIONAL if isinstance(value, Hashable) else 0)
+    return flags
+
+
+def _is_default(value: Any, default: Any) -> bool:
+    if default is type(value) and hints.has_fields(value):  # its class is the factory
+        flags = _field_flags(value, Any)
+        return all(flags.get(name, 0) & IMPLIED for name in hints.attributes(value))
+    is_alike = type(value) is type(default) and hints.are_equal(value, default)
+    return value is default or (is_alike and repr(value) == repr(default))
+
+
+@lru_cache(maxsize=1024)
+def _defaults(kind: Any) -> dict[str, Any]:
+    if hints.is_model(kind):
+        fields = {name: it for name, it in kind.model_fields.items() if not it.is_required()}
+    else:
+        fields = {each.name: each for each in hints.fields(kind) if not hints.is_required(each)}
+    return {name: _default(each) for name, each in fields.items()}
+
+
+def _default(field: Any) -> Any:
+    """Return a field's default. A factory is called only if it can't count, or read a clock."""
+    factory = getattr(field, "default_factory", None) or getattr(field.default, "factory", None)
+    if not callable(factory):
+        return field.default
+    code = getattr(factory, "__code__", None)
+    is_literal = code and not (code.co_names or code.co_freevars or code.co_varnames)
+    if is_literal or factory in (str, int, *hints.COLLECTIONS, *hints.MAPPINGS):
+        return factory()
+    return factory if isinstance(factory, type) else _VARIES
+
+
+@lru_cache(maxsize=1024)
+def _discriminating_fields(hint: Any) -> set[tuple[Any, str]]:
+    """Return the fields that tell the classes in a union apart: their tags, or else all of them."""
+    found = set()
+    for union in hints.reachable(hint):
+        rivals = [
+            member
+            for member in hints.members(union)
+            if any(hints.form_of(each) in _JSON_OBJECT_FORMS for each in hints.reachable(member))
+        ]
+        for one, other in permutations(rivals, 2):
+            theirs = _literals(other)
+            tags = [name for name, it in _literals(one).items() if not it & theirs.get(name, it)]
+            for each in [one] if tags else hints.reachable(one):
+                found |= {(hints.class_of(each), name) for name in tags or hints.declared(each)}
+    return found
+
+
+def _literals(hint: Any) -> dict[str, set[Any]]:
+    fields = hints.declared(hint).items()
+    return {name: set(get_args(each)) for name, each in fields if get_origin(each) is Literal}

@@ -11,11 +11,11 @@ from types import SimpleNamespace
 from typing import Any, get_args, get_origin, get_type_hints
 
 from buquet.core.defaults import REFINED, Flagged, flagged, members
-from buquet.errors import InvalidPayload
+from buquet.errors import HandlerOutdated, InvalidPayload
 from buquet.values import hints, round_trip
 from buquet.values.decode import decode_as_sent
 from buquet.values.encode import encode
-from buquet.values.problems import Misfit, NewerResult, Unknown, foremost
+from buquet.values.hints import Misfit, Unknown, foremost
 
 _RETURN, _OTHERS = "->", "**"
 """The keys for the result and for `**kwargs`, beside the names of parameters."""
@@ -27,6 +27,10 @@ if sys.version_info >= (3, 14):
     signature_of = partial(inspect.signature, annotation_format=Format.FORWARDREF)
 else:
     signature_of = inspect.signature
+
+
+class NewerResult(InvalidPayload, HandlerOutdated):
+    """Raised for a result with an unknown part. A task that reads it waits for newer code."""
 
 
 def resolve(annotation: Any, function: Callable[..., Any]) -> Any:
@@ -61,10 +65,7 @@ class Annotations:
         self.are_plain = all(each is Any for each in self._hints.values())
         """Whether the function takes its arguments as they are stored."""
         self._add(_RETURN, signature.return_annotation, function)
-        is_declared = signature.return_annotation not in (signature.empty, Any, "Any")
-        is_json = self._hints[_RETURN] is Any and _RETURN not in self._unresolved
-        self.returns = object if is_declared and is_json else self._hints[_RETURN]
-        """The result's annotation. `Any` promises nothing but its JSON."""
+        self._has_return = signature.return_annotation not in (signature.empty, Any, "Any")
 
     def _add(self, name: str, annotation: Any, function: Callable[..., Any]) -> None:
         try:
@@ -118,9 +119,14 @@ class Annotations:
             hint = self._declared.get(name, self._declared.get(_OTHERS, Any))
             yield from round_trip.lost_classes(value, hint, f"{path}.{name}")
 
-    def lost_result_classes(self, value: Any) -> Iterator[str]:
-        """Describe the parts of a result that arrive without their annotated class."""
-        return round_trip.lost_classes(value, self._declared.get(_RETURN, Any), "output")
+    def stored_result(self, value: Any, losses: list[str]) -> tuple[Any, str]:
+        """Return a result as JSON with its note, and describe its lost parts in `losses`."""
+        hint = self._hints[_RETURN]
+        if hint is Any and self._has_return and _RETURN not in self._unresolved:
+            hint = object  # a JSON type promises an equal value, while `Any` promises only JSON
+        stored = round_trip.result(value, hint, losses)
+        losses += round_trip.lost_classes(value, self._declared.get(_RETURN, Any), "output")
+        return stored
 
     def normalized(self, input: Mapping[str, Any]) -> dict[str, Any]:
         """Normalize a stored input, so that equal calls stay equal when a class gains fields."""

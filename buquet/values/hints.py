@@ -1,15 +1,19 @@
-"""Classifies annotations by the conversion that they need."""
+"""Classifies annotations by the conversion that they need, and tells whether JSON fits them."""
 
 from __future__ import annotations
 
 import dataclasses
 import inspect
+import re
 import sys
 from collections import Counter, OrderedDict, abc, defaultdict, deque
 from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from enum import Enum, auto
 from functools import lru_cache
 from itertools import chain, repeat
+from pathlib import PurePath
 from types import UnionType
 from typing import (
     Annotated,
@@ -23,10 +27,13 @@ from typing import (
     get_origin,
     get_type_hints,
 )
+from uuid import UUID
 
 import attrs
 
-from buquet.values import scalars
+from buquet.errors import InvalidPayload
+
+SCALARS = (UUID, Decimal, PurePath, date, time, timedelta)
 
 COLLECTIONS: dict[Any, type] = {
     **dict.fromkeys((abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable), list),
@@ -100,14 +107,25 @@ def form_of(hint: Any) -> Form:
 def _form_of_class(kind: type) -> Form:
     tests = {
         Form.ENUM: issubclass(kind, Enum) and bool(kind.__members__),
-        Form.SCALAR: issubclass(kind, scalars.TYPES),
+        Form.SCALAR: issubclass(kind, SCALARS),
         Form.MODEL: is_model(kind),
-        Form.REFINED: bool(scalars.refined(kind)),
+        Form.REFINED: bool(refined(kind)),
         Form.RECORD: dataclasses.is_dataclass(kind) or attrs.has(kind),
         Form.NAMED_TUPLE: issubclass(kind, tuple) and hasattr(kind, "_fields"),
         Form.TYPED_DICT: issubclass(kind, dict) and hasattr(kind, "__total__"),
     }
     return next((form for form, applies in tests.items() if applies), Form.OTHER)
+
+
+@lru_cache(maxsize=1024)
+def refined(kind: Any) -> Any:
+    """Return the class of the values of a pydantic URL or date type; None for any other type."""
+    if not any(each.__module__.startswith("pydantic") for each in getattr(kind, "__mro__", ())):
+        return None
+    named = re.fullmatch("(?:Aware|Naive|Past|Future)Date(time)?", kind.__name__)
+    if named:
+        return datetime if named[1] else date
+    return kind if hasattr(kind, "unicode_string") else None
 
 
 def is_model(kind: Any) -> bool:
@@ -278,3 +296,35 @@ def _substitute_type_variables(hint: Any, generic: Any) -> Any:
         return given.get(hint, hint)
     own = getattr(hint, "__parameters__", ()) if get_origin(hint) else ()
     return hint[tuple(given.get(each, each) for each in own)] if own and given else hint
+
+
+class Misfit(InvalidPayload):
+    """Raised for a value that does not fit its annotation. Its path grows on the way up."""
+
+    def with_path_prefix(self, place: str) -> Misfit:
+        """Return the same error, as seen from the value that contains this one."""
+        return type(self)(place + self.path, self.reason)
+
+
+class Unknown(Misfit):
+    """Raised for a field or an enum member that a newer version of the class may have."""
+
+
+def invalid(kind: Any) -> Misfit:
+    """Return the error for a value that is not of a type. It is logged, so it omits the value."""
+    return Misfit("", f"is not a valid {name_of(kind)}")
+
+
+def unknown_field(name: str, kind: Any) -> Unknown:
+    """Return the error for a field that a class does not have."""
+    return Unknown(f".{name}", f"is not a field of {name_of(kind)}")
+
+
+def foremost(errors: abc.Iterable[Misfit]) -> Misfit:
+    """Choose the error to report. Code that knows a new field may accept the other values too."""
+    return max(errors, key=lambda each: isinstance(each, Unknown))
+
+
+def name_of(kind: Any) -> str:
+    """Return the name of a type, for messages."""
+    return kind.__name__ if isinstance(kind, type) else str(kind)

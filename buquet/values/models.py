@@ -1,4 +1,4 @@
-"""Pydantic models, which convert themselves. Pydantic is never imported here."""
+"""Reads pydantic models from JSON, by their own validation. Pydantic is never imported here."""
 
 from __future__ import annotations
 
@@ -10,39 +10,9 @@ from functools import lru_cache
 from typing import Any, get_args
 
 from buquet.core import defaults, payload
-from buquet.core.defaults import OPTIONAL, UNSET, Flagged
-from buquet.errors import InvalidPayload
+from buquet.core.defaults import OPTIONAL, UNSET
 from buquet.values import hints
-from buquet.values.flags import flags_of
-from buquet.values.hints import Form
-from buquet.values.problems import Misfit, Unknown, foremost, unknown_field
-
-
-def write(model: Any, path: str) -> Any:
-    """Return a model's own JSON, or raise `InvalidPayload`."""
-    try:
-        return model.model_dump(mode="json", by_alias=True, round_trip=True, warnings=False)
-    except (ValueError, TypeError) as error:
-        raise InvalidPayload(path, f"can't be written as JSON: {error}") from error
-
-
-def with_flags(value: Any, stored: Any, hint: Any) -> Any:
-    """Flag the defaults in the JSON of a model or one of its parts, and sort its sets."""
-    value = _unwrapped(value)
-    for part, key in _parts(value, stored):
-        stored[key] = with_flags(part, stored[key], hint)
-    if isinstance(value, set | frozenset) and isinstance(stored, list):
-        stored.sort(key=payload.order)
-    if not isinstance(stored, dict) or not hints.has_fields(value):
-        return stored
-    fields, flags = getattr(type(value), "model_fields", {}), {}
-    for name, flag in flags_of(value, hint).items():
-        key = (fields and fields[name].serialization_alias) or name
-        if fields and fields[name].default is None and stored.get(key) is None:
-            stored.pop(key, None)  # so that readers without flags tell "not given" from None
-        elif key in stored:
-            flags[key] = flag
-    return Flagged(stored, flags)
+from buquet.values.hints import Form, Misfit, Unknown, foremost, unknown_field
 
 
 def validate(document: Any, kind: Any) -> Any:
@@ -52,10 +22,8 @@ def validate(document: Any, kind: Any) -> Any:
 
 def read(document: Any, kind: Any) -> Any:
     """Like `validate`, but keep unset fields unset, and ignore no field that was passed."""
-    readable, lean = (
-        _to_validation_aliases(document, kind),
-        _to_validation_aliases(document, kind, OPTIONAL),
-    )
+    readable = _to_validation_aliases(document, kind)
+    lean = _to_validation_aliases(document, kind, OPTIONAL)
     try:
         model = _validate(readable, kind)
     except Misfit:
@@ -135,10 +103,8 @@ def _to_validation_aliases(value: Any, hint: Any, ignored: int = 0) -> Any:
     if isinstance(value, list):
         items = hints.item_hints(hint)
         return [_to_validation_aliases(each, next(items), ignored) for each in value]
-    names, rest = (
-        _keys(hint),
-        hints.bare((Any, *get_args(hint))[-1]) if form is Form.MAPPING else Any,
-    )
+    names = _keys(hint)
+    rest = hints.bare((Any, *get_args(hint))[-1]) if form is Form.MAPPING else Any
     gone = defaults.members(value, ignored) - names.keys() if names else ()
     found = {
         key: _to_validation_aliases(each, kinds.get(names.get(key, ""), rest), ignored)
@@ -207,11 +173,12 @@ def _is_root(kind: Any) -> bool:
     return hints.form_of(kind) is Form.MODEL and sys.modules["pydantic"].RootModel in kind.__mro__
 
 
-def _unwrapped(value: Any) -> Any:
-    return _unwrapped(value.root) if _is_root(value.__class__) else value
+def unwrap_root(value: Any) -> Any:
+    """Return the content of a `RootModel`, and any other value unchanged."""
+    return unwrap_root(value.root) if _is_root(value.__class__) else value
 
 
-def _parts(value: Any, stored: Any) -> list[tuple[Any, Any]]:
+def nested_parts(value: Any, stored: Any) -> list[tuple[Any, Any]]:
     """Return the parts of a value that are lists or objects in its JSON, with their keys there."""
     pairs: Any = ()
     if isinstance(stored, dict) and hints.has_fields(value):
@@ -226,10 +193,9 @@ def _parts(value: Any, stored: Any) -> list[tuple[Any, Any]]:
 
 def _models(value: Any, stored: Any, path: str) -> Iterator[tuple[Any, Any, str]]:
     """Yield each model within a value with its JSON and its path, innermost first."""
-    value = _unwrapped(value)
-    for part, key in _parts(value, stored):
-        yield from _models(
-            part, stored[key], path + (f"[{key}]" if type(key) is int else f".{key}")
-        )
+    value = unwrap_root(value)
+    for part, key in nested_parts(value, stored):
+        step = f"[{key}]" if type(key) is int else f".{key}"
+        yield from _models(part, stored[key], path + step)
     if isinstance(stored, dict) and hints.is_model(type(value)):
         yield value, stored, path

@@ -1,25 +1,31 @@
 """Encodes an argument or a result, and checks that it would arrive as it was sent.
 
 An argument whose fields would change is refused. A result is never refused, since the work is done.
-A changed result, and any lost state other than fields, is a *loss*: the caller warns of it.
+A changed result, and any lost state other than fields, is a *loss*, which causes a warning.
 """
 
 from __future__ import annotations
 
+import inspect
+import logging
 import re
+import warnings
 from collections import deque
-from collections.abc import Hashable, Iterator
-from contextlib import suppress
+from collections.abc import Hashable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from enum import Enum
 from typing import Any
 
 from buquet.core import defaults, payload
-from buquet.errors import InvalidPayload
+from buquet.errors import InvalidPayload, LossyValueWarning
 from buquet.values import hints, scalars
 from buquet.values.decode import decode, decode_as_sent
 from buquet.values.encode import Encoder, encode
-from buquet.values.hints import attributes, has_fields
-from buquet.values.problems import Misfit
+from buquet.values.hints import Misfit, attributes, has_fields
+
+logger = logging.getLogger("buquet.worker")
+
+_LIBRARY = re.compile(r"(buquet|django|django_tasks|contextlib)\b")
 
 _SETS = (set, frozenset)
 _SEQUENCES = (list, tuple, deque)
@@ -55,12 +61,11 @@ def result(value: Any, hint: Any, losses: list[str]) -> tuple[Any, str]:
         InvalidPayload: naming the part that can't be stored.
     """
     document = _encoded(value, hint, "output")
-    check = (
-        _omissions(value, document, "output")
-        if hint is Any
-        else _round_trip_differences(value, document, hint, "output")
-    )
-    losses += (_describe_loss(each, hint, "output") for each in check)
+    if hint is Any:
+        differences = _omissions(value, document, "output")
+    else:
+        differences = _round_trip_differences(value, document, hint, "output")
+    losses += (_describe_loss(each, hint, "output") for each in differences)
     whole = {"output": document}
     if flag := refined_flag(value, document, hint):
         whole = defaults.Flagged(whole, {"output": flag})
@@ -86,26 +91,20 @@ def untyped(value: Any, path: str, losses: list[str]) -> Any:
 
     def visit(part: Any, place: str, depth: int) -> Any:
         if not isinstance(part, dict | list | tuple) or depth > payload.MAX_DEPTH:
-            return str(part) if scalars.is_lazy_text(part) else part
-        if id(part) not in done and isinstance(part, dict):
-            losses.extend(
-                _describe_loss(each, Any, path) for each in _repeated_form_fields(part, place)
-            )
-            found = {
-                str(key) if scalars.is_lazy_text(key) else key: visit(
-                    each, f"{place}.{key}", depth + 1
-                )
-                for key, each in part.items()
-            }
-            done[id(part)] = (
-                part,
-                defaults.Flagged(found, part.flags)
-                if isinstance(part, defaults.Flagged)
-                else found,
-            )
-        elif id(part) not in done:
-            done[id(part)] = part, [visit(each, f"{place}[*]", depth + 1) for each in part]
+            return scalars.evaluated(part)
+        if id(part) not in done:
+            done[id(part)] = part, convert(part, place, depth + 1)
         return done[id(part)][1]
+
+    def convert(part: Any, place: str, depth: int) -> Any:
+        if not isinstance(part, dict):
+            return [visit(each, f"{place}[*]", depth) for each in part]
+        losses.extend(f"{each.path} {each.reason}" for each in _repeated_form_fields(part, place))
+        found = {
+            scalars.evaluated(key): visit(each, f"{place}.{key}", depth)
+            for key, each in part.items()
+        }
+        return defaults.Flagged(found, part.flags) if isinstance(part, defaults.Flagged) else found
 
     return visit(value, path, 0)
 
@@ -162,6 +161,33 @@ def note(document: Any, path: str, losses: list[str]) -> str:
             f"{path} has too many unset fields to record, so they arrive as set: split it"
         )
     return ""
+
+
+@contextmanager
+def warning(name: str) -> Iterator[list[str]]:
+    """Yield a list for messages about lossy arguments of the function `name`.
+
+    Unless the block raises, the messages are then issued as `LossyValueWarning`s.
+    """
+    losses: list[str] = []
+    yield losses
+    warn(name, losses)
+
+
+def warn(name: str, losses: Iterable[str], *, may_raise: bool = True) -> None:
+    """Warn once for each field of a function, at the line of the application that led here."""
+    for loss in dict.fromkeys(re.sub(r"\[\d+\]", "[*]", each) for each in losses):
+        frame, level = inspect.currentframe(), 1
+        while frame and _LIBRARY.match(frame.f_globals.get("__name__", "")):
+            frame, level = frame.f_back, level + 1
+        try:
+            warnings.warn(
+                f"{name}: {loss}.", LossyValueWarning, stacklevel=level if may_raise else 1
+            )
+        except LossyValueWarning as warning:
+            if may_raise:
+                raise
+            logger.warning("LossyValueWarning: %s", warning)
 
 
 def _encoded(value: Any, hint: Any, path: str) -> Any:
@@ -273,7 +299,7 @@ def _is_alike(sent: Any, received: Any) -> bool:
     if isinstance(sent, (dict, *_SEQUENCES)):
         is_container = isinstance(received, (dict, *_SEQUENCES, *_SETS))
         return len(sent) == len(received) if is_container else has_fields(received)
-    if isinstance(sent, scalars.TYPES):
+    if isinstance(sent, hints.SCALARS):
         is_related = isinstance(sent, type(received)) or isinstance(received, type(sent))
         is_equal = is_related and (str(sent) == str(received) or sent == received)  # NaN is not ==
         return is_equal and scalars.zone_of(sent) == scalars.zone_of(received)

@@ -2,34 +2,17 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from datetime import date, datetime, time, timedelta
 from decimal import Context, Decimal
-from functools import lru_cache
-from pathlib import PurePath
 from typing import Any
-from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from buquet.values.problems import invalid
-
-TYPES = (UUID, Decimal, PurePath, date, time, timedelta)
+from buquet.values import hints
 
 _MICROSECOND = timedelta(microseconds=1)
 _EXACT = Context(prec=28)
 """A decimal context of our own. The application's may round, or read any text as NaN."""
-
-
-@lru_cache(maxsize=1024)
-def refined(kind: Any) -> Any:
-    """Return the class of the values of a pydantic URL or date type; None for any other type."""
-    if not any(each.__module__.startswith("pydantic") for each in getattr(kind, "__mro__", ())):
-        return None
-    named = re.fullmatch("(?:Aware|Naive|Past|Future)Date(time)?", kind.__name__)
-    if named:
-        return datetime if named[1] else date
-    return kind if hasattr(kind, "unicode_string") else None
 
 
 def is_lazy_text(value: Any) -> bool:
@@ -38,8 +21,13 @@ def is_lazy_text(value: Any) -> bool:
     return isinstance(value, promise) and hasattr(value, "casefold")
 
 
+def evaluated(value: Any) -> Any:
+    """Return a lazy string as a `str`, and any other value unchanged."""
+    return str(value) if is_lazy_text(value) else value
+
+
 def write(value: Any) -> str | float:
-    """Return a value of one of the `TYPES` as JSON."""
+    """Return a value of one of the `hints.SCALARS` as JSON."""
     if isinstance(value, timedelta):
         exact = Decimal(value // _MICROSECOND).scaleb(-6, _EXACT)
         # A float has too few digits for the microseconds of centuries.
@@ -51,18 +39,19 @@ def write(value: Any) -> str | float:
 
 
 def read(value: Any, kind: Any) -> Any:
-    """Return JSON as one of the `TYPES`, or raise `Misfit`."""
-    kind = refined(kind) or kind
+    """Return JSON as one of the `hints.SCALARS`, or raise `Misfit`."""
+    kind = hints.refined(kind) or kind
     try:
         if issubclass(kind, timedelta):
-            return kind(microseconds=round(_seconds(value).scaleb(6, _EXACT)))
+            seconds = Decimal(str(value), _EXACT).quantize(Decimal("1e-6"), context=_EXACT)
+            return kind(microseconds=round(seconds.scaleb(6, _EXACT)))
         if issubclass(kind, Decimal):
             return kind(Decimal(str(value), _EXACT))
         if isinstance(value, str):
             return _moment(value, kind) if issubclass(kind, date | time) else kind(value)
     except (ValueError, TypeError, ArithmeticError, LookupError, OSError):  # the last two: zones
         pass
-    raise invalid(kind)
+    raise hints.invalid(kind)
 
 
 def zone_of(value: Any) -> object:
@@ -72,10 +61,6 @@ def zone_of(value: Any) -> object:
         return None
     offset = zone.utcoffset(None)
     return (getattr(zone, "key", None) or zone) if offset is None else offset
-
-
-def _seconds(value: Any) -> Decimal:
-    return Decimal(str(value), _EXACT).quantize(Decimal("1e-6"), context=_EXACT)
 
 
 def _moment(text: str, kind: Any) -> Any:

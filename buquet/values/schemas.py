@@ -19,8 +19,7 @@ from buquet.core import codec, payload
 from buquet.errors import InvalidOptions, InvalidPayload
 from buquet.values import hints, models, scalars
 from buquet.values.decode import decode
-from buquet.values.hints import Form
-from buquet.values.problems import Misfit, invalid
+from buquet.values.hints import Form, Misfit, invalid
 
 _JSON = (dict, list, str, int, float, bool)
 
@@ -132,7 +131,7 @@ def _converter() -> Converter:
     for kind in (str, bool, int):
         converter.register_structure_hook(kind, _exactly(kind))
     converter.register_structure_hook(float, _exactly(float, int))
-    for scalar in (*scalars.TYPES, datetime, Path):
+    for scalar in (*hints.SCALARS, datetime, Path):
         converter.register_structure_hook(scalar, scalars.read)
     converter.register_structure_hook(Enum, _converted)
     converter.register_structure_hook_func(hints.is_model, models.validate)

@@ -150,8 +150,7 @@ class Run(Forkable):
             dispatcher=self.dispatcher,
             lease=self.lease,
             watchdog=self.watchdog,
-            on_start=hooks.start,
-            middleware=hooks.middleware,
+            hooks=hooks,
             defers=self.has_pool,
             children=children,
         )

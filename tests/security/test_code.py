@@ -21,11 +21,11 @@ LOADERS = {
     "buquet/lazy.py": {"import_module"},  # only modules of this package
     "buquet/process/loading.py": {"import_module"},
     "buquet/process/isolated.py": {"import_module"},
-    "buquet/worker/execute/isolation/references.py": {"import_module"},
+    "buquet/worker/execute/isolation/blueprint.py": {"import_module"},
 }
 """What imports the module that is named on the command line, or in a child those of its worker."""
-PICKLERS = {f"buquet/worker/execute/isolation/{name}.py" for name in ("channel", "references")}
-"""They read only what a worker and its own child send each other over a socket pair."""
+PICKLERS = {"buquet/worker/execute/isolation/channel.py"}
+"""It reads only what a worker and its own child send each other over a socket pair."""
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=name_of)

@@ -28,7 +28,7 @@ from buquet.handlers import resolve
 from buquet.handlers.handler import HANDLER_ONLY
 from buquet.handlers.options import SubmitOptions
 from buquet.values import round_trip
-from buquet.values.problems import warning
+from buquet.values.round_trip import warning
 
 TASK_OPTIONS = SubmitOptions.__annotations__.keys() - {"priority", "schedule_at"}
 """The submit options, except the two that Django has under its own names."""

@@ -20,9 +20,8 @@ from buquet.errors import (
     plain_number,
 )
 from buquet.events.hooks import current_task, own
-from buquet.handlers.handler import Handler
-from buquet.values.problems import Output
-from buquet.values.scalars import is_lazy_text
+from buquet.handlers.handler import Handler, Output
+from buquet.values.scalars import evaluated
 from buquet.worker.jobs import Claim
 
 Middleware = Callable[["TaskContext"], AbstractContextManager[Any]]
@@ -128,7 +127,7 @@ class TaskContext:
         is_number = isinstance(part, int | float) and not isinstance(part, bool)
         if not is_number or not -PROGRESS_SLACK <= part <= 1 + PROGRESS_SLACK:
             raise InvalidOptions(f"fraction must be a number from 0 to 1, not {fraction!r}.")
-        text = str(text) if is_lazy_text(text) else text
+        text = evaluated(text)
         if not isinstance(text, str):
             raise InvalidOptions(f"text must be a string, not {text!r}.")
         if (size := payload.size(data, "data")) > PROGRESS_DATA_LIMIT:

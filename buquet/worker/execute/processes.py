@@ -53,18 +53,10 @@ def end_if_forked(pid: int, error: BaseException | None = None) -> None:
     if os.getpid() == pid:
         return
     flush_output()
-    os._exit(_exit_code(error))
-
-
-def _exit_code(error: BaseException | None) -> int:
-    """Return the exit code that Python itself would have used."""
-    if error is None:
-        return 0
-    if not isinstance(error, SystemExit):
-        return 1
-    if error.code is None:
-        return 0
-    return error.code & 0xFF if isinstance(error.code, int) else 1
+    # The exit code is the one that Python itself would use.
+    if isinstance(error, SystemExit) and isinstance(error.code, int | None):
+        os._exit((error.code or 0) & 0xFF)
+    os._exit(0 if error is None else 1)
 
 
 def flush_output() -> None:

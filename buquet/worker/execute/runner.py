@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 
@@ -28,10 +27,11 @@ from buquet.errors import (
 )
 from buquet.events.hooks import current_task, is_ctrl_c
 from buquet.events.reporter import NO_THREAD
-from buquet.handlers.hooks import Hook
-from buquet.values.problems import Output, warn
+from buquet.handlers.handler import Handler, Output
+from buquet.handlers.hooks import TaskHooks
+from buquet.values.round_trip import warn
 from buquet.worker.dispatcher import Dispatcher
-from buquet.worker.execute.context import Middleware, call_handler
+from buquet.worker.execute.context import call_handler
 from buquet.worker.execute.isolation.children import Aborted, Child, ChildPool
 from buquet.worker.execute.processes import end_if_forked
 from buquet.worker.execute.tracebacks import describe, exc_info, traceback_of
@@ -57,9 +57,7 @@ class Runner:
     """The worker's lease. No handler starts once it has lapsed."""
     _watchdog: Watchdog
     """Limits the time of attempts."""
-    _on_start: list[Hook]
-    _middleware: list[Middleware]
-    """The middleware around each attempt, outermost first."""
+    _hooks: TaskHooks
     _defers: bool = True
     """Whether a task may wait for a worker with newer code. In a test, none will come."""
     _children: ChildPool | None = None
@@ -81,10 +79,8 @@ class Runner:
             end_if_forked(self._pid, error)
             if is_ctrl_c(error):
                 raise
-            transition = partial(
-                transitions.retry, error=describe(error), trace=traceback_of(error)
-            )
-            return _raised(claim, transition, error)
+            retry = partial(transitions.retry, error=describe(error), trace=traceback_of(error))
+            return _raised(claim, retry, error)
 
     def _run(self, claim: Claim) -> Outcome | None:
         try:  # first, since reading a large input may take beyond the deadline
@@ -94,25 +90,22 @@ class Runner:
             return Outcome(claim, partial(transitions.release, delay=INPUT_AGAIN))
         except BuquetError as error:
             return self._outcome_of(error, claim)
-        if self._children is not None and self._registry.handler_of(task).options.get("isolate"):
-            return self._attempt_in_child(claim, self._children)
-        return self._attempt(claim, self._call_in_time)
-
-    def _attempt_in_child(self, claim: Claim, children: ChildPool) -> Outcome | None:
-        try:  # first, since starting one may take beyond the deadline
+        handler, children = self._registry.handler_of(task), self._children
+        if children is None or not handler.options.get("isolate"):
+            return self._attempt(claim, handler)
+        try:  # first, since starting a child may take beyond the deadline
             child = children.take()
         except ConfigurationError as error:
-            if children.is_closed:
-                return released(claim)
-            return _deferred(claim, error)
+            return released(claim) if children.is_closed else _deferred(claim, error)
         try:
-            return self._attempt(claim, partial(self._call_in_child, child))
+            return self._attempt(claim, handler, child)
         finally:
             children.give_back(child)
 
     def _attempt(
-        self, claim: Claim, call: Callable[[TimedAttempt], Transition | BaseException]
+        self, claim: Claim, handler: Handler, child: Child | None = None
     ) -> Outcome | None:
+        """Call the handler, in this thread or in `child`, unless the task may no longer start."""
         task, latest = claim.task, self._queue.ledger.latest()
         if claim.cancel_requested:  # a release cancels it, and gives back the attempt
             return Outcome(claim, transitions.release)
@@ -120,15 +113,15 @@ class Runner:
             return Outcome(claim, partial(transitions.expire, reason=NO_THREAD, cause="backlog"))
         if claim.lease_lost or self._lease.has_lapsed(latest) or self._is_paused(claim):
             return released(claim)
-        self._queue.hooks.collect(
-            self._on_start + self._registry.handler_of(task).hooks.start, task
-        )
+        if hooks := self._hooks.start + handler.hooks.start:
+            self._queue.hooks.collect(hooks, task)
         clock = self._queue.ledger.store.clock
         begun = clock.monotonic()
         attempt = TimedAttempt(claim)
+        call = self._call_in_thread if child is None else partial(_call_in_child, child)
         # No variable here may hold an error: its traceback leads back to this frame, and all that
         # the handler had in its hands would have to wait for the garbage collector.
-        return self._end(attempt, call(attempt), clock.monotonic() - begun)
+        return self._end(attempt, call(attempt, handler), clock.monotonic() - begun)
 
     def _is_paused(self, claim: Claim) -> bool:
         if not self._queue.ledger.control.last.paused:
@@ -161,12 +154,16 @@ class Runner:
             return self._outcome_of(result, claim)
         return Outcome(claim, result)
 
-    def _call_in_time(self, attempt: TimedAttempt) -> Transition | BaseException:
-        """Call the handler with a time limit; return the task's transition, or what was raised."""
+    def _call_in_thread(
+        self, attempt: TimedAttempt, handler: Handler
+    ) -> Transition | BaseException:
+        """Call the handler with a time limit; return the task's transition, or the exception."""
+        claim = attempt.claim
         try:
-            self._watchdog.arm(attempt, self.timeout_of(attempt.claim.task))
+            self._watchdog.arm(attempt, _timeout_of(claim.task, handler))
             try:
-                return self._call(attempt.claim)
+                output = call_handler(handler, claim, self._queue, self._hooks.middleware)
+                return _completion(handler, output)
             finally:
                 self._watchdog.disarm(attempt)
         except BaseException as error:  # noqa: BLE001 -- SystemExit is the handler's failure too
@@ -174,37 +171,12 @@ class Runner:
             self._watchdog.disarm(attempt)
             return error
 
-    def timeout_of(self, task: Task) -> float:
-        """Return how many seconds an attempt may run: as its task says, or else its handler."""
-        return task.timeout_seconds or self._registry.handler_of(task).timeout_seconds
-
     def timed_out(self, claim: Claim) -> Outcome:
         """Return the outcome for a task whose attempt ran too long."""
-        error = TimeoutError(
-            f"it ran for longer than {times.count_seconds(self.timeout_of(claim.task))}"
-        )
-        return self._failed(claim, error, text=f"timeout: {error}.")
-
-    def _call(self, claim: Claim) -> Transition:
         handler = self._registry.handler_of(claim.task)
-        output = call_handler(handler, claim, self._queue, self._middleware)
-        return self._completed(claim.task, output)
-
-    def _completed(self, task: Task, output: Output) -> Transition:
-        if output.losses:
-            warn(self._registry.handler_of(task).name, output.losses, may_raise=False)
-        return partial(transitions.complete, output=output.value, note=output.note)
-
-    def _call_in_child(self, child: Child, attempt: TimedAttempt) -> Transition | BaseException:
-        """Call the handler in a child process; return the task's transition, or the exception."""
-        task = attempt.claim.task
-        token = current_task.set(task)  # for the log records that the child forwards
-        try:
-            return self._completed(task, child.run(attempt, self.timeout_of(task)))
-        except BaseException as error:  # noqa: BLE001 -- SystemExit is the handler's failure too
-            return error
-        finally:
-            current_task.reset(token)
+        limit = times.count_seconds(_timeout_of(claim.task, handler))
+        error = TimeoutError(f"it ran for longer than {limit}")
+        return _failed(claim, handler, error, text=f"timeout: {error}.")
 
     def _outcome_of(self, error: BaseException, claim: Claim) -> Outcome:
         if isinstance(error, CancelledError):
@@ -219,13 +191,37 @@ class Runner:
             except InvalidOptions as refusal:
                 error = PermanentError(str(refusal))
         handler = self._registry.handler_of(claim.task)
-        return self._failed(claim, error, text=describe(error, handler.name))
+        return _failed(claim, handler, error, text=describe(error, handler.name))
 
-    def _failed(self, claim: Claim, error: BaseException, *, text: str) -> Outcome:
-        may_retry = self._registry.handler_of(claim.task).is_worth_a_retry(error)
-        delay = retry_delay(error)
-        transition = partial(transitions.retry, delay=delay) if may_retry else transitions.fail
-        return _raised(claim, partial(transition, error=text, trace=traceback_of(error)), error)
+
+def _call_in_child(
+    child: Child, attempt: TimedAttempt, handler: Handler
+) -> Transition | BaseException:
+    """Call the handler in a child process; return the task's transition, or the exception."""
+    task = attempt.claim.task
+    token = current_task.set(task)  # for the log records that the child forwards
+    try:
+        return _completion(handler, child.run(attempt, handler, _timeout_of(task, handler)))
+    except BaseException as error:  # noqa: BLE001 -- SystemExit is the handler's failure too
+        return error
+    finally:
+        current_task.reset(token)
+
+
+def _timeout_of(task: Task, handler: Handler) -> float:
+    return task.timeout_seconds or handler.timeout_seconds
+
+
+def _completion(handler: Handler, output: Output) -> Transition:
+    if output.losses:
+        warn(handler.name, output.losses, may_raise=False)
+    return partial(transitions.complete, output=output.value, note=output.note)
+
+
+def _failed(claim: Claim, handler: Handler, error: BaseException, *, text: str) -> Outcome:
+    retry = partial(transitions.retry, delay=retry_delay(error))
+    transition = retry if handler.is_worth_a_retry(error) else transitions.fail
+    return _raised(claim, partial(transition, error=text, trace=traceback_of(error)), error)
 
 
 def _raised(

@@ -31,6 +31,10 @@ CAUSE_LIMIT = 300
 LOG_LIMIT = 10_000
 """How many characters a logged traceback has of each message, and of each error's notes."""
 
+_MEMBER_LINK = "The above exception is part of the group below:"
+_CAUSE_LINK = "The above exception was the direct cause of the following exception:"
+_CONTEXT_LINK = "During handling of the above exception, another exception occurred:"
+
 _PYTHON = (
     "<frozen ",
     f"{Path(sysconfig.get_path('stdlib')).resolve()}/",
@@ -58,11 +62,7 @@ def describe(error: BaseException, handler: str | None = None) -> str:
     """
     if isinstance(error.__cause__, ChildTraceback):
         return error.__cause__.description
-    frames = [
-        each
-        for each in traceback.extract_tb(error.__traceback__)
-        if handler is None or PACKAGE not in Path(each.filename).parents
-    ]
+    frames = traceback.extract_tb(error.__traceback__) if handler is None else _frames(error)
     place = f"{Path(frames[-1].filename).name}:{frames[-1].lineno}" if frames else handler
     # A lone surrogate in the text could not be written down.
     described = summary(error)[:ERROR_LIMIT].encode("utf-8", "replace").decode()
@@ -218,16 +218,9 @@ def _causes(error: BaseException) -> Iterator[tuple[BaseException, str]]:
     """Yield an error's causes, nearest first, each with the traceback line that links it."""
     found, seen = [error], {id(error)}
     for each in found:
-        members = members_of(each)
         context = None if each.__suppress_context__ else each.__context__
-        for cause, link in (
-            *((member, "The above exception is part of the group below:") for member in members),
-            (
-                each.__cause__,
-                "The above exception was the direct cause of the following exception:",
-            ),
-            (context, "During handling of the above exception, another exception occurred:"),
-        ):
+        links = [(member, _MEMBER_LINK) for member in members_of(each)]
+        for cause, link in (*links, (each.__cause__, _CAUSE_LINK), (context, _CONTEXT_LINK)):
             if cause is not None and id(cause) not in seen:
                 seen.add(id(cause))
                 found.append(cause)

@@ -320,9 +320,9 @@ def _(release, claims, released):
     "the deadline is not looked at before the handler",
     "worker.execute.runner.Runner._attempt",
 )
-def _(attempt, runner, claim, call):
+def _(attempt, runner, claim, *rest):
     claim.task = altered(claim.task, "is_expired_at", returns(False))
-    return attempt(runner, claim, call)
+    return attempt(runner, claim, *rest)
 
 
 # --- polls and pauses

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import importlib
 import inspect
+import logging
 import re
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from attrs import frozen
@@ -16,12 +20,48 @@ from buquet.client.registry import Registry
 from buquet.handlers.handler import Handler
 from buquet.handlers.hooks import Hook
 from buquet.store.location import url_of
-from buquet.worker.execute.isolation.logs import LoggerState, logger_states
-from buquet.worker.execute.isolation.references import Reference, try_dumps
+from buquet.worker.execute.isolation.channel import (
+    Channel,
+    LogForwarder,
+    name_of,
+    try_dumps,
+    try_loads,
+)
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.settings import Settings
 
 _MAIN_BLOCK = re.compile(rb"""__name__\s*==\s*["']__main__|__main__["']\s*==\s*__name__""")
+
+
+class NotImportable(Exception):
+    """Raised for an object that only the other process has."""
+
+
+@frozen
+class Reference:
+    """Locates an object by the module-level variables that hold it, or else by its pickle."""
+
+    name: str
+    variables: tuple[tuple[str, str], ...]
+    pickled: bytes | None
+
+    @classmethod
+    def to(cls, value: object) -> Reference:
+        """Create a reference. Only `find` can tell whether it works in the other process."""
+        is_data = isinstance(value, str | list | tuple | set | frozenset | None)
+        return cls(name_of(value), () if is_data else _variables_of(value), try_dumps(value))
+
+    def find(self) -> Any:
+        """Import the object, or raise `NotImportable`."""
+        for module, variable in self.variables:
+            with suppress(ImportError, AttributeError):
+                found = getattr(importlib.import_module(module), variable)
+                if name_of(found) == self.name:  # not a placeholder that a main block replaces
+                    return found
+        found = try_loads(self.pickled)
+        if name_of(found) != self.name:
+            raise NotImportable(self.name)
+        return found
 
 
 @frozen(kw_only=True)
@@ -81,6 +121,29 @@ class HandlerReference:
         )
 
 
+@frozen
+class LoggerState:
+    """The configuration of one of the worker's loggers."""
+
+    name: str
+    level: int
+    propagate: bool
+    has_handlers: bool
+
+    def apply(self, channel: Channel) -> None:
+        """Configure the child's logger of this name, and forward its records if necessary.
+
+        Log handlers that are set up on import exist in the child too, and are left alone: their
+        filters and formatters may need the child's context variables. Those of a script's main
+        block exist only in the worker.
+        """
+        logger = logging.getLogger(self.name)
+        logger.setLevel(self.level)
+        logger.propagate = self.propagate
+        if self.has_handlers and not _has_handlers(logger):
+            logger.addHandler(LogForwarder(self.name, channel))
+
+
 @frozen(kw_only=True)
 class Blueprint:
     """References to the parts of a worker."""
@@ -125,8 +188,18 @@ class Blueprint:
                 kind: [Reference.to(_as_declared(each)) for each in hooks]
                 for kind, hooks in parts.hooks.items()
             },
-            loggers=logger_states(),
+            loggers=_logger_states(),
         )
+
+
+def _variables_of(value: object) -> tuple[tuple[str, str], ...]:
+    return tuple(
+        (name, variable)
+        for name, module in sys.modules.copy().items()
+        if type(module) is ModuleType  # a look at a lazy one would import it
+        for variable, held in vars(module).copy().items()
+        if held is value
+    )
 
 
 def _as_declared(hook: Hook) -> Hook:
@@ -142,3 +215,15 @@ def _script() -> Script | None:
     if not path.is_file() or not _MAIN_BLOCK.search(path.read_bytes()):
         return None
     return Script(str(path), main.__spec__.name if main.__spec__ else None)
+
+
+def _logger_states() -> list[LoggerState]:
+    return [
+        LoggerState(each.name, each.level, each.propagate, _has_handlers(each))
+        for each in (logging.root, *logging.root.manager.loggerDict.copy().values())
+        if isinstance(each, logging.Logger)
+    ]
+
+
+def _has_handlers(logger: logging.Logger) -> bool:
+    return not all(isinstance(each, logging.NullHandler) for each in logger.handlers)

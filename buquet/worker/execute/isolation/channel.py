@@ -1,4 +1,4 @@
-"""The messages between a worker and a child, and the socket that carries them.
+"""The socket between a worker and a child, and the pickled messages that it carries.
 
 Both ends are the same program, so messages are pickles. `multiprocessing.connection` would wait
 forever for the rest of a message from a child that froze while sending it.
@@ -6,7 +6,12 @@ forever for the rest of a message from a child that froze while sending it.
 
 from __future__ import annotations
 
+import inspect
+import io
+import logging
+import os
 import pickle
+import reprlib
 import signal
 import socket
 import struct
@@ -16,7 +21,6 @@ from typing import Any
 
 from attrs import frozen
 
-from buquet.worker.execute.isolation.failures import Failure
 from buquet.worker.signals import NO_SIGPIPE
 
 TICK = 0.1
@@ -29,6 +33,8 @@ TIME_IS_UP = getattr(signal, "SIGUSR2", signal.SIGTERM)
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, getattr(signal, "SIGHUP", signal.SIGTERM))
 """A platform may send these to every process. Only the worker acts on them."""
 
+SCRIPT = "__mp_main__"
+"""The name of the worker's script in a child, as in `multiprocessing`."""
 
 _LENGTH = struct.Struct("!Q")
 
@@ -49,12 +55,18 @@ class Flags:
 
 
 @frozen
-class Finished:
-    """From a child: the attempt is over."""
+class Logged:
+    """From a child: a record for the handlers of one logger."""
 
-    output: Any = None
-    failure: Failure | None = None
-    left_processes: bool = False
+    logger: str
+    fields: dict[str, bytes | None]
+
+    def emit(self) -> None:
+        """Pass the record to the worker's log handlers."""
+        record = logging.makeLogRecord({name: try_loads(it) for name, it in self.fields.items()})
+        for handler in logging.getLogger(self.logger).handlers:
+            if record.levelno >= handler.level:
+                handler.handle(record)
 
 
 class Channel:
@@ -123,3 +135,57 @@ class Channel:
     def close(self) -> None:
         """Close this end."""
         self._end.close()
+
+
+class LogForwarder(logging.Handler):
+    """A child's log handler that sends records to the handlers of one logger in the worker."""
+
+    def __init__(self, logger: str, channel: Channel) -> None:
+        super().__init__()
+        self._logger = logger
+        self._channel = channel
+        self._pid = os.getpid()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Send a record, with its message already formatted."""
+        if os.getpid() != self._pid:  # a fork would write into the middle of our messages
+            logging.StreamHandler().emit(record)
+            return
+        try:
+            self.format(record)  # fills in `message` and `exc_text`
+            fields = vars(record) | {"msg": record.message, "args": None, "exc_info": None}
+            pickled = {
+                name: try_dumps(it) or try_dumps(reprlib.repr(it)) for name, it in fields.items()
+            }
+            self._channel.send(Logged(self._logger, pickled))
+        except Exception:  # noqa: BLE001 -- as in every log handler
+            self.handleError(record)
+
+
+def try_dumps(value: object) -> bytes | None:
+    """Return the pickle of a user's object, or None if it has none."""
+    try:
+        return pickle.dumps(value)
+    except Exception:  # noqa: BLE001 -- whatever its __reduce__ raises
+        return None
+
+
+def try_loads(pickled: bytes | None) -> Any:
+    """Unpickle the result of `try_dumps`; None if that fails in this process."""
+    try:
+        return pickled and _Unpickler(io.BytesIO(pickled)).load()
+    except Exception:  # noqa: BLE001 -- whatever its constructor raises
+        return None
+
+
+class _Unpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        return super().find_class("__main__" if module == SCRIPT else module, name)
+
+
+def name_of(value: object) -> str:
+    """Return the dotted name of a function, or of an object's class, as the worker knows it."""
+    is_code = inspect.isroutine(value) or inspect.isclass(value)
+    # Any object with `__get__` counts as a routine, as a `partial` does since Python 3.14.
+    named: Any = value if is_code and hasattr(value, "__qualname__") else type(value)
+    return f"{getattr(named, '__module__', '')}.{named.__qualname__}".replace(SCRIPT, "__main__")

@@ -17,20 +17,20 @@ from typing import Any
 from buquet.clock import SystemClock
 from buquet.core.records import Progress
 from buquet.errors import CancelledError, ConfigurationError, RetryableError, TaskTimeout
+from buquet.handlers.handler import Handler
 from buquet.worker.execute.isolation import guard
 from buquet.worker.execute.isolation.blueprint import Blueprint, Parts
 from buquet.worker.execute.isolation.channel import (
     STOP_SIGNALS,
     TIME_IS_UP,
     Channel,
-    Finished,
     Flags,
+    Logged,
     Started,
 )
-from buquet.worker.execute.isolation.logs import Logged
+from buquet.worker.execute.isolation.results import Finished
 from buquet.worker.execute.processes import current_folder, describe_exit, python_command
 from buquet.worker.execute.watchdog import TimedAttempt
-from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.settings import Settings
 
 START_SECONDS = 300.0
@@ -41,6 +41,9 @@ REACTION_SECONDS = 3.0
 
 EXIT_SECONDS = 1.0
 """How long a child that is being replaced has for its shutdown hooks. Its task waits for that."""
+
+SHUTDOWN_SECONDS = 3.0
+"""How long idle children have for their shutdown hooks when the worker stops."""
 
 # The path comes first, since buquet itself may be found only there.
 _PROGRAM = (
@@ -65,8 +68,7 @@ class Child:
         OSError: if the system can't start another process.
     """
 
-    def __init__(self, handlers: HandlerRegistry) -> None:
-        self._handlers = handlers
+    def __init__(self) -> None:
         self._lock = threading.Lock()
         self._is_killed = False
         ours, theirs = socket.socketpair()
@@ -97,7 +99,7 @@ class Child:
         if message.problem is not None:
             raise ConfigurationError(message.problem)
 
-    def run(self, attempt: TimedAttempt, seconds: float) -> Any:
+    def run(self, attempt: TimedAttempt, handler: Handler, seconds: float) -> Any:
         """Run an attempt, and return its output. None of its processes outlives this call.
 
         Raises:
@@ -117,7 +119,7 @@ class Child:
         if attempt.is_interrupted or finished.left_processes:
             self.stop(EXIT_SECONDS)
         if finished.failure is not None:
-            raise finished.failure.rebuild(self._handlers.handler_of(attempt.claim.task))
+            raise finished.failure.rebuild(handler)
         return finished.output
 
     def _supervise(self, attempt: TimedAttempt, timeout_at: float) -> Finished:
@@ -157,9 +159,8 @@ class Child:
         code = self.stop(EXIT_SECONDS)
         if code is None:
             return "closed its connection to the worker"
-        return describe_exit(code) + (
-            ", perhaps for lack of memory" if code == -signal.SIGKILL else ""
-        )
+        hint = ", perhaps for lack of memory" if code == -signal.SIGKILL else ""
+        return describe_exit(code) + hint
 
     def ask_to_exit(self) -> None:
         """Ask the child to call its shutdown hooks and exit."""
@@ -208,10 +209,6 @@ def _python(*arguments: object, pass_fds: tuple[int, ...] = ()) -> subprocess.Po
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-SHUTDOWN_SECONDS = 3.0
-"""How long idle children have for their shutdown hooks when the worker stops."""
-
-
 class ChildPool:
     """Lends child processes to a worker's threads. No child outlives the pool's `with` block.
 
@@ -226,7 +223,6 @@ class ChildPool:
         self._blueprint = self._describe() if isolated else None
         """None if no handler is known to be isolated. It is then made on demand, since a function
         of `django.tasks` is unknown until a task names it."""
-        self._handlers = parts.handlers
         self._lock = threading.Lock()
         self._idle: list[Child] = []
         self._busy: set[Child] = set()
@@ -237,10 +233,9 @@ class ChildPool:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-        now = SystemClock().monotonic
-        end = now() + SHUTDOWN_SECONDS
+        end = _now() + SHUTDOWN_SECONDS
         while self._idle:
-            self._idle.pop().stop(end - now())
+            self._idle.pop().stop(end - _now())
 
     def check(self, is_stopped: Callable[[], bool]) -> None:
         """Start the first child if any handler is isolated, so that a bad setup fails at once."""
@@ -276,7 +271,7 @@ class ChildPool:
                 raise ConfigurationError("The worker is stopping.")
             if self._blueprint is None:
                 self._blueprint = self._describe()
-            child = Child(self._handlers)
+            child = Child()
             self._busy.add(child)
         try:
             child.load(self._blueprint, is_stopped)

@@ -1,4 +1,4 @@
-"""Carries an exception from a child to its worker.
+"""Carries the result of an attempt from a child to its worker: an output, or an exception.
 
 Pickle alone would lose the traceback, and fails for the many exceptions that hold a connection or
 whose `__init__` does not take their own `args`. The class must arrive anyway: `retry_on` needs it.
@@ -15,7 +15,7 @@ from attrs import evolve, fields_dict, frozen
 
 from buquet.errors import RescheduleError
 from buquet.handlers.handler import Handler
-from buquet.worker.execute.isolation.references import SCRIPT, name_of, try_dumps, try_loads
+from buquet.worker.execute.isolation.channel import SCRIPT, name_of, try_dumps, try_loads
 from buquet.worker.execute.tracebacks import (
     ChildTraceback,
     describe,
@@ -25,6 +25,15 @@ from buquet.worker.execute.tracebacks import (
     summary,
     traceback_of,
 )
+
+
+@frozen
+class Finished:
+    """From a child: the attempt is over."""
+
+    output: Any = None
+    failure: Failure | None = None
+    left_processes: bool = False
 
 
 @frozen(kw_only=True)
