@@ -16,26 +16,26 @@ from typing import Protocol
 logger = logging.getLogger(__name__)
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-LARGEST_CORRECTION = timedelta(seconds=5)
+CLOCK_RESET_THRESHOLD = timedelta(seconds=5)
 """If a store's time goes back by more than this, its clock was reset, and buquet follows it."""
 
-SKEW_WORTH_A_WARNING = timedelta(seconds=10)
+SKEW_WARNING_THRESHOLD = timedelta(seconds=10)
 
-WELL_KNOWN = 1.5
+STORE_TIME_PRECISION_SECONDS = 1.5
 """The precision, in seconds, at which the store's time counts as known. A date has whole seconds,
 and takes time to arrive."""
 
 MAX_UNDATED_RESPONSES = 3
 """After this many responses without a date, no more are expected to have one."""
 
-LONGEST_RESPONSE = 30.0
+MAX_RESPONSE_SECONDS = 30.0
 """A response that took more seconds than this is not used for the time. No request may take so
 long, so the process was suspended meanwhile."""
 
-DRIFT = 0.001
+MAX_DRIFT_RATE = 0.001
 """By how many seconds two clocks may drift apart per second; each is slewed by up to half of it."""
 
-JUMP = 1.0
+JUMP_THRESHOLD_SECONDS = 1.0
 """If the wall clock moves by more seconds than this against the monotonic clock, it was set, or the
 machine has slept."""
 
@@ -136,7 +136,7 @@ class StoreClock:
         """When a jump of the wall clock was noticed, until the time is known again."""
 
     @property
-    def has_answer(self) -> bool:
+    def is_synced(self) -> bool:
         """Whether the time is known, or the store's responses have no date."""
         self._notice_jump()
         return self._is_known or self._undated >= MAX_UNDATED_RESPONSES
@@ -164,10 +164,10 @@ class StoreClock:
                     low, high = both
             self._bounds, self._bounds_at = (low, high), self._local.monotonic()
             self._wall_lead = self._read_wall_lead()
-            self._is_known = self._is_known or high - low <= LONGEST_RESPONSE
+            self._is_known = self._is_known or high - low <= MAX_RESPONSE_SECONDS
             if self._is_known:
                 self.jumped_at = None
-            if high - low <= WELL_KNOWN:
+            if high - low <= STORE_TIME_PRECISION_SECONDS:
                 self._warn_once()
 
     def now(self) -> datetime:
@@ -181,9 +181,9 @@ class StoreClock:
             return self._local.now()
         with self._lock:
             low, high = self._bounds
-            offset = low + min(high - low, WELL_KNOWN) / 2
+            offset = low + min(high - low, STORE_TIME_PRECISION_SECONDS) / 2
             now = EPOCH + timedelta(seconds=self._local.monotonic() + offset)
-            if not self._latest - LARGEST_CORRECTION <= now < self._latest:
+            if not self._latest - CLOCK_RESET_THRESHOLD <= now < self._latest:
                 self._latest = now
             return self._latest
 
@@ -202,17 +202,17 @@ class StoreClock:
     def _notice_jump(self) -> None:
         with self._lock:
             lead = self._read_wall_lead()
-            if self._bounds is not None and abs(lead - self._wall_lead) > JUMP:
+            if self._bounds is not None and abs(lead - self._wall_lead) > JUMP_THRESHOLD_SECONDS:
                 self._wall_lead, self.jumped_at = lead, self._local.monotonic()
                 self._is_known, self._undated = False, 0
 
     def _drift(self) -> float:
         """Return by how much the clocks may have drifted apart since the bounds were taken."""
-        return (self._local.monotonic() - self._bounds_at) * DRIFT
+        return (self._local.monotonic() - self._bounds_at) * MAX_DRIFT_RATE
 
     def _warn_once(self) -> None:
         skew = self._local.now() - self.now()
-        if self._warned or abs(skew) < SKEW_WORTH_A_WARNING:
+        if self._warned or abs(skew) < SKEW_WARNING_THRESHOLD:
             return
         self._warned = True
         logger.warning(

@@ -61,7 +61,7 @@ def test_before_any_answer_the_local_time_serves() -> None:
     local = FakeClock()
     clock = StoreClock(local)
 
-    assert not clock.has_answer
+    assert not clock.is_synced
     assert clock.now() == local.now()
 
 
@@ -71,7 +71,7 @@ def test_one_answer_tells_the_time_to_within_a_second() -> None:
 
     server.answer(clock)
 
-    assert clock.has_answer
+    assert clock.is_synced
     assert abs(clock.now() - server.now()) <= timedelta(seconds=0.6)
 
 
@@ -92,7 +92,7 @@ def test_an_answer_for_whose_time_the_process_was_stopped_does_not_tell_the_time
     clock = StoreClock(server.local)
 
     server.answer(clock, there=1, back=400)
-    assert not clock.has_answer
+    assert not clock.is_synced
     server.answer(clock)
 
     assert abs(clock.now() - server.now()) <= timedelta(seconds=0.6)

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from buquet import connect
-from buquet.clock import WELL_KNOWN
+from buquet.clock import STORE_TIME_PRECISION_SECONDS
 from tests.docs.reading import README, ROOT, blocks, shown
 from tests.support.helpers import wait_until
 from tests.support.s3_servers import S3Server
@@ -171,7 +171,7 @@ def test_cron_expires_a_late_task_with_the_installed_wheel(
 
     task_id = cron("python", "-c", "import jobs; print(jobs.send_code.submit('555').id)").strip()
     with connect(url, endpoint_url=seaweed.endpoint) as queue:
-        late = queue.get(task_id).expires_at + timedelta(seconds=WELL_KNOWN)
+        late = queue.get(task_id).expires_at + timedelta(seconds=STORE_TIME_PRECISION_SECONDS)
         wait_until(lambda: queue.now() > late)
 
     swept = cron("buquet", "sweep", "jobs:worker").splitlines()

@@ -19,7 +19,7 @@ from attrs import define, field
 from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.model import Task
-from buquet.events.hooks import Owner, submitter
+from buquet.events.hooks import SubmitScope, submitter
 
 KEPT = 5000
 """For how many batches the order is remembered: as many as a worker keeps in its table."""
@@ -52,7 +52,7 @@ class Submit:
     """One call that stores tasks. It is created in the caller's context."""
 
     serial: int = field(factory=_serials.__next__)
-    owner: Owner | None = field(factory=submitter.get)
+    owner: SubmitScope | None = field(factory=submitter.get)
     is_timed: bool = False
     """Whether the call stores a single task by the machine's clock, which usually gives its
     place."""
@@ -93,7 +93,7 @@ class Submit:
 
 class _Batch(NamedTuple):
     submit: Submit
-    owner: Owner | None
+    owner: SubmitScope | None
     numbers: Sequence[int]
     fixed: tuple[int, ...]
     """The positions of the tasks with `schedule_at`."""
@@ -143,7 +143,7 @@ def has_fixed_time(task: Task) -> bool:
     return is_waiting and known is not None and known.position(task) in known.fixed
 
 
-def owner_of(batch_id: str) -> Owner | None:
+def owner_of(batch_id: str) -> SubmitScope | None:
     """Return the loop within which a batch was submitted, while that loop is running."""
     known = _submitted_batches.get(batch_id)
     return known.owner if known and known.owner and known.owner.is_open else None

@@ -30,7 +30,7 @@ current_task: ContextVar[Task | None] = ContextVar("buquet_task", default=None)
 """The task whose handler is running in this context."""
 
 
-class Owner(Protocol):
+class SubmitScope(Protocol):
     """A loop that runs the tasks submitted within it."""
 
     is_open: bool
@@ -41,7 +41,7 @@ class Owner(Protocol):
 Call = Callable[[], object]
 
 
-class Callers(Protocol):
+class HookCallQueue(Protocol):
     """Threads that make the calls of another thread."""
 
     def add(self, calls: Sequence[Call]) -> None:
@@ -51,20 +51,20 @@ class Callers(Protocol):
         """Wait until the backlog of calls is short."""
 
 
-_callers: ContextVar[Callers | None] = ContextVar("buquet_hook_callers", default=None)
+_call_queue: ContextVar[HookCallQueue | None] = ContextVar("buquet_hook_callers", default=None)
 
 
 @contextmanager
-def diverted(callers: Callers) -> Iterator[None]:
+def diverted(call_queue: HookCallQueue) -> Iterator[None]:
     """Leave the calls that this thread's writes cause within the block to other threads."""
-    token = _callers.set(callers)
+    token = _call_queue.set(call_queue)
     try:
         yield
     finally:
-        _callers.reset(token)
+        _call_queue.reset(token)
 
 
-submitter: ContextVar[Owner | None] = ContextVar("buquet_loop", default=None)
+submitter: ContextVar[SubmitScope | None] = ContextVar("buquet_loop", default=None)
 """The loop that will run the tasks submitted in this context."""
 
 
@@ -76,7 +76,7 @@ class HookRunner(Forkable):
 
     def __init__(self, *, by_loop: bool = False) -> None:
         self._by_loop = by_loop
-        self._pending_by_loop: dict[Owner, deque[Call]] = {}
+        self._pending_by_loop: dict[SubmitScope, deque[Call]] = {}
         self.expired: list[Hook] = []
         self.contexts: list[Callable[[], AbstractContextManager[object]]] = []
         """Factories of the context managers around each hook call, such as a site's app context."""
@@ -97,8 +97,8 @@ class HookRunner(Forkable):
 
     def call_later(self, calls: Sequence[Call]) -> None:
         """Queue buquet's own calls, in order with the hook calls."""
-        if callers := _callers.get():
-            callers.add(calls)
+        if call_queue := _call_queue.get():
+            call_queue.add(calls)
             return
         loop = submitter.get() if self._by_loop else None
         (self._pending_by_loop.setdefault(loop, deque()) if loop else self._pending).extend(calls)
@@ -111,8 +111,8 @@ class HookRunner(Forkable):
         try:
             yield
         finally:
-            if callers := _callers.get():
-                callers.wait_for_room()
+            if call_queue := _call_queue.get():
+                call_queue.wait_for_room()
             elif not self._wake_workers:
                 self.run_pending()
 
@@ -143,7 +143,7 @@ class HookRunner(Forkable):
         with ExitStack() as stack:
             for context in tuple(self.contexts):
                 stack.enter_context(context())
-            hook(*(own(each) if isinstance(each, Task) else each for each in arguments))
+            hook(*(copy_for_user(each) if isinstance(each, Task) else each for each in arguments))
 
     def guarded(self, hook: Hook, *arguments: Any) -> None:
         """Call a hook, and log any exception.
@@ -171,7 +171,7 @@ def _call_each(calls: deque[Call]) -> None:
         call()
 
 
-def own(task: Task) -> Task:
+def copy_for_user(task: Task) -> Task:
     """Return a copy of a task for user code, whose changes must not reach the store."""
     lazy = unread(task)
     copies = {name: payload.copy(getattr(task, name)) for name in PAYLOADS if name not in lazy}

@@ -17,7 +17,7 @@ from buquet.handlers.options import SubmitOptions
 from buquet.values import hints, round_trip
 from buquet.values.function import Annotations, resolve, signature_of
 from buquet.values.hints import Misfit, Unknown
-from buquet.values.round_trip import warning
+from buquet.values.round_trip import warn_of_losses
 
 CONTEXT = "context"
 """The parameter that receives the `TaskContext`. It is not part of the input."""
@@ -66,8 +66,8 @@ class WholeInput:
         """
         if not isinstance(schema, type):
             return input
-        with warning(self._name) as losses:
-            return round_trip.argument(input, schema, path, losses)
+        with warn_of_losses(self._name) as losses:
+            return round_trip.encode_argument(input, schema, path, losses)
 
     def losses(self, input: Any, path: str) -> list[str]:  # noqa: ARG002 -- for subclasses
         """Describe the annotated classes that storing an input would lose."""
@@ -79,7 +79,7 @@ class WholeInput:
         Raises:
             InvalidPayload: naming a value that can't be stored.
         """
-        return round_trip.result(value, Any, losses)
+        return round_trip.encode_result(value, Any, losses)
 
     def call(self, input: Any, context: Any) -> Any:
         """Run the function with a stored input."""
@@ -106,9 +106,11 @@ class Parameters(WholeInput):
         self._requires_context = context is not None and is_required(context)
         if self._wants_context:
             signature = _without_context(signature)
-        self._take(function, name, signature)
+        self._set_signature(function, name, signature)
 
-    def _take(self, function: Callable[..., Any], name: str, signature: inspect.Signature) -> None:
+    def _set_signature(
+        self, function: Callable[..., Any], name: str, signature: inspect.Signature
+    ) -> None:
         """Record the parameters that callers fill."""
         self._function, self._name, self._signature = function, name, signature
         kinds = {each.kind: each.name for each in signature.parameters.values()}
@@ -162,7 +164,7 @@ class Parameters(WholeInput):
         """Convert the arguments by their annotations."""
         if not isinstance(input, dict):
             return super().stored(input, path, schema)
-        with warning(self._name) as losses:
+        with warn_of_losses(self._name) as losses:
             return self.types.stored(input, path, schema, losses)
 
     def losses(self, input: Any, path: str) -> list[str]:
@@ -184,10 +186,10 @@ class Parameters(WholeInput):
         is_untyped = schema is None and self.types.are_plain
         if is_untyped and payload.is_plain(arguments):
             return arguments
-        with warning(self._name) as losses:
+        with warn_of_losses(self._name) as losses:
             losses.extend(self.losses(arguments, "input"))
             if is_untyped:
-                return dict(round_trip.untyped(arguments, "input", losses))
+                return dict(round_trip.evaluate_lazy_strings(arguments, "input", losses))
             return self.types.stored(arguments, "input", schema, losses)
 
     def match(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:

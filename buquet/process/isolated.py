@@ -37,20 +37,20 @@ from buquet.worker.execute.isolation.blueprint import (
     Blueprint,
     HandlerReference,
     NotImportable,
-    Parts,
     Reference,
     Script,
+    WorkerParts,
 )
 from buquet.worker.execute.isolation.channel import (
-    SCRIPT,
+    SCRIPT_MODULE,
     STOP_SIGNALS,
-    TIME_IS_UP,
+    TIMEOUT_SIGNAL,
     Channel,
-    Flags,
+    ClaimState,
     Started,
     name_of,
 )
-from buquet.worker.execute.isolation.results import Failure, Finished
+from buquet.worker.execute.isolation.results import Finished, PickledError
 from buquet.worker.execute.processes import current_folder, end_if_forked, flush_output
 from buquet.worker.execute.tracebacks import describe
 from buquet.worker.jobs import Claim
@@ -89,7 +89,7 @@ def main() -> None:
 
 
 class _Server:
-    def __init__(self, channel: Channel, parts: Parts, idle_group: int) -> None:
+    def __init__(self, channel: Channel, parts: WorkerParts, idle_group: int) -> None:
         self._channel = channel
         self._parts = parts
         self._idle_group = idle_group
@@ -119,12 +119,12 @@ class _Server:
         flush_output()
         with self._lock:
             self._claim = None
-        self._channel.send(evolve(finished, left_processes=_has_members(self._pid)))
+        self._channel.send(evolve(finished, has_leftover_processes=_has_members(self._pid)))
         return True
 
     def _reset(self) -> None:
         """Restore the signals and the folder, which an attempt may have changed."""
-        signal.signal(TIME_IS_UP, self._interrupt)
+        signal.signal(TIMEOUT_SIGNAL, self._interrupt)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
         with suppress(OSError):
             os.chdir(self._folder)
@@ -140,7 +140,7 @@ class _Server:
                 self._is_interruptible = False
         except BaseException as error:  # noqa: BLE001 -- SystemExit is the handler's failure too
             end_if_forked(self._pid, error)
-            return Finished(failure=Failure.of(error, handler))
+            return Finished(failure=PickledError.of(error, handler))
         end_if_forked(self._pid)
         return Finished(output)
 
@@ -151,7 +151,7 @@ class _Server:
 
     def _listen(self) -> None:
         """Receive the worker's messages, and send the latest progress in between."""
-        signal.pthread_sigmask(signal.SIG_BLOCK, [TIME_IS_UP])  # it must wake the main thread
+        signal.pthread_sigmask(signal.SIG_BLOCK, [TIMEOUT_SIGNAL])  # it must wake the main thread
         reported: Progress | None = None
         with suppress(EOFError):
             while True:
@@ -162,7 +162,7 @@ class _Server:
                         self._claims.put(self._claim)
                     elif self._claim is None:
                         continue
-                    elif isinstance(message, Flags):
+                    elif isinstance(message, ClaimState):
                         self._claim.cancel_requested = message.cancel_requested
                         self._claim.lease_lost = message.lease_lost
                     elif self._claim.progress not in (None, reported):
@@ -181,7 +181,7 @@ def _has_members(group: int) -> bool:
 # --- rebuilding the worker
 
 
-def _rebuild(blueprint: Blueprint) -> Parts:
+def _rebuild(blueprint: Blueprint) -> WorkerParts:
     """Rebuild the worker, and return its parts.
 
     Raises:
@@ -210,12 +210,12 @@ def _rebuild(blueprint: Blueprint) -> Parts:
 
 
 def _import_script(script: Script) -> None:
-    module = ModuleType(SCRIPT)
+    module = ModuleType(SCRIPT_MODULE)
     module.__file__ = script.path
-    sys.modules["__main__"] = sys.modules[SCRIPT] = module
+    sys.modules["__main__"] = sys.modules[SCRIPT_MODULE] = module
     if script.module is not None:  # for relative imports, and the names of task types
         module.__spec__ = importlib.util.spec_from_file_location(script.module, script.path)
-    SourceFileLoader(SCRIPT, script.path).exec_module(module)
+    SourceFileLoader(SCRIPT_MODULE, script.path).exec_module(module)
 
 
 def _worker(blueprint: Blueprint) -> Worker:

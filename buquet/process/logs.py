@@ -18,7 +18,7 @@ from buquet.core.texts import clean
 from buquet.core.times import rfc3339
 from buquet.events.hooks import current_task
 from buquet.process import stderr
-from buquet.worker.execute.tracebacks import shortened
+from buquet.worker.execute.tracebacks import shortened_for_log
 
 _COLOURS = {logging.WARNING: "33", logging.ERROR: "31", logging.CRITICAL: "31;1"}
 
@@ -48,7 +48,9 @@ class _Formatter(logging.Formatter):
     def formatException(self, ei: Any) -> str:  # noqa: N802 -- as logging has it
         """Write a traceback without huge messages, whoever has logged it."""
         kind, error, trace = ei
-        return super().formatException(ei if error is None else (kind, shortened(error), trace))
+        return super().formatException(
+            ei if error is None else (kind, shortened_for_log(error), trace)
+        )
 
 
 class TextFormatter(_Formatter):

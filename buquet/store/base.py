@@ -20,7 +20,7 @@ PAGE = 1000
 """The most keys that one LIST returns."""
 
 
-REQUIRED = frozenset({"clock", "get", "put", "commit", "delete", "list", "now"})
+REQUIRED_MEMBERS = frozenset({"clock", "get", "put", "commit", "delete", "list", "now"})
 """The members that every store must have. All others have defaults, so this set never grows."""
 
 
@@ -218,7 +218,7 @@ def with_defaults(store: Store) -> Store:
     lacking = {
         name: default
         for name, default in vars(Store).items()
-        if not (name.startswith("_") or name in REQUIRED or hasattr(store, name))
+        if not (name.startswith("_") or name in REQUIRED_MEMBERS or hasattr(store, name))
     }
     if not lacking:
         return store

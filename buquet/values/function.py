@@ -100,7 +100,7 @@ class Annotations:
                 with suppress(NameError):
                     hint = hints.field_hints(schema).get(name, Any)
             try:
-                document[name] = round_trip.argument(value, hint, place, losses)
+                document[name] = round_trip.encode_argument(value, hint, place, losses)
                 flags[name] = round_trip.refined_flag(value, document[name], hint)
             except InvalidPayload as error:
                 if name not in self._unresolved:
@@ -124,7 +124,7 @@ class Annotations:
         hint = self._hints[_RETURN]
         if hint is Any and self._has_return and _RETURN not in self._unresolved:
             hint = object  # a JSON type promises an equal value, while `Any` promises only JSON
-        stored = round_trip.result(value, hint, losses)
+        stored = round_trip.encode_result(value, hint, losses)
         losses += round_trip.lost_classes(value, self._declared.get(_RETURN, Any), "output")
         return stored
 

@@ -35,7 +35,7 @@ class _Loss(InvalidPayload):
     """A difference that causes a warning, not an error."""
 
 
-def argument(value: Any, hint: Any, path: str, losses: list[str]) -> Any:
+def encode_argument(value: Any, hint: Any, path: str, losses: list[str]) -> Any:
     """Return a value as JSON from which its annotation restores it, and add to the losses.
 
     Raises:
@@ -54,7 +54,7 @@ def argument(value: Any, hint: Any, path: str, losses: list[str]) -> Any:
     return document
 
 
-def result(value: Any, hint: Any, losses: list[str]) -> tuple[Any, str]:
+def encode_result(value: Any, hint: Any, losses: list[str]) -> tuple[Any, str]:
     """Return a result as JSON and its note, and add to the losses. `Any` asks only for JSON.
 
     Raises:
@@ -69,7 +69,7 @@ def result(value: Any, hint: Any, losses: list[str]) -> tuple[Any, str]:
     whole = {"output": document}
     if flag := refined_flag(value, document, hint):
         whole = defaults.Flagged(whole, {"output": flag})
-    return document, note(whole, "output", losses)
+    return document, defaults_note(whole, "output", losses)
 
 
 def refined_flag(value: Any, document: Any, hint: Any) -> int:
@@ -83,7 +83,7 @@ def refined_flag(value: Any, document: Any, hint: Any) -> int:
     return defaults.REFINED
 
 
-def untyped(value: Any, path: str, losses: list[str]) -> Any:
+def evaluate_lazy_strings(value: Any, path: str, losses: list[str]) -> Any:
     """Evaluate the lazy strings in an unannotated value. The caller refuses non-JSON parts."""
     if payload.is_plain(value):
         return value
@@ -136,7 +136,9 @@ def normalized(stored: Any, hint: Any) -> Any:
     with suppress(InvalidPayload):
         losses: list[str] = []
         found = _encoded(decode(stored, hint), hint, "")
-        is_exact = found == stored or found == argument(decode(stored, hint), hint, "", losses)
+        is_exact = found == stored or found == encode_argument(
+            decode(stored, hint), hint, "", losses
+        )
         shortest = defaults.without(found, defaults.IMPLIED)
         if is_exact and not losses and not _has_more(shortest, stored):
             return shortest
@@ -151,7 +153,7 @@ def _has_more(found: Any, stored: Any) -> bool:
     return stored is None and found is not None
 
 
-def note(document: Any, path: str, losses: list[str]) -> str:
+def defaults_note(document: Any, path: str, losses: list[str]) -> str:
     """Return the note on the defaults in JSON. If it would be too long, add to the losses."""
     found = defaults.note_of(document)
     if len(found) <= defaults.NOTE_LIMIT:
@@ -164,7 +166,7 @@ def note(document: Any, path: str, losses: list[str]) -> str:
 
 
 @contextmanager
-def warning(name: str) -> Iterator[list[str]]:
+def warn_of_losses(name: str) -> Iterator[list[str]]:
     """Yield a list for messages about lossy arguments of the function `name`.
 
     Unless the block raises, the messages are then issued as `LossyValueWarning`s.

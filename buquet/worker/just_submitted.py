@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
 
-from buquet.clock import WELL_KNOWN
+from buquet.clock import STORE_TIME_PRECISION_SECONDS
 from buquet.core import keys, timing
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import OF_ONE_BATCH, Loaded
@@ -18,15 +18,15 @@ from buquet.worker.messages import Turns
 class JustSubmitted:
     """Keeps a drain or a burst from ending before tasks that only seem delayed are due.
 
-    Two processes may disagree about the store's time by `WELL_KNOWN` seconds. So an entry that is
-    due within that time may be really delayed, or already due by its writer's clock. Only a read of
-    its batch tells which.
+    Two processes may disagree about the store's time by `STORE_TIME_PRECISION_SECONDS`. So an entry
+    that is due within that time may be really delayed, or already due by its writer's clock. Only a
+    read of its batch tells which.
     """
 
     def __init__(self, ledger: Ledger, turns: Turns | None = None) -> None:
         self._ledger, self._turns = ledger, turns
         latest, now = ledger.latest(), ledger.now()  # in this order, an exact clock has no lead
-        self._until = now.timestamp() + WELL_KNOWN if latest > now else 0.0
+        self._until = now.timestamp() + STORE_TIME_PRECISION_SECONDS if latest > now else 0.0
         self._polled_at = math.inf
         self._ahead: list[tuple[keys.Entry, datetime]] = []
 

@@ -28,7 +28,7 @@ from buquet.handlers.hooks import HookDecorators, TaskHooks, hooks_of, register
 from buquet.ledger.worker_records import host_name
 from buquet.store.check import check_store
 from buquet.worker.drain import Drain
-from buquet.worker.execute.isolation.blueprint import Parts
+from buquet.worker.execute.isolation.blueprint import WorkerParts
 from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.execute.processes import importing
 from buquet.worker.handlers import HandlerRegistry
@@ -444,11 +444,11 @@ def join_of(worker: Worker) -> Join:
     return worker._join  # noqa: SLF001
 
 
-def parts_of(worker: Worker, task_types: Collection[str] | None = None) -> Parts:
+def parts_of(worker: Worker, task_types: Collection[str] | None = None) -> WorkerParts:
     """Return the parts that attempts of `task_types` (None for all) need. Not a public method."""
     registries, handlers = tuple(with_included(worker._registries)), worker._registry  # noqa: SLF001
     hooks = worker._hooks_for(task_types)  # noqa: SLF001
-    return Parts(
+    return WorkerParts(
         worker=worker,
         queue=worker.queue,
         registries=registries,

@@ -18,7 +18,7 @@ from buquet.client.submit import build, insert
 from buquet.core.keys import DOORBELL
 from buquet.store import Conflict, MemoryStore, Store
 from buquet.store.base import commit_in_steps
-from buquet.store.s3.store import Drops
+from buquet.store.s3.store import PendingDeletes
 from tests.simulation.engine import Process, SimClock
 from tests.simulation.run import simulated
 
@@ -32,7 +32,7 @@ class Remote(Store):
     def __init__(self, fleet, process, latency, denied=()):
         self.fleet, self.latency, self.denied = fleet, latency, denied
         self.clock = SimClock(process)
-        self._drops = Drops(self.delete, self.clock)
+        self._drops = PendingDeletes(self.delete, self.clock)
 
     def _send(self, operation, *arguments, **options):
         self.fleet.calls[operation] += 1

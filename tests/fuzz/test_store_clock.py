@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from attrs import frozen
 from hypothesis import strategies as st
 
-from buquet.clock import EPOCH, LARGEST_CORRECTION, StoreClock
+from buquet.clock import CLOCK_RESET_THRESHOLD, EPOCH, StoreClock
 from buquet.testing import FakeClock
 from tests.fuzz.effort import for_examples
 
@@ -74,7 +74,7 @@ def test_time_goes_back_by_more_than_a_correction_or_not_at_all(
         watched.take(answer)
         now = watched.clock.now()
         if last is not None and now < last:
-            assert last - now > LARGEST_CORRECTION
+            assert last - now > CLOCK_RESET_THRESHOLD
         assert watched.clock.latest() >= now
         last = now
 

@@ -124,7 +124,8 @@ def test_whatever_the_network_does_each_task_runs_and_ends_once(
 def test_what_a_submit_says_of_its_tasks_is_true_even_in_outages(
     seaweed: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(patience, "TIME_LIMIT", 0.1)  # so that an outage need not last for long
+    # So that an outage need not last for long
+    monkeypatch.setattr(patience, "RETRY_LIMIT_SECONDS", 0.1)
     cut = fault_proxy.either(fault_proxy.cut_before, fault_proxy.cut_after)
     with failing(seaweed, Fault("outage", cut, 0.15, in_a_row=80), seed=5) as proxy:
         traffic = Traffic(proxy.server, seaweed, seed=5)

@@ -14,7 +14,7 @@ from buquet.core.keys import DOORBELL
 from buquet.errors import StoreAccessDenied
 from buquet.ledger.doorbell import REFUSED_PAUSE
 from buquet.store import MemoryStore
-from buquet.store.patience import Patience
+from buquet.store.patience import RetryTimer
 from tests.support.helpers import World
 from tests.support.stub import Stub, error, written
 from tests.worker.test_forked_locks import finishes_in_child
@@ -50,7 +50,7 @@ class Bucket(MemoryStore):
     def _request(self, operation, key):
         if getattr(self._is_putting, "value", False):
             return
-        if Patience(self.clock, self.give_up_after).is_over:
+        if RetryTimer(self.clock, self.give_up_after).is_over:
             raise StoreUnavailable("The time is up.")
         if key == DOORBELL:
             self.requests[operation].append(self.clock.monotonic())

@@ -9,7 +9,7 @@ import pytest
 from buquet import Queue, StoreUnsuitable, Sweeper, Worker
 from buquet.dashboard import Pages, Request, Viewer
 from buquet.store import Conflict, MemoryStore, Store
-from buquet.store.base import REQUIRED, with_defaults
+from buquet.store.base import REQUIRED_MEMBERS, with_defaults
 from buquet.testing import FakeClock, FaultyStore
 
 
@@ -84,4 +84,4 @@ def test_every_other_member_of_the_protocol_has_a_default():
             ):
                 without_default.add(name)
 
-    assert without_default == REQUIRED == {*vars(OwnStore()), "commit"}
+    assert without_default == REQUIRED_MEMBERS == {*vars(OwnStore()), "commit"}

@@ -15,7 +15,7 @@ from buquet.core.keys import minute_of
 from buquet.core.records import Ended
 from buquet.testing import FaultyStore
 from buquet.testing.clock import START
-from buquet.worker.execute.context import PROGRESS_TEXT_LIMIT
+from buquet.worker.execute.context import MAX_PROGRESS_TEXT_CHARS
 from tests.support.helpers import World, wait_until
 
 
@@ -105,7 +105,7 @@ def test_a_text_that_is_not_a_string_is_refused(world: World) -> None:
     [
         ("", ""),
         ("a \ud800 b", "a ? b"),
-        ("x" * 10_000, "x" * PROGRESS_TEXT_LIMIT),
+        ("x" * 10_000, "x" * MAX_PROGRESS_TEXT_CHARS),
         ("Zoë 🚀", "Zoë 🚀"),
     ],
     ids=["none", "surrogate", "long", "unicode"],

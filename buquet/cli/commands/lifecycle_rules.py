@@ -10,14 +10,14 @@ from attrs import frozen
 
 from buquet.core import keys
 from buquet.core.payload import PAYLOAD_LIMIT
-from buquet.store.s3.store import NO_KEY
+from buquet.store.s3.store import MISSING_KEY
 
 Rule = dict[str, Any]
 
 FINISHED = (keys.BATCHES, keys.PAYLOADS, keys.ENDED)
 """The prefixes that hold finished tasks. A rule may expire them, but only all alike."""
 
-KEPT = (keys.SCHEDULES, keys.CONTROL, NO_KEY)
+KEPT = (keys.SCHEDULES, keys.CONTROL, MISSING_KEY)
 """The keys that must never expire."""
 
 DELETED = (keys.READY, *FINISHED)

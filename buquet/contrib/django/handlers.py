@@ -143,7 +143,7 @@ class DjangoParameters(Parameters):
     def __init__(self, task: Task) -> None:
         declared = signature_of_task(task).parameters.values()
         signature = Signature([each.replace(annotation=Any) for each in declared])
-        self._take(task.func, task.name, signature)
+        self._set_signature(task.func, task.name, signature)
         self._backend, self._path = task.backend, task.module_path
         self._outermost = signature_of_task(task, follow_wrapped=False)
         positional = [each for each in declared if each.kind <= Parameter.POSITIONAL_OR_KEYWORD]
@@ -211,7 +211,7 @@ class DjangoParameters(Parameters):
     def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:
         """Convert a result by Django's rules."""
         try:
-            return normalize_json(round_trip.untyped(value, "output", losses)), ""
+            return normalize_json(round_trip.evaluate_lazy_strings(value, "output", losses)), ""
         except (TypeError, ValueError) as error:
             raise InvalidPayload(RETURN_VALUE, f"is not JSON: {error}") from error
 

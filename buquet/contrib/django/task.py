@@ -28,7 +28,7 @@ from buquet.handlers import resolve
 from buquet.handlers.handler import HANDLER_ONLY
 from buquet.handlers.options import SubmitOptions
 from buquet.values import round_trip
-from buquet.values.round_trip import warning
+from buquet.values.round_trip import warn_of_losses
 
 TASK_OPTIONS = SubmitOptions.__annotations__.keys() - {"priority", "schedule_at"}
 """The submit options, except the two that Django has under its own names."""
@@ -137,9 +137,9 @@ def call_of(
     if payload.is_plain((args, kwargs)):
         args, kwargs = list(args), dict(kwargs)
     else:
-        with warning(task.name) as losses:
-            args = normalize_json(round_trip.untyped(args, "input.args", losses))
-            kwargs = normalize_json(round_trip.untyped(kwargs, "input", losses))
+        with warn_of_losses(task.name) as losses:
+            args = normalize_json(round_trip.evaluate_lazy_strings(args, "input.args", losses))
+            kwargs = normalize_json(round_trip.evaluate_lazy_strings(kwargs, "input", losses))
     input = {"task": task.module_path, "backend": backend.alias, "args": args, "kwargs": kwargs}
     declared = split(getattr(task, "options", {}))[0]
     when: SubmitOptions = {} if task.run_after is None else {"schedule_at": task.run_after}

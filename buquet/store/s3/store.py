@@ -31,7 +31,7 @@ from buquet.store.base import (
     Stored,
     commit_in_steps,
 )
-from buquet.store.patience import Patience, is_in_operation
+from buquet.store.patience import RetryTimer, is_in_operation
 from buquet.store.s3.client import S3Client, content_md5
 from buquet.store.s3.errors import ErrorKind, classify, message_of, retry_after, to_store_error
 
@@ -51,7 +51,7 @@ FEW = 3
 """Up to this many keys are deleted one by one. AWS closes the connection after a DeleteObjects, and
 a new connection costs three round trips."""
 
-NO_KEY = "locks/none"
+MISSING_KEY = "locks/none"
 """A key that does not exist. Reading it tells the time, and needs only the right to read."""
 
 CREDENTIAL_ERRORS = (ErrorKind.STALE_CREDENTIALS, ErrorKind.NO_CREDENTIALS)
@@ -132,7 +132,7 @@ class S3Store(Store, Forkable):
         """Set up the state that a forked child must not share: client, locks and dropped keys."""
         self._client = self._new_client()
         self._local = threading.local()
-        self._drops = Drops(self.delete, self.clock)
+        self._drops = PendingDeletes(self.delete, self.clock)
         self._time_lock = threading.Lock()
         self._time_problem: StoreError | None = None
         self._unresolved_jump: float | None = None
@@ -254,7 +254,7 @@ class S3Store(Store, Forkable):
         a worker, get the time as it was known before, until any request has a response.
         """
         clock = self._client.hooks.store_clock
-        if clock.has_answer:
+        if clock.is_synced:
             return clock.now()
         jump = clock.jumped_at
         if jump is None or is_in_operation():
@@ -278,8 +278,8 @@ class S3Store(Store, Forkable):
             if self._time_problem is not None and self._time_problem is not seen:
                 raise self._time_problem  # another thread has just failed
             try:
-                while not self._client.hooks.store_clock.has_answer:
-                    self.get(NO_KEY)
+                while not self._client.hooks.store_clock.is_synced:
+                    self.get(MISSING_KEY)
             except StoreError as error:
                 self._time_problem = error
                 raise
@@ -332,7 +332,7 @@ class S3Store(Store, Forkable):
             return False
         return stored is not None and stored.etag == etag
 
-    def _patience(self) -> Patience:
+    def _patience(self) -> RetryTimer:
         """Start a call's retry timer. boto3 is loaded first, so that its import does not count."""
         notice_fork()
         try:
@@ -341,7 +341,7 @@ class S3Store(Store, Forkable):
             raise
         except Exception as error:
             raise to_store_error(error, classify(error), self._where(), "a client") from error
-        patience = Patience(self.clock, self.give_up_after)
+        patience = RetryTimer(self.clock, self.give_up_after)
         if patience.is_over:
             raise StoreUnavailable(
                 f"The {self._where()} took more than {self.give_up_after} seconds for one "
@@ -416,7 +416,7 @@ def _in_utc(moment: datetime) -> datetime:
     return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)
 
 
-class Drops:
+class PendingDeletes:
     """Keys that commits have dropped, waiting to be deleted in bulk.
 
     They may be lost, with the process or by a failing store: a worker or sweeper that finds a key

@@ -19,7 +19,7 @@ from buquet.errors import (
     PermanentError,
     plain_number,
 )
-from buquet.events.hooks import current_task, own
+from buquet.events.hooks import copy_for_user, current_task
 from buquet.handlers.handler import Handler, Output
 from buquet.values.scalars import evaluated
 from buquet.worker.jobs import Claim
@@ -32,7 +32,7 @@ attempt_context: ContextVar[TaskContext | None] = ContextVar("buquet_context", d
 PROGRESS_SLACK = 0.001
 """How far a fraction may lie outside 0 to 1, to allow for rounding errors."""
 
-PROGRESS_TEXT_LIMIT = 200
+MAX_PROGRESS_TEXT_CHARS = 200
 """How much of the text of a progress report is kept, in characters."""
 
 PROGRESS_DATA_LIMIT = 1024
@@ -59,7 +59,7 @@ class TaskContext:
     @cached
     def task(self) -> Task:
         """The task as it was claimed."""
-        return own(self._claim.task)
+        return copy_for_user(self._claim.task)
 
     @cached
     def dependencies(self) -> list[Task]:
@@ -137,7 +137,7 @@ class TaskContext:
                 f"{PROGRESS_DATA_LIMIT:,}: store it elsewhere, and report its key",
             )
         # A lone surrogate in the text could not be written down.
-        shown = text[:PROGRESS_TEXT_LIMIT].encode("utf-8", "replace").decode()
+        shown = text[:MAX_PROGRESS_TEXT_CHARS].encode("utf-8", "replace").decode()
         clamped = min(max(float(part), 0.0), 1.0)
         self._claim.report(Progress(clamped, shown, self.now(), data=payload.copy(data)))
 

@@ -96,16 +96,16 @@ def exc_info(error: BaseException) -> tuple[type[BaseException], BaseException, 
     Return None for an error that buquet raises on purpose, as for an output that is not JSON.
     """
     if isinstance(error.__cause__, ChildTraceback):
-        return (type(error), shortened(error), None) if error.__cause__.logged else None
+        return (type(error), shortened_for_log(error), None) if error.__cause__.logged else None
     trace = error.__traceback__
     while trace is not None and PACKAGE in Path(trace.tb_frame.f_code.co_filename).parents:
         trace = trace.tb_next
     if trace is None and isinstance(error, BuquetError | HandlerSignal | TimeoutError):
         return None
-    return type(error), shortened(error), trace or error.__traceback__
+    return type(error), shortened_for_log(error), trace or error.__traceback__
 
 
-def shortened(error: BaseException) -> BaseException:
+def shortened_for_log(error: BaseException) -> BaseException:
     """Return an error, or a look-alike for the log if it or a cause has a huge message or notes."""
     chain = [error, *(each for each, _ in _causes(error) if not isinstance(each, ChildTraceback))]
     if all(len(text(each)) <= LOG_LIMIT for each in chain for text in (_safe_str, _notes)):

@@ -242,7 +242,7 @@ def _(held_until, task, leases):
     return max(held_until(task, {}) + timedelta(hours=1), held_until(task, leases))
 
 
-add("G5", "clocks are taken not to drift", "clock.DRIFT", 0.0)
+add("G5", "clocks are taken not to drift", "clock.MAX_DRIFT_RATE", 0.0)
 add(
     "G3",
     "a lapsed claim is taken back without a look at its worker",

@@ -65,7 +65,7 @@ class Reference:
 
 
 @frozen(kw_only=True)
-class Parts:
+class WorkerParts:
     """The parts of a worker that an attempt needs."""
 
     worker: object
@@ -167,7 +167,7 @@ class Blueprint:
 
     @classmethod
     def of(
-        cls, parts: Parts, settings: Settings, task_types: Iterable[str], folder: Path
+        cls, parts: WorkerParts, settings: Settings, task_types: Iterable[str], folder: Path
     ) -> Blueprint:
         """Describe a worker whose handlers of these types are isolated."""
         factory, handlers = settings.factory, parts.handlers.handlers

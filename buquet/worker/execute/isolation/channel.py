@@ -23,17 +23,17 @@ from attrs import frozen
 
 from buquet.worker.signals import NO_SIGPIPE
 
-TICK = 0.1
+TICK_SECONDS = 0.1
 """The longest wait for the socket, in seconds. Between waits, each end has other duties."""
 
 # Windows lacks some signals, and producers import this module there.
-TIME_IS_UP = getattr(signal, "SIGUSR2", signal.SIGTERM)
+TIMEOUT_SIGNAL = getattr(signal, "SIGUSR2", signal.SIGTERM)
 """Raises `TaskTimeout` in a child. Unlike a message, it interrupts a blocking system call."""
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, getattr(signal, "SIGHUP", signal.SIGTERM))
 """A platform may send these to every process. Only the worker acts on them."""
 
-SCRIPT = "__mp_main__"
+SCRIPT_MODULE = "__mp_main__"
 """The name of the worker's script in a child, as in `multiprocessing`."""
 
 _LENGTH = struct.Struct("!Q")
@@ -47,7 +47,7 @@ class Started:
 
 
 @frozen
-class Flags:
+class ClaimState:
     """From the worker: the cancellation and lease state of the running task."""
 
     cancel_requested: bool = False
@@ -73,7 +73,7 @@ class Channel:
     """One end of a socket pair. Any thread may send, and one receives."""
 
     def __init__(self, end: socket.socket) -> None:
-        end.settimeout(TICK)
+        end.settimeout(TICK_SECONDS)
         self._end = end
         self._received = bytearray()
         self._unsent = bytearray()
@@ -180,7 +180,7 @@ def try_loads(pickled: bytes | None) -> Any:
 
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        return super().find_class("__main__" if module == SCRIPT else module, name)
+        return super().find_class("__main__" if module == SCRIPT_MODULE else module, name)
 
 
 def name_of(value: object) -> str:
@@ -188,4 +188,6 @@ def name_of(value: object) -> str:
     is_code = inspect.isroutine(value) or inspect.isclass(value)
     # Any object with `__get__` counts as a routine, as a `partial` does since Python 3.14.
     named: Any = value if is_code and hasattr(value, "__qualname__") else type(value)
-    return f"{getattr(named, '__module__', '')}.{named.__qualname__}".replace(SCRIPT, "__main__")
+    return f"{getattr(named, '__module__', '')}.{named.__qualname__}".replace(
+        SCRIPT_MODULE, "__main__"
+    )

@@ -19,12 +19,12 @@ from buquet.core.records import Progress
 from buquet.errors import CancelledError, ConfigurationError, RetryableError, TaskTimeout
 from buquet.handlers.handler import Handler
 from buquet.worker.execute.isolation import guard
-from buquet.worker.execute.isolation.blueprint import Blueprint, Parts
+from buquet.worker.execute.isolation.blueprint import Blueprint, WorkerParts
 from buquet.worker.execute.isolation.channel import (
     STOP_SIGNALS,
-    TIME_IS_UP,
+    TIMEOUT_SIGNAL,
     Channel,
-    Flags,
+    ClaimState,
     Logged,
     Started,
 )
@@ -116,17 +116,17 @@ class Child:
             self.kill()
             raise
         # A timeout may have struck inside a library, and left it in any state.
-        if attempt.is_interrupted or finished.left_processes:
+        if attempt.is_interrupted or finished.has_leftover_processes:
             self.stop(EXIT_SECONDS)
         if finished.failure is not None:
             raise finished.failure.rebuild(handler)
         return finished.output
 
     def _supervise(self, attempt: TimedAttempt, timeout_at: float) -> Finished:
-        claim, sent, kill_at = attempt.claim, Flags(), math.inf
+        claim, sent, kill_at = attempt.claim, ClaimState(), math.inf
         self._channel.post(claim.task)
         while _now() < kill_at:
-            if (flags := Flags(claim.cancel_requested, claim.lease_lost)) != sent:
+            if (flags := ClaimState(claim.cancel_requested, claim.lease_lost)) != sent:
                 self._channel.post(sent := flags)
             message = self._receive()
             if isinstance(message, Finished):
@@ -135,7 +135,7 @@ class Child:
                 claim.report(message)
             if _now() >= timeout_at and not attempt.is_interrupted:
                 attempt.is_interrupted = True
-                self._process.send_signal(TIME_IS_UP)
+                self._process.send_signal(TIMEOUT_SIGNAL)
             if attempt.is_interrupted or sent.cancel_requested:
                 kill_at = min(kill_at, _now() + REACTION_SECONDS)
         raise TaskTimeout if attempt.is_interrupted else CancelledError(claim.task.id)
@@ -215,7 +215,7 @@ class ChildPool:
     Children are started on demand, at most one per thread, and reused.
     """
 
-    def __init__(self, parts: Parts, settings: Settings) -> None:
+    def __init__(self, parts: WorkerParts, settings: Settings) -> None:
         handlers = parts.handlers.handlers
         served = [handlers[name] for name in settings.task_types or handlers if name in handlers]
         isolated = sorted({each.task_type for each in served if each.options.get("isolate")})

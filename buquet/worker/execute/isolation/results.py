@@ -15,7 +15,7 @@ from attrs import evolve, fields_dict, frozen
 
 from buquet.errors import RescheduleError
 from buquet.handlers.handler import Handler
-from buquet.worker.execute.isolation.channel import SCRIPT, name_of, try_dumps, try_loads
+from buquet.worker.execute.isolation.channel import SCRIPT_MODULE, name_of, try_dumps, try_loads
 from buquet.worker.execute.tracebacks import (
     ChildTraceback,
     describe,
@@ -32,8 +32,8 @@ class Finished:
     """From a child: the attempt is over."""
 
     output: Any = None
-    failure: Failure | None = None
-    left_processes: bool = False
+    failure: PickledError | None = None
+    has_leftover_processes: bool = False
 
 
 @frozen(kw_only=True)
@@ -52,7 +52,7 @@ class ErrorClass:
         """Describe a class of the child."""
         return cls(
             pickled=try_dumps(kind),
-            module=str(kind.__module__).replace(SCRIPT, "__main__"),
+            module=str(kind.__module__).replace(SCRIPT_MODULE, "__main__"),
             qualname=kind.__qualname__,
             bases=[cls.of(each, handler) for each in _bases(kind)],
             is_listed=[each is kind for each in _listed(name_of(kind), handler)],
@@ -92,28 +92,28 @@ def _listed(name: str, handler: Handler) -> list[type]:
 
 
 @frozen(kw_only=True)
-class Failure:
+class PickledError:
     """An exception, pickled as a whole and in parts. Parts that can't be pickled are None."""
 
     whole: bytes | None
     kind: ErrorClass
     args: bytes | None
     attributes: dict[str, bytes | None]
-    members: list[Failure]
+    members: list[PickledError]
     summary: str
     origin: ChildTraceback | None = None
 
     @classmethod
-    def of(cls, error: BaseException, handler: Handler) -> Failure:
+    def of(cls, error: BaseException, handler: Handler) -> PickledError:
         """Serialize a handler's exception."""
         info = exc_info(error)
         logged = "".join(traceback.format_exception(*info)) if info else ""
-        stored = traceback_of(error).replace(f"{SCRIPT}.", "__main__.")
+        stored = traceback_of(error).replace(f"{SCRIPT_MODULE}.", "__main__.")
         origin = ChildTraceback(describe(error, handler.name), stored, logged)
         return evolve(cls._parts(error, handler), origin=origin)
 
     @classmethod
-    def _parts(cls, error: BaseException, handler: Handler) -> Failure:
+    def _parts(cls, error: BaseException, handler: Handler) -> PickledError:
         members = [cls._parts(each, handler) for each in members_of(error)]
         return cls(
             whole=None if members else try_dumps(error),
