@@ -156,10 +156,9 @@ class Buquet(Registry):
                 queue.hooks.contexts.append(partial(_context_of, ref(app)))
                 super()._bind(queue, unless_bound=False)
                 if queue.immediate is not None:
-                    join = sandbox.worker_per_test(
+                    sandbox.add_worker_per_test(
                         queue.immediate, lambda: join_of(self._worker_on(queue, app))
                     )
-                    queue.immediate.fallbacks.append(join)
         return queue
 
     def worker(self, app: Flask, **settings: Any) -> Worker:

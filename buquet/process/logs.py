@@ -121,8 +121,12 @@ class StderrHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write a record."""
-        if self._dropped and self._write(_notice(self._dropped)):
-            self._dropped = 0
+        if self._dropped:
+            text = "%s dropped: stderr was full, and nobody read it."
+            lines = texts.count(self._dropped, "log line", "log lines")
+            notice = logging.LogRecord(__name__, logging.WARNING, __file__, 0, text, (lines,), None)
+            if self._write(notice):
+                self._dropped = 0
         self._dropped += not self._write(record)
 
     def _write(self, record: logging.LogRecord) -> bool:
@@ -131,12 +135,6 @@ class StderrHandler(logging.Handler):
         except Exception as error:  # noqa: BLE001 -- whatever a logged object does when it is shown
             text = f"A record of {record.name} can't be formatted ({error!r}): {record.msg!r}"
         return stderr.write(f"{text}\n")
-
-
-def _notice(dropped: int) -> logging.LogRecord:
-    text = "%s dropped: stderr was full, and nobody read it."
-    values = (texts.count(dropped, "log line", "log lines"),)
-    return logging.LogRecord(__name__, logging.WARNING, __file__, 0, text, values, None)
 
 
 def log_to_stderr(

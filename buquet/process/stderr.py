@@ -11,6 +11,7 @@ import os
 import select
 import sys
 import threading
+from contextlib import suppress
 
 from buquet.concurrency.fork import renew_lock_after_fork
 
@@ -49,14 +50,10 @@ def _write_to_stream(text: str) -> bool:
 
 
 def _write_all(descriptor: int, data: memoryview, patience: float) -> bool:
-    try:
-        while data:
-            if not _has_room(descriptor, patience):
-                return False
+    with suppress(OSError):
+        while data and _has_room(descriptor, patience):
             data = data[os.write(descriptor, data[:_PIECE]) :]
-    except OSError:
-        return False
-    return True
+    return not data
 
 
 def _has_room(descriptor: int, patience: float) -> bool:

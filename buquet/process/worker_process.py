@@ -31,7 +31,6 @@ logger = logging.getLogger(__name__)
 RELOAD_SECONDS = 1.0
 """How long exit handlers and leftover threads have when the source has changed."""
 
-
 ALIVE_EVERY = 1.0
 """Seconds between two keepalives to the supervisor."""
 

@@ -65,9 +65,7 @@ class StoreConformance:
 
         store.put(key, b"")
 
-        stored = store.get(key)
-        assert stored is not None
-        assert stored.body == b""
+        assert body_of(store, key) == b""
 
     def test_a_missing_object_is_none(self, store: Store) -> None:
         assert store.get(new_key()) is None

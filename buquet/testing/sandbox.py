@@ -25,7 +25,6 @@ from buquet.store.location import S3_OPTIONS, url_of
 PLACE = ("url", "bucket", "prefix", "path")
 """The options of `connect` that say where a store is."""
 
-
 _RUNNERS = ("_pytest.", "unittest.suite", "django.test.runner")
 
 STORE_OF_TEST = "BUQUET_STORE_OF_TEST"
@@ -127,8 +126,8 @@ def require_store_of_test(queue: Queue, advice: str) -> None:
         )
 
 
-def worker_per_test(immediate: Immediate, make: Callable[[], Join]) -> Join:
-    """Return a site's worker for immediate mode. Each test gets a new one, with unused rates."""
+def add_worker_per_test(immediate: Immediate, make: Callable[[], Join]) -> None:
+    """Give immediate mode a site's worker. Each test gets a new one, with unused rates."""
 
     @lru_cache(maxsize=1)
     def worker_of(_: Sandbox | None) -> Join:
@@ -136,7 +135,7 @@ def worker_per_test(immediate: Immediate, make: Callable[[], Join]) -> Join:
         immediate.workers.remove(join)  # where it would outlast the test
         return join
 
-    return lambda loop: worker_of(_current())(loop)  # noqa: PLW0108 -- made on first use
+    immediate.fallbacks.append(lambda loop: worker_of(_current())(loop))  # noqa: PLW0108 -- made late
 
 
 def is_test_run() -> bool:

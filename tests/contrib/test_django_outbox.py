@@ -23,8 +23,8 @@ from django.db.models import F, signals
 from django.test import TestCase, override_settings
 
 from buquet import RetryPolicy, StoreUnavailable, UnknownDependency, Worker
-from buquet.contrib.django import compat, get_queue, submit_on_commit
-from buquet.contrib.django.outbox import backlog, commit, table, threads
+from buquet.contrib.django import compat, get_queue, on_commit, submit_on_commit
+from buquet.contrib.django.outbox import backlog, table, threads
 from buquet.contrib.django.outbox.relay import MAX_RECEIPTS, Relay
 from buquet.contrib.django.worker import make_worker
 from buquet.contrib.otel import instrument
@@ -97,7 +97,7 @@ class Site:
 
 @pytest.fixture
 def site(database, tmp_path, monkeypatch):
-    monkeypatch.setattr(commit, "WAIT_SECONDS", 60)  # a busy machine is no outage
+    monkeypatch.setattr(on_commit, "WAIT_SECONDS", 60)  # a busy machine is no outage
     site = Site(database, tmp_path)
     with (
         outbox_installed(["default", "other", database]),
@@ -181,7 +181,7 @@ def test_a_task_waits_for_the_row_of_its_dependency_in_any_database(site, caplog
 def test_a_database_without_the_table_submits_directly(site, caplog):
     command("makemigrations", "buquet_outbox", "--check", "--dry-run")
     command("migrate", "buquet_outbox", "zero", f"--database={site.database}")
-    commit._warn_once.cache_clear()
+    on_commit._warn_once.cache_clear()
     table._migrated.clear()
     try:
         site.submit(1)
@@ -295,7 +295,7 @@ class Refusing:
     ],
 )
 def test_a_table_that_no_relay_reads_is_not_used_in_silence(site, caplog, settings, told):
-    commit._warn_once.cache_clear()
+    on_commit._warn_once.cache_clear()
     with override_settings(**settings), site.atomic():
         site.submit(1)
         site.submit(2)
@@ -321,7 +321,7 @@ def test_in_a_test_case_only_captured_callbacks_submit(site, immediate):
 
 @pytest.mark.parametrize("how", ["orm", "sql"])
 def test_eager_retries_in_a_test_case_end_with_the_error_of_the_database(site, how, monkeypatch):
-    monkeypatch.setattr(commit, "_transactions", {})  # this one is never committed
+    monkeypatch.setattr(on_commit, "_transactions", {})  # this one is never committed
     connection, attempts = connections[site.database], []
 
     def duplicate(_):
@@ -357,9 +357,9 @@ def test_a_transaction_waits_once_for_a_store_that_is_down(site, hangs, monkeypa
         endpoint = f"http://127.0.0.1:{server.getsockname()[1]}"
         with (
             backends(default={"url": "s3://bucket", "endpoint_url": endpoint, "give_up_after": 1}),
-            patch.object(commit, "WAIT_SECONDS", 0.1),
-            patch.object(commit, "_transactions", {}),  # an earlier rollback leaves its allowance
-            patch.object(commit, "wait", wraps=commit.wait) as wait,
+            patch.object(on_commit, "WAIT_SECONDS", 0.1),
+            patch.object(on_commit, "_transactions", {}),  # a rollback leaves its allowance
+            patch.object(on_commit, "wait", wraps=on_commit.wait) as wait,
         ):
             with site.atomic():
                 for number in range(20):
@@ -378,7 +378,7 @@ def test_a_transaction_waits_once_for_a_store_that_is_down(site, hangs, monkeypa
 
 
 def test_a_slow_store_has_one_deadline_for_all_tasks(site, clock, monkeypatch):
-    monkeypatch.setattr(commit, "_clock", clock)
+    monkeypatch.setattr(on_commit, "_clock", clock)
     get_queue().ledger.observers.append(lambda _: clock.advance(seconds=35))
     with site.atomic():
         for number in range(5):
@@ -445,7 +445,7 @@ def test_commands_relay_the_rows_of_their_queue(site, relay):
 
 def test_a_running_worker_relays(site, monkeypatch):
     monkeypatch.setattr(backlog, "POLL_SECONDS", 0.02)
-    monkeypatch.setattr(commit, "WAIT_SECONDS", 0)
+    monkeypatch.setattr(on_commit, "WAIT_SECONDS", 0)
     worker = make_worker()
     thread = threading.Thread(target=worker.run)
     thread.start()
@@ -504,7 +504,7 @@ def test_a_database_that_hangs_holds_up_no_other(site, monkeypatch, caplog):
         wait_until(lambda: sweep() or inputs() == [1, 2])
         assert "database 'hangs': It did not answer" in caplog.text
         assert "Could not read database 'hangs'" in command("buquet", "doctor")
-        monkeypatch.setattr(commit, "WAIT_SECONDS", 0)
+        monkeypatch.setattr(on_commit, "WAIT_SECONDS", 0)
         with backlog.Backlog(get_queue()).relaying():
             site.submit(3)
             wait_until(lambda: inputs() == [1, 2, 3])

@@ -223,31 +223,36 @@ from datetime import timedelta
 from django.core.management import call_command
 
 django.setup()
-call_command(
-    "buquet_worker", processes=1, burst=True, threads=7, types="wait", no_check=True,
-    grace=timedelta(seconds=1.5), lease=timedelta(minutes=2), log_format="json",
-)
+call_command("buquet_worker", {})
 """
 
 
-@pytest.mark.long
-def test_the_keywords_of_call_command_reach_a_supervised_worker(tmp_path: Path) -> None:
-    (tmp_path / "settings.py").write_text(SETTINGS)
-    (tmp_path / "shop").mkdir()
-    (tmp_path / "shop" / "tasks.py").write_text(TASKS + "tasks.task('other')(lambda: None)")
-
+def log_of_call_command(site: Path, keywords: str) -> str:
+    (site / "settings.py").write_text(SETTINGS)
+    (site / "shop").mkdir()
+    (site / "shop" / "tasks.py").write_text(TASKS + "tasks.task('other')(lambda: None)")
     run = subprocess.run(
-        [sys.executable, "-c", WITH_KEYWORDS],
-        cwd=tmp_path,
+        [sys.executable, "-c", WITH_KEYWORDS.format(keywords)],
+        cwd=site,
         env=os.environ | {"DJANGO_SETTINGS_MODULE": "settings"},
         capture_output=True,
         text=True,
         check=False,
     )
-
     assert run.returncode == 0, run.stderr
-    assert '"message": "Serving wait from' in run.stderr
-    assert "with 7 threads" in run.stderr
+    return run.stderr
+
+
+@pytest.mark.long
+def test_the_keywords_of_call_command_reach_a_supervised_worker(tmp_path: Path) -> None:
+    log = log_of_call_command(
+        tmp_path,
+        "processes=1, burst=True, threads=7, types='wait', no_check=True, "
+        "grace=timedelta(seconds=1.5), lease=timedelta(minutes=2), log_format='json'",
+    )
+
+    assert '"message": "Serving wait from' in log
+    assert "with 7 threads" in log
 
 
 @pytest.mark.long
@@ -259,27 +264,12 @@ def test_the_keywords_of_call_command_reach_a_supervised_worker(tmp_path: Path) 
         "processes=1, queue_name=('default',), threads=2, prune_after=timedelta(days=36500)",
     ],
 )
-def test_keywords_that_the_command_line_would_refuse_still_work(
-    tmp_path: Path, keywords: str
-) -> None:
-    (tmp_path / "settings.py").write_text(SETTINGS)
-    (tmp_path / "shop").mkdir()
-    (tmp_path / "shop" / "tasks.py").write_text(TASKS)
-    call = f"call_command('buquet_worker', '--burst', {keywords})"
+def test_keywords_of_released_programs_still_work(tmp_path: Path, keywords: str) -> None:
+    log = log_of_call_command(tmp_path, f"'--burst', {keywords}")
 
-    run = subprocess.run(
-        [sys.executable, "-c", WITH_KEYWORDS.partition("call_command(")[0] + call],
-        cwd=tmp_path,
-        env=os.environ | {"DJANGO_SETTINGS_MODULE": "settings"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-
-    assert run.returncode == 0, run.stderr
-    assert "Process 1 has pid" in run.stderr
-    assert "Serving wait from" in run.stderr
-    assert "with 2 threads" in run.stderr
+    assert "Process 1 has pid" in log
+    assert "Serving other, wait from" in log
+    assert "with 2 threads" in log
 
 
 COROUTINE = """

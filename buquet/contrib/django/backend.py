@@ -7,15 +7,8 @@ from contextlib import nullcontext, suppress
 from typing import Any
 
 from buquet.clock import EPOCH
-from buquet.contrib.django.compat import (
-    BaseTaskBackend,
-    InvalidTask,
-    Task,
-    TaskResult,
-    TaskResultDoesNotExist,
-    raised_as,
-    send,
-)
+from buquet.contrib.django import compat
+from buquet.contrib.django.compat import InvalidTask, Task, TaskResult, TaskResultDoesNotExist
 from buquet.contrib.django.config import QueueConfig, describe_bad_name
 from buquet.contrib.django.handlers import handler_of_queue
 from buquet.contrib.django.queues import PREFIX
@@ -26,7 +19,7 @@ from buquet.handlers import resolve
 from buquet.handlers.options import SubmitOptions
 
 
-class BuquetBackend(QueueConfig, BaseTaskBackend):  # type: ignore[misc]
+class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
     """Keeps the tasks of `django.tasks` in a queue of buquet.
 
     `OPTIONS` takes the options of `connect`, such as `url`, and the defaults that a `Registry`
@@ -41,14 +34,14 @@ class BuquetBackend(QueueConfig, BaseTaskBackend):  # type: ignore[misc]
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         QueueConfig.__init__(self, alias, params)
-        BaseTaskBackend.__init__(self, alias, params)
+        compat.BaseTaskBackend.__init__(self, alias, params)
         for name in self.queues:
             with suppress(InvalidOptions):  # `check` reports it
                 handler_of_queue(name)
 
     def validate_task(self, task: Task) -> None:
         """Raise `InvalidTask` if a task can't be enqueued."""
-        with raised_as(InvalidTask):
+        with compat.raised_as(InvalidTask):
             super().validate_task(task)
         try:
             handler_of_queue(task.queue_name)
@@ -74,7 +67,7 @@ class BuquetBackend(QueueConfig, BaseTaskBackend):  # type: ignore[misc]
         # Receivers expect task_enqueued before task_started.
         with queue.immediate.held_back() if queue.immediate else nullcontext():
             result = result_of(queue.submit(task_type, input, **options), task)
-            send("task_enqueued", result, type(self))
+            compat.send("task_enqueued", result, type(self))
         return result_of(queue.get(result.id), task) if queue.immediate else result
 
     def get_result(self, result_id: str) -> TaskResult:

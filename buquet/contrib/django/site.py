@@ -19,18 +19,9 @@ from buquet.client.queue import Queue
 from buquet.client.registry import P, R, Registry, TaskFunction
 from buquet.client.schedule_sync import Declaration
 from buquet.client.schedules import PeriodicOptions
+from buquet.contrib.django import queues
 from buquet.contrib.django.config import BACKEND, QueueConfig
-from buquet.contrib.django.queues import (
-    DEFAULT,
-    PREFIX,
-    configured_backends,
-    is_of_site,
-    open_queue,
-    queue_opened,
-    redirect,
-    share_store,
-    site_hooks,
-)
+from buquet.contrib.django.queues import DEFAULT, PREFIX, share_store
 from buquet.core.calls import is_call
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler, HandlerOptions
@@ -63,7 +54,7 @@ def get_queue(alias: str = DEFAULT) -> Queue:
         raise ConfigurationError(
             f"TASKS[{alias!r}] is not a BuquetBackend. Configured buquet backends: {there}."
         )
-    return next(iter(backends.values())).queue if backends else open_queue({})
+    return next(iter(backends.values())).queue if backends else queues.open_queue({})
 
 
 def get_queues() -> dict[str, Queue]:
@@ -103,7 +94,7 @@ def entries() -> Mapping[str, Any]:
         from buquet.contrib.django.compat import task_backends  # noqa: PLC0415 -- it needs them
 
         return cast(Mapping[str, Any], task_backends.settings)
-    return configured_backends()
+    return queues.configured_backends()
 
 
 def backend_of(alias: str) -> object:
@@ -163,7 +154,7 @@ def _forget_defaults(**_: Any) -> None:
     _on_site.cache_clear()
 
 
-queue_opened.connect(_add_defaults)
+queues.queue_opened.connect(_add_defaults)
 setting_changed.connect(_forget_defaults)
 
 
@@ -190,7 +181,7 @@ class SiteRegistry(Registry):
 
     def __init__(self, *, name: str | None = None) -> None:
         super().__init__(name=name)
-        self._task_hooks = site_hooks
+        self._task_hooks = queues.site_hooks
         self._recurring: set[Callable[..., Any]] = set()
 
     def declaration(self) -> Declaration:
@@ -278,8 +269,9 @@ class SiteRegistry(Registry):
         """Send all tasks of the site to a queue. In a test, this lasts until the test ends."""
         super()._bind(queue, unless_bound=False)
         # Bound to its own queue at startup, the site would keep that queue in its tests.
-        if not unless_bound and not (is_of_site(queue) and [*get_queues().values()] == [queue]):
-            redirect.bind(queue)
+        if unless_bound or (queues.is_of_site(queue) and [*get_queues().values()] == [queue]):
+            return
+        queues.redirect.bind(queue)
 
 
 tasks = SiteRegistry()

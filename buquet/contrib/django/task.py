@@ -11,14 +11,8 @@ from typing import Any, cast
 from buquet.client import capture
 from buquet.client.intake import Prepared
 from buquet.client.registry import no_attribute
-from buquet.contrib.django.compat import (
-    InvalidTask,
-    Task,
-    TaskResult,
-    TaskResultMismatch,
-    normalize_json,
-    raised_as,
-)
+from buquet.contrib.django import compat
+from buquet.contrib.django.compat import InvalidTask, Task, TaskResult, TaskResultMismatch
 from buquet.contrib.django.handlers import make_handler
 from buquet.contrib.django.queues import PREFIX
 from buquet.contrib.django.results import add_aliases
@@ -111,12 +105,12 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
 
     def get_result(self, result_id: str) -> TaskResult:
         """Return the current result of a call of this task."""
-        with raised_as(TaskResultMismatch):
+        with compat.raised_as(TaskResultMismatch):
             return Task.get_result(self, result_id)
 
     async def aget_result(self, result_id: str) -> TaskResult:
         """Return the current result of a call of this task."""
-        with raised_as(TaskResultMismatch):
+        with compat.raised_as(TaskResultMismatch):
             return await Task.aget_result(self, result_id)
 
 
@@ -138,8 +132,10 @@ def call_of(
         args, kwargs = list(args), dict(kwargs)
     else:
         with warn_of_losses(task.name) as losses:
-            args = normalize_json(round_trip.evaluate_lazy_strings(args, "input.args", losses))
-            kwargs = normalize_json(round_trip.evaluate_lazy_strings(kwargs, "input", losses))
+            args = round_trip.evaluate_lazy_strings(args, "input.args", losses)
+            args = compat.normalize_json(args)
+            kwargs = round_trip.evaluate_lazy_strings(kwargs, "input", losses)
+            kwargs = compat.normalize_json(kwargs)
     input = {"task": task.module_path, "backend": backend.alias, "args": args, "kwargs": kwargs}
     declared = split(getattr(task, "options", {}))[0]
     when: SubmitOptions = {} if task.run_after is None else {"schedule_at": task.run_after}

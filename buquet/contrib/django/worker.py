@@ -30,7 +30,7 @@ from buquet.contrib.django.queues import DEFAULT, PREFIX, queue_handlers, share_
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue, tasks, usable_backends
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler
-from buquet.testing.sandbox import require_store_of_test, worker_per_test
+from buquet.testing.sandbox import add_worker_per_test, require_store_of_test
 from buquet.worker import RunReport, TaskContext, Worker
 from buquet.worker.execute.processes import importing
 from buquet.worker.handlers import require_same_limits
@@ -80,8 +80,7 @@ def prepare_queue(*, queue: Queue, **_: Any) -> None:
 
         handlers.send_task_finished(queue)
     if queue.immediate is not None:
-        join = worker_per_test(queue.immediate, lambda: join_of(_worker_of(queue)))
-        queue.immediate.fallbacks.append(join)
+        add_worker_per_test(queue.immediate, lambda: join_of(_worker_of(queue)))
 
 
 def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **settings: Any) -> Worker:

@@ -16,13 +16,7 @@ from buquet.cli.app import app, main
 from buquet.cli.options import split_names
 from buquet.cli.session import Call, Site, within
 from buquet.contrib.django.loading import load_site
-from buquet.contrib.django.management.base import (
-    WORKER,
-    QueueCommand,
-    export_worker,
-    relay_before_prune,
-    worker_for_hooks,
-)
+from buquet.contrib.django.management import base
 from buquet.contrib.django.outbox.backlog import Backlog, examine
 from buquet.contrib.django.queues import share_store
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue
@@ -33,7 +27,7 @@ _OPTIONS = ("--backend", "--queue-name", "--settings", "--pythonpath")
 _FLAGS = ("--traceback", "--skip-checks", "--no-color")
 
 
-class Command(QueueCommand):
+class Command(base.QueueCommand):
     """Runs a command of `buquet` on a queue of this site."""
 
     help = "Run and manage the tasks of this site. See manage.py buquet --help."
@@ -77,13 +71,13 @@ class Command(QueueCommand):
                 load_site()  # first, since a `tasks` module may bind the site to a queue
         queue = get_queue(given["backend"])
         if "prune" in arguments and {"--dry-run", "--help"}.isdisjoint(arguments):
-            relay_before_prune(queue)
+            base.relay_before_prune(queue)
         site = Site(
             queue,
-            WORKER,
+            base.WORKER,
             import_tasks=load_site,
-            export=lambda: export_worker(given),
-            hooks=lambda: worker_for_hooks(given["backend"]),
+            export=lambda: base.export_worker(given),
+            hooks=lambda: base.worker_for_hooks(given["backend"]),
             relay=lambda: Backlog(queue).relay(retry_now=True),
             relaying=lambda: Backlog(queue).relaying(),
             checks=examine,

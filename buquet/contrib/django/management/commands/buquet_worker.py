@@ -54,11 +54,11 @@ class Command(QueueCommand):
 
     def handle(self, **given: Any) -> None:
         """Run a worker."""
+        given["queue_name"] = split_names(given["queue_name"])
         chosen = {name: given[name] for name in _DEFAULTS if given[name] != _DEFAULTS[name]}
         if isinstance(given["types"], str):
             chosen["types"] = [given["types"]]
-        given["queue_name"] = chosen["queue_name"] = split_names(given["queue_name"])
-        if not given["queue_name"]:
+        if given["queue_name"] == ():  # `buquet worker` would refuse it
             del chosen["queue_name"]
         options = WorkerOptions(**chosen)
         if self._called_from_command_line or options.is_supervised:
