@@ -42,29 +42,29 @@ from buquet.worker.worker import join_of
 
 logger = logging.getLogger(__name__)
 
-CONFIG = "BUQUET_"
-"""The prefix of configuration keys: the rest is the name of an option of `connect`."""
+CONFIG_PREFIX = "BUQUET_"
+"""The prefix of configuration keys. The name of an option of `connect` follows it."""
 
-WORKER = "buquet.contrib.flask:worker"
+WORKER_TARGET = "buquet.contrib.flask:worker"
 
 
-class _Connection:
+class _AppQueue:
     """The queue that an app's configuration names. Tests often change it after `init_app`."""
 
     def __init__(self, app: Flask) -> None:
-        self.options = self._at_init = app.config.get_namespace(CONFIG)
+        self.options = self._initial_options = app.config.get_namespace(CONFIG_PREFIX)
         self._was_testing = app.testing
         self._queue = _connect(self.options)
-        self.attached: WeakSet[Queue] = WeakSet()
+        self.prepared: WeakSet[Queue] = WeakSet()
         """The queues that have been set up for the app."""
 
     def queue(self, app: Flask) -> Queue:
         """Return the queue, which is a new one if the configuration has changed."""
-        options = _options_of(app)
+        options, initial = _options_of(app), self._initial_options
         is_real = not self._was_testing and all(
-            options.get(name) == self._at_init.get(name) for name in sandbox.PLACE
+            options.get(name) == initial.get(name) for name in sandbox.LOCATION_OPTIONS
         )
-        is_testing = app.testing or options.get("immediate") != self._at_init.get("immediate")
+        is_testing = app.testing or options.get("immediate") != initial.get("immediate")
         is_off_limits = is_real and is_testing and sandbox.is_test_run()
         if is_off_limits or options.get("url") == "memory:":
             options = sandbox.in_memory(options)
@@ -77,7 +77,7 @@ class _Connection:
 
 
 def _options_of(app: Flask) -> dict[str, Any]:
-    keys = {name: CONFIG + name.upper() for name in (*OPTIONS, *QUEUE_OPTIONS)}
+    keys = {name: CONFIG_PREFIX + name.upper() for name in (*OPTIONS, *QUEUE_OPTIONS)}
     return {name: app.config[key] for name, key in keys.items() if key in app.config}
 
 
@@ -85,7 +85,7 @@ def _connect(options: dict[str, Any]) -> Queue:
     try:
         return connect(**options)
     except ConfigurationError as error:
-        raise ConfigurationError(f"{CONFIG}… in app.config: {error}") from None
+        raise ConfigurationError(f"{CONFIG_PREFIX}… in app.config: {error}") from None
 
 
 class Buquet(Registry):
@@ -101,7 +101,7 @@ class Buquet(Registry):
 
     def __init__(self, app: Flask | None = None, **defaults: Unpack[HandlerOptions]) -> None:
         super().__init__(**defaults)
-        self._connections: WeakKeyDictionary[Flask, _Connection] = WeakKeyDictionary()
+        self._app_queues: WeakKeyDictionary[Flask, _AppQueue] = WeakKeyDictionary()
         self._redirect = sandbox.Redirect()
         self._lock = threading.RLock()
         renew_lock_after_fork(self, threading.RLock)
@@ -119,7 +119,7 @@ class Buquet(Registry):
         """
         if "buquet" in app.extensions:
             raise ConfigurationError("init_app was called twice for this app. Call it once.")
-        self._connections[app] = _Connection(app)
+        self._app_queues[app] = _AppQueue(app)
         app.extensions["buquet"] = self
         app.cli.add_command(_command)
         self._queue_of(app)
@@ -131,7 +131,7 @@ class Buquet(Registry):
             self._redirect.bind(queue)
 
     def _has_queue(self) -> bool:
-        return has_app_context() and _current_app() in self._connections
+        return has_app_context() and _current_app() in self._app_queues
 
     def _own_queue(self) -> Queue:
         """Return the queue of the current app.
@@ -143,17 +143,17 @@ class Buquet(Registry):
         return self._queue_of(_current_app())
 
     def _queue_of(self, app: Flask) -> Queue:
-        if app not in self._connections:
+        if app not in self._app_queues:
             raise ConfigurationError(f"App {app.name!r} has no queue. Call init_app(app) first.")
-        connection = self._connections[app]
+        app_queue = self._app_queues[app]
         with self._lock:
-            configured = connection.queue(app)
-            queue = self._redirect.instead_of(configured)
+            configured = app_queue.queue(app)
+            queue = self._redirect.queue_to_use(configured)
             if queue is not configured and sandbox.is_test_run():
                 sandbox.copy_hooks(configured, queue)
-            if queue not in connection.attached:
-                connection.attached.add(queue)
-                queue.hooks.contexts.append(partial(_context_of, ref(app)))
+            if queue not in app_queue.prepared:
+                app_queue.prepared.add(queue)
+                queue.hooks.contexts.append(partial(_app_context, ref(app)))
                 super()._bind(queue, unless_bound=False)
                 if queue.immediate is not None:
                     sandbox.add_worker_per_test(
@@ -189,7 +189,7 @@ def __getattr__(name: str) -> Worker:
     worker = _worker_of(ScriptInfo(os.environ.get("FLASK_APP")).load_app())
     sandbox.require_store_of_test(worker.queue, "set FLASK_APP to an app with the test's store")
     url, meant = url_of(worker.queue.store), os.environ.get("BUQUET_URL")
-    if os.environ.get("BUQUET_APP") == WORKER and meant not in (None, url):
+    if os.environ.get("BUQUET_APP") == WORKER_TARGET and meant not in (None, url):
         logger.warning(
             "This process has loaded an app that uses %s, but the command's app uses %s. "
             "Set FLASK_APP to a factory that makes the same app.",
@@ -213,7 +213,7 @@ def _worker_of(app: Flask) -> Worker:
     return made
 
 
-def _context_of(app: ReferenceType[Flask]) -> AbstractContextManager[object]:
+def _app_context(app: ReferenceType[Flask]) -> AbstractContextManager[object]:
     """Return an app context for a hook. The weak reference lets the app be freed."""
     alive = app()
     return alive.app_context() if alive else nullcontext()
@@ -249,6 +249,6 @@ def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
     ):
         if value := options.get(name):
             os.environ[variable] = value
-    os.environ["BUQUET_APP"] = WORKER
-    with within(Site(queue, WORKER)):
+    os.environ["BUQUET_APP"] = WORKER_TARGET
+    with within(Site(queue, WORKER_TARGET)):
         main(arguments)

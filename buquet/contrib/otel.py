@@ -34,18 +34,18 @@ def instrument(target: Queue | Worker) -> None:
     same queue or worker changes nothing.
     """
     queue = target.queue if isinstance(target, Worker) else target
-    if _submit not in queue.intake.middleware:
-        queue.middleware(_submit)
+    if _trace_submit not in queue.intake.middleware:
+        queue.middleware(_trace_submit)
     if isinstance(target, Worker) and target not in _instrumented:
         _instrumented.add(target)
-        target.middleware(_run)
+        target.middleware(_trace_attempt)
 
 
 @contextmanager
-def _submit(submission: Submission) -> Iterator[None]:
-    attributes = _attributes("submit", "send", submission.task_type)
+def _trace_submit(submission: Submission) -> Iterator[None]:
+    attributes = _span_attributes("submit", "send", submission.task_type)
     with _tracer.start_as_current_span(
-        _name("submit", submission.task_type), kind=SpanKind.PRODUCER, attributes=attributes
+        _span_name("submit", submission.task_type), kind=SpanKind.PRODUCER, attributes=attributes
     ) as span:
         propagate.inject(submission.headers)
         try:
@@ -60,13 +60,13 @@ def _submit(submission: Submission) -> Iterator[None]:
 
 
 @contextmanager
-def _run(context: TaskContext) -> Iterator[None]:
+def _trace_attempt(context: TaskContext) -> Iterator[None]:
     task = context.task
     submitted = propagate.extract(task.headers)
     origin = trace.get_current_span(submitted).get_span_context()
-    attributes = _attributes("run", "process", task.task_type)
+    attributes = _span_attributes("run", "process", task.task_type)
     with _tracer.start_as_current_span(
-        _name("run", task.task_type),
+        _span_name("run", task.task_type),
         context=submitted,
         kind=SpanKind.CONSUMER,
         attributes={
@@ -91,11 +91,11 @@ def _run(context: TaskContext) -> Iterator[None]:
             raise
 
 
-def _name(operation: str, task_type: str | None) -> str:
+def _span_name(operation: str, task_type: str | None) -> str:
     return f"{operation} {task_type}" if task_type else operation
 
 
-def _attributes(name: str, kind: str, task_type: str | None) -> Mapping[str, AttributeValue]:
+def _span_attributes(name: str, kind: str, task_type: str | None) -> Mapping[str, AttributeValue]:
     found = {
         "messaging.system": "buquet",
         "messaging.operation.name": name,

@@ -27,7 +27,7 @@ def serve(service: Service) -> None:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     if service.folder is not None and str(service.folder) not in sys.path:
         sys.path.append(str(service.folder))
-    supervisor = lifeline.take()
+    supervisor = lifeline.open_inherited()
     if supervisor is None and (service.processes is not None or service.reload):
         from buquet.process.supervisor import supervise
 

@@ -35,7 +35,7 @@ NOT_ALLOWED = 4
 NO_STORE = 5
 STUCK = 6
 LEFT = 7
-"""A burst has finished, but some tasks are due later."""
+"""The exit code of a burst that leaves tasks which are due later."""
 REPLACE = 79
 """Asks the supervisor for an immediate replacement, after a source change or `--max-tasks`."""
 
@@ -74,7 +74,7 @@ def show_traceback(error: Exception) -> None:
 
 
 def explain(error: Exception, *, debug: bool) -> int:
-    """Report an error in one line. Return the exit code."""
+    """Write an error to stderr in one line. Return the exit code."""
     if debug:
         show_traceback(error)
     match error:
@@ -140,8 +140,8 @@ class ExitDeadline:
     def __init__(self) -> None:
         self._clock = SystemClock()
         self._changed = self._clock.event()
-        self._end_at: float | None = None
-        self._code = 0
+        self._deadline: float | None = None
+        self._exit_code = 0
 
     def start(self) -> None:
         """Start to watch the deadline."""
@@ -152,28 +152,28 @@ class ExitDeadline:
 
         An earlier deadline stays in force. Only the exit code can be updated.
         """
-        end_at = self._clock.monotonic() + seconds
-        self._code = code
-        self._end_at = end_at if self._end_at is None else min(self._end_at, end_at)
+        deadline = self._clock.monotonic() + seconds
+        self._exit_code = code
+        self._deadline = deadline if self._deadline is None else min(self._deadline, deadline)
         self._changed.set()
 
     def _watch(self) -> None:
-        while self._end_at is None or self._clock.monotonic() < self._end_at:
-            left = None if self._end_at is None else self._end_at - self._clock.monotonic()
+        while self._deadline is None or self._clock.monotonic() < self._deadline:
+            left = None if self._deadline is None else self._deadline - self._clock.monotonic()
             self._changed.wait(left)
             self._changed.clear()
-        reporter = threading.Thread(target=_report, name="buquet-report", daemon=True)
+        reporter = threading.Thread(target=_report_blockers, name="buquet-report", daemon=True)
         with suppress(RuntimeError):  # too many threads, or the interpreter is nearly gone
             reporter.start()
             reporter.join(REPORT_SECONDS)
-        os._exit(self._code)
+        os._exit(self._exit_code)
 
 
 exit_deadline = ExitDeadline()
 """This process's deadline. `run_and_exit` starts it, except within a test."""
 
 
-def _report() -> None:
+def _report_blockers() -> None:
     waited_for = ", ".join(_blocking_threads()) or "an exit handler or a child process"
     with suppress(OSError):
         os.write(
@@ -185,12 +185,12 @@ def _blocking_threads() -> Iterator[str]:
     """Name the threads that keep the process alive, and the user code that each is running."""
     frames = sys._current_frames()  # noqa: SLF001 -- the only way to see where a thread is
     for thread in threading.enumerate():
-        place = _user_code(frames.get(thread.ident or 0))
+        place = _innermost_user_code(frames.get(thread.ident or 0))
         if place is not None and (thread is threading.main_thread() or not thread.daemon):
             yield f"{thread.name} is at {place}"
 
 
-def _user_code(frame: FrameType | None) -> str | None:
+def _innermost_user_code(frame: FrameType | None) -> str | None:
     while frame is not None:
         path = frame.f_code.co_filename
         if not path.startswith(_LIBRARY_PATHS):

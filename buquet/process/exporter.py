@@ -20,7 +20,7 @@ from buquet.events.lazy_metrics import FOLDER
 
 logger = logging.getLogger(__name__)
 
-NUMBER = "BUQUET_METRICS_NUMBER"
+NUMBER_VARIABLE = "BUQUET_METRICS_NUMBER"
 """The environment variable that gives a supervised process its number."""
 
 
@@ -56,12 +56,12 @@ def serving_totals(port: int | None, host: str) -> Iterator[Callable[[int], dict
         registry = CollectorRegistry()
         multiprocess.MultiProcessCollector(registry, folder)
         serve(port, host, registry)
-        yield lambda number: {FOLDER: folder, NUMBER: str(number)}
+        yield lambda number: {FOLDER: folder, NUMBER_VARIABLE: str(number)}
 
 
 def use_shared_files() -> None:
     """Keep metrics in the files for this process's number, if the supervisor has assigned one."""
-    number, pid = os.environ.pop(NUMBER, None), os.getpid()
+    number, pid = os.environ.pop(NUMBER_VARIABLE, None), os.getpid()
     if number is None:
         return
     multiprocess.mark_process_dead(number)  # the previous process's gauges are stale

@@ -59,7 +59,7 @@ from buquet.worker.worker import Worker, parts_of
 
 
 def main() -> None:
-    """Serve the worker at the other end of the socket that the first argument names."""
+    """Run attempts for the parent worker. The first argument is the descriptor of its socket."""
     end = socket.socket(fileno=int(sys.argv[1]))
     end.set_inheritable(False)
     channel = Channel(end)
@@ -83,12 +83,12 @@ def main() -> None:
             return
         # Again, since the application may have installed handlers of its own.
         with parts.queue, answering(STOP_SIGNALS, lambda *_: None):
-            _Server(channel, parts, idle_group).serve()
+            _AttemptServer(channel, parts, idle_group).serve()
             for hook in parts.shutdown:
                 parts.queue.hooks.guarded(hook)
 
 
-class _Server:
+class _AttemptServer:
     def __init__(self, channel: Channel, parts: WorkerParts, idle_group: int) -> None:
         self._channel = channel
         self._parts = parts
@@ -102,8 +102,8 @@ class _Server:
         self._is_interruptible = False
 
     def serve(self) -> None:
-        """Run attempts until the worker hangs up."""
-        self._reset()
+        """Run attempts until the worker closes the socket."""
+        self._restore_process_state()
         threading.Thread(target=self._listen, name="buquet-listener", daemon=True).start()
         self._channel.send(Started())
         while self._run_next():
@@ -113,23 +113,24 @@ class _Server:
         if (claim := self._claims.get()) is None:
             return False
         os.setpgid(0, 0)
-        finished = self._attempt(claim)
+        finished = self._run_attempt(claim)
         os.setpgid(0, self._idle_group)
-        self._reset()
+        self._restore_process_state()
         flush_output()
         with self._lock:
             self._claim = None
-        self._channel.send(evolve(finished, has_leftover_processes=_has_members(self._pid)))
+        has_leftovers = _group_has_processes(self._pid)
+        self._channel.send(evolve(finished, has_leftover_processes=has_leftovers))
         return True
 
-    def _reset(self) -> None:
+    def _restore_process_state(self) -> None:
         """Restore the signals and the folder, which an attempt may have changed."""
         signal.signal(TIMEOUT_SIGNAL, self._interrupt)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
         with suppress(OSError):
             os.chdir(self._folder)
 
-    def _attempt(self, claim: Claim) -> Finished:
+    def _run_attempt(self, claim: Claim) -> Finished:
         parts = self._parts
         handler = parts.handlers.handler_of(claim.task)
         try:
@@ -170,7 +171,7 @@ class _Server:
         self._claims.put(None)
 
 
-def _has_members(group: int) -> bool:
+def _group_has_processes(group: int) -> bool:
     try:
         os.killpg(group, 0)
     except OSError as error:
@@ -185,7 +186,7 @@ def _rebuild(blueprint: Blueprint) -> WorkerParts:
     """Rebuild the worker, and return its parts.
 
     Raises:
-        ConfigurationError: if one can't be imported, or the queue is not the worker's.
+        ConfigurationError: if a part can't be imported, or the queue is not the worker's.
     """
     if blueprint.url == "memory:":
         raise ConfigurationError("It can't reach a queue in memory. Use SQLite, or call drain().")
@@ -195,12 +196,12 @@ def _rebuild(blueprint: Blueprint) -> WorkerParts:
     with explaining_import_errors("__main__"):
         if blueprint.script is not None:
             _import_script(blueprint.script)
-        worker = _worker(blueprint)
+        worker = _find_or_build_worker(blueprint)
         for task_type, handler in blueprint.handlers.items():
             _add_handler(worker, task_type, handler)
         parts = parts_of(worker, blueprint.served)
         for kind, hooks in parts.hooks.items():
-            hooks[:] = list(_hooks(kind, blueprint.hooks[kind], hooks))
+            hooks[:] = list(_hooks_in_order(kind, blueprint.hooks[kind], hooks))
     if (url := url_of(parts.queue.store)) != blueprint.url:
         raise ConfigurationError(
             f"It connects to {url}, but its worker to {blueprint.url}. "
@@ -218,26 +219,26 @@ def _import_script(script: Script) -> None:
     SourceFileLoader(SCRIPT_MODULE, script.path).exec_module(module)
 
 
-def _worker(blueprint: Blueprint) -> Worker:
+def _find_or_build_worker(blueprint: Blueprint) -> Worker:
     with suppress(NotImportable):
         if blueprint.worker is not None:
             return cast(Worker, blueprint.worker.find())
     if blueprint.factory:
-        make, *arguments = (_require(each, f"the {each.name} object") for each in blueprint.factory)
+        make, *arguments = (_resolve(each, f"the {each.name} object") for each in blueprint.factory)
         return cast(Worker, make(*arguments))
     registries: list[Registry] = []
     for each in blueprint.registries:
         with suppress(NotImportable):  # it is missed only if it has an isolated handler
             registries.append(each.find())
-    return Worker(_queue(blueprint), *registries)
+    return Worker(_find_or_open_queue(blueprint), *registries)
 
 
-def _queue(blueprint: Blueprint) -> Queue:
+def _find_or_open_queue(blueprint: Blueprint) -> Queue:
     with suppress(NotImportable):
         return cast(Queue, blueprint.queue.find())
-    opener = _require(blueprint.opener, "the queue")
+    opener = _resolve(blueprint.opener, "the queue")
     if opener is None:
-        raise _refusal("the queue")
+        raise _not_importable_error("the queue")
     return cast(Queue, opener())
 
 
@@ -246,19 +247,19 @@ def _add_handler(worker: Worker, task_type: str, handler: HandlerReference) -> N
         importlib.import_module(handler.module)
     worker.settings = evolve(worker.settings, queue_names=None)  # the parent has chosen
     if task_type not in worker.task_types:
-        function = _require(handler.function, f"the handler {handler.function.name}")
+        function = _resolve(handler.function, f"the handler {handler.function.name}")
         options = {
-            name: _require(each, f"the {name} of {task_type!r}")
+            name: _resolve(each, f"the {name} of {task_type!r}")
             for name, each in handler.options.items()
         }
         declared = Handler(task_type, function, options, takes_arguments=handler.takes_arguments)
         parts_of(worker).handlers.add(declared)
     own = parts_of(worker).handlers.handlers[task_type].hooks.middleware
-    own[:] = list(_hooks("middleware", handler.middleware, own))
+    own[:] = list(_hooks_in_order("middleware", handler.middleware, own))
 
 
-def _hooks(kind: str, wanted: list[Reference], present: list[Hook]) -> Iterator[Hook]:
-    """Yield the hooks in the worker's order. Reuse registered hooks, and import the rest."""
+def _hooks_in_order(kind: str, wanted: list[Reference], present: list[Hook]) -> Iterator[Hook]:
+    """Yield the hooks in the parent's order. Reuse registered hooks, and import the rest."""
     present = present.copy()
     for reference in wanted:
         hook = next((each for each in present if name_of(each) == reference.name), None)
@@ -266,19 +267,19 @@ def _hooks(kind: str, wanted: list[Reference], present: list[Hook]) -> Iterator[
             present.remove(hook)
             yield hook
         else:
-            found = _require(reference, f"the {kind} {reference.name}")
+            found = _resolve(reference, f"the {kind} {reference.name}")
             yield contextmanager(found) if inspect.isgeneratorfunction(found) else found
 
 
-def _require(reference: Reference, what: str) -> Any:
+def _resolve(reference: Reference, description: str) -> Any:
     try:
         return reference.find()
     except NotImportable:
-        raise _refusal(what) from None
+        raise _not_importable_error(description) from None
 
 
-def _refusal(what: str) -> ConfigurationError:
+def _not_importable_error(description: str) -> ConfigurationError:
     return ConfigurationError(
-        f"It can't import {what}. Define that at the top level of a module. In a script, put it "
-        "above `if __name__ == '__main__':`, and worker.run() below."
+        f"It can't import {description}. Define that at the top level of a module. In a script, "
+        "put it above `if __name__ == '__main__':`, and worker.run() below."
     )

@@ -22,7 +22,7 @@ from buquet.worker.execute.tracebacks import shortened_for_log
 
 _COLOURS = {logging.WARNING: "33", logging.ERROR: "31", logging.CRITICAL: "31;1"}
 
-_NOT_EXTRA = {*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "asctime"}
+_STANDARD_FIELDS = {*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "asctime"}
 
 
 class LogFormat(StrEnum):
@@ -36,7 +36,7 @@ class TaskFilter(logging.Filter):
     """Adds `task_id` and `task_type` to each record, or None outside a task."""
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Let every record pass."""
+        """Add the task's fields to a record. No record is dropped."""
         if not hasattr(record, "task_id"):  # the worker's own records have it
             task = current_task.get()
             record.task_id = task.id if task else None
@@ -44,16 +44,16 @@ class TaskFilter(logging.Filter):
         return True
 
 
-class _Formatter(logging.Formatter):
+class _ShortTracebackFormatter(logging.Formatter):
     def formatException(self, ei: Any) -> str:  # noqa: N802 -- as logging has it
-        """Write a traceback without huge messages, whoever has logged it."""
+        """Format a traceback, with huge error messages shortened."""
         kind, error, trace = ei
         return super().formatException(
             ei if error is None else (kind, shortened_for_log(error), trace)
         )
 
 
-class TextFormatter(_Formatter):
+class TextFormatter(_ShortTracebackFormatter):
     """Writes a record on one line, and indents the lines of a traceback below it.
 
     So no logged text can forge a record, or move the reader's cursor.
@@ -65,7 +65,7 @@ class TextFormatter(_Formatter):
         self._in_colour = in_colour
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 -- as logging has it
-        """Write the line of a record, and add the task unless it is already named."""
+        """Format a record's first line, and append the task unless the line names it."""
         line = clean(super().formatMessage(record))
         task_id = getattr(record, "task_id", None)
         if task_id is None or task_id in line:
@@ -73,7 +73,7 @@ class TextFormatter(_Formatter):
         return f"{line} (task {task_id}, {getattr(record, 'task_type', None)})"
 
     def format(self, record: logging.LogRecord) -> str:
-        """Write a record, the lines of a traceback included."""
+        """Format a record, with any traceback indented below it."""
         first, *more = super().format(record).split("\n")
         colour = _COLOURS.get(record.levelno)
         if self._in_colour and colour:
@@ -81,11 +81,11 @@ class TextFormatter(_Formatter):
         return "\n".join([first, *(f"    {clean(line)}" for line in more)])
 
 
-class JsonFormatter(_Formatter):
+class JsonFormatter(_ShortTracebackFormatter):
     """Writes a record as a JSON object on a line of its own."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Write a record with its `extra` fields. Our own are left out where they are None."""
+        """Format a record with its `extra` fields. Standard fields that are None are omitted."""
         values: dict[str, Any] = {
             "time": rfc3339(datetime.fromtimestamp(record.created, UTC)),
             "level": record.levelname,
@@ -100,7 +100,7 @@ class JsonFormatter(_Formatter):
         }
         line = {name: value for name, value in values.items() if value is not None}
         for name, value in vars(record).items():
-            if name not in _NOT_EXTRA and name not in ("task_id", "task_type"):
+            if name not in _STANDARD_FIELDS and name not in ("task_id", "task_type"):
                 line[f"extra_{name}" if name in line else str(name)] = _as_json(value)
         return json.dumps(line, default=str)
 
@@ -157,7 +157,7 @@ def log_to_stderr(
         return
     for handler in list(root.handlers):
         root.removeHandler(handler)
-    root.addHandler(_handler(log_format, with_pid=with_pid))
+    root.addHandler(_make_handler(log_format, with_pid=with_pid))
     root.setLevel(logging.INFO)
     if log_format is not None:
         ours.handlers, ours.propagate = [], True
@@ -190,7 +190,7 @@ def _keep_our_loggers_enabled() -> None:
             found.__class__ = _EnabledLogger
 
 
-def _handler(log_format: LogFormat | None, *, with_pid: bool) -> logging.Handler:
+def _make_handler(log_format: LogFormat | None, *, with_pid: bool) -> logging.Handler:
     handler = StderrHandler()
     handler.addFilter(TaskFilter())
     if log_format is LogFormat.JSON:

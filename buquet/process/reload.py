@@ -21,16 +21,16 @@ POLL_SECONDS = 0.5
 class SourceWatcher:
     """Calls `on_change` once, in its own thread, when the source of an imported module changes.
 
-    `more` adds other files to watch, such as those of a module that failed to import.
+    `extra_files` are watched too, such as those of a module that failed to import.
     """
 
-    def __init__(self, on_change: Callable[[], None], *, more: Iterable[Path] = ()) -> None:
+    def __init__(self, on_change: Callable[[], None], *, extra_files: Iterable[Path] = ()) -> None:
         self.changed: Path | None = None
         self._on_change = on_change
-        self._more = set(more)
-        self._seen = {path: _stamp(path) for path in self._files()}
+        self._extra_files = set(extra_files)
+        self._first_stamps = {path: _mtime_and_size(path) for path in self._watched_files()}
         self._stop = SystemClock().event()
-        self._thread = threading.Thread(target=self._run, name="buquet-reload", daemon=True)
+        self._thread = threading.Thread(target=self._watch, name="buquet-reload", daemon=True)
 
     def __enter__(self) -> SourceWatcher:
         self._thread.start()
@@ -40,27 +40,27 @@ class SourceWatcher:
         self._stop.set()
 
     def wait(self) -> None:
-        """Wait until something has changed."""
+        """Wait until a source file has changed."""
         self._thread.join()
 
     def _find_changed_file(self) -> Path | None:
-        for path in self._files():
-            stamp = _stamp(path)
-            if self._seen.setdefault(path, stamp) != stamp:
+        for path in self._watched_files():
+            stamp = _mtime_and_size(path)
+            if self._first_stamps.setdefault(path, stamp) != stamp:
                 return path
         return None
 
-    def _run(self) -> None:
+    def _watch(self) -> None:
         while self.changed is None and not self._stop.wait(POLL_SECONDS):
             self.changed = self._find_changed_file()
         if self.changed is not None:
             logger.info("%s has changed.", self.changed.name)
             self._on_change()
 
-    def _files(self) -> set[Path]:
-        """Return the files of imported modules that are not installed packages, and `more`."""
+    def _watched_files(self) -> set[Path]:
+        """Return the extra files, and those of imported modules outside installed packages."""
         names = {getattr(module, "__file__", None) for module in list(sys.modules.values())}
-        return {Path(name) for name in names if name and not is_installed(name)} | self._more
+        return {Path(name) for name in names if name and not is_installed(name)} | self._extra_files
 
 
 def files_in_traceback(error: BaseException) -> set[Path]:
@@ -76,7 +76,7 @@ def files_in_traceback(error: BaseException) -> set[Path]:
     return {path for path in found if path.is_file() and not is_installed(str(path))}
 
 
-def _stamp(path: Path) -> tuple[int, int] | None:
+def _mtime_and_size(path: Path) -> tuple[int, int] | None:
     try:
         found = path.stat()
     except OSError:

@@ -1,4 +1,4 @@
-"""Which worker to run and how, as a value that a supervisor can hand to its processes."""
+"""The description of a worker and its options, which a supervisor passes to its processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from buquet.worker.health import file_of
 LOOPBACK = "127.0.0.1"
 
 PATH_VARIABLE = "BUQUET_SUPERVISOR_PATH"
-"""Gives a process the supervisor's `sys.path`, which `manage.py` may have extended."""
+"""The environment variable with the supervisor's `sys.path`, which `manage.py` may extend."""
 
 _converter = make_converter(omit_if_default=True)
 _converter.register_unstructure_hook(timedelta, timedelta.total_seconds)
@@ -41,7 +41,7 @@ class Overrides(TypedDict, total=False):
 
 @frozen(kw_only=True)
 class Service:
-    """A worker and how to run it. It shows in the process list, so it must not hold the URL."""
+    """A worker's import path and options. They show in the process list, so they omit the URL."""
 
     target: str
     """The worker, as `module:name`."""
@@ -60,7 +60,7 @@ class Service:
     as_json: bool = False
     """Whether stdout gets a summary as JSON, and nothing else."""
 
-    def of_process(self, number: int) -> Service:
+    def for_process(self, number: int) -> Service:
         """Return the service for the n-th supervised process."""
         settings = self.settings.copy()
         if "health_file" in settings:
@@ -68,7 +68,7 @@ class Service:
         return evolve(self, settings=settings, processes=None, metrics_port=None, as_json=False)
 
     def set_up_logging(self, *, with_pid: bool) -> None:
-        """Make this process log as the options say."""
+        """Configure this process's logging from the options."""
         level = logging.WARNING if self.quiet else logging.INFO
         log_to_stderr(debug=self.debug, level=level, log_format=self.log_format, with_pid=with_pid)
 

@@ -1,4 +1,4 @@
-"""Keeps the garbage collector away from the modules that buquet's own processes import.
+"""Postpones garbage collection while buquet's own processes import their modules.
 
 Modules last as long as the process, and searching them for cycles would take a quarter of a short
 command's time.
@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import gc
 
-THRESHOLD = 500_000
-"""More objects than a start creates. A process that never calls `end` still collects, if rarely."""
+STARTUP_GC_THRESHOLD = 500_000
+"""Exceeds the objects that startup creates. Without `end`, a process still collects, if rarely."""
 
 _usual_thresholds: list[tuple[int, int, int]] = []
 
@@ -17,11 +17,11 @@ _usual_thresholds: list[tuple[int, int, int]] = []
 def begin() -> None:
     """Postpone collections. Call this first in an entry point."""
     _usual_thresholds.append(gc.get_threshold())
-    gc.set_threshold(THRESHOLD)
+    gc.set_threshold(STARTUP_GC_THRESHOLD)
 
 
 def end() -> None:
-    """Collect as usual, but only among new objects. Without `begin`, do nothing.
+    """Resume garbage collection, but only of new objects. Without `begin`, do nothing.
 
     Call this before the application is imported, or its files would not be closed at exit.
     """

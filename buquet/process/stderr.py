@@ -15,10 +15,10 @@ from contextlib import suppress
 
 from buquet.concurrency.fork import renew_lock_after_fork
 
-PATIENCE_SECONDS = 2.0
+TIMEOUT_SECONDS = 2.0
 
-_PIECE = 4096
-"""A pipe that is ready for writing has room for at least this many bytes."""
+_CHUNK_BYTES = 4096
+"""The size of one write. A pipe that is ready for writing has at least this much room."""
 
 _lock = threading.Lock()
 renew_lock_after_fork(sys.modules[__name__])
@@ -36,8 +36,8 @@ def write(text: str) -> bool:
         return _write_to_stream(text)
     data = text.encode(sys.stderr.encoding or "utf-8", "backslashreplace")
     with _lock:
-        patience = 0.0 if _is_stuck else PATIENCE_SECONDS
-        _is_stuck = not _write_all(descriptor, memoryview(data), patience)
+        timeout = 0.0 if _is_stuck else TIMEOUT_SECONDS
+        _is_stuck = not _write_all(descriptor, memoryview(data), timeout)
         return not _is_stuck
 
 
@@ -49,19 +49,19 @@ def _write_to_stream(text: str) -> bool:
     return True
 
 
-def _write_all(descriptor: int, data: memoryview, patience: float) -> bool:
+def _write_all(descriptor: int, data: memoryview, timeout: float) -> bool:
     with suppress(OSError):
-        while data and _has_room(descriptor, patience):
-            data = data[os.write(descriptor, data[:_PIECE]) :]
+        while data and _has_room(descriptor, timeout):
+            data = data[os.write(descriptor, data[:_CHUNK_BYTES]) :]
     return not data
 
 
-def _has_room(descriptor: int, patience: float) -> bool:
+def _has_room(descriptor: int, timeout: float) -> bool:
     if not hasattr(select, "poll"):
         return True
     poll = select.poll()
     poll.register(descriptor, select.POLLOUT)
-    return bool(poll.poll(patience * 1000))
+    return bool(poll.poll(timeout * 1000))
 
 
 def error(line: str) -> None:

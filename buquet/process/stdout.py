@@ -30,9 +30,9 @@ def say_json(value: Any, *, on_one_line: bool = False) -> None:
 
 
 @contextmanager
-def reserved_for_json(is_asked: bool) -> Iterator[None]:
-    """If `is_asked`, redirect stdout to stderr within the block, to keep it free for JSON."""
-    if not is_asked or None in (sys.stdout, sys.stderr):
+def reserved_for_json(is_json: bool) -> Iterator[None]:
+    """If `is_json`, redirect stdout to stderr within the block, to keep it free for JSON."""
+    if not is_json or None in (sys.stdout, sys.stderr):
         yield
         return
     flush()

@@ -23,7 +23,7 @@ from typing import Any
 
 from buquet.clock import Clock, Event, SystemClock
 from buquet.process.exits import CLEANUP_SECONDS, exit_deadline
-from buquet.process.lifeline import NOW, Lifeline
+from buquet.process.lifeline import STOP_AT_ONCE, Lifeline
 from buquet.worker.signals import answering
 
 logger = logging.getLogger(__name__)
@@ -31,63 +31,64 @@ logger = logging.getLogger(__name__)
 SAME_REQUEST_SECONDS = 0.5
 """The same signal again within this time counts as one request."""
 
-HINT = " Press Ctrl-C or send SIGTERM again to release running tasks at once."
+SECOND_STOP_HINT = " Press Ctrl-C or send SIGTERM again to release running tasks at once."
 
 GRACEFULLY = 1
 AT_ONCE = 2
+"""The first stop request grants the grace period, and the second ends it."""
 
-_NAMES = ("SIGTERM", "SIGINT", "SIGHUP")
-SIGNALS = tuple(getattr(signal, name) for name in _NAMES if hasattr(signal, name))
+_SIGNAL_NAMES = ("SIGTERM", "SIGINT", "SIGHUP")
+STOP_SIGNALS = tuple(getattr(signal, name) for name in _SIGNAL_NAMES if hasattr(signal, name))
 
-WAKE = getattr(signal, "SIGURG", signal.SIGTERM)
-"""Makes the main thread call `on_main`, and does not count as a request to stop."""
+WAKE_SIGNAL = getattr(signal, "SIGURG", signal.SIGTERM)
+"""The signal that makes the main thread call `on_main`. It is not a stop request."""
 
 
 class StopRequests:
-    """Counts the requests to stop this process: 1 gracefully, 2 at once, 3 now.
+    """Counts stop requests. The first is graceful, the second releases tasks, the third exits.
 
-    `act` is called with each new count in its own thread, so a call that hangs blocks no later one.
+    `on_request` gets each new count in its own thread, so a call that hangs blocks no later one.
     """
 
-    def __init__(self, act: Callable[[int], None], clock: Clock | None = None) -> None:
+    def __init__(self, on_request: Callable[[int], None], clock: Clock | None = None) -> None:
         self.count = 0
-        self._act = act
+        self._on_request = on_request
         self._clock = clock or SystemClock()
-        self._signals = 0
-        self._last_at: dict[int, float] = {}
+        self._signal_count = 0
+        self._last_signal_at: dict[int, float] = {}
         self._lock = threading.Lock()
 
     def on_signal(self, number: int) -> None:
         """Count a signal."""
         now = self._clock.monotonic()
-        if now - self._last_at.get(number, -math.inf) < SAME_REQUEST_SECONDS:
+        if now - self._last_signal_at.get(number, -math.inf) < SAME_REQUEST_SECONDS:
             return
-        self._last_at[number] = now
-        self._signals += 1
-        self._raise_to(self._signals)
+        self._last_signal_at[number] = now
+        self._signal_count += 1
+        self._raise_count_to(self._signal_count)
 
     def follow(self, supervisor: Lifeline) -> None:
-        """Obey the supervisor from now on. If it disappears, stop gracefully."""
+        """Count the supervisor's stop requests in a thread. If it dies, stop gracefully."""
 
         def listen() -> None:
             for word, *_ in supervisor.listen():
-                self._raise_to(AT_ONCE if word == NOW else GRACEFULLY)
+                self._raise_count_to(AT_ONCE if word == STOP_AT_ONCE else GRACEFULLY)
             was_told = self.count > 0
-            self._raise_to(GRACEFULLY)
+            self._raise_count_to(GRACEFULLY)
             if not was_told:
                 logger.warning("The supervisor is gone: this process is stopping.")
 
         start_thread("buquet-lifeline", listen)
 
-    def _raise_to(self, count: int) -> None:
+    def _raise_count_to(self, count: int) -> None:
         with self._lock:
             if count <= self.count:
                 return
             self.count = count
         try:
-            start_thread("buquet-stop", lambda: self._act(count))
+            start_thread("buquet-stop", lambda: self._on_request(count))
         except RuntimeError:  # handlers have left the system no thread
-            self._act(count)
+            self._on_request(count)
 
 
 @contextmanager
@@ -97,24 +98,24 @@ def handling_signals(
     """Count stop signals in `requests`. Call this on the main thread only.
 
     An ignored signal, such as SIGHUP under `nohup`, stays ignored. `on_main` is called on the
-    main thread after each stop signal, and after `WAKE`.
+    main thread after each stop signal, and after `WAKE_SIGNAL`.
     """
 
     def on_signal(number: int, frame: Any) -> None:  # noqa: ARG001 -- as signal wants it
         # An event loop of the user's that handles signals leaves none of them to our pipe.
         is_heard = signal.set_wakeup_fd(write_end, warn_on_full_buffer=False) == write_end
-        if not is_heard and number != WAKE:
+        if not is_heard and number != WAKE_SIGNAL:
             requests.on_signal(number)
         on_main()
 
     read_end, write_end = os.pipe()
     os.set_blocking(write_end, False)
     # A parent may have left them blocked.
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {*SIGNALS, WAKE})
-    start_thread("buquet-signals", lambda: _listen(read_end, requests))
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {*STOP_SIGNALS, WAKE_SIGNAL})
+    start_thread("buquet-signals", lambda: _read_signal_pipe(read_end, requests))
     descriptor_before = signal.set_wakeup_fd(write_end, warn_on_full_buffer=False)
     try:
-        with answering((*SIGNALS, WAKE), on_signal):
+        with answering((*STOP_SIGNALS, WAKE_SIGNAL), on_signal):
             yield
     finally:
         signal.set_wakeup_fd(descriptor_before)
@@ -137,10 +138,10 @@ def stop_on_signal(clock: Clock, code: int) -> Iterator[Event]:
         yield stop
 
 
-def _listen(read_end: int, requests: StopRequests) -> None:
-    while came := os.read(read_end, 64):
-        for number in came:
-            if number in SIGNALS:
+def _read_signal_pipe(read_end: int, requests: StopRequests) -> None:
+    while received := os.read(read_end, 64):
+        for number in received:
+            if number in STOP_SIGNALS:
                 requests.on_signal(number)
     os.close(read_end)
 

@@ -1,8 +1,8 @@
 """Runs several worker processes: replaces those that die, and stops them together.
 
 They are spawned, never forked: each makes its own connections and imports the module again.
-Everything that happens goes into one mailbox, from the thread that reads signals and from one
-thread per process. The main thread takes it out and acts on it.
+The thread that reads signals, and one thread per process, put events into one queue. The main
+thread handles them.
 
 Each process exits on time by itself. The supervisor has its own limit, a little later, and kills
 whatever is still running then.
@@ -31,20 +31,20 @@ from buquet.process import exits, exporter, lifeline, starting, stdout, stopping
 from buquet.process.exits import DONE, LEFT, REPLACE
 from buquet.process.lifeline import Lifeline
 from buquet.process.service import PATH_VARIABLE, Service
-from buquet.process.stopping import AT_ONCE, GRACEFULLY, HINT, StopRequests
+from buquet.process.stopping import AT_ONCE, GRACEFULLY, SECOND_STOP_HINT, StopRequests
 from buquet.worker import health
 from buquet.worker.execute.processes import describe_exit, python_command
 
 logger = logging.getLogger(__name__)
 
-FIRST_DELAY = 0.5
-MAX_DELAY = 30.0
-"""The first and the longest delay before a dead process is replaced, in seconds."""
+FIRST_DELAY_SECONDS = 0.5
+MAX_DELAY_SECONDS = 30.0
+"""The first and the longest delay before a dead process is replaced."""
 
 STABLE_SECONDS = 60.0
-"""A process that has lived this long resets the delay to `FIRST_DELAY`."""
+"""The lifetime after which a process's death resets the restart delay."""
 
-MARGIN = 2.0
+KILL_MARGIN_SECONDS = 2.0
 """How many seconds after its own deadline a process is killed."""
 
 POLL_SECONDS = 1.0
@@ -74,20 +74,20 @@ def supervise(service: Service) -> None:
 
 
 @define(eq=False)
-class Slot:
-    """A place for a process and, after it has died, its replacement."""
+class ProcessSlot:
+    """One of the supervised processes, and the state for replacing it."""
 
     number: int
     process: subprocess.Popen[bytes] | None = None
-    line: Lifeline | None = None
-    grace: float = 0.0
-    """The grace period that its process has reported, in seconds."""
+    lifeline: Lifeline | None = None
+    grace_seconds: float = 0.0
+    """The grace period that the process has reported."""
     kill_at: float = math.inf
-    """When its process is killed, if it is still running."""
+    """When to kill the process, if it is still running."""
     announced_code: int | None = None
-    """The exit code that its process has announced."""
+    """The exit code that the process has announced."""
     silent_polls: int = 0
-    """For how many checks in a row its process has sent nothing."""
+    """The number of checks in a row without a message from the process."""
     spawned_at: float = 0.0
     start_at: float | None = 0.0
     """When to start the next process. None while one is running, or if there is to be none."""
@@ -95,15 +95,15 @@ class Slot:
     """How many of its processes in a row have died early, or could not be started."""
 
     @property
-    def is_over(self) -> bool:
-        """Whether it has no process and will get none."""
+    def is_finished(self) -> bool:
+        """Whether the process has exited and will not be replaced."""
         return self.process is None and self.start_at is None
 
     def schedule_restart(self, now: float) -> float:
         """Set `start_at`, and return the delay until then, which grows with each failure."""
         if now - self.spawned_at >= STABLE_SECONDS:
             self.failures = 0
-        delay = backoff_seconds(self.failures, first=FIRST_DELAY, longest=MAX_DELAY)
+        delay = backoff_seconds(self.failures, first=FIRST_DELAY_SECONDS, longest=MAX_DELAY_SECONDS)
         self.failures += 1
         self.start_at = now + delay
         return delay
@@ -126,11 +126,11 @@ class Supervisor:
         self.counters: Counter[str] = Counter()
         """How many processes were started, and how many died."""
         self._environment = environment
-        self._slots = [Slot(number + 1) for number in range(service.processes or 1)]
+        self._slots = [ProcessSlot(number + 1) for number in range(service.processes or 1)]
         # Its put() may be called by a signal handler in the midst of its get().
-        self._mail: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        self._events: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._is_stopping = False
-        self._code = DONE
+        self._exit_code = DONE
 
     def run(self) -> int:
         """Run the processes until they are done or told to stop.
@@ -138,22 +138,22 @@ class Supervisor:
         Returns:
             The exit code: 0 if all of them ended normally.
         """
-        requests = StopRequests(lambda count: self._mail.put(partial(self._on_stop, count)))
-        with stopping.handling_signals(requests), self._reaping():
-            while not all(slot.is_over for slot in self._slots):
+        requests = StopRequests(lambda count: self._events.put(partial(self._on_stop, count)))
+        with stopping.handling_signals(requests), self._watching_orphans():
+            while not all(slot.is_finished for slot in self._slots):
                 self._start_due_slots()
-                self._act_on_mail()
+                self._handle_events()
                 for slot in self._slots:
                     self._read_messages(slot)
                     self._kill_if_late(slot)
                 self._reap_orphans()
                 self._touch_health_file()
         logger.info("All processes have exited.")
-        if self._code == LEFT and self.counters["died"]:
+        if self._exit_code == LEFT and self.counters["died"]:
             logger.warning(
                 "Some processes died and may have left tasks unfinished. Run it again in a minute."
             )
-        return self._code
+        return self._exit_code
 
     # --- actions
 
@@ -162,25 +162,26 @@ class Supervisor:
             if slot.start_at is not None and slot.start_at <= self.clock.monotonic():
                 self._start(slot)
 
-    def _start(self, slot: Slot) -> None:
+    def _start(self, slot: ProcessSlot) -> None:
         slot.start_at, slot.spawned_at = None, self.clock.monotonic()
         slot.kill_at, slot.announced_code, slot.silent_polls = math.inf, None, 0
         try:
-            slot.process, slot.line = self._spawn(slot.number)
+            slot.process, slot.lifeline = self._spawn(slot.number)
         except OSError as error:  # no memory, or no more processes: that may pass
             slot.schedule_restart(self.clock.monotonic())
             logger.warning("Process %d can't be started now: %s", slot.number, error)
             return
         self.counters["started"] += 1
         logger.info("Process %d has pid %d.", slot.number, slot.process.pid)
-        watch = partial(self._report_end, slot, slot.process)
+        watch = partial(self._wait_for_exit, slot, slot.process)
         stopping.start_thread(f"buquet-process-{slot.number}", watch)
 
     def _spawn(self, number: int) -> tuple[subprocess.Popen[bytes], Lifeline]:
         ours, theirs = socket.socketpair()
-        variables = {**self._environment(number), lifeline.VARIABLE: str(theirs.fileno())}
+        variables = dict(self._environment(number))
+        variables[lifeline.DESCRIPTOR_VARIABLE] = str(theirs.fileno())
         variables[PATH_VARIABLE] = os.pathsep.join(map(str, sys.path))
-        argument = self.service.of_process(number).to_json()
+        argument = self.service.for_process(number).to_json()
         with theirs:
             process = subprocess.Popen(  # noqa: S603 -- this very program, with the options that it was given
                 [*python_command(), "-m", "buquet.process", argument],
@@ -192,21 +193,21 @@ class Supervisor:
             )
         return process, Lifeline(ours)
 
-    def _report_end(self, slot: Slot, process: subprocess.Popen[bytes]) -> None:
+    def _wait_for_exit(self, slot: ProcessSlot, process: subprocess.Popen[bytes]) -> None:
         code = process.wait()
-        self._mail.put(partial(self._on_end, slot, code))
+        self._events.put(partial(self._on_exit, slot, code))
 
-    def _act_on_mail(self) -> None:
-        """Wait for mail or the next deadline, and handle all mail."""
+    def _handle_events(self) -> None:
+        """Wait for an event or the next deadline, and handle all queued events."""
         moments = [slot.start_at for slot in self._slots if slot.start_at is not None]
         moments += [slot.kill_at for slot in self._slots]
         seconds_left = max(min(moments, default=math.inf) - self.clock.monotonic(), 0.0)
         with suppress(Empty):
-            self._mail.get(timeout=min(seconds_left, POLL_SECONDS))()
+            self._events.get(timeout=min(seconds_left, POLL_SECONDS))()
             while True:
-                self._mail.get_nowait()()
+                self._events.get_nowait()()
 
-    def _kill_if_late(self, slot: Slot) -> None:
+    def _kill_if_late(self, slot: ProcessSlot) -> None:
         if slot.process is not None and slot.kill_at <= self.clock.monotonic():
             slot.kill_at = math.inf
             logger.warning("Process %d did not exit; killing it.", slot.number)
@@ -219,9 +220,9 @@ class Supervisor:
             )
             slot.process.kill()
 
-    def _kill_after(self, slot: Slot, seconds: float) -> None:
+    def _kill_after(self, slot: ProcessSlot, seconds: float) -> None:
         """Kill a process if it is still running after this time and a margin."""
-        slot.kill_at = min(slot.kill_at, self.clock.monotonic() + seconds + MARGIN)
+        slot.kill_at = min(slot.kill_at, self.clock.monotonic() + seconds + KILL_MARGIN_SECONDS)
 
     def _touch_health_file(self) -> None:
         """Give the health file the oldest modification time of the processes' own files."""
@@ -235,63 +236,66 @@ class Supervisor:
         """Stop all processes: gracefully, then at once, then by force."""
         self._is_stopping = True
         if count == GRACEFULLY:
-            logger.info("Stopping: waiting for the processes to finish their tasks.%s", HINT)
+            logger.info(
+                "Stopping: waiting for the processes to finish their tasks.%s", SECOND_STOP_HINT
+            )
         for slot in self._slots:
             slot.start_at = None
-            if slot.process is None or slot.line is None:
+            if slot.process is None or slot.lifeline is None:
                 continue
             if count == GRACEFULLY:
-                self._kill_after(slot, slot.grace + exits.CLEANUP_SECONDS)
-                slot.line.send(lifeline.STOP)
+                self._kill_after(slot, slot.grace_seconds + exits.CLEANUP_SECONDS)
+                slot.lifeline.send(lifeline.STOP)
             elif count == AT_ONCE:
                 self._kill_after(slot, exits.AT_ONCE_SECONDS)
-                slot.line.send(lifeline.NOW)
+                slot.lifeline.send(lifeline.STOP_AT_ONCE)
             else:
                 slot.kill_at = self.clock.monotonic()
 
-    def _read_messages(self, slot: Slot) -> None:
+    def _read_messages(self, slot: ProcessSlot) -> None:
         slot.silent_polls += 1
-        for word, *more in slot.line.poll() if slot.line else ():
+        for word, *more in slot.lifeline.poll() if slot.lifeline else ():
             slot.silent_polls = 0
             if word == lifeline.GRACE:
-                slot.grace = float(more[0])
+                slot.grace_seconds = float(more[0])
                 if self._is_stopping:  # it was told to stop before it could say this
                     slot.kill_at = math.inf
-                    self._kill_after(slot, slot.grace + exits.CLEANUP_SECONDS)
+                    self._kill_after(slot, slot.grace_seconds + exits.CLEANUP_SECONDS)
             elif word == lifeline.ENDING:
-                self._kill_after(slot, slot.grace + exits.CLEANUP_SECONDS)
+                self._kill_after(slot, slot.grace_seconds + exits.CLEANUP_SECONDS)
             elif word == lifeline.EXIT:
                 slot.announced_code = int(more[0])
                 self._kill_after(slot, exits.EXIT_SECONDS)
 
-    def _on_end(self, slot: Slot, code: int) -> None:
+    def _on_exit(self, slot: ProcessSlot, code: int) -> None:
         self._read_messages(slot)
-        if slot.line is not None:
-            slot.line.close()
-        slot.process = slot.line = None
+        if slot.lifeline is not None:
+            slot.lifeline.close()
+        slot.process = slot.lifeline = None
         if self._is_stopping:
             self._note_exit_during_stop(slot, code)
         elif slot.announced_code != code:
             if self.service.burst:  # its tasks can be claimed once its lease has run out
-                self._code = max(self._code, LEFT)
-            self._start_later(slot, code)
+                self._exit_code = max(self._exit_code, LEFT)
+            self._restart_later(slot, code)
         elif code == REPLACE:
             slot.start_at = self.clock.monotonic()
         elif code in (DONE, LEFT) and self.service.burst:
-            self._code = max(self._code, code)
+            self._exit_code = max(self._exit_code, code)
             logger.info("Process %d exited: nothing is due.", slot.number)
         elif self._is_fatal(code):
-            self._code = code
+            self._exit_code = code
             self._on_stop(GRACEFULLY)
         else:
-            self._start_later(slot, code)
+            self._restart_later(slot, code)
 
-    def _note_exit_during_stop(self, slot: Slot, code: int) -> None:
+    def _note_exit_during_stop(self, slot: ProcessSlot, code: int) -> None:
         # A process that has not installed its signal handlers yet dies of the signal, with no task.
-        if code not in (DONE, LEFT, REPLACE, exits.INTERRUPTED) and -code not in stopping.SIGNALS:
+        is_normal = code in (DONE, LEFT, REPLACE, exits.INTERRUPTED)
+        if not is_normal and -code not in stopping.STOP_SIGNALS:
             logger.warning("Process %d %s.", slot.number, describe_exit(code))
             self.counters["died"] += 1
-            self._code = self._code or exits.FAILED
+            self._exit_code = self._exit_code or exits.FAILED
 
     def _is_fatal(self, code: int) -> bool:
         """Return whether a replacement would only fail in the same way."""
@@ -299,29 +303,29 @@ class Supervisor:
             return not self.service.reload  # a change of the source may fix it
         return code == exits.NO_STORE and self.service.burst
 
-    def _start_later(self, slot: Slot, code: int) -> None:
+    def _restart_later(self, slot: ProcessSlot, code: int) -> None:
         delay = slot.schedule_restart(self.clock.monotonic())
         self.counters["died"] += code != DONE
         level = logging.INFO if code == DONE else logging.WARNING
         text = "Process %d %s; another will replace it in %g s."
         logger.log(level, text, slot.number, describe_exit(code), delay)
 
-    # --- the duties of process 1
+    # --- orphans, which process 1 of a container must reap
 
     @contextmanager
-    def _reaping(self) -> Iterator[None]:
-        """As process 1, get notified when orphaned processes end."""
+    def _watching_orphans(self) -> Iterator[None]:
+        """If the pid is 1, queue an event whenever an orphaned process ends."""
         if not _is_process_1():
             yield
             return
-        before = signal.signal(signal.SIGCHLD, lambda *_: self._mail.put(self._reap_orphans))
+        before = signal.signal(signal.SIGCHLD, lambda *_: self._events.put(self._reap_orphans))
         try:
             yield
         finally:
             signal.signal(signal.SIGCHLD, before)
 
     def _reap_orphans(self) -> None:
-        """As process 1, reap the orphans that have ended."""
+        """If the pid is 1, reap the orphaned processes that have ended."""
         if not _is_process_1():
             return
         ours = {slot.process.pid for slot in self._slots if slot.process}
@@ -329,7 +333,7 @@ class Supervisor:
             # Only peek: a worker's exit status belongs to the thread that waits for it.
             while found := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
                 if found.si_pid in ours:
-                    return  # the mail of its end brings us here again
+                    return  # the event of its exit leads here again
                 os.waitpid(found.si_pid, os.WNOHANG)
 
 

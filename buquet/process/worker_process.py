@@ -21,18 +21,18 @@ from buquet.process.lifeline import Lifeline
 from buquet.process.loading import load_worker
 from buquet.process.reload import SourceWatcher, files_in_traceback
 from buquet.process.service import Service
-from buquet.process.stopping import AT_ONCE, GRACEFULLY, HINT, StopRequests
+from buquet.process.stopping import AT_ONCE, GRACEFULLY, SECOND_STOP_HINT, StopRequests
 from buquet.store.location import open_store, url_of
 from buquet.worker import RunReport, Worker
 from buquet.worker.execute.processes import current_folder
 
 logger = logging.getLogger(__name__)
 
-RELOAD_SECONDS = 1.0
+RELOAD_EXIT_SECONDS = 1.0
 """How long exit handlers and leftover threads have when the source has changed."""
 
-ALIVE_EVERY = 1.0
-"""Seconds between two keepalives to the supervisor."""
+KEEPALIVE_SECONDS = 1.0
+"""The time between two keepalive messages to the supervisor."""
 
 
 class WorkerProcess:
@@ -41,7 +41,7 @@ class WorkerProcess:
     def __init__(self, service: Service, supervisor: Lifeline | None) -> None:
         self.service = service
         self.supervisor = supervisor
-        self._url = os.environ.get("BUQUET_URL") or None
+        self._given_url = os.environ.get("BUQUET_URL") or None
         """The URL that was given, before the module could change the environment."""
         self._running_worker: Worker | None = None
         self._must_exit = False
@@ -49,7 +49,7 @@ class WorkerProcess:
     def run(self) -> None:
         """Load the worker, and run it until it is done or told to stop."""
         exporter.use_shared_files()
-        requests = StopRequests(self._stop)
+        requests = StopRequests(self._on_stop_request)
         with (
             stopping.handling_signals(requests, on_main=self._exit_if_requested),
             stdout.reserved_for_json(self.service.as_json),
@@ -68,7 +68,7 @@ class WorkerProcess:
         if self.service.burst and report.left:
             raise ExitProcess(LEFT)
 
-    # --- its phases
+    # --- loading and running
 
     def _load(self) -> Worker:
         """Import the worker. With `--reload`, wait for a source change if the import fails."""
@@ -79,7 +79,7 @@ class WorkerProcess:
             if not self.service.reload:
                 raise
             # Watch before showing the error, so that no fix is missed.
-            with SourceWatcher(lambda: None, more=files_in_traceback(error)) as watcher:
+            with SourceWatcher(lambda: None, extra_files=files_in_traceback(error)) as watcher:
                 stderr.error(one_line(str(error)))
                 watcher.wait()
             raise ExitProcess(REPLACE) from error
@@ -115,7 +115,7 @@ class WorkerProcess:
                 stderr.error(one_line(str(error)))
                 watcher.wait()
         if watcher.changed is not None:
-            exit_deadline.exit_within(RELOAD_SECONDS, REPLACE)
+            exit_deadline.exit_within(RELOAD_EXIT_SECONDS, REPLACE)
             raise ExitProcess(REPLACE)
         return report
 
@@ -127,7 +127,7 @@ class WorkerProcess:
             store,
             texts.count(worker.settings.threads, "thread"),
         )
-        given = self._url
+        given = self._given_url
         is_ours = self.service.target.startswith("buquet.")  # users can't edit that module
         if not is_ours and given is not None and url_of(open_store(given)) != store:
             logger.warning(
@@ -146,14 +146,14 @@ class WorkerProcess:
             counts += [f"{report.left:,} left for later"] if report.left else []
             logger.info("Tasks: %s.", ", ".join(counts) or "none")
 
-    # --- its end
+    # --- stopping
 
-    def _stop(self, count: int) -> None:
+    def _on_stop_request(self, count: int) -> None:
         """Act on a request to stop. Set the deadline first, since the rest may hang."""
         if (worker := self._running_worker) is None:
             exit_deadline.exit_within(exits.EXIT_SECONDS if count == GRACEFULLY else 0, DONE)
             self._must_exit = True
-            signal.pthread_kill(threading.main_thread().ident or 0, stopping.WAKE)
+            signal.pthread_kill(threading.main_thread().ident or 0, stopping.WAKE_SIGNAL)
         elif count == GRACEFULLY:
             _exit_after_grace(worker, FAILED)
             worker.stop()
@@ -171,7 +171,7 @@ class WorkerProcess:
             return "Stopping: no task is running."
         grace = format_duration(worker.settings.grace)
         have = "is running and has" if number == 1 else "are running and have"
-        hint = "" if self.supervisor else HINT
+        hint = "" if self.supervisor else SECOND_STOP_HINT
         return f"Stopping: {texts.count(number, 'task')} {have} {grace} to finish.{hint}"
 
     def _exit_if_requested(self) -> None:
@@ -193,7 +193,7 @@ def _on_ending(worker: Worker) -> None:
 def _send_keepalives() -> None:
     while True:
         lifeline.tell_supervisor(lifeline.ALIVE)
-        SystemClock().sleep(ALIVE_EVERY)
+        SystemClock().sleep(KEEPALIVE_SECONDS)
 
 
 def _load_in_child(service: Service, folder: str, is_supervised: bool) -> Worker:

@@ -10,12 +10,12 @@ from buquet.clock import EPOCH
 
 START = datetime(2026, 1, 1, 12, 0, tzinfo=UTC)
 
-STUCK_AFTER = 30.0
+STUCK_SECONDS = 30.0
 """Real seconds after which a test that waits for an unmoving clock counts as stuck."""
 
 
 class FakeClock:
-    """A `Clock` that a test moves with `advance`. That wakes threads whose time has come.
+    """A `Clock` that a test moves with `advance`, which wakes the threads whose wait is over.
 
     Args:
         start: the time that the clock shows at first.
@@ -53,7 +53,7 @@ class FakeClock:
             self._moved.notify_all()
 
     def await_waiters(self, count: int, *, within: float = 10.0) -> None:
-        """Wait until at least `count` threads wait for a time that has not come.
+        """Block until at least `count` threads are waiting on this clock.
 
         Args:
             count: how many threads.
@@ -63,12 +63,12 @@ class FakeClock:
             TimeoutError: if fewer threads wait by then.
         """
         with self._moved:
-            if not self._moved.wait_for(lambda: self._waiting() >= count, within):
+            if not self._moved.wait_for(lambda: self._count_waiters() >= count, within):
                 raise TimeoutError(
-                    f"Only {self._waiting()} of {count} threads are waiting for the clock."
+                    f"Only {self._count_waiters()} of {count} threads are waiting for the clock."
                 )
 
-    def _waiting(self) -> int:
+    def _count_waiters(self) -> int:
         return sum(until > self._seconds for until in self._waiters.values())
 
     def event(self) -> FakeEvent:
@@ -132,8 +132,8 @@ class FakeEvent:
     def _wait_until(self, end: float) -> None:
         is_test = threading.current_thread() is threading.main_thread()
         while not self._is_set and (now := self._clock.monotonic()) < end:
-            if not self._moved.wait(STUCK_AFTER) and is_test and now == self._clock.monotonic():
+            if not self._moved.wait(STUCK_SECONDS) and is_test and now == self._clock.monotonic():
                 raise TimeoutError(
-                    f"Waiting on a fake clock that has not moved for {STUCK_AFTER:.0f} seconds. "
+                    f"Waiting on a fake clock that has not moved for {STUCK_SECONDS:.0f} seconds. "
                     "Move it with advance(), or run the tasks first, with worker.drain()."
                 )

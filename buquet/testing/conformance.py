@@ -381,10 +381,10 @@ def new_change(
 def commit_all(store: Store, changes: list[Change]) -> list[str | Conflict]:
     """Commit several changes, and raise any store error among their outcomes."""
     pairs = zip(changes, store.commit_many(changes), strict=True)
-    return [_settled(store, change, outcome) for change, outcome in pairs]
+    return [_confirm(store, change, outcome) for change, outcome in pairs]
 
 
-def _settled(store: Store, change: Change, outcome: str | Conflict | StoreError) -> str | Conflict:
+def _confirm(store: Store, change: Change, outcome: str | Conflict | StoreError) -> str | Conflict:
     """Send an unclear change again, as a queue does: MinIO may hang up after a conflict."""
     if isinstance(outcome, StoreUnclear):
         outcome, stored = store.commit(change), store.get(change.key)

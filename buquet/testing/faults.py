@@ -35,7 +35,7 @@ class Fault:
     """The error to inject at one call."""
 
     error: BaseException
-    is_done: bool
+    takes_effect: bool
     """Whether the call takes effect before the error."""
 
 
@@ -68,19 +68,19 @@ class FaultyStore(Store):
 
     def die_before(self, n: int) -> None:
         """Crash when the process makes call `n`, which has no effect."""
-        self._faults[n] = Fault(Crash(), is_done=False)
+        self._faults[n] = Fault(Crash(), takes_effect=False)
 
     def die_after(self, n: int) -> None:
         """Crash after call `n` has taken effect."""
-        self._faults[n] = Fault(Crash(), is_done=True)
+        self._faults[n] = Fault(Crash(), takes_effect=True)
 
     def fail_before(self, n: int, error: Exception) -> None:
         """Make call `n` raise an error and do nothing."""
-        self._faults[n] = Fault(error, is_done=False)
+        self._faults[n] = Fault(error, takes_effect=False)
 
     def fail_after(self, n: int, error: Exception) -> None:
-        """Make call `n` take effect, and raise an error all the same."""
-        self._faults[n] = Fault(error, is_done=True)
+        """Make call `n` take effect, and then raise an error."""
+        self._faults[n] = Fault(error, takes_effect=True)
 
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
         """Read an object."""
@@ -97,7 +97,7 @@ class FaultyStore(Store):
         )
 
     def commit(self, change: Change) -> str | Conflict:
-        """Commit in steps, each of them a call."""
+        """Commit in separate steps, each of which counts as a call."""
         return commit_in_steps(self, change, self.delete)
 
     def delete(self, keys: Iterable[str]) -> None:
@@ -107,7 +107,7 @@ class FaultyStore(Store):
             self._call("delete", keys[0], lambda: self.store.delete(keys))
 
     def delete_if(self, key: str, etag: str) -> bool:
-        """Delete an object on a condition."""
+        """Delete an object if its etag matches."""
         return self._call("delete", key, lambda: self.store.delete_if(key, etag))
 
     def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
@@ -141,7 +141,7 @@ class FaultyStore(Store):
         fault = self._faults.pop(len(self.calls), None)
         if fault is None:
             return act()
-        if fault.is_done:
+        if fault.takes_effect:
             act()
         self.is_dead = isinstance(fault.error, Crash)
         raise fault.error

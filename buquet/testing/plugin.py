@@ -8,12 +8,12 @@ import pytest
 
 from buquet.client.queue import Queue, connect
 from buquet.testing.clock import FakeClock
-from buquet.testing.sandbox import one_test
+from buquet.testing.sandbox import sandboxed_test
 
 
 @pytest.fixture(autouse=True)
 def _buquet_sandbox() -> Iterator[None]:
-    with one_test():
+    with sandboxed_test():
         yield
 
 
@@ -26,5 +26,5 @@ def buquet_clock() -> FakeClock:
 @pytest.fixture
 def buquet_queue(buquet_clock: FakeClock) -> Iterator[Queue]:
     """An empty queue in memory, for one test. A Django or Flask site submits to it."""
-    with connect("memory:", clock=buquet_clock) as queue, one_test(queue):
+    with connect("memory:", clock=buquet_clock) as queue, sandboxed_test(queue):
         yield queue

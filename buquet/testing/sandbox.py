@@ -22,12 +22,12 @@ from buquet.handlers.hooks import Hook
 from buquet.store import MemoryStore
 from buquet.store.location import S3_OPTIONS, url_of
 
-PLACE = ("url", "bucket", "prefix", "path")
+LOCATION_OPTIONS = ("url", "bucket", "prefix", "path")
 """The options of `connect` that say where a store is."""
 
-_RUNNERS = ("_pytest.", "unittest.suite", "django.test.runner")
+_TEST_RUNNER_MODULES = ("_pytest.", "unittest.suite", "django.test.runner")
 
-STORE_OF_TEST = "BUQUET_STORE_OF_TEST"
+TEST_STORE_VARIABLE = "BUQUET_STORE_OF_TEST"
 
 
 @define(eq=False)
@@ -48,21 +48,21 @@ _lock = threading.RLock()
 
 
 class Redirect:
-    """Decides whether a site uses the queue that its settings name, or another."""
+    """Replaces a site's configured queue with one that `bind` or a test fixture provides."""
 
     def __init__(self) -> None:
         self._bound: Queue | None = None
 
     def bind(self, queue: Queue) -> None:
         """Use this queue until the end of the current test; outside of one, from now on."""
-        if sandbox := _current():
+        if sandbox := _current_sandbox():
             sandbox.bound[self] = queue
         else:
             self._bound = queue
 
-    def instead_of(self, configured: Queue) -> Queue:
-        """Return the queue to use."""
-        queue, sandbox = self._bound or configured, _current() or Sandbox()
+    def queue_to_use(self, configured: Queue) -> Queue:
+        """Return the replacement for the configured queue, or that queue if there is none."""
+        queue, sandbox = self._bound or configured, _current_sandbox() or Sandbox()
         if self in sandbox.bound:
             return sandbox.bound[self]
         if not isinstance(queue.store, MemoryStore):
@@ -73,11 +73,11 @@ class Redirect:
 
 
 @contextmanager
-def one_test(queue: Queue | None = None) -> Iterator[None]:
-    """Mark the duration of a pytest test, or of its `buquet_queue` fixture."""
+def sandboxed_test(queue: Queue | None = None) -> Iterator[None]:
+    """Give a pytest test its own sandbox within the block. `queue` is its `buquet_queue`."""
     if not _pytest_sandboxes:
         _empty_stores()
-    _pytest_sandboxes.append(evolve(_current() or Sandbox(), queue=queue))
+    _pytest_sandboxes.append(evolve(_current_sandbox() or Sandbox(), queue=queue))
     try:
         yield
     finally:
@@ -88,16 +88,16 @@ def one_test(queue: Queue | None = None) -> Iterator[None]:
 
 def after_test(cleanup: Callable[[], object]) -> bool:
     """Call a function when the current test ends. Return False if no test is running."""
-    if sandbox := _current():
+    if sandbox := _current_sandbox():
         sandbox.cleanups.callback(cleanup)
     return sandbox is not None
 
 
 def is_importing() -> bool:
-    """Return whether this thread is importing a module, which a test may be the first to do."""
+    """Return whether this thread is running a module's top-level code, even within a test."""
     frame = inspect.currentframe()
-    while frame is not None and not _module(frame).startswith(_RUNNERS):
-        if frame.f_code.co_name == "<module>" and _module(frame) != "__main__":
+    while frame is not None and not _module_name(frame).startswith(_TEST_RUNNER_MODULES):
+        if frame.f_code.co_name == "<module>" and _module_name(frame) != "__main__":
             return True
         frame = frame.f_back
     return False
@@ -111,13 +111,13 @@ def confined_to(queue: Queue) -> Iterator[None]:
         return
     from unittest.mock import patch  # noqa: PLC0415 -- only tests need it
 
-    with patch.dict(os.environ, {STORE_OF_TEST: url_of(queue.store)}):
+    with patch.dict(os.environ, {TEST_STORE_VARIABLE: url_of(queue.store)}):
         yield
 
 
 def require_store_of_test(queue: Queue, advice: str) -> None:
     """Raise `ConfigurationError` if a process started by a test would serve another store."""
-    meant, url = os.environ.get(STORE_OF_TEST), url_of(queue.store)
+    meant, url = os.environ.get(TEST_STORE_VARIABLE), url_of(queue.store)
     if meant and (meant != url or meant == "memory:") and not is_test_run():
         own = "a separate queue in memory" if url == "memory:" else url
         raise ConfigurationError(
@@ -135,19 +135,21 @@ def add_worker_per_test(immediate: Immediate, make: Callable[[], Join]) -> None:
         immediate.workers.remove(join)  # where it would outlast the test
         return join
 
-    immediate.fallbacks.append(lambda loop: worker_of(_current())(loop))  # noqa: PLW0108 -- made late
+    immediate.fallbacks.append(lambda loop: worker_of(_current_sandbox())(loop))  # noqa: PLW0108 -- made late
 
 
 def is_test_run() -> bool:
     """Return whether pytest, unittest or `manage.py test` is running, even between tests."""
     return bool(_pytest_sandboxes) or any(
-        _module(each).startswith(_RUNNERS) for each in _main_stack()
+        _module_name(each).startswith(_TEST_RUNNER_MODULES) for each in _main_stack()
     )
 
 
 def in_memory(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return options of `connect` with their store replaced by one in memory."""
-    kept = {name: each for name, each in options.items() if name not in (*PLACE, *S3_OPTIONS)}
+    kept = {
+        name: each for name, each in options.items() if name not in (*LOCATION_OPTIONS, *S3_OPTIONS)
+    }
     return {**kept, "url": "memory:"}
 
 
@@ -165,11 +167,11 @@ def add_missing(hooks: Iterable[Hook], target: list[Any]) -> None:
     target[:0] = [each for each in hooks if inspect.unwrap(each) not in known]
 
 
-def _current() -> Sandbox | None:
+def _current_sandbox() -> Sandbox | None:
     if _pytest_sandboxes:
         return _pytest_sandboxes[-1]
     for frame in _main_stack():
-        if _module(frame) == "unittest.case" and frame.f_code.co_name in ("run", "debug"):
+        if _module_name(frame) == "unittest.case" and frame.f_code.co_name in ("run", "debug"):
             return _sandbox_of(frame.f_locals["self"])
     return None
 
@@ -207,5 +209,5 @@ def _main_stack() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def _module(frame: FrameType) -> str:
+def _module_name(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))

@@ -28,7 +28,7 @@ def assert_submitted(
     """Assert that a task was submitted, whatever its status. Return the latest one.
 
     Args:
-        queue: where it should be.
+        queue: the queue to search.
         task_type: its type or name, or the function that was submitted.
         input: its input. If it is an object, some of its members are enough. For a function
             of `django.tasks`, these are the arguments by name.
@@ -43,7 +43,7 @@ def assert_submitted(
     found = sorted(queue.list(), key=order.of_submit, reverse=True)
     for task in found:
         given = task.input if task.task_type == wanted else _arguments(queue, task)
-        if wanted in (task.task_type, task.name) and _fits(given, input):
+        if wanted in (task.task_type, task.name) and _input_matches(given, input):
             return task
     with_input = "" if input is ANYTHING else f" with the input {input!r}"
     there = "".join(f"\n  {task.name} {_arguments(queue, task)!r}" for task in found) or " none"
@@ -62,7 +62,7 @@ def _arguments(queue: Queue, task: Task) -> Any:
     return handler.parameters.arguments(task.input) if handler and is_call else task.input
 
 
-def _fits(found: Any, wanted: Any) -> bool:
+def _input_matches(found: Any, wanted: Any) -> bool:
     if isinstance(found, dict) and isinstance(wanted, dict):
         return all(name in found and matches(found[name], value) for name, value in wanted.items())
     return wanted is ANYTHING or matches(found, wanted)

@@ -51,7 +51,7 @@ def deploy(monkeypatch: pytest.MonkeyPatch) -> Deploy:
         module = ModuleType("jobs")
         monkeypatch.setitem(sys.modules, "jobs", module)
         monkeypatch.setattr(tasks, "schedules", {})
-        monkeypatch.setattr(results, "_renamed", {})
+        monkeypatch.setattr(results, "_paths_by_alias", {})
         vars(module).update(task=task, tasks=tasks, Limit=Limit)
         exec(dedent(source), vars(module))
         return module

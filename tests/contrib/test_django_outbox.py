@@ -181,7 +181,7 @@ def test_a_task_waits_for_the_row_of_its_dependency_in_any_database(site, caplog
 def test_a_database_without_the_table_submits_directly(site, caplog):
     command("makemigrations", "buquet_outbox", "--check", "--dry-run")
     command("migrate", "buquet_outbox", "zero", f"--database={site.database}")
-    on_commit._warn_once.cache_clear()
+    on_commit._warn_once_of_no_outbox.cache_clear()
     table._migrated.clear()
     try:
         site.submit(1)
@@ -295,7 +295,7 @@ class Refusing:
     ],
 )
 def test_a_table_that_no_relay_reads_is_not_used_in_silence(site, caplog, settings, told):
-    on_commit._warn_once.cache_clear()
+    on_commit._warn_once_of_no_outbox.cache_clear()
     with override_settings(**settings), site.atomic():
         site.submit(1)
         site.submit(2)
@@ -494,7 +494,7 @@ def hanging_database():
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 def test_a_database_that_hangs_holds_up_no_other(site, monkeypatch, caplog):
     monkeypatch.setattr(backlog, "POLL_SECONDS", 0.02)
-    monkeypatch.setattr(threads, "ANSWER_SECONDS", 0.5)
+    monkeypatch.setattr(threads, "QUERY_TIMEOUT_SECONDS", 0.5)
     with store_down():
         site.submit(1)
         site.submit(0, depends_on=keys.task_id(keys.named_batch_id("gone"), 0))

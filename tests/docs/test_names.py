@@ -35,13 +35,13 @@ from buquet.client.query.selection import Filters
 from buquet.client.schedules import ScheduleOptions
 from buquet.handlers.handler import HandlerOptions
 from buquet.handlers.options import Deadline, SubmitOptions
-from buquet.process.exporter import NUMBER as METRICS
-from buquet.process.lifeline import VARIABLE as LIFELINE
+from buquet.process.exporter import NUMBER_VARIABLE as METRICS
+from buquet.process.lifeline import DESCRIPTOR_VARIABLE as LIFELINE
 from buquet.process.service import PATH_VARIABLE
 from buquet.store.location import open_store
 from buquet.store.memory import MemoryStore
 from buquet.store.s3 import S3Store
-from buquet.testing.sandbox import STORE_OF_TEST
+from buquet.testing.sandbox import TEST_STORE_VARIABLE
 from tests.cli.command_tree import commands_of
 from tests.docs.reading import DOCUMENTS, README, ROOT, blocks, languages, name_of
 
@@ -243,5 +243,5 @@ def test_environment_variables_that_are_named_are_read() -> None:
         LIFELINE,
         METRICS,
         PATH_VARIABLE,
-        STORE_OF_TEST,
+        TEST_STORE_VARIABLE,
     }

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from buquet.process.lifeline import NOW, STOP, Lifeline
+from buquet.process.lifeline import STOP, STOP_AT_ONCE, Lifeline
 from buquet.process.stopping import StopRequests
 from buquet.testing import FakeClock
 
@@ -104,7 +104,7 @@ def test_a_stop_that_comes_by_signal_and_from_the_supervisor_is_one_request(
     requests.on_signal(signal.SIGTERM)
     lifeline.send(STOP)
     heard.after(1)
-    lifeline.send(NOW)
+    lifeline.send(STOP_AT_ONCE)
 
     assert heard.after(2) == [1, 2]
 

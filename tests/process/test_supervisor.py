@@ -19,7 +19,7 @@ from buquet.process.service import Service
 from buquet.process.supervisor import (
     MAX_SILENT_POLLS,
     STABLE_SECONDS,
-    Slot,
+    ProcessSlot,
     Supervisor,
     describe_exit,
 )
@@ -27,7 +27,7 @@ from buquet.testing import FakeClock
 from buquet.worker.health import HealthFile, copy_oldest_mtime, file_of
 
 
-def supervisor(**given: object) -> tuple[Supervisor, Slot]:
+def supervisor(**given: object) -> tuple[Supervisor, ProcessSlot]:
     """A supervisor with a slot whose process has just been started."""
     made = Supervisor(Service(target="", processes=1, **given), lambda _: {}, FakeClock())  # type: ignore[arg-type]
     (slot,) = made._slots
@@ -36,7 +36,7 @@ def supervisor(**given: object) -> tuple[Supervisor, Slot]:
 
 
 def test_the_delay_grows_to_a_limit_and_starts_over_after_a_long_life() -> None:
-    slot, now = Slot(1), 1000.0
+    slot, now = ProcessSlot(1), 1000.0
     delays = []
     for _ in range(9):
         slot.spawned_at = now
@@ -65,7 +65,7 @@ def test_a_process_that_ended_is_replaced(given: dict[str, bool], code: int, del
     made, slot = supervisor(**given)
     slot.announced_code = code
 
-    made._on_end(slot, code)
+    made._on_exit(slot, code)
 
     assert slot.start_at == made.clock.monotonic() + delay
 
@@ -80,9 +80,9 @@ def test_a_process_that_has_done_its_part_or_never_will_is_not_replaced(
     made, slot = supervisor(**given)
     slot.announced_code = code
 
-    made._on_end(slot, code)
+    made._on_exit(slot, code)
 
-    assert slot.is_over
+    assert slot.is_finished
     assert made.run() == exit_code
 
 
@@ -93,7 +93,7 @@ def test_the_exit_code_tells_whether_all_left_in_order(code: int, exit_code: int
     made, slot = supervisor()
     made._on_stop(1)
 
-    made._on_end(slot, code)
+    made._on_exit(slot, code)
 
     assert made.run() == exit_code
 
@@ -105,32 +105,32 @@ def test_an_exit_code_that_the_process_has_not_said_is_that_of_a_crash(
 ) -> None:
     made, slot = supervisor(**given)
 
-    made._on_end(slot, code)
+    made._on_exit(slot, code)
 
     assert slot.start_at == made.clock.monotonic() + 0.5
 
 
 def test_a_burst_in_which_a_process_died_says_that_tasks_may_be_left() -> None:
     made, slot = supervisor(burst=True)
-    made._on_end(slot, -signal.SIGKILL)
+    made._on_exit(slot, -signal.SIGKILL)
     slot.start_at, slot.announced_code = None, 0  # its successor has been started
 
-    made._on_end(slot, 0)
+    made._on_exit(slot, 0)
 
     assert made.run() == LEFT
 
 
 @contextmanager
-def stubborn(slot: Slot) -> Iterator[Lifeline]:
+def stubborn(slot: ProcessSlot) -> Iterator[Lifeline]:
     """Fill a slot with a process that does not end; yield its end of the lifeline."""
-    slot.line, theirs = (Lifeline(end) for end in socket.socketpair())
+    slot.lifeline, theirs = (Lifeline(end) for end in socket.socketpair())
     code = "import signal; signal.signal(15, signal.SIG_IGN); print(flush=True); input()"
     slot.process = subprocess.Popen(
         [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     )
     with slot.process:
         yield theirs
-    slot.line.close()
+    slot.lifeline.close()
     theirs.close()
 
 

@@ -60,7 +60,7 @@ INTERNAL = re.compile(
     r"""
       .*\.(TaskContext|TaskFunction)\.__init__  # only we call it
     | .*\.Queue\.(ledger|hooks|intake|immediate)
-    | .*\.Task\.memo | .*\.@task\.(of_call|options) | .*\.SweepReport\.add
+    | .*\.Task\.memo | .*\.@task\.(of_call|call_options|options) | .*\.SweepReport\.add
     | .*\.Worker\.settings\.(max_lost_threads|handles_signals|on_ending)  # no option sets these
     | .*\.PayloadTooLarge\.args  # every exception has it
     | .*\.(TaskAdmin|models\.Task)\..*  # only Django uses them

@@ -40,8 +40,8 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
         page = self.admin_site.admin_view(self.page)
         return [
             path("", page, name="buquet_task_changelist"),
-            path("style.css", _style, name="buquet_task_style"),
-            path("script.js", _script, name="buquet_task_script"),
+            path("style.css", _style_view, name="buquet_task_style"),
+            path("script.js", _script_view, name="buquet_task_script"),
             path("<path:page>", page, name="buquet_task_page"),
         ]
 
@@ -51,7 +51,7 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
             raise PermissionDenied
         _load_site_once()
         token = tag.input(type="hidden", name="csrfmiddlewaretoken", value=get_token(request))
-        answer = _pages(*get_queues().items()).respond(
+        answer = _dashboard_pages(*get_queues().items()).respond(
             Request(
                 path=f"/{page}",
                 query=dict(request.GET.lists()),
@@ -79,15 +79,15 @@ def _load_site_once() -> None:
 
 
 @lru_cache(maxsize=1)
-def _pages(*queues: tuple[str, Queue]) -> Pages:
+def _dashboard_pages(*queues: tuple[str, Queue]) -> Pages:
     """Create the pages only once, since they cache their reads."""
     return Pages(dict(queues))
 
 
-def _style(request: HttpRequest) -> HttpResponse:  # noqa: ARG001 -- as Django calls it
+def _style_view(request: HttpRequest) -> HttpResponse:  # noqa: ARG001 -- as Django calls it
     kind, content = FILES["style.css"]
     return HttpResponse(content, content_type=kind)
 
 
-def _script(request: HttpRequest) -> HttpResponse:  # noqa: ARG001 -- as Django calls it
+def _script_view(request: HttpRequest) -> HttpResponse:  # noqa: ARG001 -- as Django calls it
     return HttpResponse(SCRIPT, content_type="text/javascript; charset=utf-8")

@@ -12,8 +12,8 @@ from django.core.exceptions import ImproperlyConfigured
 
 from buquet.contrib.django.config import QueueConfig
 from buquet.contrib.django.loading import import_tasks, import_urls
-from buquet.contrib.django.queues import queue_opened, real_places
-from buquet.contrib.django.site import HAS_DJANGO_TASKS, backend_of, entries, tasks
+from buquet.contrib.django.queues import queue_opened, real_store_locations
+from buquet.contrib.django.site import HAS_DJANGO_TASKS, backend_entries, backend_of, tasks
 from buquet.contrib.django.worker import prepare_queue
 
 
@@ -25,23 +25,23 @@ class BuquetConfig(AppConfig):  # type: ignore[misc]  # Django has no types
 
     def ready(self) -> None:
         """Prepare for the site's tests, and register the system checks."""
-        real_places()
+        real_store_locations()
         checks.register(check_time_zones)
         queue_opened.connect(prepare_queue)
         if HAS_DJANGO_TASKS:
             # Django checks TASKS only in a process that has imported its tasks.
-            from buquet.contrib.django import compat  # noqa: F401, PLC0415 -- it needs them
+            from buquet.contrib.django import compat  # noqa: F401, PLC0415 -- it needs django.tasks
         else:
             checks.register(check_backends)
 
 
-_UTC = ("UTC", "GMT", "UCT", "Universal", "Zulu")
+_UTC_NAMES = ("UTC", "GMT", "UCT", "Universal", "Zulu")
 
 
 def check_backends(**_: Any) -> list[checks.CheckMessage]:
     """Check `TASKS` on a site without `django.tasks`, which would otherwise do so."""
     found: list[checks.CheckMessage] = []
-    for alias, entry in entries().items():
+    for alias, entry in backend_entries().items():
         try:
             backend = backend_of(alias)
         except ImproperlyConfigured as error:
@@ -59,7 +59,7 @@ def check_backends(**_: Any) -> list[checks.CheckMessage]:
 def check_time_zones(**_: Any) -> list[checks.CheckMessage]:
     """Warn about cron schedules that run in UTC although `TIME_ZONE` is another zone."""
     zone = settings.TIME_ZONE
-    if not zone or zone.removeprefix("Etc/") in _UTC:
+    if not zone or zone.removeprefix("Etc/") in _UTC_NAMES:
         return []
     import_urls()  # Django's own check of them may come later
     with suppress(Exception):  # a module that only workers can import must not block `migrate`

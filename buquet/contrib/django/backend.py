@@ -11,9 +11,9 @@ from buquet.contrib.django import compat
 from buquet.contrib.django.compat import InvalidTask, Task, TaskResult, TaskResultDoesNotExist
 from buquet.contrib.django.config import QueueConfig, describe_bad_name
 from buquet.contrib.django.handlers import handler_of_queue
-from buquet.contrib.django.queues import PREFIX
-from buquet.contrib.django.results import find, is_django_task, result_of, task_of
-from buquet.contrib.django.task import BuquetTask, call_of, split, with_options
+from buquet.contrib.django.queues import TYPE_PREFIX
+from buquet.contrib.django.results import find_task, is_django_task, result_of, task_of
+from buquet.contrib.django.task import BuquetTask, call_of, split_options, with_options
 from buquet.errors import InvalidOptions, TaskNotFound
 from buquet.handlers import resolve
 from buquet.handlers.options import SubmitOptions
@@ -47,7 +47,7 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
             handler_of_queue(task.queue_name)
         except InvalidOptions as error:
             raise InvalidTask(describe_bad_name(task.queue_name)) from error
-        if own := split(getattr(task, "options", {}))[0]:
+        if own := split_options(getattr(task, "options", {}))[0]:
             try:
                 resolve.terms(resolve.merged(self.defaults, own), EPOCH)
             except InvalidOptions as error:
@@ -67,7 +67,7 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
         # Receivers expect task_enqueued before task_started.
         with queue.immediate.held_back() if queue.immediate else nullcontext():
             result = result_of(queue.submit(task_type, input, **options), task)
-            compat.send("task_enqueued", result, type(self))
+            compat.send_signal("task_enqueued", result, type(self))
         return result_of(queue.get(result.id), task) if queue.immediate else result
 
     def get_result(self, result_id: str) -> TaskResult:
@@ -90,13 +90,13 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
 
 def enqueue_prepared(task_type: str, input: Mapping[str, Any], options: SubmitOptions) -> None:
     """Enqueue a prepared call through a backend that has its own `enqueue`."""
-    own, others = split(options)
+    own, others = split_options(options)
     task = with_options(
-        find(input["task"]),
+        find_task(input["task"]),
         {
             **own,
             "backend": input["backend"],
-            "queue_name": task_type.removeprefix(PREFIX),
+            "queue_name": task_type.removeprefix(TYPE_PREFIX),
             "priority": others.get("priority", 0),
             "run_after": others.get("schedule_at"),
         },

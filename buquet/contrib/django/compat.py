@@ -1,4 +1,4 @@
-"""Django's tasks: those of Django 6, or of the package `django-tasks` before it.
+"""Imports Django's task API: from Django 6, or else from the package `django-tasks`.
 
 Importing this raises `ImportError` where there is neither. A site on Django 6 may use both, as
 Wagtail does. Both read `TASKS`, and a backend can't tell which one is calling, so each gets every
@@ -41,15 +41,15 @@ def _from_each_package(module: str, *names: str) -> tuple[Any, ...]:
     return tuple(dict.fromkeys(each[name] for each in found for name in names if name in each))
 
 
-def _error(*names: str) -> Any:
+def _combined_error_class(*names: str) -> Any:
     kinds = _from_each_package("exceptions", *names)
     return kinds[0] if len(kinds) == 1 else type(names[0], kinds, {"__module__": __name__})
 
 
 TASK_CLASSES = _from_each_package("base", "Task")
-InvalidTask = _error("InvalidTask", "InvalidTaskError")
-TaskResultDoesNotExist = _error("TaskResultDoesNotExist")
-TaskResultMismatch = _error("TaskResultMismatch")
+InvalidTask = _combined_error_class("InvalidTask", "InvalidTaskError")
+TaskResultDoesNotExist = _combined_error_class("TaskResultDoesNotExist")
+TaskResultMismatch = _combined_error_class("TaskResultMismatch")
 
 _SIGNALS = {
     name: _from_each_package("signals", name)
@@ -57,7 +57,7 @@ _SIGNALS = {
 }
 
 
-def send(name: str, result: TaskResult, sender: type | None = None) -> None:
+def send_signal(name: str, result: TaskResult, sender: type | None = None) -> None:
     """Send a signal of each package, by default from the class of the task's backend."""
     for signal in _SIGNALS[name]:
         signal.send(sender or type(result.task.get_backend()), task_result=result)

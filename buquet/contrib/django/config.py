@@ -12,7 +12,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
-from buquet.contrib.django.queues import PREFIX, open_queue
+from buquet.contrib.django.queues import TYPE_PREFIX, open_queue
 from buquet.core import keys
 from buquet.errors import BuquetError, ConfigurationError, InvalidOptions
 from buquet.handlers import resolve
@@ -20,13 +20,13 @@ from buquet.handlers.handler import DEFAULT_QUEUE, HANDLER_ONLY
 from buquet.handlers.options import SubmitOptions
 from buquet.store import location
 
-BACKEND = "buquet.contrib.django.backend.BuquetBackend"
+BACKEND_PATH = "buquet.contrib.django.backend.BuquetBackend"
 
 STORE_OPTIONS = signature(connect).parameters.keys() - {"options"} | set(location.OPTIONS)
 """The options of `connect`."""
 
 _SUBMIT_OPTIONS = SubmitOptions.__annotations__.keys()
-_KNOWN = STORE_OPTIONS | _SUBMIT_OPTIONS | HANDLER_ONLY
+_KNOWN_OPTIONS = STORE_OPTIONS | _SUBMIT_OPTIONS | HANDLER_ONLY
 
 
 class QueueConfig:
@@ -41,13 +41,14 @@ class QueueConfig:
         names, options = params.get("QUEUES", [DEFAULT_QUEUE]), params.get("OPTIONS", {})
         is_list = isinstance(names, Collection) and not isinstance(names, str)
         if not is_list or not all(isinstance(name, str) for name in names):
-            place = self._place("QUEUES")
-            raise ImproperlyConfigured(f"{place} must be a list of names, not {names!r}.")
+            setting = self._setting_name("QUEUES")
+            raise ImproperlyConfigured(f"{setting} must be a list of names, not {names!r}.")
         if not isinstance(options, Mapping):
-            raise ImproperlyConfigured(f"{self._place('OPTIONS')} must be a dict, not {options!r}.")
+            setting = self._setting_name("OPTIONS")
+            raise ImproperlyConfigured(f"{setting} must be a dict, not {options!r}.")
         self.queues: set[str] = set(names)
         self.options = options
-        self._strays = sorted(params.keys() - {"BACKEND", "QUEUES", "OPTIONS"})
+        self._unknown_keys = sorted(params.keys() - {"BACKEND", "QUEUES", "OPTIONS"})
 
     @property
     def queue(self) -> Queue:
@@ -56,46 +57,46 @@ class QueueConfig:
         Raises:
             ConfigurationError: if `OPTIONS` names no store, or has an option that does not exist.
         """
-        if unknown := self.options.keys() - _KNOWN:
-            name, known = min(unknown), sorted(_KNOWN)
+        if unknown := self.options.keys() - _KNOWN_OPTIONS:
+            name, known = min(unknown), sorted(_KNOWN_OPTIONS)
             close = get_close_matches(name.lower(), known, n=1)
             hint = f"Did you mean {close[0]!r}?" if close else f"Valid options: {', '.join(known)}."
             raise ConfigurationError(
                 f"Unknown option {name!r}. {resolve.OPTION_HINTS.get(name, hint)}"
             )
-        return open_queue(self._options(STORE_OPTIONS), self.alias)
+        return open_queue(self._select_options(STORE_OPTIONS), self.alias)
 
     @property
     def defaults(self) -> SubmitOptions:
-        """The options of all submits, unless a function or a call has its own."""
-        return cast(SubmitOptions, self._options(_SUBMIT_OPTIONS))
+        """The default submit options, which a function or a call may override."""
+        return cast(SubmitOptions, self._select_options(_SUBMIT_OPTIONS))
 
     @property
     def handler_defaults(self) -> dict[str, Any]:
-        """The options of all handlers, such as `retry_on`, unless a function has its own."""
-        return self._options(HANDLER_ONLY - {"aliases"})  # which `check` refuses
+        """The default handler options, such as `retry_on`, which a function may override."""
+        return self._select_options(HANDLER_ONLY - {"aliases"})  # which `check` refuses
 
     def check(self, **_: Any) -> Iterator[checks.CheckMessage]:
         """Check the settings, without contacting the store."""
-        for name in self._strays:
-            text = f"{self._place(name)} has no effect. Put buquet's options in OPTIONS."
+        for name in self._unknown_keys:
+            text = f"{self._setting_name(name)} has no effect. Put buquet's options in OPTIONS."
             yield checks.Warning(text, id="buquet.W001")
         try:
-            Registry(**self._options(_SUBMIT_OPTIONS | HANDLER_ONLY))
+            Registry(**self._select_options(_SUBMIT_OPTIONS | HANDLER_ONLY))
             _queue = self.queue
         except BuquetError as error:
-            yield checks.Error(f"{self._place('OPTIONS')}: {error}", id="buquet.E001")
+            yield checks.Error(f"{self._setting_name('OPTIONS')}: {error}", id="buquet.E001")
         for name in sorted(self.queues):
             try:
-                keys.check_task_type(PREFIX + name)
+                keys.check_task_type(TYPE_PREFIX + name)
             except InvalidOptions:
-                text = f"{self._place('QUEUES')}: {describe_bad_name(name)}"
+                text = f"{self._setting_name('QUEUES')}: {describe_bad_name(name)}"
                 yield checks.Error(text, id="buquet.E002")
 
-    def _options(self, names: Collection[str]) -> dict[str, Any]:
+    def _select_options(self, names: Collection[str]) -> dict[str, Any]:
         return {name: each for name, each in self.options.items() if name in names}
 
-    def _place(self, name: str) -> str:
+    def _setting_name(self, name: str) -> str:
         return f"TASKS[{self.alias!r}][{name!r}]"
 
 

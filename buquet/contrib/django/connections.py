@@ -15,8 +15,8 @@ from django.db import connections
 
 logger = logging.getLogger(__name__)
 
-_thread = threading.local()
-_savepoints = count()
+_local = threading.local()
+_savepoint_numbers = count()
 
 
 @contextmanager
@@ -27,32 +27,32 @@ def usable_connections() -> Iterator[None]:
     already in a transaction stays open, since it belongs to a surrounding test. The query log
     that `DEBUG` keeps starts empty.
     """
-    in_use = {each.alias for each in _opened() if each.in_atomic_block}
-    for each in _opened():
+    in_use = {each.alias for each in _initialized_connections() if each.in_atomic_block}
+    for each in _initialized_connections():
         if not each.force_debug_cursor:  # as in `assertNumQueries`
             each.queries_log.clear()
         if each.alias not in in_use:
-            _renew(each)
+            _close_if_stale(each)
     try:
         with ExitStack() as stack:
             for alias in in_use:
-                stack.enter_context(_kept_usable(connections[alias]))
+                stack.enter_context(_in_savepoint(connections[alias]))
             yield
     finally:
-        for each in _opened():
+        for each in _initialized_connections():
             if each.alias not in in_use:
-                _release(each)
+                _close_if_broken(each)
                 _thread_connections()[each.alias] = each
 
 
 @contextmanager
-def _kept_usable(connection: Any) -> Iterator[None]:
+def _in_savepoint(connection: Any) -> Iterator[None]:
     """Roll back the block if it breaks the transaction around it, so that a retry can run.
 
     `atomic` would also undo any other failed attempt, count in `assertNumQueries`, and make a
     durable block in a task fail.
     """
-    name = f"buquet_{next(_savepoints)}"
+    name = f"buquet_{next(_savepoint_numbers)}"
 
     def execute(sql_for: Callable[[str], str]) -> bool:
         with suppress(connection.Database.Error), closing(connection.connection.cursor()) as cursor:
@@ -104,18 +104,18 @@ def _pool_size(database: Mapping[str, Any]) -> int | None:
     return options.get("max_size") or options.get("min_size", 4)
 
 
-def _opened() -> list[Any]:
+def _initialized_connections() -> list[Any]:
     return list(connections.all(initialized_only=True))
 
 
-def _renew(connection: Any) -> None:
+def _close_if_stale(connection: Any) -> None:
     """Close a connection that is too old, or whose database has been restarted."""
     connection.close_if_unusable_or_obsolete()
     if connection.connection is not None and not connection.is_usable():
         connection.close()
 
 
-def _release(connection: Any) -> None:
+def _close_if_broken(connection: Any) -> None:
     """Close a connection that has failed, is too old, or is stuck in a transaction."""
     if connection.in_atomic_block:  # a timeout has struck on the way into `atomic`
         connection.close()
@@ -126,10 +126,10 @@ def _release(connection: Any) -> None:
 
 def _thread_connections() -> dict[str, Any]:
     """Return the connections to close when this thread ends, by alias."""
-    if not hasattr(_thread, "kept"):
-        _thread.kept, _thread.life = {}, _ThreadSentinel()
-        finalize(_thread.life, _close, _thread.kept, os.getpid()).atexit = False
-    kept: dict[str, Any] = _thread.kept
+    if not hasattr(_local, "kept"):
+        _local.kept, _local.sentinel = {}, _ThreadSentinel()
+        finalize(_local.sentinel, _close_at_thread_end, _local.kept, os.getpid()).atexit = False
+    kept: dict[str, Any] = _local.kept
     return kept
 
 
@@ -137,7 +137,7 @@ class _ThreadSentinel:
     """A thread-local object, whose finalizer runs when its thread ends."""
 
 
-def _close(kept: dict[str, Any], pid: int) -> None:
+def _close_at_thread_end(kept: dict[str, Any], pid: int) -> None:
     if os.getpid() != pid:  # a fork ends the other threads, whose connections the parent still uses
         return
     for each in kept.values():

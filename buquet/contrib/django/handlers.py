@@ -1,4 +1,4 @@
-"""Runs the functions of `django.tasks`: the handler of a queue name delegates to theirs."""
+"""Runs `django.tasks` functions: one handler per queue name delegates to one per function."""
 
 from __future__ import annotations
 
@@ -18,16 +18,10 @@ from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
 from django.core.signals import setting_changed
 
 from buquet.client.queue import Queue
-from buquet.contrib.django.compat import InvalidTask, Task, TaskContext, normalize_json, send
-from buquet.contrib.django.queues import PREFIX, queue_handlers, site_hooks
-from buquet.contrib.django.results import (
-    RETURN_VALUE,
-    find,
-    is_django_task,
-    problem_of,
-    result_of,
-    task_of,
-)
+from buquet.contrib.django import results
+from buquet.contrib.django.compat import InvalidTask, Task, TaskContext, normalize_json, send_signal
+from buquet.contrib.django.queues import TYPE_PREFIX, queue_handlers, site_hooks
+from buquet.contrib.django.results import result_of, task_of
 from buquet.core.model import Task as StoredTask
 from buquet.errors import HandlerOutdated, InvalidPayload
 from buquet.handlers import resolve
@@ -40,20 +34,21 @@ from buquet.worker import TaskContext as Attempt
 if TYPE_CHECKING:
     from buquet.worker import Worker
 
-TIMEOUT_MARGIN = 0.5
+TIMEOUT_MARGIN_SECONDS = 0.5
 """Extra seconds before a coroutine is cancelled, so that the worker notices the timeout first."""
 
 LOOKUP_ERRORS = (ImportError, ImproperlyConfigured, InvalidTask, SuspiciousOperation)
 """The errors of `task_of` for an unknown function, backend or queue name."""
 
-cancels: ContextVar[set[Callable[[], object]]] = ContextVar("cancels")
+_coroutine_cancellers: ContextVar[set[Callable[[], object]]] = ContextVar("cancels")
 """Thread-safe callbacks that cancel the current worker's running coroutines."""
 
-_handlers: dict[str, tuple[Task, Handler]] = {}
-_limited: dict[str, str] = {}
+_function_handlers: dict[str, tuple[Task, Handler]] = {}
+_limited_functions: dict[str, str] = {}
 """The backends of the functions that have a shared limit, by path."""
 
-setting_changed.connect(lambda **_: _handlers.clear(), weak=False)  # they hold the site's defaults
+# The handlers hold the site's defaults.
+setting_changed.connect(lambda **_: _function_handlers.clear(), weak=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,22 +69,21 @@ def handler_of_queue(name: str) -> Handler:
     Raises:
         InvalidOptions: if the name can't be part of a task type.
     """
-    task_type = PREFIX + name
+    task_type = TYPE_PREFIX + name
     if task_type not in queue_handlers:
-        new = Handler(
-            task_type, _run, {"queue_name": name}, functions=handler_named, hooks=site_hooks
-        )
+        options: Any = {"queue_name": name}
+        new = Handler(task_type, _run_task, options, functions=function_handler, hooks=site_hooks)
         queue_handlers.setdefault(task_type, new)
     return queue_handlers[task_type]
 
 
-def handler_named(path: str) -> Handler | None:
+def function_handler(path: str) -> Handler | None:
     """Return the handler of the function with this path or alias, if there is one."""
     try:
-        task = find(path)
-        known = _handlers.get(task.module_path)
+        task = results.find_task(path)
+        known = _function_handlers.get(task.module_path)
         if known is None or known[0] is not task:
-            known = _handlers[task.module_path] = task, make_handler(task)
+            known = _function_handlers[task.module_path] = task, make_handler(task)
     except (Exception, SystemExit):  # noqa: BLE001 -- an import runs any code; the attempt reports it
         return None
     return known[1]
@@ -101,13 +95,13 @@ def make_handler(task: Task) -> Handler:
     Raises:
         InvalidOptions: if one is out of range.
     """
-    of_call = ("depends_on", "on_dependency_failure")
-    own: Any = {key: it for key, it in getattr(task, "options", {}).items() if key not in of_call}
+    per_call = ("depends_on", "on_dependency_failure")
+    own: Any = {key: it for key, it in getattr(task, "options", {}).items() if key not in per_call}
     backend = task.get_backend()
-    of_site: Any = {**getattr(backend, "defaults", {}), **getattr(backend, "handler_defaults", {})}
-    options = {**resolve.merged(of_site, own), "queue_name": None}  # Django's own is in the type
+    defaults: Any = {**getattr(backend, "defaults", {}), **getattr(backend, "handler_defaults", {})}
+    options = {**resolve.merged(defaults, own), "queue_name": None}  # Django's own is in the type
     if options.get("limit"):
-        _limited[task.module_path] = task.backend
+        _limited_functions[task.module_path] = task.backend
     # Django gives 0 to a function without a priority, and that must not override the site's.
     priority: Any = {"priority": int(task.priority)} if task.priority else {}
     return Handler(
@@ -122,10 +116,10 @@ def make_handler(task: Task) -> Handler:
 
 
 def limited_handlers(backends: Collection[str]) -> list[Handler]:
-    """Return the handlers of these backends' imported functions that have a shared limit."""
-    paths = [path for path, backend in _limited.copy().items() if backend in backends]
+    """Return the handlers with a shared limit, among the imported functions of these backends."""
+    paths = [path for path, backend in _limited_functions.copy().items() if backend in backends]
     imported = [path for path in paths if path.rpartition(".")[0] in sys.modules]
-    return list(filter(None, map(handler_named, imported)))
+    return list(filter(None, map(function_handler, imported)))
 
 
 def signature_of_task(task: Task, *, follow_wrapped: bool = True) -> Signature:
@@ -145,20 +139,20 @@ class DjangoParameters(Parameters):
         signature = Signature([each.replace(annotation=Any) for each in declared])
         self._set_signature(task.func, task.name, signature)
         self._backend, self._path = task.backend, task.module_path
-        self._outermost = signature_of_task(task, follow_wrapped=False)
+        self._wrapper_signature = signature_of_task(task, follow_wrapped=False)
         positional = [each for each in declared if each.kind <= Parameter.POSITIONAL_OR_KEYWORD]
         self._positional = [each.name for each in positional]
-        self._rest = [each.name for each in declared if each.kind is Parameter.VAR_POSITIONAL]
+        self._star_args = [each.name for each in declared if each.kind is Parameter.VAR_POSITIONAL]
 
     def passed(self, input: Any) -> dict[str, Any]:
         """Return the arguments by name."""
         named = dict(zip(self._positional, input["args"], strict=False))
         rest = tuple(input["args"][len(named) :])
-        return {**named, **dict.fromkeys(self._rest if rest else (), rest), **input["kwargs"]}
+        return {**named, **dict.fromkeys(self._star_args if rest else (), rest), **input["kwargs"]}
 
     def read(self, input: Any) -> Mapping[str, Any]:
         """Return the arguments by name, with `*args` even if there are none."""
-        return dict.fromkeys(self._rest, ()) | self.passed(input)
+        return dict.fromkeys(self._star_args, ()) | self.passed(input)
 
     def spellings(self, input: Any, name: str) -> list[Any]:
         """Return equivalent forms of a call. The first passes required arguments by position."""
@@ -187,16 +181,16 @@ class DjangoParameters(Parameters):
         Raises:
             HandlerOutdated: if it does not take the arguments.
         """
-        self._require_known(self._outermost, input)
+        self._require_accepted_arguments(self._wrapper_signature, input)
         try:
-            return _run(input, context)
+            return _run_task(input, context)
         except TypeError as error:
             # A decorator may use up arguments, so only the call shows whether they are taken.
             if str(error).startswith(f"{self._function.__qualname__}() "):
-                self._require_known(self._signature, input)
+                self._require_accepted_arguments(self._signature, input)
             raise
 
-    def _require_known(self, signature: Signature, input: Any) -> None:
+    def _require_accepted_arguments(self, signature: Signature, input: Any) -> None:
         try:
             signature.bind_partial(*input["args"], **input["kwargs"])
         except TypeError as error:
@@ -205,7 +199,7 @@ class DjangoParameters(Parameters):
             ) from None
 
     def losses(self, input: Any, path: str) -> list[str]:  # noqa: ARG002 -- as its base
-        """Return no losses, since annotations are ignored."""
+        """Return no conversion warnings, since annotations are ignored."""
         return []
 
     def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:
@@ -213,20 +207,20 @@ class DjangoParameters(Parameters):
         try:
             return normalize_json(round_trip.evaluate_lazy_strings(value, "output", losses)), ""
         except (TypeError, ValueError) as error:
-            raise InvalidPayload(RETURN_VALUE, f"is not JSON: {error}") from error
+            raise InvalidPayload(results.RETURN_VALUE_LABEL, f"is not JSON: {error}") from error
 
 
-def _run(input: Any, context: Attempt) -> Any:  # noqa: ARG001 -- the result has it
+def _run_task(input: Any, context: Attempt) -> Any:  # noqa: ARG001 -- the result has it
     task = _task_to_run(context.task)
     result = result_of(context.task, task)
-    send("task_started", result)
+    send_signal("task_started", result)
     own = [BuquetContext(task_result=result, _attempt=context)] if task.takes_context else []
     call = partial(task.func, *own, *result.args, **result.kwargs)
     if iscoroutinefunction(task.func):
-        handler = handler_named(task.module_path)
+        handler = function_handler(task.module_path)
         usual = handler.timeout_seconds if handler else TIMEOUT_SECONDS
         limit = context.task.timeout_seconds or usual
-        call = partial(async_to_sync(_await_with_timeout), limit + TIMEOUT_MARGIN, call)
+        call = partial(async_to_sync(_await_with_timeout), limit + TIMEOUT_MARGIN_SECONDS, call)
     return call()
 
 
@@ -234,7 +228,7 @@ def _task_to_run(stored: StoredTask) -> Task:
     try:
         return task_of(stored)
     except LOOKUP_ERRORS as error:
-        if not is_django_task(stored):
+        if not results.is_django_task(stored):
             raise
         raise HandlerOutdated(
             f"This worker can't load {stored.input['task']}: {str(error).rstrip('.')}."
@@ -245,12 +239,12 @@ async def _await_with_timeout(seconds: float, call: Callable[[], Awaitable[Any]]
     """Await a call with a timeout. The watchdog's exception would not reach a coroutine."""
     task: Any = asyncio.current_task()
     cancel = partial(asyncio.get_running_loop().call_soon_threadsafe, task.cancel)
-    cancels.get().add(cancel)
+    _coroutine_cancellers.get().add(cancel)
     try:
         async with asyncio.timeout(seconds):
             return await call()
     finally:
-        cancels.get().remove(cancel)
+        _coroutine_cancellers.get().remove(cancel)
 
 
 def cancel_coroutines_on_shutdown(worker: Worker) -> None:
@@ -259,7 +253,7 @@ def cancel_coroutines_on_shutdown(worker: Worker) -> None:
 
     @worker.middleware
     def collect(context: Attempt) -> Iterator[None]:  # noqa: ARG001 -- as middleware
-        cancels.set(running)
+        _coroutine_cancellers.set(running)
         yield
 
     @worker.on_shutdown
@@ -271,7 +265,7 @@ def cancel_coroutines_on_shutdown(worker: Worker) -> None:
 
 def send_task_finished(queue: Queue) -> None:
     """Make a queue send Django's `task_finished` whenever it ends a task that has run."""
-    queue.reporter.finished[PREFIX] = partial(_send_finished, queue)
+    queue.reporter.finished[TYPE_PREFIX] = partial(_send_finished, queue)
 
 
 def _send_finished(queue: Queue, stored: StoredTask, error: BaseException | None) -> None:
@@ -281,11 +275,11 @@ def _send_finished(queue: Queue, stored: StoredTask, error: BaseException | None
         result = result_of(stored, task_of(stored))
     except LOOKUP_ERRORS:
         return  # its attempts failed with the same error, which has been logged
-    problem = error or problem_of(stored)
+    problem = error or results.failure_of(stored)
     try:
         if problem is not None:
             raise problem
     except type(problem):  # type: ignore[misc]  # here receivers find it, to log or report it
-        send("task_finished", result)
+        send_signal("task_finished", result)
     else:
-        send("task_finished", result)
+        send_signal("task_finished", result)

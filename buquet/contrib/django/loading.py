@@ -51,8 +51,8 @@ def import_tasks() -> None:
     """Import the `tasks` module of each app.
 
     Raises:
-        Exception: whatever one raised first. A module that has failed halfway fails differently
-            the next time, since some of its tasks are declared already.
+        Exception: the first import error, on every call. A module that has failed halfway would
+            fail differently the next time, since some of its tasks are declared already.
     """
     try:
         autodiscover_modules("tasks")

@@ -15,10 +15,9 @@ class _EmptyManager(models.Manager):  # type: ignore[misc]  # Django has no type
 
 
 class Task(models.Model):  # type: ignore[misc]  # Django has no types
-    """Gives the pages about tasks a place on the admin site, and the permissions for them.
+    """A model without a table, which gives the dashboard its admin entry and permissions.
 
-    `migrate` makes no table of it, and adds the permissions `buquet.view_task` and
-    `buquet.change_task`.
+    `migrate` adds the permissions `buquet.view_task` and `buquet.change_task`.
     """
 
     objects = _EmptyManager()

@@ -30,14 +30,14 @@ from buquet.testing import sandbox
 DEFAULT_FILE = "queue.db"
 """The default store: a file of this name in `BASE_DIR`."""
 
-DEFAULT = "default"
+DEFAULT_ALIAS = "default"
 """The alias of the default backend in `TASKS`."""
 
-PREFIX = DJANGO
+TYPE_PREFIX = DJANGO
 """The prefix of the task types of `django.tasks`. The queue name follows it."""
 
 queue_opened = Signal()
-"""Sent with each new `queue`."""
+"""The signal that `open_queue` sends for each new queue, as the argument `queue`."""
 
 queue_handlers: dict[str, Handler] = {}
 """The handlers of the queue names seen so far, by task type."""
@@ -47,15 +47,15 @@ site_hooks = TaskHooks()
 
 redirect = sandbox.Redirect()
 
-_opened: list[tuple[dict[str, Any], Queue]] = []
-_stand_ins: dict[Queue, Queue] = {}
+_queues_by_options: list[tuple[dict[str, Any], Queue]] = []
+_in_memory_queues: dict[Queue, Queue] = {}
 """The in-memory queue that replaces each real queue in tests."""
 _aliases: WeakKeyDictionary[Queue, set[str]] = WeakKeyDictionary()
-"""The backends that each queue has served, by `_first_alias`."""
+"""The aliases under which each queue was opened, as `_first_alias` returns them."""
 _site_wide_hooks: dict[str, dict[str, list[Hook]]] = defaultdict(lambda: defaultdict(list))
 """The hooks registered outside tests, by backend and kind. Queues in tests inherit them."""
-_overrides = 0
-"""How many overrides of the settings that name stores are in force."""
+_active_overrides = 0
+"""How many test overrides of `TASKS` or `BASE_DIR` are in force."""
 _lock = threading.RLock()
 renew_lock_after_fork(sys.modules[__name__], threading.RLock)
 
@@ -70,7 +70,7 @@ class _HookList(list[Any]):
     def append(self, hook: Hook) -> None:
         super().append(hook)
         if sandbox.is_importing() or not (
-            sandbox.after_test(partial(self._discard, hook)) or _overrides
+            sandbox.after_test(partial(self._discard, hook)) or _active_overrides
         ):
             for alias in tuple(self._aliases):
                 _site_wide_hooks[alias][self._kind].append(hook)
@@ -80,7 +80,7 @@ class _HookList(list[Any]):
             self.remove(hook)
 
 
-def open_queue(options: Mapping[str, Any], alias: str = DEFAULT) -> Queue:
+def open_queue(options: Mapping[str, Any], alias: str = DEFAULT_ALIAS) -> Queue:
     """Return the queue that options of `connect` name. Nothing is sent or opened yet.
 
     Tests get a queue in memory in place of a real one, with the hooks of the backend `alias`.
@@ -89,11 +89,11 @@ def open_queue(options: Mapping[str, Any], alias: str = DEFAULT) -> Queue:
         ConfigurationError: as `connect` does.
     """
     with _lock:
-        queue = _connect(options)
+        queue = _connect_once(options)
         is_test_run = sandbox.is_test_run()
-        if is_test_run and _is_off_limits(queue, options):
-            queue = _stand_in(queue, options)
-        queue = redirect.instead_of(queue)
+        if is_test_run and _is_forbidden_in_tests(queue, options):
+            queue = _in_memory_queue_for(queue, options)
+        queue = redirect.queue_to_use(queue)
         if is_new := queue not in _aliases:
             aliases = _aliases[queue] = set()
             queue.hooks.expired = _HookList(queue.hooks.expired, "expired", aliases)
@@ -114,21 +114,21 @@ def _first_alias(alias: str) -> str:
     """Return the first backend in the site's real settings that shares this alias's store."""
     places = _real_backends()
     if alias not in places:
-        return next(iter(places), alias) if alias == DEFAULT else alias
+        return next(iter(places), alias) if alias == DEFAULT_ALIAS else alias
     return next(other for other, place in places.items() if place == places[alias])
 
 
-def is_of_site(queue: Queue) -> bool:
+def is_site_queue(queue: Queue) -> bool:
     """Return whether a queue came from `open_queue`."""
     return queue in _aliases
 
 
-def _connect(options: Mapping[str, Any]) -> Queue:
-    for known, queue in _opened:
+def _connect_once(options: Mapping[str, Any]) -> Queue:
+    for known, queue in _queues_by_options:
         if known == options:
             return queue
     queue = connect(**{**_default_store(options), **options})
-    _opened.append((dict(options), queue))
+    _queues_by_options.append((dict(options), queue))
     return queue
 
 
@@ -140,7 +140,7 @@ def configured_backends() -> dict[str, Mapping[str, Any]]:
 
 
 @cache
-def real_places() -> list[dict[str, Any]]:
+def real_store_locations() -> list[dict[str, Any]]:
     """Return the locations of the site's stores. Call it before a test changes the settings."""
     places = [{}, *_real_backends().values()]
     return [_default_store(each) | each or {"url": os.environ.get("BUQUET_URL")} for each in places]
@@ -149,7 +149,7 @@ def real_places() -> list[dict[str, Any]]:
 @cache
 def _real_backends() -> dict[str, dict[str, Any]]:
     return {
-        alias: {name: options[name] for name in sandbox.PLACE if name in options}
+        alias: {name: options[name] for name in sandbox.LOCATION_OPTIONS if name in options}
         for alias, each in configured_backends().items()
         if isinstance(options := each.get("OPTIONS", {}), Mapping)
     }
@@ -158,34 +158,35 @@ def _real_backends() -> dict[str, dict[str, Any]]:
 @cache
 def _real_urls() -> set[str]:
     urls = set()
-    for place in real_places():
+    for place in real_store_locations():
         with suppress(ConfigurationError):  # then nobody can write to it
             urls.add(url_of(open_store(**place)))
     return urls - {"memory:"}
 
 
-def _is_off_limits(queue: Queue, options: Mapping[str, Any]) -> bool:
-    """Return whether a test must not use a queue.
+def _is_forbidden_in_tests(queue: Queue, options: Mapping[str, Any]) -> bool:
+    """Return whether a queue is on one of the site's real stores, which tests must not use.
 
     A suite that uses the real database and email is assumed to want its configured store, too.
     """
     has_test_database = "pytest_django" in sys.modules or hasattr(mail, "outbox")
-    is_meant = options.keys() & sandbox.PLACE and not options.get("immediate")
-    is_allowed = getattr(settings, "BUQUET_REAL_QUEUE_IN_TESTS", is_meant and not has_test_database)
+    names_store = options.keys() & sandbox.LOCATION_OPTIONS and not options.get("immediate")
+    by_default = names_store and not has_test_database
+    is_allowed = getattr(settings, "BUQUET_REAL_QUEUE_IN_TESTS", by_default)
     return not is_allowed and url_of(queue.store) in _real_urls()
 
 
-def _stand_in(real: Queue, options: Mapping[str, Any]) -> Queue:
-    if real not in _stand_ins:
+def _in_memory_queue_for(real: Queue, options: Mapping[str, Any]) -> Queue:
+    if real not in _in_memory_queues:
         queue = connect(**sandbox.in_memory(options))
-        for other, known in _stand_ins.items():
+        for other, known in _in_memory_queues.items():
             if share_store(real, other):
                 queue = Queue(
                     known.store, by=real.ledger.by, immediate=options.get("immediate", False)
                 )
         sandbox.copy_hooks(real, queue)
-        _stand_ins[real] = queue
-    return _stand_ins[real]
+        _in_memory_queues[real] = queue
+    return _in_memory_queues[real]
 
 
 def share_store(one: Queue, other: Queue) -> bool:
@@ -202,16 +203,16 @@ def _default_store(options: Mapping[str, Any]) -> dict[str, Path]:
 
 def _reset_queues(*, setting: str, enter: bool = False, **_: Any) -> None:
     """Close and forget all queues when a test changes the settings."""
-    global _overrides  # noqa: PLW0603 -- as the settings are
+    global _active_overrides  # noqa: PLW0603 -- as the settings are
     if setting in ("TASKS", "BASE_DIR"):
         with _lock:
-            _overrides = max(0, _overrides + (1 if enter else -1))
-            for _options, queue in _opened:
+            _active_overrides = max(0, _active_overrides + (1 if enter else -1))
+            for _options, queue in _queues_by_options:
                 queue.close()
-            for queue in _stand_ins.values():
+            for queue in _in_memory_queues.values():
                 queue.close()
-            _opened.clear()
-            _stand_ins.clear()
+            _queues_by_options.clear()
+            _in_memory_queues.clear()
 
 
 setting_changed.connect(_reset_queues)

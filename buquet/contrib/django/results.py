@@ -17,7 +17,7 @@ from django.utils.module_loading import import_string
 
 from buquet.contrib.django.compat import TASK_CLASSES, Task, TaskError, TaskResult, TaskResultStatus
 from buquet.contrib.django.loading import load_site
-from buquet.contrib.django.queues import PREFIX
+from buquet.contrib.django.queues import TYPE_PREFIX
 from buquet.core.calls import is_call
 from buquet.core.model import Task as StoredTask
 from buquet.core.model import TaskStatus
@@ -29,49 +29,49 @@ from buquet.errors import (
     TaskNotCompleted,
 )
 
-RETURN_VALUE = "The return value"
-_BAD_RETURN_VALUE = re.compile(f"(PermanentError|InvalidPayload): {RETURN_VALUE} is not JSON")
+RETURN_VALUE_LABEL = "The return value"
+_BAD_RETURN_VALUE = re.compile(f"(PermanentError|InvalidPayload): {RETURN_VALUE_LABEL} is not JSON")
 """Matches the error for a result that is not JSON. Workers up to 0.3 store `InvalidPayload`."""
 
-_PLACE = re.compile(r" \([^()]+\)\Z")
+_ERROR_LOCATION = re.compile(r" \([^()]+\)\Z")
 """Matches the file and line at the end of a stored error."""
 
-_UNFINISHED = {
+_UNFINISHED_STATUSES = {
     TaskStatus.PENDING: TaskResultStatus.READY,
     TaskStatus.RUNNING: TaskResultStatus.RUNNING,
 }
 
-_renamed: dict[str, str] = {}
+_paths_by_alias: dict[str, str] = {}
 """The paths of functions, by their aliases."""
 
 
 def add_aliases(path: str, aliases: Iterable[str]) -> None:
     """Register a function's former paths. Raise if another function has one of them."""
     for alias in aliases:
-        if _renamed.setdefault(alias, path) != path:
+        if _paths_by_alias.setdefault(alias, path) != path:
             raise ConfigurationError(
-                f"Both {_renamed[alias]} and {path} have the alias {alias!r}. Remove one."
+                f"Both {_paths_by_alias[alias]} and {path} have the alias {alias!r}. Remove one."
             )
 
 
-def find(path: str) -> Task:
+def find_task(path: str) -> Task:
     """Import a task by its path, or else by an alias.
 
     Raises:
-        ImportError: if there is none.
-        SuspiciousOperation: if the path leads to something else.
+        ImportError: if the path can't be imported.
+        SuspiciousOperation: if the path does not name a task.
     """
     try:
-        return _import(path)
+        return _import_task(path)
     except (ImportError, SuspiciousOperation):
-        if path not in _renamed:
+        if path not in _paths_by_alias:
             load_site()  # a web process may not have imported the new name
-        if path not in _renamed:
+        if path not in _paths_by_alias:
             raise
-    return _import(_renamed[path])
+    return _import_task(_paths_by_alias[path])
 
 
-def _import(path: str) -> Task:
+def _import_task(path: str) -> Task:
     found = import_string(path)
     if not isinstance(found, TASK_CLASSES):
         raise SuspiciousOperation(f"{path!r} is not a task.")
@@ -79,7 +79,7 @@ def _import(path: str) -> Task:
 
 
 def is_django_task(stored: StoredTask) -> bool:
-    """Return whether a task was enqueued through `django.tasks`. It must have been read whole."""
+    """Return whether a task was enqueued through `django.tasks`. Its input must be loaded."""
     return is_call(stored.task_type, stored.input)
 
 
@@ -88,16 +88,16 @@ def task_of(stored: StoredTask) -> Task:
 
     Raises:
         ImportError: if the function is no longer there.
-        SuspiciousOperation: if its path leads to something else, or there is none.
+        SuspiciousOperation: if the stored path is missing, or does not name a task.
     """
     if not is_django_task(stored):
         raise SuspiciousOperation(f"Task {stored.id} was not enqueued through django.tasks.")
-    found = find(stored.input["task"])
+    found = find_task(stored.input["task"])
     due = stored.history[0].details.get("schedule_at")
     return found.using(
         priority=stored.priority,
-        queue_name=stored.task_type.removeprefix(PREFIX),
-        run_after=_moment(datetime.fromisoformat(due)) if due else None,
+        queue_name=stored.task_type.removeprefix(TYPE_PREFIX),
+        run_after=_django_time(datetime.fromisoformat(due)) if due else None,
         backend=stored.input["backend"],
     )
 
@@ -105,20 +105,20 @@ def task_of(stored: StoredTask) -> Task:
 def result_of(stored: StoredTask, task: Task) -> TaskResult:
     """Return the `TaskResult` of a stored task."""
     claims = {each.details["attempt"]: each for each in stored.history if each.event == "claimed"}
-    problem = problem_of(stored)
+    problem = failure_of(stored)
     outcome = TaskResultStatus.FAILED if problem else TaskResultStatus.SUCCESSFUL
     result = TaskResult(
         task=task,
         id=stored.id,
-        status=_UNFINISHED.get(stored.status, outcome),
-        enqueued_at=_moment(stored.created_at),
-        started_at=_moment(claims[1].at if 1 in claims else stored.started_at),
-        last_attempted_at=_moment(stored.started_at),
-        finished_at=_moment(stored.ended_at),
+        status=_UNFINISHED_STATUSES.get(stored.status, outcome),
+        enqueued_at=_django_time(stored.created_at),
+        started_at=_django_time(claims[1].at if 1 in claims else stored.started_at),
+        last_attempted_at=_django_time(stored.started_at),
+        finished_at=_django_time(stored.ended_at),
         args=stored.input["args"],
         kwargs=stored.input["kwargs"],
         backend=stored.input["backend"],
-        errors=list(_errors(stored, problem)),
+        errors=list(_task_errors(stored, problem)),
         # One for each attempt; after very many a history no longer has them all.
         worker_ids=[
             claims[number].by if number in claims else "" for number in range(1, stored.attempt + 1)
@@ -128,7 +128,7 @@ def result_of(stored: StoredTask, task: Task) -> TaskResult:
     return result
 
 
-def problem_of(stored: StoredTask) -> TaskNotCompleted | None:
+def failure_of(stored: StoredTask) -> TaskNotCompleted | None:
     """Return the error that explains why a task has no return value, if any."""
     try:
         stored.result()
@@ -137,24 +137,24 @@ def problem_of(stored: StoredTask) -> TaskNotCompleted | None:
     return None
 
 
-def _errors(stored: StoredTask, problem: TaskNotCompleted | None) -> Iterator[TaskError]:
+def _task_errors(stored: StoredTask, problem: TaskNotCompleted | None) -> Iterator[TaskError]:
     """Yield the last attempt's error, and then the expiry or cancellation that ended the task."""
     if stored.last_error is not None:
         frames, _, name = (stored.last_traceback or "").rstrip().rpartition("\n")
-        path = name if "." in name else f"builtins.{name}" if name else _path(TaskFailed)
+        path = name if "." in name else f"builtins.{name}" if name else _class_path(TaskFailed)
         if _BAD_RETURN_VALUE.match(stored.last_error):
-            path = _path(TypeError)  # as Django's own backends report it
+            path = _class_path(TypeError)  # as Django's own backends report it
         head = f"Traceback (most recent call last):\n{frames}\n" if frames else ""
-        text = _PLACE.sub("", stored.last_error)
+        text = _ERROR_LOCATION.sub("", stored.last_error)
         yield TaskError(exception_class_path=path, traceback=f"{head}{text}\n")
     if isinstance(problem, TaskExpired | TaskCancelled):
-        yield TaskError(exception_class_path=_path(type(problem)), traceback=f"{problem}\n")
+        yield TaskError(exception_class_path=_class_path(type(problem)), traceback=f"{problem}\n")
 
 
-def _moment(value: datetime | None) -> datetime | None:
+def _django_time(value: datetime | None) -> datetime | None:
     """Return a time in Django's convention: naive if `USE_TZ` is off."""
     return value if value is None or settings.USE_TZ else timezone.make_naive(value)
 
 
-def _path(kind: type[BaseException]) -> str:
+def _class_path(kind: type[BaseException]) -> str:
     return f"{kind.__module__}.{kind.__qualname__}"

@@ -20,11 +20,11 @@ from buquet.client.registry import P, R, Registry, TaskFunction
 from buquet.client.schedule_sync import Declaration
 from buquet.client.schedules import PeriodicOptions
 from buquet.contrib.django import queues
-from buquet.contrib.django.config import BACKEND, QueueConfig
-from buquet.contrib.django.queues import DEFAULT, PREFIX, share_store
+from buquet.contrib.django.config import BACKEND_PATH, QueueConfig
+from buquet.contrib.django.queues import DEFAULT_ALIAS, TYPE_PREFIX, share_store
 from buquet.core.calls import is_call
 from buquet.errors import ConfigurationError
-from buquet.handlers.handler import Handler, HandlerOptions
+from buquet.handlers.handler import DEFAULT_QUEUE, Handler, HandlerOptions
 from buquet.handlers.options import SubmitOptions
 
 logger = logging.getLogger(__name__)
@@ -35,13 +35,13 @@ HAS_DJANGO_TASKS = any(map(find_spec, ("django.tasks", "django_tasks")))
 """Whether this is Django 6, or the package `django-tasks` is installed."""
 
 
-def get_queue(alias: str = DEFAULT) -> Queue:
+def get_queue(alias: str = DEFAULT_ALIAS) -> Queue:
     """Return a queue of this site, to look at its tasks or to change them.
 
     Args:
-        alias: the backend in `TASKS` whose queue is meant. If the default one is none of buquet's,
-            it is the first that is. Without any, the queue is where BUQUET_URL says, or else in the
-            file `queue.db` in `BASE_DIR`.
+        alias: a backend in `TASKS`. If the default backend is not buquet's, the first buquet
+            backend is used. Without one, the queue is at BUQUET_URL, or else in the file
+            `queue.db` in `BASE_DIR`.
 
     Raises:
         ConfigurationError: if there is no such queue, or its settings are wrong.
@@ -49,7 +49,7 @@ def get_queue(alias: str = DEFAULT) -> Queue:
     backends = _backends(alias)
     if alias in backends:
         return backends[alias].queue
-    if alias != DEFAULT:
+    if alias != DEFAULT_ALIAS:
         there = ", ".join(backends) or "none"
         raise ConfigurationError(
             f"TASKS[{alias!r}] is not a BuquetBackend. Configured buquet backends: {there}."
@@ -58,12 +58,12 @@ def get_queue(alias: str = DEFAULT) -> Queue:
 
 
 def get_queues() -> dict[str, Queue]:
-    """Return the queues in `TASKS`, each by its first alias; or else the default queue."""
+    """Return the distinct queues in `TASKS` by alias, or else the default queue."""
     found: dict[str, Queue] = {}
     for alias, backend in usable_backends().items():
         if not any(share_store(backend.queue, queue) for queue in found.values()):
             found[alias] = backend.queue
-    return found or {DEFAULT: get_queue()}
+    return found or {DEFAULT_ALIAS: get_queue()}
 
 
 def usable_backends() -> dict[str, QueueConfig]:
@@ -76,54 +76,54 @@ def usable_backends() -> dict[str, QueueConfig]:
     return found
 
 
-def _backends(needed: str | None = None) -> dict[str, QueueConfig]:
-    """Return buquet's backends in `TASKS`. Skip broken ones, but raise for the `needed` alias."""
+def _backends(required: str | None = None) -> dict[str, QueueConfig]:
+    """Return buquet's backends in `TASKS`. Skip invalid ones, but raise if `required` is one."""
     found = {}
-    for alias in entries():
+    for alias in backend_entries():
         try:
             found[alias] = backend_of(alias)
         except ImproperlyConfigured:
-            if alias == needed:
+            if alias == required:
                 raise
     return {alias: each for alias, each in found.items() if isinstance(each, QueueConfig)}
 
 
-def entries() -> Mapping[str, Any]:
-    """Return the entries of `TASKS`. Without `django.tasks`, it may be a setting of the site's."""
+def backend_entries() -> Mapping[str, Any]:
+    """Return the entries of `TASKS` that configure a backend, by alias."""
     if HAS_DJANGO_TASKS:
-        from buquet.contrib.django.compat import task_backends  # noqa: PLC0415 -- it needs them
+        from buquet.contrib.django.compat import task_backends  # noqa: PLC0415 -- it needs django.tasks
 
         return cast(Mapping[str, Any], task_backends.settings)
     return queues.configured_backends()
 
 
 def backend_of(alias: str) -> object:
-    """Return the backend of an entry in `TASKS`. Without `django.tasks`, only buquet's exists.
+    """Return the backend of an alias. Without `django.tasks`, other backends than ours are None.
 
     Raises:
         ImproperlyConfigured: if the entry is not valid.
     """
     if HAS_DJANGO_TASKS:
-        from buquet.contrib.django.compat import task_backends  # noqa: PLC0415 -- it needs them
+        from buquet.contrib.django.compat import task_backends  # noqa: PLC0415 -- it needs django.tasks
 
         return task_backends[alias]
-    entry = entries()[alias]
-    if (path := entry["BACKEND"]) == BACKEND:
+    entry = backend_entries()[alias]
+    if (path := entry["BACKEND"]) == BACKEND_PATH:
         return QueueConfig(alias, entry)
     if str(path).startswith("buquet."):
         raise ImproperlyConfigured(
-            f"TASKS[{alias!r}] names the backend {path!r}. Write {BACKEND!r}."
+            f"TASKS[{alias!r}] names the backend {path!r}. Write {BACKEND_PATH!r}."
         )
     return None
 
 
 @lru_cache(maxsize=64)
-def _defaults(queue: Queue, alias: str | None) -> tuple[SubmitOptions, dict[str, Any]]:
+def _backend_defaults(queue: Queue, alias: str | None) -> tuple[SubmitOptions, dict[str, Any]]:
     """Return the submit and handler defaults of a backend, or else of the queue's own backend."""
     backends = usable_backends()
     ours = [key for key, each in backends.items() if share_store(each.queue, queue)]
     if alias is None:
-        alias = DEFAULT if DEFAULT in ours else next(iter(ours), "")
+        alias = DEFAULT_ALIAS if DEFAULT_ALIAS in ours else next(iter(ours), "")
     elif alias in backends and alias not in ours:
         logger.warning(
             "A task of the backend %r goes to another store, where get_result won't find it. "
@@ -136,22 +136,22 @@ def _defaults(queue: Queue, alias: str | None) -> tuple[SubmitOptions, dict[str,
 
 
 @lru_cache(maxsize=1024)
-def _on_site(queue: Queue, handler: Handler) -> Handler:
+def _with_site_defaults(queue: Queue, handler: Handler) -> Handler:
     """Add a queue's defaults to a handler. A `django.tasks` function gets its backend's instead."""
-    defaults = {} if handler.functions else _defaults(queue, None)[1]
+    defaults = {} if handler.functions else _backend_defaults(queue, None)[1]
     return evolve(handler, options={**defaults, **handler.options}) if defaults else handler
 
 
 def _add_defaults(*, queue: Queue, **_: Any) -> None:
-    queue.intake.site_defaults = lambda task_type, input: _defaults(
+    queue.intake.site_defaults = lambda task_type, input: _backend_defaults(
         queue, str(input["backend"]) if is_call(task_type, input) else None
     )[0]
-    queue.intake.on_site = partial(_on_site, queue)
+    queue.intake.on_site = partial(_with_site_defaults, queue)
 
 
 def _forget_defaults(**_: Any) -> None:
-    _defaults.cache_clear()
-    _on_site.cache_clear()
+    _backend_defaults.cache_clear()
+    _with_site_defaults.cache_clear()
 
 
 queues.queue_opened.connect(_add_defaults)
@@ -161,12 +161,12 @@ setting_changed.connect(_forget_defaults)
 def _is_django_task(function: object) -> bool:
     if not HAS_DJANGO_TASKS:
         return False
-    from buquet.contrib.django.compat import TASK_CLASSES  # noqa: PLC0415 -- it needs them
+    from buquet.contrib.django.compat import TASK_CLASSES  # noqa: PLC0415 -- it needs django.tasks
 
     return isinstance(function, TASK_CLASSES)
 
 
-class _Periodic(Protocol):
+class _PeriodicDecorator(Protocol):
     """A decorator that turns a plain function into a task, and returns a Django task as it is."""
 
     @overload
@@ -182,14 +182,14 @@ class SiteRegistry(Registry):
     def __init__(self, *, name: str | None = None) -> None:
         super().__init__(name=name)
         self._task_hooks = queues.site_hooks
-        self._recurring: set[Callable[..., Any]] = set()
+        self._periodic_functions: set[Callable[..., Any]] = set()
 
     def declaration(self) -> Declaration:
         """Return the site's schedules. The settings module identifies their owner."""
         owner, schedules = super().declaration()
         name = self.name or f"django:{settings.SETTINGS_MODULE}"
         # A later deploy is recognized by a shared type, and a site may have no `@tasks.task`.
-        types = (*owner.task_types, PREFIX + DEFAULT)
+        types = (*owner.task_types, TYPE_PREFIX + DEFAULT_QUEUE)
         folder = str(getattr(settings, "BASE_DIR", ""))
         return evolve(owner, name=name, folder=folder, task_types=types), schedules
 
@@ -199,7 +199,7 @@ class SiteRegistry(Registry):
         Raises:
             TypeError: if there is no such option.
             InvalidTask: if an option is out of range.
-            ConfigurationError: if it does not stand between `@tasks.periodic` and `@task`.
+            ConfigurationError: if it is not placed between `@tasks.periodic` and `@task`.
         """
 
         def declare(task: Any) -> Any:
@@ -208,12 +208,12 @@ class SiteRegistry(Registry):
                     "Put @tasks.options(…) above Django's @task. "
                     "For any other function, write @tasks.task(…)."
                 )
-            if task.func in self._recurring:
+            if task.func in self._periodic_functions:
                 raise ConfigurationError(
                     f"The schedule of {task.module_path} would miss these options. "
                     "Put @tasks.periodic(…) above @tasks.options(…)."
                 )
-            from buquet.contrib.django.task import with_options  # noqa: PLC0415 -- it needs them
+            from buquet.contrib.django.task import with_options  # noqa: PLC0415 -- it needs django.tasks
 
             return with_options(task, options)
 
@@ -226,16 +226,17 @@ class SiteRegistry(Registry):
         name: str | None = None,
         arguments: Mapping[str, Any] | None = None,
         **options: Unpack[PeriodicOptions],
-    ) -> _Periodic:
+    ) -> _PeriodicDecorator:
         """Declare a recurring task, as `Registry.periodic` does. It also takes Django's `@task`."""
-        return cast(_Periodic, super().periodic(cron, name=name, arguments=arguments, **options))
+        declare = super().periodic(cron, name=name, arguments=arguments, **options)
+        return cast(_PeriodicDecorator, declare)
 
     def _to_schedule(self, function: Any) -> tuple[Any, Handler, Callable[..., Any]]:
         if not _is_django_task(function):
             return super()._to_schedule(function)
         from buquet.contrib.django import handlers, task  # noqa: PLC0415 -- they need django.tasks
 
-        self._recurring.add(function.func)
+        self._periodic_functions.add(function.func)
         call_of = partial(task.call_of, function, function.get_backend())
         return function, handlers.make_handler(function), call_of
 
@@ -269,7 +270,7 @@ class SiteRegistry(Registry):
         """Send all tasks of the site to a queue. In a test, this lasts until the test ends."""
         super()._bind(queue, unless_bound=False)
         # Bound to its own queue at startup, the site would keep that queue in its tests.
-        if unless_bound or (queues.is_of_site(queue) and [*get_queues().values()] == [queue]):
+        if unless_bound or (queues.is_site_queue(queue) and [*get_queues().values()] == [queue]):
             return
         queues.redirect.bind(queue)
 

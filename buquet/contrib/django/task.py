@@ -14,7 +14,7 @@ from buquet.client.registry import no_attribute
 from buquet.contrib.django import compat
 from buquet.contrib.django.compat import InvalidTask, Task, TaskResult, TaskResultMismatch
 from buquet.contrib.django.handlers import make_handler
-from buquet.contrib.django.queues import PREFIX
+from buquet.contrib.django.queues import TYPE_PREFIX
 from buquet.contrib.django.results import add_aliases
 from buquet.core import payload
 from buquet.errors import ConfigurationError, InvalidOptions
@@ -32,7 +32,7 @@ DJANGO_OPTIONS = {each.name for each in fields(Task)}
 
 FUNCTION_OPTIONS = HANDLER_ONLY - DJANGO_OPTIONS
 
-_OUR_SPELLING = resolve.OPTION_HINTS | {
+_OPTION_HINTS = resolve.OPTION_HINTS | {
     "bind": "Write takes_context=True, or call current_context().",
     "name": "A task is named by its path. List former ones in aliases.",
     "eta": "Write run_after.",
@@ -44,19 +44,19 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
     """A task of `django.tasks` that takes the options of a submit and of a handler."""
 
     options: SubmitOptions = field(default_factory=SubmitOptions, compare=False)
-    of_call: SubmitOptions = field(default_factory=SubmitOptions, compare=False, repr=False)
-    """The options that `using` has set."""
+    call_options: SubmitOptions = field(default_factory=SubmitOptions, compare=False, repr=False)
+    """The options that `using` has set for a call, unlike those declared on the function."""
 
     def __init__(
         self,
         *,
         options: SubmitOptions | None = None,
-        of_call: SubmitOptions | None = None,
+        call_options: SubmitOptions | None = None,
         **given: Any,
     ) -> None:
-        object.__setattr__(self, "of_call", of_call or {})
-        require_known(given, DJANGO_OPTIONS | FUNCTION_OPTIONS)
-        own, others = split(given, TASK_OPTIONS | FUNCTION_OPTIONS)
+        object.__setattr__(self, "call_options", call_options or {})
+        require_known_options(given, DJANGO_OPTIONS | FUNCTION_OPTIONS)
+        own, others = split_options(given, TASK_OPTIONS | FUNCTION_OPTIONS)
         object.__setattr__(self, "options", resolve.merged(options or SubmitOptions(), own))
         # Not super(), which fails in a dataclass with slots: the decorator replaces the class.
         Task.__init__(self, **others)
@@ -83,14 +83,14 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
                 f"{min(misplaced)} applies to all calls of {self.name}. "
                 f"Write @tasks.options({min(misplaced)}=…) above its @task."
             )
-        require_known(options, DJANGO_OPTIONS)
-        own, others = split(options)
-        task, of_call = Task.using(self, **others), resolve.merged(self.of_call, own)
+        require_known_options(options, DJANGO_OPTIONS)
+        own, others = split_options(options)
+        task, call_options = Task.using(self, **others), resolve.merged(self.call_options, own)
         if others.get("priority") is not None:
-            of_call = of_call | {"priority": int(task.priority)}
+            call_options = call_options | {"priority": int(task.priority)}
         if "delay" in own and others.get("run_after") is None:  # the later of the two wins
             task = replace(task, run_after=None)
-        return cast(BuquetTask, replace(task, of_call=of_call, **own))
+        return cast(BuquetTask, replace(task, call_options=call_options, **own))
 
     def prepare(self, /, *args: Any, **kwargs: Any) -> tuple[str, Any, SubmitOptions]:
         """Capture a call as `enqueue` would, for `submit_on_commit` or `Queue.submit_many`.
@@ -115,7 +115,7 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
 
 
 def with_options(task: Task, options: Mapping[str, Any]) -> BuquetTask:
-    """Return a task of any backend with more options."""
+    """Return a copy of any backend's task as a `BuquetTask`, with additional options."""
     given = {name: getattr(task, name) for name in DJANGO_OPTIONS if hasattr(task, name)}
     return BuquetTask(options=getattr(task, "options", None), **{**given, **options})
 
@@ -137,21 +137,21 @@ def call_of(
             kwargs = round_trip.evaluate_lazy_strings(kwargs, "input", losses)
             kwargs = compat.normalize_json(kwargs)
     input = {"task": task.module_path, "backend": backend.alias, "args": args, "kwargs": kwargs}
-    declared = split(getattr(task, "options", {}))[0]
+    declared = split_options(getattr(task, "options", {}))[0]
     when: SubmitOptions = {} if task.run_after is None else {"schedule_at": task.run_after}
     # With their defaults, so that they mean the same to a queue that does not know the site.
     merged = resolve.merged(getattr(backend, "defaults", SubmitOptions()), declared)
     options = Prepared(resolve.merged(merged, when))
-    options.own = own = resolve.merged(getattr(task, "of_call", SubmitOptions()), when)
+    options.own = own = resolve.merged(getattr(task, "call_options", SubmitOptions()), when)
     # Django gives 0 to a function without a priority, and that must not override the site's.
     if task.priority or "priority" in own or "priority" not in options:
         options["priority"] = int(task.priority)
     if options.get("unique") or options.get("idempotency_key"):
         options.setdefault("idempotency_scope", task.module_path)
-    return PREFIX + task.queue_name, input, cast(SubmitOptions, options)
+    return TYPE_PREFIX + task.queue_name, input, cast(SubmitOptions, options)
 
 
-def split(
+def split_options(
     options: Mapping[str, Any], names: Collection[str] = TASK_OPTIONS
 ) -> tuple[SubmitOptions, dict[str, Any]]:
     """Split options into those in `names` and the rest."""
@@ -160,7 +160,7 @@ def split(
     return cast(SubmitOptions, own), others
 
 
-def require_known(given: Iterable[str], others: Collection[str]) -> None:
+def require_known_options(given: Iterable[str], others: Collection[str]) -> None:
     """Raise `TypeError` for an option that is neither a submit option nor in `others`."""
     for name in given:
         if name in TASK_OPTIONS or name in others:
@@ -169,4 +169,4 @@ def require_known(given: Iterable[str], others: Collection[str]) -> None:
         meant = "run_after" if name == "schedule_at" else name.lower()
         close = get_close_matches(meant, known, n=1)
         hint = f"Did you mean {close[0]!r}?" if close else f"Valid options: {', '.join(known)}."
-        raise TypeError(f"Unknown option {name!r}. {_OUR_SPELLING.get(name, hint)}")
+        raise TypeError(f"Unknown option {name!r}. {_OPTION_HINTS.get(name, hint)}")

@@ -1,7 +1,7 @@
 """The worker of a site: it runs the functions of `django.tasks`, and those of `tasks`.
 
 `buquet worker buquet.contrib.django.worker:worker` runs it in processes that `manage.py` has not
-started. Django finds the site by DJANGO_SETTINGS_MODULE, as ever.
+started. Django finds the site by DJANGO_SETTINGS_MODULE, as usual.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ from buquet.client.queue import Queue
 from buquet.client.registry import Registry
 from buquet.client.schedule_sync import Declaration
 from buquet.client.schedules import Periodic
+from buquet.contrib.django import queues
 from buquet.contrib.django.connections import usable_connections, warn_of_small_pools
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.outbox.backlog import Backlog
-from buquet.contrib.django.queues import DEFAULT, PREFIX, queue_handlers, share_store, site_hooks
+from buquet.contrib.django.queues import DEFAULT_ALIAS, TYPE_PREFIX, share_store
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue, tasks, usable_backends
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler
@@ -40,14 +41,14 @@ logger = logging.getLogger(__name__)
 
 
 def make_worker(
-    alias: str = DEFAULT, queue_names: Collection[str] | None = None, **settings: Any
+    alias: str = DEFAULT_ALIAS, queue_names: Collection[str] | None = None, **settings: Any
 ) -> Worker:
     """Load the site, and create a worker for it.
 
-    It serves all backends in `TASKS` that share the queue of the one that is named.
+    It serves all backends in `TASKS` that use the same store as `alias`.
 
     Args:
-        alias: which backend in `TASKS`.
+        alias: a backend in `TASKS`.
         queue_names: serve only these queue names. The functions of `tasks` belong to `default`.
         **settings: see `Worker`.
 
@@ -73,10 +74,10 @@ def _avoid_duplicate_logs() -> None:
 
 
 def prepare_queue(*, queue: Queue, **_: Any) -> None:
-    """Register the site's functions with a new queue, and its worker for immediate mode."""
+    """Register the site's functions with a new queue. In immediate mode, add a worker too."""
     tasks.bind(queue, unless_bound=True)
     if HAS_DJANGO_TASKS:
-        from buquet.contrib.django import handlers  # noqa: PLC0415 -- it needs them
+        from buquet.contrib.django import handlers  # noqa: PLC0415 -- it needs django.tasks
 
         handlers.send_task_finished(queue)
     if queue.immediate is not None:
@@ -87,11 +88,11 @@ def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **setti
     load_site()
     served = _ServedRegistry(queue, queue_names)
     worker = SiteWorker(queue, served, queue_names=queue_names, **settings)
-    worker.middleware(_like_a_request)
+    worker.middleware(_run_like_a_request)
     if usable_connections not in queue.hooks.contexts:
         queue.hooks.contexts.append(usable_connections)
     if HAS_DJANGO_TASKS:
-        from buquet.contrib.django import handlers  # noqa: PLC0415 -- it needs them
+        from buquet.contrib.django import handlers  # noqa: PLC0415 -- it needs django.tasks
 
         own = parts_of(worker).handlers.handlers.values()
         require_same_limits([*own, *handlers.limited_handlers(served.backends)])
@@ -106,7 +107,7 @@ def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **setti
 
 
 class SiteWorker(Worker):
-    """A worker that relays the outbox. Startup hooks would do so in isolated children, too."""
+    """A worker that also relays the outbox. A startup hook can't: isolated children run those."""
 
     _backlog: Backlog | None = None
 
@@ -121,8 +122,8 @@ class SiteWorker(Worker):
 
     def drain(self, **options: Any) -> RunReport:
         """Relay the outbox, then run the due tasks as `Worker.drain` does."""
-        if self.queue.immediate is None:
-            Backlog(self.queue, at_a_time=1).relay()  # so that tests see the order of the calls
+        if self.queue.immediate is None:  # a row at a time, so tests see the order of their calls
+            Backlog(self.queue, rows_per_round=1).relay()
         return super().drain(**options)
 
     def stop(self, *, at_once: bool = False) -> None:
@@ -133,24 +134,25 @@ class SiteWorker(Worker):
 
 
 class _ServedRegistry(Registry):
-    """The part of a site that one worker serves."""
+    """The site's handlers and schedules that belong to one worker's store and queue names."""
 
     def __init__(self, queue: Queue, names: Collection[str] | None) -> None:
         super().__init__()
-        self._task_hooks = site_hooks
-        self._is_default = _is_default(queue)
+        self._task_hooks = queues.site_hooks
+        self._is_default_store = _is_default_store(queue)
         self.backends = {
             alias: each
             for alias, each in usable_backends().items()
             if share_store(each.queue, queue)
         }
-        parts = [queue_handlers if queue.immediate and names is None else self._of_queues(names)]
-        if self._is_default:
+        serves_all = queue.immediate and names is None
+        parts = [queues.queue_handlers if serves_all else self._handlers_of_queues(names)]
+        if self._is_default_store:
             parts.append(tasks.handlers)
             self._included = tasks._included  # noqa: SLF001 -- for their startup and shutdown hooks
         self.handlers = cast(dict[str, Handler], ChainMap(*parts))  # sees later declarations
 
-    def _of_queues(self, wanted: Collection[str] | None) -> dict[str, Handler]:
+    def _handlers_of_queues(self, wanted: Collection[str] | None) -> dict[str, Handler]:
         if not HAS_DJANGO_TASKS:
             return {}
         known = set[str]().union(*(each.queues for each in self.backends.values()))
@@ -163,16 +165,16 @@ class _ServedRegistry(Registry):
             known.update(wanted)
         from buquet.contrib.django.handlers import handler_of_queue  # noqa: PLC0415 -- it needs django.tasks
 
-        return {PREFIX + name: handler_of_queue(name) for name in known}
+        return {TYPE_PREFIX + name: handler_of_queue(name) for name in known}
 
     def declaration(self) -> Declaration:
         """Return all schedules of this store, since omitted ones would count as orphans."""
         owner, schedules = tasks.declaration()
-        return owner, [each for each in schedules if self._belongs_here(each)]
+        return owner, [each for each in schedules if self._is_for_this_store(each)]
 
-    def _belongs_here(self, schedule: Periodic) -> bool:
+    def _is_for_this_store(self, schedule: Periodic) -> bool:
         if schedule.task_type in tasks.handlers:
-            return self._is_default
+            return self._is_default_store
         alias = schedule.input["backend"]
         if alias not in usable_backends():
             logger.warning(
@@ -181,14 +183,14 @@ class _ServedRegistry(Registry):
         return alias in self.backends
 
 
-def _is_default(queue: Queue) -> bool:
+def _is_default_store(queue: Queue) -> bool:
     try:
         return share_store(queue, get_queue())
     except (ConfigurationError, ImproperlyConfigured):  # no reason to stop another backend
         return False
 
 
-def _like_a_request(context: TaskContext) -> Iterator[None]:  # noqa: ARG001 -- as middleware
+def _run_like_a_request(context: TaskContext) -> Iterator[None]:  # noqa: ARG001 -- as middleware
     """Prepare and clean up for an attempt, as Django does for a request."""
     if settings.DEBUG:
         reset_loaders()  # else a template that has changed is not read again
@@ -213,7 +215,6 @@ def __getattr__(name: str) -> Worker:
             "directory that contains manage.py, with DJANGO_SETTINGS_MODULE=mysite.settings in "
             "the environment."
         ) from error
-    queue_names = os.environ.get("BUQUET_QUEUE_NAMES")
-    return make_worker(
-        os.environ.get("BUQUET_BACKEND", DEFAULT), queue_names.split(",") if queue_names else None
-    )
+    names = os.environ.get("BUQUET_QUEUE_NAMES")
+    alias = os.environ.get("BUQUET_BACKEND", DEFAULT_ALIAS)
+    return make_worker(alias, names.split(",") if names else None)

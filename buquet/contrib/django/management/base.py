@@ -16,13 +16,14 @@ from buquet.client.queue import Queue
 from buquet.contrib.django.loading import has_run_checks, load_site
 from buquet.contrib.django.outbox import table
 from buquet.contrib.django.outbox.backlog import Backlog
-from buquet.contrib.django.queues import DEFAULT, open_queue
+from buquet.contrib.django.queues import DEFAULT_ALIAS, open_queue
 from buquet.contrib.django.worker import make_worker
 from buquet.errors import BuquetError, ConfigurationError
+from buquet.handlers.handler import DEFAULT_QUEUE
 from buquet.store.location import url_of
 from buquet.worker import Worker
 
-WORKER = "buquet.contrib.django.worker:worker"
+WORKER_TARGET = "buquet.contrib.django.worker:worker"
 
 
 class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
@@ -32,7 +33,7 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
         """Add `--backend`."""
         parser.add_argument(
             "--backend",
-            default=DEFAULT,
+            default=DEFAULT_ALIAS,
             metavar="ALIAS",
             help="The backend in TASKS to use. [default: %(default)s]",
         )
@@ -56,7 +57,7 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
             self.stdout.write(line)
 
     def report(self, counts: Mapping[str, int]) -> None:
-        """Write a line for each number."""
+        """Write each count on its own line, with its name."""
         for name, number in counts.items():
             self.say(f"{name}: {number}")
 
@@ -73,14 +74,14 @@ def export_worker(given: Mapping[str, Any]) -> None:
 
 def worker_for_hooks(backend: str) -> Worker | None:
     """Create the site's worker for its hooks, which a sweep calls; None if it has no tasks."""
-    for queue_names in (None, [DEFAULT]):  # with `QUEUES: []`, a worker needs a name
+    for queue_names in (None, [DEFAULT_QUEUE]):  # with `QUEUES: []`, a worker needs a name
         with suppress(ConfigurationError):
             return make_worker(backend, queue_names)
     return None
 
 
 def relay_before_prune(queue: Queue) -> None:
-    """Empty the outbox: a row that outlived its task would be submitted again."""
+    """Submit the outbox's rows, since one that outlived its pruned task would be stored again."""
     if table.databases():
         load_site()
         Backlog(queue).relay()

@@ -1,4 +1,4 @@
-"""The app, which has the table."""
+"""The Django app that owns the outbox table."""
 
 from django.apps import AppConfig
 

@@ -26,7 +26,7 @@ from buquet.clock import SystemClock
 from buquet.contrib.django.connections import usable_connections
 from buquet.contrib.django.outbox import table, threads
 from buquet.contrib.django.outbox.relay import Relay, describe_refusal
-from buquet.contrib.django.queues import DEFAULT, share_store
+from buquet.contrib.django.queues import DEFAULT_ALIAS, share_store
 from buquet.contrib.django.site import get_queue, usable_backends
 from buquet.core import texts
 from buquet.errors import ConfigurationError
@@ -35,12 +35,12 @@ from buquet.store.location import url_of
 logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 5.0
-OVERDUE = timedelta(minutes=1)
+OVERDUE_AFTER = timedelta(minutes=1)
 MAX_ROWS_LISTED = 20
 """How many refused rows `doctor` lists per database."""
 
-AT_A_TIME = 16
-PAGE = 500
+ROWS_PER_ROUND = 16
+ROWS_PER_PAGE = 500
 """How many ids are read at a time. Rows are read one by one, since an input may be large."""
 
 PAUSE_SECONDS = 0.125
@@ -53,35 +53,35 @@ _clock = SystemClock()
 class Backlog:
     """The outbox rows for one queue, in all databases."""
 
-    def __init__(self, queue: Queue, *, at_a_time: int = AT_A_TIME) -> None:
+    def __init__(self, queue: Queue, *, rows_per_round: int = ROWS_PER_ROUND) -> None:
         self.stopping = threading.Event()
-        self._queue, self._at_a_time = queue, at_a_time
+        self._queue, self._rows_per_round = queue, rows_per_round
         # A queue in memory would take the rows of other processes, and lose them.
         self._databases = [] if url_of(queue.store) == "memory:" else table.databases()
-        self._failing: set[str] = set()
+        self._failing_databases: set[str] = set()
 
     def relay(self, *, retry_now: bool = False) -> None:
-        """Submit the rows. With `retry_now`, refused ones do not wait for their next try."""
-        databases, wanted = self._with_rows(), _wanted(retry_now=retry_now)
+        """Submit all due rows. With `retry_now`, also retry refused rows that are not due yet."""
+        databases, wanted = self._databases_with_rows(), _due_rows_filter(retry_now=retry_now)
         # A row may depend on one in a later database.
-        while sum(self._relay(each, wanted) for each in databases) and databases[1:]:
+        while sum(self._relay_database(each, wanted) for each in databases) and databases[1:]:
             wanted = Q(error="")
 
-    def _with_rows(self) -> list[str]:
+    def _databases_with_rows(self) -> list[str]:
         """Return the databases that have rows. Query them in parallel, and skip any that hang."""
         answers: dict[str, Callable[[], bool]] = {}
         for database in self._databases:
             with self._logging_errors(database):
                 # A transaction would show its own rows, which may yet be rolled back.
                 if not connections[database].in_atomic_block:
-                    answers[database] = threads.ask(database, partial(_has_rows, database))
+                    answers[database] = threads.start_query(database, partial(_has_rows, database))
         found = []
         for database, answer in answers.items():
             with self._logging_errors(database):
                 found += [database] if answer() else []
         return found
 
-    def _relay(self, database: str, wanted: Q) -> int:
+    def _relay_database(self, database: str, wanted: Q) -> int:
         submitted = 0
         with self._logging_errors(database):
             if table.exists(database):
@@ -89,7 +89,7 @@ class Backlog:
                 rows = rows.exclude(backend__in=self._other_backends())
                 for count in self._submit_in_rounds(database, rows):
                     submitted += count
-            self._failing.discard(database)
+            self._failing_databases.discard(database)
         if submitted:
             logger.info("Submitted %s from the outbox.", texts.count(submitted, "task"))
         return submitted
@@ -98,8 +98,8 @@ class Backlog:
         """Try each row once, unless another relay does. Yield how many each round stored."""
         relay = Relay(database, lambda submit: threads.start(submit).result)
         last, size = 0, 1  # the first round shows whether the store is up
-        while ids := list(rows.filter(pk__gt=last).values_list("pk", flat=True)[:PAGE]):
-            page, last = _Page(rows.filter(pk__range=(ids[0], ids[-1]))), ids[-1]
+        while ids := list(rows.filter(pk__gt=last).values_list("pk", flat=True)[:ROWS_PER_PAGE]):
+            page, last = _RowPage(rows.filter(pk__range=(ids[0], ids[-1]))), ids[-1]
             while left := page.untried():
                 if self.stopping.is_set():
                     return
@@ -111,9 +111,9 @@ class Backlog:
                     stored += relay.submit_together(claimed)
                 finally:
                     page.release([row for row in claimed if row not in stored])
-                size = self._at_a_time
+                size = self._rows_per_round
                 yield len(stored)
-            if len(ids) < PAGE:
+            if len(ids) < ROWS_PER_PAGE:
                 return
 
     @contextmanager
@@ -122,15 +122,15 @@ class Backlog:
         try:
             yield
         except Exception as error:  # noqa: BLE001 -- of any driver
-            if database not in self._failing:
+            if database not in self._failing_databases:
                 logger.warning(
                     "Tasks may be left in the outbox of database %r: %s", database, error
                 )
-            self._failing.add(database)
+            self._failing_databases.add(database)
 
     def _other_backends(self) -> list[str]:
         others = []
-        for alias in {DEFAULT, *usable_backends()}:
+        for alias in {DEFAULT_ALIAS, *usable_backends()}:
             with suppress(ConfigurationError, ImproperlyConfigured):  # its rows get this error
                 if not share_store(get_queue(alias), self._queue):
                     others.append(alias)
@@ -155,11 +155,11 @@ class Backlog:
     def _poll(self, database: str) -> None:
         while not self.stopping.is_set():
             with suppress(DatabaseError), usable_connections():
-                self._relay(database, _wanted())
+                self._relay_database(database, _due_rows_filter())
             self.stopping.wait(POLL_SECONDS)
 
 
-class _Page:
+class _RowPage:
     """A range of rows, which a relay finishes before it reads the next."""
 
     def __init__(self, rows: Any) -> None:
@@ -167,12 +167,12 @@ class _Page:
         self._tried: set[int] = set()
         self._blocked_by: dict[int, set[str]] = {}
         """The keys of the earlier rows that a row depends on."""
-        self._waited = 0.0
-        self._claims: dict[tuple[int, datetime], float] = {}
-        """The value of `_waited` when each claim was first seen. Other hosts' clocks may differ."""
+        self._waited_seconds = 0.0
+        self._claims_seen_at: dict[tuple[int, datetime], float] = {}
+        """When each claim was first seen, in `_waited_seconds`. Other hosts' clocks may differ."""
 
     def untried(self) -> list[tuple[int, str, datetime | None]]:
-        """Return the id, key and claim of the rows that are left."""
+        """Return the id, batch id and claim time of each row that this relay has not tried."""
         found = self._rows.values_list("pk", "batch_id", "retry_at")
         refused = set(self._rows.exclude(error="").values_list("pk", flat=True))
         return [
@@ -181,45 +181,48 @@ class _Page:
             if pk not in self._tried
         ]
 
-    def claim(self, left: list[tuple[int, str, datetime | None]], most: int) -> list[Any]:
-        """Claim rows that need not wait for an earlier one, by their key or their dependencies."""
+    def claim(self, left: list[tuple[int, str, datetime | None]], limit: int) -> list[Any]:
+        """Claim rows that neither share a key with an earlier row nor depend on one."""
         claimed: list[Any] = []
         earlier: set[str] = set()
         for pk, key, claim in left:
             is_next = key not in earlier and earlier.isdisjoint(self._blocked_by.get(pk, ()))
-            if is_next and self._is_free(pk, claim) and (row := self._rows.filter(pk=pk).first()):
+            is_claimable = is_next and self._is_claimable(pk, claim)
+            if is_claimable and (row := self._rows.filter(pk=pk).first()):
                 self._blocked_by[pk] = earlier & table.dependencies(row)
-                if not self._blocked_by[pk] and (row.error or self._take(pk, claim)):
+                if not self._blocked_by[pk] and (row.error or self._write_claim(pk, claim)):
                     self._tried.add(pk)
                     claimed.append(row)
-            if len(claimed) == most:
+            if len(claimed) == limit:
                 break
             earlier.add(key)
         return claimed
 
-    def _is_free(self, pk: int, claim: datetime | None) -> bool:
+    def _is_claimable(self, pk: int, claim: datetime | None) -> bool:
         if claim is None:
             return True
-        return self._waited - self._claims.setdefault((pk, claim), self._waited) >= CLAIM_SECONDS
+        seen_at = self._claims_seen_at.setdefault((pk, claim), self._waited_seconds)
+        return self._waited_seconds - seen_at >= CLAIM_SECONDS
 
-    def _take(self, pk: int, claim: datetime | None) -> bool:
-        return bool(self._unrefused(pk).filter(retry_at=claim).update(retry_at=timezone.now()))
+    def _write_claim(self, pk: int, claim: datetime | None) -> bool:
+        unchanged = self._row_without_error(pk).filter(retry_at=claim)
+        return bool(unchanged.update(retry_at=timezone.now()))
 
     def release(self, rows: list[Any]) -> None:
         """Give up the claims of rows that were not stored."""
         for row in rows:
-            self._unrefused(row.pk).update(retry_at=None)
+            self._row_without_error(row.pk).update(retry_at=None)
 
-    def _unrefused(self, pk: int) -> Any:
+    def _row_without_error(self, pk: int) -> Any:
         return table.rows(self._rows.db).filter(pk=pk, error="")
 
     def pause(self) -> None:
         """Wait a moment for other relays."""
         _clock.sleep(PAUSE_SECONDS)
-        self._waited += PAUSE_SECONDS
+        self._waited_seconds += PAUSE_SECONDS
 
 
-def _wanted(*, retry_now: bool = False) -> Q:
+def _due_rows_filter(*, retry_now: bool = False) -> Q:
     retried = Q(retry_at__isnull=False) if retry_now else Q(retry_at__lte=timezone.now())
     return Q(error="") | retried
 
@@ -228,23 +231,23 @@ def _has_rows(database: str) -> bool:
     return bool(table.exists(database) and table.rows(database).exists())
 
 
-def examine() -> Iterator[tuple[str, str, str]]:
+def doctor_checks() -> Iterator[tuple[str, str, str]]:
     """Yield the findings for `doctor`: see `Site.checks`."""
     if table.is_installed() and table.is_per_tenant():
-        yield "outbox", table.PER_TENANT, ""
+        yield "outbox", table.PER_TENANT_WARNING, ""
     for database in table.databases():
         faults: list[str]
         try:
-            faults = threads.ask(database, partial(list, _faults(database)))()
+            faults = threads.start_query(database, partial(list, _find_faults(database)))()
         except DatabaseError as error:
             faults = [f"Could not read database {database!r}: {error}"]
         for fault in faults or [""]:
             yield "outbox", fault, f"No refused or overdue rows in database {database!r}."
 
 
-def _faults(database: str) -> Iterator[str]:
+def _find_faults(database: str) -> Iterator[str]:
     if not table.exists(database):
-        yield table.missing(database)
+        yield table.missing_table_warning(database)
         return
     rows = table.rows(database).defer("call")
     refused = rows.exclude(error="")
@@ -252,7 +255,7 @@ def _faults(database: str) -> Iterator[str]:
         yield describe_refusal(database, row)
     if (count := refused.count()) > MAX_ROWS_LISTED:
         yield f"In all, {count:,} rows of {table.NAME} in database {database!r} have an error."
-    overdue = rows.filter(error="", created_at__lt=timezone.now() - OVERDUE)
+    overdue = rows.filter(error="", created_at__lt=timezone.now() - OVERDUE_AFTER)
     for backend, count in overdue.order_by("backend").values_list("backend").annotate(Count("pk")):
         yield (
             f"Database {database!r} has had {texts.count(count, 'row')} waiting for over a minute. "

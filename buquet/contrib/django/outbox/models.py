@@ -11,7 +11,7 @@ class Row(models.Model):  # type: ignore[misc]  # Django has no types
     backend = models.CharField(max_length=255)
     name = models.TextField()
     batch_id = models.CharField(max_length=36, db_index=True)
-    """Follows from the task's key. Rows that share it are submitted in order."""
+    """The batch that the task's key maps to. Rows with the same batch are submitted in order."""
     call = models.TextField()
     """JSON as text: PostgreSQL's jsonb reorders keys, rewrites numbers and refuses NUL."""
     error = models.TextField(default="")

@@ -55,7 +55,7 @@ class Relay:
     database: str
     start: Callable[[Submit], Submit] = lambda submit: submit
     """Starts a call to the store, and returns a function that waits for its result."""
-    answer_seconds: float | None = None
+    query_seconds: float | None = None
     """The timeout for asking another database whether it holds a dependency's row."""
 
     def submit(self, row: Any, *, raises: bool = False) -> Task | None:
@@ -66,7 +66,7 @@ class Relay:
         Raises:
             Exception: if the store or the database is down: see `is_outage`.
         """
-        return self._begin(row, raises=raises)()
+        return self._start_submit(row, raises=raises)()
 
     def submit_together(self, rows: Sequence[Any]) -> Iterator[Any]:
         """Submit rows that have different keys, and yield those that are stored.
@@ -75,7 +75,7 @@ class Relay:
             Exception: as `submit` does, once the other rows are dealt with.
         """
         outages = []
-        for row, finish in [(row, self._begin(row)) for row in rows]:
+        for row, finish in [(row, self._start_submit(row)) for row in rows]:
             try:
                 if finish():
                     yield row
@@ -84,7 +84,7 @@ class Relay:
         if outages:
             raise outages[0]
 
-    def _begin(self, row: Any, *, raises: bool = False) -> Submit:
+    def _start_submit(self, row: Any, *, raises: bool = False) -> Submit:
         """Start the submit of a row, and return the function that finishes it."""
         try:
             queue = get_queue(row.backend)
@@ -104,7 +104,7 @@ class Relay:
                 self._refuse(row, error, raises=raises, is_final=is_final)
                 return None
             if task:
-                self._supersede(row, key)
+                self._supersede_earlier_rows(row, key)
                 if table.delete(self.database, row.pk) and is_call(item.task_type, item.input):
                     send_task_enqueued(task)
             return task
@@ -121,15 +121,15 @@ class Relay:
             except UnknownDependency as error:
                 if error.task_id in missed:
                     raise
-                if self._is_waiting(error.task_id):
+                if self._is_still_in_outbox(error.task_id):
                     return None
                 missed.add(error.task_id)  # another relay may have just stored it
             if not this.update(name=row.name):  # a read could come from a stale replica
                 return None
             submit = self.start(delivery.submit)
 
-    def _is_waiting(self, task_id: str) -> bool:
-        """Return whether a task is still a row, in any database."""
+    def _is_still_in_outbox(self, task_id: str) -> bool:
+        """Return whether any database's outbox still holds a row for a task."""
 
         def has_row(database: str) -> bool:
             rows = table.rows(database).filter(batch_id=keys.batch_id_of_task(task_id), error="")
@@ -140,15 +140,17 @@ class Relay:
         answers = []
         for other in set(table.databases()) - {self.database}:
             with suppress(Exception):  # it may be down, or closed to a test
-                answers.append(threads.ask(other, partial(has_row, other), self.answer_seconds))
+                answers.append(
+                    threads.start_query(other, partial(has_row, other), self.query_seconds)
+                )
         for answer in answers:
             with suppress(Exception):
                 if answer():
                     return True
         return False
 
-    def _supersede(self, row: Any, key: unique.Key) -> None:
-        """Stop retrying earlier calls with a key: they would bring back an old input."""
+    def _supersede_earlier_rows(self, row: Any, key: unique.Key) -> None:
+        """Stop retrying earlier rows with the same key: they would bring back an old input."""
         if key.scope == OWN_SCOPE:
             return
         rows = table.rows(self.database)
@@ -178,11 +180,11 @@ class _AlreadyStored(Exception):
 
 
 class _MayBeStored(Exception):
-    """The batch may have dropped the row's receipt."""
+    """Raised if the batch holds so many receipts that it may have dropped this row's."""
 
 
 class Delivery:
-    """The submit of one row, which checks receipts within the submit's write."""
+    """Stores one row's task at most once, by checking its receipt in the same write."""
 
     def __init__(self, ledger: Ledger, item: Item, receipt: str) -> None:
         self._ledger, self._item, self._receipt = ledger, item, receipt
@@ -191,19 +193,19 @@ class Delivery:
 
     @one_operation
     def submit(self) -> Task | None:
-        """Return the task, stored now or earlier; or None, to be called again if the row exists.
+        """Store the task unless it is stored, and return it. None means: retry if the row exists.
 
         A row is deleted before the next one with its key is submitted. So if it still exists, its
         receipt was not among those that the batch had dropped.
         """
         try:
-            return insert.store(self._ledger, [self._item], guard=self._guard)[0]
+            return insert.store(self._ledger, [self._item], guard=self._with_receipt)[0]
         except _AlreadyStored as found:
             return self._ledger.payloads.fill(found.args[0].tasks[-1])
         except _MayBeStored:
             return None
 
-    def _guard(self, edit: Edit) -> Edit:
+    def _with_receipt(self, edit: Edit) -> Edit:
         """Make an edit check for the receipt first, and then add it."""
 
         def edit_once(batch: Batch, facts: Facts) -> Batch:
@@ -224,7 +226,7 @@ class Delivery:
 
 
 def is_outage(error: Exception) -> bool:
-    """Return whether an error would affect every other row, too."""
+    """Return whether an error comes from the store or database being down, not from one row."""
     is_of_row = isinstance(error, StoreRefused | Contention)
     return isinstance(error, StoreError | SubmitUnclear | DatabaseError) and not is_of_row
 
@@ -243,6 +245,6 @@ def send_task_enqueued(task: Task) -> None:
     try:
         from buquet.contrib.django import compat, results  # noqa: PLC0415 -- they need django.tasks
 
-        compat.send("task_enqueued", results.result_of(task, results.task_of(task)))
+        compat.send_signal("task_enqueued", results.result_of(task, results.task_of(task)))
     except Exception:
         logger.exception("Task %s is stored, but sending task_enqueued failed.", task.id)

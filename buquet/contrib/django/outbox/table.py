@@ -25,22 +25,22 @@ from buquet.core.retry import RetryPolicy
 from buquet.handlers import resolve
 
 NAME = "buquet_outbox"
-"""The label of the app, and the name of its table."""
+"""The label of the outbox app, and the name of its table."""
 
 APP = "buquet.contrib.django.outbox"
 
-PER_TENANT = (
+PER_TENANT_WARNING = (
     "The outbox is not used, since no relay reads the tables of tenants. So a crash or an outage "
     f"can lose tasks. List {APP} in SHARED_APPS only, and drop each tenant's table {NAME}."
 )
 
-_MOMENT = (datetime.isoformat, datetime.fromisoformat)
-_SPAN = (timedelta.total_seconds, lambda seconds: timedelta(seconds=seconds))
+_DATETIME_CONVERTERS = (datetime.isoformat, datetime.fromisoformat)
+_TIMEDELTA_CONVERTERS = (timedelta.total_seconds, lambda seconds: timedelta(seconds=seconds))
 _CONVERTERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
-    "schedule_at": _MOMENT,
-    "expires_at": _MOMENT,
-    "unique_for": _SPAN,
-    "idempotency_ttl": _SPAN,
+    "schedule_at": _DATETIME_CONVERTERS,
+    "expires_at": _DATETIME_CONVERTERS,
+    "unique_for": _TIMEDELTA_CONVERTERS,
+    "idempotency_ttl": _TIMEDELTA_CONVERTERS,
     "retry_policy": (asdict, lambda fields: RetryPolicy(**fields)),
     "depends_on": (str, resolve.Needs),
     "headers": (dict, dict),
@@ -51,27 +51,27 @@ _migrated: set[tuple[str, str]] = set()
 
 
 def is_installed() -> bool:
-    """Return whether the site has the app."""
+    """Return whether the outbox app is in INSTALLED_APPS."""
     return bool(apps.ready and apps.is_installed(APP))
 
 
 def databases() -> list[str]:
-    """Return the databases that should have the table: none, unless the app is installed."""
+    """Return the databases that should have the outbox table; none if the app is not installed."""
     return list(filter(is_relayed, connections.settings)) if is_installed() else []
 
 
 def is_relayed(database: str) -> bool:
-    """Return whether relays read a database.
+    """Return whether relays look for outbox rows in a database.
 
     A router may refuse the app only for now: that of django-tenants does so inside a tenant.
     """
     if connections.settings[database]["ENGINE"] == "django.db.backends.dummy":
         return False
-    is_allowed = partial(_is_allowed, database)
+    is_allowed = partial(_router_allows, database)
     return is_allowed() or threads.start_outside_of_request(is_allowed).result()
 
 
-def _is_allowed(database: str) -> bool:
+def _router_allows(database: str) -> bool:
     return bool(router.allow_migrate_model(database, rows(database).model))
 
 
@@ -81,7 +81,7 @@ def is_per_tenant() -> bool:
 
 
 def exists(database: str) -> bool:
-    """Return whether a database has the table. A positive answer is cached."""
+    """Return whether a database has the outbox table. A positive answer is cached."""
     connection = connections[database]
     place = (database, connection.settings_dict["NAME"])
     if place not in _migrated:
@@ -91,14 +91,14 @@ def exists(database: str) -> bool:
                 rows(database).filter(pk=0).update(error="")
         if NAME in connection.introspection.table_names():
             _migrated.add(place)
-        elif not _is_allowed(database):  # a tenant can use shared tables, but does not list them
+        elif not _router_allows(database):  # a tenant can use shared tables, but does not list them
             with suppress(DatabaseError), transaction.atomic(database):
                 rows(database).exists()
                 _migrated.add(place)
     return place in _migrated
 
 
-def missing(database: str) -> str:
+def missing_table_warning(database: str) -> str:
     """Return the warning for a database that lacks the table."""
     return (
         f"Database {database!r} has no outbox table, so a crash or an outage after its commits "
@@ -107,7 +107,7 @@ def missing(database: str) -> str:
 
 
 def rows(database: str) -> Any:
-    """Return the rows of a database, oldest first."""
+    """Return a queryset of a database's outbox rows, oldest first."""
     return apps.get_model(NAME, "Row").objects.using(database).order_by("pk")
 
 

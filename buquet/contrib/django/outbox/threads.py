@@ -17,11 +17,11 @@ from buquet.clock import SystemClock
 
 T = TypeVar("T")
 
-ANSWER_SECONDS = 5.0
+QUERY_TIMEOUT_SECONDS = 5.0
 """How long to wait for a database, before the other databases are served without it."""
 
 _clock = SystemClock()
-_hanging: dict[str, Future[Any]] = {}
+_hanging_queries: dict[str, Future[Any]] = {}
 """The last abandoned query of each database."""
 
 
@@ -30,32 +30,34 @@ def start(function: Callable[[], T]) -> Future[T]:
     return _start(function, copy_context(), "buquet-submit")
 
 
-def ask(database: str, question: Callable[[], T], seconds: float | None = None) -> Callable[[], T]:
+def start_query(
+    database: str, query: Callable[[], T], seconds: float | None = None
+) -> Callable[[], T]:
     """Start a query, and return a function that waits for its result.
 
     That function raises the query's error, or `OperationalError` on a timeout.
     """
-    seconds = ANSWER_SECONDS if seconds is None else seconds
-    silence = OperationalError(f"It did not answer within {seconds:g} seconds.")
+    seconds = QUERY_TIMEOUT_SECONDS if seconds is None else seconds
+    timeout_error = OperationalError(f"It did not answer within {seconds:g} seconds.")
     connection = connections[database]
     is_in_memory = connection.vendor == "sqlite" and connection.is_in_memory_db()
     if is_in_memory or connection.in_atomic_block:  # another thread would not see the same rows
-        return question
-    if database in _hanging and not _hanging[database].done():
-        raise silence
-    deadline, future = _clock.monotonic() + seconds, start_outside_of_request(question)
+        return query
+    if database in _hanging_queries and not _hanging_queries[database].done():
+        raise timeout_error
+    deadline, future = _clock.monotonic() + seconds, start_outside_of_request(query)
 
     def answer() -> T:
         if not wait([future], max(deadline - _clock.monotonic(), 0)).done:
-            _hanging[database] = future
-            raise silence
+            _hanging_queries[database] = future
+            raise timeout_error
         return future.result()
 
     return answer
 
 
 def start_outside_of_request(function: Callable[[], T]) -> Future[T]:
-    """Call a function as a relay would: with new connections, and without the caller's context."""
+    """Call a function in a thread, with new connections and without the caller's context."""
 
     def run() -> T:
         try:

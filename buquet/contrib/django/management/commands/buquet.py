@@ -17,14 +17,14 @@ from buquet.cli.options import split_names
 from buquet.cli.session import Call, Site, within
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management import base
-from buquet.contrib.django.outbox.backlog import Backlog, examine
+from buquet.contrib.django.outbox.backlog import Backlog, doctor_checks
 from buquet.contrib.django.queues import share_store
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue
 from buquet.errors import InvalidOptions
 from buquet.testing.sandbox import confined_to
 
-_OPTIONS = ("--backend", "--queue-name", "--settings", "--pythonpath")
-_FLAGS = ("--traceback", "--skip-checks", "--no-color")
+_DJANGO_OPTIONS = ("--backend", "--queue-name", "--settings", "--pythonpath")
+_DJANGO_FLAGS = ("--traceback", "--skip-checks", "--no-color")
 
 
 class Command(base.QueueCommand):
@@ -47,13 +47,13 @@ class Command(base.QueueCommand):
     def run_from_argv(self, argv: Sequence[str]) -> None:
         """Extract Django's own options from any position, and leave the rest to buquet."""
         parser = ArgumentParser("manage.py buquet", add_help=False, allow_abbrev=False)
-        for name in _OPTIONS:
+        for name in _DJANGO_OPTIONS:
             parser.add_argument(
                 name, dest="own", metavar="VALUE", action="append", type=f"{name}={{}}".format
             )
-        for name in _FLAGS:
+        for name in _DJANGO_FLAGS:
             parser.add_argument(name, dest="own", action="append_const", const=name)
-        known, self._typed = parser.parse_known_args(argv[2:])
+        known, self._cli_arguments = parser.parse_known_args(argv[2:])
         super().run_from_argv([*argv[:2], *(known.own or ())])
 
     def handle(self, *arguments: str, **given: Any) -> None:
@@ -62,7 +62,7 @@ class Command(base.QueueCommand):
         Raises:
             CommandError: if it fails under `call_command`, with its exit code.
         """
-        arguments = tuple(self._typed) if self._called_from_command_line else arguments
+        arguments = tuple(self._cli_arguments) if self._called_from_command_line else arguments
         given["queue_name"] = queues = split_names(given["queue_name"])
         if queues is not None:
             arguments += (f"--queue-name={','.join(queues)}",)
@@ -74,13 +74,13 @@ class Command(base.QueueCommand):
             base.relay_before_prune(queue)
         site = Site(
             queue,
-            base.WORKER,
+            base.WORKER_TARGET,
             import_tasks=load_site,
             export=lambda: base.export_worker(given),
             hooks=lambda: base.worker_for_hooks(given["backend"]),
             relay=lambda: Backlog(queue).relay(retry_now=True),
             relaying=lambda: Backlog(queue).relaying(),
-            checks=examine,
+            checks=doctor_checks,
             # A file of tasks repeats their types, and a failed import is slow.
             stored_call=partial(_stored_call, given["backend"], cache(_function_at)),
         )
@@ -91,10 +91,10 @@ class Command(base.QueueCommand):
                 redirect_stdout(given.get("stdout") or sys.stdout),
                 redirect_stderr(given.get("stderr") or sys.stderr),
             ):
-                _call(arguments)
+                _call_cli(arguments)
 
 
-def _call(arguments: Sequence[str]) -> None:
+def _call_cli(arguments: Sequence[str]) -> None:
     try:
         app(arguments)
     except SystemExit as end:
@@ -107,10 +107,10 @@ def _call(arguments: Sequence[str]) -> None:
 def _function_at(path: str) -> Any:
     """Return the `django.tasks` function with this path; None for an ordinary task type."""
     if HAS_DJANGO_TASKS and all(map(str.isidentifier, path.split("."))):
-        from buquet.contrib.django.results import find  # noqa: PLC0415 -- it needs django.tasks
+        from buquet.contrib.django.results import find_task  # noqa: PLC0415 -- it needs django.tasks
 
         with suppress(ImportError, SuspiciousOperation):
-            return find(path)
+            return find_task(path)
     return None
 
 

@@ -14,7 +14,7 @@ from django.core.management.base import CommandParser
 from buquet.cli.app import app
 from buquet.cli.commands.worker import WorkerOptions
 from buquet.cli.options import split_names
-from buquet.contrib.django.management.base import WORKER, QueueCommand, export_worker, for_argparse
+from buquet.contrib.django.management import base
 from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
 from buquet.core import texts
@@ -27,7 +27,7 @@ _DEFAULTS = {each.name: each.default for each in fields(WorkerOptions) if each.n
 """The options of `buquet worker`, with their defaults."""
 
 
-class Command(QueueCommand):
+class Command(base.QueueCommand):
     """An alias of `buquet worker`. Under `call_command`, the worker runs in the calling thread."""
 
     help = "Run the tasks of this site until SIGTERM or Ctrl-C."
@@ -46,7 +46,7 @@ class Command(QueueCommand):
                 parser.add_argument(
                     flag,
                     action="append" if hints[name].__origin__ == list[str] | None else "store",
-                    type=for_argparse(option.parser or str),
+                    type=base.for_argparse(option.parser or str),
                     metavar=option.metavar,
                     default=default,
                     help=text,
@@ -65,7 +65,7 @@ class Command(QueueCommand):
             flags = ["--debug"] if given["traceback"] else []
             flags += [] if given["verbosity"] else ["--quiet"]
             with confined_to(get_queue(given["backend"])) if is_test_run() else nullcontext():
-                export_worker(given)
+                base.export_worker(given)
                 run_and_exit(partial(_run_buquet_worker, flags, chosen))
 
         exporter.serve(options.metrics_port, options.metrics_host)
@@ -86,4 +86,4 @@ def _run_buquet_worker(flags: list[str], options: Mapping[str, Any]) -> None:
     command = program.commands["worker"]
     callback = command.callback
     command.callback = lambda **parsed: callback(**{**parsed, **options})
-    program(["worker", WORKER, *flags])
+    program(["worker", base.WORKER_TARGET, *flags])
