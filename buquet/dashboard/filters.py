@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from datetime import datetime
 from fnmatch import fnmatchcase
 
 from attrs import fields_dict, frozen
 
 from buquet.client.query.selection import Filters, Selection
-from buquet.client.queue import Queue
 from buquet.core.model import Task, TaskStatus
 from buquet.core.times import earlier, parse_past
-from buquet.dashboard.page import Request, own_name
+from buquet.dashboard.page import Parameters, own_name
+from buquet.dashboard.widgets import View
 from buquet.errors import InvalidOptions
 
 NAMES = ("status", "queue", "type", "input", "error", "worker", "since", "until", "only")
@@ -22,7 +22,7 @@ KINDS = ("scheduled", "retrying", "waiting")
 """The kinds of pending tasks that have a list of their own."""
 
 
-def given(values: Mapping[str, Sequence[str]]) -> dict[str, str]:
+def given(values: Parameters) -> dict[str, str]:
     """Return the non-empty filters of a query or a form."""
     found = {name: values[name][0].strip() for name in NAMES if values.get(name)}
     return {name: text for name, text in found.items() if text}
@@ -42,8 +42,7 @@ class _ByName(Selection):
 
 
 def selection(
-    queue: Queue,
-    request: Request,
+    view: View,
     chosen: Mapping[str, str],
     now: datetime,
     default: Collection[TaskStatus] = tuple(TaskStatus),
@@ -53,13 +52,13 @@ def selection(
     Durations count back from `now`. `default` gives the statuses if none is chosen.
     """
     name = chosen.get("type")
-    found = queue.inspector.select(_as_filters(chosen, now), default)
-    if name is None or request.name_of is own_name:
+    found = view.queue.inspector.select(_as_filters(chosen, now), default)
+    if name is None or view.request.name_of is own_name:
         return found
     # The index knows only types, so it can't leave out those with other names.
     given = {each: getattr(found, each) for each in fields_dict(Selection)}
     given["task_type"] = None
-    return _ByName(**given, name=name, name_of=request.name_of)
+    return _ByName(**given, name=name, name_of=view.request.name_of)
 
 
 def _as_filters(chosen: Mapping[str, str], now: datetime) -> Filters:

@@ -1,35 +1,22 @@
-"""The overview page: waiting, running and ended tasks, limits and workers."""
+"""The overview of a queue, and the start page, which compares several queues."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import Any
 
 from buquet.client.query.stats import Counts, Stats, ignoring_queue_pauses, late_in
 from buquet.core import texts
 from buquet.core.backlog import Backlog
 from buquet.core.model import TaskStatus
 from buquet.core.records import EVERYTHING, QUEUE, WorkerRecord
-from buquet.dashboard import filters
-from buquet.dashboard.chart import chart
+from buquet.dashboard import filters, widgets
+from buquet.dashboard.chart import ENDS, chart
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.page import Page
+from buquet.dashboard.page import Page, first
 from buquet.dashboard.snapshot import REFRESH_SECONDS, Snapshot
-from buquet.dashboard.widgets import (
-    Order,
-    View,
-    ago,
-    badge,
-    button,
-    hidden,
-    late_warning,
-    notice,
-    progress_bar,
-    short_id,
-    table,
-    wrappable,
-)
+from buquet.dashboard.widgets import View, ago, badge, button, hidden, note, table, warning
+from buquet.errors import BuquetError
 
 MAX_TASKS_SHOWN = 20
 """How many running tasks are listed per worker."""
@@ -69,23 +56,22 @@ COLUMNS = (*UNFINISHED, *ENDED)
 
 def overview(view: View) -> Page:
     """Return the overview of a queue."""
-    after = filters.time(view.request.query.get("after", [""])[0], view.queue.now())
+    after = filters.time(first(view.request.query, "after"), view.queue.now())
     found = view.latest.snapshot(after=after)
-    is_paused = EVERYTHING in found.stats.paused
+    stats = found.stats
+    is_paused = EVERYTHING in stats.paused
     return Page(
         title="Overview",
         body=markup(
             _resume_all(view) if is_paused else None,
-            summary(view, found),
+            _summary(view, found),
             chart(found.ended),
-            _queues(view, found) if found.stats.has_named_queues else None,
+            _queues(view, found) if stats.has_named_queues else None,
             _types(view, found),
-            tag.p(ESTIMATE_NOTE, class_="note")
-            if found.stats.is_estimate or found.stats.sampled
-            else None,
-            tag.p(PARTIAL_NOTE, class_="note") if found.stats.cut else None,
+            note(ESTIMATE_NOTE) if stats.is_estimate or stats.sampled else None,
+            note(PARTIAL_NOTE) if stats.cut else None,
             None if is_paused else _pause_many(view, found),
-            _limits(view, found.stats) if found.stats.limits else None,
+            _limits(view, stats) if stats.limits else None,
             tag.h2("Workers"),
             _workers(view, found),
         ),
@@ -120,10 +106,8 @@ def _queues(view: View, found: Snapshot) -> Markup:
 
     def row(name: str, counts: Counts) -> tuple[object, ...]:
         is_paused = QUEUE + name in stats.paused
-        label = tag.div(
-            tag.a(wrappable(name), href=view.link("tasks", queue=name)),
-            badge("paused") if is_paused else None,
-        )
+        link = view.link_to_list(widgets.wrappable(name), queue=name)
+        label = tag.div(link, badge("paused") if is_paused else None)
         numbers = _numbers(view, found, counts, queue=name)
         return label, *numbers, _pause(view, "queue", name, is_paused=is_paused)
 
@@ -133,9 +117,9 @@ def _queues(view: View, found: Snapshot) -> Markup:
     rows = [row(*each) for each in stats.by_queue.items()]
     return markup(
         tag.h2("Queues"),
-        notice(ignoring_queue_pauses(alive)) if has_pauses else None,
-        table(("Queue", *COLUMNS, ""), rows, empty="", label="Tasks by queue", numbers=COLUMNS),
-        tag.p(UNKNOWN_QUEUE_NOTE, class_="note") if has_unknown else None,
+        warning(ignoring_queue_pauses(alive)) if has_pauses else None,
+        table("Tasks by queue", ("Queue", *COLUMNS, ""), rows, numbers=COLUMNS),
+        note(UNKNOWN_QUEUE_NOTE) if has_unknown else None,
         tag.h2("Types"),
     )
 
@@ -146,50 +130,39 @@ def _types(view: View, found: Snapshot) -> Markup:
     others = set(found.stats.paused) - {EVERYTHING, *(each.name for each in counted)}
     unused = (Counts(key, key, Backlog(key)) for key in others if not key.startswith(QUEUE))
     types = [*counted, *unused]
-    order = Order(
-        view.request, _sort_keys(found.stats), default="Type", largest_first={*COLUMNS} - {"Oldest"}
-    )
+    keys = {column: partial(_sort_key, found.stats, column) for column in ("Type", *COLUMNS)}
+    order = widgets.Order(view.request, keys, default="Type", largest_first={*COLUMNS} - {"Oldest"})
     shown = table(
+        "Tasks by type",
         ("Type", *COLUMNS, ""),
         [tuple(_row(view, found, each)) for each in order.first(types, len(types))],
         empty="No tasks are waiting, and none failed, expired or were cancelled in the last day.",
-        label="Tasks by type",
         numbers=COLUMNS,
         order=order,
     )
-    return markup(shown, tag.p(LEGEND, class_="note") if types else None)
+    return markup(shown, note(LEGEND) if types else None)
 
 
-def _sort_keys(stats: Stats) -> Mapping[str, Callable[[Counts], Any]]:
-
-    def waiting(name: str, counts: Counts) -> Any:
-        return getattr(counts.unfinished, name) or None
-
-    def ended(status: TaskStatus, counts: Counts) -> int | None:
-        return counts.ended.get(status)
-
-    def queue_and_name(counts: Counts) -> tuple[str, str]:
-        queue = stats.has_named_queues and stats.queue_of(counts.task_type)
-        return queue or "", counts.name
-
-    return (
-        {"Type": queue_and_name}
-        | {column: partial(waiting, name) for column, name in UNFINISHED.items()}
-        | {column: partial(ended, status) for column, status in ENDED.items()}
-    )
+def _sort_key(stats: Stats, column: str, counts: Counts) -> object:
+    if column in UNFINISHED:
+        return getattr(counts.unfinished, UNFINISHED[column]) or None
+    if column in ENDED:
+        return counts.ended.get(ENDED[column])
+    queue = stats.has_named_queues and stats.queue_of(counts.task_type)
+    return queue or "", counts.name
 
 
 def _row(view: View, found: Snapshot, counts: Counts) -> Iterator[object]:
     name, stats = counts.name, found.stats
     is_unserved = counts.unfinished.pending and stats.workers and counts.task_type in stats.unserved
-    note = counts.task_type if name != counts.task_type else None
-    if note is None and stats.has_named_queues:
-        note = QUEUE + (stats.queue_of(counts.task_type) or "not known")
+    caption = counts.task_type if name != counts.task_type else None
+    if caption is None and stats.has_named_queues:
+        caption = QUEUE + (stats.queue_of(counts.task_type) or "not known")
     yield tag.div(
-        tag.a(wrappable(name), href=view.link("tasks", type=name)),
+        view.link_to_list(widgets.wrappable(name), type=name),
         badge("paused") if stats.is_paused(counts) else None,
         tag.span("no worker", class_="badge paused") if is_unserved else None,
-        tag.div(note, class_="note") if note else None,
+        tag.div(caption, class_="note") if caption else None,
     )
     yield from _numbers(view, found, counts, type=name)
     yield _pause(view, "type", name, is_paused=name in stats.paused)
@@ -200,8 +173,8 @@ def _numbers(view: View, found: Snapshot, counts: Counts, **chosen: str) -> Iter
     unfinished = counts.unfinished
 
     def tasks(number: int, status: TaskStatus = TaskStatus.PENDING, **query: str) -> Markup | None:
-        link = view.link("tasks", **chosen, status=status, **query)
-        return tag.a(found.stats.marked(number, status), href=link) if number else None
+        text = found.stats.marked(number, status)
+        return view.link_to_list(text, **chosen, status=status, **query) if number else None
 
     yield tasks(unfinished.ready)
     yield tasks(unfinished.postponed, only="scheduled")
@@ -218,25 +191,18 @@ def _numbers(view: View, found: Snapshot, counts: Counts, **chosen: str) -> Iter
 def _pause(view: View, field: str, name: str, *, is_paused: bool) -> Markup | None:
     do = "resume" if is_paused else "pause"
     label = f"{do.capitalize()} {QUEUE * (field == 'queue')}{name}"
-    return view.form(
-        hidden(field, name),
-        hidden("do", do),
-        button(do.capitalize(), aria_label=label),
-        to="pause",
-    )
+    submit = button(do.capitalize(), aria_label=label)
+    return view.form(hidden(field, name), hidden("do", do), submit, to="pause")
 
 
 def _limits(view: View, stats: Stats) -> Markup:
     rows = [
         (
-            wrappable(each.label),
+            widgets.wrappable(each.label),
             each.terms,
             stats.marked(each.ready, TaskStatus.PENDING),
             tag.ul(
-                tag.li(
-                    tag.a(name, href=view.link("tasks", status="running", worker=name)),
-                    f" ({slots})",
-                )
+                tag.li(view.link_to_list(name, status="running", worker=name), f" ({slots})")
                 for name, slots in each.holders.items()
             ),
         )
@@ -245,49 +211,37 @@ def _limits(view: View, stats: Stats) -> Markup:
     more = f"And {texts.count(stats.other_limits, 'more limit')}."
     return markup(
         tag.h2("Limits"),
-        table(
-            ("Limit", "Use", "Ready", "Held by"), rows, empty="", label="Limits", numbers=("Ready",)
-        ),
-        tag.p(more, class_="note") if stats.other_limits else None,
+        table("Limits", ("Limit", "Use", "Ready", "Held by"), rows, numbers=("Ready",)),
+        note(more) if stats.other_limits else None,
     )
 
 
 def _workers(view: View, found: Snapshot) -> Markup:
-    return table(
-        ("Worker", "State", "Threads", "Heartbeat", "Running"),
-        [
-            (
-                tag.a(record.id, href=view.link("tasks", worker=record.id)),
-                _state(record, found),
-                record.threads,
-                ago(record.heartbeat_at, found.now),
-                _running(view, record),
-            )
-            for record in found.workers
-        ],
-        empty="There are no workers.",
-        label="Workers",
-        numbers=("Threads",),
-    )
+    rows = [
+        (
+            view.link_to_list(record.id, worker=record.id),
+            badge("lapsed" if record.is_lapsed_at(found.now) else "healthy"),
+            record.threads,
+            ago(record.heartbeat_at, found.now),
+            _running(view, record) if record.running else None,
+        )
+        for record in found.workers
+    ]
+    header = ("Worker", "State", "Threads", "Heartbeat", "Running")
+    return table("Workers", header, rows, empty="There are no workers.", numbers=("Threads",))
 
 
-def _state(record: WorkerRecord, found: Snapshot) -> Markup:
-    return badge("lapsed" if record.is_lapsed_at(found.now) else "healthy")
-
-
-def _running(view: View, record: WorkerRecord) -> Markup | None:
-    if not record.running:
-        return None
+def _running(view: View, record: WorkerRecord) -> Markup:
     shown = [
         tag.li(
-            tag.a(short_id(task_id), href=view.link("tasks", task_id)),
+            view.link_to_task(task_id, widgets.short_id(task_id)),
             f" {record.names.get(task_id, '')} ",
-            progress_bar(record.progress[task_id]) if task_id in record.progress else None,
+            widgets.progress_bar(record.progress[task_id]) if task_id in record.progress else None,
         )
         for task_id in record.running[:MAX_TASKS_SHOWN]
     ]
     left = len(record.running) - len(shown)
-    return tag.ul(shown, tag.li(f"and {texts.count(left, 'more', 'more')}") if left else None)
+    return tag.ul(shown, tag.li(f"and {left:,} more") if left else None)
 
 
 # --- the summary
@@ -295,46 +249,79 @@ def _running(view: View, record: WorkerRecord) -> Markup | None:
 NO_WORKERS_WARNING = "Tasks are ready, but no worker is alive. Start one to run them."
 
 
-def summary(view: View, found: Snapshot) -> Markup:
+def _summary(view: View, found: Snapshot) -> Markup:
     """Return the totals over all types. Each links to the list of its tasks."""
-    waiting, workers = found.stats.unfinished.values(), found.stats.workers
-    ready = sum(each.ready for each in waiting)
-    near = sum(each.near_expiration for each in waiting)
-    oldest = min((each.oldest_due_at for each in waiting if each.oldest_due_at), default=None)
+    stats, total = found.stats, _total(found.stats)
 
-    def tile(name: str, value: int, note: object, status: TaskStatus, **query: str) -> Markup:
-        text = found.stats.marked(value, status)
-        return tag.div(
-            tag.dt(name),
-            tag.dd(
-                tag.a(text, href=view.link("tasks", status=status, **query)),
-                class_=status if value else None,
-            ),
-            tag.dd(note, class_="note"),
-        )
+    def tile(name: str, value: int, caption: object, status: TaskStatus, **query: str) -> Markup:
+        link = view.link_to_list(stats.marked(value, status), status=status, **query)
+        number = tag.dd(link, class_=status if value else None)
+        return tag.div(tag.dt(name), number, tag.dd(caption, class_="note"))
 
-    def lately(status: TaskStatus) -> Markup:
-        ended = sum(found.stats.ended.get(status, {}).values())
+    def ended_tile(status: TaskStatus) -> Markup:
+        ended = sum(stats.ended.get(status, {}).values())
         return tile(status.capitalize(), ended, "in the last day", status)
 
+    oldest, near = total.oldest_due_at, total.near_expiration
     since = markup("oldest: ", ago(oldest, found.now)) if oldest else None
-    by = f"on {texts.count(workers, 'worker')}"
+    by = f"on {texts.count(stats.workers, 'worker')}"
     return markup(
-        _worker_warning(found.stats),
-        late_warning(late_in(found.stats)),
+        _worker_warning(stats),
+        widgets.late_warning(late_in(stats)),
         tag.dl(
-            tile("Ready", ready, since, TaskStatus.PENDING),
+            tile("Ready", total.ready, since, TaskStatus.PENDING),
             tile("Deadline near", near, "within 5 minutes", TaskStatus.PENDING, sort="Deadline"),
-            tile("Running", found.stats.running, by, TaskStatus.RUNNING),
-            lately(TaskStatus.FAILED),
-            lately(TaskStatus.EXPIRED),
+            tile("Running", stats.running, by, TaskStatus.RUNNING),
+            ended_tile(TaskStatus.FAILED),
+            ended_tile(TaskStatus.EXPIRED),
             class_="tiles",
         ),
     )
 
 
+def _total(stats: Stats) -> Backlog:
+    total = Backlog("")
+    for each in stats.unfinished.values():
+        total.merge(each)
+    return total
+
+
 def _worker_warning(stats: Stats) -> Markup | None:
     if not stats.workers and any(each.ready for each in stats.unfinished.values()):
-        return notice(NO_WORKERS_WARNING)
+        return warning(NO_WORKERS_WARNING)
     text = f"No running worker has a handler for {texts.some(stats.unserved, 400)}."
-    return notice(text) if stats.unserved else None
+    return warning(text) if stats.unserved else None
+
+
+# --- several queues side by side
+
+QUEUE_COLUMNS = ("Ready", "Late", "Oldest", "Running", "Workers", "Completed", "Failed", "Expired")
+
+
+def start_page(views: Iterable[View]) -> Page:
+    """Return a page with a line for each queue."""
+    rows = [_queue_row(view) for view in views]
+    body = markup(
+        table("Queues", ("Queue", *QUEUE_COLUMNS), rows, numbers=QUEUE_COLUMNS),
+        note("Completed, failed and expired: in the last hour, as live workers report them."),
+    )
+    return Page(title="Queues", body=body, refresh_after=REFRESH_SECONDS)
+
+
+def _queue_row(view: View) -> tuple[object, ...]:
+    """Return the cells of a queue. Zeros are left blank, which is easier to scan."""
+    link = tag.a(view.name, href=view.link())
+    try:
+        found = view.latest.snapshot()
+    except BuquetError as error:  # the other queues are still shown
+        return markup(link, tag.div(error, class_="error")), *[""] * len(QUEUE_COLUMNS)
+    stats, total = found.stats, _total(found.stats)
+    ended = [sum(getattr(each, name) for each in found.ended) for name in ENDS]
+    return (
+        link,
+        stats.marked(total.ready, TaskStatus.PENDING) if total.ready else "",
+        stats.marked(total.late, TaskStatus.PENDING) if total.late else "",
+        ago(total.oldest_due_at, found.now),
+        stats.marked(stats.running, TaskStatus.RUNNING) if stats.running else "",
+        *(f"{number:,}" if number else "" for number in (stats.workers, *ended)),
+    )

@@ -11,6 +11,14 @@ from attrs import field, frozen
 from buquet.core.model import Task
 from buquet.dashboard.markup import Markup
 
+Parameters = Mapping[str, Sequence[str]]
+"""The values of a URL's query or of a form, by name."""
+
+
+def first(parameters: Parameters, name: str) -> str:
+    """Return the first value of a parameter; empty if it is missing."""
+    return parameters.get(name, [""])[0]
+
 
 def home(path: str) -> str:
     """Return the relative URL of the dashboard's root from a page.
@@ -43,9 +51,9 @@ class Request:
     path: str
     """The path below the dashboard's root, such as `/mail/tasks`."""
     viewer: Viewer
-    query: Mapping[str, Sequence[str]] = field(factory=dict)
+    query: Parameters = field(factory=dict)
     """The query parameters, by name."""
-    form: Mapping[str, Sequence[str]] | None = None
+    form: Parameters | None = None
     """The fields of a posted form, else None. The host has already checked it against CSRF."""
     form_fields: Markup = Markup("")
     """HTML that the host adds to each form that makes a change, such as a CSRF token."""

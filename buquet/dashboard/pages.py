@@ -11,11 +11,10 @@ from attrs import evolve
 
 from buquet.client.queue import Queue
 from buquet.core.times import rfc3339
-from buquet.dashboard.changes import Form, change, confirmation
+from buquet.dashboard.changes import Change
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.overview import overview
-from buquet.dashboard.page import Page, Redirect, Request
-from buquet.dashboard.queues import queues
+from buquet.dashboard.overview import overview, start_page
+from buquet.dashboard.page import Page, Parameters, Redirect, Request, first
 from buquet.dashboard.schedules import change_schedule, schedules
 from buquet.dashboard.snapshot import REFRESH_SECONDS, SnapshotCache
 from buquet.dashboard.task import task
@@ -81,7 +80,7 @@ class Pages:
             return _with_heading(_not_found(), request)
         if len(views) == 1:
             return Redirect(request.link(*views))
-        return _with_heading(queues(views.values()), request)
+        return _with_heading(start_page(views.values()), request)
 
     def _queue_page(self, view: View, parts: Sequence[str]) -> Page | Redirect:
         form = view.request.form
@@ -100,18 +99,19 @@ class Pages:
     def _navigation(self, view: View, parts: Sequence[str]) -> Markup:
         here = parts[0] if parts else ""
         pages = {"": "Overview", "tasks": "Tasks", "schedules": "Schedules"}
+        links = (
+            tag.a(
+                label,
+                href=view.link(path) if path else view.link(),
+                aria_current="page" if path == here else None,
+            )
+            for path, label in pages.items()
+        )
         return tag.nav(
             tag.a("Skip to content", href="#page", class_="skip"),
             tag.a("Queues", href=view.request.link()) if len(self._queues) > 1 else None,
             tag.strong(view.name),
-            (
-                tag.a(
-                    label,
-                    href=view.link(*filter(None, [path])),
-                    aria_current="page" if path == here else None,
-                )
-                for path, label in pages.items()
-            ),
+            links,
             aria_label="Dashboard",
         )
 
@@ -127,7 +127,7 @@ def _refresh_links(page: Page, request: Request) -> Markup | None:
     if page.refresh_after is None:
         return None
     rates = {"": f"{page.refresh_after} s", "60": "1 min", "off": "off"}
-    given = request.query.get("refresh", [""])[0]
+    given = first(request.query, "refresh")
     chosen = given if given in rates else ""
     return tag.p(
         "Update: ",
@@ -156,11 +156,11 @@ def _page(view: View, parts: Sequence[str]) -> Page | Redirect:
         case ["schedules"]:
             return schedules(view)
         case ["change"] if view.request.viewer.may_change:
-            return confirmation(view)
+            return Change(view, view.request.query).confirmation()
     return _not_found()
 
 
-def _handle_form(view: View, parts: Sequence[str], form: Form) -> Page | Redirect:
+def _handle_form(view: View, parts: Sequence[str], form: Parameters) -> Page | Redirect:
     if not view.request.viewer.may_change:
         return failure("You have read-only access.", HTTPStatus.FORBIDDEN)
     fields = {name: form[name] for name in LOGGED_FIELDS if name in form}
@@ -168,7 +168,7 @@ def _handle_form(view: View, parts: Sequence[str], form: Form) -> Page | Redirec
     try:
         match parts:
             case ["change"]:
-                return change(view, form)
+                return Change(view, form).apply()
             case ["pause"]:
                 return _pause(view, form)
             case ["schedules"]:
@@ -178,9 +178,9 @@ def _handle_form(view: View, parts: Sequence[str], form: Form) -> Page | Redirec
     return _not_found()
 
 
-def _pause(view: View, form: Form) -> Redirect:
+def _pause(view: View, form: Parameters) -> Redirect:
     """Pause or resume a task type, a named queue, or everything."""
-    task_type, do = form.get("type", [None])[0], form.get("do", [""])[0]
+    task_type, do = form.get("type", [None])[0], first(form, "do")
     if do == "pause":
         view.queue.pause(task_type, queue_name=form.get("queue"), by=view.request.viewer.name)
     elif do == "resume":

@@ -6,9 +6,8 @@ from datetime import datetime
 
 from buquet.core.schedule import Schedule
 from buquet.core.timing import last_active
-from buquet.dashboard.changes import Form
-from buquet.dashboard.markup import Markup, tag
-from buquet.dashboard.page import Page, Redirect
+from buquet.dashboard.markup import Markup
+from buquet.dashboard.page import Page, Parameters, Redirect, first
 from buquet.dashboard.widgets import View, ago, badge, button, hidden, table, wrappable
 from buquet.errors import InvalidOptions
 
@@ -22,13 +21,13 @@ def schedules(view: View) -> Page:
             each.zoned_rhythm,
             ago(each.next_run(now), now) or ("over" if each.is_enabled else "disabled"),
             _last_run(view, each, now),
-            tag.a(wrappable(each.task_name), href=view.link("tasks", type=each.task_name)),
+            view.link_to_list(wrappable(each.task_name), type=each.task_name),
             _changes(view, each.name, is_enabled=each.is_enabled),
         )
         for each in view.queue.schedules
     ]
     header = ("Name", "Runs", "Next", "Last run", "Type", "")
-    body = table(header, rows, empty="There are no schedules.", label="Schedules")
+    body = table("Schedules", header, rows, empty="There are no schedules.")
     return Page(title="Schedules", body=body)
 
 
@@ -36,9 +35,7 @@ def _last_run(view: View, schedule: Schedule, now: datetime) -> Markup | None:
     run = view.queue.inspector.last_run(schedule, now)
     if run is None:
         return None
-    return tag.a(
-        badge(run.status), " ", ago(last_active(run), now), href=view.link("tasks", run.id)
-    )
+    return view.link_to_task(run.id, badge(run.status), " ", ago(last_active(run), now))
 
 
 def _changes(view: View, name: str, *, is_enabled: bool) -> Markup | None:
@@ -51,9 +48,9 @@ def _changes(view: View, name: str, *, is_enabled: bool) -> Markup | None:
     )
 
 
-def change_schedule(view: View, form: Form) -> Redirect:
+def change_schedule(view: View, form: Parameters) -> Redirect:
     """Enable, disable or trigger a schedule."""
-    name, do = form.get("name", [""])[0], form.get("do", [""])[0]
+    name, do = first(form, "name"), first(form, "do")
     if do == "trigger":
         return Redirect(view.link("tasks", view.queue.schedules.trigger(name).id))
     if do == "enable":

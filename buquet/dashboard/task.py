@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from datetime import datetime
 from itertools import islice
@@ -12,26 +13,15 @@ from buquet.core import keys, texts, timing
 from buquet.core.commit import task_in
 from buquet.core.model import Revision, Task, TaskStatus, without_unread
 from buquet.core.times import count_seconds, format_duration
+from buquet.dashboard import widgets
 from buquet.dashboard.changes import deadline_field, dependents_field
-from buquet.dashboard.markup import Markup, markup, tag
+from buquet.dashboard.markup import Markup, lines, markup, tag
 from buquet.dashboard.page import Page
 from buquet.dashboard.snapshot import REFRESH_SECONDS
-from buquet.dashboard.widgets import (
-    MAX_TEXT_SHOWN,
-    View,
-    as_json,
-    badge,
-    block,
-    button,
-    facts,
-    hidden,
-    label_of,
-    progress_bar,
-    short_id,
-    state,
-    when,
-    wrappable,
-)
+from buquet.dashboard.widgets import View, badge, facts, hidden, note, short_id, wrappable
+
+MAX_TEXT_SHOWN = 20_000
+"""How many characters of an input, an output or an error the page shows."""
 
 MAX_DETAIL_SHOWN = 500
 """How many characters the history shows of an error or another detail."""
@@ -49,22 +39,19 @@ def task(view: View, task_id: str) -> Page:
     now = timing.as_of(stored, view.queue.now())
     # Large payloads are stored apart, and read only on request.
     found = view.queue.get(task_id) if is_whole else without_unread(stored)
-    needed_by = dependents(view, stored) if batch and batch.marks else None
+    needed_by = _dependents(view, stored) if batch and batch.marks else None
+    is_completed = found.status is TaskStatus.COMPLETED
+    has_output = is_completed or found.output is not None or "output" in found.apart
     return Page(
         title=f"{view.request.name_of(found)} {short_id(found.id)}",
         body=markup(
             _action_form(view, found, now, is_needed=needed_by is not None),
             facts(_facts(view, found, now)),
             _error(found),
-            dependencies(view, stored),
+            _dependencies(view, stored),
             needed_by,
-            tag.h2("Input"),
             _payload(view, found, "input"),
-            [tag.h2("Output"), _payload(view, found, "output")]
-            if found.status is TaskStatus.COMPLETED
-            or found.output is not None
-            or "output" in found.apart
-            else None,
+            _payload(view, found, "output") if has_output else None,
             [tag.h2("Headers"), facts(found.headers)] if found.headers else None,
             tag.h2("History"),
             tag.ol(_history(found, now), class_="history"),
@@ -74,31 +61,44 @@ def task(view: View, task_id: str) -> Page:
 
 
 def _facts(view: View, found: Task, now: datetime) -> dict[str, object]:
+    def when(moment: datetime) -> Markup:
+        return markup(tag.time(texts.absolute(moment)), f" ({texts.relative(moment, now)})")
+
     progress, worker = view.queue.inspector.progress(found), found.worker_id
     return {
         "Status": badge(found.status),
         "Why it expired": found.expiry_reason or None,
         "Why it was cancelled": found.cancel_reason or None,
-        "Progress": progress_bar(progress) if progress else None,
-        "Type": tag.a(found.task_type, href=view.link("tasks", type=found.task_type)),
+        "Progress": widgets.progress_bar(progress) if progress else None,
+        "Type": view.link_to_list(found.task_type, type=found.task_type),
         "Id": tag.code(found.id),
-        "Created": when(found.created_at, now),
-        "Due": when(found.available_at, now),
-        "Deadline": when(found.expires_at, now) if found.expires_at else "none",
+        "Created": when(found.created_at),
+        "Due": when(found.available_at),
+        "Deadline": when(found.expires_at) if found.expires_at else "none",
         "Attempt": f"{found.attempt} of {found.max_retries + 1}",
         "Timeout": count_seconds(found.timeout_seconds) if found.timeout_seconds else None,
         "Priority": found.priority or None,
-        "Worker": tag.a(worker, href=view.link("tasks", worker=worker)) if worker else None,
+        "Worker": view.link_to_list(worker, worker=worker) if worker else None,
         "Cancelled by": found.cancelled_by,
     }
 
 
 def _payload(view: View, found: Task, name: str) -> Markup:
-    """Return the input or the output of a task."""
+    """Return the input or the output of a task, under its heading."""
     value = getattr(found, name)
-    if value is not None or name not in found.apart:
-        return as_json(value)
-    return tag.p("This value is large. ", tag.a("Show it", href=view.request.again(whole="yes")))
+    if value is None and name in found.apart:
+        body = tag.p(
+            "This value is large. ", tag.a("Show it", href=view.request.again(whole="yes"))
+        )
+    else:
+        body = _preformatted(json.dumps(value, indent=2, ensure_ascii=False))
+    return markup(tag.h2(name.capitalize()), body)
+
+
+def _preformatted(text: str) -> Markup:
+    left = len(text) - MAX_TEXT_SHOWN
+    omission = note(f"{left:,} more characters are not shown.") if left > 0 else None
+    return markup(tag.pre(lines(text[:MAX_TEXT_SHOWN]), tabindex="0"), omission)
 
 
 def _action_form(view: View, found: Task, now: datetime, *, is_needed: bool) -> Markup | None:
@@ -109,10 +109,7 @@ def _action_form(view: View, found: Task, now: datetime, *, is_needed: bool) -> 
         return None
     return view.form(
         hidden("id", found.id),
-        [
-            button(label_of(name), name="do", value=name, title=change.meaning)
-            for name, change in possible.items()
-        ],
+        map(widgets.action_button, possible),
         deadline_field() if any(each.has_deadline for each in possible.values()) else None,
         dependents_field() if is_needed and "replay" in possible else None,
         to="change",
@@ -122,7 +119,7 @@ def _action_form(view: View, found: Task, now: datetime, *, is_needed: bool) -> 
 def _error(found: Task) -> Markup | None:
     if found.last_error is None:
         return None
-    trace = block(found.last_traceback) if found.last_traceback else None
+    trace = _preformatted(found.last_traceback) if found.last_traceback else None
     text = found.last_error[:MAX_TEXT_SHOWN]
     return tag.section(tag.h2("Last error"), tag.p(text, class_="error"), trace)
 
@@ -162,8 +159,7 @@ def _detail(name: str, value: object) -> Markup:
 MAX_DEPENDENTS_SHOWN = 20
 
 
-def dependencies(view: View, task: Task) -> Markup | None:
-    """Return the tree of a task's dependencies."""
+def _dependencies(view: View, task: Task) -> Markup | None:
     root = view.queue.inspector.tree(task)
     if not root.total:
         return None
@@ -171,7 +167,7 @@ def dependencies(view: View, task: Task) -> Markup | None:
     return markup(tag.h2("Depends on"), tag.p(done, " ", root.progress), _branches(view, root))
 
 
-def dependents(view: View, task: Task) -> Markup | None:
+def _dependents(view: View, task: Task) -> Markup | None:
     """Return the first tasks that depend on a task."""
     found = view.queue.inspector.dependents(task.id)
     items = [tag.li(_link(view, each)) for each in islice(found, MAX_DEPENDENTS_SHOWN)]
@@ -195,5 +191,5 @@ def _branches(view: View, node: Node) -> Markup | None:
 def _link(view: View, task: Task) -> Markup:
     name = wrappable(view.request.name_of(task))
     return markup(
-        state(task), " ", tag.a(name, f" {short_id(task.id)}", href=view.link("tasks", task.id))
+        widgets.state(task), " ", view.link_to_task(task.id, name, " ", short_id(task.id))
     )

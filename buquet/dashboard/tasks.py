@@ -10,8 +10,6 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any
 
-from attrs import frozen
-
 from buquet.client.change.actions import ACTIONS
 from buquet.client.query.inspector import or_first
 from buquet.client.query.listing import HEARTBEAT_LAG_NOTICE, PAGE_REQUESTS
@@ -19,23 +17,10 @@ from buquet.client.query.selection import Selection
 from buquet.core import texts, timing
 from buquet.core.model import Task, TaskStatus, without_unread
 from buquet.core.times import format_duration
-from buquet.dashboard import filters
+from buquet.dashboard import filters, widgets
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.page import Page, Redirect
-from buquet.dashboard.widgets import (
-    Order,
-    View,
-    ago,
-    button,
-    hidden,
-    label_of,
-    late_warning,
-    notice,
-    short_id,
-    state,
-    table,
-    wrappable,
-)
+from buquet.dashboard.page import Page, Redirect, first
+from buquet.dashboard.widgets import Order, View, ago, button, hidden, short_id, warning, wrappable
 from buquet.errors import InvalidOptions
 
 PER_PAGE = 50
@@ -73,26 +58,27 @@ _LABELS = {
 
 def tasks(view: View) -> Page | Redirect:
     """Return a page of the task list, or a redirect to the task whose id was entered."""
-    if task_id := view.request.query.get("task", [""])[0].strip():
+    if task_id := first(view.request.query, "task").strip():
         return Redirect(view.link("tasks", view.queue.inspector.whole_id(or_first(task_id))))
     chosen, order = filters.given(view.request.query), _order(view)
+    page = _number(view, "page", 1, 10_000)
     try:
-        wanted = filters.selection(view.queue, view.request, chosen, view.queue.now())
-        found = _find(view, wanted, chosen, order, _number(view, "page", 1, 10_000))
-    except InvalidOptions as error:  # it can be mended where it stands
-        wrong = tag.p(error, class_="warning")
-        body = markup(_statuses(view, chosen), _filters(view, chosen, ()), wrong)
+        wanted = filters.selection(view, chosen, view.queue.now())
+        found, note = _find(view, wanted, chosen, order, page)
+    except InvalidOptions as error:  # shown below the filters, so that they can be corrected
+        body = markup(_statuses(view, chosen), _filters(view, chosen, ()), warning(str(error)))
         return Page(title="Tasks", body=body, status=HTTPStatus.BAD_REQUEST)
+    shown = order.first(found[:PER_PAGE], PER_PAGE)  # a bucket gives the order only roughly
     return Page(
         title="Tasks",
         body=markup(
             _statuses(view, chosen),
-            _filters(view, chosen, found.tasks),
-            late_warning(view.queue.inspector.late(wanted)),
-            notice(wanted.notice),
-            found.note,
-            _list(view, found.tasks, chosen, order) if found.tasks or not found.note else None,
-            _pagination(view, found),
+            _filters(view, chosen, shown),
+            widgets.late_warning(view.queue.inspector.late(wanted)),
+            warning(wanted.notice),
+            note,
+            _list(view, shown, chosen, order) if shown or not note else None,
+            _pagination(view, page, has_more=len(found) > PER_PAGE),
         ),
     )
 
@@ -109,54 +95,36 @@ def _order(view: View) -> Order:
         "Attempt": attrgetter("attempt"),
         "Deadline": attrgetter("expires_at"),
     }
-    return Order(
-        view.request,
-        values,
-        default="-Changed",
-        largest_first={"Changed", "Waited", "Ran", "Attempt"},
-    )
-
-
-@frozen
-class ResultPage:
-    """One page of tasks."""
-
-    tasks: list[Task]
-    number: int
-    """The page number, from 1."""
-    has_more: bool
-    note: Markup | None
-    """Why some tasks that match may be missing."""
+    largest_first = {"Changed", "Waited", "Ran", "Attempt"}
+    return Order(view.request, values, default="-Changed", largest_first=largest_first)
 
 
 def _number(view: View, name: str, least: int, most: int) -> int:
-    text = view.request.query.get(name, [""])[0]
+    text = first(view.request.query, name)
     return min(max(int(text), least), most) if text.isdecimal() and len(text) < 9 else least
 
 
 def _find(
-    view: View, wanted: Selection, chosen: Mapping[str, str], order: Order, number: int
-) -> ResultPage:
+    view: View, wanted: Selection, chosen: Mapping[str, str], order: Order, page: int
+) -> tuple[list[Task], Markup | None]:
+    """Return the tasks of a page plus the next task, and a note if some may be missing."""
     further = _number(view, "further", 0, MAX_SEARCH_STEPS)
     is_plain = chosen.keys() <= {"status", "only"} and order.chosen == order.default
-    requests = (
-        PAGE_REQUESTS if is_plain and number == 1 else MAX_REQUESTS
-    ) * SEARCH_FACTOR**further
-    search = view.queue.inspector.tasks(wanted, requests)
-    start = (number - 1) * PER_PAGE
-    end = start + PER_PAGE + 1  # one more, to see whether there is another page
+    requests = PAGE_REQUESTS if is_plain and page == 1 else MAX_REQUESTS
+    search = view.queue.inspector.tasks(wanted, requests * SEARCH_FACTOR**further)
+    start = (page - 1) * PER_PAGE
+    end = start + PER_PAGE + 1
     tasks, note = iter(search), None
     if order.chosen == order.default:
         found = list(islice(tasks, start, end))
     else:
         found = order.first(islice(tasks, MAX_SORTED), end)[start:]
-        note = tag.p(SORT_LIMIT_NOTE, class_="warning") if next(tasks, None) else None
+        note = warning(SORT_LIMIT_NOTE) if next(tasks, None) else None
     if search.is_cut:
         note = _partial_search_note(view, search.examined, further, has_found=bool(found))
     elif search.is_reported and found and not note:
-        note = tag.p(HEARTBEAT_LAG_NOTICE, class_="note")
-    # A bucket gives the order only roughly.
-    return ResultPage(order.first(found[:PER_PAGE], PER_PAGE), number, len(found) > PER_PAGE, note)
+        note = widgets.note(HEARTBEAT_LAG_NOTICE)
+    return found, note
 
 
 def _partial_search_note(view: View, examined: int, further: int, *, has_found: bool) -> Markup:
@@ -200,14 +168,14 @@ def _filters(view: View, chosen: Mapping[str, str], found: Iterable[Task]) -> Ma
         )
         for name, (label, hint) in _LABELS.items()
     ]
-    kept = {name: view.request.query.get(name, [""])[0] for name in ("status", "only", "sort")}
+    kept = {name: first(view.request.query, name) for name in ("status", "only", "sort")}
     types = sorted({view.request.name_of(task) for task in found})
     form = tag.form(
         [hidden(name, value) for name, value in kept.items() if value],
         fields,
         tag.datalist([tag.option(value=each) for each in types], id="types"),
         button("Show"),
-        tag.a("Clear", href=view.link("tasks")) if chosen else None,
+        view.link_to_list("Clear") if chosen else None,
         method="get",
         action=view.link("tasks"),
         class_="filters",
@@ -224,8 +192,8 @@ def _list(view: View, found: Sequence[Task], chosen: Mapping[str, str], order: O
     rows = [
         (
             *([_checkbox(task, view.request.name_of(task))] if may_change else []),
-            state(task),
-            tag.a(wrappable(view.request.name_of(task)), href=view.link("tasks", task.id)),
+            widgets.state(task),
+            view.link_to_task(task.id, wrappable(view.request.name_of(task))),
             tag.code(short_id(task.id)),
             ago(task.updated_at, timing.as_of(task, now)),
             _span(timing.waited(task, now)),
@@ -237,13 +205,8 @@ def _list(view: View, found: Sequence[Task], chosen: Mapping[str, str], order: O
         for task in found
     ]
     header = ("Status", "Type", "Id", "Changed", "Waited", "Ran", "Attempt", "Deadline", "Input")
-    shown = table(
-        ("Select", *header) if may_change else header,
-        rows,
-        empty="No tasks match.",
-        label="Tasks",
-        order=order,
-    )
+    columns = ("Select", *header) if may_change else header
+    shown = widgets.table("Tasks", columns, rows, empty="No tasks match.", order=order)
     if not (found and may_change):
         return shown
     return tag.form(shown, _action_bar(chosen), method="get", action=view.link("change"))
@@ -267,28 +230,24 @@ def _details(task: Task, now: datetime) -> Markup:
     given = without_unread(task).input
     if task.name != task.task_type and isinstance(given, dict):  # the function has its own column
         given = {name: given[name] for name in ("args", "kwargs") if given.get(name)} or None
+    reason = task.cancel_reason
     return markup(
         None if given is None else tag.code(texts.payload(given)[:MAX_INPUT_SHOWN]),
         tag.div("due ", ago(task.available_at, now), class_="note") if is_early else None,
         tag.div(f"expired: {task.expiry_reason}", class_="note") if task.expiry_reason else None,
-        tag.div(task.cancel_reason[:MAX_ERROR_SHOWN], class_="note")
-        if task.cancel_reason
-        else None,
+        tag.div(reason[:MAX_ERROR_SHOWN], class_="note") if reason else None,
         tag.div(task.last_error[:MAX_ERROR_SHOWN], class_="error") if task.last_error else None,
     )
 
 
 def _action_bar(chosen: Mapping[str, str]) -> Markup:
     status = chosen.get("status")
+    possible = [name for name, each in ACTIONS.items() if status is None or status in each.statuses]
     return tag.div(
         _choice("selected", "selected", checked=True),
         _choice("all", "all that match the filters"),
         [hidden(name, value) for name, value in chosen.items()],
-        [
-            button(label_of(name), name="do", value=name, title=change.meaning)
-            for name, change in ACTIONS.items()
-            if status is None or status in change.statuses
-        ],
+        map(widgets.action_button, possible),
         class_="bar",
         role="group",
         aria_label="Change tasks",
@@ -299,14 +258,10 @@ def _choice(value: str, label: str, *, checked: bool = False) -> Markup:
     return tag.label(tag.input(type="radio", name="which", value=value, checked=checked), label)
 
 
-def _pagination(view: View, found: ResultPage) -> Markup:
-
-    def page(number: int, label: str) -> Markup:
-        return tag.a(label, href=view.request.again(page=str(number)))
-
+def _pagination(view: View, page: int, *, has_more: bool) -> Markup:
     return tag.nav(
-        page(found.number - 1, "← Newer") if found.number > 1 else None,
-        tag.span(f"Page {found.number}") if found.number > 1 or found.has_more else None,
-        page(found.number + 1, "Older →") if found.has_more else None,
+        tag.a("← Newer", href=view.request.again(page=str(page - 1))) if page > 1 else None,
+        tag.span(f"Page {page}") if page > 1 or has_more else None,
+        tag.a("Older →", href=view.request.again(page=str(page + 1))) if has_more else None,
         aria_label="Pages",
     )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import heapq
-import json
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
@@ -11,21 +10,19 @@ from typing import Any
 
 from attrs import frozen
 
+from buquet.client.change.actions import ACTIONS
 from buquet.client.query.stats import Late
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.backlog import is_retrying
 from buquet.core.model import Task
 from buquet.core.records import Progress
-from buquet.dashboard.markup import Markup, lines, markup, tag
-from buquet.dashboard.page import Request
+from buquet.dashboard.markup import Markup, markup, tag
+from buquet.dashboard.page import Request, first
 from buquet.dashboard.snapshot import SnapshotCache
 
 SHORT_NAME = 16
 """A name of up to this many characters fits in any column."""
-
-MAX_TEXT_SHOWN = 20_000
-"""How many characters of an input, an output or an error a page shows."""
 
 
 @frozen
@@ -41,6 +38,14 @@ class View:
     def link(self, *parts: str, **query: str | None) -> str:
         """Return the URL of a page of this queue."""
         return self.request.link(self.name, *parts, **query)
+
+    def link_to_list(self, text: object, /, **filters: str) -> Markup:
+        """Return a link to the list of the tasks that match some filters."""
+        return tag.a(text, href=self.link("tasks", **filters))
+
+    def link_to_task(self, task_id: str, *content: object) -> Markup:
+        """Return a link to the page of a task."""
+        return tag.a(content, href=self.link("tasks", task_id))
 
     def form(self, *content: object, to: str) -> Markup | None:
         """Return a form that makes a change; None for a read-only viewer."""
@@ -73,12 +78,17 @@ def short_id(task_id: str) -> str:
 def late_warning(late: Late) -> Markup | None:
     """Return a warning about late tasks that wait for a sweep, if any."""
     advice = late.advice("the command buquet sweep")
-    return notice(late.notice and f"{late.notice} {advice}")
+    return warning(late.notice and f"{late.notice} {advice}")
 
 
-def notice(text: str) -> Markup | None:
+def warning(text: str) -> Markup | None:
     """Return a warning paragraph; None for an empty text."""
     return tag.p(text, class_="warning") if text else None
+
+
+def note(text: str) -> Markup:
+    """Return a paragraph in small print."""
+    return tag.p(text, class_="note")
 
 
 def badge(status: str) -> Markup:
@@ -100,21 +110,11 @@ def ago(moment: datetime | None, now: datetime, *, units: int = 2) -> Markup | N
     return tag.time(texts.relative(moment, now, units=units), datetime=full, title=full)
 
 
-def when(moment: datetime, now: datetime) -> Markup:
-    """Return an absolute time, followed by the relative time."""
-    return markup(tag.time(texts.absolute(moment)), f" ({texts.relative(moment, now)})")
-
-
 def progress_bar(progress: Progress) -> Markup:
     """Return a progress bar with its percentage and text."""
     done = min(max(progress.fraction, 0.0), 1.0)
     told = tag.progress(f"{done:.0%}", value=f"{done:.3f}", max="1", aria_label="progress")
     return markup(told, f" {done:.0%} {progress.text}")
-
-
-def number(value: int) -> str:
-    """Format a number for a table. Zero is left blank, which is easier to scan."""
-    return f"{value:,}" if value else ""
 
 
 def wrappable(name: str) -> Markup:
@@ -132,24 +132,17 @@ def label_of(action: str) -> str:
     return action.replace("_", " ").capitalize()
 
 
-def block(text: str) -> Markup:
-    """Return a preformatted text, truncated if it is long."""
-    left = len(text) - MAX_TEXT_SHOWN
-    cut = tag.p(f"{left:,} more characters are not shown.", class_="note") if left > 0 else None
-    return markup(tag.pre(lines(text[:MAX_TEXT_SHOWN]), tabindex="0"), cut)
-
-
-def as_json(value: Any) -> Markup:
-    """Return an input or an output as indented JSON."""
-    return block(json.dumps(value, indent=2, ensure_ascii=False))
+def action_button(action: str) -> Markup:
+    """Return the button that applies an action of `ACTIONS`."""
+    return button(label_of(action), name="do", value=action, title=ACTIONS[action].meaning)
 
 
 def table(
+    label: str,
     header: Sequence[str],
     rows: Iterable[Sequence[object]],
     *,
-    empty: str,
-    label: str,
+    empty: str = "",
     numbers: Collection[str] = (),
     order: Order | None = None,
 ) -> Markup:
@@ -200,7 +193,7 @@ class Order:
     @property
     def chosen(self) -> str:
         """The current order: a heading, prefixed with `-` for descending."""
-        given = self.request.query.get("sort", [""])[0]
+        given = first(self.request.query, "sort")
         return given if given.removeprefix("-") in self.values else self.default
 
     def first(self, rows: Iterable[Any], most: int) -> list[Any]:
@@ -216,7 +209,5 @@ class Order:
             return tag.th(name, scope="col", class_=kind)
         direction = {f"-{name}": "descending", name: "ascending"}.get(self.chosen)
         descends = direction == "ascending" if direction else name in self.largest_first
-        link = tag.a(
-            name, href=self.request.again(sort=f"-{name}" if descends else name, page=None)
-        )
-        return tag.th(link, scope="col", class_=kind, aria_sort=direction)
+        url = self.request.again(sort=f"-{name}" if descends else name, page=None)
+        return tag.th(tag.a(name, href=url), scope="col", class_=kind, aria_sort=direction)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hmac
 import re
 from base64 import b64encode
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 from http import HTTPStatus
 from importlib.resources import files
@@ -16,36 +16,33 @@ from attrs import evolve
 
 from buquet.client.queue import Queue
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.page import Page, Redirect, Request, Viewer, home
+from buquet.dashboard.page import Page, Parameters, Redirect, Request, Viewer, home
 from buquet.dashboard.pages import Pages, failure
 from buquet.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIEnvironment
 
-SCRIPT = files("buquet.dashboard").joinpath("script.js").read_text("utf-8")
+_FOLDER = files("buquet.dashboard")
+
+SCRIPT = (_FOLDER / "script.js").read_text("utf-8")
 """The script that refreshes pages. The policy in `HEADERS` allows no other script."""
 
-_KINDS = {
-    "style.css": "text/css; charset=utf-8",
-    "icon.svg": "image/svg+xml",
-}
 FILES = {
-    name: (kind, files("buquet.dashboard").joinpath(name).read_bytes())
-    for name, kind in _KINDS.items()
+    "style.css": ("text/css; charset=utf-8", (_FOLDER / "style.css").read_bytes()),
+    "icon.svg": ("image/svg+xml", (_FOLDER / "icon.svg").read_bytes()),
 }
 """The content type and content of each static file, by name."""
 
 MAX_FORM_BYTES = 1_000_000
 
 
-def _digest(text: str) -> str:
-    return b64encode(sha256(text.encode()).digest()).decode()
+_SCRIPT_DIGEST = b64encode(sha256(SCRIPT.encode()).digest()).decode()
 
 
 HEADERS = {
     "Content-Security-Policy": (
-        f"default-src 'none'; script-src 'sha256-{_digest(SCRIPT)}'; style-src 'self'; "
+        f"default-src 'none'; script-src 'sha256-{_SCRIPT_DIGEST}'; style-src 'self'; "
         "img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; "
         "frame-ancestors 'none'"
     ),
@@ -102,12 +99,9 @@ class Dashboard:
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Answer a request."""
         status, headers, body = self._answer(environ)
-        sent = b"" if environ["REQUEST_METHOD"] == "HEAD" else body
-        length = {"Content-Length": str(len(body))}
-        start_response(
-            f"{status.value} {status.phrase}", list((HEADERS | headers | length).items())
-        )
-        return [sent]
+        headers = HEADERS | headers | {"Content-Length": str(len(body))}
+        start_response(f"{status.value} {status.phrase}", list(headers.items()))
+        return [b"" if environ["REQUEST_METHOD"] == "HEAD" else body]
 
     def _answer(self, environ: WSGIEnvironment) -> _Response:
         path = _text(environ.get("PATH_INFO", ""))
@@ -128,9 +122,7 @@ class Dashboard:
             return HTTPStatus.SEE_OTHER, {"Location": f"{mounted_at}/"}, b""
         return self._show(environ, path or "/", query)
 
-    def _show(
-        self, environ: WSGIEnvironment, path: str, query: Mapping[str, Sequence[str]]
-    ) -> _Response:
+    def _show(self, environ: WSGIEnvironment, path: str, query: Parameters) -> _Response:
         """Authorize a request, and render its page."""
         viewer, method = self._viewer(environ), environ["REQUEST_METHOD"]
         if not isinstance(viewer, Viewer | None):
