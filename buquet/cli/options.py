@@ -10,11 +10,11 @@ from enum import StrEnum
 from typing import Annotated, Any, TypeVar
 
 import typer
+from attrs import frozen
 
 from buquet.cli.output import show
 from buquet.core import times
 from buquet.core.model import TaskStatus
-from buquet.core.transitions import NOTE_LIMIT
 from buquet.errors import InvalidOptions
 from buquet.process.loading import EXAMPLE
 from buquet.process.logs import LogFormat
@@ -47,18 +47,16 @@ def parse_past(text: str) -> datetime | timedelta:
     return times.parse_past(text)
 
 
-def parse_names(text: str) -> str:
+def _parse_names(text: str) -> str:
     """Check a comma-separated list. An empty one usually comes from an unset shell variable."""
     if not text.replace(",", "").strip():
         raise typer.BadParameter("it needs at least one name")
     return text
 
 
-def parse_reason(text: str) -> str:
-    """Check that a reason fits in a task's history."""
-    if len(text) > NOTE_LIMIT:
-        raise typer.BadParameter(f"it has {len(text):,} characters; the limit is {NOTE_LIMIT:,}")
-    return text
+def parse_seconds(text: str) -> float:
+    """Parse a duration into seconds."""
+    return parse_span(text).total_seconds()
 
 
 def integer(low: int, high: int) -> Callable[[str | int], int]:
@@ -74,34 +72,47 @@ def integer(low: int, high: int) -> Callable[[str | int], int]:
     return parse
 
 
-def one_of(choices: type[_Choice]) -> Callable[[str], _Choice]:
-    """Return a parser for the values of an enum."""
-
-    def parse(text: str) -> _Choice:
-        try:
-            return choices(text.strip().lower())
-        except ValueError as error:
-            known = ", ".join(choices)
-            raise typer.BadParameter(f"{text!r} is not one of {known}") from error
-
-    return parse
+def _one_of(choices: type[_Choice], text: str) -> _Choice:
+    try:
+        return choices(text.strip().lower())
+    except ValueError as error:
+        raise typer.BadParameter(f"{text!r} is not one of {', '.join(choices)}") from error
 
 
-def parse_status(text: str) -> TaskStatus:
-    """Parse a single status."""
+def _parse_status(text: str) -> TaskStatus:
     if "," in text:
         raise typer.BadParameter(f"{text!r} is more than one status. Repeat the option for each")
-    return one_of(TaskStatus)(text)
+    return _one_of(TaskStatus, text)
 
 
-def duration(what: str) -> Any:
-    """Return an option that takes a duration."""
-    return typer.Option(parser=parse_span, metavar="DURATION", help=what)
+def option(metavar: str, description: str, *names: str, parser: Any = None) -> Any:
+    """Declare an option that takes a value. Without `names`, it is named after its parameter."""
+    return typer.Option(*names, metavar=metavar, help=description, parser=parser)
 
 
-def time(what: str) -> Any:
-    """Return an option that takes a time."""
-    return typer.Option(parser=parse_moment, metavar="TIME", help=what)
+def flag(name: str, description: str, *aliases: str) -> Any:
+    """Declare an option that takes no value."""
+    return typer.Option(name, *aliases, help=description)
+
+
+def number(low: int, high: int, description: str, *names: str) -> Any:
+    """Declare an option that takes an integer from `low` to `high`."""
+    return option("N", description, *names, parser=integer(low, high))
+
+
+def choice(choices: type[StrEnum], metavar: str, description: str, *names: str) -> Any:
+    """Declare an option that takes a value of an enum."""
+    return option(metavar, description, *names, parser=lambda text: _one_of(choices, text))
+
+
+def duration(description: str) -> Any:
+    """Declare an option that takes a duration."""
+    return option("DURATION", description, parser=parse_span)
+
+
+def time(description: str) -> Any:
+    """Declare an option that takes a time."""
+    return option("TIME", description, parser=parse_moment)
 
 
 def split_names(given: str | Iterable[str] | None) -> tuple[str, ...] | None:
@@ -118,10 +129,6 @@ def split_names(given: str | Iterable[str] | None) -> tuple[str, ...] | None:
 
 _IDS = "Ids, or at least their first 4 digits; - reads them from stdin."
 
-TaskId = Annotated[
-    str,
-    typer.Argument(metavar="ID", help="The id of a task, or at least its first 4 digits."),
-]
 WorkerTarget = Annotated[
     str | None,
     typer.Argument(
@@ -130,76 +137,72 @@ WorkerTarget = Annotated[
         " [default: app in the configuration file]",
     ),
 ]
-LogFormatOption = Annotated[
-    LogFormat | None,
-    typer.Option(
-        "--log-format",
-        parser=one_of(LogFormat),
-        metavar="text|json",
-        help="How to log.  [default: text, unless your module sets up logging]",
-    ),
-]
-DryRun = Annotated[
-    bool, typer.Option("--dry-run", help="Change nothing, and show what would be done.")
-]
 TaskIds = Annotated[list[str], typer.Argument(metavar="ID...", help=_IDS)]
-AnyTaskIds = Annotated[list[str] | None, typer.Argument(metavar="[ID...]", help=_IDS)]
-Ttl = Annotated[
-    timedelta | None,
-    duration("The deadline, counted from when it is due: 90s, 1h30m, 7d."),
-]
-NewTtl = Annotated[timedelta | None, duration("A new deadline, counted from now: 90s, 1h30m, 7d.")]
 ExpiresAt = Annotated[datetime | None, time("The deadline as a time: start before it, or never.")]
-Delay = Annotated[timedelta | None, duration("How long to wait before the task may start.")]
-ScheduleAt = Annotated[datetime | None, time("The earliest time at which the task may start.")]
+AnyTaskIds = Annotated[list[str] | None, typer.Argument(metavar="[ID...]", help=_IDS)]
 NewType = Annotated[
-    str,
-    typer.Option("--type", "-t", metavar="TYPE", help="The task type, which selects the handler."),
+    str, option("TYPE", "The task type, which selects the handler.", "--type", "-t")
 ]
-Input = Annotated[
-    str,
-    typer.Option("--input", "-i", metavar="JSON", help="The input: JSON, - for stdin, or @file."),
+Input = Annotated[str, option("JSON", "The input: JSON, - for stdin, or @file.", "--input", "-i")]
+DependsOn = Annotated[
+    list[str] | None, option("ID", "Wait for this task. Repeatable; - reads ids from stdin.")
 ]
-Priority = Annotated[
-    int,
-    typer.Option(
-        parser=integer(-100, 100), metavar="N", help="From -100 to 100; higher runs first."
-    ),
+QueueNames = Annotated[
+    list[str] | None, option("NAME,...", "Only these named queues.", parser=_parse_names)
 ]
-MaxRetries = Annotated[
-    int,
-    typer.Option(
-        parser=integer(0, 1_000_000), metavar="N", help="How many times to retry a failed attempt."
-    ),
-]
-Timeout = Annotated[timedelta | None, duration("How long one attempt may run. Not the deadline.")]
 Statuses = Annotated[
     list[TaskStatus] | None,
-    typer.Option(
+    option(
+        "STATUS",
+        f"Only tasks that are {', '.join(TaskStatus)}. Repeat it for several.",
         "--status",
         "-s",
-        parser=parse_status,
-        metavar="STATUS",
-        help=f"Only tasks that are {', '.join(TaskStatus)}. Repeat it for several.",
+        parser=_parse_status,
+    ),
+]
+LogFormatOption = Annotated[
+    LogFormat | None,
+    choice(
+        LogFormat, "text|json", "How to log.  [default: text, unless your module sets up logging]"
     ),
 ]
 MetricsPort = Annotated[
     int | None,
-    typer.Option(
-        parser=integer(0, 65535), metavar="PORT", help="Serve metrics for Prometheus on this port."
-    ),
+    option("PORT", "Serve metrics for Prometheus on this port.", parser=integer(0, 65535)),
 ]
-MetricsHost = Annotated[
-    str,
-    typer.Option(metavar="ADDRESS", help="Where to serve them; 0.0.0.0 for other machines."),
-]
-DependsOn = Annotated[
-    list[str] | None,
-    typer.Option(metavar="ID", help="Wait for this task. Repeatable; - reads ids from stdin."),
-]
-QueueNames = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--queue-name", parser=parse_names, metavar="NAME,...", help="Only these named queues."
-    ),
-]
+MetricsHost = Annotated[str, option("ADDRESS", "Where to serve them; 0.0.0.0 for other machines.")]
+
+
+@frozen(kw_only=True)
+class Timing:
+    """The options that say when a new task may start."""
+
+    ttl: Annotated[
+        timedelta | None, duration("The deadline, counted from when it is due: 90s, 1h30m, 7d.")
+    ] = None
+    expires_at: ExpiresAt = None
+    delay: Annotated[timedelta | None, duration("How long to wait before the task may start.")] = (
+        None
+    )
+    schedule_at: Annotated[
+        datetime | None, time("The earliest time at which the task may start.")
+    ] = None
+
+
+@frozen(kw_only=True)
+class Execution:
+    """The options that say how a new task is run."""
+
+    priority: Annotated[int, number(-100, 100, "From -100 to 100; higher runs first.")] = 0
+    max_retries: Annotated[
+        int, number(0, 1_000_000, "How many times to retry a failed attempt.")
+    ] = 3
+    timeout_seconds: Annotated[
+        float | None,
+        option(
+            "DURATION",
+            "How long one attempt may run. Not the deadline.",
+            "--timeout",
+            parser=parse_seconds,
+        ),
+    ] = None

@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
+import csv
+import re
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import redirect_stdout
 from datetime import datetime, timedelta
 from typing import Annotated, Any
 
-import typer
 from attrs import evolve, frozen
 
-from buquet.cli.options import AnyTaskIds, QueueNames, Statuses, integer, parse_past, split_names
+from buquet.cli import reading
+from buquet.cli.options import (
+    AnyTaskIds,
+    QueueNames,
+    Statuses,
+    flag,
+    number,
+    option,
+    parse_past,
+    split_names,
+)
 from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.client.change.actions import Action
@@ -20,16 +31,12 @@ from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.model import TaskStatus
 from buquet.core.times import earlier
-from buquet.errors import BuquetError, InvalidOptions
+from buquet.errors import BuquetError, InvalidOptions, StoreError
 from buquet.process.loading import load_worker
 
 
-def _time_option(what: str) -> Any:
-    return typer.Option(
-        parser=parse_past,
-        metavar="TIME|DURATION",
-        help=f"Only tasks last changed {what}.",
-    )
+def _time_filter(when: str) -> Any:
+    return option("TIME|DURATION", f"Only tasks last changed {when}.", parser=parse_past)
 
 
 @frozen(kw_only=True)
@@ -40,43 +47,29 @@ class Selector:
     statuses: Statuses = None
     task_type: Annotated[
         str | None,
-        typer.Option(
+        option(
+            "TYPE",
+            "Only tasks of this type or Django function; 'shop.*' is a pattern.",
             "--type",
             "-t",
-            metavar="TYPE",
-            help="Only tasks of this type or Django function; 'shop.*' is a pattern.",
         ),
     ] = None
     queue_name: QueueNames = None
-    since: Annotated[Any, _time_option("since this time; 2h means 2 hours ago")] = None
-    until: Annotated[Any, _time_option("before this time")] = None
-    worker: Annotated[
-        str | None,
-        typer.Option(metavar="ID", help="Only tasks that this worker ran last."),
-    ] = None
+    since: Annotated[Any, _time_filter("since this time; 2h means 2 hours ago")] = None
+    until: Annotated[Any, _time_filter("before this time")] = None
+    worker: Annotated[str | None, option("ID", "Only tasks that this worker ran last.")] = None
     error: Annotated[
-        str | None,
-        typer.Option(metavar="TEXT", help="Only tasks whose last error contains this string."),
+        str | None, option("TEXT", "Only tasks whose last error contains this string.")
     ] = None
-    input: Annotated[
-        str | None,
-        typer.Option(metavar="TEXT", help="Only tasks whose input contains this string."),
-    ] = None
+    input: Annotated[str | None, option("TEXT", "Only tasks whose input contains this string.")] = (
+        None
+    )
     retrying: Annotated[
-        bool, typer.Option("--retrying", help="Only tasks that are pending after a failed attempt.")
+        bool, flag("--retrying", "Only tasks that are pending after a failed attempt.")
     ] = False
-    waiting: Annotated[
-        bool, typer.Option("--waiting", help="Only tasks that wait for dependencies.")
-    ] = False
+    waiting: Annotated[bool, flag("--waiting", "Only tasks that wait for dependencies.")] = False
     limit: Annotated[
-        int | None,
-        typer.Option(
-            "--limit",
-            "-n",
-            parser=integer(0, 1_000_000_000),
-            metavar="N",
-            help="Maximum number of tasks.",
-        ),
+        int | None, number(0, 1_000_000_000, "Maximum number of tasks.", "--limit", "-n")
     ] = None
 
     def __attrs_post_init__(self) -> None:
@@ -165,3 +158,82 @@ def warn_about_unknown_queues(wanted: Selection) -> None:
     """Warn if tasks were left out because their named queue is unknown."""
     if wanted.notice:
         show.warn(texts.clean(wanted.notice))
+
+
+# --- ids that were typed, or piped in as lines, `buquet list` output or CSV
+
+_WHOLE = re.compile(r"(?:[0-9a-f]-?){32}", re.IGNORECASE)
+_SHORT = re.compile(r"[0-9a-f]{4}[0-9a-f-]{0,31}", re.IGNORECASE)
+_HEADING = re.compile(r"(?:task[ _-]?)?ids?|sep=", re.IGNORECASE)
+_DELIMITER = re.compile(r"[,;]")
+
+
+def _read_ids(given: Iterable[str]) -> list[str]:
+    """Return the given ids, with `-` replaced by the ids on stdin."""
+    return [found for each in given for found in (_from_stdin() if each == "-" else [each])]
+
+
+def _from_stdin() -> Iterator[str]:
+    saved = reading.joined(reading.chunks(reading.stdin("ids")), "The list of ids")
+    text = saved.decode("utf-8", "replace")
+    if text.lstrip().startswith(("[", "{")):
+        raise InvalidOptions("Expected ids on stdin, but got JSON. Pass one id per line.")
+    ignored: list[str] = []
+    for cells in _rows(text):
+        if whole := [cell for cell in cells if _WHOLE.fullmatch(cell)]:
+            yield from whole  # beside these, digits in the first cell are a row or order number
+        elif cells and cells[0] and not any(map(_HEADING.fullmatch, cells)):
+            first, *others = cells[0].split()
+            yield first
+            yield from filter(_WHOLE.fullmatch, others)
+            ignored += (
+                word for word in others if _SHORT.fullmatch(word) and not _WHOLE.match(word)
+            )
+    if ignored:
+        more = f" and {len(ignored) - 1:,} more" if ignored[1:] else ""
+        show.warn(
+            f"Ignored {ignored[0]!r}{more}: after the first field of a line, only whole ids count. "
+            "Put each short id on its own line."
+        )
+
+
+def _rows(text: str) -> Iterator[list[str]]:
+    lines = text.split("\n")
+    if "\t" in text:  # the other fields of `buquet list` may mention other tasks
+        lines = [line.partition("\t")[0] for line in lines]
+    delimiter = next((found[0] for found in map(_DELIMITER.search, lines) if found), ",")
+    try:
+        for row in csv.reader(lines, delimiter=delimiter, skipinitialspace=True, strict=True):
+            yield [cell.strip().strip("'") for cell in row]
+    except csv.Error as error:
+        raise InvalidOptions(f"Can't read the ids on stdin: {error}. Pass one per line.") from error
+
+
+def find_ids(queue: Queue, typed: Iterable[str]) -> tuple[list[str], list[BuquetError]]:
+    """Return the full ids, and an error for each task that was not found.
+
+    A `-` stands for the ids on stdin.
+
+    Raises:
+        StoreError: if the store can't be used.
+    """
+    found: list[str] = []
+    errors: list[BuquetError] = []
+    for each in _read_ids(typed):
+        try:
+            found.append(queue.inspector.whole_id(each))
+        except StoreError:
+            raise
+        except BuquetError as error:
+            errors.append(error)
+    return found, errors
+
+
+def find_dependencies(queue: Queue, typed: Iterable[str]) -> list[str]:
+    """Return the full ids for `--depends-on`.
+
+    An empty list is an error, since the command before the pipe may have failed.
+    """
+    if found := [queue.inspector.whole_id(each) for each in _read_ids(typed)]:
+        return found
+    raise InvalidOptions("--depends-on found no ids on stdin. Nothing was submitted.")

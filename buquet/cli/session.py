@@ -8,13 +8,14 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
-from functools import wraps
+from functools import update_wrapper
 from pathlib import Path
-from typing import Annotated, Any, Concatenate, ParamSpec, get_type_hints
+from typing import Annotated, Any, Concatenate, ParamSpec
 
 import typer
-from attrs import NOTHING, define, fields, frozen, has
+from attrs import define, fields, frozen, has
 
+from buquet.cli.options import flag, option
 from buquet.cli.output import show
 from buquet.cli.settings import is_on_command_line, override_warnings, source_of
 from buquet.client.queue import Queue, connect
@@ -30,21 +31,15 @@ from buquet.testing.sandbox import is_test_run
 
 Url = Annotated[
     str | None,
-    typer.Option(
+    option(
+        "URL",
+        "The store: s3://bucket/prefix or sqlite:///queue.db.  [default: BUQUET_URL]",
         "--url",
-        metavar="URL",
-        help="The store: s3://bucket/prefix or sqlite:///queue.db.  [default: BUQUET_URL]",
     ),
 ]
-Json = Annotated[
-    bool, typer.Option("--json", help="Print one JSON document to stdout, and nothing else.")
-]
-Quiet = Annotated[
-    bool, typer.Option("--quiet", "-q", help="Write nothing but errors and warnings to stderr.")
-]
-Debug = Annotated[
-    bool, typer.Option("--debug", help="Show the traceback of an error, and log more.")
-]
+Json = Annotated[bool, flag("--json", "Print one JSON document to stdout, and nothing else.")]
+Quiet = Annotated[bool, flag("--quiet", "Write nothing but errors and warnings to stderr.", "-q")]
+Debug = Annotated[bool, flag("--debug", "Show the traceback of an error, and log more.")]
 
 _P = ParamSpec("_P")
 
@@ -157,6 +152,14 @@ class Session:
             key: it for key, it in options.items() if it is not None and key not in self.omitted
         }
 
+    def print_result(self, document: Any, *lines: str) -> None:
+        """Print a command's result: the document with `--json`, otherwise the lines."""
+        if self.as_json:
+            show.say_json(document)
+        else:
+            for line in lines:
+                show.say(line)
+
     def stored_call(self, call: Call) -> Call:
         """Convert a task as it was typed to its stored form."""
         return self.site.stored_call(call) if self.site else call
@@ -206,31 +209,21 @@ def _point_to_manage_py(problem: str, alternative: str) -> None:
                 )
 
 
-def _use_site(session: Session, site: Site, context: typer.Context) -> None:
-    """Prefer a site to the environment and the configuration file, but not to arguments."""
-    session.site = site
-    if not is_on_command_line(context, "app"):
-        session.app = site.worker
-    if not is_on_command_line(context, "url", "profile", "endpoint_url"):
-        session.url = session.endpoint_url = None
-
-
 def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable[..., None]:
     """Turn a function into a command: add the common options, and pass them as a session.
 
     A parameter that is an attrs class stands for its fields: each is an option.
     """
-    _, *own = inspect.signature(function).parameters.values()
-    hints = get_type_hints(function, include_extras=True)
-    groups = {each.name: hints[each.name] for each in own if has(hints[each.name])}
+    _, *own = _parameters(function)
+    groups = {each.name: each.annotation for each in own if has(each.annotation)}
 
-    @wraps(function)
     def run(
+        *,
         context: typer.Context,
-        url: str | None,
-        as_json: bool,
-        quiet: bool,
-        debug: bool,
+        url: Url = None,
+        as_json: Json = False,
+        quiet: Quiet = False,
+        debug: Debug = False,
         **given: Any,
     ) -> None:
         session: Session = context.find_object(Session) or Session()
@@ -244,36 +237,31 @@ def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable
         for warning in override_warnings(context):
             show.warn(warning)
         session.omitted = [name for name in given if source_of(context, name) == "DEFAULT"]
-        for name, kind in groups.items():
-            given[name] = kind(**{each.name: given.pop(each.name) for each in fields(kind)})
-        function(session, **given)  # type: ignore[call-arg]  # typer has made what is given
+        for name, group in groups.items():
+            given[name] = group(**{each.name: given.pop(each.name) for each in fields(group)})
+        function(session, **given)  # type: ignore[call-arg]  # typer has parsed the arguments
 
-    asked = [
-        inspect.Parameter("context", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context),
-        *(option for each in own for option in _options(each, hints[each.name])),
-        _parameter("url", Url, None),
-        _parameter("as_json", Json, False),
-        _parameter("quiet", Quiet, False),
-        _parameter("debug", Debug, False),
-    ]
-    run.__signature__ = inspect.Signature(asked)  # type: ignore[attr-defined]
-    run.__annotations__ = {each.name: each.annotation for each in asked}
+    *common, _ = _parameters(run)
+    options: list[inspect.Parameter] = []
+    for each in own:
+        options += _parameters(each.annotation) if each.name in groups else [each]
+    update_wrapper(run, function)
+    run.__signature__ = inspect.Signature([*options, *common])  # type: ignore[attr-defined]
+    run.__annotations__ = {each.name: each.annotation for each in (*options, *common)}
     return run
 
 
-def _options(given: inspect.Parameter, hint: Any) -> list[inspect.Parameter]:
-    if not has(hint):
-        return [_parameter(given.name, hint, given.default)]
-    hints = get_type_hints(hint, include_extras=True)
-    return [_parameter(each.name, hints[each.name], each.default) for each in fields(hint)]
+def _parameters(function: Callable[..., object]) -> list[inspect.Parameter]:
+    return list(inspect.signature(function, eval_str=True).parameters.values())
 
 
-def _parameter(name: str, annotation: Any, default: Any) -> inspect.Parameter:
-    if default is NOTHING:
-        default = inspect.Parameter.empty
-    return inspect.Parameter(
-        name, inspect.Parameter.KEYWORD_ONLY, annotation=annotation, default=default
-    )
+def _use_site(session: Session, site: Site, context: typer.Context) -> None:
+    """Prefer a site to the environment and the configuration file, but not to arguments."""
+    session.site = site
+    if not is_on_command_line(context, "app"):
+        session.app = site.worker
+    if not is_on_command_line(context, "url", "profile", "endpoint_url"):
+        session.url = session.endpoint_url = None
 
 
 # --- URLs that probably name the wrong queue

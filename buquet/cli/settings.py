@@ -126,33 +126,10 @@ def source_of(context: Any, name: str) -> str | None:
 
 def use_file(context: typer.Context, profile: str | None) -> None:
     """Take the defaults of all commands from the configuration file."""
-    settings = context.meta[__name__] = load(context, profile)
+    settings = context.meta[__name__] = _Reader(context).load(profile)
     context.default_map = settings.default_map()
     if settings.path is not None:
         sys.path.append(str(settings.path.parent))  # so that `app` is found from any folder below
-
-
-def load(context: typer.Context, profile: str | None) -> Settings:
-    """Read the configuration file for the current folder, with a profile's settings on top."""
-    reader = _Reader(context)
-    table = reader.find()
-    if reader.faults:
-        return Settings(reader.path, faults=reader.faults)
-    profiles, schedules = table.pop(PROFILES, {}), table.pop(SCHEDULES, {})
-    found = reader.read(context.command, table)
-    by_profile = {
-        name: reader.read(context.command, each, at=f"{PROFILES}.{name}")
-        for name, each in (profiles.items() if isinstance(profiles, Mapping) else ())
-    }
-    if profile is not None and profile not in by_profile:
-        there_are = (
-            f"Available profiles: {', '.join(by_profile)}"
-            if by_profile
-            else "No profiles are configured"
-        )
-        reader.add_fault(PROFILES, f"Unknown profile {profile!r}. {there_are}")
-    found |= by_profile.get(profile or "", {})
-    return Settings(reader.path, found, reader.read_schedules(schedules), reader.faults)
 
 
 @define
@@ -162,6 +139,24 @@ class _Reader:
     context: typer.Context
     path: Path | None = None
     faults: list[str] = field(factory=list)
+
+    def load(self, profile: str | None) -> Settings:
+        """Read the file for the current folder, with a profile's settings on top."""
+        table, program = self.find(), self.context.command
+        if self.faults:
+            return Settings(self.path, faults=self.faults)
+        profiles, schedules = table.pop(PROFILES, {}), table.pop(SCHEDULES, {})
+        found = self.read(program, table)
+        by_profile = {
+            name: self.read(program, each, at=f"{PROFILES}.{name}")
+            for name, each in (profiles.items() if isinstance(profiles, Mapping) else ())
+        }
+        if profile is not None and profile not in by_profile:
+            names = ", ".join(by_profile)
+            hint = f"Available profiles: {names}" if by_profile else "No profiles are configured"
+            self.add_fault(PROFILES, f"Unknown profile {profile!r}. {hint}")
+        found |= by_profile.get(profile or "", {})
+        return Settings(self.path, found, self.read_schedules(schedules), self.faults)
 
     def find(self) -> dict[str, Any]:
         """Return the settings of the nearest file that has any."""
@@ -174,23 +169,24 @@ class _Reader:
             except (OSError, ValueError) as error:
                 self.faults.append(f"{self.path} can't be read: {str(error).rstrip('.')}.")
                 return {}
-            if isinstance(table, Mapping):
-                return dict(table)
             if table is not None:
-                self.add_fault("tool.buquet", "Make it a table")
-                return {}
+                return self._table(table, "tool.buquet")
         self.path = None
+        return {}
+
+    def _table(self, value: Any, place: str) -> dict[str, Any]:
+        """Return a copy of a table. For any other value, record a fault and return an empty one."""
+        if isinstance(value, Mapping):
+            return dict(value)
+        self.add_fault(place, "Make it a table")
         return {}
 
     def read(self, command: Any, table: Any, names: tuple[str, ...] = (), at: str = "") -> Defaults:
         """Read the settings of a command and its subcommands from a table."""
-        if not isinstance(table, Mapping):
-            self.add_fault(at, "Make it a table")
-            return {}
         options = options_of(command)
         below = {name.replace("-", "_"): name for name in getattr(command, "commands", ())}
         found: Defaults = {}
-        for key, value in table.items():
+        for key, value in self._table(table, at).items():
             place = f"{at}.{key}".lstrip(".")
             name = key.replace("-", "_")
             if name in below:
@@ -205,20 +201,17 @@ class _Reader:
 
     def read_schedules(self, tables: Any) -> list[Periodic]:
         """Read schedules by name. Each has the options of `buquet schedule add`."""
-        if not isinstance(tables, Mapping):
-            self.add_fault(SCHEDULES, "Make it a table")
-            return []
+        tables = self._table(tables, SCHEDULES)
         found = (self._read_schedule(name, table) for name, table in tables.items())
         return [schedule for schedule in found if schedule is not None]
 
     def _read_schedule(self, name: str, table: Any) -> Periodic | None:
         place, faults = f"{SCHEDULES}.{name}", len(self.faults)
-        if not isinstance(table, Mapping):
-            self.add_fault(place, "Make it a table")
+        given = self._table(table, place)
+        if len(self.faults) > faults:
             return None
         program: Any = self.context.command
         add = program.commands["schedule"].commands["add"]
-        given = dict(table)
         input = given.pop("input", None)  # a value, where the command line has JSON
         for key in options_of(program):  # all commands have these, but no schedule
             if given.pop(key, None) is not None:
@@ -233,8 +226,6 @@ class _Reader:
             key: parameters[key].process_value(self.context, setting.value)
             for (key,), setting in found.items()
         }
-        if "timeout" in options:
-            options["timeout_seconds"] = options.pop("timeout").total_seconds()
         try:
             return Periodic(name, options.pop("task_type"), input, options)
         except BuquetError as error:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from buquet import Limit, Queue, Sweeper, Worker, connect
-from buquet.cli.commands.top import _screen
+from buquet.cli.commands.live import _screen
 from buquet.client.query import counting, stats
 from buquet.client.query.selection import Selection
 from buquet.client.query.stats import Late

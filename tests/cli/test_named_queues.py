@@ -6,7 +6,7 @@ import pytest
 from attrs import evolve
 
 from buquet import Registry
-from buquet.cli.commands.top import _screen
+from buquet.cli.commands.live import _screen
 from buquet.cli.session import Session, Site
 from tests.cli.commands.test_workers import claim, record
 from tests.cli.terminal import on_terminal, without_colours

@@ -9,7 +9,7 @@ import pytest
 from attrs import evolve
 
 from buquet import Limit, Queue, Registry, Worker
-from buquet.cli.commands import top
+from buquet.cli.commands import live
 from buquet.core.keys import minute_of
 from buquet.core.records import Ended
 from buquet.dashboard.widgets import short_id
@@ -166,7 +166,7 @@ def test_running_tasks_have_names_also_if_their_worker_reports_none(browser, que
     inspector = Queue(store).inspector
 
     assert f"{short_id(ids[0])} job0" in browser.open("/queue").text
-    assert f"{ids[0]}  job0  old" in map(str, top._screen(queue, 100))
+    assert f"{ids[0]}  job0  old" in map(str, live._screen(queue, 100))
     inspector.named([evolve(old, names=dict.fromkeys(ids, "job"))])
     assert not store.calls
     assert list(inspector.named([old])[0].names.values()) == [f"job{n}" for n in range(20)]

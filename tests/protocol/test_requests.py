@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from buquet import Queue, RetryPolicy, Sweeper, Worker, connect
-from buquet.cli.commands.top import _screen
+from buquet.cli.commands.live import _screen
 from buquet.core.commit import Commit
 from buquet.core.keys import DOORBELL
 from buquet.ledger import reader

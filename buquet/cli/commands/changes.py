@@ -2,38 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from datetime import timedelta
 from typing import Annotated, Any
 
 import typer
 from attrs import asdict, field, frozen
 
-from buquet.cli.options import (
-    Delay,
-    DependsOn,
-    DryRun,
-    ExpiresAt,
-    NewTtl,
-    ScheduleAt,
-    TaskIds,
-    Ttl,
-    parse_reason,
-)
+from buquet.cli.options import DependsOn, ExpiresAt, TaskIds, Timing, duration, flag, option
 from buquet.cli.output import lists, show
-from buquet.cli.output.report import (
-    first_store_error,
-    ids_to_stderr_on_failure,
-    report_errors,
-    report_new,
-)
-from buquet.cli.selection import Selector
+from buquet.cli.selection import Selector, find_dependencies, find_ids
 from buquet.cli.session import Session
-from buquet.cli.task_ids import find_dependencies, find_ids
 from buquet.client.change.actions import ACTIONS
 from buquet.client.change.update import CancelReport, ChangeReport
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.model import Task, TaskStatus
+from buquet.core.transitions import NOTE_LIMIT
 from buquet.errors import BuquetError, InvalidOptions
 from buquet.process.exits import FAILED, INTERRUPTED
 from buquet.process.stopping import stop_on_signal
@@ -42,74 +28,14 @@ CHUNK_SIZE = 250
 """How many tasks are changed per call. Ctrl-C takes effect between calls."""
 
 
-def _show(session: Session, queue: Queue, tasks: Sequence[Task]) -> None:
-    if session.as_json:
-        show.say_json([lists.as_json(task) for task in tasks])
-    else:
-        lists.show_tasks(tasks, queue.now())
+DryRun = Annotated[bool, flag("--dry-run", "Change nothing, and show what would be done.")]
 
 
-Outcome = dict[str, Any]
-"""The JSON report of a bulk change: task ids by what happened to them, and errors by id."""
-
-
-@frozen(kw_only=True)
-class BulkCommand:
-    """A change to apply to many tasks, and the way to report it."""
-
-    action: str
-    """The key of the change in `ACTIONS`."""
-    options: Mapping[str, Any] = field(factory=dict)
-    is_dry_run: bool = False
-    show_result: Callable[[Session, Queue, Sequence[Task]], None] = _show
-    """Prints the changed tasks, if they were selected by id."""
-
-    @property
-    def done(self) -> str:
-        """The past participle for messages, such as `replayed`."""
-        return ACTIONS[self.action].done
-
-    @property
-    def written(self) -> str:
-        """The verb for the message that stdout can't be written."""
-        return "stored" if ACTIONS[self.action].makes_copies else "changed"
-
-    def apply(self, queue: Queue, ids: Sequence[str]) -> ChangeReport:
-        """Change these tasks."""
-        return queue.change_many(self.action, ids, dry_run=self.is_dry_run, **self.options)
-
-    def outcome(self, report: ChangeReport) -> Outcome:
-        """Convert a report to JSON values."""
-        errors = {task_id: str(error) for task_id, error in report.errors.items()}
-        return {self.done: [task.id for task in report.changed], "errors": errors}
-
-    def changed(self, outcome: Outcome) -> list[str]:
-        """Return the ids of the changed tasks."""
-        return [] if self.is_dry_run else outcome[self.done]
-
-    def summary(self, outcome: Outcome) -> str:
-        """Return a sentence with the number of changed tasks."""
-        would_be = "would be " if self.is_dry_run else ""
-        return f"{texts.count(len(outcome[self.done]), 'task')} {would_be}{self.done}."
-
-
-class Cancel(BulkCommand):
-    """Cancels tasks. Running tasks are only asked to stop, so they are counted separately."""
-
-    def outcome(self, report: ChangeReport) -> Outcome:
-        """Convert a report to JSON values."""
-        changed = {task.id: task for task in report.changed}
-        return asdict(CancelReport.of(changed | dict(report.errors)))
-
-    def changed(self, outcome: Outcome) -> list[str]:
-        """Return the ids of the tasks that were cancelled or asked to stop."""
-        return [] if self.is_dry_run else outcome["cancelled"] + outcome["requested"]
-
-    def summary(self, outcome: Outcome) -> str:
-        """Return a sentence with the numbers of tasks cancelled and asked to stop."""
-        would_be = "would be " if self.is_dry_run else ""
-        asked = f"{len(outcome['requested']):,} running {would_be}asked to stop"
-        return f"{super().summary(outcome).rstrip('.')}; {asked}."
+def _parse_reason(text: str) -> str:
+    """Check that a reason fits in a task's history."""
+    if len(text) > NOTE_LIMIT:
+        raise typer.BadParameter(f"it has {len(text):,} characters; the limit is {NOTE_LIMIT:,}")
+    return text
 
 
 def run_now(session: Session, *, selector: Selector, dry_run: DryRun = False) -> None:
@@ -119,7 +45,7 @@ def run_now(session: Session, *, selector: Selector, dry_run: DryRun = False) ->
 
     Example: buquet run-now --retrying --type shop.mail
     """
-    _run(session, selector, BulkCommand(action="run_now", is_dry_run=dry_run))
+    _Change(session, "run_now", dry_run).run(selector)
 
 
 def cancel(
@@ -128,7 +54,7 @@ def cancel(
     selector: Selector,
     dry_run: DryRun = False,
     reason: Annotated[
-        str, typer.Option(parser=parse_reason, metavar="TEXT", help="The reason, for the history.")
+        str, option("TEXT", "The reason, for the history.", parser=_parse_reason)
     ] = "",
 ) -> None:
     """Cancel pending tasks, and ask running ones to stop.
@@ -137,22 +63,13 @@ def cancel(
 
     Example: buquet cancel --type 'shop.*' --dry-run
     """
-
-    def show_result(session: Session, queue: Queue, tasks: Sequence[Task]) -> None:
-        for task in tasks:
-            if task.status is TaskStatus.RUNNING and not dry_run:
-                show.note(f"{task.id} is running: its handler was asked to stop.")
-        _show(session, queue, tasks)
-
-    change = Cancel(
-        action="cancel", options={"reason": reason}, is_dry_run=dry_run, show_result=show_result
-    )
+    change = _Change(session, "cancel", dry_run, {"reason": reason})
     if selector.only_type is None:
-        _run(session, selector, change)
+        change.run(selector)
         return
     with session.queue() as queue:  # the batches of a type are found without reading any
         report = queue.cancel_by_type(selector.only_type, dry_run=dry_run, reason=reason)
-    _print_summary(session, change, asdict(report))
+    change.print_summary(asdict(report))
     for batch_id, text in report.errors.items():
         show.error(f"batch {batch_id}: {texts.clean(text)}")
     if report.errors:
@@ -164,7 +81,7 @@ def expire(session: Session, *, task_ids: TaskIds) -> None:
 
     Example: buquet expire 8f3a
     """
-    _run(session, Selector(task_ids=task_ids), BulkCommand(action="expire"))
+    _Change(session, "expire").run(Selector(task_ids=task_ids))
 
 
 def replay(
@@ -172,10 +89,12 @@ def replay(
     *,
     selector: Selector,
     dry_run: DryRun = False,
-    ttl: NewTtl = None,
+    ttl: Annotated[
+        timedelta | None, duration("A new deadline, counted from now: 90s, 1h30m, 7d.")
+    ] = None,
     expires_at: ExpiresAt = None,
     dependents: Annotated[
-        bool, typer.Option("--dependents", help="Also replay what was cancelled because of them.")
+        bool, flag("--dependents", "Also replay what was cancelled because of them.")
     ] = False,
 ) -> None:
     """Make failed or cancelled tasks pending again.
@@ -186,7 +105,7 @@ def replay(
     Example: buquet replay --status failed --since 2h
     """
     options = {"ttl": ttl, "expires_at": expires_at, "dependents": dependents}
-    _run(session, selector, BulkCommand(action="replay", options=options, is_dry_run=dry_run))
+    _Change(session, "replay", dry_run, options).run(selector)
 
 
 def archive(session: Session, *, selector: Selector, dry_run: DryRun = False) -> None:
@@ -196,7 +115,7 @@ def archive(session: Session, *, selector: Selector, dry_run: DryRun = False) ->
 
     Example: buquet archive --until 7d
     """
-    _run(session, selector, BulkCommand(action="archive", is_dry_run=dry_run))
+    _Change(session, "archive", dry_run).run(selector)
 
 
 def resubmit(
@@ -204,10 +123,7 @@ def resubmit(
     *,
     selector: Selector,
     dry_run: DryRun = False,
-    ttl: Ttl = None,
-    expires_at: ExpiresAt = None,
-    delay: Delay = None,
-    schedule_at: ScheduleAt = None,
+    timing: Timing,
     depends_on: DependsOn = None,
 ) -> None:
     """Submit copies of tasks that have ended.
@@ -218,98 +134,118 @@ def resubmit(
 
     Example: buquet resubmit --status expired --ttl 1h
     """
-    options = {
-        **session.given(ttl=ttl, expires_at=expires_at, delay=delay, schedule_at=schedule_at),
-        # So that the same command, given again, goes on with the others.
-        "archive": not selector.task_ids,
-    }
+    options = session.given(**asdict(timing))
+    options["archive"] = not selector.task_ids  # so that a repeat continues with the other tasks
     if depends_on:
         if "-" in depends_on and "-" in (selector.task_ids or ()):
             raise InvalidOptions("Only one of the task ids and --depends-on can read stdin.")
         with session.queue() as queue:
             options["depends_on"] = find_dependencies(queue, depends_on)
-
-    def show_result(session: Session, queue: Queue, tasks: Sequence[Task]) -> None:
-        if session.as_json:
-            show.say_json([task.to_dict() for task in tasks])
-        report_new(session, tasks, queue)
-
-    change = BulkCommand(
-        action="resubmit",
-        options=options,
-        is_dry_run=dry_run,
-        show_result=_show if dry_run else show_result,
-    )
-    _run(session, selector, change)
+    _Change(session, "resubmit", dry_run, options).run(selector)
 
 
-# --- how it is done
+_Outcome = dict[str, Any]
+"""The JSON report of a bulk change: task ids by what happened to them, and errors by id."""
 
 
-def _run(session: Session, selector: Selector, change: BulkCommand) -> None:
-    """Change the selected tasks, report on them, and exit with the right code."""
-    if selector.task_ids and selector.limit is not None:
-        raise InvalidOptions("Pass ids or --limit, not both.")
-    with session.queue() as queue:
-        if selector.task_ids:
-            code = _change_by_ids(session, queue, selector.task_ids, change)
-        else:
-            ids = selector.find(session, queue, ACTIONS[change.action])
-            code = _change_by_filters(session, queue, ids, change)
-    if code:
-        raise typer.Exit(code)
+@frozen
+class _Change:
+    """An action to apply to many tasks, with its report."""
 
+    session: Session
+    action: str
+    """The key in `ACTIONS`."""
+    is_dry_run: bool = False
+    options: Mapping[str, Any] = field(factory=dict)
 
-def _change_by_ids(session: Session, queue: Queue, typed: list[str], change: BulkCommand) -> int:
-    """Change and show the named tasks. Return the exit code."""
-    ids, errors = find_ids(queue, typed)
-    report = change.apply(queue, ids)
-    errors += report.errors.values()
-    code = report_errors(errors, is_all=not report.changed)
-    with ids_to_stderr_on_failure(change.changed(change.outcome(report)), change.written):
-        change.show_result(session, queue, report.changed)
-    if change.is_dry_run and report.changed:
-        show.note("Nothing was changed. This is a preview.")
-    return code
+    def run(self, selector: Selector) -> None:
+        """Change the selected tasks, report on them, and exit with the right code."""
+        if selector.task_ids and selector.limit is not None:
+            raise InvalidOptions("Pass ids or --limit, not both.")
+        with self.session.queue() as queue:
+            if selector.task_ids:
+                code = self._change_named(queue, selector.task_ids)
+            else:
+                ids = selector.find(self.session, queue, ACTIONS[self.action])
+                code = self._change_in_chunks(queue, ids)
+        if code:
+            raise typer.Exit(code)
 
+    def _change_named(self, queue: Queue, typed: list[str]) -> int:
+        """Change and show the tasks whose ids were typed. Return the exit code."""
+        ids, errors = find_ids(queue, typed)
+        report = queue.change_many(self.action, ids, dry_run=self.is_dry_run, **self.options)
+        errors += report.errors.values()
+        code = show.report_errors(errors, is_all=not report.changed)
+        with self._ids_to_stderr_on_failure(self._outcome(report)):
+            self._show_tasks(queue, report.changed)
+        if self.is_dry_run and report.changed:
+            show.note("Nothing was changed. This is a preview.")
+        return code
 
-def _change_by_filters(
-    session: Session, queue: Queue, ids: Sequence[str], change: BulkCommand
-) -> int:
-    """Change the matching tasks in chunks. Return the exit code."""
-    outcome = change.outcome(ChangeReport())
-    errors: list[BuquetError] = []
-    left = len(ids)
-    # A dry run stores nothing, so a chunk would not see the replays of earlier chunks.
-    size = max(left, 1) if change.is_dry_run and change.action == "replay" else CHUNK_SIZE
-    with (
-        stop_on_signal(queue.store.clock, INTERRUPTED) as stop,
-        show.progress(len(ids)) as advance,
-    ):
-        for start in range(0, len(ids), size):
-            chunk = ids[start : start + size]
-            report = change.apply(queue, chunk)
-            for name, more in change.outcome(report).items():
-                if name == "errors":
-                    outcome[name] |= more
-                else:
-                    outcome[name] += more
-            errors += report.errors.values()
-            left -= len(chunk)
-            advance(len(chunk))
-            if stop.is_set() or first_store_error(report.errors.values()):
-                break
-    code = report_errors(errors)
-    _print_summary(session, change, outcome)
-    if left:
-        others = texts.count(left, "task is", "tasks are")
-        show.note(f"{others} left. Run the same command again to continue.")
-    return INTERRUPTED if left and stop.is_set() else code
+    def _change_in_chunks(self, queue: Queue, ids: Sequence[str]) -> int:
+        """Change the tasks that filters found, and print their number. Return the exit code."""
+        outcome = self._outcome(ChangeReport())
+        errors: list[BuquetError] = []
+        left = len(ids)
+        # A dry run stores nothing, so a chunk would not see the replays of earlier chunks.
+        size = max(left, 1) if self.is_dry_run and self.action == "replay" else CHUNK_SIZE
+        with (
+            stop_on_signal(queue.store.clock, INTERRUPTED) as stop,
+            show.progress(len(ids)) as advance,
+        ):
+            for start in range(0, len(ids), size):
+                chunk = ids[start : start + size]
+                report = queue.change_many(
+                    self.action, chunk, dry_run=self.is_dry_run, **self.options
+                )
+                for name, more in self._outcome(report).items():
+                    if name == "errors":
+                        outcome[name] |= more
+                    else:
+                        outcome[name] += more
+                errors += report.errors.values()
+                left -= len(chunk)
+                advance(len(chunk))
+                if stop.is_set() or show.first_store_error(report.errors.values()):
+                    break
+        code = show.report_errors(errors)
+        self.print_summary(outcome)
+        if left:
+            others = texts.count(left, "task is", "tasks are")
+            show.note(f"{others} left. Run the same command again to continue.")
+        return INTERRUPTED if left and stop.is_set() else code
 
+    def _outcome(self, report: ChangeReport) -> _Outcome:
+        if self.action == "cancel":  # running tasks are only asked to stop, and listed separately
+            changed = {task.id: task for task in report.changed}
+            return asdict(CancelReport.of(changed | dict(report.errors)))
+        errors = {task_id: str(error) for task_id, error in report.errors.items()}
+        return {ACTIONS[self.action].done: [task.id for task in report.changed], "errors": errors}
 
-def _print_summary(session: Session, change: BulkCommand, outcome: Outcome) -> None:
-    with ids_to_stderr_on_failure(change.changed(outcome), change.written):
-        if session.as_json:
-            show.say_json({"dry_run": change.is_dry_run} | outcome)
-        else:
-            show.say(change.summary(outcome))
+    def _show_tasks(self, queue: Queue, tasks: Sequence[Task]) -> None:
+        as_json = self.session.as_json
+        if self.action == "resubmit" and not self.is_dry_run:
+            if as_json:
+                show.say_json([task.to_dict() for task in tasks])
+            show.new_tasks(tasks, queue.now(), as_json=as_json)
+            return
+        if self.action == "cancel" and not self.is_dry_run:
+            for task in tasks:
+                if task.status is TaskStatus.RUNNING:
+                    show.note(f"{task.id} is running: its handler was asked to stop.")
+        lists.show_list(tasks, queue.now(), lists.Layout.JSON if as_json else None)
+
+    def print_summary(self, outcome: _Outcome) -> None:
+        """Print the number of changed tasks, or the whole outcome as JSON."""
+        done, would_be = ACTIONS[self.action].done, "would be " if self.is_dry_run else ""
+        summary = f"{texts.count(len(outcome[done]), 'task')} {would_be}{done}"
+        if self.action == "cancel":
+            summary += f"; {len(outcome['requested']):,} running {would_be}asked to stop"
+        with self._ids_to_stderr_on_failure(outcome):
+            self.session.print_result({"dry_run": self.is_dry_run} | outcome, f"{summary}.")
+
+    def _ids_to_stderr_on_failure(self, outcome: _Outcome) -> AbstractContextManager[None]:
+        action = ACTIONS[self.action]
+        ids = [] if self.is_dry_run else [*outcome[action.done], *outcome.get("requested", ())]
+        return show.ids_to_stderr_on_failure(ids, "stored" if action.makes_copies else "changed")

@@ -10,12 +10,9 @@ import typer
 from buquet.cli.output import show
 from buquet.cli.output.tables import show_columns
 from buquet.cli.session import Session
-from buquet.cli.settings import Settings, options_of, settings_of, source_of
+from buquet.cli.settings import options_of, settings_of, source_of
 from buquet.core import texts
 from buquet.process.exits import FAILED
-
-Row = tuple[str, Any, str]
-"""The name of an option, its value, and where it comes from."""
 
 
 def show_config(session: Session) -> None:
@@ -23,15 +20,13 @@ def show_config(session: Session) -> None:
 
     Example: buquet config show
     """
-    rows = list(_rows(settings_of(session.program), session.program, ()))
+    rows = list(_rows(session.program))
     if session.as_json:
-        show.say_json(
-            [{"name": name, "value": value, "from": where} for name, value, where in rows]
-        )
+        show.say_json([dict(zip(("name", "value", "from"), row, strict=True)) for row in rows])
         return
     plain = [(name, texts.clean(_text(value)), texts.clean(where)) for name, value, where in rows]
-    if console := show.terminal():
-        show_columns(("SETTING", "VALUE", "FROM"), plain, console)
+    if show.terminal():
+        show_columns(("SETTING", "VALUE", "FROM"), plain)
     else:
         for row in plain:
             show.say_fields(*row)
@@ -43,16 +38,14 @@ def show_path(session: Session) -> None:
     Example: buquet config path
     """
     path = settings_of(session.program).path
-    if session.as_json:
-        show.say_json({"path": None if path is None else str(path)})
-    elif path is not None:
-        show.say(str(path))
     if path is None:
+        session.print_result({"path": None})
         show.note(
             "There is no configuration file: no buquet.toml, and no pyproject.toml with a "
             "[tool.buquet] table."
         )
         raise typer.Exit(FAILED)
+    session.print_result({"path": str(path)}, str(path))
 
 
 COMMANDS: dict[str, Callable[..., None]] = {"show": show_config, "path": show_path}
@@ -62,8 +55,9 @@ def _text(value: Any) -> str:
     return ",".join(value) if isinstance(value, list) else str(value)
 
 
-def _rows(settings: Settings, context: Any, names: tuple[str, ...]) -> Iterator[Row]:
-    """Yield the options of a command and its subcommands that differ from their defaults."""
+def _rows(context: Any, names: tuple[str, ...] = ()) -> Iterator[tuple[str, Any, str]]:
+    """Yield the name, value and source of each option that is set, subcommands included."""
+    settings = settings_of(context)
     for name, option in options_of(context.command).items():
         key = ".".join([*names, name])
         match source_of(context, option.name):
@@ -76,4 +70,4 @@ def _rows(settings: Settings, context: Any, names: tuple[str, ...]) -> Iterator[
                 yield key, setting.value, f"{settings.path}: {setting.place}"
     for name, command in getattr(context.command, "commands", {}).items():
         below = command.make_context(name, [], parent=context, resilient_parsing=True)
-        yield from _rows(settings, below, (*names, name))
+        yield from _rows(below, (*names, name))

@@ -18,7 +18,7 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 import typer
 from attrs import evolve
 
-from buquet.cli.options import integer
+from buquet.cli.options import flag, number, option
 from buquet.cli.output import show
 from buquet.cli.session import Session, warn_if_missing
 from buquet.client.queue import Queue
@@ -66,13 +66,10 @@ def dashboard(
         ),
     ] = None,
     host: Annotated[
-        str, typer.Option(metavar="ADDRESS", help="Where to listen; 0.0.0.0 for other machines.")
+        str, option("ADDRESS", "Where to listen; 0.0.0.0 for other machines.")
     ] = "127.0.0.1",
-    port: Annotated[
-        int,
-        typer.Option(parser=integer(0, 65535), metavar="N", help="The port; 0 for any free one."),
-    ] = 8765,
-    read_only: Annotated[bool, typer.Option("--read-only", help="Allow no changes.")] = False,
+    port: Annotated[int, number(0, 65535, "The port; 0 for any free one.")] = 8765,
+    read_only: Annotated[bool, flag("--read-only", "Allow no changes.")] = False,
 ) -> None:
     """Show a queue in the browser, until Ctrl-C.
 
@@ -95,14 +92,10 @@ def dashboard(
                 show.say(link)
             stdout.flush()
             show.note("Open this link. Press Ctrl-C to stop the dashboard.")
-            _serve(server)
-
-
-def _serve(server: _Server) -> None:
-    with stop_on_signal(SystemClock(), DONE) as stop:
-        Thread(target=server.serve_forever, name="buquet-dashboard", daemon=True).start()
-        stop.wait()
-        server.shutdown()
+            with stop_on_signal(SystemClock(), DONE) as stop:
+                Thread(target=server.serve_forever, name="buquet-dashboard", daemon=True).start()
+                stop.wait()
+                server.shutdown()
 
 
 @contextmanager

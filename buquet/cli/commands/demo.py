@@ -10,13 +10,13 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 from shutil import which
 from typing import Any
 
 import typer
-from attrs import define, field, frozen
+from attrs import field, frozen
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
@@ -39,10 +39,15 @@ class Scene:
 
     task_type: str
     shows: str
-    ends: TaskStatus
+    ends: TaskStatus = TaskStatus.COMPLETED
     count: int = 1
     input: Any = None
     options: SubmitOptions = field(factory=SubmitOptions)
+
+    @property
+    def title(self) -> str:
+        """The number of tasks and their type."""
+        return f"{self.count:>3} {self.task_type}"
 
 
 SCENES = (
@@ -51,7 +56,6 @@ SCENES = (
         count=3,
         input={"to": "ann"},
         shows="go first: they have a higher priority",
-        ends=TaskStatus.COMPLETED,
         options={"priority": 10},
     ),
     Scene(
@@ -59,12 +63,10 @@ SCENES = (
         count=500,
         input={"picture": "cat.png"},
         shows="submitted in one call, in 5 writes",
-        ends=TaskStatus.COMPLETED,
     ),
     Scene(
         task_type="flaky",
         shows="fails twice, and is retried",
-        ends=TaskStatus.COMPLETED,
         options={"retry_policy": RetryPolicy(initial_seconds=0.8, jitter=0)},
     ),
     Scene(
@@ -75,7 +77,6 @@ SCENES = (
     Scene(
         task_type="report",
         shows="scheduled for 4 seconds from now",
-        ends=TaskStatus.COMPLETED,
         options={"delay": timedelta(seconds=4)},
     ),
     Scene(
@@ -98,14 +99,13 @@ SCENES = (
     ),
 )
 
+TIME_LIMIT_SECONDS = 30.0
+POLL_SECONDS = 0.2
 
-def make_worker(queue: Queue) -> Worker:
-    """Make the worker of the demo."""
+
+def _make_worker(queue: Queue) -> Worker:
     worker = Worker(
-        queue,
-        threads=8,
-        poll_max=timedelta(seconds=0.5),
-        sweep_interval=timedelta(seconds=1),
+        queue, threads=8, poll_max=timedelta(seconds=0.5), sweep_interval=timedelta(seconds=1)
     )
 
     @worker.task("send_email")
@@ -138,48 +138,20 @@ def make_worker(queue: Queue) -> Worker:
     return worker
 
 
-def submit_all(queue: Queue) -> None:
-    """Submit the tasks of all scenes."""
-    for scene in SCENES:
-        queue.submit_many([(scene.task_type, scene.input)] * scene.count, **scene.options)
+@frozen
+class _Snapshot:
+    """The demo's tasks at one moment."""
 
+    tasks: list[Task]
+    now: datetime
+    seconds: float
+    """How long the demo has been running."""
 
-TIME_LIMIT = 30.0
-POLL_SECONDS = 0.2
-
-
-@define
-class Stage:
-    """The state of the demo at one moment."""
-
-    queue: Queue
-    begun: float
-    tasks: dict[str, list[Task]] = field(factory=dict)
-
-    def refresh(self) -> None:
-        """Read all tasks."""
-        found: dict[str, list[Task]] = {}
-        for task in self.queue.list():
-            found.setdefault(task.task_type, []).append(task)
-        self.tasks = found
-
-    @property
-    def seconds(self) -> float:
-        """How long the demo has been running."""
-        return self.queue.store.clock.monotonic() - self.begun
-
-    @property
-    def is_over(self) -> bool:
-        """Whether all tasks have ended."""
-        return all(task.status.is_final for tasks in self.tasks.values() for task in tasks)
+    def first(self, task_type: str) -> Task:
+        return next(task for task in self.tasks if task.task_type == task_type)
 
     def statuses(self, scene: Scene) -> Counter[TaskStatus]:
-        """Count the tasks of a scene by status."""
-        return Counter(task.status for task in self.tasks.get(scene.task_type, []))
-
-    def ended_as_expected(self) -> bool:
-        """Whether the tasks of each scene ended as expected."""
-        return all(self.statuses(scene) == {scene.ends: scene.count} for scene in SCENES)
+        return Counter(task.status for task in self.tasks if task.task_type == scene.task_type)
 
 
 def demo(session: Session) -> None:
@@ -190,84 +162,85 @@ def demo(session: Session) -> None:
     with tempfile.TemporaryDirectory(prefix="buquet-demo-") as folder:
         url = f"sqlite:///{Path(folder) / 'queue.db'}"
         with _silence(), connect(url) as queue:
-            stage = _play(queue, quietly=session.as_json)
             if session.as_json:
-                show.say_json(_as_json(stage))
+                last = _run(queue, lambda _: None)
+                counts = {scene.task_type: dict(last.statuses(scene)) for scene in SCENES}
+                expired = [task.id for task in queue.list(TaskStatus.EXPIRED)]
+                show.say_json(
+                    {"seconds": round(last.seconds, 3), "tasks": counts, "expired": expired}
+                )
             else:
-                _show_sample_commands(stage)
-    if not stage.ended_as_expected():
+                _introduce()
+                with _display() as update:
+                    last = _run(queue, update)
+                _show_sample_commands(queue, last.first("upload"))
+    if any(last.statuses(scene) != {scene.ends: scene.count} for scene in SCENES):
         show.error("Some demo tasks did not end as expected.")
         raise typer.Exit(FAILED)
 
 
-# --- the play
-
-
-def _play(queue: Queue, *, quietly: bool) -> Stage:
-    """Start a worker, submit the tasks, and show them until all have ended."""
-    worker = make_worker(queue)
+def _run(queue: Queue, update: Callable[[_Snapshot], None]) -> _Snapshot:
+    """Run the scenes, and pass snapshots to `update` until all tasks end. Return the last."""
+    worker, clock = _make_worker(queue), queue.store.clock
     thread = threading.Thread(target=worker.run, name="buquet-demo-worker")
-    if not quietly:
-        _introduce()
-    submit_all(queue)
-    stage = Stage(queue, queue.store.clock.monotonic())
+    for scene in SCENES:
+        queue.submit_many([(scene.task_type, scene.input)] * scene.count, **scene.options)
+    begun = clock.monotonic()
     thread.start()
     try:
-        if quietly:
-            _watch(stage, lambda: None)
-        elif console := show.terminal():
-            with Live(_table(stage), console=console, auto_refresh=False) as live:
-                _watch(stage, lambda: live.update(_table(stage), refresh=True))
-        else:
-            _watch(stage, _Lines(stage).report)
+        while True:
+            snapshot = _Snapshot(list(queue.list()), queue.now(), clock.monotonic() - begun)
+            update(snapshot)
+            is_over = all(task.status.is_final for task in snapshot.tasks)
+            if is_over or snapshot.seconds > TIME_LIMIT_SECONDS:
+                return snapshot
+            clock.event().wait(POLL_SECONDS)
     finally:
         worker.stop()
         thread.join()
-    return stage
-
-
-def _watch(stage: Stage, report: Callable[[], None]) -> None:
-    pause = stage.queue.store.clock.event()
-    while True:
-        stage.refresh()
-        report()
-        if stage.is_over or stage.seconds > TIME_LIMIT:
-            return
-        pause.wait(POLL_SECONDS)
-
-
-# --- how it looks
 
 
 def _introduce() -> None:
     total = sum(scene.count for scene in SCENES)
-    show.say(
-        Text.assemble(
-            ("buquet demo", "bold"), ": a queue in one SQLite file, and a worker with 8 threads."
-        )
-    )
+    subtitle = ": a queue in one SQLite file, and a worker with 8 threads."
+    show.say(Text.assemble(("buquet demo", "bold"), subtitle))
     show.say(f"It gets {total} tasks. Some are too late. They expire, which is not a failure.")
     show.say()
 
 
-def _table(stage: Stage) -> Table:
+@contextmanager
+def _display() -> Iterator[Callable[[_Snapshot], None]]:
+    """Yield a function that shows a snapshot: as a live table, or in a pipe as changed lines."""
+    printed: dict[str, Counter[TaskStatus]] = {}
+
+    def print_changes(snapshot: _Snapshot) -> None:
+        for scene in SCENES:
+            if (statuses := snapshot.statuses(scene)) != printed.get(scene.task_type):
+                printed[scene.task_type] = statuses
+                state = _state(snapshot, scene).plain
+                show.say(f"{snapshot.seconds:4.1f} s  {scene.title:<14}  {scene.shows}: {state}")
+
+    if console := show.terminal():
+        with Live(console=console, auto_refresh=False) as live:
+            yield lambda snapshot: live.update(_table(snapshot), refresh=True)
+    else:
+        yield print_changes
+
+
+def _table(snapshot: _Snapshot) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold", padding=(0, 2, 0, 0))
     table.add_column("TASKS", no_wrap=True, min_width=14)
     table.add_column("WHAT THEY SHOW", no_wrap=True, min_width=38)
-    table.add_column(f"AFTER {stage.seconds:.1f} s", no_wrap=True)
+    table.add_column(f"AFTER {snapshot.seconds:.1f} s", no_wrap=True)
     for scene in SCENES:
-        table.add_row(_title(scene), scene.shows, _state(stage, scene))
+        table.add_row(scene.title, scene.shows, _state(snapshot, scene))
     return table
 
 
-def _title(scene: Scene) -> str:
-    return f"{scene.count:>3} {scene.task_type}"
-
-
-def _state(stage: Stage, scene: Scene) -> Text:
-    statuses = stage.statuses(scene)
+def _state(snapshot: _Snapshot, scene: Scene) -> Text:
+    statuses = snapshot.statuses(scene)
     if scene.count == 1 and statuses[TaskStatus.PENDING]:
-        return _waiting(stage, stage.tasks[scene.task_type][0])
+        return _pending_state(snapshot.first(scene.task_type), snapshot.now)
     if scene.count > 1 and any(not status.is_final for status in statuses):
         return Text(f"{statuses[scene.ends]} of {scene.count} {scene.ends}", "cyan")
     parts = [
@@ -277,65 +250,30 @@ def _state(stage: Stage, scene: Scene) -> Text:
     return Text(", ").join(parts)
 
 
-def _waiting(stage: Stage, task: Task) -> Text:
-    now = stage.queue.now()
+def _pending_state(task: Task, now: datetime) -> Text:
     text = show.status(task.status)
     if task.available_at > now:
-        what = f"retry {task.retry_count}" if task.retry_count else "due"
-        text.append(f", {what} {texts.relative(task.available_at, now)}")
+        event = f"retry {task.retry_count}" if task.retry_count else "due"
+        text.append(f", {event} {texts.relative(task.available_at, now)}")
     elif task.expires_at is not None:
         text.append(f", expires {texts.relative(task.expires_at, now)}")
     return text
 
 
-class _Lines:
-    """The demo in a pipe: prints a line whenever a scene changes."""
-
-    def __init__(self, stage: Stage) -> None:
-        self._stage = stage
-        self._printed: dict[str, Counter[TaskStatus]] = {}
-
-    def report(self) -> None:
-        """Print the scenes that have changed since the last call."""
-        for scene in SCENES:
-            statuses = self._stage.statuses(scene)
-            if self._printed.get(scene.task_type) == statuses:
-                continue
-            self._printed[scene.task_type] = statuses
-            state = _state(self._stage, scene).plain
-            show.say(f"{self._stage.seconds:4.1f} s  {_title(scene):<14}  {scene.shows}: {state}")
-
-
-def _show_sample_commands(stage: Stage) -> None:
+def _show_sample_commands(queue: Queue, example: Task) -> None:
     """Show the output of `buquet list` and `buquet history` for the demo's tasks."""
-    now = stage.queue.now()
+    now = queue.now()
     show.say()
-    _prompt("buquet list --status expired")
-    lists.show_tasks(stage.queue.list(TaskStatus.EXPIRED), now)
-    (upload,) = stage.tasks["upload"]
+    show.say(Text("$ buquet list --status expired", "bold"))
+    lists.show_list(queue.list(TaskStatus.EXPIRED), now)
     show.say()
-    _prompt(f"buquet history {upload.id}")
-    tables.show_history(upload, now)
+    show.say(Text(f"$ buquet history {example.id}", "bold"))
+    tables.show_history(example, now)
     show.say()
     show.say("Your turn: export BUQUET_URL=sqlite:///queue.db (or s3://bucket/prefix), then")
     show.say("buquet submit, buquet list, buquet worker. buquet --help lists all commands.")
     if which("buquet") is None:
         show.say(f"buquet is {os.path.relpath(Path(sys.executable).with_name('buquet'))} here.")
-
-
-def _prompt(command: str) -> None:
-    show.say(Text(f"$ {command}", "bold"))
-
-
-def _as_json(stage: Stage) -> dict[str, object]:
-    return {
-        "seconds": round(stage.seconds, 3),
-        "tasks": {
-            scene.task_type: {str(status): n for status, n in stage.statuses(scene).items()}
-            for scene in SCENES
-        },
-        "expired": [task.id for task in stage.queue.list(TaskStatus.EXPIRED)],
-    }
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from itertools import chain, starmap
 
@@ -12,7 +12,7 @@ from attrs import asdict
 from rich.text import Text
 
 from buquet.cli.commands.stats import live_workers
-from buquet.cli.commands.store_checks import Finding, Level, examine_store, finding_for, has_failed
+from buquet.cli.commands.store_checks import Finding, Level, examine_store, finding_for, in_stages
 from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.client.query.stats import late_in
@@ -47,16 +47,15 @@ def doctor(session: Session) -> None:
     """
     found = []
     with session.queue(is_new=True) as queue:
-        site_findings = (
-            session.site.checks() if session.site and session.site.queue is queue else ()
-        )
+        site = session.site
+        site_findings = site.checks() if site and site.queue is queue else ()
         for finding in chain(examine(queue), starmap(finding_for, site_findings)):
             found.append(finding)
             if not session.as_json:
                 _show(finding)
     if session.as_json:
         show.say_json([asdict(finding) for finding in found])
-    if has_failed(found):
+    if any(finding.level is Level.FAIL for finding in found):
         raise typer.Exit(FAILED)
 
 
@@ -70,12 +69,6 @@ def _show(finding: Finding) -> None:
 
 def examine(queue: Queue) -> Iterator[Finding]:
     """Check the store and, if it works, its contents."""
-    store_findings = []
-    for finding in _run_check("store", lambda queue: examine_store(queue.store), queue):
-        store_findings.append(finding)
-        yield finding
-    if has_failed(store_findings):
-        return
     checks = {
         "workers": _workers,
         "handlers": _handlers,
@@ -85,16 +78,14 @@ def examine(queue: Queue) -> Iterator[Finding]:
         "pauses": _pauses,
         "schedules": _schedules,
     }
-    for name, check in checks.items():
-        yield from _run_check(name, check, queue)
+    contents = chain(*(_catching(name, check(queue)) for name, check in checks.items()))
+    return in_stages(_catching("store", examine_store(queue.store)), contents)
 
 
-def _run_check(
-    name: str, check: Callable[[Queue], Iterator[Finding]], queue: Queue
-) -> Iterator[Finding]:
-    """Run a check, and report an error as a failure."""
+def _catching(name: str, findings: Iterator[Finding]) -> Iterator[Finding]:
+    """Yield the findings of a check, and a failure if it raises an error."""
     try:
-        yield from check(queue)
+        yield from findings
     except BuquetError as error:
         yield Finding(Level.FAIL, name, str(error))
 
@@ -185,9 +176,8 @@ def _schedules(queue: Queue) -> Iterator[Finding]:
             f"No running worker handles the tasks of {', '.join(unserved)}. Start one, or use "
             "`buquet schedule delete`."
         )
-    if late := [
-        each.name for each in schedules if (each.next_run(each.planned_until) or now) < now
-    ]:
+    late = [each.name for each in schedules if (each.next_run(each.planned_until) or now) < now]
+    if late:
         advice = "Let the workers sweep, or start" if served else "Start a worker, or"
         faults.append(f"Runs of {', '.join(late)} are overdue. {advice} `buquet sweeper`.")
     for fault in faults or [""]:

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 from attrs import asdict
 
-from buquet.cli.options import QueueNames, Statuses, duration, split_names
+from buquet.cli.options import QueueNames, Statuses, duration, flag, option, split_names
 from buquet.cli.output import show
 from buquet.cli.selection import select
 from buquet.cli.session import Session
@@ -33,12 +33,11 @@ def prune(
     ],
     status: Statuses = None,
     task_type: Annotated[
-        str | None,
-        typer.Option("--type", "-t", metavar="TYPE", help="Only this type, or a pattern: shop.*"),
+        str | None, option("TYPE", "Only this type, or a pattern: shop.*", "--type", "-t")
     ] = None,
     queue_name: QueueNames = None,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Delete nothing, and show what would be deleted.")
+        bool, flag("--dry-run", "Delete nothing, and show what would be deleted.")
     ] = False,
 ) -> None:
     """Delete tasks that ended long ago.
@@ -84,7 +83,4 @@ def compact(session: Session) -> None:
     store.close()
     compact_file(store.path)
     size = store.path.stat().st_size
-    if session.as_json:
-        show.say_json({"bytes": size})
-    else:
-        show.say(f"bytes: {size}")
+    session.print_result({"bytes": size}, f"bytes: {size}")

@@ -8,22 +8,11 @@ from itertools import islice
 from typing import Annotated, Any
 
 import typer
+from attrs import asdict
 from rich.text import Text
 
-from buquet.cli.options import (
-    Input,
-    MaxRetries,
-    NewType,
-    Priority,
-    Timeout,
-    WorkerTarget,
-    duration,
-    one_of,
-    parse_span,
-    time,
-)
+from buquet.cli import options
 from buquet.cli.output import lists, show
-from buquet.cli.output.report import ids_to_stderr_on_failure
 from buquet.cli.output.tables import detail, show_columns
 from buquet.cli.reading import read_input
 from buquet.cli.session import Session
@@ -46,7 +35,7 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="The schedule's name."
 
 
 def _parse_ttl(text: str) -> timedelta | str:
-    return text if text == "next" else parse_span(text)
+    return text if text == "next" else options.parse_span(text)
 
 
 def list_schedules(session: Session) -> None:
@@ -62,9 +51,9 @@ def list_schedules(session: Session) -> None:
         show.say_json([as_json(each, now) | _last_as_json(last[each.name]) for each in found])
     elif not found:
         show.note("There are no schedules.")
-    elif console := show.terminal():
+    elif show.terminal():
         rows = [(*_row(each, now), _last_run_text(last[each.name], now)) for each in found]
-        show_columns(("SCHEDULE", "WHEN", "NEXT", "TYPE", "LAST STATUS"), rows, console)
+        show_columns(("SCHEDULE", "WHEN", "NEXT", "TYPE", "LAST STATUS"), rows)
     else:
         for schedule in found:
             show.say_fields(*_row(schedule, now))
@@ -98,16 +87,14 @@ def add(  # noqa: PLR0913 -- each is an option of the command
     session: Session,
     *,
     name: Annotated[str, typer.Argument(metavar="NAME", help="A name for the schedule.")],
-    task_type: NewType,
-    given_input: Input = "null",
+    task_type: options.NewType,
+    given_input: options.Input = "null",
     cron: Annotated[
-        str | None,
-        typer.Option(metavar="LINE", help="When to run: five fields as in cron, or @daily."),
+        str | None, options.option("LINE", "When to run: five fields as in cron, or @daily.")
     ] = None,
-    every: Annotated[timedelta | None, duration("The time between two runs.")] = None,
+    every: Annotated[timedelta | None, options.duration("The time between two runs.")] = None,
     timezone: Annotated[
-        str,
-        typer.Option(metavar="ZONE", help="The time zone of the cron expression: Europe/Berlin."),
+        str, options.option("ZONE", "The time zone of the cron expression: Europe/Berlin.")
     ] = "UTC",
     ttl: Annotated[
         Any,
@@ -117,19 +104,15 @@ def add(  # noqa: PLR0913 -- each is an option of the command
             help="The deadline of each run, counted from when it is due; next: until the next run.",
         ),
     ] = None,
-    starts_at: Annotated[datetime | None, time("The first time it may run.")] = None,
-    ends_at: Annotated[datetime | None, time("It runs only before this time.")] = None,
+    starts_at: Annotated[datetime | None, options.time("The first time it may run.")] = None,
+    ends_at: Annotated[datetime | None, options.time("It runs only before this time.")] = None,
     catch_up: Annotated[
         CatchUp,
-        typer.Option(
-            parser=one_of(CatchUp),
-            metavar="latest|all|none",
-            help="Which missed runs to catch up on after downtime.",
+        options.choice(
+            CatchUp, "latest|all|none", "Which missed runs to catch up on after downtime."
         ),
     ] = CatchUp.LATEST,
-    priority: Priority = 0,
-    max_retries: MaxRetries = 3,
-    timeout: Timeout = None,
+    execution: options.Execution,
 ) -> None:
     """Save a schedule, replacing any with the same name.
 
@@ -147,12 +130,7 @@ def add(  # noqa: PLR0913 -- each is an option of the command
             starts_at=starts_at,
             ends_at=ends_at,
             catch_up=catch_up,
-            **session.given(
-                ttl=ttl,
-                priority=priority,
-                max_retries=max_retries,
-                timeout_seconds=None if timeout is None else timeout.total_seconds(),
-            ),
+            **session.given(ttl=ttl, **asdict(execution)),
         )
         _report(session, schedule, queue.now())
 
@@ -182,11 +160,8 @@ def trigger(session: Session, *, name: Name) -> None:
     """
     with session.queue() as queue:
         task = queue.schedules.trigger(name)
-    with ids_to_stderr_on_failure([task.id], "stored"):
-        if session.as_json:
-            show.say_json(task.to_dict())
-        else:
-            show.say(task.id)
+    with show.ids_to_stderr_on_failure([task.id], "stored"):
+        session.print_result(task.to_dict(), task.id)
 
 
 def delete(session: Session, *, name: Name) -> None:
@@ -196,18 +171,15 @@ def delete(session: Session, *, name: Name) -> None:
     """
     with session.queue() as queue:
         queue.schedules.delete(name)
-    if session.as_json:
-        show.say_json({"deleted": name})
-    else:
-        show.say(f"{name}: deleted")
+    session.print_result({"deleted": name}, f"{name}: deleted")
 
 
 def sync(
     session: Session,
     *,
-    target: WorkerTarget = None,
+    target: options.WorkerTarget = None,
     prune: Annotated[
-        bool, typer.Option("--prune", help="Delete schedules that are no longer declared.")
+        bool, options.flag("--prune", "Delete schedules that are no longer declared.")
     ] = False,
 ) -> None:
     """Save the schedules in the configuration file and in code.
@@ -263,21 +235,24 @@ def as_json(schedule: Schedule, now: datetime) -> dict[str, Any]:
 
 
 def _report(session: Session, schedule: Schedule, now: datetime) -> None:
-    if session.as_json:
-        show.say_json(as_json(schedule, now))
-    else:
-        following = schedule.next_run(now)
-        state = f"runs next at {texts.when(following, now)}" if following else _state(schedule)
-        show.say(f"{schedule.name}: {state}")
-
-
-def _next_run_text(schedule: Schedule, now: datetime) -> str:
     following = schedule.next_run(now)
-    if following is None:
-        return _state(schedule)
+    state = f"runs next at {texts.when(following, now)}" if following else _why_idle(schedule)
+    session.print_result(as_json(schedule, now), f"{schedule.name}: {state}")
+
+
+def _why_idle(schedule: Schedule) -> str:
+    return "over" if schedule.is_enabled else "disabled"
+
+
+def _row(schedule: Schedule, now: datetime) -> tuple[str, ...]:
+    following = schedule.next_run(now)
     if show.terminal():
-        return texts.relative(following, now, units=1)
-    return texts.absolute(following)
+        rhythm, task = schedule.zoned_rhythm, schedule.task_name
+        next_run = following and texts.relative(following, now, units=1)
+    else:
+        rhythm, task = schedule.rhythm, schedule.task_type
+        next_run = following and texts.absolute(following)
+    return schedule.name, texts.clean(rhythm), next_run or _why_idle(schedule), texts.clean(task)
 
 
 def _last_as_json(run: Task | None) -> dict[str, Any]:
@@ -286,16 +261,3 @@ def _last_as_json(run: Task | None) -> dict[str, Any]:
 
 def _last_run_text(run: Task | None, now: datetime) -> str:
     return f"{run.status} {texts.relative(last_active(run), now, units=1)}" if run else "-"
-
-
-def _state(schedule: Schedule) -> str:
-    return "over" if schedule.is_enabled else "disabled"
-
-
-def _row(schedule: Schedule, now: datetime) -> tuple[str, ...]:
-    return (
-        schedule.name,
-        texts.clean(schedule.zoned_rhythm if show.terminal() else schedule.rhythm),
-        _next_run_text(schedule, now),
-        texts.clean(schedule.task_name if show.terminal() else schedule.task_type),
-    )

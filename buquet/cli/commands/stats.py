@@ -7,12 +7,12 @@ from datetime import datetime
 from typing import Any
 
 from attrs import evolve
-from rich.cells import cell_len
+from rich.cells import cell_len, set_cell_size
 from rich.text import Text
 
 from buquet.cli.options import QueueNames, split_names
 from buquet.cli.output import show
-from buquet.cli.output.tables import cell, truncate, truncate_middle
+from buquet.cli.output.tables import truncate, truncate_middle
 from buquet.cli.selection import select, warn_about_unknown_queues
 from buquet.cli.session import Session
 from buquet.client.query.stats import Counts, Stats, late_in, total
@@ -40,19 +40,18 @@ def stats(session: Session, *, queue_name: QueueNames = None) -> None:
     Example: buquet stats --json
     """
     with session.queue() as queue:
-        found = count(session, queue, queue_name)
-        if session.as_json:
-            show.say_json(stats_as_json(found))
-        else:
-            show_stats(found, queue.now())
+        count_and_show(session, queue, queue_name)
 
 
-def count(session: Session, queue: Queue, queue_name: list[str] | None) -> Stats:
-    """Count all tasks, or those of some named queues."""
+def count_and_show(session: Session, queue: Queue, queue_name: list[str] | None) -> None:
+    """Count all tasks, or those of some named queues, and print the counts."""
     wanted = select(session, queue, {"queue_name": split_names(queue_name)})
     found = queue.inspector.stats(queue.workers(), wanted.queues, is_quick=False)
     warn_about_unknown_queues(wanted)
-    return found
+    if session.as_json:
+        show.say_json(_as_json(found))
+    else:
+        show_stats(found, queue.now())
 
 
 def live_workers(queue: Queue) -> list[WorkerRecord]:
@@ -66,8 +65,7 @@ def backlog_as_json(found: Mapping[str, Backlog], *but: str) -> dict[str, Any]:
     return {name: json_values(each, "task_type", *but) for name, each in sorted(found.items())}
 
 
-def stats_as_json(found: Stats) -> dict[str, Any]:
-    """Return the counts of a queue as JSON values."""
+def _as_json(found: Stats) -> dict[str, Any]:
     return {
         "workers": found.workers,
         "running": found.running,
@@ -120,9 +118,8 @@ def show_stats(found: Stats, now: datetime) -> None:
 def headline(found: Stats) -> str:
     """Return a line with the numbers of workers and running tasks."""
     workers, tasks = texts.count(found.workers, "worker"), texts.count(found.running, "task")
-    return (
-        f"{workers} alive, {'about ' if found.is_estimate and found.workers else ''}{tasks} running"
-    )
+    about = "about " if found.is_estimate and found.workers else ""
+    return f"{workers} alive, {about}{tasks} running"
 
 
 def unserved(found: Stats, width: int = 200) -> str:
@@ -146,12 +143,8 @@ def _numbers(found: Stats) -> Iterator[tuple[str, str, int]]:
         yield "paused", texts.clean(task_type), 1
     for task_type, each in sorted(found.unfinished.items()):
         name = texts.clean(task_type)
-        yield "ready", name, each.ready
-        yield "scheduled", name, each.scheduled
-        yield "retrying", name, each.retrying
-        yield "waiting", name, each.waiting
-        yield "near_expiration", name, each.near_expiration
-        yield "running", name, each.running
+        for field in ("ready", "scheduled", "retrying", "waiting", "near_expiration", "running"):
+            yield field, name, getattr(each, field)
         if each.late:
             yield "late", name, each.late
     for status in _ENDED:
@@ -186,12 +179,21 @@ def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
         fits = name == row[0] or (name and short.count(name) == 1)
         if not fits:
             yield Text(truncate_middle(row[0], width), "bold" if is_bold else "")
-        line = Text(cell(name if fits else "", first), "bold" if is_bold else "")
+        line = Text(set_cell_size(name if fits else "", first), "bold" if is_bold else "")
         for text, each, style in zip(row[1:], widths, _NUMBER_STYLES, strict=True):
             if each:
                 line.append(f"  {text:>{each}}", "" if row is rows[0] else style)
         yield line
     yield from _footnotes(found)
+
+
+def _footnotes(found: Stats) -> Iterator[Text]:
+    if any(each.unfinished.waiting for each in found.by_name):
+        yield Text("WAIT: for dependencies.", "dim")
+    if found.is_estimate or found.sampled:
+        yield Text("~ is an estimate.", "dim")
+    if found.cut:
+        yield Text("+ means that there may be more: `buquet stats` counts all.", "dim")
 
 
 def _widths(rows: Sequence[tuple[str, ...]], width: int) -> tuple[int, list[int]]:
@@ -227,15 +229,6 @@ def _shortened(name: str, width: int) -> str:
     return truncate_middle(name, width) if function + len("  ..") <= width else ""
 
 
-def _footnotes(found: Stats) -> Iterator[Text]:
-    if any(each.unfinished.waiting for each in found.by_name):
-        yield Text("WAIT: for dependencies.", "dim")
-    if found.is_estimate or found.sampled:
-        yield Text("~ is an estimate.", "dim")
-    if found.cut:
-        yield Text("+ means that there may be more: `buquet stats` counts all.", "dim")
-
-
 def limit_lines(found: Stats, width: int) -> Iterator[Text]:
     """Return a line for each shared limit in use, and one with its holders."""
     for each in found.limits:
@@ -255,11 +248,10 @@ def _row(found: Stats, counts: Counts, now: datetime) -> tuple[str, ...]:
 
     each = counts.unfinished
     oldest = each.oldest_due_at
+    pending = (each.ready, each.postponed, each.retrying, each.waiting, each.near_expiration)
     return (
         texts.clean(counts.name),
-        *map(
-            shown, (each.ready, each.postponed, each.retrying, each.waiting, each.near_expiration)
-        ),
+        *map(shown, pending),
         shown(each.late),
         texts.relative(oldest, now, units=1).removesuffix(" ago") if oldest else "",
         shown(each.running, TaskStatus.RUNNING),

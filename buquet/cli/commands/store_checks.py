@@ -8,6 +8,7 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from enum import StrEnum
+from itertools import chain
 
 from attrs import frozen
 from rich.filesize import decimal
@@ -54,32 +55,51 @@ def finding_for(check: str, fault: str, fine: str, level: Level = Level.WARN) ->
     return Finding(level, check, fault) if fault else Finding(Level.OK, check, fine)
 
 
-def has_failed(found: Iterable[Finding]) -> bool:
-    """Return whether any finding is a failure."""
-    return any(finding.level is Level.FAIL for finding in found)
+def in_stages(first: Iterable[Finding], second: Iterable[Finding]) -> Iterator[Finding]:
+    """Yield the findings of the first stage and, unless one is a failure, those of the second."""
+    levels = set()
+    for finding in first:
+        levels.add(finding.level)
+        yield finding
+    if Level.FAIL not in levels:
+        yield from second
 
 
 def examine_store(store: Store) -> Iterator[Finding]:
     """Check a store's setup and then, if nothing has failed, its features."""
-    found = []
-    for finding in _check_setup(store):
-        found.append(finding)
-        yield finding
-    if has_failed(found):
-        return
+    setup: Iterable[Finding] = ()
+    if isinstance(store, SqliteStore):
+        setup = _check_file(store)
+    elif isinstance(store, S3Store):
+        setup = chain(_check_clock(store), _check_permissions(store), _check_settings(store))
+    return in_stages(setup, _check_features(store))
+
+
+def _check_features(store: Store) -> Iterator[Finding]:
     check_store(store)
     yield Finding(Level.OK, "conditional writes", "The store supports them.")
     if isinstance(store, S3Store):
         yield from _check_conditional_deletes(store)
 
 
-def _check_setup(store: Store) -> Iterator[Finding]:
-    if isinstance(store, SqliteStore):
-        yield from _check_file(store)
-    elif isinstance(store, S3Store):
-        yield from _check_clock(store)
-        yield from _check_permissions(store)
-        yield from _check_settings(store)
+def _check_conditional_deletes(store: Store) -> Iterator[Finding]:
+    risk = "A task that is replayed while it is pruned could be lost"
+    yield _check_for_pruning(store, "conditional deletes", check_conditional_deletes, risk)
+    risk = "A late write could bring back a pruned task or a deleted schedule"
+    yield _check_for_pruning(store, "conditions on missing objects", check_missing_objects, risk)
+
+
+def _check_for_pruning(
+    store: Store, name: str, check: Callable[[Store], None], risk: str
+) -> Finding:
+    try:
+        check(store)
+    except StoreUnsuitable as error:
+        text = f"Tasks run correctly on this store, but pruning stays disabled. {error.detail}"
+        return Finding(Level.WARN, name, f"{text} {risk}.")
+    except StoreError as error:
+        return Finding(Level.WARN, name, f"{error} Only pruning needs it.")
+    return Finding(Level.OK, name, "The store supports them.")
 
 
 def _check_file(store: SqliteStore) -> Iterator[Finding]:
@@ -89,10 +109,10 @@ def _check_file(store: SqliteStore) -> Iterator[Finding]:
         with path.open("rb") as file:
             header = file.read(40)
     except OSError as error:
-        text = (
-            f"{str(path)!r} can't be read: {error.strerror}. Check the path; submit creates a file."
+        advice = "Check the path; submit creates a file."
+        yield Finding(
+            Level.FAIL, "file", f"{str(path)!r} can't be read: {error.strerror}. {advice}"
         )
-        yield Finding(Level.FAIL, "file", text)
         return
     text = f"{str(path)!r} is {decimal(size)}."
     has_log = header[18:19] == bytes([_WAL])
@@ -190,23 +210,3 @@ def _version_warnings(versioning: str, rules: Rules | None) -> Iterator[str]:
             f"The bucket keeps delete markers forever under {folders}, and they slow down "
             "listings. Add a lifecycle rule with ExpiredObjectDeleteMarker."
         )
-
-
-def _check_conditional_deletes(store: Store) -> Iterator[Finding]:
-    risk = "A task that is replayed while it is pruned could be lost"
-    yield _check_for_pruning(store, "conditional deletes", check_conditional_deletes, risk)
-    risk = "A late write could bring back a pruned task or a deleted schedule"
-    yield _check_for_pruning(store, "conditions on missing objects", check_missing_objects, risk)
-
-
-def _check_for_pruning(
-    store: Store, name: str, check: Callable[[Store], None], risk: str
-) -> Finding:
-    try:
-        check(store)
-    except StoreUnsuitable as error:
-        text = f"Tasks run correctly on this store, but pruning stays disabled. {error.detail}"
-        return Finding(Level.WARN, name, f"{text} {risk}.")
-    except StoreError as error:
-        return Finding(Level.WARN, name, f"{error} Only pruning needs it.")
-    return Finding(Level.OK, name, "The store supports them.")

@@ -1,54 +1,53 @@
-"""The command `submit`."""
+"""The commands `submit`, for one task, and `submit-many`, for a file of tasks."""
 
 from __future__ import annotations
 
-from typing import Annotated
+import re
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
+from typing import Annotated, Any, BinaryIO, cast
 
 import typer
+from attrs import asdict, define, field
 
-from buquet.cli.options import (
-    Delay,
-    DependsOn,
-    ExpiresAt,
-    Input,
-    MaxRetries,
-    NewType,
-    Priority,
-    ScheduleAt,
-    Timeout,
-    Ttl,
-)
+from buquet.cli import options, reading
 from buquet.cli.output import show
-from buquet.cli.output.report import ids_to_stderr_on_failure, report_new
-from buquet.cli.reading import read_input
-from buquet.cli.session import Session
-from buquet.cli.task_ids import find_dependencies
-from buquet.errors import InvalidOptions
+from buquet.cli.selection import find_dependencies
+from buquet.cli.session import Call, Session
+from buquet.client.queue import Queue
+from buquet.client.submit.build import OPEN_BYTES
+from buquet.core import payload, texts
+from buquet.core.model import Task
+from buquet.errors import (
+    BuquetError,
+    InvalidOptions,
+    StoreError,
+    SubmitManyError,
+    UniqueConflict,
+    shortened,
+)
 from buquet.handlers.options import SubmitOptions
+from buquet.process.exits import INTERRUPTED, NOT_ALLOWED
+from buquet.process.stopping import stop_on_signal
+
+CHUNK_SIZE = 1000
+"""How many lines are submitted per call. Ctrl-C takes effect between calls."""
 
 
-def submit(  # noqa: PLR0913 -- each is an option of the command
+def submit(
     session: Session,
     *,
-    task_type: NewType,
-    given_input: Input = "null",
-    ttl: Ttl = None,
-    expires_at: ExpiresAt = None,
-    delay: Delay = None,
-    schedule_at: ScheduleAt = None,
-    priority: Priority = 0,
-    max_retries: MaxRetries = 3,
-    timeout: Timeout = None,
+    task_type: options.NewType,
+    given_input: options.Input = "null",
+    timing: options.Timing,
+    execution: options.Execution,
     unique: Annotated[
         str | None,
-        typer.Option(
-            metavar="KEY", help="Submit nothing if a task of this type with this key is unfinished."
-        ),
+        options.option("KEY", "Submit nothing if a task of this type with this key is unfinished."),
     ] = None,
-    depends_on: DependsOn = None,
+    depends_on: options.DependsOn = None,
     on_dependency_failure: Annotated[
-        str,
-        typer.Option(metavar="cancel|run", help="What to do if a dependency does not complete."),
+        str, options.option("cancel|run", "What to do if a dependency does not complete.")
     ] = "cancel",
 ) -> None:
     """Submit a task and print its id.
@@ -57,29 +56,223 @@ def submit(  # noqa: PLR0913 -- each is an option of the command
 
     Example: buquet submit -t send_reminder -i 123 --ttl 1h
     """
-    options: SubmitOptions = session.given(
-        ttl=ttl,
-        expires_at=expires_at,
-        delay=delay,
-        schedule_at=schedule_at,
-        priority=priority,
-        max_retries=max_retries,
-        timeout_seconds=None if timeout is None else timeout.total_seconds(),
-        unique=unique,
-        on_dependency_failure=on_dependency_failure,
-    )
+    given = session.given(**asdict(timing), **asdict(execution))
+    given |= session.given(unique=unique, on_dependency_failure=on_dependency_failure)
     if given_input == "-" and "-" in (depends_on or ()):
         raise InvalidOptions("Only one of --input and --depends-on can read stdin.")
-    value = read_input(given_input)
+    value = reading.read_input(given_input)
     with session.queue(is_new=True) as queue:
         if depends_on:
-            options["depends_on"] = find_dependencies(queue, depends_on)
-        task_type, value, options = session.stored_call((task_type, value, options))
-        task = queue.submit(task_type, value, **options)
+            given["depends_on"] = find_dependencies(queue, depends_on)
+        task_type, value, given = session.stored_call((task_type, value, given))
+        task = queue.submit(task_type, value, **given)
         if task.is_duplicate:
             key = f"the key {unique!r} and is unfinished" if unique else "the function's key"
             show.note(f"Nothing was stored: this task has {key}.")
-        with ids_to_stderr_on_failure([task.id], "stored"):
+        with show.ids_to_stderr_on_failure([task.id], "stored"):
             if session.as_json:
                 show.say_json(task.to_dict())
-            report_new(session, [task], queue)
+            show.new_tasks([task], queue.now(), as_json=session.as_json)
+
+
+def submit_many(
+    session: Session,
+    *,
+    source: Annotated[
+        typer.FileBinaryRead,
+        typer.Argument(
+            metavar="FILE", help="JSON objects, one per line or in an array; - for stdin."
+        ),
+    ],
+) -> None:
+    """Submit a task for each line of a file, and print the ids.
+
+    Each line is a JSON object with a type and, optionally, an input and the options of submit. A
+    line with a key can safely be submitted again.
+
+    Example: buquet submit-many jobs.jsonl
+    """
+    with session.queue(is_new=True) as queue:
+        total = None
+        if source.seekable():  # check all lines before any is submitted
+            begin = source.tell()
+            total = sum(map(len, _TaskFile(session, queue, source).chunks()))
+            source.seek(begin)
+        file = _TaskFile(session, queue, source)
+        try:
+            with show.progress(total) as advance:
+                for tasks in file.chunks():
+                    file.submit(tasks)
+                    advance(len(tasks))
+        finally:  # the stored tasks are reported after an error too
+            with show.ids_to_stderr_on_failure(file.stored_ids, "stored"):
+                if session.as_json or show.terminal():
+                    summary = f"{texts.count(len(file.stored_ids), 'task')} submitted."
+                    session.print_result(file.stored_ids, summary)
+
+
+# --- the file of `submit-many`: JSON Lines, or one JSON array
+
+MAX_ERRORS_SHOWN = 10
+
+_OPTIONS: dict[str, tuple[str, Callable[[str], Any]]] = {
+    "key": ("idempotency_key", str),
+    "ttl": ("ttl", options.parse_span),
+    "expires_at": ("expires_at", options.parse_moment),
+    "delay": ("delay", options.parse_span),
+    "schedule_at": ("schedule_at", options.parse_moment),
+    "priority": ("priority", options.integer(-100, 100)),
+    "max_retries": ("max_retries", options.integer(0, 1_000_000)),
+    "timeout": ("timeout_seconds", options.parse_seconds),
+    "on_dependency_failure": ("on_dependency_failure", str),
+}
+"""The optional fields of a line, each with its option of `submit` and its parser."""
+
+_FIELDS = ("type", "input", "depends_on", *_OPTIONS)
+
+_TASK_PREFIX = re.compile(r"^tasks\[0\](\.|: )")
+"""Matches the index with which `submit_many` starts an error."""
+
+Chunk = dict[int, Call]
+"""Tasks by line or item number."""
+
+
+@define
+class _TaskFile:
+    """One pass over a file of tasks, which checks them and may submit them."""
+
+    session: Session
+    queue: Queue
+    source: BinaryIO
+    unit: str = "line"
+    """The word for an entry of the file in messages: "line" or "item"."""
+    stored_ids: list[str] = field(factory=list, init=False)
+    """The ids of the stored tasks, in the order of their lines."""
+    _keys: dict[tuple[str, str], tuple[int, int]] = field(factory=dict, init=False)
+    """For each type and key, its first line and the hash of that line's input."""
+    _ids: dict[str, str] = field(factory=dict, init=False)
+    """The full ids of the dependencies found so far, by the ids as typed."""
+
+    def chunks(self) -> Iterator[Chunk]:
+        """Yield validated tasks, a chunk at a time. Raise for a chunk with invalid lines."""
+        lines: dict[int, bytes] = {}
+        size = 0
+        for number, line in self._lines():
+            lines[number] = line
+            size += len(line)
+            if len(lines) == CHUNK_SIZE or size > OPEN_BYTES:
+                yield self._checked(lines)
+                lines, size = {}, 0
+        if lines:
+            yield self._checked(lines)
+
+    def _lines(self) -> Iterator[tuple[int, bytes]]:
+        rest, start = reading.chunks(self.source), b""
+        for chunk in rest:
+            start += chunk
+            if start.strip() or len(start) > reading.MIB:
+                break
+        chunks = chain([start], rest)
+        if not start.lstrip().startswith(b"["):
+            return ((number, line) for number, line in reading.lines(chunks) if line.strip())
+        self.unit = "item"
+        items = reading.parse_json(reading.joined(chunks, "The array"), "The array")
+        return enumerate(map(payload.dumps, items), 1)
+
+    def _checked(self, lines: dict[int, bytes]) -> Chunk:
+        tasks: Chunk = {}
+        faults: list[str] = []
+        now = self.queue.now()
+        for number, line in lines.items():
+            try:
+                task = _parse(reading.parse_json(line, "it"), self._whole_id)
+                tasks[number] = self.session.stored_call(task)
+                next(self.queue.intake.items([tasks[number]], {}, now))
+                self._check_key(number, task)
+            except StoreError:
+                raise
+            except (BuquetError, typer.BadParameter) as error:
+                text = _TASK_PREFIX.sub("", shortened(str(error))).rstrip(".")
+                faults.append(f"{self.unit} {number:,}: {text}")
+        if faults:
+            hidden = len(faults) - MAX_ERRORS_SHOWN
+            more = f"; and {hidden:,} more" if hidden > 0 else ""
+            start = f" from {self.unit} {min(lines):,} on" if self.stored_ids else ""
+            raise InvalidOptions(
+                f"Fix {'; '.join(faults[:MAX_ERRORS_SHOWN])}{more}. Nothing{start} was submitted."
+            )
+        return tasks
+
+    def _whole_id(self, typed: str) -> str:
+        if typed not in self._ids:
+            self._ids[typed] = self.queue.inspector.whole_id(typed)
+        return self._ids[typed]
+
+    def _check_key(self, number: int, task: Call) -> None:
+        task_type, input, given = task
+        if (key := given.get("idempotency_key")) is not None:
+            digest = hash(payload.canonical(input))
+            first, known = self._keys.setdefault((task_type, key), (number, digest))
+            if known != digest:
+                raise InvalidOptions(
+                    f"{self.unit} {first:,} has the key {key!r} with a different input"
+                )
+
+    def submit(self, tasks: Chunk) -> None:
+        """Submit a chunk, and exit if a key is taken or the process has been told to stop."""
+        first, last = min(tasks), max(tasks)
+        with stop_on_signal(self.queue.store.clock, INTERRUPTED) as stop:
+            try:
+                self._record(self.queue.submit_many(tasks.values()))
+            except SubmitManyError as error:
+                self._record(error.stored)
+                show.error(
+                    f"Stored {len(error.stored):,} of {self.unit}s {first:,} to {last:,}. "
+                    "Lines with a key can safely be submitted again."
+                )
+                if isinstance(error.__cause__, UniqueConflict):
+                    show.error(self._describe_conflict(error.__cause__, tasks))
+                    raise typer.Exit(NOT_ALLOWED) from None
+                raise (error.__cause__ or error) from None
+        if stop.is_set():
+            show.note(f"Stored {self.unit}s up to {last:,}, and none after that.")
+            raise typer.Exit(INTERRUPTED)
+
+    def _record(self, tasks: Sequence[Task]) -> None:
+        ids = [task.id for task in tasks]
+        self.stored_ids += ids
+        if not self.session.as_json and show.terminal() is None:
+            with show.ids_to_stderr_on_failure(ids, "stored"):
+                for task_id in ids:
+                    show.say(task_id)
+
+    def _describe_conflict(self, error: UniqueConflict, tasks: Chunk) -> str:
+        numbers = [
+            f"{number:,}"
+            for number, (_, _, given) in tasks.items()
+            if given.get("idempotency_key") == error.key
+        ]
+        return shortened(
+            f"The key {error.key!r} belongs to task {error.task_id!r}, which has a different input "
+            f"or type. Use another key in {self.unit} {' or '.join(numbers)}."
+        )
+
+
+def _parse(given: Any, find: Callable[[str], str]) -> Call:
+    if not isinstance(given, dict) or "type" not in given:
+        raise InvalidOptions('not an object with a "type"')
+    found: dict[str, Any] = {}
+    for name, value in given.items():
+        if name in _OPTIONS and value is not None:
+            option, parse = _OPTIONS[name]
+            try:
+                found[option] = parse(str(value))
+            except typer.BadParameter as error:
+                raise InvalidOptions(f"{name}: {error.message}") from error
+        elif name not in _FIELDS:
+            raise InvalidOptions(f"unknown field {name!r}; valid fields: {', '.join(_FIELDS)}")
+    if (ids := given.get("depends_on")) is not None:
+        found["depends_on"] = [
+            find(str(each)) for each in (ids if isinstance(ids, list) else [ids])
+        ]
+    return given["type"], given.get("input"), cast(SubmitOptions, found)

@@ -1,21 +1,29 @@
-"""The command `sweep`, which tidies a queue once."""
+"""The commands `sweep`, which tidies a queue once, and `sweeper`, which keeps doing so."""
 
 from __future__ import annotations
 
 import logging
+from contextlib import nullcontext
+from datetime import timedelta
 from typing import Annotated
 
 import typer
 from attrs import asdict
 
 from buquet.cli.commands.stats import backlog_as_json
+from buquet.cli.options import LogFormatOption, MetricsHost, MetricsPort, duration, flag
 from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.core import texts
+from buquet.core.times import format_duration
 from buquet.process import stdout
-from buquet.process.exits import FAILED
+from buquet.process.exits import DONE, FAILED
 from buquet.process.logs import log_to_stderr
+from buquet.process.service import LOOPBACK
+from buquet.process.stopping import stop_on_signal
 from buquet.sweeper import Sweeper
+
+logger = logging.getLogger(__name__)
 
 Target = Annotated[
     str | None,
@@ -31,7 +39,7 @@ def sweep(
     *,
     target: Target = None,
     full: Annotated[
-        bool, typer.Option("--full", help="Read every batch in the queue, and repair the index.")
+        bool, flag("--full", "Read every batch in the queue, and repair the index.")
     ] = False,
 ) -> None:
     """Expire late tasks and recover those of dead workers, once. For cron.
@@ -45,12 +53,52 @@ def sweep(
             session.site.relay()
         report = Sweeper(queue).sweep_once(full=full)
     counts = asdict(report, filter=lambda attribute, _: attribute.name not in ("backlog", "pruned"))
-    if session.as_json:
-        show.say_json({**counts, "backlog": backlog_as_json(report.backlog, "running", "late")})
-    else:
-        for name, number in counts.items():
-            show.say(f"{name}: {number}")
+    document = {**counts, "backlog": backlog_as_json(report.backlog, "running", "late")}
+    session.print_result(document, *(f"{name}: {number}" for name, number in counts.items()))
     if report.errors:
         batches = texts.count(report.errors, "batch", "batches")
         show.error(f"{batches} could not be swept. The log above names them.")
         raise typer.Exit(FAILED)
+
+
+def sweeper(
+    session: Session,
+    *,
+    target: Target = None,
+    interval: Annotated[
+        timedelta | None, duration("Time from one sweep to the next: 60s, 5m.  [default: 60s]")
+    ] = None,
+    metrics_port: MetricsPort = None,
+    metrics_host: MetricsHost = LOOPBACK,
+    log_format: LogFormatOption = None,
+) -> None:
+    """Sweep repeatedly, until SIGTERM or Ctrl-C.
+
+    Workers sweep by themselves. Use this for a queue that has no worker for a while.
+
+    Example: buquet sweeper --interval 5m
+    """
+    from buquet.process import exporter  # noqa: PLC0415 -- `sweep` starts faster without Prometheus
+
+    span = timedelta(seconds=60) if interval is None else interval
+    if span < timedelta(seconds=1):
+        raise typer.BadParameter("--interval must be at least one second")
+    level = logging.WARNING if session.quiet else logging.INFO
+    with (
+        stdout.reserved_for_json(session.as_json),
+        session.queue_with_hooks(target) as queue,
+        stop_on_signal(queue.store.clock, DONE) as stop,  # even in the middle of a sweep
+    ):
+        log_to_stderr(debug=session.debug, level=level, log_format=log_format)
+        exporter.serve(metrics_port, metrics_host)
+        events = queue.inspector.count_events()
+        sweeping = Sweeper(queue)
+        logger.info("Sweeping every %s.", format_duration(span))
+        site = session.site
+        with site.relaying() if site and site.queue is queue else nullcontext():
+            backlog = sweeping.sweep_once(ahead=3 * span).backlog
+            ready = sum(each.ready for each in backlog.values())
+            logger.info("%s ready.", texts.count(ready, "task"))
+            sweeping.run(stop, interval=span)
+    logger.info("The sweeper has stopped.")
+    session.print_result(dict(events))

@@ -12,15 +12,13 @@ from typing import Annotated, Any
 import typer
 from attrs import evolve
 
+from buquet.cli import selection
 from buquet.cli.commands.stats import live_workers, note_pauses
-from buquet.cli.options import TaskId, TaskIds, duration, one_of
+from buquet.cli.options import TaskIds, choice, duration, flag, option
 from buquet.cli.output import lists, show, tables
 from buquet.cli.output.lists import Layout, parse_fields
-from buquet.cli.output.report import report_errors
-from buquet.cli.output.tables import show_tree, tree_as_json
-from buquet.cli.selection import Selector, load_queue_names, select, warn_about_unknown_queues
+from buquet.cli.selection import Selector, find_ids
 from buquet.cli.session import Session
-from buquet.cli.task_ids import find_ids
 from buquet.client.query.inspector import or_first
 from buquet.client.query.listing import HEARTBEAT_LAG_NOTICE, KEPT_BATCHES, PAGE_REQUESTS
 from buquet.client.query.stats import Late
@@ -37,6 +35,10 @@ from buquet.process.exits import DONE, FAILED
 
 DEFAULT_LIMIT = 50
 
+TaskId = Annotated[
+    str, typer.Argument(metavar="ID", help="The id of a task, or at least its first 4 digits.")
+]
+
 
 def status(session: Session, *, task_ids: TaskIds) -> None:
     """Show tasks: their status, progress, times, input and output.
@@ -50,7 +52,10 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
             told = [_as_json(queue, task, alive) for task in tasks]
             is_one = len(task_ids) == 1 and task_ids != ["-"]
             show.say_json(told[0] if is_one else told)
-        paused, learn = cache(queue.paused), cache(partial(load_queue_names, session, queue))
+        paused, learn = (
+            cache(queue.paused),
+            cache(partial(selection.load_queue_names, session, queue)),
+        )
         for number, task in enumerate(() if session.as_json else tasks):
             if number:
                 show.say()
@@ -76,22 +81,19 @@ def _as_json(queue: Queue, task: Task, alive: LiveWorkers) -> dict[str, object]:
     first: dict[str, object] = {"id": task.id, "status": task.status}  # above a long input
     if limit := _limit_of(queue, task, alive):
         first["waits_for"] = limit
-    told = _with_renewed_lease(queue, task).to_dict()
-    return (
-        first
-        | told
-        | {
-            "progress": json_values(progress) if progress else None,
-            "dependencies": tree_as_json(queue.inspector.tree(task)),
-        }
-    )
+    return {
+        **first,
+        **_with_renewed_lease(queue, task).to_dict(),
+        "progress": json_values(progress) if progress else None,
+        "dependencies": tables.tree_as_json(queue.inspector.tree(task)),
+    }
 
 
 def _show(queue: Queue, task: Task, alive: LiveWorkers) -> None:
     now, progress = timing.as_of(task, queue.now()), queue.inspector.progress(task)
     task = _with_renewed_lease(queue, task)
     tables.show_task(task, now, progress, _limit_of(queue, task, alive))
-    show_tree(queue.inspector.tree(task))
+    tables.show_tree(queue.inspector.tree(task))
     if is_late(task, now, {}):
         show.note_late(Late(1, has_workers=bool(alive())))
     elif task.is_lease_expired_at(now):
@@ -124,7 +126,7 @@ def _read(queue: Queue, typed: Sequence[str]) -> tuple[list[Task], int]:
             tasks.append(queue.inspector.with_payloads(task))
         except TaskNotFound as error:
             errors.append(error)
-    return tasks, report_errors(errors, is_all=not tasks)
+    return tasks, show.report_errors(errors, is_all=not tasks)
 
 
 def _with_renewed_lease(queue: Queue, task: Task) -> Task:
@@ -168,7 +170,7 @@ def wait(
     told = []
     with session.queue() as queue:
         ids, errors = find_ids(queue, task_ids)
-        code = report_errors(errors, is_all=not ids)
+        code = show.report_errors(errors, is_all=not ids)
         clock = queue.store.clock
         end = math.inf if timeout is None else clock.monotonic() + timeout.total_seconds()
         for task in _wait_for_each(queue, ids, lambda: max(end - clock.monotonic(), 0)):
@@ -177,8 +179,7 @@ def wait(
             if not session.as_json:
                 tables.show_result(task)
                 stdout.flush()  # somebody may be waiting for each
-    if session.as_json:
-        show.say_json(told)
+    session.print_result(told)
     if late := sum(not TaskStatus(each["status"]).is_final for each in told):
         show.note(f"Timed out: {texts.count(late, 'task has', 'tasks have')} not ended.")
     raise typer.Exit(code)
@@ -210,24 +211,21 @@ def list_tasks(
     *,
     selector: Selector,
     everything: Annotated[
-        bool, typer.Option("--all", "-a", help="List all tasks, not just the first 50.")
+        bool, flag("--all", "List all tasks, not just the first 50.", "-a")
     ] = False,
     fields: Annotated[
         list[Any] | None,
-        typer.Option(
-            "--fields",
-            parser=parse_fields,
-            metavar="FIELD,...",
-            help="Which fields to show, such as id,status,last_error.",
+        option(
+            "FIELD,...", "Which fields to show, such as id,status,last_error.", parser=parse_fields
         ),
     ] = None,
     layout: Annotated[
         Layout | None,
-        typer.Option(
+        choice(
+            Layout,
+            "FORMAT",
+            f"{', '.join(Layout)}.  [default: table on a terminal, else tsv]",
             "--format",
-            parser=one_of(Layout),
-            metavar="FORMAT",
-            help=f"{', '.join(Layout)}.  [default: table on a terminal, else tsv]",
         ),
     ] = None,
 ) -> None:
@@ -240,22 +238,21 @@ def list_tasks(
             f"--json and --format {layout} contradict each other. Use one of them."
         )
     names = tuple(chain.from_iterable(fields or ()))
-    usual = Layout.JSON if session.as_json else Layout.TABLE if show.terminal() else Layout.TSV
+    layout = Layout.JSON if session.as_json else layout
     with session.queue() as queue:
         if selector.task_ids:
             tasks, code = _read(queue, selector.task_ids)
-            lists.show_list(tasks, queue.now(), layout or usual, names)
+            lists.show_list(tasks, queue.now(), layout, names)
             raise typer.Exit(code)
         limit = DEFAULT_LIMIT if selector.limit is None else selector.limit
         most = None if everything else limit
-        wanted = select(session, queue, selector.filters(queue.now()))
+        wanted = selection.select(session, queue, selector.filters(queue.now()))
         # Running tasks seldom fill a page, and to rule out others takes a walk over all keys.
-        is_quick = not everything and evolve(selector, queue_name=None) == Selector(
-            statuses=[TaskStatus.RUNNING]
-        )
+        only_running = Selector(statuses=[TaskStatus.RUNNING], queue_name=selector.queue_name)
+        is_quick = not everything and selector == only_running
         search = queue.inspector.tasks(wanted, PAGE_REQUESTS if is_quick else math.inf)
         found = iter(search)
-        number = lists.show_list(islice(found, most), queue.now(), layout or usual, names)
+        number = lists.show_list(islice(found, most), queue.now(), layout, names)
         if search.is_reported and number == most:
             show.note(HEARTBEAT_LAG_NOTICE)
         if selector.limit is None and number == most and next(found, None) is not None:
@@ -266,4 +263,4 @@ def list_tasks(
             show.note("No tasks match." if selector.has_filters else "There are no tasks.")
         if not session.quiet:
             show.note_late(queue.inspector.late(wanted))
-        warn_about_unknown_queues(wanted)
+        selection.warn_about_unknown_queues(wanted)

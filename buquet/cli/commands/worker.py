@@ -10,15 +10,8 @@ import typer
 from attrs import frozen
 
 from buquet import process
-from buquet.cli.options import (
-    LogFormatOption,
-    MetricsHost,
-    MetricsPort,
-    WorkerTarget,
-    duration,
-    integer,
-    split_names,
-)
+from buquet.cli import options
+from buquet.cli.options import duration, flag, number, option, split_names
 from buquet.cli.session import Session
 from buquet.cli.settings import settings_of
 from buquet.core.times import format_duration
@@ -42,26 +35,15 @@ def _default(value: int | timedelta) -> str:
 class WorkerOptions:
     """The options of `buquet worker`. None keeps the `Worker`'s own setting."""
 
-    target: WorkerTarget = None
+    target: options.WorkerTarget = None
     threads: Annotated[
-        int | None,
-        typer.Option(
-            parser=integer(1, 1000),
-            metavar="N",
-            help=f"How many tasks run at a time.{_default(THREADS)}",
-        ),
+        int | None, number(1, 1000, f"How many tasks run at a time.{_default(THREADS)}")
     ] = None
     processes: Annotated[
-        int | None,
-        typer.Option(
-            parser=integer(1, MAX_PROCESSES),
-            metavar="N",
-            help="Run N processes, and replace those that die.",
-        ),
+        int | None, number(1, MAX_PROCESSES, "Run N processes, and replace those that die.")
     ] = None
     grace: Annotated[
-        timedelta | None,
-        duration(f"Time for running tasks to finish.{_default(GRACE)}"),
+        timedelta | None, duration(f"Time for running tasks to finish.{_default(GRACE)}")
     ] = None
     lease: Annotated[
         timedelta | None,
@@ -79,39 +61,27 @@ class WorkerOptions:
         duration("Delete tasks that ended this long ago, at least a day.  [default: never]"),
     ] = None
     types: Annotated[
-        list[str] | None,
-        typer.Option(metavar="TYPE,...", help="Serve only these types, or patterns: 'shop.*'."),
+        list[str] | None, option("TYPE,...", "Serve only these types, or patterns: 'shop.*'.")
     ] = None
     queue_name: Annotated[
-        list[str] | None,
-        typer.Option(metavar="NAME,...", help="Serve only the functions of these queues."),
+        list[str] | None, option("NAME,...", "Serve only the functions of these queues.")
     ] = None
-    burst: Annotated[bool, typer.Option("--burst", help="Exit when no more tasks are due.")] = False
+    burst: Annotated[bool, flag("--burst", "Exit when no more tasks are due.")] = False
     max_tasks: Annotated[
-        int | None,
-        typer.Option(
-            parser=integer(1, 10**9),
-            metavar="N",
-            help="Exit after about N tasks.  [default: never]",
-        ),
+        int | None, number(1, 10**9, "Exit after about N tasks.  [default: never]")
     ] = None
     no_check: Annotated[
-        bool,
-        typer.Option("--no-check", help="Do not test the store's conditional writes first."),
+        bool, flag("--no-check", "Do not test the store's conditional writes first.")
     ] = False
     reload: Annotated[
-        bool,
-        typer.Option("--reload", help="Restart when the source changes. For development."),
+        bool, flag("--reload", "Restart when the source changes. For development.")
     ] = False
     health_file: Annotated[
-        Path | None,
-        typer.Option(
-            parser=Path, metavar="PATH", help="Touch this file after each look for tasks."
-        ),
+        Path | None, option("PATH", "Touch this file after each look for tasks.", parser=Path)
     ] = None
-    metrics_port: MetricsPort = None
-    metrics_host: MetricsHost = LOOPBACK
-    log_format: LogFormatOption = None
+    metrics_port: options.MetricsPort = None
+    metrics_host: options.MetricsHost = LOOPBACK
+    log_format: options.LogFormatOption = None
 
     @property
     def is_supervised(self) -> bool:
@@ -160,7 +130,7 @@ class WorkerOptions:
         )
 
 
-def worker(session: Session, *, options: WorkerOptions) -> None:
+def worker(session: Session, *, given: WorkerOptions) -> None:
     """Run tasks until SIGTERM or Ctrl-C.
 
     The defaults apply unless the Worker in the code says otherwise. --url sets BUQUET_URL for the
@@ -169,7 +139,7 @@ def worker(session: Session, *, options: WorkerOptions) -> None:
     Example: buquet worker app.tasks:worker --threads 8
     """
     session.export()
-    process.serve(options.service(session))
+    process.serve(given.service(session))
 
 
 def _health_file(given: Path) -> Path:

@@ -6,31 +6,19 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from difflib import get_close_matches
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import typer
 from attrs import fields
-from rich.cells import cell_len
+from rich.cells import cell_len, set_cell_size
 from rich.text import Text
 
-from buquet.cli.output import show
-from buquet.cli.output.tables import (
-    ID_WIDTH,
-    STATUS_WIDTH,
-    cell,
-    show_columns,
-    status_cell,
-    truncate,
-    truncate_middle,
-)
+from buquet.cli.output import show, tables
 from buquet.core import timing
 from buquet.core.backlog import is_retrying
 from buquet.core.model import Task, TaskStatus, changed, unread
 from buquet.core.texts import absolute, clean, payload, relative
 from buquet.core.times import format_duration, rfc3339
-
-if TYPE_CHECKING:
-    from rich.console import Console
 
 _SECRET = frozenset({"input", "output", "last_error", "last_traceback", "history"})
 """Payloads, and texts that may quote them. A pipe gets them only through `--fields`."""
@@ -88,24 +76,29 @@ def parse_fields(text: str) -> tuple[str, ...]:
 
 
 def show_list(
-    tasks: Iterable[Task], now: datetime, layout: Layout, names: Sequence[str] = ()
+    tasks: Iterable[Task], now: datetime, layout: Layout | None = None, names: Sequence[str] = ()
 ) -> int:
-    """Print tasks with the named fields, or the default ones. Return the number of tasks."""
+    """Print tasks with the named fields, or the default ones. Return the number of tasks.
+
+    The default layout is a table on a terminal, and tab-separated fields elsewhere.
+    """
+    layout = layout or (Layout.TABLE if show.terminal() else Layout.TSV)
     if layout is Layout.JSON:
         rows = [as_json(task, names) for task in tasks]
         show.say_json(rows)
         return len(rows)
-    if layout is Layout.TABLE:
-        console = show.console()
-        if not names:
-            return _show_rows(tasks, now, console)
+    if layout is Layout.TABLE and names:
         plain = [[_plain(task, name) for name in names] for task in tasks]
-        show_columns([name.upper() for name in names], plain, console)
+        tables.show_columns([name.upper() for name in names], plain)
         return len(plain)
+    console = show.console() if layout is Layout.TABLE else None
     number = 0
-    for task in tasks:
-        number += 1
-        if layout is Layout.JSONL:
+    for number, task in enumerate(tasks, 1):
+        if console:
+            if number == 1:
+                console.print(Text(_header(console.width).rstrip(), "bold"))
+            console.print(*_lines(task, timing.as_of(task, now), console.width), sep="\n")
+        elif layout is Layout.JSONL:
             show.say_json(as_json(task, names), on_one_line=True)
         else:
             usual = PLAIN if task.name == task.task_type else (*PLAIN, "name")
@@ -113,9 +106,49 @@ def show_list(
     return number
 
 
-def show_tasks(tasks: Iterable[Task], now: datetime) -> None:
-    """Print tasks as a table on a terminal, and as tab-separated fields elsewhere."""
-    show_list(tasks, now, Layout.TABLE if show.terminal() else Layout.TSV)
+def _header(width: int) -> str:
+    first = "ID" if width >= _ONE_LINE else "ID / TYPE"
+    cells = [first.ljust(tables.ID_WIDTH), "STATUS".ljust(tables.STATUS_WIDTH), "WHEN".ljust(_WHEN)]
+    cells += ["WAITED".rjust(_SPAN), "RAN".rjust(_SPAN)]
+    if width >= _WIDE:
+        cells.append("DEADLINE".ljust(_TIME))
+    return "  ".join([*cells, "TYPE"] if width >= _ONE_LINE else cells)
+
+
+def _lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
+    """Yield a task's row, then its name if that did not fit, and then its error."""
+    row, name = Text(f"{clean(task.id)}  "), clean(task.name)
+    row.append(tables.status_cell(task.status))
+    row.append(f"  {set_cell_size(_when_text(task, now), _WHEN)}  ")
+    for span in (timing.waited(task, now), timing.ran(task, now)):
+        row.append(f"{'' if span is None else format_duration(span).split()[0]:>{_SPAN}}  ")
+    if width >= _WIDE:
+        row.append(f"{absolute(task.expires_at) if task.expires_at else '':<{_TIME}}  ")
+    if width >= max(_ONE_LINE, cell_len(row.plain + name)):
+        yield row.append(name)
+    else:
+        row.rstrip()
+        yield from (row, Text(f"  {tables.truncate_middle(name, width - 2)}"))
+    reasons = (task.expiry_reason, task.cancel_reason, task.last_error)
+    if problem := ": ".join(filter(None, reasons)):
+        yield Text(tables.truncate(f"  {clean(problem[:width])}", width), "red")
+
+
+def _when_text(task: Task, now: datetime) -> str:
+    """Describe the most important time of a task in 14 characters."""
+    if task.ended_at is not None:
+        return relative(task.ended_at, now, units=1)
+    if task.cancel_requested:
+        return "cancelling"
+    if task.status is TaskStatus.RUNNING:
+        return relative(task.started_at or now, now, units=1)
+    if task.is_expired_at(now) or task.is_waiting:
+        return "too late" if task.is_expired_at(now) else "waiting"
+    is_due = task.available_at <= now
+    if is_due and task.expires_at is not None:
+        return f"expires {relative(task.expires_at, now, units=1)}"
+    event = "retry" if is_retrying(task) and not is_due else "due"
+    return f"{event} {relative(task.available_at, now, units=1)}"
 
 
 def as_json(task: Task, names: Sequence[str] = ()) -> dict[str, Any]:
@@ -138,60 +171,3 @@ def _plain(task: Task, name: str) -> str:
             return clean(text)
         case _:
             return clean(payload(as_json(task, [name])[name]))
-
-
-def _show_rows(tasks: Iterable[Task], now: datetime, console: Console) -> int:
-    number = 0
-    for number, task in enumerate(tasks, 1):
-        if number == 1:
-            console.print(Text(_header(console.width).rstrip(), "bold"))
-        console.print(*_lines(task, timing.as_of(task, now), console.width), sep="\n")
-    return number
-
-
-def _header(width: int) -> str:
-    first = "ID" if width >= _ONE_LINE else "ID / TYPE"
-    cells = [cell(first, ID_WIDTH), cell("STATUS", STATUS_WIDTH), cell("WHEN", _WHEN)]
-    cells += ["WAITED".rjust(_SPAN), "RAN".rjust(_SPAN)]
-    if width >= _WIDE:
-        cells.append(cell("DEADLINE", _TIME))
-    return "  ".join([*cells, "TYPE"] if width >= _ONE_LINE else cells)
-
-
-def _lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
-    """Yield a task's row, then its name if that did not fit, and then its error."""
-    row, name = Text(f"{clean(task.id)}  "), clean(task.name)
-    row.append(status_cell(task.status))
-    row.append(f"  {cell(_when_text(task, now), _WHEN)}  ")
-    for span in (timing.waited(task, now), timing.ran(task, now)):
-        row.append(f"{'' if span is None else format_duration(span).split()[0]:>{_SPAN}}  ")
-    if width >= _WIDE:
-        row.append(cell(absolute(task.expires_at) if task.expires_at else "", _TIME) + "  ")
-    if width >= max(_ONE_LINE, cell_len(row.plain + name)):
-        yield row.append(name)
-    else:
-        row.rstrip()
-        yield from (row, Text(f"  {truncate_middle(name, width - 2)}"))
-    if problem := ": ".join(
-        filter(None, (task.expiry_reason, task.cancel_reason, task.last_error))
-    ):
-        yield Text(truncate(f"  {clean(problem[:width])}", width), "red")
-
-
-def _when_text(task: Task, now: datetime) -> str:
-    """Describe the most important time of a task in 14 characters."""
-    if task.ended_at is not None:
-        return relative(task.ended_at, now, units=1)
-    if task.cancel_requested:
-        return "cancelling"
-    if task.status is TaskStatus.RUNNING:
-        return relative(task.started_at or now, now, units=1)
-    if task.is_expired_at(now) or task.is_waiting:
-        return "too late" if task.is_expired_at(now) else "waiting"
-    if task.available_at > now:
-        return (
-            f"{'retry' if is_retrying(task) else 'due'} {relative(task.available_at, now, units=1)}"
-        )
-    if task.expires_at is not None:
-        return f"expires {relative(task.expires_at, now, units=1)}"
-    return f"due {relative(task.available_at, now, units=1)}"

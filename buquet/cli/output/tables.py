@@ -50,33 +50,47 @@ def show_task(task: Task, now: datetime, progress: Progress | None = None, limit
     if limit:
         _field("waits_for", limit)
     if progress is not None:
-        _field("progress", _progress(progress, now))
+        text = f" {progress.text}" if progress.text else ""
+        _field("progress", f"{percent(progress)}%{text} ({relative(progress.at, now)})")
     _field("type", task.task_type)
     if task.name != task.task_type:
         _field("name", task.name)
-    _show_times(task, now)
+    for name in _TIMES:
+        moment: datetime | None = getattr(task, name)
+        if moment is not None and not (name == "available_at" and moment == task.created_at):
+            _field(name, when(moment, now))
     _field("attempt", f"{task.attempt} of {task.max_retries + 1}")
-    for name, value in _optional_fields(task).items():
-        _field(name, value)
+    _show_optional_fields(task)
     if task.last_error is not None:
         _field("last_error", task.last_error)
         lines = (task.last_traceback or "").splitlines()
         for line in lines if len(lines) > 1 else ():  # the last is the class, which the error names
             show.say(f"  {clean(line)}")
-    _field("input", _truncate_payload(payload(task.input)))
+    _field("input", _payload_text(task.input))
     if task.status is TaskStatus.COMPLETED or task.output is not None:
-        _field("output", _truncate_payload(payload(task.output)))
+        _field("output", _payload_text(task.output))
 
 
-def _show_times(task: Task, now: datetime) -> None:
-    for name in _TIMES:
-        moment: datetime | None = getattr(task, name)
-        if moment is not None and not (name == "available_at" and moment == task.created_at):
-            _field(name, when(moment, now))
+def _show_optional_fields(task: Task) -> None:
+    optional = {
+        "priority": task.priority,
+        "timeout_seconds": task.timeout_seconds,
+        "reschedule_count": task.reschedule_count,
+        "headers": payload(dict(task.headers)) if task.headers else None,
+        "worker": task.worker_id,
+        "cancel_requested": "yes" if task.cancel_requested else None,
+        "cancelled_by": task.cancelled_by,
+        "cancel_reason": task.cancel_reason,
+        "expiry_reason": task.expiry_reason,
+    }
+    for name, value in optional.items():
+        if value:
+            _field(name, value)
 
 
-def _truncate_payload(text: str) -> str:
-    """Cut a payload that would push the status off a terminal."""
+def _payload_text(value: Any) -> str:
+    """Return a payload as JSON, truncated if it would push the status off a terminal."""
+    text = payload(value)
     if len(text) <= MAX_PAYLOAD_SHOWN or not show.terminal():
         return text
     return f"{text[:MAX_PAYLOAD_SHOWN]}.. ({len(text):,} characters: see --json, or use a pipe)"
@@ -92,30 +106,9 @@ def show_result(task: Task) -> None:
         show.say_fields(clean(task.id), task.status, clean(result or "-"))
 
 
-def _optional_fields(task: Task) -> dict[str, Any]:
-    """Return the fields that are shown only when they are set."""
-    every = {
-        "priority": task.priority,
-        "timeout_seconds": task.timeout_seconds,
-        "reschedule_count": task.reschedule_count,
-        "headers": payload(dict(task.headers)) if task.headers else None,
-        "worker": task.worker_id,
-        "cancel_requested": "yes" if task.cancel_requested else None,
-        "cancelled_by": task.cancelled_by,
-        "cancel_reason": task.cancel_reason,
-        "expiry_reason": task.expiry_reason,
-    }
-    return {name: value for name, value in every.items() if value}
-
-
 def _field(name: str, value: Any) -> None:
     shown = value if isinstance(value, Text) else Text(clean(value))
     show.say(Text.assemble((f"{name}: ", "bold"), shown))
-
-
-def _progress(progress: Progress, now: datetime) -> str:
-    told = f" {progress.text}" if progress.text else ""
-    return f"{percent(progress)}%{told} ({relative(progress.at, now)})"
 
 
 def percent(progress: Progress) -> int:
@@ -163,13 +156,14 @@ def detail(value: Any, now: datetime) -> str:
 # --- cells
 
 
-def show_columns(header: Sequence[str], rows: Sequence[Sequence[str]], console: Console) -> None:
+def show_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """Print a table. If it is too wide, truncate the widest cells, but no ids, statuses or times.
 
     Without rows, show nothing.
     """
     if not rows:
         return
+    console = show.console()
     table = Table(box=None, padding=(0, _GAP, 0, 0))
     least = 0
     for number, column in enumerate(zip(header, *rows, strict=True)):
@@ -202,14 +196,9 @@ class _Cell:
         )
 
 
-def cell(text: str, width: int) -> str:
-    """Pad or cut a text to a width."""
-    return set_cell_size(text, width)
-
-
 def status_cell(status: TaskStatus) -> Text:
     """Return a coloured status, padded to the column's width."""
-    return Text(cell(status, STATUS_WIDTH), show.STYLES[status])
+    return Text(set_cell_size(status, STATUS_WIDTH), show.STYLES[status])
 
 
 def truncate(text: str, width: int) -> str:

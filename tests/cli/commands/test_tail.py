@@ -11,8 +11,8 @@ import pytest
 from rich.cells import cell_len
 
 from buquet import Queue
-from buquet.cli.commands import tail
-from buquet.cli.commands.tail import Budget, Changes
+from buquet.cli.commands import live
+from buquet.cli.commands.live import Budget, Changes
 from buquet.client.query.selection import Selection
 from buquet.testing import FakeClock
 from tests.cli.terminal import on_terminal, without_colours
@@ -71,7 +71,7 @@ def test_changes_appear_while_it_runs_and_a_signal_ends_it(
 def test_no_minute_has_more_requests_than_its_share(
     moto: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tail, "REQUESTS_PER_MINUTE", share := 10)
+    monkeypatch.setattr(live, "REQUESTS_PER_MINUTE", share := 10)
     clock = FakeClock()
     minutes: Counter[int] = Counter()
 

@@ -9,7 +9,7 @@ from typing import Any
 from rich.cells import cell_len
 
 from buquet import Queue
-from buquet.cli.commands.top import _screen
+from buquet.cli.commands.live import _screen
 from buquet.core.keys import minute_of
 from buquet.core.records import Ended
 from tests.cli.commands.test_workers import claim, record
