@@ -22,18 +22,17 @@ CLOCK_RESET_THRESHOLD = timedelta(seconds=5)
 SKEW_WARNING_THRESHOLD = timedelta(seconds=10)
 
 STORE_TIME_PRECISION_SECONDS = 1.5
-"""The precision, in seconds, at which the store's time counts as known. A date has whole seconds,
-and takes time to arrive."""
+"""The best precision to expect of the store's time: a `Date` has whole seconds, plus latency."""
 
 MAX_UNDATED_RESPONSES = 3
-"""After this many responses without a date, no more are expected to have one."""
+"""After this many responses without a `Date`, the store is assumed never to send one."""
 
 MAX_RESPONSE_SECONDS = 30.0
 """A response that took more seconds than this is not used for the time. No request may take so
 long, so the process was suspended meanwhile."""
 
 MAX_DRIFT_RATE = 0.001
-"""By how many seconds two clocks may drift apart per second; each is slewed by up to half of it."""
+"""The most drift between two clocks, in seconds per second. Each may be slewed by half of it."""
 
 JUMP_THRESHOLD_SECONDS = 1.0
 """If the wall clock moves by more seconds than this against the monotonic clock, it was set, or the
@@ -127,9 +126,9 @@ class StoreClock:
         self._lock = threading.RLock()
         self._bounds: tuple[float, float] | None = None
         self._bounds_at = 0.0
-        self._undated = 0
+        self._undated_count = 0
         self._is_known = False
-        self._latest = EPOCH
+        self._last_returned = EPOCH
         self._warned = False
         self._wall_lead = 0.0
         self.jumped_at: float | None = None
@@ -139,13 +138,13 @@ class StoreClock:
     def is_synced(self) -> bool:
         """Whether the time is known, or the store's responses have no date."""
         self._notice_jump()
-        return self._is_known or self._undated >= MAX_UNDATED_RESPONSES
+        return self._is_known or self._undated_count >= MAX_UNDATED_RESPONSES
 
     def observe(self, date: datetime | None, sent: float, received: float) -> None:
         """Learn from one response. After several without a date, the local time is used."""
         if date is None:
-            self._undated += 1
-            if self._undated == MAX_UNDATED_RESPONSES and not self._is_known:
+            self._undated_count += 1
+            if self._undated_count == MAX_UNDATED_RESPONSES and not self._is_known:
                 logger.warning(
                     "The store does not report its time (its responses have no Date header), so "
                     "this machine's clock is used. Keep the clocks of all machines in sync."
@@ -168,14 +167,14 @@ class StoreClock:
             if self._is_known:
                 self.jumped_at = None
             if high - low <= STORE_TIME_PRECISION_SECONDS:
-                self._warn_once()
+                self._warn_of_skew_once()
 
     def now(self) -> datetime:
         """Return the store's time, to within a round trip.
 
         Before the first response, this is the local time. While all responses were slow, it errs on
         the early side, so no task expires before its deadline. Better bounds never make it go back:
-        otherwise, what a process has just stored would be in the future of its next read.
+        otherwise, a task that a process has just stored could seem not to be due yet.
         """
         if self._bounds is None:
             return self._local.now()
@@ -183,9 +182,9 @@ class StoreClock:
             low, high = self._bounds
             offset = low + min(high - low, STORE_TIME_PRECISION_SECONDS) / 2
             now = EPOCH + timedelta(seconds=self._local.monotonic() + offset)
-            if not self._latest - CLOCK_RESET_THRESHOLD <= now < self._latest:
-                self._latest = now
-            return self._latest
+            if not self._last_returned - CLOCK_RESET_THRESHOLD <= now < self._last_returned:
+                self._last_returned = now
+            return self._last_returned
 
     def latest(self) -> datetime:
         """Return the latest time that the store's clock might show."""
@@ -204,13 +203,13 @@ class StoreClock:
             lead = self._read_wall_lead()
             if self._bounds is not None and abs(lead - self._wall_lead) > JUMP_THRESHOLD_SECONDS:
                 self._wall_lead, self.jumped_at = lead, self._local.monotonic()
-                self._is_known, self._undated = False, 0
+                self._is_known, self._undated_count = False, 0
 
     def _drift(self) -> float:
         """Return by how much the clocks may have drifted apart since the bounds were taken."""
         return (self._local.monotonic() - self._bounds_at) * MAX_DRIFT_RATE
 
-    def _warn_once(self) -> None:
+    def _warn_of_skew_once(self) -> None:
         skew = self._local.now() - self.now()
         if self._warned or abs(skew) < SKEW_WARNING_THRESHOLD:
             return

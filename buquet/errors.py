@@ -13,7 +13,7 @@ from attrs import define, field
 # any exception, and `repr=False` keeps the usual short form.
 
 
-def _tuple(values: Iterable[Any]) -> tuple[Any, ...]:
+def _to_tuple(values: Iterable[Any]) -> tuple[Any, ...]:
     return tuple(values)
 
 
@@ -232,7 +232,7 @@ class ScheduleNotFound(BuquetError):
 class WaitTimeout(BuquetError, TimeoutError):
     """Raised by `wait` when the time is up. The tasks themselves continue."""
 
-    unfinished: tuple[str, ...] = field(converter=_tuple)
+    unfinished: tuple[str, ...] = field(converter=_to_tuple)
     """The ids of the tasks that have not ended."""
     timeout: timedelta
     """How long `wait` waited."""
@@ -273,7 +273,7 @@ class UniqueConflict(BuquetError):
 class SubmitUnclear(BuquetError):
     """Raised by `submit` when it is unclear whether the task is stored."""
 
-    task_ids: tuple[str, ...] = field(converter=_tuple)
+    task_ids: tuple[str, ...] = field(converter=_to_tuple)
     """The ids of the tasks, if they are stored. Use `queue.get` later to find out."""
     cause: str
 
@@ -290,9 +290,9 @@ class SubmitUnclear(BuquetError):
 class SubmitManyError(BuquetError):
     """Raised by `submit_many` when it stops halfway."""
 
-    stored: tuple[Any, ...] = field(converter=_tuple)
+    stored: tuple[Any, ...] = field(converter=_to_tuple)
     """The tasks that are stored and will run, in the order given."""
-    unclear: tuple[str, ...] = field(converter=_tuple)
+    unclear: tuple[str, ...] = field(converter=_to_tuple)
     """The ids of tasks that may or may not be stored."""
     total: int
     """How many tasks were to be submitted."""
@@ -354,7 +354,7 @@ class StoreUnsuitable(StoreError):
 
 @define(slots=False, repr=False)
 class Contention(StoreError):
-    """Raised when others changed the batch first at each try."""
+    """Raised when every try to change a batch lost the race against another writer."""
 
     batch_id: str
     """The contended batch."""
@@ -418,7 +418,7 @@ class RetryableError(HandlerSignal):
 
 
 def retry_delay(error: BaseException) -> float | None:
-    """Return the seconds after which an error asks to be retried; None if it does not say."""
+    """Return the `delay` of a `RetryableError` in seconds; None if the error has none."""
     return vars(error).get("_buquet_delay")
 
 
@@ -427,7 +427,7 @@ class PermanentError(HandlerSignal):
 
 
 def in_seconds(span: Any) -> Any:
-    """Return a timedelta as seconds, and any other value as `plain_number` does."""
+    """Return a timedelta as seconds, and any other value converted by `plain_number`."""
     return span.total_seconds() if isinstance(span, timedelta) else plain_number(span)
 
 

@@ -1,9 +1,8 @@
-"""Hooks: users' functions that are called when something happens to a task or a worker.
+"""Queues and calls hooks: users' functions that react to an event of a task or a worker.
 
-A commit is observed under locks, where no user code may run, so calls are only queued there. The
-thread that made the write makes them afterwards. While a worker runs, one of its pool threads does,
-but never its heartbeat, where a slow hook would cost the lease. The calls of its expiries and
-sweeps are diverted to threads of their own.
+Commits are observed under locks, where no user code may run, so hook calls are only queued there.
+The writing thread runs them afterwards. In a running worker, a pool thread runs them instead, since
+a slow hook in the heartbeat would cost the lease. Expiries and sweeps have their own hook threads.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ current_task: ContextVar[Task | None] = ContextVar("buquet_task", default=None)
 
 
 class SubmitScope(Protocol):
-    """A loop that runs the tasks submitted within it."""
+    """A drain or immediate-mode loop, which runs the tasks that are submitted while it is open."""
 
     is_open: bool
     batches: list[str]
@@ -42,7 +41,7 @@ Call = Callable[[], object]
 
 
 class HookCallQueue(Protocol):
-    """Threads that make the calls of another thread."""
+    """A queue of hook calls, served by threads of its own."""
 
     def add(self, calls: Sequence[Call]) -> None:
         """Queue calls, without blocking."""
@@ -56,7 +55,7 @@ _call_queue: ContextVar[HookCallQueue | None] = ContextVar("buquet_hook_callers"
 
 @contextmanager
 def diverted(call_queue: HookCallQueue) -> Iterator[None]:
-    """Leave the calls that this thread's writes cause within the block to other threads."""
+    """Within the block, send the hook calls that this thread causes to `call_queue`."""
     token = _call_queue.set(call_queue)
     try:
         yield
@@ -69,9 +68,9 @@ submitter: ContextVar[SubmitScope | None] = ContextVar("buquet_loop", default=No
 
 
 class HookRunner(Forkable):
-    """Queues the hook calls that commits cause, and makes them later.
+    """Queues the hook calls that commits cause, and runs them later.
 
-    With `by_loop`, as in immediate mode, each loop makes the calls that it has caused.
+    With `by_loop`, as in immediate mode, each loop runs the calls that it has caused.
     """
 
     def __init__(self, *, by_loop: bool = False) -> None:
@@ -107,7 +106,7 @@ class HookRunner(Forkable):
 
     @contextmanager
     def called_after(self) -> Iterator[None]:
-        """Make the pending calls after the block, even if it raises."""
+        """Run the pending hook calls after the block, even if it raises."""
         try:
             yield
         finally:
@@ -118,7 +117,7 @@ class HookRunner(Forkable):
 
     @contextmanager
     def hosted(self, wake: Callable[[], None]) -> Iterator[None]:
-        """Leave the calls to a worker, which is woken for them and calls `run_pending`.
+        """Within the block, call `wake` for each new hook call, and let a worker `run_pending`.
 
         `wake` is called under locks, so it must not block.
         """
@@ -130,16 +129,16 @@ class HookRunner(Forkable):
             self.run_pending()
 
     def run_pending(self) -> None:
-        """Make the pending calls. Hold no lock here, since this may block."""
+        """Run the pending hook calls. They may block, so the caller must hold no lock."""
         for loop, calls in tuple(self._pending_by_loop.items()):
             if not loop.is_open:
                 self._pending_by_loop.pop(loop, None)
             if not loop.is_open or loop is submitter.get():
-                _call_each(calls)
-        _call_each(self._pending)
+                _run_queued_calls(calls)
+        _run_queued_calls(self._pending)
 
     def call(self, hook: Hook, *arguments: Any) -> None:
-        """Call a hook within its contexts."""
+        """Call a hook inside `contexts`, with copies of any tasks."""
         with ExitStack() as stack:
             for context in tuple(self.contexts):
                 stack.enter_context(context())
@@ -162,7 +161,7 @@ class HookRunner(Forkable):
                 raise
 
 
-def _call_each(calls: deque[Call]) -> None:
+def _run_queued_calls(calls: deque[Call]) -> None:
     while calls:
         try:
             call = calls.popleft()
@@ -179,6 +178,6 @@ def copy_for_user(task: Task) -> Task:
 
 
 def is_ctrl_c(error: BaseException) -> bool:
-    """Return whether an exception is meant for the program, and not for a hook or handler."""
+    """Return whether an exception is a `KeyboardInterrupt` in the main thread."""
     is_main = threading.current_thread() is threading.main_thread()
     return is_main and isinstance(error, KeyboardInterrupt)

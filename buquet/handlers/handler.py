@@ -31,7 +31,7 @@ TIMEOUT_SECONDS = 300.0
 
 DEFAULT_QUEUE = "default"
 
-Errors = type[BaseException] | tuple[type[BaseException], ...]
+ExceptionClasses = type[BaseException] | tuple[type[BaseException], ...]
 
 
 class HandlerOptions(SubmitOptions, total=False):
@@ -52,9 +52,9 @@ class HandlerOptions(SubmitOptions, total=False):
     """A limit that all workers share."""
     isolate: bool
     """Whether attempts run in a child process, which can be killed."""
-    retry_on: Errors | None
+    retry_on: ExceptionClasses | None
     """Retry an attempt only if it raised one of these. Other exceptions fail the task at once."""
-    give_up_on: Errors | None
+    give_up_on: ExceptionClasses | None
     """Fail the task at once if an attempt raised one of these."""
     input_schema: type | Validator | None
     """The schema of an input: a class with fields, or an object with `validate(value)`."""
@@ -63,7 +63,7 @@ class HandlerOptions(SubmitOptions, total=False):
 
 
 HANDLER_ONLY = HandlerOptions.__annotations__.keys() - SubmitOptions.__annotations__.keys()
-"""The options that workers read from the code, so that one call can't have its own."""
+"""The options that can't be set per call, since workers read them from their own code."""
 
 
 @frozen
@@ -74,6 +74,7 @@ class Output:
     note: str = ""
     """Which fields of the result were left to their defaults."""
     losses: tuple[str, ...] = ()
+    """Warnings about the parts that would not be read back."""
 
 
 @frozen(eq=False)
@@ -82,7 +83,7 @@ class Handler:
 
     Raises:
         TypeError: if there is no such option.
-        InvalidOptions: if it is no task type, or an option is out of range.
+        InvalidOptions: if the task type is not valid, or an option is out of range.
         ConfigurationError: if the function can't be a handler.
     """
 
@@ -94,7 +95,7 @@ class Handler:
     takes_arguments: bool = False
     """Whether the input holds the function's arguments, and is not itself the argument."""
     functions: Callable[[str], Handler | None] | None = field(default=None, repr=False)
-    """If several functions share the task type: looks up a function's handler by `Task.name`."""
+    """Looks up a handler by `Task.name`, if several functions share the task type."""
     hooks: TaskHooks = field(factory=TaskHooks, repr=False, kw_only=True)
     """The hooks of the handler's registry."""
     parameters: WholeInput = field(repr=False, kw_only=True)
@@ -109,7 +110,7 @@ class Handler:
     @defaults.default
     def _defaults(self) -> SubmitOptions:
         given = submit_options(self.options)
-        # Workers apply the function's timeout, which one that is stored would override.
+        # The timeout is not stored with tasks, where it would override the worker's own value.
         return given | {"timeout_seconds": None} if "timeout_seconds" in given else given
 
     def __attrs_post_init__(self) -> None:
@@ -117,10 +118,10 @@ class Handler:
         resolve.known(self.options, HandlerOptions)
         resolve.terms(submit_options(self.options), EPOCH)
         for name in ("retry_on", "give_up_on"):
-            _require_errors(self._option(name, ()), name)
+            _require_exception_classes(self._option(name, ()), name)
         for name in ("input_schema", "output_schema"):
             schemas.require_schema(self.options.get(name), name)
-        _ = self.concurrency, self.rate, self.aliases, self.queue_name  # which refuse wrong ones
+        _ = self.concurrency, self.rate, self.aliases, self.queue_name  # reading validates them
         check_limit(self.limit, self.function if self.takes_arguments else None)
         if self.options.get("depends_on") is not None:
             raise InvalidOptions(
@@ -196,7 +197,7 @@ class Handler:
         return key_for(limit, limit.per, given, by_name=self.takes_arguments)
 
     def input_of(self, task: Task) -> Any:
-        """Return a copy of a task's input, with its flags if annotations will use them."""
+        """Return a copy of a task's input. For a typed function, its defaults are flagged."""
         has_flags = task.input_defaults and self.parameters.are_typed
         return input_of(task) if has_flags else payload.copy(task.input)
 
@@ -215,10 +216,10 @@ class Handler:
     def stored_output(self, value: Any) -> Output:
         """Convert the function's return value to JSON for the store.
 
-        The work is done, so what would not be read back as it was is only noted as a loss.
+        The work is already done, so a value that would read back differently is only a warning.
 
         Raises:
-            InvalidPayload: if it can't be stored, or is against its schema.
+            InvalidPayload: if it can't be stored, or violates its schema.
         """
         losses: list[str] = []
         note = ""
@@ -235,7 +236,7 @@ def submit_options(options: Mapping[str, Any]) -> SubmitOptions:
     return cast(SubmitOptions, {key: it for key, it in options.items() if key not in HANDLER_ONLY})
 
 
-def _require_errors(given: Any, name: str) -> None:
+def _require_exception_classes(given: Any, name: str) -> None:
     kinds = given if isinstance(given, tuple) else (given,)
     if not all(isinstance(each, type) and issubclass(each, BaseException) for each in kinds):
         raise InvalidOptions(

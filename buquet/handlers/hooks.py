@@ -1,4 +1,4 @@
-"""Registers hooks and middleware: a worker's apply to all its tasks, a registry's to its own."""
+"""Registers hooks and middleware, for all tasks of a worker or for the tasks of a registry."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ class TaskHooks:
     handlers: Mapping[str, Handler] = field(factory=dict)
     """The worker's handlers, by task type. Empty for a registry."""
     worker: object = field(factory=object)
-    """Identifies the worker, also in a copy that has fewer hooks."""
+    """A token for the worker's identity. Copies with fewer hooks keep it."""
 
 
 class HookDecorators:
-    """Registers hooks and middleware."""
+    """The public decorators of `Worker` and `Registry` that fill their `TaskHooks`."""
 
     _task_hooks: TaskHooks
 
@@ -97,14 +97,14 @@ def hooks_of(owner: HookDecorators) -> TaskHooks:
     return owner._task_hooks  # noqa: SLF001
 
 
-def register(hook: Function, hooks: list[Hook], *takes: str) -> Function:
-    """Add a hook to a list. Raise `ConfigurationError` unless it accepts the arguments `takes`."""
+def register(hook: Function, hooks: list[Hook], *names: str) -> Function:
+    """Add a hook to a list. Raise `ConfigurationError` unless it accepts these parameters."""
     require_plain(hook)
     try:
-        signature_of(hook).bind(*takes)
+        signature_of(hook).bind(*names)
     except TypeError:
         raise ConfigurationError(
-            f"{name_of(hook)} can't be used for this hook: it must take ({', '.join(takes)})."
+            f"{name_of(hook)} can't be used for this hook: it must take ({', '.join(names)})."
         ) from None
     except ValueError:  # a builtin without a signature
         pass
@@ -113,7 +113,7 @@ def register(hook: Function, hooks: list[Hook], *takes: str) -> Function:
 
 
 def register_middleware(surround: Function, middleware: list[Any]) -> Function:
-    """Add a function that returns a context manager, or has one `yield`."""
+    """Add middleware to a list. A generator function is wrapped as a context manager."""
     manager = contextmanager(surround) if inspect.isgeneratorfunction(surround) else surround
     require_plain(manager)
     middleware.append(manager)
@@ -121,13 +121,13 @@ def register_middleware(surround: Function, middleware: list[Any]) -> Function:
 
 
 def require_plain(function: Callable[..., object]) -> None:
-    """Raise `ConfigurationError` for a coroutine or generator function: a call runs nothing."""
+    """Raise `ConfigurationError` unless calling `function` runs its body immediately."""
     if not callable(function):
         raise ConfigurationError(f"{function!r} is not a function, and can't be called.")
     inner: Any = function
     while isinstance(inner, functools.partial):
         inner = inner.func
-    for kind, is_kind in _NOT_PLAIN.items():
+    for kind, is_kind in _LAZY_FUNCTION_CHECKS.items():
         if is_kind(inner) or is_kind(getattr(inner, "__call__", None)):  # noqa: B004 -- its code
             raise ConfigurationError(
                 f"{name_of(inner)} is {kind}, and calling it runs nothing. "
@@ -140,7 +140,7 @@ def name_of(function: Callable[..., object]) -> str:
     return getattr(function, "__qualname__", repr(function))
 
 
-_NOT_PLAIN: dict[str, Callable[[Any], bool]] = {
+_LAZY_FUNCTION_CHECKS: dict[str, Callable[[Any], bool]] = {
     "a coroutine function (async def)": inspect.iscoroutinefunction,
     "an asynchronous generator function": inspect.isasyncgenfunction,
     "a generator function (it has a yield)": inspect.isgeneratorfunction,

@@ -1,4 +1,4 @@
-"""Limits and rates on the starts of tasks, as code declares them."""
+"""Declarations of concurrency limits and rates."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from buquet.errors import InvalidOptions
 from buquet.handlers.parameters import is_required
 from buquet.values.function import signature_of
 
-_RATE = re.compile(r"(\d{1,9})/([1-9]\d{0,5})?([smhd])", re.ASCII)
-_PERIODS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+_RATE_PATTERN = re.compile(r"(\d{1,9})/([1-9]\d{0,5})?([smhd])", re.ASCII)
+_UNIT_SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
-LONGEST_NAME = 128
+MAX_NAME_CHARS = 128
 
 
 @frozen
@@ -35,10 +35,10 @@ class Rate:
 
 def parse_rate(text: Any) -> Rate:
     """Parse a rate such as `10/m` or `100/15m`, or raise `InvalidOptions`."""
-    match = _RATE.fullmatch(text.strip()) if isinstance(text, str) else None
+    match = _RATE_PATTERN.fullmatch(text.strip()) if isinstance(text, str) else None
     if match is None or int(match[1]) == 0:
         raise InvalidOptions(f"{text!r} is not a rate. Write e.g. 5/s, 10/m, 100/15m or 1000/d.")
-    return Rate(int(match[1]), int(match[2] or 1) * _PERIODS[match[3]])
+    return Rate(int(match[1]), int(match[2] or 1) * _UNIT_SECONDS[match[3]])
 
 
 @frozen
@@ -61,9 +61,9 @@ class Limit:
     def __attrs_post_init__(self) -> None:
         """Refuse arguments that would otherwise fail only in a worker."""
         name, number = self.name, self.concurrency
-        if not (isinstance(name, str) and 0 < len(name) <= LONGEST_NAME and name.isprintable()):
+        if not (isinstance(name, str) and 0 < len(name) <= MAX_NAME_CHARS and name.isprintable()):
             raise InvalidOptions(
-                f"The name of a Limit must be a string of 1 to {LONGEST_NAME} printable "
+                f"The name of a Limit must be a string of 1 to {MAX_NAME_CHARS} printable "
                 f"characters, not {name!r}."
             )
         if number is not None and (type(number) is not int or not 1 <= number <= 1_000_000):
@@ -89,14 +89,14 @@ class Limit:
 
 @frozen
 class LimitKey:
-    """A limit, for one value of its `per`."""
+    """A limit together with one value of its `per`. Tasks with equal keys are counted together."""
 
     limit: Limit = field(hash=False)
     value: str = ""
 
     @property
     def key(self) -> str:
-        """The digest that names the limit's object, and labels the entries of its tasks."""
+        """The digest that names the limit's record in the store, and labels index entries."""
         return hashlib.sha256(json.dumps([self.limit.name, self.value]).encode()).hexdigest()[:16]
 
 
@@ -106,7 +106,7 @@ def check_limit(limit: object, function: Callable[..., Any] | None) -> None:
         return
     if not isinstance(limit, Limit):
         raise InvalidOptions(f"limit must be a Limit(name, concurrency=…, rate=…), not {limit!r}.")
-    if limit.per is None or function is None or _takes_any(function):
+    if limit.per is None or function is None or _takes_kwargs(function):
         return
     known = signature_of(function).parameters
     if isinstance(limit.per, str):
@@ -121,7 +121,7 @@ def check_limit(limit: object, function: Callable[..., Any] | None) -> None:
             )
 
 
-def _takes_any(function: Callable[..., Any]) -> bool:
+def _takes_kwargs(function: Callable[..., Any]) -> bool:
     parameters = signature_of(function).parameters.values()
     return any(each.kind is each.VAR_KEYWORD for each in parameters)
 
@@ -134,26 +134,26 @@ def key_for(
         raise InvalidOptions(f"Limit {limit.name!r} is per {per!r}, but this task has no {per!r}.")
     try:
         if isinstance(per, str):
-            return LimitKey(limit, _text(given[per]))
+            return LimitKey(limit, _key_text(given[per]))
         if not by_name:
-            return LimitKey(limit, _text(per(given)))
-        wanted = given if _takes_any(per) else signature_of(per).parameters
+            return LimitKey(limit, _key_text(per(given)))
+        wanted = given if _takes_kwargs(per) else signature_of(per).parameters
         arguments = {name: each for name, each in given.items() if name in wanted}
-        return LimitKey(limit, _text(per(**arguments)))
+        return LimitKey(limit, _key_text(per(**arguments)))
     except Exception as error:
         raise InvalidOptions(
             f"Limit {limit.name!r} has no key for this task: {error!r}."
         ) from error
 
 
-def _text(value: object) -> str:
+def _key_text(value: object) -> str:
     """Format a value identically in every process, whether it arrives typed or as JSON."""
     if isinstance(value, Enum):
-        return _text(value.value)
+        return _key_text(value.value)
     if isinstance(value, date):
         return value.isoformat()
     if isinstance(value, tuple | list):
-        return json.dumps(list(map(_text, value)), ensure_ascii=False)
+        return json.dumps(list(map(_key_text, value)), ensure_ascii=False)
     if value is None or isinstance(value, str | int | float | UUID | Decimal | PurePath):
         return str(value)
     raise TypeError(f"per needs a string, a number or an id, not a {type(value).__name__}")

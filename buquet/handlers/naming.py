@@ -1,4 +1,4 @@
-"""The task type of a function that was declared without one.
+"""Derives a task type from a function's module and name, if none was declared.
 
 A file's module name depends on how its process was started: `shop/jobs.py` is `jobs` as a script,
 and `shop.jobs` when imported. Keys, schedules and pauses refer to the type, so a producer keeps its
@@ -21,34 +21,34 @@ from typing import Any
 from buquet.core.keys import check_task_type
 from buquet.errors import InvalidOptions
 
-_SCRIPT = ("__main__", "__mp_main__")  # the second in a child of multiprocessing
+_MAIN_MODULES = ("__main__", "__mp_main__")  # the second in a child of multiprocessing
 
 
 def type_of(function: Callable[..., Any]) -> str:
-    """Return a function's module and name."""
+    """Return a function's default task type: its module and qualified name."""
     module = function.__module__
-    if module in _SCRIPT:
+    if module in _MAIN_MODULES:
         main = sys.modules[module]
         spec = getattr(main, "__spec__", None)
         module = spec.name if spec else Path(getattr(main, "__file__", module)).stem
-    return f"{module}.{_name(function)}"
+    return f"{module}.{_qualified_name(function)}"
 
 
 def aliases(function: Callable[..., Any], task_type: str) -> set[str]:
-    """Return the names that differently started processes give a type that `type_of` named."""
+    """Return the default task types that a function has under its module's other names."""
     module = getattr(function, "__module__", "")
     file = getattr(sys.modules.get(module), "__file__", None)
     if not file or task_type != type_of(function):
         return set()
     found = set()
     with suppress(OSError):  # the source may be in an archive
-        for name in _module_names(Path(file).absolute(), is_script=module in _SCRIPT):
+        for name in _module_names(Path(file).absolute(), is_script=module in _MAIN_MODULES):
             with suppress(InvalidOptions):
-                found.add(check_task_type(f"{name}.{_name(function)}"))
+                found.add(check_task_type(f"{name}.{_qualified_name(function)}"))
     return found - {task_type}
 
 
-def _name(function: Callable[..., Any]) -> str:
+def _qualified_name(function: Callable[..., Any]) -> str:
     return getattr(function, "__qualname__", type(function).__qualname__).replace("<locals>.", "")
 
 

@@ -15,8 +15,8 @@ from buquet.errors import ConfigurationError, HandlerOutdated, InvalidPayload, P
 from buquet.handlers.hooks import require_plain
 from buquet.handlers.options import SubmitOptions
 from buquet.values import hints, round_trip
-from buquet.values.function import Annotations, resolve, signature_of
-from buquet.values.hints import Misfit, Unknown
+from buquet.values.function import Annotations, resolve_annotation, signature_of
+from buquet.values.hints import Misfit, UnknownMember
 from buquet.values.round_trip import warn_of_losses
 
 CONTEXT = "context"
@@ -47,19 +47,20 @@ class WholeInput:
         return input
 
     def arguments(self, input: Any) -> Any:
-        """Return the function's arguments, with defaults. Raise as an attempt would."""
+        """Return the function's arguments, with defaults. A bad input raises, as in `call`."""
         return input
 
     def spellings(self, input: Any, name: str) -> list[Any]:  # noqa: ARG002 -- for subclasses
-        """Return inputs that stand for the same call, under one of the function's names.
+        """Return the equivalent forms of an input, for finding a task's unique key.
 
-        The first is the same for all equal calls. The others are how a process that lacks the
-        function, or an earlier release, may have made its key. Each costs a unique submit a read.
+        The first form is canonical: equal calls share it. The others are the forms from which an
+        earlier release, or a process without the function, may have made the key. Each costs a
+        unique submit one read. `name` is the function's current or former name.
         """
         return [input]
 
     def stored(self, input: Any, path: str, schema: Any) -> Any:
-        """Convert the typed values in an input, if annotations or a schema say what they are.
+        """Return an input as JSON, converting its typed values by the annotations or the schema.
 
         Raises:
             InvalidPayload: naming a value that can't be stored.
@@ -70,7 +71,7 @@ class WholeInput:
             return round_trip.encode_argument(input, schema, path, losses)
 
     def losses(self, input: Any, path: str) -> list[str]:  # noqa: ARG002 -- for subclasses
-        """Describe the annotated classes that storing an input would lose."""
+        """Return a warning for each annotated class that the stored input would lose."""
         return []
 
     def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:
@@ -100,7 +101,7 @@ class Parameters(WholeInput):
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         require_plain(function)
         signature = signature_of(function)
-        _require_names(signature, name)
+        _require_named_parameters(signature, name)
         context = signature.parameters.get(CONTEXT)
         self._wants_context = context is not None and _accepts_task_context(context, function)
         self._requires_context = context is not None and is_required(context)
@@ -111,10 +112,10 @@ class Parameters(WholeInput):
     def _set_signature(
         self, function: Callable[..., Any], name: str, signature: inspect.Signature
     ) -> None:
-        """Record the parameters that callers fill."""
+        """Set the function, and the signature that submitters see."""
         self._function, self._name, self._signature = function, name, signature
         kinds = {each.kind: each.name for each in signature.parameters.values()}
-        self._variadic = kinds.get(inspect.Parameter.VAR_KEYWORD, "")
+        self._kwargs_name = kinds.get(inspect.Parameter.VAR_KEYWORD, "")
         self._types: Annotations | None = None
 
     @property
@@ -137,7 +138,7 @@ class Parameters(WholeInput):
 
     @cached_property
     def stored_defaults(self) -> dict[str, Any]:
-        """The defaults that a caller could also pass, as JSON."""
+        """The parameters' default values as JSON, without any that can't be stored."""
         stored: dict[str, Any] = {}
         for name, value in self.defaults.items():
             with suppress(InvalidPayload):
@@ -149,7 +150,7 @@ class Parameters(WholeInput):
         return {**self.defaults, **self.read(input)}
 
     def spellings(self, input: Any, name: str) -> list[Any]:  # noqa: ARG002 -- it is not in the input
-        """Return a call without defaults, as it was made, and with all defaults."""
+        """Return the arguments without their defaults, as passed, and with all defaults."""
         given, defaults = {} if input is None else input, self.stored_defaults
         if not isinstance(given, dict):
             return [input]
@@ -168,7 +169,7 @@ class Parameters(WholeInput):
             return self.types.stored(input, path, schema, losses)
 
     def losses(self, input: Any, path: str) -> list[str]:
-        """Describe the classes that storing each argument would lose."""
+        """Return a warning for each annotated class that the stored arguments would lose."""
         return list(self.types.lost_classes(input, path)) if isinstance(input, dict) else []
 
     def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:
@@ -176,7 +177,7 @@ class Parameters(WholeInput):
         return self.types.stored_result(value, losses)
 
     def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any], schema: Any) -> dict[str, Any]:
-        """Return the input that stands for a call.
+        """Return the input to store for a call with these arguments.
 
         Raises:
             TypeError: if the function does not take these arguments.
@@ -201,7 +202,7 @@ class Parameters(WholeInput):
             strays = sorted(options - self._signature.parameters.keys())
             hint = f" If it is an option, write using({strays[0]}=…).submit(…)." if strays else ""
             raise TypeError(f"{self._name}(): {error}.{hint}") from None
-        more: dict[str, Any] = bound.arguments.pop(self._variadic, {})
+        more: dict[str, Any] = bound.arguments.pop(self._kwargs_name, {})
         return bound.arguments | more
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> inspect.BoundArguments:
@@ -230,10 +231,10 @@ class Parameters(WholeInput):
             )
 
     def read(self, input: Any) -> Mapping[str, Any]:
-        """Return the arguments that a stored input stands for.
+        """Convert a stored input to the function's arguments, by name.
 
         Raises:
-            InvalidPayload: if it is no object.
+            InvalidPayload: if it is not a JSON object.
             HandlerOutdated: if it seems to be meant for a newer version of the function.
             PermanentError: if it can't be converted otherwise.
         """
@@ -242,7 +243,7 @@ class Parameters(WholeInput):
         types = self.types
         try:
             return given if types.are_plain else types.arguments(given)
-        except Unknown as error:
+        except UnknownMember as error:
             raise HandlerOutdated(str(error)) from None
         except Misfit as error:
             if unknown := self._unknown_names(given):
@@ -267,7 +268,7 @@ class Parameters(WholeInput):
             ) from None
 
     def _unknown_names(self, arguments: Mapping[str, Any]) -> list[str]:
-        return [] if self._variadic else sorted(arguments.keys() - self._signature.parameters)
+        return [] if self._kwargs_name else sorted(arguments.keys() - self._signature.parameters)
 
     def _outdated_error(self, name: str) -> HandlerOutdated:
         return HandlerOutdated(f"input.{name} is not a parameter of {self._name}().")
@@ -299,7 +300,7 @@ def _takes_context(function: Callable[..., Any], name: str) -> bool:
     return len(required) == 2 or any(each.name == CONTEXT for each in positional[1:2])
 
 
-def _require_names(signature: inspect.Signature, name: str) -> None:
+def _require_named_parameters(signature: inspect.Signature, name: str) -> None:
     for each in signature.parameters.values():
         if each.kind in (each.POSITIONAL_ONLY, each.VAR_POSITIONAL):
             raise ConfigurationError(
@@ -326,7 +327,7 @@ def is_required(parameter: inspect.Parameter) -> bool:
 
 def _accepts_task_context(parameter: inspect.Parameter, function: Callable[..., Any]) -> bool:
     try:
-        hint = resolve(parameter.annotation, function)
+        hint = resolve_annotation(parameter.annotation, function)
     except Exception:  # noqa: BLE001 -- an annotation can be any expression
         return bool(re.search(r"TaskContext|\b(Context|Ctx)\b|^Any\b", str(parameter.annotation)))
     return any(
@@ -334,5 +335,5 @@ def _accepts_task_context(parameter: inspect.Parameter, function: Callable[..., 
         or Protocol in getattr(each, "__bases__", ())
         # By name, since the worker's layer is above this one.
         or "TaskContext" in (base.__name__ for base in getattr(each, "__mro__", ()))
-        for each in hints.members(hint)
+        for each in hints.union_members(hint)
     )

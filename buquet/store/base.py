@@ -47,7 +47,7 @@ class Conflict:
 
 @frozen(slots=False)
 class Change:
-    """One commit: entries to add, one put, entries to drop."""
+    """One commit: the index entries to add, one object to put, and the entries to delete."""
 
     key: str
     body: bytes
@@ -70,12 +70,11 @@ class Change:
 
 
 class Store(Protocol):
-    """Keeps objects.
+    """Stores bytes under keys, with conditional writes.
 
-    Whatever a method raises is a `StoreError`: `StoreUnavailable` when the store does not answer,
+    Methods raise only `StoreError`: `StoreUnavailable` when the store does not answer,
     `StoreAccessDenied` when it refuses, `StoreUnsuitable` when it lacks a feature. A write whose
-    fate is not known raises `StoreUnclear`. Without a condition it has been sent several times by
-    then.
+    outcome is unknown raises `StoreUnclear`; an unconditional write is retried before that.
     """
 
     clock: Clock
@@ -110,7 +109,7 @@ class Store(Protocol):
         """Make several changes, each as `commit` does and on its own condition.
 
         Returns:
-            For each what `commit` would have returned, or raised.
+            For each change, the result of `commit` or its error.
         """
         answers: list[str | Conflict | StoreError] = []
         for change in changes:
@@ -147,7 +146,7 @@ class Store(Protocol):
         return self.now()
 
     def revision(self) -> object:
-        """Return a value that changes whenever anybody writes; None if asking would cost anything.
+        """Return a value that changes whenever anybody writes; None if that needs a request.
 
         It takes the place of the doorbell: an idle worker asks forty times a second, and polls
         when it has changed. It never raises.
@@ -200,7 +199,7 @@ def _add_entry(store: Store, key: str) -> None:
 
 
 def walk(store: Store, prefix: str, *, after: str = "") -> Iterator[Listed]:
-    """Walk all keys under a prefix, page by page."""
+    """Yield all keys under a prefix, reading them page by page."""
     while True:
         with shielded():
             page = store.list(prefix, after=after)
@@ -223,10 +222,10 @@ def with_defaults(store: Store) -> Store:
     if not lacking:
         return store
     # In a class of their own, default methods and properties are bound as inherited ones are.
-    return cast(Store, type(type(store).__name__, (_Wrapper,), lacking)(store))
+    return cast(Store, type(type(store).__name__, (_StoreProxy,), lacking)(store))
 
 
-class _Wrapper:
+class _StoreProxy:
     def __init__(self, store: Store) -> None:
         self.__store = store
 
@@ -235,11 +234,11 @@ class _Wrapper:
 
 
 class BusyStoreUnclear(StoreUnclear):
-    """A write is unclear only because the store responded that it is too busy."""
+    """Raised if a write's outcome is unknown only because the store reported overload."""
 
 
 class BusySubmitUnclear(SubmitUnclear, StoreUnavailable):
-    """A submit is unclear only because the store responded that it is too busy.
+    """Raised if a submit's outcome is unknown only because the store reported overload.
 
     A 503 does not promise that nothing was written. But programs catch `StoreUnavailable` around a
     submit to handle a busy store, so this error is both.
@@ -247,7 +246,7 @@ class BusySubmitUnclear(SubmitUnclear, StoreUnavailable):
 
 
 def unclear_submit(task_ids: Iterable[str], error: StoreUnclear) -> SubmitUnclear:
-    """Make the error of a submit whose write is unclear."""
+    """Return the `SubmitUnclear` for a submit whose write may or may not have taken effect."""
     if not isinstance(error, BusyStoreUnclear):
         return SubmitUnclear(task_ids, str(error))
     busy = BusySubmitUnclear(task_ids, str(error))

@@ -11,20 +11,20 @@ from buquet.store.base import Conflict, Store, Stored
 
 PREFIX = "locks/check-"
 
-CREATING = "creating only what does not exist (If-None-Match: *)"
-UPDATING = "updating only what is unchanged (If-Match)"
+CREATE_FEATURE = "creating only what does not exist (If-None-Match: *)"
+UPDATE_FEATURE = "updating only what is unchanged (If-Match)"
 
-DELETING = "deleting only what is unchanged (If-Match)"
-STAYING_DELETED = "updating only what exists (If-Match)"
+DELETE_FEATURE = "deleting only what is unchanged (If-Match)"
+UPDATE_EXISTING_FEATURE = "updating only what exists (If-Match)"
 
-NO_ETAG = f'"{"0" * 32}"'
+WRONG_ETAG = f'"{"0" * 32}"'
 
 TRIES = 5
-"""How many keys a check tries before it believes a failure that the network may have caused."""
+"""How often a check runs, each time on a new key, if the network may have caused its failure."""
 
 
-class _Refused(Exception):
-    """A request was refused although its condition held. Its arguments: feature and problem."""
+class _FalseRefusal(Exception):
+    """Raised with a feature and a problem if a request is refused although its condition held."""
 
 
 def check_store(store: Store) -> None:
@@ -37,7 +37,7 @@ def check_store(store: Store) -> None:
         StoreUnsuitable: if it does not; names the feature that is missing.
         StoreError: if the store can't be used at all.
     """
-    _on_fresh_key(store, _check_key)
+    _run_with_retries(store, _check_writes_and_reads)
 
 
 def check_deleting(store: Store) -> None:
@@ -53,41 +53,41 @@ def check_deleting(store: Store) -> None:
 
 def check_conditional_deletes(store: Store) -> None:
     """Raise `StoreUnsuitable` unless the store honours the condition of a delete."""
-    _on_fresh_key(store, _check_delete)
+    _run_with_retries(store, _check_delete)
 
 
 def check_missing_objects(store: Store) -> None:
     """Raise `StoreUnsuitable` if a late update could bring back an object that was deleted."""
-    _on_fresh_key(store, _check_missing)
+    _run_with_retries(store, _check_update_of_missing)
 
 
 def _check_delete(store: Store, key: str) -> None:
     etag = store.put(key, b"1")
-    is_gone = store.delete_if(key, NO_ETAG) or store.get(key) is None
-    _require(not is_gone, DELETING, "deleted an object with an etag that it never had")
+    is_gone = store.delete_if(key, WRONG_ETAG) or store.get(key) is None
+    _require(not is_gone, DELETE_FEATURE, "deleted an object with an etag that it never had")
     # If an answer is lost, the delete is sent again, and finds nothing.
     if not (store.delete_if(key, str(etag)) or store.get(key) is None):
-        raise _Refused(DELETING, "did not delete an object although its etag matched")
+        raise _FalseRefusal(DELETE_FEATURE, "did not delete an object although its etag matched")
 
 
-def _check_missing(store: Store, key: str) -> None:
-    is_refused = _put(store, key, b"1", if_match=NO_ETAG) is None
-    _require(is_refused, STAYING_DELETED, "created a missing object in spite of If-Match")
+def _check_update_of_missing(store: Store, key: str) -> None:
+    is_refused = _put(store, key, b"1", if_match=WRONG_ETAG) is None
+    _require(is_refused, UPDATE_EXISTING_FEATURE, "created a missing object in spite of If-Match")
 
 
-def _check_key(store: Store, key: str) -> None:
-    store.list(key)  # it and the next read give a cache in between something old to answer with
+def _check_writes_and_reads(store: Store, key: str) -> None:
+    store.list(key)  # primes any cache in between, so that stale answers show below
     first = _put(store, key, b"1", if_match=None)
     if first is None:
-        raise _Refused(CREATING, "refused to create a new object")
+        raise _FalseRefusal(CREATE_FEATURE, "refused to create a new object")
     # The read after this refusal also replaces the connection, which MinIO closes without notice.
     over = _put(store, key, b"2", if_match=None)
-    _require(over is None, CREATING, "overwrote an existing object on a create-only write")
+    _require(over is None, CREATE_FEATURE, "overwrote an existing object on a create-only write")
     second = _put(store, key, b"3", if_match=first)
     if second is None:
-        raise _Refused(UPDATING, "refused to update an object although its etag matched")
+        raise _FalseRefusal(UPDATE_FEATURE, "refused to update an object although its etag matched")
     late = store.put(key, b"4", if_match=first)
-    _require(late == Conflict(), UPDATING, "accepted an outdated etag")
+    _require(late == Conflict(), UPDATE_FEATURE, "accepted an outdated etag")
     is_read = store.get(key) == Stored(b"3", second)
     _require(
         is_read, "reading what was just written", "returned an older object, perhaps from a cache"
@@ -105,15 +105,15 @@ def _put(store: Store, key: str, body: bytes, *, if_match: str | None) -> str | 
     return stored.etag if stored and stored.body == body else None
 
 
-def _on_fresh_key(store: Store, check: Callable[[Store, str], None]) -> None:
+def _run_with_retries(store: Store, check: Callable[[Store, str], None]) -> None:
     """Run a check, and repeat it if it was inconclusive. An ignored condition is conclusive."""
     for _ in range(TRIES - 1):
-        with suppress(_Refused, StoreUnclear):
+        with suppress(_FalseRefusal, StoreUnclear):
             _run_once(store, check)
             return
     try:
         _run_once(store, check)
-    except _Refused as refused:
+    except _FalseRefusal as refused:
         raise _unsuitable(*refused.args) from None
 
 

@@ -18,16 +18,16 @@ from buquet.errors import ConfigurationError, in_seconds
 from buquet.store.base import Store
 from buquet.store.memory import MemoryStore
 
-LONGEST_PREFIX = 700
-"""The longest prefix, in bytes. S3 allows keys of 1,024, and buquet adds up to 300."""
+MAX_PREFIX_BYTES = 700
+"""S3 allows keys of 1,024 bytes, and buquet adds up to 300."""
 
-LONGEST_NAME = 255
-"""The longest file name on nearly all systems, in bytes."""
+MAX_FILE_NAME_BYTES = 255
+"""The limit of nearly all file systems."""
 
-NOT_IN_NAMES = re.compile(r"[\0-\x1f\ud800-\udc7f\udd00-\udfff]")
+INVALID_FILE_NAME_CHARS = re.compile(r"[\0-\x1f\ud800-\udc7f\udd00-\udfff]")
 """Control characters (a trailing line feed from an env file, for example) and lone surrogates."""
 
-MAX_GIVE_UP_AFTER = 3600.0
+MAX_GIVE_UP_SECONDS = 3600.0
 
 MAX_THREADS = 10_000
 """The limit of `threads`. urllib3 preallocates a list with a place for each connection."""
@@ -38,14 +38,14 @@ OPTIONS = ("bucket", "clock", "give_up_after", "on_request", "path", "prefix", *
 QUEUE_OPTIONS = ("by", "coalesce", "doorbell", "immediate", "url")
 """Options of `connect` itself, for spelling suggestions."""
 
-EXAMPLES = (
+EXAMPLE_URLS = (
     "s3://my-bucket/prefix, sqlite:///queue.db (in this directory), sqlite:////var/lib/queue.db "
     "or memory:"
 )
-BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{1,254}|arn:.+")  # as botocore checks it
+BUCKET_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{1,254}|arn:.+")  # as botocore checks it
 
-PLACE = re.compile(r"//(?P<bucket>arn:[^/]+:accesspoint/[^/]+|[^/]*)(/(?P<prefix>.*))?", re.DOTALL)
-"""A bucket and a prefix. The ARN of an access point has a slash of its own."""
+S3_URL = re.compile(r"//(?P<bucket>arn:[^/]+:accesspoint/[^/]+|[^/]*)(/(?P<prefix>.*))?", re.DOTALL)
+"""Splits an S3 URL into bucket and prefix. An access point's ARN contains a slash of its own."""
 
 
 @frozen
@@ -70,14 +70,14 @@ def open_store(
     on_request: Callable[[str], None] | None = None,
     **s3_options: Any,
 ) -> Store:
-    """Open the store that a URL, a bucket or a path names; by default that of BUQUET_URL.
+    """Open the store that a URL, a bucket or a path names; by default, BUQUET_URL.
 
     Nothing is sent or opened before the store is used.
 
     Args:
         url: `s3://bucket/prefix`, `sqlite:///relative.db`, `sqlite:////absolute.db` or `memory:`.
         bucket: the name of an S3 bucket, instead of a URL.
-        prefix: what all keys in the bucket begin with.
+        prefix: the prefix of all keys in the bucket.
         path: the path of a SQLite file, instead of a URL.
         give_up_after: how many seconds an operation, such as a submit, waits for a store that does
             not answer, or a locked file. Then it raises `StoreUnavailable`.
@@ -86,18 +86,18 @@ def open_store(
         s3_options: passed on to `S3Store`, such as `endpoint_url`, `region_name` or `client`.
 
     Raises:
-        ConfigurationError: if that names no store, or more than one, or says what does not fit it.
+        ConfigurationError: unless the arguments name exactly one store, and suit it.
     """
     _check_options(s3_options)
     _check_strings({"url": url, "bucket": bucket, "prefix": prefix} | s3_options)
     seconds = in_seconds(give_up_after)
-    is_in_range = isinstance(seconds, int | float) and 0 < seconds <= MAX_GIVE_UP_AFTER
+    is_in_range = isinstance(seconds, int | float) and 0 < seconds <= MAX_GIVE_UP_SECONDS
     if seconds is not None and not is_in_range:
         raise ConfigurationError(
-            f"give_up_after must be a number of seconds above 0 and at most {MAX_GIVE_UP_AFTER:g}, "
-            f"not {give_up_after!r}."
+            f"give_up_after must be a number of seconds above 0 and at most "
+            f"{MAX_GIVE_UP_SECONDS:g}, not {give_up_after!r}."
         )
-    location = _locate(url, bucket, prefix or "", path)
+    location = _location_from_arguments(url, bucket, prefix or "", path)
     if location.scheme == "s3":
         from buquet.store.s3.store import S3Store  # noqa: PLC0415 -- not needed for SQLite
 
@@ -134,15 +134,15 @@ def parse_url(url: str) -> Location:
     if url.strip(" ") != url:
         raise ConfigurationError(f"{_redacted(url)} has leading or trailing whitespace. Remove it.")
     scheme, _, rest = url.partition(":")
-    place = PLACE.fullmatch(rest)
-    if scheme == "s3" and place and BUCKET.fullmatch(place["bucket"]):
+    place = S3_URL.fullmatch(rest)
+    if scheme == "s3" and place and BUCKET_NAME.fullmatch(place["bucket"]):
         return Location("s3", place["bucket"], place["prefix"] or "")
     path = rest.removeprefix("///")
     if scheme == "sqlite" and path not in (rest, "", ":memory:") and "?" not in path:
         return Location("sqlite", path)
     if scheme == "memory" and rest in ("", "//"):
         return Location("memory")
-    raise ConfigurationError(f"{_redacted(url)} is not a store URL. Use one like {EXAMPLES}.")
+    raise ConfigurationError(f"{_redacted(url)} is not a store URL. Use one like {EXAMPLE_URLS}.")
 
 
 def _redacted(text: str) -> str:
@@ -150,7 +150,7 @@ def _redacted(text: str) -> str:
     return repr(re.sub(r"^(\w+://)?.*@", r"\1…@", text))
 
 
-def _locate(
+def _location_from_arguments(
     url: str | None, bucket: str | None, prefix: str, path: str | PathLike[str] | None
 ) -> Location:
     given = {"url": url, "bucket": bucket, "path": path}
@@ -158,7 +158,7 @@ def _locate(
     if len(named) > 1:
         raise ConfigurationError(f"{' and '.join(named)} each name a store. Pass one of them.")
     if bucket is not None:
-        if not BUCKET.fullmatch(bucket):
+        if not BUCKET_NAME.fullmatch(bucket):
             raise ConfigurationError(
                 f"Invalid bucket name {_redacted(bucket)}. Check the spelling."
             )
@@ -170,7 +170,7 @@ def _locate(
     if url is None and not (url := os.environ.get("BUQUET_URL")):
         raise ConfigurationError(
             "No store specified. Set the environment variable BUQUET_URL, or pass a URL, for "
-            f"example {EXAMPLES}."
+            f"example {EXAMPLE_URLS}."
         )
     location = parse_url(url)
     if location.prefix and prefix:
@@ -184,9 +184,9 @@ def _check_prefix(prefix: str) -> None:
     """Refuse a prefix that some store can't keep. SeaweedFS 4.48 merges double slashes."""
     parts = prefix.strip("/").split("/")
     has_odd_part = parts != [""] and not {"", ".", ".."}.isdisjoint(parts)
-    if has_odd_part or not prefix.isprintable() or len(prefix.encode()) > LONGEST_PREFIX:
+    if has_odd_part or not prefix.isprintable() or len(prefix.encode()) > MAX_PREFIX_BYTES:
         raise ConfigurationError(
-            f"The prefix {prefix[:40]!r} can't be used. Use at most {LONGEST_PREFIX} bytes of "
+            f"The prefix {prefix[:40]!r} can't be used. Use at most {MAX_PREFIX_BYTES} bytes of "
             "printable characters, with no empty, '.' or '..' segments."
         )
 
@@ -196,10 +196,10 @@ def _check_path(path: str) -> None:
         whole = os.path.expanduser(path)  # noqa: PTH111 -- a Path may raise
         raise ConfigurationError(f"{path!r} begins with a ~. Use the full path: {whole!r}.")
     for name in Path(path).parts:
-        if NOT_IN_NAMES.search(name) or len(os.fsencode(name)) > LONGEST_NAME:
+        if INVALID_FILE_NAME_CHARS.search(name) or len(os.fsencode(name)) > MAX_FILE_NAME_BYTES:
             raise ConfigurationError(
-                f"Invalid file name {name[:40]!r}: the name is longer than {LONGEST_NAME} bytes, "
-                "or contains invalid characters. Use another."
+                f"Invalid file name {name[:40]!r}: the name is longer than {MAX_FILE_NAME_BYTES} "
+                "bytes, or contains invalid characters. Use another."
             )
 
 

@@ -19,10 +19,10 @@ from buquet.errors import InvalidPayload, PayloadTooLarge
 from buquet.values import hints, models, scalars
 from buquet.values.hints import Form
 
-_LONG = 1000
-"""The size in bytes from which a part is converted only once. Shared parts could take forever."""
+_CACHE_THRESHOLD_BYTES = 1000
+"""Larger parts are converted only once, since nested shared parts would take exponential time."""
 
-_VARIES = object()
+_UNKNOWN_DEFAULT = object()
 _JSON_OBJECT_FORMS = (Form.RECORD, Form.MODEL, Form.MAPPING, Form.TYPED_DICT)
 
 
@@ -36,7 +36,7 @@ def encode(value: Any, path: str) -> Any:
 
 
 def matches(stored: Any, wanted: Any) -> bool:
-    """Return whether JSON equals a value, or is how that value is stored."""
+    """Return whether stored JSON equals a value, or equals the value's encoding."""
     with suppress(InvalidPayload):
         return bool(stored == wanted or stored == encode(wanted, ""))
     return False
@@ -49,7 +49,7 @@ class Encoder:
         self._path, self._hint = path, hint
         self._size = 0
         """A lower bound of the bytes written so far."""
-        self._long: dict[int, tuple[Any, Any, int]] = {}
+        self._large_parts: dict[int, tuple[Any, Any, int]] = {}
         """Converted large parts by their `id`, each with its JSON and size."""
         self._flags: dict[Any, dict[str, int]] = {}
         """Interned flags, so that equal flags share their memory."""
@@ -57,62 +57,62 @@ class Encoder:
     def write(self, value: Any, path: str, depth: int = 0) -> Any:
         """Return a part of the value as JSON."""
         if value is None or isinstance(value, (str, int, float)):
-            self._count(payload.scalar_size(value, path))
+            self._add_size(payload.scalar_size(value, path))
             return payload.copy(value)
         if depth > payload.MAX_DEPTH:
             raise payload.too_deep(path)
-        if id(value) in self._long:
-            _, document, size = self._long[id(value)]
-            self._count(size)
+        if id(value) in self._large_parts:
+            _, document, size = self._large_parts[id(value)]
+            self._add_size(size)
             return document
         start = self._size
         document = self._convert(value, path, depth)
-        if self._size - start > _LONG:
-            self._long[id(value)] = value, document, self._size - start
+        if self._size - start > _CACHE_THRESHOLD_BYTES:
+            self._large_parts[id(value)] = value, document, self._size - start
         return document
 
-    def _count(self, size: int) -> None:
+    def _add_size(self, size: int) -> None:
         self._size += size
         if self._size > payload.PAYLOAD_LIMIT:
             raise PayloadTooLarge(self._path, self._size, payload.PAYLOAD_LIMIT)
 
     def _convert(self, value: Any, path: str, depth: int) -> Any:
         if isinstance(value, dict):
-            document = self._object(value, path, depth + 1)
+            document = self._write_object(value, path, depth + 1)
             return Flagged(document, value.flags) if type(value) is Flagged else document
         if isinstance(value, (list, tuple, deque, set, frozenset)):
-            return self._list(value, path, depth + 1)
+            return self._write_list(value, path, depth + 1)
         form = hints.form_of(type(value))
         if form is Form.RECORD:
-            document = self._object(hints.attributes(value), path, depth + 1)
+            document = self._write_object(hints.field_values(value), path, depth + 1)
             flags = _field_flags(value, self._hint)
             flags = self._flags.setdefault(tuple(flags.items()), flags)
             return Flagged(document, flags) if flags else document
         if form is Form.MODEL:
-            return self._model(value, path)
+            return self._write_model(value, path)
         if form is Form.ENUM:
             return self.write(value.value, path, depth)
         if form in (Form.SCALAR, Form.REFINED) or scalars.is_lazy_text(value):
             return self.write(scalars.write(value), path, depth)
         raise payload.unsupported(value, path)
 
-    def _model(self, model: Any, path: str) -> Any:
+    def _write_model(self, model: Any, path: str) -> Any:
         try:
             document = model.model_dump(mode="json", by_alias=True, round_trip=True, warnings=False)
         except (ValueError, TypeError) as error:
             raise InvalidPayload(path, f"can't be written as JSON: {error}") from error
-        self._count(payload.size(document, path))
+        self._add_size(payload.size(document, path))
         return _flag_model(model, document, self._hint)
 
-    def _list(self, value: Any, path: str, depth: int) -> list[Any]:
-        self._count(1 + len(value))
+    def _write_list(self, value: Any, path: str, depth: int) -> list[Any]:
+        self._add_size(1 + len(value))
         items = [self.write(each, f"{path}[{index}]", depth) for index, each in enumerate(value)]
         if isinstance(value, set | frozenset):
             items.sort(key=payload.order)
         return items
 
-    def _object(self, value: dict[Any, Any], path: str, depth: int) -> dict[str, Any]:
-        self._count(1 + 2 * len(value))
+    def _write_object(self, value: dict[Any, Any], path: str, depth: int) -> dict[str, Any]:
+        self._add_size(1 + 2 * len(value))
         document = {}
         for key, item in value.items():
             name = self.write(key, path if isinstance(key, str) else f"{path}.<key>", depth)
@@ -144,13 +144,14 @@ def _flag_model(value: Any, stored: Any, hint: Any) -> Any:
 
 
 def _field_flags(instance: Any, hint: Any) -> dict[str, int]:
-    """Return the flags of an instance's fields by name. `hint` annotates the outermost value.
+    """Return the flags of the fields that were left to their defaults, by name.
 
-    Only a model knows what was passed. In a record, a value that equals its default counts as left.
+    Only a pydantic model records which fields were passed. In other classes, a field counts as
+    omitted if it equals its default. `hint` is the annotation of the outermost value.
     """
     kind: Any = type(instance)
     is_model, flags = hints.form_of(kind) is Form.MODEL, {}
-    for name, default in _defaults(kind).items():
+    for name, default in _field_defaults(kind).items():
         if is_model and name in instance.model_fields_set:
             continue
         value = getattr(instance, name, dataclasses.MISSING)
@@ -165,22 +166,22 @@ def _field_flags(instance: Any, hint: Any) -> dict[str, int]:
 def _is_default(value: Any, default: Any) -> bool:
     if default is type(value) and hints.has_fields(value):  # its class is the factory
         flags = _field_flags(value, Any)
-        return all(flags.get(name, 0) & IMPLIED for name in hints.attributes(value))
+        return all(flags.get(name, 0) & IMPLIED for name in hints.field_values(value))
     is_alike = type(value) is type(default) and hints.are_equal(value, default)
     return value is default or (is_alike and repr(value) == repr(default))
 
 
 @lru_cache(maxsize=1024)
-def _defaults(kind: Any) -> dict[str, Any]:
+def _field_defaults(kind: Any) -> dict[str, Any]:
     if hints.is_model(kind):
         fields = {name: it for name, it in kind.model_fields.items() if not it.is_required()}
     else:
         fields = {each.name: each for each in hints.fields(kind) if not hints.is_required(each)}
-    return {name: _default(each) for name, each in fields.items()}
+    return {name: _default_of(each) for name, each in fields.items()}
 
 
-def _default(field: Any) -> Any:
-    """Return a field's default. A factory is called only if it can't count, or read a clock."""
+def _default_of(field: Any) -> Any:
+    """Return a field's default. Its factory is called only if the result is constant."""
     factory = getattr(field, "default_factory", None) or getattr(field.default, "factory", None)
     if not callable(factory):
         return field.default
@@ -188,27 +189,29 @@ def _default(field: Any) -> Any:
     is_literal = code and not (code.co_names or code.co_freevars or code.co_varnames)
     if is_literal or factory in (str, int, *hints.COLLECTIONS, *hints.MAPPINGS):
         return factory()
-    return factory if isinstance(factory, type) else _VARIES
+    return factory if isinstance(factory, type) else _UNKNOWN_DEFAULT
 
 
 @lru_cache(maxsize=1024)
 def _discriminating_fields(hint: Any) -> set[tuple[Any, str]]:
-    """Return the fields that tell the classes in a union apart: their tags, or else all of them."""
+    """Return the fields that distinguish a union's classes: their `Literal` tags, or else all."""
     found = set()
-    for union in hints.reachable(hint):
+    for union in hints.nested_hints(hint):
         rivals = [
             member
-            for member in hints.members(union)
-            if any(hints.form_of(each) in _JSON_OBJECT_FORMS for each in hints.reachable(member))
+            for member in hints.union_members(union)
+            if any(hints.form_of(each) in _JSON_OBJECT_FORMS for each in hints.nested_hints(member))
         ]
         for one, other in permutations(rivals, 2):
-            theirs = _literals(other)
-            tags = [name for name, it in _literals(one).items() if not it & theirs.get(name, it)]
-            for each in [one] if tags else hints.reachable(one):
-                found |= {(hints.class_of(each), name) for name in tags or hints.declared(each)}
+            theirs = _literal_fields(other)
+            tags = [
+                name for name, it in _literal_fields(one).items() if not it & theirs.get(name, it)
+            ]
+            for each in [one] if tags else hints.nested_hints(one):
+                found |= {(hints.class_of(each), name) for name in tags or hints.field_types(each)}
     return found
 
 
-def _literals(hint: Any) -> dict[str, set[Any]]:
-    fields = hints.declared(hint).items()
+def _literal_fields(hint: Any) -> dict[str, set[Any]]:
+    fields = hints.field_types(hint).items()
     return {name: set(get_args(each)) for name, each in fields if get_origin(each) is Literal}

@@ -15,10 +15,11 @@ from buquet.errors import HandlerOutdated, InvalidPayload
 from buquet.values import hints, round_trip
 from buquet.values.decode import decode_as_sent
 from buquet.values.encode import encode
-from buquet.values.hints import Misfit, Unknown, foremost
+from buquet.values.hints import Misfit, UnknownMember, error_to_report
 
-_RETURN, _OTHERS = "->", "**"
-"""The keys for the result and for `**kwargs`, beside the names of parameters."""
+# Keys that stand beside the names of parameters, for the result and for `**kwargs`.
+_RETURN_KEY = "->"
+_KWARGS_KEY = "**"
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format
@@ -33,8 +34,8 @@ class NewerResult(InvalidPayload, HandlerOutdated):
     """Raised for a result with an unknown part. A task that reads it waits for newer code."""
 
 
-def resolve(annotation: Any, function: Callable[..., Any]) -> Any:
-    """Evaluate one annotation of a function. Others may name types that are not imported."""
+def resolve_annotation(annotation: Any, function: Callable[..., Any]) -> Any:
+    """Evaluate a single annotation of a function, whose others may be unresolvable."""
     alone = SimpleNamespace(__annotations__={"it": annotation})
     return hints.bare(get_type_hints(alone, _globals_of(function))["it"])
 
@@ -48,11 +49,11 @@ def _globals_of(function: Callable[..., Any]) -> dict[str, Any]:
 
 
 class Annotations:
-    """The annotations of a function, as far as they can be resolved."""
+    """Converts a function's arguments and result by its resolvable annotations."""
 
     def __init__(self, function: Callable[..., Any], signature: inspect.Signature) -> None:
         self._globals = _globals_of(function)
-        self._names_seen = len(self._globals)
+        self._globals_count = len(self._globals)
         self._hints: dict[str, Any] = {}
         """The annotations by parameter name, with `Any` where no conversion is needed."""
         self._declared: dict[str, Any] = {}
@@ -60,16 +61,16 @@ class Annotations:
         self._unresolved: dict[str, str] = {}
         """Why an annotation can't be resolved, by parameter name."""
         for each in signature.parameters.values():
-            name = _OTHERS if each.kind is each.VAR_KEYWORD else each.name
+            name = _KWARGS_KEY if each.kind is each.VAR_KEYWORD else each.name
             self._add(name, each.annotation, function)
         self.are_plain = all(each is Any for each in self._hints.values())
-        """Whether the function takes its arguments as they are stored."""
-        self._add(_RETURN, signature.return_annotation, function)
-        self._has_return = signature.return_annotation not in (signature.empty, Any, "Any")
+        """Whether no argument needs conversion."""
+        self._add(_RETURN_KEY, signature.return_annotation, function)
+        self._declares_return = signature.return_annotation not in (signature.empty, Any, "Any")
 
     def _add(self, name: str, annotation: Any, function: Callable[..., Any]) -> None:
         try:
-            hint = resolve(annotation, function)
+            hint = resolve_annotation(annotation, function)
             is_unpacked = getattr(get_origin(hint), "__name__", "") == "Unpack"
             found = hints.field_hints(get_args(hint)[0]) if is_unpacked else {name: hint}
             self._hints |= {key: Any if hints.is_plain(it) else it for key, it in found.items()}
@@ -79,13 +80,13 @@ class Annotations:
 
     @property
     def are_stale(self) -> bool:
-        """Whether the function's module may since have defined a name that was missing."""
-        return bool(self._unresolved) and len(self._globals) != self._names_seen
+        """Whether an unresolved annotation may resolve now, since its module has gained names."""
+        return bool(self._unresolved) and len(self._globals) != self._globals_count
 
     def stored(
         self, arguments: Mapping[str, Any], path: str, schema: Any, losses: list[str]
     ) -> dict[str, Any]:
-        """Return arguments as JSON, and add to `losses` the parts that will not arrive.
+        """Return arguments as JSON, and describe their lost parts in `losses`.
 
         `path` names the arguments in errors. If `schema` is a class, it allows typed values where
         the function takes plain JSON.
@@ -114,18 +115,18 @@ class Annotations:
         return Flagged(document, flags) if any(flags.values()) else document
 
     def lost_classes(self, arguments: Mapping[str, Any], path: str) -> Iterator[str]:
-        """Describe the arguments that arrive without their annotated class."""
+        """Yield a warning for each container subclass that would arrive as a dict or list."""
         for name, value in arguments.items():
-            hint = self._declared.get(name, self._declared.get(_OTHERS, Any))
+            hint = self._declared.get(name, self._declared.get(_KWARGS_KEY, Any))
             yield from round_trip.lost_classes(value, hint, f"{path}.{name}")
 
     def stored_result(self, value: Any, losses: list[str]) -> tuple[Any, str]:
         """Return a result as JSON with its note, and describe its lost parts in `losses`."""
-        hint = self._hints[_RETURN]
-        if hint is Any and self._has_return and _RETURN not in self._unresolved:
+        hint = self._hints[_RETURN_KEY]
+        if hint is Any and self._declares_return and _RETURN_KEY not in self._unresolved:
             hint = object  # a JSON type promises an equal value, while `Any` promises only JSON
         stored = round_trip.encode_result(value, hint, losses)
-        losses += round_trip.lost_classes(value, self._declared.get(_RETURN, Any), "output")
+        losses += round_trip.lost_classes(value, self._declared.get(_RETURN_KEY, Any), "output")
         return stored
 
     def normalized(self, input: Mapping[str, Any]) -> dict[str, Any]:
@@ -146,18 +147,18 @@ class Annotations:
             except Misfit as error:
                 errors.append(error)
         if errors:
-            raise foremost(errors)
+            raise error_to_report(errors)
         return arguments
 
     def result(self, output: Any, note: str) -> Any:
         """Convert a stored output to the function's return type, or raise `InvalidPayload`."""
-        whole, hint = flagged({"output": output}, note), self._hints[_RETURN]
+        whole, hint = flagged({"output": output}, note), self._hints[_RETURN_KEY]
         was_refined = bool(members(whole, REFINED))
         try:
             return decode_as_sent(whole["output"], hint, "output", was_refined=was_refined)
         except Misfit as error:
-            kind = NewerResult if isinstance(error, Unknown) else InvalidPayload
+            kind = NewerResult if isinstance(error, UnknownMember) else InvalidPayload
             raise kind(error.path, error.reason) from error.__cause__
 
     def _hint(self, name: str) -> Any:
-        return self._hints.get(name, self._hints.get(_OTHERS, Any))
+        return self._hints.get(name, self._hints.get(_KWARGS_KEY, Any))

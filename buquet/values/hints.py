@@ -44,7 +44,7 @@ MAPPINGS: dict[Any, type] = {
     **dict.fromkeys((abc.Mapping, abc.MutableMapping, defaultdict), dict),
     **{each: each for each in (dict, OrderedDict, Counter)},
 }
-"""The class that a function receives, by the container in its annotation."""
+"""The class to decode to, by the container type in an annotation."""
 
 
 class Form(Enum):
@@ -67,7 +67,7 @@ class Form(Enum):
     """A JSON scalar, `Any`, or a class that can't be stored."""
 
 
-_BY_ORIGIN: dict[Any, Form] = {
+_FORM_BY_ORIGIN: dict[Any, Form] = {
     **dict.fromkeys(COLLECTIONS, Form.COLLECTION),
     **dict.fromkeys(MAPPINGS, Form.MAPPING),
     Union: Form.UNION,
@@ -91,15 +91,15 @@ def bare(hint: Any) -> Any:
 
 
 def class_of(hint: Any) -> Any:
-    """Return a type without its arguments."""
+    """Return a type without its arguments: `list` for `list[int]`."""
     return get_origin(hint) or hint
 
 
 def form_of(hint: Any) -> Form:
-    """Return the kind of a bare annotation."""
+    """Return the `Form` of an annotation whose wrappers `bare` has removed."""
     kind = hint if isinstance(hint, type) else class_of(hint)
-    if kind in _BY_ORIGIN or not isinstance(kind, type):
-        return _BY_ORIGIN.get(kind, Form.OTHER)
+    if kind in _FORM_BY_ORIGIN or not isinstance(kind, type):
+        return _FORM_BY_ORIGIN.get(kind, Form.OTHER)
     return _form_of_class(kind)
 
 
@@ -109,7 +109,7 @@ def _form_of_class(kind: type) -> Form:
         Form.ENUM: issubclass(kind, Enum) and bool(kind.__members__),
         Form.SCALAR: issubclass(kind, SCALARS),
         Form.MODEL: is_model(kind),
-        Form.REFINED: bool(refined(kind)),
+        Form.REFINED: bool(refined_class(kind)),
         Form.RECORD: dataclasses.is_dataclass(kind) or attrs.has(kind),
         Form.NAMED_TUPLE: issubclass(kind, tuple) and hasattr(kind, "_fields"),
         Form.TYPED_DICT: issubclass(kind, dict) and hasattr(kind, "__total__"),
@@ -118,8 +118,8 @@ def _form_of_class(kind: type) -> Form:
 
 
 @lru_cache(maxsize=1024)
-def refined(kind: Any) -> Any:
-    """Return the class of the values of a pydantic URL or date type; None for any other type."""
+def refined_class(kind: Any) -> Any:
+    """Return the runtime class of a pydantic URL or date type; None for any other type."""
     if not any(each.__module__.startswith("pydantic") for each in getattr(kind, "__mro__", ())):
         return None
     named = re.fullmatch("(?:Aware|Naive|Past|Future)Date(time)?", kind.__name__)
@@ -135,12 +135,12 @@ def is_model(kind: Any) -> bool:
 
 
 def has_fields(value: Any) -> bool:
-    """Return whether a value is a record or a model."""
+    """Return whether a value is an instance of a dataclass, attrs class or pydantic model."""
     return form_of(type(value)) in (Form.RECORD, Form.MODEL)
 
 
-def attributes(instance: Any) -> dict[str, Any]:
-    """Return the values of a record's or model's fields."""
+def field_values(instance: Any) -> dict[str, Any]:
+    """Return the field values of a dataclass, attrs or pydantic instance, by name."""
     kind: Any = type(instance)
     if form_of(kind) is Form.MODEL:
         own = {name: getattr(instance, name, None) for name in kind.model_fields}
@@ -158,7 +158,7 @@ def are_equal(one: Any, other: Any) -> bool:
 
 
 def is_required(field: Any) -> bool:
-    """Return whether a field of a record has no default."""
+    """Return whether a dataclass or attrs field has no default."""
     has_none = field.default is attrs.NOTHING or field.default is dataclasses.MISSING
     return has_none and not callable(getattr(field, "default_factory", None))
 
@@ -179,7 +179,7 @@ def field_hints(hint: Any) -> dict[str, Any]:
     if form_of(kind) is Form.RECORD:
         found = {each.name: each.type or Any for each in fields(kind)} | found
         for base in reversed(vars(kind).get("__orig_bases__", kind.__bases__)):
-            for name, each in declared(base).items():  # with the type variables that it fills in
+            for name, each in field_types(base).items():  # with its type variables filled in
                 variables = getattr(found[name], "__parameters__", ())
                 if name not in own and (variables or isinstance(found[name], TypeVar)):
                     found[name] = each
@@ -187,8 +187,8 @@ def field_hints(hint: Any) -> dict[str, Any]:
 
 
 @lru_cache(maxsize=1024)
-def declared(hint: Any) -> dict[str, Any]:
-    """Return the bare annotations of any type's fields, if it has some that can be resolved."""
+def field_types(hint: Any) -> dict[str, Any]:
+    """Return a class's field annotations without their wrappers; empty if one is unresolved."""
     with suppress(NameError):
         if form_of(hint) in (Form.RECORD, Form.MODEL, Form.NAMED_TUPLE, Form.TYPED_DICT):
             return {name: bare(each) for name, each in field_hints(hint).items()}
@@ -197,31 +197,33 @@ def declared(hint: Any) -> dict[str, Any]:
 
 def item_hints(hint: Any) -> abc.Iterator[Any]:
     """Return an endless iterator over the annotations of a list's or tuple's items."""
-    parts = [*declared(hint).values()] or [bare(each) for each in get_args(hint) if each is not ...]
+    parts = [*field_types(hint).values()] or [
+        bare(each) for each in get_args(hint) if each is not ...
+    ]
     return repeat(parts[0]) if len(parts) == 1 else chain(parts, repeat(Any))
 
 
 @lru_cache(maxsize=1024)
-def reachable(hint: Any) -> list[Any]:
-    """Return an annotation and all annotations nested in it, bare."""
+def nested_hints(hint: Any) -> list[Any]:
+    """Return an annotation and all annotations nested in it, without their wrappers."""
     found = [bare(hint)]
     for each in found:
         parts = () if form_of(each) is Form.LITERAL else map(bare, get_args(each))
-        found.extend({*parts, *declared(each).values()}.difference(found))
+        found.extend({*parts, *field_types(each).values()}.difference(found))
     return found
 
 
 @lru_cache(maxsize=1024)
-def unrestored(hint: Any) -> tuple[type, ...]:
-    """Return the subclasses of `dict` and `list` in an annotation that arrive as their base."""
-    classes = [class_of(each) for each in reachable(hint)]
+def unrestorable_classes(hint: Any) -> tuple[type, ...]:
+    """Return the container subclasses in an annotation that decode to a plain dict or list."""
+    classes = [class_of(each) for each in nested_hints(hint)]
     unknown = [each for each in classes if isinstance(each, type) and form_of(each) is Form.OTHER]
     found = [each for each in unknown if issubclass(each, dict | list | tuple)]
     return (*found, defaultdict) if defaultdict in classes else tuple(found)
 
 
 @lru_cache(maxsize=1024)
-def members(hint: Any) -> tuple[Any, ...]:
+def union_members(hint: Any) -> tuple[Any, ...]:
     """Return the alternatives of a union. Any other type is its only alternative.
 
     They are sorted, since `A | B` equals `B | A` in every cache, Python's own included.
@@ -229,7 +231,7 @@ def members(hint: Any) -> tuple[Any, ...]:
     hint = bare(hint)
     if form_of(hint) is not Form.UNION:
         return (hint,)
-    return tuple(sorted((each for part in get_args(hint) for each in members(part)), key=str))
+    return tuple(sorted((each for part in get_args(hint) for each in union_members(part)), key=str))
 
 
 @lru_cache(maxsize=1024)
@@ -251,26 +253,26 @@ def _is_plain(hint: Any, seen: set[Any]) -> bool:
     # Every part is visited, so that an annotation that can't be resolved is found here.
     are_plain = [_is_plain(each, seen) for each in parts]
     if form is Form.MAPPING:
-        has_text_keys = not parts or takes_as_it_is(parts[0], "")
+        has_text_keys = not parts or accepts_unconverted(parts[0], "")
         return MAPPINGS[kind] is dict and has_text_keys and all(are_plain)
     is_json = form in (Form.UNION, Form.TYPED_DICT) or COLLECTIONS.get(kind) is list
     return is_json and all(are_plain)
 
 
-def takes_as_it_is(hint: Any, value: Any) -> bool:
+def accepts_unconverted(hint: Any, value: Any) -> bool:
     """Return whether an annotation allows a JSON value without conversion."""
-    return any(has_shape(value, each) and is_plain(each) for each in members(hint))
+    return any(matches_shape(value, each) and is_plain(each) for each in union_members(hint))
 
 
-def has_shape(value: Any, hint: Any) -> bool:
-    """Return whether a JSON value may stand for a bare annotation, judging by its top level."""
+def matches_shape(value: Any, hint: Any) -> bool:
+    """Return whether the top level of a JSON value fits an annotation, ignoring its items."""
     match form_of(hint):
         case Form.COLLECTION | Form.NAMED_TUPLE:
             return isinstance(value, list)
         case Form.MAPPING:
             return isinstance(value, dict)
         case Form.RECORD | Form.TYPED_DICT:
-            return isinstance(value, dict) and has_tags(value, hint)
+            return isinstance(value, dict) and matches_tags(value, hint)
         case Form.LITERAL:
             return value in [getattr(each, "value", each) for each in get_args(hint)]
         case Form.OTHER:
@@ -279,11 +281,11 @@ def has_shape(value: Any, hint: Any) -> bool:
     return True
 
 
-def has_tags(value: Any, hint: Any) -> bool:
-    """Return whether no member of a JSON value contradicts a `Literal` field of a class."""
+def matches_tags(value: Any, hint: Any) -> bool:
+    """Return whether a JSON object agrees with all `Literal` fields of a class."""
     return not isinstance(value, dict) or all(
-        has_shape(value[name], each)
-        for name, each in declared(hint).items()
+        matches_shape(value[name], each)
+        for name, each in field_types(hint).items()
         if name in value and get_origin(each) is Literal
     )
 
@@ -299,32 +301,32 @@ def _substitute_type_variables(hint: Any, generic: Any) -> Any:
 
 
 class Misfit(InvalidPayload):
-    """Raised for a value that does not fit its annotation. Its path grows on the way up."""
+    """Raised for a value that does not fit its annotation. Callers prefix its path with theirs."""
 
     def with_path_prefix(self, place: str) -> Misfit:
-        """Return the same error, as seen from the value that contains this one."""
+        """Return a copy of the error, with `place` before its path."""
         return type(self)(place + self.path, self.reason)
 
 
-class Unknown(Misfit):
+class UnknownMember(Misfit):
     """Raised for a field or an enum member that a newer version of the class may have."""
 
 
-def invalid(kind: Any) -> Misfit:
-    """Return the error for a value that is not of a type. It is logged, so it omits the value."""
-    return Misfit("", f"is not a valid {name_of(kind)}")
+def invalid_value(kind: Any) -> Misfit:
+    """Return the error for a value of the wrong type. It omits the value, since it is logged."""
+    return Misfit("", f"is not a valid {type_name(kind)}")
 
 
-def unknown_field(name: str, kind: Any) -> Unknown:
+def unknown_field(name: str, kind: Any) -> UnknownMember:
     """Return the error for a field that a class does not have."""
-    return Unknown(f".{name}", f"is not a field of {name_of(kind)}")
+    return UnknownMember(f".{name}", f"is not a field of {type_name(kind)}")
 
 
-def foremost(errors: abc.Iterable[Misfit]) -> Misfit:
-    """Choose the error to report. Code that knows a new field may accept the other values too."""
-    return max(errors, key=lambda each: isinstance(each, Unknown))
+def error_to_report(errors: abc.Iterable[Misfit]) -> Misfit:
+    """Return the first `UnknownMember`, since newer code may accept all values; else the first."""
+    return max(errors, key=lambda each: isinstance(each, UnknownMember))
 
 
-def name_of(kind: Any) -> str:
+def type_name(kind: Any) -> str:
     """Return the name of a type, for messages."""
     return kind.__name__ if isinstance(kind, type) else str(kind)

@@ -12,7 +12,7 @@ from typing import Any, get_args
 from buquet.core import defaults, payload
 from buquet.core.defaults import OPTIONAL, UNSET
 from buquet.values import hints
-from buquet.values.hints import Form, Misfit, Unknown, foremost, unknown_field
+from buquet.values.hints import Form, Misfit, UnknownMember, error_to_report, unknown_field
 
 
 def validate(document: Any, kind: Any) -> Any:
@@ -21,7 +21,7 @@ def validate(document: Any, kind: Any) -> Any:
 
 
 def read(document: Any, kind: Any) -> Any:
-    """Like `validate`, but keep unset fields unset, and ignore no field that was passed."""
+    """Like `validate`, but keep unset fields unset, and refuse keys that the model would drop."""
     readable = _to_validation_aliases(document, kind)
     lean = _to_validation_aliases(document, kind, OPTIONAL)
     try:
@@ -32,24 +32,24 @@ def read(document: Any, kind: Any) -> Any:
         model, readable = _validate(lean, kind), lean
     if lean != readable:  # a validator may have renamed an unset field, and so have set it
         with suppress(Exception):  # and may raise anything without it
-            _keep_unset(model, _validate(lean, kind), document)
+            _restore_unset_fields(model, _validate(lean, kind), document)
     used = set()
-    for value, stored, path in _models(model, document, ""):
+    for value, stored, path in _nested_models(model, document, ""):
         own: Any = type(value)
-        names = _keys(own)
+        names = _field_names_by_key(own)
         unknown = stored.keys() - names.keys() - defaults.members(stored, OPTIONAL)
         for key in () if own.model_config.get("extra") else sorted(unknown):
             if key not in own.model_computed_fields and (own, key) not in used:
-                if not _is_used(stored, key, document, kind):
+                if not _is_used_by_validator(stored, key, document, kind):
                     raise unknown_field(key, own).with_path_prefix(path)
                 used.add((own, key))
         value.model_fields_set.difference_update(map(names.get, defaults.members(stored, UNSET)))
     return model
 
 
-def _keep_unset(model: Any, lean: Any, document: Any) -> None:
-    pairs = zip(_models(model, document, ""), _models(lean, document, ""), strict=False)
-    for (one, *_), (other, *_) in pairs:
+def _restore_unset_fields(model: Any, lean: Any, document: Any) -> None:
+    models, lean_models = _nested_models(model, document, ""), _nested_models(lean, document, "")
+    for (one, *_), (other, *_) in zip(models, lean_models, strict=False):
         if type(one) is type(other):
             one.model_fields_set.intersection_update(other.model_fields_set)
 
@@ -58,16 +58,16 @@ def _validate(document: Any, kind: Any, **options: Any) -> Any:
     try:
         return kind.model_validate_json(payload.dumps(document), **options)
     except sys.modules["pydantic"].ValidationError as error:
-        raise foremost(map(_misfit, error.errors())) from None
+        raise error_to_report(map(_to_misfit, error.errors())) from None
 
 
-def _misfit(error: Mapping[str, Any]) -> Misfit:
+def _to_misfit(error: Mapping[str, Any]) -> Misfit:
     path = "".join(f"[{each}]" if isinstance(each, int) else f".{each}" for each in error["loc"])
     may_be_new = error["type"] in ("extra_forbidden", "enum", "literal_error", "union_tag_invalid")
-    return (Unknown if may_be_new else Misfit)(path, f"is not valid: {error['msg']}")
+    return (UnknownMember if may_be_new else Misfit)(path, f"is not valid: {error['msg']}")
 
 
-def _is_used(part: dict[str, Any], key: str, document: Any, kind: Any) -> bool:
+def _is_used_by_validator(part: dict[str, Any], key: str, document: Any, kind: Any) -> bool:
     """Return whether a validator uses a member that is not a field, such as a former name."""
 
     def outcome(**options: Any) -> Any:
@@ -88,22 +88,22 @@ def _is_used(part: dict[str, Any], key: str, document: Any, kind: Any) -> bool:
 
 
 def _to_validation_aliases(value: Any, hint: Any, ignored: int = 0) -> Any:
-    """Move members from where a model writes them to where it reads them.
+    """Return JSON with its keys moved from serialization aliases to validation aliases.
 
-    Those that are no fields are left out if they have the flag `ignored`.
+    Keys that are not fields are dropped if they have the flag `ignored`.
     """
     if not isinstance(value, dict | list):
         return value
-    hint, *others = hints.members(hint)
+    hint, *others = hints.union_members(hint)
     if others:
-        hint = min(hint, *others, key=lambda each: _distance(value, each))
-    form, kinds = hints.form_of(hint), hints.declared(hint)
-    if _is_root(hint):
+        hint = min(hint, *others, key=lambda each: _union_member_rank(value, each))
+    form, kinds = hints.form_of(hint), hints.field_types(hint)
+    if _is_root_model(hint):
         return _to_validation_aliases(value, kinds["root"], ignored)
     if isinstance(value, list):
         items = hints.item_hints(hint)
         return [_to_validation_aliases(each, next(items), ignored) for each in value]
-    names = _keys(hint)
+    names = _field_names_by_key(hint)
     rest = hints.bare((Any, *get_args(hint))[-1]) if form is Form.MAPPING else Any
     gone = defaults.members(value, ignored) - names.keys() if names else ()
     found = {
@@ -130,19 +130,19 @@ def _set_at_path(value: Any, steps: list[Any], into: Any) -> Any:
     return into
 
 
-def _distance(value: Any, hint: Any) -> tuple[bool, int, int]:
-    """Rank the members of a union by how well JSON fits them."""
-    is_container = hints.form_of(hint) in (Form.COLLECTION, Form.MAPPING) or hints.declared(hint)
-    if not is_container or not hints.has_tags(value, hint):
+def _union_member_rank(value: Any, hint: Any) -> tuple[bool, int, int]:
+    """Return a sort key for a union's member: the better the JSON fits it, the lower."""
+    is_container = hints.form_of(hint) in (Form.COLLECTION, Form.MAPPING) or hints.field_types(hint)
+    if not is_container or not hints.matches_tags(value, hint):
         return True, 0, 0
     is_list = hints.form_of(hint) in (Form.COLLECTION, Form.NAMED_TUPLE)
-    if isinstance(value, list) or is_list or _is_root(hint):
-        return not _is_root(hint) and isinstance(value, list) != is_list, 0, 0
-    return False, len(value.keys() - (_keys(hint) or value)), len(_alias_paths(hint))
+    if isinstance(value, list) or is_list or _is_root_model(hint):
+        return not _is_root_model(hint) and isinstance(value, list) != is_list, 0, 0
+    return False, len(value.keys() - (_field_names_by_key(hint) or value)), len(_alias_paths(hint))
 
 
-def _paths(kind: Any, name: str) -> list[list[Any]]:
-    """Return the places at which a model reads a field."""
+def _validation_paths(kind: Any, name: str) -> list[list[Any]]:
+    """Return the JSON paths from which a model reads a field."""
     alias, config = kind.model_fields[name].validation_alias, kind.model_config
     has_alias = alias and config.get("validate_by_alias", True)
     aliases = getattr(alias, "choices", [alias]) if has_alias else []
@@ -152,37 +152,39 @@ def _paths(kind: Any, name: str) -> list[list[Any]]:
 
 @lru_cache(maxsize=1024)
 def _alias_paths(hint: Any) -> dict[str, list[Any]]:
-    """Return where a model reads each key that it writes but does not read."""
+    """Return the validation path of each key that a model writes but does not read back."""
     fields = hint.model_fields if hints.is_model(hint) else {}
-    taken = {path[0] for name in fields for path in _paths(hint, name)}
+    taken = {path[0] for name in fields for path in _validation_paths(hint, name)}
     written = {field.serialization_alias or name: name for name, field in fields.items()}
-    return {key: _paths(hint, name)[0] for key, name in written.items() if key not in taken}
+    return {
+        key: _validation_paths(hint, name)[0] for key, name in written.items() if key not in taken
+    }
 
 
 @lru_cache(maxsize=1024)
-def _keys(hint: Any) -> dict[str, str]:
-    """Return the names of a class's fields, by each key under which JSON may have them."""
-    names = {name: name for name in hints.declared(hint)}
+def _field_names_by_key(hint: Any) -> dict[str, str]:
+    """Return a class's field names, by each JSON key that may hold the field."""
+    names = {name: name for name in hints.field_types(hint)}
     fields = hint.model_fields if hints.is_model(hint) else {}
-    names |= {path[0]: name for name in fields for path in _paths(hint, name)}
+    names |= {path[0]: name for name in fields for path in _validation_paths(hint, name)}
     return names | {field.serialization_alias or name: name for name, field in fields.items()}
 
 
 @lru_cache(maxsize=1024)
-def _is_root(kind: Any) -> bool:
+def _is_root_model(kind: Any) -> bool:
     return hints.form_of(kind) is Form.MODEL and sys.modules["pydantic"].RootModel in kind.__mro__
 
 
 def unwrap_root(value: Any) -> Any:
     """Return the content of a `RootModel`, and any other value unchanged."""
-    return unwrap_root(value.root) if _is_root(value.__class__) else value
+    return unwrap_root(value.root) if _is_root_model(value.__class__) else value
 
 
 def nested_parts(value: Any, stored: Any) -> list[tuple[Any, Any]]:
-    """Return the parts of a value that are lists or objects in its JSON, with their keys there."""
+    """Return a value's children that are stored as lists or objects, each with its JSON key."""
     pairs: Any = ()
     if isinstance(stored, dict) and hints.has_fields(value):
-        names = _keys(value.__class__)
+        names = _field_names_by_key(value.__class__)
         pairs = ((getattr(value, names[key], None), key) for key in stored if key in names)
     elif isinstance(stored, dict) and isinstance(value, dict):
         pairs = zip(value.values(), stored, strict=False)
@@ -191,11 +193,11 @@ def nested_parts(value: Any, stored: Any) -> list[tuple[Any, Any]]:
     return [(part, key) for part, key in pairs if isinstance(stored[key], dict | list)]
 
 
-def _models(value: Any, stored: Any, path: str) -> Iterator[tuple[Any, Any, str]]:
+def _nested_models(value: Any, stored: Any, path: str) -> Iterator[tuple[Any, Any, str]]:
     """Yield each model within a value with its JSON and its path, innermost first."""
     value = unwrap_root(value)
     for part, key in nested_parts(value, stored):
         step = f"[{key}]" if type(key) is int else f".{key}"
-        yield from _models(part, stored[key], path + step)
+        yield from _nested_models(part, stored[key], path + step)
     if isinstance(stored, dict) and hints.is_model(type(value)):
         yield value, stored, path

@@ -21,11 +21,11 @@ from buquet.errors import InvalidPayload, LossyValueWarning
 from buquet.values import hints, scalars
 from buquet.values.decode import decode, decode_as_sent
 from buquet.values.encode import Encoder, encode
-from buquet.values.hints import Misfit, attributes, has_fields
+from buquet.values.hints import Misfit, field_values, has_fields
 
 logger = logging.getLogger("buquet.worker")
 
-_LIBRARY = re.compile(r"(buquet|django|django_tasks|contextlib)\b")
+_LIBRARY_MODULE = re.compile(r"(buquet|django|django_tasks|contextlib)\b")
 
 _SETS = (set, frozenset)
 _SEQUENCES = (list, tuple, deque)
@@ -36,12 +36,12 @@ class _Loss(InvalidPayload):
 
 
 def encode_argument(value: Any, hint: Any, path: str, losses: list[str]) -> Any:
-    """Return a value as JSON from which its annotation restores it, and add to the losses.
+    """Return an argument as JSON that decodes to an equal value. Warnings go to `losses`.
 
     Raises:
         InvalidPayload: naming the part that can't be stored, or would change.
     """
-    document = _encoded(value, hint, path)
+    document = _encode_checked(value, hint, path)
     try:
         was_refined = bool(refined_flag(value, document, hint))
         received = decode_as_sent(document, hint, path, was_refined=was_refined)
@@ -55,12 +55,14 @@ def encode_argument(value: Any, hint: Any, path: str, losses: list[str]) -> Any:
 
 
 def encode_result(value: Any, hint: Any, losses: list[str]) -> tuple[Any, str]:
-    """Return a result as JSON and its note, and add to the losses. `Any` asks only for JSON.
+    """Return a result as JSON, and the note on its defaults. Warnings go to `losses`.
+
+    With the annotation `Any`, the result need not decode to an equal value.
 
     Raises:
         InvalidPayload: naming the part that can't be stored.
     """
-    document = _encoded(value, hint, "output")
+    document = _encode_checked(value, hint, "output")
     if hint is Any:
         differences = _omissions(value, document, "output")
     else:
@@ -73,8 +75,8 @@ def encode_result(value: Any, hint: Any, losses: list[str]) -> tuple[Any, str]:
 
 
 def refined_flag(value: Any, document: Any, hint: Any) -> int:
-    """Return `REFINED` if a value arrives equal only with pydantic's URL and date types."""
-    if hints.Form.REFINED not in map(hints.form_of, hints.reachable(hint)):
+    """Return `REFINED` if decoding must convert to pydantic's URL and date types, or else 0."""
+    if hints.Form.REFINED not in map(hints.form_of, hints.nested_hints(hint)):
         return 0
     with suppress(Exception):  # the user's constructors run
         received = decode_as_sent(document, hint, "", was_refined=False)
@@ -91,7 +93,7 @@ def evaluate_lazy_strings(value: Any, path: str, losses: list[str]) -> Any:
 
     def visit(part: Any, place: str, depth: int) -> Any:
         if not isinstance(part, dict | list | tuple) or depth > payload.MAX_DEPTH:
-            return scalars.evaluated(part)
+            return scalars.evaluate_lazy_text(part)
         if id(part) not in done:
             done[id(part)] = part, convert(part, place, depth + 1)
         return done[id(part)][1]
@@ -101,7 +103,7 @@ def evaluate_lazy_strings(value: Any, path: str, losses: list[str]) -> Any:
             return [visit(each, f"{place}[*]", depth) for each in part]
         losses.extend(f"{each.path} {each.reason}" for each in _repeated_form_fields(part, place))
         found = {
-            scalars.evaluated(key): visit(each, f"{place}.{key}", depth)
+            scalars.evaluate_lazy_text(key): visit(each, f"{place}.{key}", depth)
             for key, each in part.items()
         }
         return defaults.Flagged(found, part.flags) if isinstance(part, defaults.Flagged) else found
@@ -110,10 +112,10 @@ def evaluate_lazy_strings(value: Any, path: str, losses: list[str]) -> Any:
 
 
 def lost_classes(value: Any, hint: Any, path: str) -> Iterator[str]:
-    """Describe the parts of a storable value that have an annotated class, but arrive without."""
-    kinds, seen = hints.unrestored(hint), set()
+    """Yield a warning for each annotated container subclass that arrives as a dict or list."""
+    kinds, seen = hints.unrestorable_classes(hint), set()
     parts = [(value, path)] if kinds else []
-    for part, place in parts:  # which grows meanwhile
+    for part, place in parts:  # the loop appends to the list
         if id(part) in seen or hints.is_model(type(part)):  # pydantic restores its own
             continue
         seen.add(id(part))
@@ -121,7 +123,7 @@ def lost_classes(value: Any, hint: Any, path: str) -> Iterator[str]:
             base = "dict" if isinstance(part, dict) else "list"
             yield f"{place} is of type {type(part).__name__}, but arrives as {base}: annotate it so"
         if has_fields(part):
-            parts += [(each, f"{place}.{name}") for name, each in attributes(part).items()]
+            parts += [(each, f"{place}.{name}") for name, each in field_values(part).items()]
         elif isinstance(part, dict):
             parts += [(each, f"{place}.*") for each in part.values()]
         elif isinstance(part, _SEQUENCES):
@@ -129,32 +131,34 @@ def lost_classes(value: Any, hint: Any, path: str) -> Iterator[str]:
 
 
 def normalized(stored: Any, hint: Any) -> Any:
-    """Return JSON in the canonical form of its value, without the members that defaults imply.
+    """Return the canonical JSON of a stored value, without fields that have their defaults.
 
-    The stored form is kept if decoding would mask a part, or add a part such as a new id.
+    The stored form is kept if re-encoding would mask a secret, or add a part such as a new id.
     """
     with suppress(InvalidPayload):
         losses: list[str] = []
-        found = _encoded(decode(stored, hint), hint, "")
+        found = _encode_checked(decode(stored, hint), hint, "")
         is_exact = found == stored or found == encode_argument(
             decode(stored, hint), hint, "", losses
         )
         shortest = defaults.without(found, defaults.IMPLIED)
-        if is_exact and not losses and not _has_more(shortest, stored):
+        if is_exact and not losses and not _adds_parts(shortest, stored):
             return shortest
     return defaults.without(stored, defaults.IMPLIED)
 
 
-def _has_more(found: Any, stored: Any) -> bool:
+def _adds_parts(found: Any, stored: Any) -> bool:
     if isinstance(found, dict) and isinstance(stored, dict):
-        return any(key not in stored or _has_more(each, stored[key]) for key, each in found.items())
+        return any(
+            key not in stored or _adds_parts(each, stored[key]) for key, each in found.items()
+        )
     if isinstance(found, list) and isinstance(stored, list):
-        return any(map(_has_more, found, stored))
+        return any(map(_adds_parts, found, stored))
     return stored is None and found is not None
 
 
 def defaults_note(document: Any, path: str, losses: list[str]) -> str:
-    """Return the note on the defaults in JSON. If it would be too long, add to the losses."""
+    """Return the note on which fields have their defaults; empty if it would be too long."""
     found = defaults.note_of(document)
     if len(found) <= defaults.NOTE_LIMIT:
         return found
@@ -177,10 +181,10 @@ def warn_of_losses(name: str) -> Iterator[list[str]]:
 
 
 def warn(name: str, losses: Iterable[str], *, may_raise: bool = True) -> None:
-    """Warn once for each field of a function, at the line of the application that led here."""
+    """Issue one `LossyValueWarning` per field, attributed to the application's calling line."""
     for loss in dict.fromkeys(re.sub(r"\[\d+\]", "[*]", each) for each in losses):
         frame, level = inspect.currentframe(), 1
-        while frame and _LIBRARY.match(frame.f_globals.get("__name__", "")):
+        while frame and _LIBRARY_MODULE.match(frame.f_globals.get("__name__", "")):
             frame, level = frame.f_back, level + 1
         try:
             warnings.warn(
@@ -192,16 +196,16 @@ def warn(name: str, losses: Iterable[str], *, may_raise: bool = True) -> None:
             logger.warning("LossyValueWarning: %s", warning)
 
 
-def _encoded(value: Any, hint: Any, path: str) -> Any:
+def _encode_checked(value: Any, hint: Any, path: str) -> Any:
     document = Encoder(path, hint).write(value, path)
     payload.size(document, path)
     return document
 
 
 def _describe_loss(difference: InvalidPayload, hint: Any, path: str) -> str:
-    """Describe a loss. In a typed value, the keys of a dict are data, and so are left out."""
+    """Return the warning for a loss. In a typed value, dict keys are data, and appear as `*`."""
     place = difference.path.removeprefix(path)
-    if names := {name for each in hints.reachable(hint) for name in hints.declared(each)}:
+    if names := {name for each in hints.nested_hints(hint) for name in hints.field_types(each)}:
         place = re.sub(r"(?<=\.)[^.\[]+", lambda it: it[0] if it[0] in names else "*", place)
     return f"{path}{place} {difference.reason}"
 
@@ -217,15 +221,15 @@ def _round_trip_differences(
 
 
 def _omissions(value: Any, document: Any, path: str) -> Iterator[InvalidPayload]:
-    """Find the parts of a value that its JSON omits or masks."""
+    """Yield a loss for each part of a value that its JSON omits or masks."""
     if hints.is_model(type(value)):
         yield from _round_trip_differences(value, document, type(value), path)
     elif isinstance(document, dict) and (isinstance(value, dict) or has_fields(value)):
         yield from _repeated_form_fields(value, path)
         if has_fields(value) and _extra_attributes(value):
             with suppress(Misfit):
-                yield from _lost_state(value, decode(document, type(value)), path)
-        parts = value if isinstance(value, dict) else attributes(value)
+                yield from _lost_attributes(value, decode(document, type(value)), path)
+        parts = value if isinstance(value, dict) else field_values(value)
         for (_, each), key in zip(parts.items(), document, strict=False):
             yield from _omissions(each, document[key], f"{path}.{key}")
     elif isinstance(value, (*_SEQUENCES, *_SETS)):
@@ -237,27 +241,28 @@ def _omissions(value: Any, document: Any, path: str) -> Iterator[InvalidPayload]
 def _differences(
     sent: Any, received: Any, path: str, *, is_field: bool = False
 ) -> Iterator[InvalidPayload]:
-    """Find the changed parts. JSON may stand for a typed value, such as a string for a UUID."""
+    """Yield an error for each changed part. Converting sent JSON, say to a UUID, is no change."""
     if sent is None or isinstance(sent, str | int | float) or scalars.is_lazy_text(sent):
         is_converted = received is not None and not isinstance(received, str | int | float)
         if is_field and not is_converted and sent != received:
             yield _change_error(sent, received, path)
         return
-    if not _is_alike(sent, received) and (is_field or not isinstance(sent, dict | list | tuple)):
+    may_convert = not is_field and isinstance(sent, dict | list | tuple)
+    if not _is_shallow_equal(sent, received) and not may_convert:
         yield _change_error(sent, received, path)
         return
     if has_fields(sent):
         is_field = True
-        yield from _lost_state(sent, received, path)
+        yield from _lost_attributes(sent, received, path)
     elif isinstance(received, list) and isinstance(sent, (tuple, deque) if is_field else deque):
         yield _Loss(path, _change_error(sent, received, path).reason)
     yield from _repeated_form_fields(sent, path)
-    for part, counterpart, place in _parts(sent, received, path):
+    for part, counterpart, place in _paired_children(sent, received, path):
         yield from _differences(part, counterpart, place, is_field=is_field)
 
 
 def _repeated_form_fields(value: Any, path: str) -> Iterator[_Loss]:
-    """Find the repeated fields of a form, as Django and Werkzeug hold it."""
+    """Yield a loss for each key with several values in a Django or Werkzeug form."""
     if isinstance(value, dict) and hasattr(type(value), "getlist"):
         form: Any = value
         for key in (key for key in form if len(form.getlist(key)) > 1):
@@ -266,7 +271,7 @@ def _repeated_form_fields(value: Any, path: str) -> Iterator[_Loss]:
             )
 
 
-def _lost_state(sent: Any, received: Any, path: str) -> Iterator[_Loss]:
+def _lost_attributes(sent: Any, received: Any, path: str) -> Iterator[_Loss]:
     theirs = _extra_attributes(received)
     for name, each in _extra_attributes(sent).items():
         # Such as a lock, which the constructor makes anew and which equals no other.
@@ -283,7 +288,7 @@ def _lost_state(sent: Any, received: Any, path: str) -> Iterator[_Loss]:
 
 def _extra_attributes(instance: Any) -> dict[str, Any]:
     """Return the attributes that are neither fields nor cached properties."""
-    kind, fields = type(instance), attributes(instance)
+    kind, fields = type(instance), field_values(instance)
     return {
         name: each
         for name, each in getattr(instance, "__dict__", {}).items()
@@ -293,8 +298,7 @@ def _extra_attributes(instance: Any) -> dict[str, Any]:
     } | (getattr(instance, "__pydantic_private__", None) or {})
 
 
-def _is_alike(sent: Any, received: Any) -> bool:
-    """Compare two values, but not their items."""
+def _is_shallow_equal(sent: Any, received: Any) -> bool:
     if has_fields(sent):
         # Pydantic makes a subclass for `Page[int]`, which equals a `Page`.
         return type(sent) is type(received) or bool(sent == received)
@@ -308,13 +312,13 @@ def _is_alike(sent: Any, received: Any) -> bool:
     return isinstance(received, _SETS) if isinstance(sent, _SETS) else bool(sent == received)
 
 
-def _parts(sent: Any, received: Any, path: str) -> Iterator[tuple[Any, Any, str]]:
+def _paired_children(sent: Any, received: Any, path: str) -> Iterator[tuple[Any, Any, str]]:
     if has_fields(received) and (isinstance(sent, dict) or has_fields(sent)):
-        theirs = attributes(received)
-        for name, each in (sent if isinstance(sent, dict) else attributes(sent)).items():
+        theirs = field_values(received)
+        for name, each in (sent if isinstance(sent, dict) else field_values(sent)).items():
             yield each, theirs.get(name, each), f"{path}.{name}"
     elif isinstance(sent, dict) and isinstance(received, dict):
-        yield from _entries(sent, received, path)
+        yield from _paired_dict_items(sent, received, path)
     elif isinstance(sent, _SEQUENCES) and isinstance(received, _SEQUENCES):
         for index, pair in enumerate(zip(sent, received, strict=False)):
             yield *pair, f"{path}[{index}]"
@@ -324,7 +328,7 @@ def _parts(sent: Any, received: Any, path: str) -> Iterator[tuple[Any, Any, str]
             yield each, equals[each] if each in equals else encode(each, ""), f"{path}.<item>"
 
 
-def _entries(sent: Any, received: Any, path: str) -> Iterator[tuple[Any, Any, str]]:
+def _paired_dict_items(sent: Any, received: Any, path: str) -> Iterator[tuple[Any, Any, str]]:
     equals = {key: key for key in received}
     for key, at_its_place in zip(sent, received, strict=False):
         other = equals.get(key, at_its_place)

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 from buquet.values import hints
 
 _MICROSECOND = timedelta(microseconds=1)
-_EXACT = Context(prec=28)
+_DECIMAL_CONTEXT = Context(prec=28)
 """A decimal context of our own. The application's may round, or read any text as NaN."""
 
 
@@ -21,7 +21,7 @@ def is_lazy_text(value: Any) -> bool:
     return isinstance(value, promise) and hasattr(value, "casefold")
 
 
-def evaluated(value: Any) -> Any:
+def evaluate_lazy_text(value: Any) -> Any:
     """Return a lazy string as a `str`, and any other value unchanged."""
     return str(value) if is_lazy_text(value) else value
 
@@ -29,7 +29,7 @@ def evaluated(value: Any) -> Any:
 def write(value: Any) -> str | float:
     """Return a value of one of the `hints.SCALARS` as JSON."""
     if isinstance(value, timedelta):
-        exact = Decimal(value // _MICROSECOND).scaleb(-6, _EXACT)
+        exact = Decimal(value // _MICROSECOND).scaleb(-6, _DECIMAL_CONTEXT)
         # A float has too few digits for the microseconds of centuries.
         return float(exact) if Decimal(str(float(exact))) == exact else str(exact)
     if isinstance(value, date | time):
@@ -40,18 +40,20 @@ def write(value: Any) -> str | float:
 
 def read(value: Any, kind: Any) -> Any:
     """Return JSON as one of the `hints.SCALARS`, or raise `Misfit`."""
-    kind = hints.refined(kind) or kind
+    kind = hints.refined_class(kind) or kind
     try:
         if issubclass(kind, timedelta):
-            seconds = Decimal(str(value), _EXACT).quantize(Decimal("1e-6"), context=_EXACT)
-            return kind(microseconds=round(seconds.scaleb(6, _EXACT)))
+            seconds = Decimal(str(value), _DECIMAL_CONTEXT).quantize(
+                Decimal("1e-6"), context=_DECIMAL_CONTEXT
+            )
+            return kind(microseconds=round(seconds.scaleb(6, _DECIMAL_CONTEXT)))
         if issubclass(kind, Decimal):
-            return kind(Decimal(str(value), _EXACT))
+            return kind(Decimal(str(value), _DECIMAL_CONTEXT))
         if isinstance(value, str):
-            return _moment(value, kind) if issubclass(kind, date | time) else kind(value)
+            return _parse_time(value, kind) if issubclass(kind, date | time) else kind(value)
     except (ValueError, TypeError, ArithmeticError, LookupError, OSError):  # the last two: zones
         pass
-    raise hints.invalid(kind)
+    raise hints.invalid_value(kind)
 
 
 def zone_of(value: Any) -> object:
@@ -63,7 +65,7 @@ def zone_of(value: Any) -> object:
     return (getattr(zone, "key", None) or zone) if offset is None else offset
 
 
-def _moment(text: str, kind: Any) -> Any:
+def _parse_time(text: str, kind: Any) -> Any:
     text, _, name = text.partition("[")
     moment = kind.fromisoformat(text)
     if not name:

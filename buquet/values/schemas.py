@@ -19,9 +19,9 @@ from buquet.core import codec, payload
 from buquet.errors import InvalidOptions, InvalidPayload
 from buquet.values import hints, models, scalars
 from buquet.values.decode import decode
-from buquet.values.hints import Form, Misfit, invalid
+from buquet.values.hints import Form, Misfit, invalid_value
 
-_JSON = (dict, list, str, int, float, bool)
+_JSON_TYPES = (dict, list, str, int, float, bool)
 
 
 class Validator(Protocol):
@@ -35,7 +35,7 @@ def require_schema(given: Any, name: str) -> None:
     """Refuse an option that is neither a schema nor None."""
     if isinstance(given, type):
         forms = (Form.RECORD, Form.TYPED_DICT, Form.MODEL)
-        is_schema = hints.form_of(given) in forms or given in _JSON
+        is_schema = hints.form_of(given) in forms or given in _JSON_TYPES
     else:
         is_schema = given is None or callable(getattr(given, "validate", None))
     if not is_schema:
@@ -50,7 +50,7 @@ def check(value: Any, schema: type | Validator | None, path: str) -> None:
     if schema is None:
         return
     if isinstance(schema, type):
-        _check_shape(payload.copy(value), schema, path)
+        _check_class(payload.copy(value), schema, path)
         return
     try:
         is_valid = schema.validate(value if payload.is_plain(value) else payload.copy(value))
@@ -60,18 +60,18 @@ def check(value: Any, schema: type | Validator | None, path: str) -> None:
         raise InvalidPayload(path, "does not match its schema")
 
 
-def _check_shape(value: Any, kind: type, path: str) -> None:
+def _check_class(value: Any, kind: type, path: str) -> None:
     try:
-        _converter().structure(value, kind)
+        _strict_converter().structure(value, kind)
     except Exception as error:
         if isinstance(error, Misfit) and hints.is_model(kind):
             raise InvalidPayload(path + error.path, error.reason) from None
-        faults = (each.rpartition(" @ $") for each in transform_error(error, "$", _reason))
+        faults = (each.rpartition(" @ $") for each in transform_error(error, "$", _format_error))
         reasons = "; ".join(f"{path}{place}: {reason}" for reason, _, place in faults)
         raise InvalidPayload(path, f"is not a valid {kind.__name__}: {reasons}") from error
 
 
-def _reason(error: BaseException, kind: type | None) -> str:
+def _format_error(error: BaseException, kind: type | None) -> str:
     if isinstance(error, AttributeError) and error.name == "keys":
         return "expected an object"
     reason = format_exception(error, kind)
@@ -80,21 +80,21 @@ def _reason(error: BaseException, kind: type | None) -> str:
     return reason
 
 
-def _exactly(*allowed: type) -> Callable[[Any, Any], Any]:
+def _exact_type_hook(*allowed: type) -> Callable[[Any, Any], Any]:
     def structure(value: Any, kind: Any) -> Any:
         if hints.form_of(kind) is Form.ENUM:  # cattrs gives a StrEnum the hook of str
-            return _converted(value, kind)
+            return _decode_hook(value, kind)
         if type(value) not in allowed:
-            raise invalid(kind)
+            raise invalid_value(kind)
         return allowed[0](value)
 
     return structure
 
 
 def _list_hook(kind: Any, converter: Converter) -> Callable[[Any, Any], Any]:
-    """Check a list, tuple or set. Each must be a JSON list: a string does not pass for one."""
+    """Return the cattrs hook for a list, tuple or set. It accepts only a list, not a string."""
     as_list: Any = GenericAlias(list, next(iter(get_args(kind)), Any))
-    read, require_list = list_structure_factory(as_list, converter), _exactly(list)
+    read, require_list = list_structure_factory(as_list, converter), _exact_type_hook(list)
     return lambda value, _: read(require_list(value, kind), as_list)
 
 
@@ -114,31 +114,31 @@ def _number_keys_hook(kind: Any, converter: Converter) -> Callable[[Any, Any], A
 
 
 def _is_typed_union(kind: Any) -> bool:
-    forms = [hints.form_of(each) for each in hints.members(kind)]
+    forms = [hints.form_of(each) for each in hints.union_members(kind)]
     return len(forms) > 1 and set(forms) <= {Form.SCALAR, Form.ENUM, Form.MODEL}
 
 
-def _converted(value: Any, kind: Any) -> Any:
+def _decode_hook(value: Any, kind: Any) -> Any:
     if value is None:
-        raise invalid(kind)
+        raise invalid_value(kind)
     return decode(value, kind)
 
 
 @cache
-def _converter() -> Converter:
-    """Return a converter that never guesses: it does not take a text for a number."""
+def _strict_converter() -> Converter:
+    """Return a cattrs converter that never coerces, for example a string to a number."""
     converter = Converter(forbid_extra_keys=True)
     for kind in (str, bool, int):
-        converter.register_structure_hook(kind, _exactly(kind))
-    converter.register_structure_hook(float, _exactly(float, int))
+        converter.register_structure_hook(kind, _exact_type_hook(kind))
+    converter.register_structure_hook(float, _exact_type_hook(float, int))
     for scalar in (*hints.SCALARS, datetime, Path):
         converter.register_structure_hook(scalar, scalars.read)
-    converter.register_structure_hook(Enum, _converted)
+    converter.register_structure_hook(Enum, _decode_hook)
     converter.register_structure_hook_func(hints.is_model, models.validate)
     converter.register_structure_hook_func(
         lambda kind: hints.form_of(kind) is Form.REFINED, scalars.read
     )
-    converter.register_structure_hook_func(_is_typed_union, _converted)
+    converter.register_structure_hook_func(_is_typed_union, _decode_hook)
     converter.register_structure_hook_factory(_has_number_keys, _number_keys_hook)
     converter.register_structure_hook_factory(
         lambda kind: is_sequence(kind) or is_any_set(kind), _list_hook

@@ -71,24 +71,24 @@ class S3Client:
                 raise ConfigurationError(
                     f"client must be created with boto3.client('s3'), not {self._user_client!r}."
                 )
-            # It outlives the store, even if nobody closes that.
+            # The user's client outlives the store, so unhook it even if the store is not closed.
             finalize(self, self.hooks.detach, self._user_client).atexit = False
 
     def send(
-        self, operation: str, params: dict[str, Any], timeout: float | None, *, is_repeatable: bool
+        self, operation: str, params: dict[str, Any], timeout: float | None, *, can_resend: bool
     ) -> Any:
         """Send one request, and return its response with the body read.
 
         AWS advises to send a small request again after two seconds, on a new connection. On a store
-        that always takes longer, that would double every request. So a repeatable request times out
-        early only if the last request was quick, and so was this thread's last one of its kind.
+        that always takes longer, that would double every request. So, with `can_resend`, a request
+        times out early only if the last request was quick, and also this thread's last of its kind.
         """
         # On some stores, conditional writes wait for each other.
         kind = f"{operation}_if" if params.keys() & {"IfMatch", "IfNoneMatch"} else operation
         # By thread, or the quick responses of others could cut every try of a slow request short.
         was_slow = self._was_last_slow or getattr(self._local, kind, False)
         is_large = len(params.get("Body", b"")) > SMALL_REQUEST_BYTES or kind == "delete_objects"
-        expects_quick = is_repeatable and not is_large and not was_slow
+        expects_quick = can_resend and not is_large and not was_slow
         with self.hooks.enabled():
             client = self._local.client = self.get(timeout, expects_quick=expects_quick)
             begun = self._clock.monotonic()
@@ -103,7 +103,7 @@ class S3Client:
             return response
 
     def hand_out(self) -> Any:
-        """Return the client with the full timeouts, and prefer it from now on: it may get hooks."""
+        """Return the full-timeout client for the user, and prefer it so that their hooks apply."""
         self._is_handed_out = True
         return self.get()
 
@@ -198,7 +198,7 @@ class RequestHooks:
 
     With `stops_retries`, it suppresses the client's own retries.
 
-    If the user passed the client in, it also carries requests of others. Those are left alone.
+    A user's client also carries requests that are not buquet's. The hooks ignore those.
     """
 
     def __init__(

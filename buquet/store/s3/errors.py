@@ -148,7 +148,7 @@ class ErrorKind(Enum):
 
 _KIND_BY_CODE = {code: kind for kind in ErrorKind for code in kind.value.codes.split()}
 
-_SETTINGS_ERROR = re.compile(r"CERTIFICATE|WRONG_VERSION_NUMBER|\[Errno 2\]|Failed to parse")
+_BAD_SETTINGS_PATTERN = re.compile(r"CERTIFICATE|WRONG_VERSION_NUMBER|\[Errno 2\]|Failed to parse")
 """Matches the HTTP client's errors for settings with which it can't even connect."""
 
 
@@ -164,7 +164,7 @@ def classify(error: Exception, *, is_sent: bool = False) -> ErrorKind:
         unknown = ErrorKind.BROKEN if is_broken else ErrorKind.REFUSED
         kind = _KIND_BY_CODE.get(code) or _KIND_BY_CODE.get(str(status), unknown)
         return ErrorKind.OVERLOADED if kind is ErrorKind.BUSY and is_broken else kind
-    if _SETTINGS_ERROR.search(str(getattr(error, "kwargs", {}).get("error"))):
+    if _BAD_SETTINGS_PATTERN.search(str(getattr(error, "kwargs", {}).get("error"))):
         return ErrorKind.BAD_SETTINGS
     names = (each.__name__ for each in type(error).__mro__)
     unknown = ErrorKind.BROKEN if is_sent else ErrorKind.BAD_SETTINGS

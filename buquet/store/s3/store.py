@@ -37,27 +37,27 @@ from buquet.store.s3.errors import ErrorKind, classify, message_of, retry_after,
 
 logger = logging.getLogger(__name__)
 
-DROP_AFTER = 1.0
-"""How many seconds a dropped key waits, so that others are deleted with it."""
+DELETE_DELAY_SECONDS = 1.0
+"""How long a dropped index entry waits, so that it is deleted in bulk with others."""
 
 MAX_THREADS = 1008
 """One connection for each thread that a worker may have, and some for its services. They are
 opened as needed, so a high limit costs nothing; with a low one, some are discarded under load."""
 
-BULK = 1000
-"""How many keys one DeleteObjects takes."""
+MAX_KEYS_PER_DELETE = 1000
+"""The limit of one DeleteObjects request."""
 
-FEW = 3
+MAX_SINGLE_DELETES = 3
 """Up to this many keys are deleted one by one. AWS closes the connection after a DeleteObjects, and
 a new connection costs three round trips."""
 
 MISSING_KEY = "locks/none"
-"""A key that does not exist. Reading it tells the time, and needs only the right to read."""
+"""A key that never exists. Reading it yields the store's time, and needs only read access."""
 
 CREDENTIAL_ERRORS = (ErrorKind.STALE_CREDENTIALS, ErrorKind.NO_CREDENTIALS)
 """The errors that a new client may fix: boto3 looks for credentials only when it creates one."""
 
-DIRECTORY_BUCKETS = ("--x-s3", "--xa-s3")
+DIRECTORY_BUCKET_SUFFIXES = ("--x-s3", "--xa-s3")
 """The name suffixes of AWS's directory buckets and their access points."""
 
 
@@ -65,16 +65,16 @@ class S3Store(Store, Forkable):
     """Objects in a bucket, all under an optional prefix.
 
     Credentials, region, endpoint and proxies come from boto3's own chain, unless they are given
-    here. Commits delete what they drop in bulk, within a second or so of the next commit or
-    listing; `flush` does it at once.
+    here. Index entries that commits drop are deleted in bulk, by a commit or listing a second
+    or so later; `flush` does it at once.
 
     Args:
         bucket: the name of the bucket.
-        prefix: what all keys begin with, for several queues in one bucket.
+        prefix: the prefix of all keys, for several queues in one bucket.
         client: a ready boto3 client, used for everything. After a fork the child must not use it.
         session: a boto3 session to make the client with.
-        config: a botocore `Config`, for proxies and the like; it wins over the settings made here,
-            but for the retries and `give_up_after`.
+        config: a botocore `Config`, for proxies and the like; it overrides buquet's settings,
+            except for the retries and `give_up_after`.
         endpoint_url: where the store is, if it is not AWS.
         region_name: the region of the bucket.
         threads: how many threads use the store at the same time.
@@ -101,7 +101,7 @@ class S3Store(Store, Forkable):
         clock: Clock | None = None,
         on_request: Callable[[str], None] | None = None,
     ) -> None:
-        if bucket.endswith(DIRECTORY_BUCKETS):
+        if bucket.endswith(DIRECTORY_BUCKET_SUFFIXES):
             raise ConfigurationError(
                 f"{bucket!r} is a directory bucket (S3 Express One Zone). It does not list keys in "
                 "order, so workers could not find tasks. Use a general purpose bucket."
@@ -125,16 +125,16 @@ class S3Store(Store, Forkable):
             threads=threads,
             give_up_after=self.give_up_after,
         )
-        self._begin()
+        self._init_process_state()
         watch_forks(self)
 
-    def _begin(self) -> None:
+    def _init_process_state(self) -> None:
         """Set up the state that a forked child must not share: client, locks and dropped keys."""
         self._client = self._new_client()
         self._local = threading.local()
-        self._drops = PendingDeletes(self.delete, self.clock)
+        self._pending_deletes = PendingDeletes(self.delete, self.clock)
         self._time_lock = threading.Lock()
-        self._time_problem: StoreError | None = None
+        self._sync_error: StoreError | None = None
         self._unresolved_jump: float | None = None
 
     def __repr__(self) -> str:
@@ -152,10 +152,10 @@ class S3Store(Store, Forkable):
         if unless:
             params["IfNoneMatch"] = unless
             expected.append(ErrorKind.NOT_MODIFIED)
-        answer = self._request("get_object", params, expected=expected)
-        if isinstance(answer, ErrorKind) or answer["ETag"] == unless:
+        response = self._request("get_object", params, expected=expected)
+        if isinstance(response, ErrorKind) or response["ETag"] == unless:
             return None
-        return Stored(answer["Body"], answer["ETag"])
+        return Stored(response["Body"], response["ETag"])
 
     def put(
         self, key: str, body: bytes, *, if_match: str | None = None, if_absent: bool = False
@@ -169,44 +169,44 @@ class S3Store(Store, Forkable):
         # stores an empty object if the sender dies after the head, and the old object is gone.
         params = {"Key": self.prefix + key, "Body": body, "ContentMD5": content_md5(body)}
         if if_match:
-            answer = self._request_if_match("put_object", params, if_match)
+            response = self._request_if_match("put_object", params, if_match)
         elif if_absent:
             params["IfNoneMatch"] = "*"
-            answer = self._request("put_object", params, expected=[ErrorKind.PRECONDITION_FAILED])
+            response = self._request("put_object", params, expected=[ErrorKind.PRECONDITION_FAILED])
         else:
-            answer = self._request("put_object", params)
-        return Conflict() if isinstance(answer, ErrorKind) else str(answer["ETag"])
+            response = self._request("put_object", params)
+        return Conflict() if isinstance(response, ErrorKind) else str(response["ETag"])
 
     def commit(self, change: Change) -> str | Conflict:
         """Add the entries, put the object on its condition, and drop the entries soon."""
         self._local.is_committing = True
         try:
-            etag = commit_in_steps(self, change, self._drops.add)
+            etag = commit_in_steps(self, change, self._pending_deletes.add)
         finally:
             self._local.is_committing = False
-        self._drops.flush_if_due()
+        self._pending_deletes.flush_if_due()
         return etag
 
     def delete(self, keys: Iterable[str]) -> None:
         """Delete objects in bulk; missing ones are fine."""
         objects = [{"Key": self.prefix + key} for key in keys]
-        if len(objects) <= FEW:
+        if len(objects) <= MAX_SINGLE_DELETES:
             for each in objects:
                 self._request("delete_object", each, expected=[ErrorKind.NO_SUCH_KEY])
             return
-        for begin in range(0, len(objects), BULK):
-            bulk = {"Objects": objects[begin : begin + BULK], "Quiet": True}
-            answer = self._request("delete_objects", {"Delete": bulk})
-            self._check_deleted(answer.get("Errors", []))
+        for begin in range(0, len(objects), MAX_KEYS_PER_DELETE):
+            bulk = {"Objects": objects[begin : begin + MAX_KEYS_PER_DELETE], "Quiet": True}
+            response = self._request("delete_objects", {"Delete": bulk})
+            self._check_deleted(response.get("Errors", []))
 
     def delete_if(self, key: str, etag: str) -> bool:
         """Delete an object if it has this etag; return whether that was so."""
-        answer = self._request_if_match("delete_object", {"Key": self.prefix + key}, etag)
-        return not isinstance(answer, ErrorKind)
+        response = self._request_if_match("delete_object", {"Key": self.prefix + key}, etag)
+        return not isinstance(response, ErrorKind)
 
     def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
         """Return the keys that start with `prefix` and sort after `after`, in order."""
-        self._drops.flush_if_due()
+        self._pending_deletes.flush_if_due()
         if not after.startswith(prefix):  # given such a start, SeaweedFS 4.18 ignores the prefix
             if after > prefix:
                 return []
@@ -217,22 +217,22 @@ class S3Store(Store, Forkable):
         tokens: set[str] = set()
         while len(found) < limit:
             params = {"Prefix": self.prefix + prefix, "MaxKeys": limit - len(found)}
-            answer = self._request("list_objects_v2", params | start)
+            response = self._request("list_objects_v2", params | start)
             try:
                 page = [
-                    Listed(each["Key"][len(self.prefix) :], _in_utc(each["LastModified"]))
-                    for each in answer.get("Contents", ())
+                    Listed(each["Key"][len(self.prefix) :], _to_utc(each["LastModified"]))
+                    for each in response.get("Contents", ())
                 ]
             except KeyError as error:
                 raise StoreUnsuitable(
                     f"{error.args[0]} in listings",
-                    f"The {self._where()} lists objects without it.",
+                    f"The {self._describe()} lists objects without it.",
                 ) from error
             found += [each for each in page if each.key > after]  # a store may not know StartAfter
-            if not answer.get("IsTruncated"):  # a short page need not be the last
+            if not response.get("IsTruncated"):  # a short page need not be the last
                 break
             last = found[-1].key if found else after
-            token = answer.get("NextContinuationToken")
+            token = response.get("NextContinuationToken")
             if token and token not in tokens:  # a page of delete markers has a token, but no key
                 tokens.add(token)
                 start["ContinuationToken"] = token
@@ -241,14 +241,14 @@ class S3Store(Store, Forkable):
             else:
                 raise StoreUnsuitable(
                     "paging through listings",
-                    f"The {self._where()} reports more keys under {prefix!r} after {after!r}, but "
-                    "returns none.",
+                    f"The {self._describe()} reports more keys under {prefix!r} after {after!r}, "
+                    "but returns none.",
                 )
             after = last
         return found
 
     def now(self) -> datetime:
-        """Return the store's time. It asks at first, and after a jump of the wall clock.
+        """Return the store's time. This sends a request on first use, and after a clock jump.
 
         If that fails after a jump, an operation fails with it. Other callers, such as the loops of
         a worker, get the time as it was known before, until any request has a response.
@@ -258,10 +258,10 @@ class S3Store(Store, Forkable):
             return clock.now()
         jump = clock.jumped_at
         if jump is None or is_in_operation():
-            self._learn_time()
+            self._sync_clock()
         elif jump != self._unresolved_jump:
             try:
-                self._learn_time()
+                self._sync_clock()
             except StoreError:
                 self._unresolved_jump = jump
         return clock.now()
@@ -271,22 +271,22 @@ class S3Store(Store, Forkable):
         self.now()
         return self._client.hooks.store_clock.latest()
 
-    def _learn_time(self) -> None:
-        seen = self._time_problem
-        self._patience()  # the wait for another thread counts, too
+    def _sync_clock(self) -> None:
+        seen = self._sync_error
+        self._start_retry_timer()  # the wait for another thread counts, too
         with self._time_lock:
-            if self._time_problem is not None and self._time_problem is not seen:
-                raise self._time_problem  # another thread has just failed
+            if self._sync_error is not None and self._sync_error is not seen:
+                raise self._sync_error  # another thread has just failed
             try:
                 while not self._client.hooks.store_clock.is_synced:
                     self.get(MISSING_KEY)
             except StoreError as error:
-                self._time_problem = error
+                self._sync_error = error
                 raise
 
     def flush(self) -> None:
         """Delete the dropped entries whose deletion is still pending."""
-        self._drops.flush()
+        self._pending_deletes.flush()
 
     def close(self) -> None:
         """Flush, and close the connections. The store can still be used."""
@@ -298,12 +298,12 @@ class S3Store(Store, Forkable):
         self._client.lock.acquire()
 
     def after_fork_in_parent(self) -> None:
-        """Resume."""
+        """Let other threads create clients again."""
         self._client.lock.release()
 
     def after_fork_in_child(self) -> None:
-        """Start anew."""
-        self._begin()
+        """Replace the parent's client, locks and pending deletes."""
+        self._init_process_state()
 
     def _request_if_match(self, operation: str, params: dict[str, Any], etag: str) -> Any:
         """Make a request on the condition of an etag, in the form that this store accepts.
@@ -315,15 +315,15 @@ class S3Store(Store, Forkable):
             self._request, expected=(ErrorKind.PRECONDITION_FAILED, ErrorKind.NO_SUCH_KEY)
         )
         bare, wants_bare = etag.strip('"'), self._wants_bare_etags.get(operation)
-        answer = ask(operation, params | {"IfMatch": bare if wants_bare else etag})
-        if answer is ErrorKind.PRECONDITION_FAILED and wants_bare is None and bare != etag:
+        response = ask(operation, params | {"IfMatch": bare if wants_bare else etag})
+        if response is ErrorKind.PRECONDITION_FAILED and wants_bare is None and bare != etag:
             # Only if the condition holds: another store might ignore a header without quotes.
             wants_bare = self._has_etag(params["Key"], etag)
             if wants_bare:
-                answer = ask(operation, params | {"IfMatch": bare})
-        if not isinstance(answer, ErrorKind):
+                response = ask(operation, params | {"IfMatch": bare})
+        if not isinstance(response, ErrorKind):
             self._wants_bare_etags[operation] = bool(wants_bare)
-        return answer
+        return response
 
     def _has_etag(self, key: str, etag: str) -> bool:
         try:
@@ -332,7 +332,7 @@ class S3Store(Store, Forkable):
             return False
         return stored is not None and stored.etag == etag
 
-    def _patience(self) -> RetryTimer:
+    def _start_retry_timer(self) -> RetryTimer:
         """Start a call's retry timer. boto3 is loaded first, so that its import does not count."""
         notice_fork()
         try:
@@ -340,14 +340,14 @@ class S3Store(Store, Forkable):
         except StoreError:
             raise
         except Exception as error:
-            raise to_store_error(error, classify(error), self._where(), "a client") from error
-        patience = RetryTimer(self.clock, self.give_up_after)
-        if patience.is_over:
+            raise to_store_error(error, classify(error), self._describe(), "a client") from error
+        timer = RetryTimer(self.clock, self.give_up_after)
+        if timer.is_over:
             raise StoreUnavailable(
-                f"The {self._where()} took more than {self.give_up_after} seconds for one "
+                f"The {self._describe()} took more than {self.give_up_after} seconds for one "
                 "operation. Try again later, or raise give_up_after."
             )
-        return patience
+        return timer
 
     def _request(
         self, operation: str, params: dict[str, Any], *, expected: Sequence[ErrorKind] = ()
@@ -358,17 +358,15 @@ class S3Store(Store, Forkable):
         """
         is_write = operation == "put_object"
         is_conditional = is_write and bool(expected)
-        # Whoever commits finds out what became of an unclear write, and sends it again.
-        is_repeatable = not is_conditional or getattr(self._local, "is_committing", False)
+        # The caller of a commit checks whether an unclear write took effect, and else repeats it.
+        can_resend = not is_conditional or getattr(self._local, "is_committing", False)
         params = {"Bucket": self.bucket, **params}
-        patience = self._patience()
+        timer = self._start_retry_timer()
         is_renewed = False
         unclear: type[StoreUnclear] | None = None
         while True:
             try:
-                return self._client.send(
-                    operation, params, patience.timeout(), is_repeatable=is_repeatable
-                )
+                return self._client.send(operation, params, timer.timeout(), can_resend=can_resend)
             except StoreError as error:  # malformed credentials: the next call may find others
                 self._client.renew_credentials()
                 if unclear:
@@ -378,16 +376,16 @@ class S3Store(Store, Forkable):
                 kind = classify(error, is_sent=self._client.hooks.is_sent)
                 if kind in expected:
                     return kind
-                unclear = _unclear_after(kind, unclear) if is_write else None
+                unclear = _unclear_error_class(kind, unclear) if is_write else None
                 tries = 0 if is_conditional and unclear is StoreUnclear else kind.value.tries
                 if kind in CREDENTIAL_ERRORS and not is_renewed:
                     self._client.renew_credentials()
                     is_renewed = True
-                elif not (tries and patience.wait(tries, at_least=retry_after(error))):
+                elif not (tries and timer.wait(tries, at_least=retry_after(error))):
                     if is_conditional and kind is ErrorKind.CONCURRENT_WRITE:
                         unclear = StoreUnclear
                     feature = "conditional writes" if is_conditional else operation
-                    place = self._where()
+                    place = self._describe()
                     raise to_store_error(error, kind, place, feature, unclear=unclear) from error
 
     def _check_deleted(self, undeleted: Sequence[Any]) -> None:
@@ -398,21 +396,23 @@ class S3Store(Store, Forkable):
             error = ClientError({"Error": each}, "DeleteObjects")
             kind = classify(error)
             if kind is not ErrorKind.NO_SUCH_KEY:
-                raise to_store_error(error, kind, self._where(), "delete_objects") from error
+                raise to_store_error(error, kind, self._describe(), "delete_objects") from error
 
-    def _where(self) -> str:
+    def _describe(self) -> str:
         return f"bucket {self.bucket!r} ({self._client.describe_endpoint()})"
 
 
-def _unclear_after(kind: ErrorKind, before: type[StoreUnclear] | None) -> type[StoreUnclear] | None:
-    """Return the kind of error of a write, if this try or an earlier one may have taken effect."""
+def _unclear_error_class(
+    kind: ErrorKind, before: type[StoreUnclear] | None
+) -> type[StoreUnclear] | None:
+    """Return the error class for a write that this or an earlier try may have made, or None."""
     if kind is ErrorKind.BROKEN:
         return StoreUnclear
     return before or (BusyStoreUnclear if kind is ErrorKind.OVERLOADED else None)
 
 
-def _in_utc(moment: datetime) -> datetime:
-    """Convert a time that a store gave; one without a zone is in UTC, as all times of S3."""
+def _to_utc(moment: datetime) -> datetime:
+    """Convert a store's timestamp to UTC. Without a zone, it is in UTC already."""
     return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)
 
 
@@ -434,12 +434,13 @@ class PendingDeletes:
         """Delete keys soon."""
         with self._lock:
             if not self._keys:
-                self._due = self._clock.monotonic() + DROP_AFTER
+                self._due = self._clock.monotonic() + DELETE_DELAY_SECONDS
             self._keys += keys
 
     def flush_if_due(self) -> None:
         """Delete the keys if the oldest has waited long enough, or if they fill a request."""
-        if self._keys and (len(self._keys) >= BULK or self._clock.monotonic() >= self._due):
+        is_full = len(self._keys) >= MAX_KEYS_PER_DELETE
+        if is_full or (self._keys and self._clock.monotonic() >= self._due):
             self.flush()
 
     def flush(self) -> None:
@@ -477,7 +478,7 @@ def read_settings(store: S3Store) -> BucketSettings:
     def ask(operation: Callable[..., Any]) -> Any:
         try:
             return operation(Bucket=store.bucket)
-        except Exception as error:  # noqa: BLE001 -- whatever it is, nothing rests on it
+        except Exception as error:  # noqa: BLE001 -- the settings are only advice
             if classify(error, is_sent=True).value.tries:
                 failures.append(message_of(error))
             return {} if "NoSuchLifecycleConfiguration" in str(error) else None

@@ -21,22 +21,21 @@ from buquet.errors import (
 )
 from buquet.events.hooks import copy_for_user, current_task
 from buquet.handlers.handler import Handler, Output
-from buquet.values.scalars import evaluated
+from buquet.values.scalars import evaluate_lazy_text
 from buquet.worker.jobs import Claim
 
 Middleware = Callable[["TaskContext"], AbstractContextManager[Any]]
-"""Middleware around an attempt."""
 
 attempt_context: ContextVar[TaskContext | None] = ContextVar("buquet_context", default=None)
 
-PROGRESS_SLACK = 0.001
+FRACTION_TOLERANCE = 0.001
 """How far a fraction may lie outside 0 to 1, to allow for rounding errors."""
 
 MAX_PROGRESS_TEXT_CHARS = 200
-"""How much of the text of a progress report is kept, in characters."""
+"""Longer progress texts are cut off."""
 
-PROGRESS_DATA_LIMIT = 1024
-"""The largest data of a progress report, in bytes of JSON. Heartbeats carry it for all tasks."""
+MAX_PROGRESS_DATA_BYTES = 1024
+"""The limit for a progress report's JSON data. It is small, since heartbeats carry all reports."""
 
 
 def current_context() -> TaskContext | None:
@@ -125,18 +124,18 @@ class TaskContext:
         """
         part = plain_number(fraction)
         is_number = isinstance(part, int | float) and not isinstance(part, bool)
-        if not is_number or not -PROGRESS_SLACK <= part <= 1 + PROGRESS_SLACK:
+        if not is_number or not -FRACTION_TOLERANCE <= part <= 1 + FRACTION_TOLERANCE:
             raise InvalidOptions(f"fraction must be a number from 0 to 1, not {fraction!r}.")
-        text = evaluated(text)
+        text = evaluate_lazy_text(text)
         if not isinstance(text, str):
             raise InvalidOptions(f"text must be a string, not {text!r}.")
-        if (size := payload.size(data, "data")) > PROGRESS_DATA_LIMIT:
+        if (size := payload.size(data, "data")) > MAX_PROGRESS_DATA_BYTES:
             raise InvalidPayload(
                 "data",
                 f"takes {size:,} bytes, but a progress report has room for "
-                f"{PROGRESS_DATA_LIMIT:,}: store it elsewhere, and report its key",
+                f"{MAX_PROGRESS_DATA_BYTES:,}: store it elsewhere, and report its key",
             )
-        # A lone surrogate in the text could not be written down.
+        # A lone surrogate in the text could not be stored.
         shown = text[:MAX_PROGRESS_TEXT_CHARS].encode("utf-8", "replace").decode()
         clamped = min(max(float(part), 0.0), 1.0)
         self._claim.report(Progress(clamped, shown, self.now(), data=payload.copy(data)))
@@ -145,10 +144,10 @@ class TaskContext:
 def call_handler(
     handler: Handler, claim: Claim, queue: Queue, middleware: Iterable[Middleware]
 ) -> Output:
-    """Return the output of an attempt, as it will be stored.
+    """Call a handler inside its middleware, and return its output as it will be stored.
 
     Raises:
-        PermanentError: if it can't be stored.
+        PermanentError: if the output can't be stored.
         BaseException: whatever the handler or the middleware raises.
     """
 

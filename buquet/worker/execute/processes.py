@@ -12,7 +12,7 @@ from pathlib import Path
 importing: ContextVar[str | None] = ContextVar("importing", default=None)
 """The module that `buquet worker` is importing. A run started by the import would never return."""
 
-_FLAGS = {
+_PYTHON_FLAGS = {
     "-b": "bytes_warning",
     "-B": "dont_write_bytecode",
     "-E": "ignore_environment",
@@ -29,7 +29,7 @@ def python_command() -> list[str]:
     return [
         sys.executable,
         "-P",  # or a user's module that is named like one of Python's would be imported
-        *(flag for flag, name in _FLAGS.items() for _ in range(getattr(sys.flags, name))),
+        *(flag for flag, name in _PYTHON_FLAGS.items() for _ in range(getattr(sys.flags, name))),
         *(["-u"] if getattr(sys.__stdout__, "write_through", False) else []),
         *(f"-W{each}" for each in sys.warnoptions if each),
         *(f"-X{name}" if value is True else f"-X{name}={value}" for name, value in options),

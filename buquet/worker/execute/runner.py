@@ -42,7 +42,7 @@ from buquet.worker.messages import Reason
 
 logger = logging.getLogger(__name__)
 
-INPUT_AGAIN = timedelta(seconds=5)
+INPUT_RETRY_DELAY = timedelta(seconds=5)
 """How long a task waits if its large input could not be read because the store was unavailable."""
 
 
@@ -56,10 +56,9 @@ class Runner:
     _lease: Lease
     """The worker's lease. No handler starts once it has lapsed."""
     _watchdog: Watchdog
-    """Limits the time of attempts."""
     _hooks: TaskHooks
     _defers: bool = True
-    """Whether a task may wait for a worker with newer code. In a test, none will come."""
+    """Whether a task that needs newer code waits for another worker, or fails as in a drain."""
     _children: ChildPool | None = None
     """The processes for isolated handlers. Without them, these run like any other."""
     _pid: int = field(factory=os.getpid, init=False)
@@ -74,29 +73,29 @@ class Runner:
             KeyboardInterrupt: on Ctrl-C, if the handler runs in the main thread.
         """
         try:
-            return self._run(claim)
+            return self._prepare_and_attempt(claim)
         except BaseException as error:
             end_if_forked(self._pid, error)
             if is_ctrl_c(error):
                 raise
             retry = partial(transitions.retry, error=describe(error), trace=traceback_of(error))
-            return _raised(claim, retry, error)
+            return _error_outcome(claim, retry, error)
 
-    def _run(self, claim: Claim) -> Outcome | None:
+    def _prepare_and_attempt(self, claim: Claim) -> Outcome | None:
         try:  # first, since reading a large input may take beyond the deadline
             task = claim.task = self._queue.ledger.payloads.fill(claim.task)
         except StoreUnavailable as error:
             logger.warning("Task %s has to wait for its input: %s", claim.task.id, error)
-            return Outcome(claim, partial(transitions.release, delay=INPUT_AGAIN))
+            return Outcome(claim, partial(transitions.release, delay=INPUT_RETRY_DELAY))
         except BuquetError as error:
-            return self._outcome_of(error, claim)
+            return self._outcome_of_error(error, claim)
         handler, children = self._registry.handler_of(task), self._children
         if children is None or not handler.options.get("isolate"):
             return self._attempt(claim, handler)
         try:  # first, since starting a child may take beyond the deadline
             child = children.take()
         except ConfigurationError as error:
-            return released(claim) if children.is_closed else _deferred(claim, error)
+            return released(claim) if children.is_closed else _deferred_outcome(claim, error)
         try:
             return self._attempt(claim, handler, child)
         finally:
@@ -119,9 +118,9 @@ class Runner:
         begun = clock.monotonic()
         attempt = TimedAttempt(claim)
         call = self._call_in_thread if child is None else partial(_call_in_child, child)
-        # No variable here may hold an error: its traceback leads back to this frame, and all that
-        # the handler had in its hands would have to wait for the garbage collector.
-        return self._end(attempt, call(attempt, handler), clock.monotonic() - begun)
+        # No variable here may hold an error: its traceback refers to this frame, and that cycle
+        # would keep the handler's objects alive until the next garbage collection.
+        return self._outcome_of_call(attempt, call(attempt, handler), clock.monotonic() - begun)
 
     def _is_paused(self, claim: Claim) -> bool:
         if not self._queue.ledger.control.last.paused:
@@ -129,7 +128,7 @@ class Runner:
         with self._dispatcher.scheduling() as scheduler:
             return scheduler.verdict(claim.kind).reason is Reason.PAUSED
 
-    def _end(
+    def _outcome_of_call(
         self, attempt: TimedAttempt, result: Transition | BaseException, seconds: float
     ) -> Outcome | None:
         """Return the outcome for a task, given its transition or what its handler raised."""
@@ -151,7 +150,7 @@ class Runner:
         if attempt.is_interrupted:
             return self.timed_out(claim)
         if isinstance(result, BaseException):
-            return self._outcome_of(result, claim)
+            return self._outcome_of_error(result, claim)
         return Outcome(claim, result)
 
     def _call_in_thread(
@@ -163,7 +162,7 @@ class Runner:
             self._watchdog.arm(attempt, _timeout_of(claim.task, handler))
             try:
                 output = call_handler(handler, claim, self._queue, self._hooks.middleware)
-                return _completion(handler, output)
+                return _complete_transition(handler, output)
             finally:
                 self._watchdog.disarm(attempt)
         except BaseException as error:  # noqa: BLE001 -- SystemExit is the handler's failure too
@@ -176,22 +175,22 @@ class Runner:
         handler = self._registry.handler_of(claim.task)
         limit = times.count_seconds(_timeout_of(claim.task, handler))
         error = TimeoutError(f"it ran for longer than {limit}")
-        return _failed(claim, handler, error, text=f"timeout: {error}.")
+        return _failed_outcome(claim, handler, error, text=f"timeout: {error}.")
 
-    def _outcome_of(self, error: BaseException, claim: Claim) -> Outcome:
+    def _outcome_of_error(self, error: BaseException, claim: Claim) -> Outcome:
         if isinstance(error, CancelledError):
             return Outcome(claim, transitions.give_in)
         if isinstance(error, HandlerOutdated):
             if self._defers:
-                return _deferred(claim, error)
+                return _deferred_outcome(claim, error)
             error = PermanentError(str(error))
         if isinstance(error, RescheduleError):
             try:
-                return _raised(claim, _reschedule(error), error, is_failure=False)
+                return _error_outcome(claim, _reschedule_transition(error), error, is_failure=False)
             except InvalidOptions as refusal:
                 error = PermanentError(str(refusal))
         handler = self._registry.handler_of(claim.task)
-        return _failed(claim, handler, error, text=describe(error, handler.name))
+        return _failed_outcome(claim, handler, error, text=describe(error, handler.name))
 
 
 def _call_in_child(
@@ -201,7 +200,8 @@ def _call_in_child(
     task = attempt.claim.task
     token = current_task.set(task)  # for the log records that the child forwards
     try:
-        return _completion(handler, child.run(attempt, handler, _timeout_of(task, handler)))
+        output = child.run(attempt, handler, _timeout_of(task, handler))
+        return _complete_transition(handler, output)
     except BaseException as error:  # noqa: BLE001 -- SystemExit is the handler's failure too
         return error
     finally:
@@ -212,30 +212,31 @@ def _timeout_of(task: Task, handler: Handler) -> float:
     return task.timeout_seconds or handler.timeout_seconds
 
 
-def _completion(handler: Handler, output: Output) -> Transition:
+def _complete_transition(handler: Handler, output: Output) -> Transition:
     if output.losses:
         warn(handler.name, output.losses, may_raise=False)
     return partial(transitions.complete, output=output.value, note=output.note)
 
 
-def _failed(claim: Claim, handler: Handler, error: BaseException, *, text: str) -> Outcome:
+def _failed_outcome(claim: Claim, handler: Handler, error: BaseException, *, text: str) -> Outcome:
     retry = partial(transitions.retry, delay=retry_delay(error))
     transition = retry if handler.is_worth_a_retry(error) else transitions.fail
-    return _raised(claim, partial(transition, error=text, trace=traceback_of(error)), error)
+    return _error_outcome(claim, partial(transition, error=text, trace=traceback_of(error)), error)
 
 
-def _raised(
+def _error_outcome(
     claim: Claim, transition: Transition, error: BaseException, *, is_failure: bool = True
 ) -> Outcome:
     raised = AttemptError(claim.task, error, exc_info(error), logger.name, is_failure)
     return Outcome(claim, transition, error=raised)
 
 
-def _deferred(claim: Claim, error: BaseException) -> Outcome:
-    return _raised(claim, partial(transitions.defer, error=str(error)), error, is_failure=False)
+def _deferred_outcome(claim: Claim, error: BaseException) -> Outcome:
+    defer = partial(transitions.defer, error=str(error))
+    return _error_outcome(claim, defer, error, is_failure=False)
 
 
-def _reschedule(error: RescheduleError) -> Transition:
+def _reschedule_transition(error: RescheduleError) -> Transition:
     delay = times.seconds(error.delay_seconds, what="delay_seconds")
     extend = times.seconds(error.extend_expiration_seconds or 0, what="extend_expiration_seconds")
     return partial(transitions.reschedule, delay=delay, extend=max(extend, timedelta(0)))

@@ -15,32 +15,28 @@ from attrs import define
 
 from buquet.errors import BuquetError, HandlerSignal
 
-PACKAGE = Path(__file__).parents[2]
-"""Where buquet's code is. Errors do not name its lines, which would not help a handler's author."""
+PACKAGE_DIR = Path(__file__).parents[2]
+"""Frames in this folder are left out of errors, since they would not help a handler's author."""
 
-ERROR_LIMIT = 2000
-"""How much of an error's text is kept with the task, in characters."""
+# Limits on the error and the traceback that are stored with a task.
+MAX_ERROR_CHARS = 2000
+MAX_TRACEBACK_CHARS = 3000
+MAX_CAUSES = 4
+MAX_CAUSE_CHARS = 300
 
-TRACEBACK_LIMIT = 3000
-"""How much of a traceback is kept with the task, in characters."""
-
-KEPT_CAUSES = 4
-CAUSE_LIMIT = 300
-"""How many causes a stored traceback has, and how many characters of each one's message."""
-
-LOG_LIMIT = 10_000
-"""How many characters a logged traceback has of each message, and of each error's notes."""
+MAX_LOGGED_CHARS = 10_000
+"""The limit for each message in a logged traceback, and for each error's notes."""
 
 _MEMBER_LINK = "The above exception is part of the group below:"
 _CAUSE_LINK = "The above exception was the direct cause of the following exception:"
 _CONTEXT_LINK = "During handling of the above exception, another exception occurred:"
 
-_PYTHON = (
+_STDLIB_PREFIXES = (
     "<frozen ",
     f"{Path(sysconfig.get_path('stdlib')).resolve()}/",
     f"{Path(traceback.__file__).parent}/",
 )
-_INSTALLED = re.compile(r"/(?:site|dist)-packages/([^/]+)")
+_INSTALLED_PACKAGE = re.compile(r"/(?:site|dist)-packages/([^/]+)")
 
 
 @define(slots=False, repr=False)
@@ -56,22 +52,22 @@ class ChildTraceback(Exception):
 
 
 def describe(error: BaseException, handler: str | None = None) -> str:
-    """Describe an error and where it was raised, in a form fit to be stored.
+    """Return an error's class, message, file and line, as a task's `last_error` stores them.
 
     If `handler` names the handler that raised it, buquet's own lines are left out.
     """
     if isinstance(error.__cause__, ChildTraceback):
         return error.__cause__.description
-    frames = traceback.extract_tb(error.__traceback__) if handler is None else _frames(error)
+    frames = traceback.extract_tb(error.__traceback__) if handler is None else _user_frames(error)
     place = f"{Path(frames[-1].filename).name}:{frames[-1].lineno}" if frames else handler
-    # A lone surrogate in the text could not be written down.
-    described = summary(error)[:ERROR_LIMIT].encode("utf-8", "replace").decode()
+    # A lone surrogate in the text could not be stored.
+    described = summary(error)[:MAX_ERROR_CHARS].encode("utf-8", "replace").decode()
     return f"{described} ({place})" if place else described
 
 
 def summary(error: BaseException) -> str:
     """Return the class and the message of an error."""
-    kind, text = type(error).__name__, _cut(_safe_str(error), LOG_LIMIT)
+    kind, text = type(error).__name__, _cut_middle(_safe_str(error))
     return f"{kind}: {text}" if text else kind
 
 
@@ -82,8 +78,7 @@ def _safe_str(value: object) -> str:
         return "(its message is not available)"
 
 
-def _cut(text: str, limit: int) -> str:
-    """Shorten a text in the middle."""
+def _cut_middle(text: str, limit: int = MAX_LOGGED_CHARS) -> str:
     if len(text) <= limit:
         return text
     head = f"{text[: limit // 2]} [... shortened from {len(text):,} characters ...] "
@@ -98,7 +93,7 @@ def exc_info(error: BaseException) -> tuple[type[BaseException], BaseException, 
     if isinstance(error.__cause__, ChildTraceback):
         return (type(error), shortened_for_log(error), None) if error.__cause__.logged else None
     trace = error.__traceback__
-    while trace is not None and PACKAGE in Path(trace.tb_frame.f_code.co_filename).parents:
+    while trace is not None and PACKAGE_DIR in Path(trace.tb_frame.f_code.co_filename).parents:
         trace = trace.tb_next
     if trace is None and isinstance(error, BuquetError | HandlerSignal | TimeoutError):
         return None
@@ -108,7 +103,7 @@ def exc_info(error: BaseException) -> tuple[type[BaseException], BaseException, 
 def shortened_for_log(error: BaseException) -> BaseException:
     """Return an error, or a look-alike for the log if it or a cause has a huge message or notes."""
     chain = [error, *(each for each, _ in _causes(error) if not isinstance(each, ChildTraceback))]
-    if all(len(text(each)) <= LOG_LIMIT for each in chain for text in (_safe_str, _notes)):
+    if all(len(text(each)) <= MAX_LOGGED_CHARS for each in chain for text in (_safe_str, _notes)):
         return error
     copies: dict[int, BaseException] = {}
 
@@ -117,10 +112,10 @@ def shortened_for_log(error: BaseException) -> BaseException:
             names = type(of).__module__, type(of).__qualname__
             if isinstance(of, BaseExceptionGroup):
                 members = list(map(copy, of.exceptions))
-                made = stand_in(*names, ExceptionGroup)(_cut(of.message, LOG_LIMIT), members)
+                made = look_alike_class(*names, ExceptionGroup)(_cut_middle(of.message), members)
             else:
-                made = stand_in(*names, Exception)(_cut(_safe_str(of), LOG_LIMIT))
-            made.__notes__ = _cut(_notes(of), LOG_LIMIT).splitlines()
+                made = look_alike_class(*names, Exception)(_cut_middle(_safe_str(of)))
+            made.__notes__ = _cut_middle(_notes(of)).splitlines()
             copies[id(of)] = made.with_traceback(of.__traceback__)
         return copies[id(of)]
 
@@ -136,7 +131,7 @@ def _notes(error: BaseException) -> str:
     return "\n".join(map(_safe_str, notes if isinstance(notes, list) else [notes]))
 
 
-def stand_in(module: str, qualname: str, *bases: type) -> Any:
+def look_alike_class(module: str, qualname: str, *bases: type) -> Any:
     """Make a class that tracebacks show under the name of another."""
     return type(
         qualname.rpartition(".")[2], bases, {"__module__": module, "__qualname__": qualname}
@@ -144,46 +139,46 @@ def stand_in(module: str, qualname: str, *bases: type) -> Any:
 
 
 def traceback_of(error: BaseException) -> str:
-    """Return the user's part of a traceback, with the class of the error, fit to be stored.
+    """Return the traceback to store with a task: the user's frames, and the error's class.
 
     It has files and lines, but no variables. The errors that led to this one come first, with their
     messages. If it is long, the frames of libraries are dropped first.
     """
     if isinstance(error.__cause__, ChildTraceback):
         return error.__cause__.stored
-    frames, kind = _frames(error), type(error)
+    frames, kind = _user_frames(error), type(error)
     module = "" if kind.__module__ == "builtins" else f"{kind.__module__}."
     causes = list(_causes(error)) if frames else []
-    del causes[KEPT_CAUSES - 1 : -1]  # the root cause says most
+    del causes[MAX_CAUSES - 1 : -1]  # the root cause says most
     parts = [
-        (_frames(cause), f"{summary(cause)[:CAUSE_LIMIT]}\n\n{link}\n\n")
+        (_user_frames(cause), f"{summary(cause)[:MAX_CAUSE_CHARS]}\n\n{link}\n\n")
         for cause, link in reversed(causes)
     ] + [(frames, f"{module}{kind.__qualname__}")]
     spare = _library_frames([each for stack, _ in reversed(parts) for each in stack])
 
     def without(count: int) -> list[str]:
         dropped = set(map(id, spare[:count]))
-        return ["".join(_format(stack, dropped)) + end for stack, end in parts]
+        return ["".join(_format_frames(stack, dropped)) + end for stack, end in parts]
 
     def fits(count: int) -> bool:
-        return sum(map(len, without(count))) <= TRACEBACK_LIMIT
+        return sum(map(len, without(count))) <= MAX_TRACEBACK_CHARS
 
-    texts, room = without(bisect_left(range(len(spare)), True, key=fits)), TRACEBACK_LIMIT
+    texts, room = without(bisect_left(range(len(spare)), True, key=fits)), MAX_TRACEBACK_CHARS
     # Short parts come first, and leave the rest of their share to the others.
     for done, (index, text) in enumerate(sorted(enumerate(texts), key=lambda each: len(each[1]))):
-        texts[index] = _cut(text, room // (len(texts) - done))
+        texts[index] = _cut_middle(text, room // (len(texts) - done))
         room -= len(texts[index])
     return "".join(texts).encode("utf-8", "replace").decode()
 
 
-def _frames(error: BaseException) -> list[traceback.FrameSummary]:
+def _user_frames(error: BaseException) -> list[traceback.FrameSummary]:
     found = traceback.extract_tb(error.__traceback__)
-    return [each for each in found if PACKAGE not in Path(each.filename).parents]
+    return [each for each in found if PACKAGE_DIR not in Path(each.filename).parents]
 
 
 def is_installed(filename: str) -> bool:
     """Return whether a file belongs to Python or to an installed package."""
-    return filename.startswith(_PYTHON) or bool(_INSTALLED.search(filename))
+    return filename.startswith(_STDLIB_PREFIXES) or bool(_INSTALLED_PACKAGE.search(filename))
 
 
 def _library_frames(frames: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:
@@ -194,14 +189,14 @@ def _library_frames(frames: list[traceback.FrameSummary]) -> list[traceback.Fram
     packages: dict[str, list[traceback.FrameSummary]] = {}
     of_python = []
     for each in frames:
-        if package := _INSTALLED.search(each.filename):
+        if package := _INSTALLED_PACKAGE.search(each.filename):
             packages.setdefault(package[1], []).append(each)
         elif is_installed(each.filename):
             of_python.append(each)
     return [each for group in (*packages.values(), of_python) for each in group][::-1]
 
 
-def _format(frames: list[traceback.FrameSummary], dropped: set[int]) -> Iterator[str]:
+def _format_frames(frames: list[traceback.FrameSummary], dropped: set[int]) -> Iterator[str]:
     for is_dropped, run in groupby(frames, lambda each: id(each) in dropped):
         if is_dropped:
             yield f"  [library frames omitted: {len(list(run))}]\n"
@@ -210,7 +205,7 @@ def _format(frames: list[traceback.FrameSummary], dropped: set[int]) -> Iterator
 
 
 def members_of(error: BaseException) -> Sequence[BaseException]:
-    """Return the errors in a group, and none for any other error."""
+    """Return the members of an exception group; empty for any other error."""
     return error.exceptions if isinstance(error, BaseExceptionGroup) else ()
 
 

@@ -53,7 +53,7 @@ class Watchdog:
         self._lock = threading.Lock()
         renew_lock_after_fork(self)
         self._attempts: set[TimedAttempt] = set()
-        self._woken = clock.event()
+        self._wake_up = clock.event()
         self._next_check = math.inf
         self._is_stopped = False
 
@@ -70,7 +70,7 @@ class Watchdog:
                 is_sooner = attempt.deadline < self._next_check
                 self._next_check = min(attempt.deadline, self._next_check)
             if is_sooner:
-                self._woken.set()
+                self._wake_up.set()
 
     def disarm(self, attempt: TimedAttempt) -> None:
         """Stop watching the attempt of the calling thread, and revoke a pending `TaskTimeout`.
@@ -86,15 +86,15 @@ class Watchdog:
     def run(self) -> None:
         """Watch until `stop` is called."""
         while not self._is_stopped:
-            self._woken.wait(self._check())
-            self._woken.clear()
+            self._wake_up.wait(self._enforce_deadlines())
+            self._wake_up.clear()
 
     def stop(self) -> None:
         """Make `run` return."""
         self._is_stopped = True
-        self._woken.set()
+        self._wake_up.set()
 
-    def _check(self) -> float | None:
+    def _enforce_deadlines(self) -> float | None:
         """Interrupt or abandon overdue attempts. Return how many seconds to wait for the next."""
         now = self._clock.monotonic()
         abandoned = []
@@ -111,7 +111,7 @@ class Watchdog:
         for attempt in abandoned:
             self._abandon(attempt, now)
         with self._lock:
-            # Otherwise it stays, even if that attempt is over: so short ones need not wake us.
+            # A future check stays even if its attempt is over, so short attempts need no wake-up.
             if self._next_check <= now:
                 self._next_check = min((each.deadline for each in self._attempts), default=math.inf)
             return None if self._next_check == math.inf else max(self._next_check - now, 0)

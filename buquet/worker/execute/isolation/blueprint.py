@@ -1,4 +1,4 @@
-"""Tells a child, which inherits no objects, where to find the parts of its worker."""
+"""Describes a worker, so that a child process can import its own copy of each part."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _MAIN_BLOCK = re.compile(rb"""__name__\s*==\s*["']__main__|__main__["']\s*==\s*_
 
 
 class NotImportable(Exception):
-    """Raised for an object that only the other process has."""
+    """Raised if a child can't import or unpickle an object that its worker has."""
 
 
 @frozen
@@ -49,7 +49,7 @@ class Reference:
     def to(cls, value: object) -> Reference:
         """Create a reference. Only `find` can tell whether it works in the other process."""
         is_data = isinstance(value, str | list | tuple | set | frozenset | None)
-        return cls(name_of(value), () if is_data else _variables_of(value), try_dumps(value))
+        return cls(name_of(value), () if is_data else _globals_holding(value), try_dumps(value))
 
     def find(self) -> Any:
         """Import the object, or raise `NotImportable`."""
@@ -98,7 +98,7 @@ class Script:
 
 @frozen(kw_only=True)
 class HandlerReference:
-    """Lets a child declare a handler that importing its module does not declare."""
+    """Describes a handler, so that a child can declare it if importing its module does not."""
 
     module: str
     function: Reference
@@ -116,7 +116,9 @@ class HandlerReference:
             module=getattr(handler.function, "__module__", None) or "builtins",
             function=Reference.to(handler.function),
             takes_arguments=handler.takes_arguments,
-            middleware=[Reference.to(_as_declared(each)) for each in handler.hooks.middleware],
+            middleware=[
+                Reference.to(_unwrap_middleware(each)) for each in handler.hooks.middleware
+            ],
             options={name: Reference.to(handler.options[name]) for name in needed},
         )
 
@@ -146,7 +148,7 @@ class LoggerState:
 
 @frozen(kw_only=True)
 class Blueprint:
-    """References to the parts of a worker."""
+    """Everything that a child needs to rebuild its worker, as picklable references."""
 
     argv: list[str]
     folder: Path
@@ -175,7 +177,7 @@ class Blueprint:
         return cls(
             argv=sys.argv,
             folder=folder,
-            script=None if is_loaded else _script(),
+            script=None if is_loaded else _main_script(),
             worker=None if is_loaded else Reference.to(parts.worker),
             factory=list(map(Reference.to, (factory.func, *factory.args))) if factory else [],
             url=url_of(parts.queue.store),
@@ -185,14 +187,14 @@ class Blueprint:
             handlers={name: HandlerReference.to(handlers[name]) for name in task_types},
             served=settings.task_types,
             hooks={
-                kind: [Reference.to(_as_declared(each)) for each in hooks]
+                kind: [Reference.to(_unwrap_middleware(each)) for each in hooks]
                 for kind, hooks in parts.hooks.items()
             },
             loggers=_logger_states(),
         )
 
 
-def _variables_of(value: object) -> tuple[tuple[str, str], ...]:
+def _globals_holding(value: object) -> tuple[tuple[str, str], ...]:
     return tuple(
         (name, variable)
         for name, module in sys.modules.copy().items()
@@ -202,13 +204,13 @@ def _variables_of(value: object) -> tuple[tuple[str, str], ...]:
     )
 
 
-def _as_declared(hook: Hook) -> Hook:
+def _unwrap_middleware(hook: Hook) -> Hook:
     """Return the generator function of a middleware that was wrapped when it was registered."""
     inner: Hook = getattr(hook, "__wrapped__", hook)
     return inner if inspect.isgeneratorfunction(inner) and not try_dumps(hook) else hook
 
 
-def _script() -> Script | None:
+def _main_script() -> Script | None:
     """Return the main module, unless it lacks a main block: importing it would repeat its work."""
     main = sys.modules["__main__"]
     path = Path(getattr(main, "__file__", ""))

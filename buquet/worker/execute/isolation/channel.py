@@ -24,7 +24,7 @@ from attrs import frozen
 from buquet.worker.signals import NO_SIGPIPE
 
 TICK_SECONDS = 0.1
-"""The longest wait for the socket, in seconds. Between waits, each end has other duties."""
+"""The longest wait for the socket. Between waits, each end checks its timeouts and state."""
 
 # Windows lacks some signals, and producers import this module there.
 TIMEOUT_SIGNAL = getattr(signal, "SIGUSR2", signal.SIGTERM)
@@ -36,19 +36,19 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, getattr(signal, "SIGHUP", signal.
 SCRIPT_MODULE = "__mp_main__"
 """The name of the worker's script in a child, as in `multiprocessing`."""
 
-_LENGTH = struct.Struct("!Q")
+_LENGTH_PREFIX = struct.Struct("!Q")
 
 
 @frozen
 class Started:
-    """From a child: it is ready for tasks, unless there is a problem."""
+    """A child's first message: it is ready for tasks, or `problem` says why not."""
 
     problem: str | None = None
 
 
 @frozen
 class ClaimState:
-    """From the worker: the cancellation and lease state of the running task."""
+    """The worker's message that the running task was cancelled, or has lost its lease."""
 
     cancel_requested: bool = False
     lease_lost: bool = False
@@ -56,7 +56,7 @@ class ClaimState:
 
 @frozen
 class Logged:
-    """From a child: a record for the handlers of one logger."""
+    """A child's message with a log record, for the handlers of one logger in the worker."""
 
     logger: str
     fields: dict[str, bytes | None]
@@ -74,23 +74,23 @@ class Channel:
 
     def __init__(self, end: socket.socket) -> None:
         end.settimeout(TICK_SECONDS)
-        self._end = end
+        self._socket = end
         self._received = bytearray()
         self._unsent = bytearray()
-        self._sending = threading.RLock()
+        self._send_lock = threading.RLock()
 
     def post(self, message: object) -> None:
         """Queue a message for `flush`."""
         body = pickle.dumps(message)
-        with self._sending:
-            self._unsent += _LENGTH.pack(len(body)) + body
+        with self._send_lock:
+            self._unsent += _LENGTH_PREFIX.pack(len(body)) + body
 
     def flush(self) -> bool:
         """Send queued messages while the other end reads. Return whether all were sent."""
-        with self._sending:
+        with self._send_lock:
             try:
                 while self._unsent:
-                    del self._unsent[: self._end.send(self._unsent, NO_SIGPIPE)]
+                    del self._unsent[: self._socket.send(self._unsent, NO_SIGPIPE)]
             except TimeoutError:
                 return False
             except OSError:  # `receive` reports it, after what the other end has still sent
@@ -106,8 +106,8 @@ class Channel:
     def receive(self) -> Any:
         """Return the next message, or None after an idle tick. Raise `EOFError` at the end."""
         try:
-            while (body := self._take()) is None:
-                piece = self._end.recv(65536)
+            while (body := self._pop_message()) is None:
+                piece = self._socket.recv(65536)
                 if not piece:
                     raise EOFError
                 self._received += piece
@@ -117,24 +117,24 @@ class Channel:
         except Exception as error:  # a reset, or a message that a timeout has cut in two
             raise EOFError from error
 
-    def _take(self) -> bytearray | None:
-        if len(self._received) < _LENGTH.size:
+    def _pop_message(self) -> bytearray | None:
+        if len(self._received) < _LENGTH_PREFIX.size:
             return None
-        end = _LENGTH.size + _LENGTH.unpack_from(self._received)[0]
+        end = _LENGTH_PREFIX.size + _LENGTH_PREFIX.unpack_from(self._received)[0]
         if len(self._received) < end:
             return None
-        body = self._received[_LENGTH.size : end]
+        body = self._received[_LENGTH_PREFIX.size : end]
         del self._received[:end]
         return body
 
     def hang_up(self) -> None:
         """Tell the other end that no more messages will come."""
         with suppress(OSError):
-            self._end.shutdown(socket.SHUT_WR)
+            self._socket.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
         """Close this end."""
-        self._end.close()
+        self._socket.close()
 
 
 class LogForwarder(logging.Handler):
@@ -188,6 +188,5 @@ def name_of(value: object) -> str:
     is_code = inspect.isroutine(value) or inspect.isclass(value)
     # Any object with `__get__` counts as a routine, as a `partial` does since Python 3.14.
     named: Any = value if is_code and hasattr(value, "__qualname__") else type(value)
-    return f"{getattr(named, '__module__', '')}.{named.__qualname__}".replace(
-        SCRIPT_MODULE, "__main__"
-    )
+    name = f"{getattr(named, '__module__', '')}.{named.__qualname__}"
+    return name.replace(SCRIPT_MODULE, "__main__")

@@ -46,12 +46,12 @@ SHUTDOWN_SECONDS = 3.0
 """How long idle children have for their shutdown hooks when the worker stops."""
 
 # The path comes first, since buquet itself may be found only there.
-_PROGRAM = (
+_CHILD_PROGRAM = (
     "import sys; sys.path[:] = sys.argv[2:]; from buquet.process import starting; "
     "starting.begin(); from buquet.process.isolated import main; main()"
 )
 
-_now = SystemClock().monotonic  # processes take real time, whatever clock the store has
+_monotonic = SystemClock().monotonic  # processes take real time, whatever clock the store has
 
 
 class Aborted(Exception):
@@ -74,10 +74,11 @@ class Child:
         ours, theirs = socket.socketpair()
         with theirs, ExitStack() as undo:
             undo.enter_context(ours)
-            arguments = ("-c", _PROGRAM, theirs.fileno(), *sys.path)
-            self._process = undo.enter_context(_python(*arguments, pass_fds=(theirs.fileno(),)))
+            arguments = ("-c", _CHILD_PROGRAM, theirs.fileno(), *sys.path)
+            self._process = _start_python(*arguments, pass_fds=(theirs.fileno(),))
+            undo.enter_context(self._process)
             undo.callback(self._process.kill)
-            self._guard = _python("-S", guard.__file__, os.getpid(), self._process.pid)
+            self._guard = _start_python("-S", guard.__file__, os.getpid(), self._process.pid)
             undo.pop_all()
         self._channel = Channel(ours)
 
@@ -89,10 +90,10 @@ class Child:
     def load(self, blueprint: Blueprint, is_stopped: Callable[[], bool]) -> None:
         """Wait until the child has imported the worker. Raise `ConfigurationError` if it fails."""
         self._channel.post((self._guard.pid, blueprint))
-        end = _now() + START_SECONDS
+        end = _monotonic() + START_SECONDS
         try:
             while not isinstance(message := self._receive(), Started):
-                if is_stopped() or _now() > end:
+                if is_stopped() or _monotonic() > end:
                     raise ConfigurationError(f"It was not ready within {START_SECONDS:g} seconds.")
         except EOFError:
             raise ConfigurationError(f"It {self._describe_exit()} while it was starting.") from None
@@ -104,10 +105,10 @@ class Child:
 
         Raises:
             Aborted: if another thread calls `kill`.
-            BaseException: a copy of what the handler raised, or what stands for the child's death.
+            BaseException: a copy of the handler's exception, or an error for the child's death.
         """
         try:
-            finished = self._supervise(attempt, _now() + seconds)
+            finished = self._supervise(attempt, _monotonic() + seconds)
         except EOFError:
             if self._is_killed:
                 raise Aborted from None
@@ -125,7 +126,7 @@ class Child:
     def _supervise(self, attempt: TimedAttempt, timeout_at: float) -> Finished:
         claim, sent, kill_at = attempt.claim, ClaimState(), math.inf
         self._channel.post(claim.task)
-        while _now() < kill_at:
+        while _monotonic() < kill_at:
             if (flags := ClaimState(claim.cancel_requested, claim.lease_lost)) != sent:
                 self._channel.post(sent := flags)
             message = self._receive()
@@ -133,11 +134,11 @@ class Child:
                 return message
             if isinstance(message, Progress):
                 claim.report(message)
-            if _now() >= timeout_at and not attempt.is_interrupted:
+            if _monotonic() >= timeout_at and not attempt.is_interrupted:
                 attempt.is_interrupted = True
                 self._process.send_signal(TIMEOUT_SIGNAL)
             if attempt.is_interrupted or sent.cancel_requested:
-                kill_at = min(kill_at, _now() + REACTION_SECONDS)
+                kill_at = min(kill_at, _monotonic() + REACTION_SECONDS)
         raise TaskTimeout if attempt.is_interrupted else CancelledError(claim.task.id)
 
     def _receive(self) -> Any:
@@ -168,13 +169,13 @@ class Child:
 
     def stop(self, seconds: float) -> int | None:
         """Give the child time to exit, then kill what is left. Return its own exit code, if any."""
-        end = _now() + seconds
+        end = _monotonic() + seconds
         self.ask_to_exit()
         try:
             with suppress(EOFError):
-                while _now() < end:
+                while _monotonic() < end:
                     self._receive()
-            return self._process.wait(max(end - _now(), 0))
+            return self._process.wait(max(end - _monotonic(), 0))
         except subprocess.TimeoutExpired:
             return None
         finally:
@@ -195,8 +196,8 @@ class Child:
                         os.waitpid(-process.pid, 0)
 
 
-def _python(*arguments: object, pass_fds: tuple[int, ...] = ()) -> subprocess.Popen[bytes]:
-    """Start an interpreter in a new process group, with the stop signals blocked from birth."""
+def _start_python(*arguments: object, pass_fds: tuple[int, ...] = ()) -> subprocess.Popen[bytes]:
+    """Start an interpreter in a new process group, with the stop signals blocked from the start."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     try:
         return subprocess.Popen(  # noqa: S603 -- our own programs
@@ -219,8 +220,8 @@ class ChildPool:
         handlers = parts.handlers.handlers
         served = [handlers[name] for name in settings.task_types or handlers if name in handlers]
         isolated = sorted({each.task_type for each in served if each.options.get("isolate")})
-        self._describe = partial(Blueprint.of, parts, settings, isolated, current_folder())
-        self._blueprint = self._describe() if isolated else None
+        self._make_blueprint = partial(Blueprint.of, parts, settings, isolated, current_folder())
+        self._blueprint = self._make_blueprint() if isolated else None
         """None if no handler is known to be isolated. It is then made on demand, since a function
         of `django.tasks` is unknown until a task names it."""
         self._lock = threading.Lock()
@@ -233,9 +234,9 @@ class ChildPool:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-        end = _now() + SHUTDOWN_SECONDS
+        end = _monotonic() + SHUTDOWN_SECONDS
         while self._idle:
-            self._idle.pop().stop(end - _now())
+            self._idle.pop().stop(end - _monotonic())
 
     def check(self, is_stopped: Callable[[], bool]) -> None:
         """Start the first child if any handler is isolated, so that a bad setup fails at once."""
@@ -249,13 +250,13 @@ class ChildPool:
     def take(self, is_stopped: Callable[[], bool] = lambda: False) -> Child:
         """Return a child that is ready for a task, or raise `ConfigurationError`."""
         try:
-            return self._reuse() or self._start(is_stopped)
+            return self._take_idle() or self._start(is_stopped)
         except (ConfigurationError, OSError) as error:
             raise ConfigurationError(
                 f"The child process for isolate=True can't start. {error}"
             ) from None
 
-    def _reuse(self) -> Child | None:
+    def _take_idle(self) -> Child | None:
         with self._lock:
             while self._idle and not self.is_closed:
                 child = self._idle.pop()
@@ -270,7 +271,7 @@ class ChildPool:
             if self.is_closed:
                 raise ConfigurationError("The worker is stopping.")
             if self._blueprint is None:
-                self._blueprint = self._describe()
+                self._blueprint = self._make_blueprint()
             child = Child()
             self._busy.add(child)
         try:

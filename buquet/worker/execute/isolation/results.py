@@ -20,8 +20,8 @@ from buquet.worker.execute.tracebacks import (
     ChildTraceback,
     describe,
     exc_info,
+    look_alike_class,
     members_of,
-    stand_in,
     summary,
     traceback_of,
 )
@@ -29,7 +29,7 @@ from buquet.worker.execute.tracebacks import (
 
 @frozen
 class Finished:
-    """From a child: the attempt is over."""
+    """A child's message that the attempt is over, with its output or exception."""
 
     output: Any = None
     failure: PickledError | None = None
@@ -38,14 +38,14 @@ class Finished:
 
 @frozen(kw_only=True)
 class ErrorClass:
-    """An exception class, which may have been made at run time, as botocore's are."""
+    """Identifies an exception class across processes, even if it was made at run time."""
 
     pickled: bytes | None
     module: str
     qualname: str
     bases: list[ErrorClass]
     is_listed: list[bool]
-    """For each class of this name in `retry_on` and `give_up_on`, whether it is this class."""
+    """One flag for each same-named class in `retry_on` and `give_up_on`: true for this class."""
 
     @classmethod
     def of(cls, kind: type, handler: Handler) -> ErrorClass:
@@ -54,38 +54,38 @@ class ErrorClass:
             pickled=try_dumps(kind),
             module=str(kind.__module__).replace(SCRIPT_MODULE, "__main__"),
             qualname=kind.__qualname__,
-            bases=[cls.of(each, handler) for each in _bases(kind)],
-            is_listed=[each is kind for each in _listed(name_of(kind), handler)],
+            bases=[cls.of(each, handler) for each in _exception_bases(kind)],
+            is_listed=[each is kind for each in _retry_classes_named(name_of(kind), handler)],
         )
 
     def find(self, handler: Handler) -> Any:
-        """Return the worker's counterpart, or else a class with the same name and bases."""
+        """Return this class in the worker, or else make a class with the same name and bases."""
         if found := try_loads(self.pickled):
             return found
         name = f"{self.module}.{self.qualname}"
-        listed = _listed(name, handler)
+        listed = _retry_classes_named(name, handler)
         # A child lacks the options that a main block gives, so then the name has to do.
-        for each, is_it in zip(listed, self.is_listed or [True], strict=False):
-            if is_it:
+        for each, is_same in zip(listed, self.is_listed or [True], strict=False):
+            if is_same:
                 return each
         bases = [each.find(handler) for each in self.bases]
         alike = [
             each
             for each in bases[0].__subclasses__()
-            if name_of(each) == name and _bases(each) == bases and each not in listed
+            if name_of(each) == name and _exception_bases(each) == bases and each not in listed
         ]
         if len(alike) == 1:
             return alike[0]
         with suppress(Exception):  # a base may refuse subclasses
-            return stand_in(self.module, self.qualname, *(alike or bases))
+            return look_alike_class(self.module, self.qualname, *(alike or bases))
         return bases[0]
 
 
-def _bases(kind: type) -> list[type]:
+def _exception_bases(kind: type) -> list[type]:
     return [each for each in kind.__bases__ if issubclass(each, BaseException)]
 
 
-def _listed(name: str, handler: Handler) -> list[type]:
+def _retry_classes_named(name: str, handler: Handler) -> list[type]:
     options = (handler.options.get(each, ()) for each in ("retry_on", "give_up_on"))
     kinds = (each for given in options for each in (given if isinstance(given, tuple) else [given]))
     return [each for each in kinds if name_of(each) == name]
@@ -110,11 +110,11 @@ class PickledError:
         logged = "".join(traceback.format_exception(*info)) if info else ""
         stored = traceback_of(error).replace(f"{SCRIPT_MODULE}.", "__main__.")
         origin = ChildTraceback(describe(error, handler.name), stored, logged)
-        return evolve(cls._parts(error, handler), origin=origin)
+        return evolve(cls._pickle_parts(error, handler), origin=origin)
 
     @classmethod
-    def _parts(cls, error: BaseException, handler: Handler) -> PickledError:
-        members = [cls._parts(each, handler) for each in members_of(error)]
+    def _pickle_parts(cls, error: BaseException, handler: Handler) -> PickledError:
+        members = [cls._pickle_parts(each, handler) for each in members_of(error)]
         return cls(
             whole=None if members else try_dumps(error),
             kind=ErrorClass.of(type(error), handler),
@@ -131,11 +131,11 @@ class PickledError:
         kind = self.kind.find(handler)
         error: BaseException = try_loads(self.whole)
         if type(error) is not kind or summary(error) != self.summary:
-            error = self._assemble(kind, handler)
+            error = self._rebuild_from_parts(kind, handler)
         BaseException.__setattr__(error, "__cause__", self.origin)  # its class may be frozen
         return error
 
-    def _assemble(self, kind: Any, handler: Handler) -> BaseException:
+    def _rebuild_from_parts(self, kind: Any, handler: Handler) -> BaseException:
         args = try_loads(self.args) or (self.summary.partition(": ")[2],)
         if self.members:
             args = (*args, [each.rebuild(handler) for each in self.members])
