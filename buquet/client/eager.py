@@ -17,7 +17,7 @@ MAX_REPEATS = 1000
 
 
 class Changes(Protocol):
-    """The methods of `Queue` that eager mode needs."""
+    """The methods of `Queue` that immediate and eager mode need."""
 
     def get(self, task_id: str, /) -> Task:
         """See `Queue.get`."""

@@ -1,13 +1,13 @@
-"""The loop that runs tasks in the calling thread, for `drain`, immediate and eager mode.
+"""Runs tasks in the calling thread: for `drain`, and for immediate and eager mode.
 
-It runs one task at a time, in the order of `order.Place`, whichever worker or queue the task
-belongs to. A submit inside the loop only adds to its work.
+A `Loop` runs one task at a time, in the order of `order.Place`, whichever worker or queue the task
+belongs to. A submit inside the loop only adds to its work. `Immediate` starts a loop for a submit.
 """
 
 from __future__ import annotations
 
 import atexit
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import Context, copy_context
 from typing import Protocol
@@ -16,9 +16,10 @@ from buquet.client import order
 from buquet.client.eager import Changes, Eager
 from buquet.client.order import Place
 from buquet.core.commit import Commit
-from buquet.core.model import Task
+from buquet.core.model import Task, changed
 from buquet.errors import ConfigurationError
-from buquet.events.hooks import submitter
+from buquet.events.hooks import current_task, submitter
+from buquet.events.reporter import Reporter
 
 Bid = tuple[Place, int]
 """The place of a worker's next task, and the worker's rank, which breaks ties."""
@@ -53,7 +54,7 @@ class Loop:
         self.is_open = False
         self.batches: list[str] = []
         self._outer = current_loop()
-        self._workers: dict[Callable[[], Iterable[Join]], None] = {}
+        self._queues: dict[Immediate, None] = {}
         self._has_new_work = False
         self._members: dict[Join, Member] = {}
 
@@ -67,19 +68,18 @@ class Loop:
             self.is_open = False
             submitter.reset(token)
             # The order of submits refers to this loop for long.
-            self.eager, self._workers, self._members, self._outer = Eager(), {}, {}, None
+            self.eager, self._queues, self._members, self._outer = Eager(), {}, {}, None
             self.batches = []
 
-    def call(self, workers: Callable[[], Iterable[Join]]) -> None:
+    def call(self, queue: Immediate) -> None:
         """Add a queue's workers to the loop, since a task has been submitted to that queue."""
-        self._workers[workers] = None
+        self._queues[queue] = None
         self._has_new_work = True
 
     @property
     def is_alone(self) -> bool:
         """Whether one worker does all the work."""
-        others = (join for workers in tuple(self._workers) for join in workers())
-        return len({*self._members, *others}) == 1
+        return len({*self._members, *self._joins()}) == 1
 
     def leaves_to_another(self, batch_id: str) -> bool:
         """Return whether a batch belongs to a loop that is under way in another thread."""
@@ -108,8 +108,11 @@ class Loop:
                     pass
         self.eager.raise_error()
 
+    def _joins(self) -> list[Join]:
+        return [join for each in tuple(self._queues) for join in (*each.workers, *each.fallbacks)]
+
     def _start_workers(self, stack: ExitStack) -> Sequence[Member]:
-        for join in [join for workers in tuple(self._workers) for join in workers()]:
+        for join in self._joins():
             if join not in self._members:
                 self._members[join] = stack.enter_context(join(self))
         return list(self._members.values())
@@ -150,14 +153,16 @@ class Immediate:
     Otherwise everything is as usual: the same JSON, the same deadlines, the same handlers.
     """
 
-    def __init__(self, eager: Changes | None = None) -> None:
+    def __init__(self, queue: Changes, reporter: Reporter, *, is_eager: bool) -> None:
         self.workers: list[Join] = []
         """Starts each worker of this process for a loop."""
         self.fallbacks: list[Join] = []
         """Starts the workers of sites, which run the tasks that `workers` leave."""
         self.started: list[Callable[..., object]] = []
         """The startup hooks that `workers` have called. A fallback does not call them again."""
-        self._eager = eager
+        self._queue = queue
+        self._reporter = reporter
+        self._is_eager = is_eager
         self._closing = ExitStack()
 
     def on_close(self, stop: Callable[[], object]) -> None:
@@ -198,12 +203,29 @@ class Immediate:
                 "Import the module that creates the Worker for this queue."
             )
         with self.held_back() as loop:
-            loop.call(self._all_workers)
-            if self._eager is not None:
-                loop.eager.add(self._eager, submitted, is_nested=loop.has_begun)
+            loop.call(self)
+            if self._is_eager:
+                loop.eager.add(self._queue, submitted, is_nested=loop.has_begun)
 
-    def _all_workers(self) -> list[Join]:
-        return [*self.workers, *self.fallbacks]
+    def is_left_to_worker(self, tasks: Sequence[Task]) -> bool:
+        """Return whether a handler of `Worker.run` has submitted tasks that its worker will run."""
+        parent = current_task.get()
+        worker = self._reporter.running.get(parent.worker_id or "") if parent else None
+        loop = current_loop()
+        if worker is None or (loop and loop.has_begun):
+            return False
+        return all(
+            task.task_type in worker.handlers and task.available_at <= task.updated_at
+            for task in tasks
+        )
+
+    def with_results(self, submitted: Sequence[Task]) -> list[Task]:
+        """Read submitted tasks again, now that they have run. A duplicate stays marked as such."""
+        found = [self._queue.get(task.id) for task in submitted]
+        return [
+            changed(now, is_duplicate=True) if task.is_duplicate else now
+            for task, now in zip(submitted, found, strict=True)
+        ]
 
     def observe(self, commit: Commit) -> None:
         """Pass a commit to the current eager loop."""

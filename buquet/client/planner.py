@@ -19,13 +19,10 @@ from buquet.client.submit import build
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys, transitions
 from buquet.core.index import PRUNED_AFTER
-from buquet.core.model import Batch, TaskStatus
+from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.schedule import PLANNED_WITHIN, Schedule
 from buquet.core.transitions import Facts
-from buquet.errors import (
-    DamagedObject,
-    StoreUnavailable,
-)
+from buquet.errors import DamagedObject, StoreUnavailable
 from buquet.events.hooks import HookRunner
 from buquet.handlers.options import CARRIED_OVER
 from buquet.handlers.resolve import Terms
@@ -188,25 +185,21 @@ class Planner:
     def _cancel(self, schedule: Schedule, runs: Sequence[str]) -> None:
         """Cancel runs of a schedule that have not started, by the ids of their batches."""
         with self._hooks.called_after():
-            cancel = partial(self._cancel_run, schedule)
-            for _ in act_on_each(cancel, runs, name="schedule"):
-                pass
+            list(act_on_each(partial(self._cancel_run, schedule), runs, name="schedule"))
 
     def _cancel_run(self, schedule: Schedule, batch_id: str) -> None:
         def edit(batch: Batch, facts: Facts) -> Batch:
             if not batch.tasks:
                 # An empty batch takes the place of a run that may be about to be stored.
                 return index.moved(batch, facts.now, facts.tail)
-            cancelled = transitions.change_tasks(
-                batch,
-                facts,
-                lambda task: (
-                    transitions.cancel(task, facts, reason="its schedule has changed")
-                    if task.status is TaskStatus.PENDING
-                    else task
-                ),
-            )
-            return evolve(cancelled)  # written even if it has ended: see `_store`
+
+            def cancel(task: Task) -> Task:
+                if task.status is not TaskStatus.PENDING:
+                    return task
+                return transitions.cancel(task, facts, reason="its schedule has changed")
+
+            # A copy is written even if the run has ended: see `_store`.
+            return evolve(transitions.change_tasks(batch, facts, cancel))
 
         try:
             self._ledger.change(batch_id, edit, absent=_empty_batch(schedule, batch_id))

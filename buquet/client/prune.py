@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
-from functools import partial
+from functools import cache, partial
 from itertools import chain, compress, islice, takewhile
 
 from attrs import define, frozen
@@ -62,15 +62,6 @@ class PruneReport:
 
 
 @frozen
-class _Kept:
-    """The matching tasks of a batch that must be kept, counted as in `PruneReport`."""
-
-    kept: int
-    reserved: int
-    needed: int = 0
-
-
-@frozen
 class _Prunable:
     """A batch to delete, and everything that belongs to it."""
 
@@ -97,6 +88,11 @@ class Pruner:
         *,
         is_dry: bool = False,
     ) -> None:
+        for status in selection.statuses:
+            if not status.is_final:
+                raise InvalidOptions(
+                    f"Only tasks that have ended can be pruned, not {status} ones."
+                )
         older_than = span(older_than, "older_than")
         if older_than < PRUNED_AFTER:
             raise InvalidOptions(
@@ -106,7 +102,7 @@ class Pruner:
         self._older_than = older_than
         self._selection = selection
         self._is_dry = is_dry
-        self._is_checked = is_dry
+        self._check_store = cache(partial(check_deleting, ledger.store))
         self._remaining_keys: Iterator[Listed] = iter(())
         self._begins_at = EPOCH
         # By age: workers that keep tasks for longer must not keep this one from deleting them.
@@ -158,22 +154,25 @@ class Pruner:
     def _prune_among(self, page: Sequence[Listed], report: PruneReport) -> None:
         now = self._ledger.now()
         old = [each.key for each in page if now - each.modified > self._older_than]
-        self._delete_orphans(list(filter(_batch_id_of, old)), report)
+        owned = list(filter(_batch_id_of, old))
+        orphans = list(compress(owned, act_on_each(self._is_orphan, owned, name="prune")))
+        report.payloads += sum(key.startswith(keys.PAYLOADS) for key in orphans)
+        self._ledger.store.delete([] if self._is_dry else orphans)
         limits = [key for key in old if key.startswith(keys.LIMITS)]
         if limits and not self._is_dry:
             self._check_store()
             list(act_on_each(partial(self._delete_if_idle, now), limits, name="prune"))
         keys_of_batches = list(filter(keys.batch_id_of, old))
         batches = list(act_on_each(partial(self._read, now), keys_of_batches, name="prune"))
-        report.errors += sum(isinstance(each, BuquetError) for each in batches)
         for each in batches:
-            if isinstance(each, _Kept):
+            if isinstance(each, PruneReport):
+                report.errors += each.errors
                 report.kept += each.kept
                 report.reserved += each.reserved
                 report.needed += each.needed
         self._delete([each for each in batches if isinstance(each, _Prunable)], report)
 
-    def _read(self, now: datetime, key: str) -> _Prunable | _Kept | BuquetError | None:
+    def _read(self, now: datetime, key: str) -> _Prunable | PruneReport | None:
         """Read a batch. Return the keys to delete with it, or the counts of its kept tasks."""
         batch_id = keys.batch_id_of(key)
         try:
@@ -185,20 +184,20 @@ class Pruner:
             first_key = index.first_key(loaded.batch)
         except OF_ONE_BATCH as error:
             self._ledger.pass_over(key, error)
-            return error
+            return PruneReport(errors=1)
         batch = loaded.batch
         others = (*index.all_ended_keys(batch), *chain(*map(payload_keys, batch.tasks)))
         return _Prunable(key, loaded.etag, len(batch.tasks), first_key, others)
 
-    def _kept(self, batch: Batch, now: datetime) -> _Kept | None:
+    def _kept(self, batch: Batch, now: datetime) -> PruneReport | None:
         old = [
             task for task in batch.tasks if self._selection.has(task) and self._is_old(task, now)
         ]
         free = sum((now - ended_at(task)).total_seconds() > task.remembered_seconds for task in old)
         if free < len(batch.tasks):
-            return _Kept(free, len(old) - free)
+            return PruneReport(kept=free, reserved=len(old) - free)
         is_needed = any(self._ledger.dependencies.is_in_force(mark, now) for mark in batch.marks)
-        return _Kept(0, 0, free) if is_needed else None
+        return PruneReport(needed=free) if is_needed else None
 
     def _is_old(self, task: Task, now: datetime) -> bool:
         """Return whether a task ended long ago.
@@ -227,16 +226,6 @@ class Pruner:
         is_idle = not record.holders and record.last_start < (now - PRUNED_AFTER).timestamp()
         if saved.etag and record.write and is_idle:
             self._ledger.store.delete_if(key, saved.etag)
-
-    def _check_store(self) -> None:
-        if not self._is_checked:
-            check_deleting(self._ledger.store)
-            self._is_checked = True
-
-    def _delete_orphans(self, belongings: Sequence[str], report: PruneReport) -> None:
-        orphans = list(compress(belongings, act_on_each(self._is_orphan, belongings, name="prune")))
-        report.payloads += sum(key.startswith(keys.PAYLOADS) for key in orphans)
-        self._ledger.store.delete([] if self._is_dry else orphans)
 
     def _is_orphan(self, key: str) -> bool:
         """Return whether a payload or an ended key belongs to no task."""

@@ -13,11 +13,11 @@ from typing import Any, Literal, Self, Unpack, cast, overload
 from attrs import evolve
 
 from buquet.client.change import resubmit, update
-from buquet.client.change.actions import ACTIONS, action_named
-from buquet.client.change.dependents import replay_in_order, replay_with_dependents
-from buquet.client.change.update import BulkChange, CancelReport, ChangeReport
+from buquet.client.change.actions import ACTIONS, action_named, bulk_change
+from buquet.client.change.replay import Replay, replay_with_dependents
+from buquet.client.change.update import CancelReport, ChangeReport
 from buquet.client.intake import Intake, NewTask, Submission
-from buquet.client.loop import Immediate, current_loop
+from buquet.client.loop import Immediate
 from buquet.client.prune import ALL_ENDED, Pruner, PruneReport
 from buquet.client.query import selection, waiting
 from buquet.client.query.inspector import Inspector
@@ -29,24 +29,17 @@ from buquet.client.submit.build import Item
 from buquet.client.submit.coalesce import Coalescer
 from buquet.core import keys
 from buquet.core.commit import task_in
-from buquet.core.model import Revision, Task, changed
-from buquet.core.records import (
-    EVERYTHING,
-    QUEUE,
-    Control,
-    Pause,
-    Progress,
-    WorkerRecord,
-    queue_names,
-)
+from buquet.core.model import Revision, Task
+from buquet.core.records import Pause, Progress, WorkerRecord
 from buquet.core.times import Duration
 from buquet.errors import CannotReplay, ConfigurationError, InvalidOptions
 from buquet.events import lazy_metrics
-from buquet.events.hooks import HookRunner, current_task
+from buquet.events.hooks import HookRunner
 from buquet.events.reporter import Reporter
 from buquet.handlers import resolve
 from buquet.handlers.hooks import Hook, register, register_middleware
 from buquet.handlers.options import Deadline, SubmitOptions
+from buquet.ledger.control import pause_keys
 from buquet.ledger.ledger import Ledger
 from buquet.store import Store, open_store
 from buquet.store.base import with_defaults
@@ -98,8 +91,10 @@ class Queue:
         if metrics:
             self.ledger.observers.append(metrics.observe_commit)
         self.ledger.observers.append(self.reporter.observe_commit)
-        self.inspector = Inspector(self.ledger, partial(_queue_by_type, self.intake))
-        self.immediate = Immediate(self if immediate == "eager" else None) if immediate else None
+        self.inspector = Inspector(self.ledger, self.intake.queue_by_type)
+        self.immediate = (
+            Immediate(self, self.reporter, is_eager=immediate == "eager") if immediate else None
+        )
         if self.immediate and immediate == "eager":
             self.ledger.observers.append(self.immediate.observe)
         self.schedules = Schedules(self.ledger, self.intake, self.hooks)
@@ -386,8 +381,9 @@ class Queue:
             StoreError: if the store can't be reached; some may have been cancelled by then.
         """
         ids = self._ids_or_matches(task_ids, filters, "cancel")
+        change = bulk_change(self.ledger, "cancel", {"reason": reason}, by, is_dry=dry_run)
         with self.hooks.called_after():
-            return update.cancel_many(self.ledger, ids, by=by, reason=reason, is_dry=dry_run)
+            return CancelReport.of(change.apply(ids))
 
     def cancel_by_type(
         self, task_type: str, *, dry_run: bool = False, reason: str = "", by: str | None = None
@@ -407,10 +403,9 @@ class Queue:
             InvalidOptions: if the task type is not valid.
             StoreError: if the store can't be reached; some may have been cancelled by then.
         """
+        change = bulk_change(self.ledger, "cancel", {"reason": reason}, by, is_dry=dry_run)
         with self.hooks.called_after():
-            return update.cancel_by_type(
-                self.ledger, task_type, by=by, reason=reason, is_dry=dry_run
-            )
+            return CancelReport.of(change.apply_to_type(task_type))
 
     def mark_expired(self, task_id: str, *, by: str | None = None) -> Task:
         """Expire a pending task now, whatever its deadline.
@@ -617,17 +612,17 @@ class Queue:
             InvalidOptions: if there is no such action, or an option is not valid.
             TypeError: if the action has no such option.
         """
-        chosen = action_named(action, options)
-        replay = replay_with_dependents if options.pop("dependents", False) else replay_in_order
-        apply = replay if action == "replay" else update.change_many
-        if chosen.makes_copies and not dry_run:
+        if action_named(action, options).makes_copies and not dry_run:
             return self.resubmit_many(task_ids, by=by, **options)
-        if chosen.has_deadline and not chosen.makes_copies:
+        dependents = options.pop("dependents", False)
+        if action == "replay":
             resolve.deadline(options, self.now())
-        transition = partial(chosen.transition, **options)
-        change = BulkChange(self.ledger, transition, by, chosen.wakes, dry_run)
+        change = bulk_change(self.ledger, action, options, by, is_dry=dry_run)
         with self.hooks.called_after():
-            return apply(change, task_ids)
+            ids = update.normalized(task_ids)
+            if dependents:
+                return replay_with_dependents(cast(Replay, change), ids)
+            return change.apply_and_report(ids)
 
     @one_operation
     def pause(
@@ -646,9 +641,8 @@ class Queue:
         Raises:
             InvalidOptions: if it is no task type or queue name, or if both are given.
         """
-        names = _pause_keys(task_type, queue_name)
-        new = dict.fromkeys(names, Pause(self.now(), by or self.ledger.by))
-        self.ledger.control.change(lambda old: evolve(old, paused={**new, **old.paused}))
+        names = pause_keys(task_type, queue_name)
+        self.ledger.control.pause(names, Pause(self.now(), by or self.ledger.by))
 
     @one_operation
     def resume(
@@ -659,21 +653,10 @@ class Queue:
         Raises:
             InvalidOptions: as `pause` does, or if everything is paused, these tasks included.
         """
-        names, ends_all = (
-            _pause_keys(task_type, queue_name),
-            task_type is None and queue_name is None,
-        )
-
-        def edit(control: Control) -> Control:
-            if EVERYTHING in control.paused and EVERYTHING not in names:
-                raise InvalidOptions(
-                    f"Everything is paused, {names[0]} included. Resume without a type to clear "
-                    "all pauses."
-                )
-            left = {key: each for key, each in control.paused.items() if key not in names}
-            return evolve(control, paused={} if ends_all else left)
-
-        self.ledger.control.change(edit)
+        if task_type is None and queue_name is None:
+            self.ledger.control.resume_all()
+        else:
+            self.ledger.control.resume(pause_keys(task_type, queue_name))
 
     def paused(self) -> Mapping[str, Pause]:
         """Read what is paused, by task type; `*` stands for all, `queue mail` for a named queue."""
@@ -710,9 +693,6 @@ class Queue:
         selection = self.inspector.select(
             {"status": status, "task_type": task_type, "queue_name": queue_name}, ALL_ENDED.statuses
         )
-        for each in selection.statuses:
-            if not each.is_final:
-                raise InvalidOptions(f"Only tasks that have ended can be pruned, not {each} ones.")
         pruner = Pruner(self.ledger, older_than, selection, is_dry=dry_run)
         if not dry_run:
             self.schedules.plan()  # a run that is not noted yet would be stored again
@@ -750,30 +730,12 @@ class Queue:
         return self.immediate.held_back() if self.immediate else nullcontext()
 
     def _run_immediately(self, tasks: Sequence[Task]) -> None:
-        if self.immediate and not self._will_worker_run(tasks):
+        if self.immediate and not self.immediate.is_left_to_worker(tasks):
             self.immediate.run(tasks)
 
     def _with_results(self, tasks: Sequence[Task]) -> Sequence[Task]:
         """Return new tasks; in immediate mode, with their results."""
-        if self.immediate is None:
-            return tasks
-        found = [self.get(task.id) for task in tasks]
-        return [
-            changed(now, is_duplicate=True) if task.is_duplicate else now
-            for task, now in zip(tasks, found, strict=True)
-        ]
-
-    def _will_worker_run(self, tasks: Sequence[Task]) -> bool:
-        """Return whether a handler of `Worker.run` has submitted tasks that its worker will run."""
-        parent = current_task.get()
-        worker = self.reporter.running.get(parent.worker_id or "") if parent else None
-        loop = current_loop()
-        if worker is None or (loop and loop.has_begun):
-            return False
-        return all(
-            task.task_type in worker.handlers and task.available_at <= task.updated_at
-            for task in tasks
-        )
+        return self.immediate.with_results(tasks) if self.immediate else tasks
 
     def _run_each(self, items: Iterable[Item]) -> Iterator[Task]:
         """Store and run one task at a time: a task stored ahead would run early, as a leftover."""
@@ -793,8 +755,8 @@ class Queue:
             yield task
 
     def _read(self, task_id: str) -> Task:
-        loaded = self.ledger.load(keys.batch_id_of_task(keys.check_task_id(task_id)))
-        return task_in(loaded.batch if loaded else None, task_id)
+        batch = self.inspector.batch(keys.batch_id_of_task(keys.check_task_id(task_id)))
+        return task_in(batch, task_id)
 
     def _matching_tasks(self, wanted: Selection) -> Iterator[Task]:
         yield from self.inspector.tasks(wanted)
@@ -817,13 +779,12 @@ class Queue:
         if task_ids is not None:
             return update.normalized(task_ids)
         wanted = self.inspector.select(cast(Filters, filters), ACTIONS[action].default_statuses)
-        return [task.id for task in self._matching_tasks(wanted)]
+        return update.normalized(task.id for task in self._matching_tasks(wanted))
 
     def _change(self, task_id: str, name: str, by: str | None, /, **options: Any) -> Task:
-        action = action_named(name, options)
-        transition = partial(action.transition, **options)
+        change = bulk_change(self.ledger, name, options, by)
         with self.hooks.called_after():
-            return update.change_one(self.ledger, task_id, transition, by=by, wake=action.wakes)
+            return change.apply_to_one(task_id)
 
 
 def connect(
@@ -865,19 +826,3 @@ def connect(
     queue = Queue(store, by=by, coalesce=coalesce, doorbell=doorbell, immediate=immediate)
     queue.opener = partial(connect, url, by=by, coalesce=coalesce, doorbell=doorbell, **options)
     return queue
-
-
-def _pause_keys(task_type: str | None, queue_name: str | Iterable[str] | None) -> list[str]:
-    """Return the keys of pauses. The type may be a key as `Queue.paused` gives it."""
-    if queue_name is not None and task_type is not None:
-        raise InvalidOptions("Pass a task type or a queue name, not both.")
-    if isinstance(task_type, str) and task_type.startswith(QUEUE):
-        queue_name = task_type.removeprefix(QUEUE)
-    if queue_name is not None:
-        return [QUEUE + name for name in queue_names(queue_name)]
-    return [EVERYTHING if task_type in (None, EVERYTHING) else keys.check_task_type(task_type)]
-
-
-def _queue_by_type(intake: Intake) -> dict[str, str]:
-    known = (each for handlers in intake.handlers.maps for each in tuple(handlers.items()))
-    return {task_type: intake.on_site(handler).queue_name for task_type, handler in known}

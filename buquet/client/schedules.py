@@ -149,8 +149,6 @@ class Schedules:
         self._intake = intake
         self._planner = Planner(ledger, self._records, hooks)
 
-    # --- read
-
     def __iter__(self) -> Iterator[Schedule]:
         """Read all schedules, by name."""
         return (saved.schedule for saved in self._records.all())
@@ -162,9 +160,9 @@ class Schedules:
             ScheduleNotFound: if no schedule has this name.
         """
         saved = self._records.read(name)
-        return _require_schedule(saved.schedule if saved else None, name)
-
-    # --- change
+        if saved is None:
+            raise ScheduleNotFound(name)
+        return saved.schedule
 
     def save(
         self, name: str, task_type: str, input: Any = None, **options: Unpack[ScheduleOptions]
@@ -223,9 +221,7 @@ class Schedules:
         Raises:
             ScheduleNotFound: if no schedule has this name.
         """
-        return self._change(
-            name, lambda old, _: evolve(_require_schedule(old, name), is_enabled=True)
-        )
+        return self._set_enabled(name, is_enabled=True)
 
     def disable(self, name: str) -> Schedule:
         """Disable a schedule. Runs that are planned for later are cancelled.
@@ -233,9 +229,15 @@ class Schedules:
         Raises:
             ScheduleNotFound: if no schedule has this name.
         """
-        return self._change(
-            name, lambda old, _: evolve(_require_schedule(old, name), is_enabled=False)
-        )
+        return self._set_enabled(name, is_enabled=False)
+
+    def _set_enabled(self, name: str, *, is_enabled: bool) -> Schedule:
+        def edit(old: Schedule | None, _: datetime) -> Schedule:
+            if old is None:
+                raise ScheduleNotFound(name)
+            return evolve(old, is_enabled=is_enabled)
+
+        return self._change(name, edit)
 
     def delete(self, name: str) -> None:
         """Delete a schedule. Runs that are planned for later are cancelled.
@@ -270,18 +272,15 @@ class Schedules:
     def _change(self, name: str, edit: Callable[[Schedule | None, datetime], Schedule]) -> Schedule:
         for _ in self._ledger.tries(TRIES):
             saved = self._records.read(name)
-            old = saved.schedule if saved else None
             now = self._ledger.now()
-            new = edit(old, now)
-            if saved is not None and old is not None and new.is_like(old):
+            new = edit(saved.schedule if saved else None, now)
+            if saved and new.is_like(saved.schedule):
                 return self._planner.withdraw(saved).schedule  # in case a change was cut short
             if written := self._planner.replace(saved, new, now):
                 return written.schedule
         raise StoreUnavailable(
             f"Other processes keep changing schedule {name!r}. Nothing was changed."
         )
-
-    # --- plan
 
     def plan(self, ahead: Duration = AHEAD, *, regularly: bool = False) -> int:
         """Store the runs that are due within a time, and those that were missed.
@@ -304,10 +303,4 @@ class Schedules:
 def _with_warnings(schedule: Schedule) -> Schedule:
     for warning in cron.surprises(schedule.cron, schedule.timezone) if schedule.cron else ():
         logger.warning("Schedule %s: %s", schedule.name, warning)
-    return schedule
-
-
-def _require_schedule(schedule: Schedule | None, name: str) -> Schedule:
-    if schedule is None:
-        raise ScheduleNotFound(name)
     return schedule

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 
 from attrs import evolve
 
 from buquet.concurrency.shield import shielded
 from buquet.core import codec, keys
-from buquet.core.records import Control
-from buquet.errors import DamagedObject, StoreUnavailable
+from buquet.core.records import EVERYTHING, QUEUE, Control, Pause, queue_names
+from buquet.errors import DamagedObject, InvalidOptions, StoreUnavailable
 from buquet.ledger.compare_and_set import Lost, Tries, put_if_unchanged
 from buquet.store import Store
 
@@ -61,6 +61,39 @@ class ControlRecord:
                 return new
         raise StoreUnavailable(f"Other processes keep changing {KEY!r}. Nothing was changed.")
 
+    def pause(self, names: Sequence[str], pause: Pause) -> None:
+        """Add a pause under each of these keys. A pause that exists keeps its time and author."""
+        self.change(lambda old: evolve(old, paused={**dict.fromkeys(names, pause), **old.paused}))
+
+    def resume(self, names: Sequence[str]) -> None:
+        """End the pauses with these keys. Refuse if the pause of everything would remain."""
+
+        def edit(old: Control) -> Control:
+            if EVERYTHING in old.paused and EVERYTHING not in names:
+                raise InvalidOptions(
+                    f"Everything is paused, {names[0]} included. Resume without a type to clear "
+                    "all pauses."
+                )
+            left = {key: each for key, each in old.paused.items() if key not in names}
+            return evolve(old, paused=left)
+
+        self.change(edit)
+
+    def resume_all(self) -> None:
+        """End all pauses."""
+        self.change(lambda old: evolve(old, paused={}))
+
     def expect_schedules(self) -> Control:
         """Have sweepers look for schedules from now on."""
         return self.change(lambda control: evolve(control, has_schedules=True))
+
+
+def pause_keys(task_type: str | None, queue_name: str | Iterable[str] | None) -> list[str]:
+    """Return the keys under which a pause is stored. `task_type` may itself be such a key."""
+    if queue_name is not None and task_type is not None:
+        raise InvalidOptions("Pass a task type or a queue name, not both.")
+    if isinstance(task_type, str) and task_type.startswith(QUEUE):
+        queue_name = task_type.removeprefix(QUEUE)
+    if queue_name is not None:
+        return [QUEUE + name for name in queue_names(queue_name)]
+    return [EVERYTHING if task_type in (None, EVERYTHING) else keys.check_task_type(task_type)]

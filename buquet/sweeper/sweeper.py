@@ -143,12 +143,12 @@ class Sweeper:
         return report
 
     def _plan_and_sweep(self, ahead: timedelta, *, full: bool = False) -> SweepReport:
+        report = SweepReport()
         with self._hooks.called_after():
-            report = SweepReport()
             self._plan(report, ahead)
             self._sweep(report, ahead, full=full)
             self._ledger.recheck_unclear()
-            return report
+        return report
 
     def _plan(self, report: SweepReport, ahead: timedelta) -> None:
         report.planned += self._schedules.plan(ahead, regularly=ahead == self._regular_ahead)
@@ -169,7 +169,10 @@ class Sweeper:
         if full:
             self._reindex(report)
             self._tidy_checks(now, report)
-        self._delete_dead_workers(lapsed, now, report)
+        for record in lapsed:
+            if now - record.lease_expires_at > FORGET_WORKER:  # its tasks are long recovered
+                self._ledger.workers.forget(record.id)
+                report.tidied += 1
         self._seen = {key: seen for key, seen in self._seen.items() if seen[0] > now}
         if metrics := lazy_metrics.load():
             metrics.observe_sweep(report.backlog, lapsed, now)
@@ -431,12 +434,3 @@ class Sweeper:
         if old:
             self._ledger.store.delete(old)
             report.tidied += len(old)
-
-    def _delete_dead_workers(
-        self, lapsed: list[WorkerRecord], now: datetime, report: SweepReport
-    ) -> None:
-        """Delete the records of workers that died long ago and whose tasks have been recovered."""
-        for record in lapsed:
-            if now - record.lease_expires_at > FORGET_WORKER:
-                self._ledger.workers.forget(record.id)
-                report.tidied += 1

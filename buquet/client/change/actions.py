@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import Unpack
+from functools import partial
+from itertools import chain
+from typing import Any, Unpack
 
 from attrs import Factory, frozen
 
-from buquet.client.change.dependencies import dependencies_first
-from buquet.client.change.update import require_ended
+from buquet.client.change.replay import Replay
+from buquet.client.change.resubmit import require_ended
+from buquet.client.change.update import BulkChange, levels, needs_of
 from buquet.core import transitions
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import Task, TaskStatus
@@ -16,6 +19,7 @@ from buquet.core.transitions import Facts
 from buquet.errors import InvalidOptions
 from buquet.handlers import resolve
 from buquet.handlers.options import Deadline, SubmitOptions
+from buquet.ledger.ledger import Ledger
 
 
 @frozen(kw_only=True)
@@ -49,8 +53,14 @@ class Action:
         return "ttl" in self.options
 
     def ids_in_order(self, tasks: Iterable[Task]) -> Iterator[str]:
-        """Return the ids of tasks, in an order in which they can be changed a few at a time."""
-        return dependencies_first(tasks) if self.runs_again else (task.id for task in tasks)
+        """Yield the ids of tasks, in an order in which they can be changed a few at a time."""
+        needs: dict[str, str] = {}
+        for task in tasks:
+            if self.runs_again and task.has_dependencies:
+                needs[task.id] = needs_of(task)
+            else:
+                yield task.id
+        yield from chain.from_iterable(levels(needs))
 
 
 def _replay(task: Task, facts: Facts, **deadline: Unpack[Deadline]) -> Task:
@@ -93,7 +103,7 @@ ACTIONS: Mapping[str, Action] = {
     "resubmit": Action(
         done="resubmitted",
         meaning="Copies run, as new tasks.",
-        transition=lambda task, facts, **_: require_ended(task, facts),
+        transition=require_ended,
         options=(*SubmitOptions.__annotations__, "archive"),
         statuses=_ENDED,
         default_statuses=INDEXED_STATUSES,
@@ -119,3 +129,12 @@ def action_named(name: str, options: Collection[str] = ()) -> Action:
         names = ", ".join(sorted(action.options)) or "none"
         raise TypeError(f"Unknown option {min(unknown)!r}. Valid options: {names}.")
     return action
+
+
+def bulk_change(
+    ledger: Ledger, name: str, options: Mapping[str, Any], by: str | None, *, is_dry: bool = False
+) -> BulkChange:
+    """Prepare the change that an action makes with these options."""
+    action = action_named(name, options)
+    change_class = Replay if name == "replay" else BulkChange
+    return change_class(ledger, partial(action.transition, **options), by, action.wakes, is_dry)

@@ -2,22 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, lru_cache
 
 from attrs import evolve
 
-from buquet.client.change.dependencies import levels, needs_of
-from buquet.client.change.update import (
-    BulkChange,
-    ChangeReport,
-    Results,
-    change_many,
-    normalized,
-    report_of,
-    require_ended,
-    results_of,
-)
+from buquet.client.change.update import BulkChange, ChangeReport, Results, levels, needs_of
 from buquet.client.order import Submit
 from buquet.client.submit import build, insert
 from buquet.concurrency.fan_out import act_on_each
@@ -38,9 +28,16 @@ from buquet.errors import (
 from buquet.ledger.ledger import Ledger
 
 
+def require_ended(task: Task, _facts: Facts, **_options: object) -> Task:
+    """Return a task that may be resubmitted, or raise `CannotResubmit`."""
+    if not task.status.is_final:
+        raise CannotResubmit(task.id, task.status, "It will still run.")
+    return task
+
+
 def resubmit_many(
     ledger: Ledger,
-    task_ids: Iterable[str],
+    ids: Sequence[str],
     copy_of: Callable[[Task, int], build.Item],
     *,
     batch_size: int,
@@ -53,8 +50,7 @@ def resubmit_many(
     resubmitted it by then, the copy is withdrawn. A copy depends on the copies of its
     dependencies, if this call makes them or their originals were archived for them.
     """
-    ids = normalized(task_ids)
-    results = results_of(BulkChange(ledger, require_ended, is_dry=True), ids)
+    results = BulkChange(ledger, require_ended, is_dry=True).try_apply(ids)
     old = [task for task in map(results.__getitem__, ids) if isinstance(task, Task)]
     new: Results = {}
     not_archived: dict[str, BuquetError] = {}
@@ -70,22 +66,20 @@ def resubmit_many(
             return
         new.update(zip(old_ids, copies, strict=True))
         if archive:
-            errors = _archive_copied(ledger, originals, copies, by)
-            not_archived.update(errors)
-            new.update(
-                {each: error for each, error in errors.items() if isinstance(error, CannotResubmit)}
-            )
+            for task_id, problem in _archive_copied(ledger, originals, copies, by).items():
+                not_archived[task_id] = problem
+                if isinstance(problem, CannotResubmit):
+                    new[task_id] = problem
 
     numbers = {task.id: number for number, task in enumerate(old)}
     try:
         for level in levels({task.id: needs_of(task) for task in old}):
             tasks = {numbers[each]: old[numbers[each]] for each in level}
             groups = build.groups(_copies(ledger, tasks, copy_of, new), batch_size)
-            for _ in act_on_each(store, groups, name="submit"):
-                pass
+            list(act_on_each(store, groups, name="submit"))
     except StoreError as error:
         results |= {task.id: error for task in old}
-    report = report_of(ids, results | new)
+    report = ChangeReport.of(ids, results | new)
     return evolve(report, errors={**report.errors, **not_archived})
 
 
@@ -108,13 +102,14 @@ def _archive_copied(
                 raise CannotResubmit(task.id, task.status, "Somebody else has just resubmitted it.")
         return transitions.archive(task, facts, copy_id=own)
 
-    errors = dict(change_many(BulkChange(ledger, archive, by), copy_of).errors)
+    errors = dict(BulkChange(ledger, archive, by).apply_and_report(list(copy_of)).errors)
     second = {
         copy_of[task_id].id: task_id
         for task_id, error in errors.items()
         if isinstance(error, CannotResubmit)
     }
-    for copy_id, error in change_many(BulkChange(ledger, _withdraw, by), second).errors.items():
+    withdrawal = BulkChange(ledger, _withdraw, by).apply_and_report(list(second))
+    for copy_id, error in withdrawal.errors.items():
         errors[second[copy_id]] = error
     return {
         task_id: error for task_id, error in errors.items() if not isinstance(error, CannotCancel)

@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping, Sequence
-from functools import partial
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from graphlib import CycleError, TopologicalSorter
+from sys import intern
 
 from attrs import define, evolve, field, frozen
 
-from buquet.client.change.dependencies import secure_dependencies
 from buquet.client.query.selection import Selection
 from buquet.concurrency.fan_out import act_on_each
-from buquet.core import keys, transitions
+from buquet.core import id_runs, keys, transitions
 from buquet.core.model import Batch, Task
 from buquet.core.texts import count
 from buquet.core.transitions import Facts, Transition
 from buquet.errors import (
     BuquetError,
     CannotCancel,
-    CannotReplay,
-    CannotResubmit,
     Contention,
+    DamagedObject,
     InvalidTransition,
     StoreError,
     TaskError,
@@ -43,170 +43,14 @@ class ChangeReport:
     errors: Mapping[str, BuquetError] = field(factory=dict)
     """Why each remaining task was not changed, by id."""
 
-
-@define
-class BulkChange:
-    """Applies a transition to many tasks."""
-
-    ledger: Ledger
-    transition: Transition
-    by: str | None = None
-    wake: bool = False
-    """Whether pollers must read the batches at once."""
-    is_dry: bool = False
-    """Whether this is a dry run, which changes nothing."""
-    task_type: str | None = None
-    """The type or name that selects the tasks if no ids are given."""
-    revived: Container[str] = ()
-    """For a dry run, the tasks that would have been replayed by now."""
-    results: Results = field(factory=dict, init=False)
-
-    def apply(self, task_ids: Sequence[str]) -> None:
-        """Apply the transition to tasks. After a `StoreError`, `results` has the part done."""
-        batches: dict[str, list[str]] = {}
-        for task_id in task_ids:
-            if keys.is_task_id(task_id):
-                batches.setdefault(keys.batch_id_of_task(task_id), []).append(task_id)
-            else:
-                self.results[task_id] = TaskNotFound(task_id)
-        self.apply_to_batches(batches)
-
-    def apply_to_batches(self, batches: Mapping[str, Sequence[str]]) -> None:
-        """Call `apply_to_batch` for several batches in parallel, and collect the results."""
-        done: list[str] = []
-
-        def act(batch_id: str) -> None:
-            self.results.update(self.apply_to_batch(batch_id, batches[batch_id]))
-            done.append(batch_id)
-
-        try:
-            for _ in act_on_each(act, list(batches), name="change"):
-                pass
-        except BaseException as error:
-            tasks = sum(isinstance(each, Task) for each in self.results.values())
-            error.add_note(
-                f"Processed so far: {count(tasks, 'task')}, in {len(done):,} of "
-                f"{count(len(batches), 'batch', 'batches')}."
-            )
-            raise
-
-    def apply_to_batch(self, batch_id: str, task_ids: Sequence[str] = ()) -> Results:
-        """Apply the transition to these tasks of one batch; with none, to its unfinished tasks."""
-        results: Results = {}
-
-        def edit(batch: Batch, facts: Facts) -> Batch:
-            results.clear()
-            mine = evolve(facts, by=self.by or facts.by)
-            of_type = (
-                task.id
-                for task in batch.unfinished
-                if self.task_type in (task.task_type, task.name)
-            )
-            chosen = set(task_ids or of_type)
-            secured: set[object] = set()
-
-            def change(task: Task) -> Task:
-                if task.id not in chosen:
-                    return task
-                try:
-                    changed = self.transition(task, mine)
-                    _require_key_free(task, changed, batch, results)
-                    self._prepare_replay(task, changed, secured)
-                    results[task.id] = changed
-                except InvalidTransition as error:
-                    results[task.id] = error
-                    return task
-                return changed
-
-            return transitions.change_tasks(batch, mine, change, wake=self.wake)
-
-        try:
-            if not self.is_dry:
-                self.ledger.change(batch_id, edit)
-            elif loaded := self.ledger.load(batch_id):
-                facts = self.ledger.facts()
-                edit(self.ledger.settle(loaded.batch, facts), facts)
-        except TaskNotFound:  # though it may have been there at the first try
-            results.clear()
-        except (Contention, *OF_ONE_BATCH) as error:
-            return dict.fromkeys(task_ids or (batch_id,), error)
-        return {task_id: TaskNotFound(task_id) for task_id in task_ids} | results
-
-    def _prepare_replay(self, task: Task, new: Task, secured: set[object]) -> None:
-        """Prepare a replay. The tasks of a batch usually share their dependencies."""
-        is_replay = new.is_waiting and task.status.is_final
-        if is_replay and (terms := (task.needs, task.on_dependency_failure)) not in secured:
-            secure_dependencies(self.ledger, task, is_dry=self.is_dry, revived=self.revived)
-            secured.add(terms)
-
-
-@one_operation
-def change_one(
-    ledger: Ledger, task_id: str, transition: Transition, *, by: str | None, wake: bool = False
-) -> Task:
-    """Change one task.
-
-    Raises:
-        TaskNotFound: if there is none with this id.
-        InvalidTransition: if its status does not allow the transition.
-        Contention: if others were faster each time.
-    """
-    known_id = keys.check_task_id(task_id)
-    change = BulkChange(ledger, transition, by, wake)
-    result = change.apply_to_batch(keys.batch_id_of_task(known_id), [known_id])[known_id]
-    if isinstance(result, BuquetError):
-        raise result
-    return result
-
-
-def change_many(change: BulkChange, task_ids: Iterable[str]) -> ChangeReport:
-    """Make the same change to many tasks."""
-    ids = normalized(task_ids)
-    return report_of(ids, results_of(change, ids))
-
-
-def normalized(task_ids: Iterable[str]) -> list[str]:
-    """Return one id or many, deduplicated and in their stored form."""
-    return list(
-        dict.fromkeys(
-            each.strip().lower() if isinstance(each, str) else keys.check_task_id(each)
-            for each in keys.each_id(task_ids)
+    @classmethod
+    def of(cls, ids: Sequence[str], results: Results) -> ChangeReport:
+        """Report the results for these ids, in their order."""
+        found = [(task_id, results[task_id]) for task_id in ids]
+        return cls(
+            changed=tuple(each for _, each in found if isinstance(each, Task)),
+            errors={task_id: each for task_id, each in found if isinstance(each, BuquetError)},
         )
-    )
-
-
-def _require_key_free(old: Task, new: Task, batch: Batch, results: Results) -> None:
-    """Refuse to revive a second task with the same key."""
-    if not (keys.is_named(batch.id) and old.status.is_final and not new.status.is_final):
-        return
-    changed = (task for task in results.values() if isinstance(task, Task))
-    if any(not task.status.is_final for task in (*batch.tasks, *changed)):
-        raise CannotReplay(old.id, old.status, "Another task with its key is unfinished.")
-
-
-def results_of(change: BulkChange, ids: Sequence[str]) -> Results:
-    """Make a change. If the store fails, record its error for all remaining tasks."""
-    try:
-        change.apply(ids)
-    except StoreError as error:
-        return dict.fromkeys(ids, error) | change.results
-    return change.results
-
-
-def report_of(ids: Sequence[str], results: Results) -> ChangeReport:
-    """Return the results for these ids, in their order."""
-    found = [(task_id, results[task_id]) for task_id in ids]
-    return ChangeReport(
-        changed=tuple(each for _, each in found if isinstance(each, Task)),
-        errors={task_id: each for task_id, each in found if isinstance(each, BuquetError)},
-    )
-
-
-def require_ended(task: Task, _: Facts | None = None) -> Task:
-    """Return a task that may be resubmitted, or raise `CannotResubmit`."""
-    if not task.status.is_final:
-        raise CannotResubmit(task.id, task.status, "It will still run.")
-    return task
 
 
 @frozen(kw_only=True)
@@ -244,25 +88,152 @@ class CancelReport:
         )
 
 
-def cancel_many(
-    ledger: Ledger, task_ids: Iterable[str], *, by: str | None, reason: str, is_dry: bool = False
-) -> CancelReport:
-    """Cancel tasks by their ids."""
-    ids = normalized(task_ids)
-    transition = partial(transitions.cancel, reason=reason)
-    change = BulkChange(ledger, transition, by, is_dry=is_dry)
-    change.apply(ids)
-    return CancelReport.of({task_id: change.results[task_id] for task_id in ids})
+@define
+class BulkChange:
+    """Applies a transition to many tasks."""
+
+    ledger: Ledger
+    transition: Transition
+    by: str | None = None
+    wake: bool = False
+    """Whether pollers must read the batches at once."""
+    is_dry: bool = False
+    """Whether this is a dry run, which changes nothing."""
+    results: Results = field(factory=dict, init=False)
+    """The results so far, which outlast an error. So an instance serves one call."""
+
+    @one_operation
+    def apply_to_one(self, task_id: str) -> Task:
+        """Change one task, or raise `TaskNotFound`, `InvalidTransition` or `Contention`."""
+        task_id = keys.check_task_id(task_id)
+        result = self._apply_to_batch(keys.batch_id_of_task(task_id), [task_id])[task_id]
+        if isinstance(result, BuquetError):
+            raise result
+        return result
+
+    def apply(self, ids: Sequence[str]) -> Results:
+        """Change tasks, and return the result of each. Raise `StoreError` if the store fails."""
+        batches: dict[str, list[str]] = {}
+        for task_id in ids:
+            if keys.is_task_id(task_id):
+                batches.setdefault(keys.batch_id_of_task(task_id), []).append(task_id)
+            else:
+                self.results[task_id] = TaskNotFound(task_id)
+        self._apply_to_batches(batches)
+        return {task_id: self.results[task_id] for task_id in ids}
+
+    def try_apply(self, ids: Sequence[str]) -> Results:
+        """Change tasks. If the store fails, its error is the result of the remaining tasks."""
+        try:
+            return self.apply(ids)
+        except StoreError as error:
+            return dict.fromkeys(ids, error) | self.results
+
+    def apply_and_report(self, ids: Sequence[str]) -> ChangeReport:
+        """Change tasks as `try_apply` does, and report the results."""
+        return ChangeReport.of(ids, self.try_apply(ids))
+
+    def apply_to_type(self, task_type: str) -> Results:
+        """Change all unfinished tasks of a type or name, found by the keys of the index alone."""
+        task_type = keys.check_task_type(task_type)
+        wanted = Selection.of({"task_type": task_type})
+        found = (each.entry for each in self.ledger.entries() if wanted.may_have(each.entry))
+        self._apply_to_batches({entry.batch_id: () for entry in found}, task_type)
+        return dict(sorted(self.results.items()))
+
+    def _apply_to_batches(
+        self, batches: Mapping[str, Sequence[str]], task_type: str | None = None
+    ) -> None:
+        done: list[str] = []
+
+        def act(batch_id: str) -> None:
+            self.results.update(self._apply_to_batch(batch_id, batches[batch_id], task_type))
+            done.append(batch_id)
+
+        try:
+            list(act_on_each(act, list(batches), name="change"))
+        except BaseException as error:
+            tasks = sum(isinstance(each, Task) for each in self.results.values())
+            error.add_note(
+                f"Processed so far: {count(tasks, 'task')}, in {len(done):,} of "
+                f"{count(len(batches), 'batch', 'batches')}."
+            )
+            raise
+
+    def _apply_to_batch(
+        self, batch_id: str, task_ids: Sequence[str], task_type: str | None = None
+    ) -> Results:
+        """Change these tasks of one batch; with no ids, its unfinished tasks of a type or name."""
+        results: Results = {}
+
+        def edit(batch: Batch, facts: Facts) -> Batch:
+            results.clear()
+            facts = evolve(facts, by=self.by or facts.by)
+            of_type = (
+                task.id for task in batch.unfinished if task_type in (task.task_type, task.name)
+            )
+            chosen = set(task_ids or of_type)
+            transition = self._transition_within(batch)
+
+            def change(task: Task) -> Task:
+                if task.id not in chosen:
+                    return task
+                try:
+                    results[task.id] = changed = transition(task, facts)
+                except InvalidTransition as error:
+                    results[task.id] = error
+                    return task
+                return changed
+
+            return transitions.change_tasks(batch, facts, change, wake=self.wake)
+
+        try:
+            if not self.is_dry:
+                self.ledger.change(batch_id, edit)
+            elif loaded := self.ledger.load(batch_id):
+                facts = self.ledger.facts()
+                edit(self.ledger.settle(loaded.batch, facts), facts)
+        except TaskNotFound:  # though it may have been there at the first try
+            results.clear()
+        except (Contention, *OF_ONE_BATCH) as error:
+            return dict.fromkeys(task_ids or (batch_id,), error)
+        return {task_id: TaskNotFound(task_id) for task_id in task_ids} | results
+
+    def _transition_within(self, _batch: Batch, /) -> Transition:
+        """Return the transition for one edit of a batch. `Replay` adds its checks here."""
+        return self.transition
 
 
-def cancel_by_type(
-    ledger: Ledger, task_type: str, *, by: str | None, reason: str, is_dry: bool
-) -> CancelReport:
-    """Cancel all unfinished tasks of a type or name, found by the keys of the index alone."""
-    known_type = keys.check_task_type(task_type)
-    wanted = Selection.of({"task_type": known_type})
-    found = (each.entry for each in ledger.entries() if wanted.may_have(each.entry))
-    transition = partial(transitions.cancel, reason=reason)
-    change = BulkChange(ledger, transition, by, is_dry=is_dry, task_type=known_type)
-    change.apply_to_batches({entry.batch_id: () for entry in found})
-    return CancelReport.of(dict(sorted(change.results.items())))
+def normalized(task_ids: Iterable[str]) -> list[str]:
+    """Return one id or many, deduplicated and in their stored form."""
+    return list(
+        dict.fromkeys(
+            each.strip().lower() if isinstance(each, str) else keys.check_task_id(each)
+            for each in keys.each_id(task_ids)
+        )
+    )
+
+
+def needs_of(task: Task) -> str:
+    """Return a task's dependencies for `levels`. Reporting damage is left to the change."""
+    try:
+        return intern(task.needs or "")
+    except DamagedObject:
+        return ""
+
+
+def levels(needs: Mapping[str, str]) -> Iterator[list[str]]:
+    """Split ids, given with their dependencies, into groups that depend only on earlier groups."""
+    # The nodes are the distinct lists, since thousands of tasks may share a long one.
+    sharing: dict[str, list[str]] = {}
+    for task_id, runs in needs.items():
+        sharing.setdefault(runs, []).append(task_id)
+    sorter = TopologicalSorter(
+        {runs: [needs[each] for each in id_runs.unpack(runs) if each in needs] for runs in sharing}
+    )
+    with suppress(CycleError):  # a unique task may have the id of one that was pruned
+        sorter.prepare()
+    while sharing:
+        ready = sorter.get_ready()
+        sorter.done(*ready)
+        yield [task_id for runs in ready or list(sharing) for task_id in sharing.pop(runs)]

@@ -10,7 +10,7 @@ from datetime import datetime
 from fnmatch import fnmatchcase
 from itertools import islice, pairwise
 
-from attrs import evolve, field, frozen
+from attrs import evolve
 
 from buquet.client.query import counting, listing
 from buquet.client.query.selection import Filters, QueueFilter, Selection
@@ -51,25 +51,22 @@ class NotAnId(TaskNotFound):
         )
 
 
-@frozen
 class Inspector:
     """Reads a queue in smaller steps than `Queue` does, so that a tool reads nothing twice."""
 
-    _ledger: Ledger
-    declared_queues: Callable[[], Mapping[str, str]] = dict
-    """Returns the queue names of the types whose functions this process knows."""
-    _opened_at: float = field(init=False)
-
-    @_opened_at.default
-    def _monotonic(self) -> float:
-        return self._ledger.store.clock.monotonic()
+    def __init__(self, ledger: Ledger, declared_queues: Callable[[], Mapping[str, str]]) -> None:
+        self._ledger = ledger
+        self.declared_queues = declared_queues
+        """Returns the queue names of the types whose functions this process knows."""
+        self._opened_at = ledger.store.clock.monotonic()
 
     def queue_by_type(self, workers: Iterable[WorkerRecord] | None = None) -> dict[str, str]:
         """Return the queue names of types, as live workers and this process know them.
 
         Whichever started last decides, since it has the code of the last deploy.
         """
-        now, age = self._ledger.now(), self._monotonic() - self._opened_at
+        now = self._ledger.now()
+        age = self._ledger.store.clock.monotonic() - self._opened_at
         records = self._ledger.workers.all() if workers is None else workers
         alive = [each for each in records if not each.is_lapsed_at(now)]
         newer = (each for each in alive if (now - each.started_at).total_seconds() <= age)
@@ -140,19 +137,14 @@ class Inspector:
             raise AmbiguousId(
                 f"Several tasks have ids that start with {typed!r}. Type more digits."
             )
-        if not batch_ids:
-            raise TaskNotFound(typed)
-        return self._only_task(batch_ids.pop(), f"{start}*{number}", typed)
-
-    def _only_task(self, batch_id: str, pattern: str, typed: str) -> str:
-        batch = self.batch(batch_id)
+        batch = self.batch(batch_ids.pop()) if batch_ids else None
         tasks = batch.tasks if batch else ()
-        task_ids = [task.id for task in tasks if fnmatchcase(task.id, pattern)]
+        task_ids = [task.id for task in tasks if fnmatchcase(task.id, f"{start}*{number}")]
         if len(task_ids) > 1:
             raise AmbiguousId(
                 f"{typed!r} matches {len(task_ids)} tasks that were submitted together: "
-                f"{task_ids[0]} to {task_ids[-1]}. Type the whole id: "
-                "the last 4 digits tell them apart."
+                f"{task_ids[0]} to {task_ids[-1]}. Type the whole id: the last 4 digits tell them "
+                "apart."
             )
         if not task_ids:
             raise TaskNotFound(typed)

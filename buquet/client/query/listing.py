@@ -259,7 +259,10 @@ class EndedIndex:
             if task.status is key.status and minute_of(ended_at(task)) == key.minute
         ]
         if not found and read_at - modified > STRAY_AGE:
-            self._delete_stale_key(key)
+            try:
+                self._ledger.store.delete([key.key])
+            except StoreAccessDenied as error:  # without the right to delete it is left to others
+                logger.debug("Could not delete the stale key %s: %s", key.key, error)
         return found
 
     def _read_uncached(self, batch_id: str) -> tuple[tuple[Task, ...], datetime]:
@@ -267,9 +270,3 @@ class EndedIndex:
         begun = self._ledger.now()
         loaded = self._ledger.load(batch_id)
         return loaded.batch.tasks if loaded else (), begun
-
-    def _delete_stale_key(self, key: EndedKey) -> None:
-        try:
-            self._ledger.store.delete([key.key])
-        except StoreAccessDenied as error:  # without the right to delete it is left to others
-            logger.debug("Could not delete the stale key %s: %s", key.key, error)

@@ -185,7 +185,7 @@ def _(checked, task, *rest):
 # --- needed
 
 
-@wrap("needed", "a replay does not mark again", "client.change.dependencies.secure_dependencies")
+@wrap("needed", "a replay does not mark again", "client.change.replay.secure_dependencies")
 def _(secure, ledger, task, *, is_dry, revived):
     secure(ledger, task, is_dry=True, revived=revived if is_dry else ())
 
@@ -286,16 +286,14 @@ add(
 # --- replay
 
 
-@wrap(
-    "replay", "a replay stops at the first level", "client.change.dependents.replay_with_dependents"
-)
+@wrap("replay", "a replay stops at the first level", "client.change.replay.replay_with_dependents")
 def _(replay, change, task_ids):
     first_level = only_once(change.ledger.dependencies.on, then=())
     ledger = altered(change.ledger, "dependencies.on", first_level)
     return replay(evolve(change, ledger=ledger), task_ids)
 
 
-@wrap("replay", "a replay lets a cascade overtake it", "client.change.dependents.changed")
+@wrap("replay", "a replay lets a cascade overtake it", "client.change.replay.changed")
 def _(_copy, task):
     """Only a copy of a task is written, and so defeats a check that is about to cancel it."""
     return task

@@ -1,0 +1,160 @@
+"""Replays tasks: after their dependencies, and on request with their dependents."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+
+from attrs import define, evolve
+
+from buquet.client.change.update import BulkChange, ChangeReport, levels, needs_of
+from buquet.client.submit import marks
+from buquet.core import id_runs, keys, transitions
+from buquet.core.dependencies import has_failed, tasks_in
+from buquet.core.model import Batch, Task, TaskStatus, changed
+from buquet.core.transitions import Facts, Transition
+from buquet.errors import BuquetError, CannotReplay, StoreError, UnknownDependency
+from buquet.ledger.ledger import Ledger
+
+
+@define
+class Replay(BulkChange):
+    """A bulk change that makes ended tasks pending, if their keys and dependencies allow it."""
+
+    revived: Container[str] = ()
+    """For a dry run, the tasks that would have been replayed by now."""
+
+    def apply_and_report(self, ids: Sequence[str]) -> ChangeReport:
+        """Replay tasks. A refused task gets a second try, after its dependencies."""
+        needs: dict[str, str] = {}
+
+        def replay(task: Task, facts: Facts) -> Task:
+            new = self.transition(task, facts)
+            if task.has_dependencies:
+                needs[task.id] = needs_of(task)
+            return new
+
+        results = last = evolve(self, transition=replay).try_apply(ids)
+        refused = {
+            key: needs[key]
+            for key in ids
+            if key in needs and isinstance(results[key], CannotReplay)
+        }
+        revived: set[str] = set()
+        for level in levels(refused):
+            revived.update(key for key, each in last.items() if isinstance(each, Task))
+            if not revived or any(isinstance(each, StoreError) for each in last.values()):
+                break
+            last = evolve(self, revived=revived).try_apply(level)
+            results |= last
+        return ChangeReport.of(ids, results)
+
+    def _transition_within(self, batch: Batch, /) -> Transition:
+        secured: set[object] = set()  # the tasks of a batch usually share their dependencies
+        has_unfinished = bool(batch.unfinished)
+
+        def replay(task: Task, facts: Facts) -> Task:
+            nonlocal has_unfinished
+            new = self.transition(task, facts)
+            if new.status.is_final or not task.status.is_final:
+                return new
+            if has_unfinished and keys.is_named(batch.id):
+                raise CannotReplay(task.id, task.status, "Another task with its key is unfinished.")
+            if (
+                new.is_waiting
+                and (terms := (task.needs, task.on_dependency_failure)) not in secured
+            ):
+                secure_dependencies(self.ledger, task, is_dry=self.is_dry, revived=self.revived)
+                secured.add(terms)
+            has_unfinished = True
+            return new
+
+        return replay
+
+
+def replay_with_dependents(change: Replay, ids: Sequence[str]) -> ChangeReport:
+    """Replay tasks, and then their dependents, level by level.
+
+    It passes through tasks that need no replay, so a second call finishes an interrupted one. The
+    errors include dependents that stay cancelled.
+    """
+    first = change.apply_and_report(ids)
+    revived = {task.id: task for task in first.changed}
+    errors: dict[str, BuquetError] = dict(first.errors)
+
+    def revive(task: Task, facts: Facts) -> Task:
+        if _has_cascaded(task):
+            return change.transition(task, facts)
+        # This write defeats a check that saw the failure, and is about to cancel the task.
+        return changed(task) if task.is_waiting else task
+
+    level, passed = list(filter(keys.is_task_id, ids)), set(ids)
+    while level:
+        found = {task.id: task for task in change.ledger.dependencies.on(level)}
+        chosen = [key for key, task in found.items() if task.is_waiting or _has_cascaded(task)]
+        results = evolve(change, transition=revive, revived=revived).try_apply(chosen)
+        report = ChangeReport.of(chosen, results)
+        new = {
+            task.id: task
+            for task in report.changed
+            if task.history[-1].event == "replayed" and task.version > found[task.id].version
+        }
+        # A cascade that is still spreading may cancel a task again, so its last result counts.
+        again = new.keys() - (revived.keys() if change.is_dry else ())
+        level = [key for key in found if key not in passed or key in again]
+        passed |= found.keys()
+        revived |= new
+        for key in report.errors:
+            revived.pop(key, None)
+        errors |= report.errors
+    resumed = {
+        key
+        for key, error in first.errors.items()
+        if isinstance(error, CannotReplay) and error.status in ("pending", "running", "completed")
+    }
+    done = revived.keys() | (resumed if len(revived) > len(first.changed) else ())
+    left = {key: error for key, error in errors.items() if key not in done}
+    return ChangeReport(changed=tuple(revived.values()), errors=left)
+
+
+def _has_cascaded(task: Task) -> bool:
+    is_cancelled = task.status is TaskStatus.CANCELLED
+    return is_cancelled and any(
+        transitions.DEPENDENCY in each.details for each in task.history[-1:]
+    )
+
+
+def secure_dependencies(
+    ledger: Ledger, task: Task, *, is_dry: bool, revived: Container[str]
+) -> None:
+    """Mark the dependencies of an ended task again: prune no longer keeps them for it.
+
+    A dry run only checks them, and counts the `revived` ones as pending.
+
+    Raises:
+        CannotReplay: if one is gone, or would end the task again at once.
+    """
+    runs = id_runs.by_batch(ledger.dependencies.needs(task))
+    for batch_id, own in runs.items():
+        batch = ledger.dependencies.batch(batch_id)
+        # After a prune, another unique task may have the same id. It has no mark.
+        is_same = batch and any(mark.batch_id == task.batch_id for mark in batch.marks)
+        for task_id, each in tasks_in(batch if is_same else None, own).items():
+            if each is None:
+                raise _deleted_dependency_error(task, task_id)
+            is_failed = has_failed(each) and not (is_dry and task_id in revived)
+            if is_failed and task.on_dependency_failure != "run":
+                can_replay = each.status in ("failed", "cancelled")
+                advice = "Replay that one with its dependents." if can_replay else "Resubmit both."
+                reason = f"Its dependency {task_id} is {each.status}. {advice}"
+                raise CannotReplay(task.id, task.status, reason)
+    # Its own batch is about to be written anyway, and a mark would make that write lose.
+    others = " ".join(own for batch_id, own in runs.items() if batch_id != task.batch_id)
+    try:
+        marks.mark(ledger, [] if is_dry else [(task.batch_id, others)])
+    except UnknownDependency as error:
+        raise _deleted_dependency_error(task, error.task_id) from None
+
+
+def _deleted_dependency_error(task: Task, dependency_id: str) -> CannotReplay:
+    reason = f"Its dependency {dependency_id} was deleted. Resubmit it with other dependencies."
+    return CannotReplay(task.id, task.status, reason)
