@@ -1,6 +1,6 @@
 """Captures a call that is stored later: its arguments, its options, and the headers of middleware.
 
-`prepare`, Django's `submit_on_commit` and its outbox all do so. They differ in when they store it.
+It serves `prepare`, Django's `submit_on_commit` and its outbox, which store it at different times.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from buquet.handlers.options import SubmitOptions
 Call = tuple[str, Any, SubmitOptions]
 
 OWN_SCOPE = "on commit"
-"""The scope of the random key that gives a task without a key its id."""
+"""The scope of the random unique key that fixes a task's id before it is stored."""
 
 
 @frozen
 class Captured:
-    """A checked call with all its defaults and headers, ready to be stored as it is."""
+    """A validated call with all its defaults and headers, ready to be stored."""
 
     item: Item
     task_id: str | None
@@ -58,15 +58,15 @@ def prepare(queue: Queue | None, call: Call) -> Call:
 
 
 def capture(queue: Queue, task: NewTask) -> Captured:
-    """Check a call and settle its id. Run the middleware, unless `prepare` has just done so.
+    """Validate a call and choose its id. Run the middleware, unless `prepare` already has.
 
     Raises:
         InvalidOptions: if an option is not valid.
-        InvalidPayload: if the input is not JSON, or against its schema.
+        InvalidPayload: if the input is not JSON, or violates its schema.
     """
     task_type, input, *rest = task
     options = rest[0] if rest else SubmitOptions()
-    # Taken, not read: a call that is submitted again is another task.
+    # Popped, so that submitting the same call again makes another task.
     key = getattr(options, "seen_by", {}).pop(id(queue), None)
     return _capture(queue, (task_type, input, options), key or uuid4().hex, is_seen=bool(key))[0]
 
@@ -98,13 +98,13 @@ def _capture(
 
 
 def _has_own_key(queue: Queue, task_type: str, input: Any, own: SubmitOptions) -> bool:
-    """Return whether a call or its function has a key. A site's key gives way to a promised id."""
+    """Return whether the call or its function sets a unique key. Site defaults don't count."""
     handler = queue.intake.handler(task_type, input)
     return bool(resolve.KEY_OPTIONS & {*own, *(handler.defaults if handler else ())})
 
 
 def _with_key(item: Item, key: str) -> Item:
-    """Give an item a key that decides its id, and drop the options meant for another key."""
+    """Give an item the unique key that fixes its id, and drop the options of any other key."""
     meant_for_others = ("unique_for", "idempotency_ttl", "on_conflict")
     kept: Any = {name: it for name, it in item.options.items() if name not in meant_for_others}
     own = SubmitOptions(unique=key, idempotency_scope=OWN_SCOPE)

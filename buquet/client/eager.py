@@ -29,16 +29,16 @@ class Changes(Protocol):
 class _Tracked(NamedTuple):
     queue: Changes
     callers: frozenset[str]
-    """The names of the task and of the tasks that led to it."""
+    """The names of the task and of the tasks that submitted it, directly or not."""
     is_own: bool
     """Whether the task stems from the outermost submit, and not from a leftover task."""
 
 
 class Eager:
-    """The tasks that one loop has submitted to eager queues.
+    """Tracks the tasks that one loop has submitted to eager queues.
 
-    They run by a time of their own, which stands still while any is due and then jumps to the next.
-    So the order is that of a worker, however long the handlers take.
+    They run by a virtual clock, *eager time*, which stands still while any task is due and then
+    jumps to the next due time. So they run in a worker's order, however long the handlers take.
     """
 
     def __init__(self) -> None:
@@ -117,22 +117,22 @@ class Eager:
             self.is_behind |= self._due[task.id] <= self._now
 
     def place_of(self, task: Task) -> Place:
-        """Return the place of a pending task."""
+        """Return a pending task's place in the order, by eager time."""
         place = order.place_of(task)
         if not self._now:
             return place
         return place._replace(due=self._due.get(task.id, min(place.due, self._now)))
 
     def best_place(self, place: Place) -> Place:
-        """Return the best place that a task may have, given its place by the store's time."""
+        """Return the earliest place by eager time for a task with this place by store time."""
         return place._replace(due=0) if self._now else place
 
     def is_early(self, place: Place) -> bool:
-        """Return whether a task has to wait for others, though the store's clock says it is due."""
+        """Return whether a place is not yet due by eager time, so that its task must wait."""
         return 0 < self._now < place.due
 
     def jump(self) -> bool:
-        """Jump to the next due time. Return whether there was one."""
+        """Advance eager time to the next postponed task. Return whether there was one."""
         if not self._later:
             return False
         self._now = max(self._now, min(self._due[each] for each in self._later))

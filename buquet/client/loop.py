@@ -26,19 +26,19 @@ Bid = tuple[Place, int]
 
 
 class Member(Protocol):
-    """A worker while it takes part in a loop."""
+    """A worker, as a loop drives it."""
 
     def next_place(self) -> Place:
         """Return where this worker's next job stands in the order of tasks."""
 
     def step(self, rank: int, rival: Bid | None) -> bool:
-        """Do a job, but claim no task behind the rival's. Return whether there was one."""
+        """Do one job, unless the `rival` worker's task comes first. Return whether it did."""
 
     def look_again(self) -> bool:
         """Poll again, since no worker has a job. Return whether there may be new work."""
 
     def wait(self) -> bool:
-        """Wait for a task that is nearly due. Return whether there may be one."""
+        """Wait for a task that is nearly due. Return whether there may be new work."""
 
 
 Join = Callable[["Loop"], AbstractContextManager[Member]]
@@ -60,14 +60,14 @@ class Loop:
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
-        """Receive the submits of this context, and of its copies."""
+        """Make this the current loop within the block, so that submits add their tasks to it."""
         token, self.is_open = submitter.set(self), True
         try:
             yield
         finally:
             self.is_open = False
             submitter.reset(token)
-            # The order of submits refers to this loop for long.
+            # Free the memory: `order` keeps a reference to this loop long after its end.
             self.eager, self._queues, self._members, self._outer = Eager(), {}, {}, None
             self.batches = []
 
@@ -78,7 +78,7 @@ class Loop:
 
     @property
     def is_alone(self) -> bool:
-        """Whether one worker does all the work."""
+        """Whether the loop has only one worker."""
         return len({*self._members, *self._joins()}) == 1
 
     def leaves_to_another(self, batch_id: str) -> bool:
@@ -101,7 +101,7 @@ class Loop:
         """Run the submitted tasks, and the tasks that they lead to. See `Eager.raise_error` too."""
         self.has_begun, started = True, self._members
         while self._has_new_work or self.eager.jump():
-            # Workers start anew, and so learn of the handlers and pauses that tasks have added.
+            # Workers restart, and so learn of the handlers and pauses that tasks have added.
             self._has_new_work, self._members = False, dict(started)
             with ExitStack() as stack:
                 while self._advance(self._start_workers(stack)):
@@ -148,16 +148,16 @@ def current_loop() -> Loop | None:
 
 
 class Immediate:
-    """Runs submitted tasks before `submit` returns. `eager` is the queue, in eager mode.
+    """Immediate mode: this process's workers run tasks before `submit` returns. For tests.
 
     Otherwise everything is as usual: the same JSON, the same deadlines, the same handlers.
     """
 
     def __init__(self, queue: Changes, reporter: Reporter, *, is_eager: bool) -> None:
         self.workers: list[Join] = []
-        """Starts each worker of this process for a loop."""
+        """For each worker of this process, the function that starts it for a loop."""
         self.fallbacks: list[Join] = []
-        """Starts the workers of sites, which run the tasks that `workers` leave."""
+        """The same for Django's and Flask's default workers, which run the remaining tasks."""
         self.started: list[Callable[..., object]] = []
         """The startup hooks that `workers` have called. A fallback does not call them again."""
         self._queue = queue
@@ -180,7 +180,7 @@ class Immediate:
     def held_back(self) -> Iterator[Loop]:
         """Run the tasks submitted within the block at its end, and hide them from other threads.
 
-        Within a handler or a hook, they run in their turn in the current loop.
+        Inside a handler or a hook, they join the current loop instead.
         """
         if loop := current_loop():
             yield loop

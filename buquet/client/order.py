@@ -1,8 +1,8 @@
 """The order in which a drain runs tasks: by priority, then due time, then order of submit.
 
-The store can't tell the last. A fake clock gives many submits one time, and `submit_many` writes
-its batches side by side. So the process remembers the order of its latest submits, unless their
-times tell it.
+The store does not record the order of submit. A fake clock gives many submits the same time, and
+`submit_many` writes its batches in parallel. So the process remembers the order of its latest
+submits, unless their times already show it.
 """
 
 from __future__ import annotations
@@ -54,8 +54,7 @@ class Submit:
     serial: int = field(factory=_serials.__next__)
     owner: SubmitScope | None = field(factory=submitter.get)
     is_timed: bool = False
-    """Whether the call stores a single task by the machine's clock, which usually gives its
-    place."""
+    """Whether the call stores one task by the real clock, so that its time shows its order."""
     _began: datetime | None = None
     _latest: ClassVar[datetime] = EPOCH
     """When the last timed task was created. Tests can freeze the machine's clock, too."""
@@ -66,7 +65,7 @@ class Submit:
         return micros(created_at) - micros(self._began)
 
     def note(self, batch_id: str, items: Sequence[_Item], created_at: datetime | None) -> None:
-        """Remember a batch. Without a time, it may turn out to belong to another submit."""
+        """Remember a batch of this call. `created_at` is None if it may be a duplicate."""
         if self.owner and created_at:
             self.owner.batches.append(batch_id)
         if created_at is None and (known := _submitted_batches.get(batch_id)):
@@ -100,7 +99,7 @@ class _Batch(NamedTuple):
     lag: int
 
     def position(self, task: Task) -> int:
-        """Return a task's position in its batch. Only a unique key's last task is known."""
+        """Return a task's position in its batch. For a unique key, only the last is known."""
         return min(keys.task_number(task.id), len(self.numbers) - 1)
 
 
@@ -128,7 +127,7 @@ def of_submit(task: Task) -> tuple[int, int, int]:
 
 
 def first_place(entry: keys.Entry, modified: datetime) -> Place:
-    """Return the best place that a task may have in a batch that has not been read."""
+    """Return the earliest place that a task of an unread batch may have."""
     due, known = round(entry.due * 1e6), _submitted_batches.get(entry.batch_id)
     if known is None:
         return Place(-entry.priority, due, 0, micros(modified))

@@ -75,7 +75,7 @@ class Planner:
         return written
 
     def _inherit(self, new: Schedule, old: Schedule, now: datetime) -> Schedule:
-        """Store the missed runs that both versions have, and do not withdraw them."""
+        """Store the missed runs that both versions share. Return `new` without withdrawing them."""
         missed = new.inherited(old, now)
         for due in missed:
             # Under the old version's id, since another planner may be storing the same run.
@@ -84,7 +84,7 @@ class Planner:
         return evolve(new, withdrawn=tuple(each for each in new.withdrawn if each not in kept))
 
     def _restarted(self, new: Schedule, old: Schedule | None, now: datetime) -> Schedule:
-        """Return a schedule with no planned runs, which withdraws the runs of `old`."""
+        """Return `new` with nothing planned yet, and the planned runs of `old` to withdraw."""
         # A run planned by an older version must not pass for a run of the new one.
         changed_at = max(now, old.changed_at + timedelta.resolution) if old else now
         withdrawn = (*old.withdrawn, *self._planned(old, now)) if old else ()
@@ -123,10 +123,10 @@ class Planner:
         self._cancel(schedule, self._planned(schedule, now))
 
     def _planned(self, schedule: Schedule, now: datetime) -> list[str]:
-        """Return the batches of the runs that are planned for later, or about to be planned.
+        """Return the batch ids of a schedule's future runs, and of those about to be planned.
 
-        The latter may be missed ones. Runs are stored in order, so those that a planner has stored
-        and not recorded follow on these.
+        These may include missed runs. Runs are stored in order, so any that a planner has stored
+        but not yet recorded come directly after the recorded ones.
         """
         until = now + AHEAD
         is_misplanned = schedule.is_misplanned(now, until)
@@ -208,7 +208,6 @@ class Planner:
 
 
 def _empty_batch(schedule: Schedule, batch_id: str) -> Batch:
-    """Return a run's batch before it has a task."""
     return index.new_batch(batch_id, schedule.task_type, schedule.priority)
 
 

@@ -2,8 +2,8 @@
 
 A batch is deleted only if it is unchanged since it was read, so a task that is replayed meanwhile
 is kept. Its first entry, which could bring it back, is deleted before it; the rest of the index,
-and payloads, after it. A crash in between leaves keys that lead nowhere. So do commits that lost a
-race, and tasks that were displaced by newer ones with their key. The next pass deletes them.
+and payloads, after it. A crash in between leaves orphaned keys. So do commits that lost a race, and
+tasks that were displaced by newer ones with their key. The next pass deletes them.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class PruneReport:
 
 @frozen
 class _Prunable:
-    """A batch to delete, and everything that belongs to it."""
+    """A batch to delete, and the keys to delete with it."""
 
     key: str
     etag: str
@@ -105,7 +105,7 @@ class Pruner:
         self._check_store = cache(partial(check_deleting, ledger.store))
         self._remaining_keys: Iterator[Listed] = iter(())
         self._begins_at = EPOCH
-        # By age: workers that keep tasks for longer must not keep this one from deleting them.
+        # One lock per age, so that workers that keep tasks for longer don't block this one.
         self._turn = Lock(ledger, f"prune-{format_duration(older_than)}")
 
     def prune(self) -> PruneReport:
@@ -117,14 +117,14 @@ class Pruner:
         """
         report = PruneReport()
         store = self._ledger.store
-        # In turn: what goes with a batch must not be taken for something that is left over.
+        # Batches first, so that the keys deleted with them are not counted as orphans.
         for found in (walk(store, keys.BATCHES), _walk_auxiliary_keys(store)):
             while page := list(islice(found, PAGE)):
                 self._prune_among(page, report)
         return report
 
     def try_turn(self) -> bool:
-        """Return whether it is this worker's turn, among all with the same `prune_after`."""
+        """Try to become the one worker that prunes, among those with the same `prune_after`."""
         return self._turn.try_acquire(TURN)
 
     def prune_some(self) -> PruneReport:
@@ -190,6 +190,7 @@ class Pruner:
         return _Prunable(key, loaded.etag, len(batch.tasks), first_key, others)
 
     def _kept(self, batch: Batch, now: datetime) -> PruneReport | None:
+        """Count a batch's matching tasks by why they must stay; None if the batch can go."""
         old = [
             task for task in batch.tasks if self._selection.has(task) and self._is_old(task, now)
         ]
@@ -200,10 +201,7 @@ class Pruner:
         return PruneReport(needed=free) if is_needed else None
 
     def _is_old(self, task: Task, now: datetime) -> bool:
-        """Return whether a task ended long ago.
-
-        It may have been archived since its batch was listed. Then it counts as recent again.
-        """
+        """Return whether a task ended long enough ago. Archiving it makes it recent again."""
         return task.status.is_final and now - task.updated_at > self._older_than
 
     def _delete(self, batches: Sequence[_Prunable], report: PruneReport) -> None:

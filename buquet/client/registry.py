@@ -41,8 +41,8 @@ class Registry(HookDecorators):
     `include` adds the functions of another registry.
 
     Args:
-        name: tells its schedules from those of other apps in the queue. By default, its module and
-            variable do.
+        name: distinguishes its schedules from those of other apps in the queue. The default is
+            its module and variable.
         **defaults: for its functions, which override them; see `HandlerOptions`.
 
     Raises:
@@ -53,7 +53,7 @@ class Registry(HookDecorators):
     def __init__(self, *, name: str | None = None, **defaults: Unpack[HandlerOptions]) -> None:
         if single := defaults.keys() & {"aliases", "depends_on"}:
             raise InvalidOptions(f"{min(single)} can't be a default for all functions. Remove it.")
-        # Refuse wrong ones here. A function may bring the key that `unique_for` and others need.
+        # Validate the defaults now. `unique_for` and others need a key, which a function may set.
         Handler("defaults", lambda _: None, {"unique": None, **defaults})
         self._task_defaults, self._task_hooks = defaults, TaskHooks()
         self.name = name
@@ -155,7 +155,7 @@ class Registry(HookDecorators):
         return self._queue
 
     def declaration(self) -> Declaration:
-        """Return the registry's schedules, and its identity across deploys."""
+        """Return the identity by which deploys recognize this registry, and its schedules."""
         name, folder = self.name, ""
         if name is None:
             file, spec = Path(self._globals.get("__file__") or ""), self._globals.get("__spec__")
@@ -174,7 +174,7 @@ class Registry(HookDecorators):
 
         Args:
             queue: the queue.
-            unless_bound: keep the one to which they are submitted already.
+            unless_bound: if the registry already has a queue, keep it.
         """
         root = self._root()
         if root is self:
@@ -416,7 +416,7 @@ class TaskFunction(Generic[P, R]):
 
 
 def no_attribute(function: object, name: str, verb: str) -> AttributeError:
-    """Return the error for a missing attribute, with advice for the verbs of other queues."""
+    """Return the error for a missing attribute, with advice for names such as Celery's `delay`."""
     is_verb = name in ("delay", "apply_async", "send", "schedule", "enqueue", "submit")
     advice = f". Write .{verb}(…), or .using(…).{verb}(…) with options." if is_verb else ""
     text = f"{type(function).__name__!r} object has no attribute {name!r}{advice}"
@@ -431,6 +431,7 @@ def with_included(registries: Iterable[Registry]) -> list[Registry]:
 def _reachable(
     start: Iterable[Registry], neighbours: Callable[[Registry], list[Registry]]
 ) -> list[Registry]:
+    """Return these registries and all that `neighbours` leads to, breadth first."""
     found = list(dict.fromkeys(start))
     for registry in found:  # which grows meanwhile
         found += [each for each in neighbours(registry) if each not in found]

@@ -1,4 +1,4 @@
-"""Saves the schedules that an app declares, and finds the orphans that it has dropped."""
+"""Saves an app's declared schedules, and finds orphans: stored ones that it no longer declares."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class SyncReport:
 
 
 def sync_schedules(queue: Queue, given: Sequence[Declaration], *, prune: bool) -> SyncReport:
-    """Save schedules, and delete their owners' orphans or warn of them."""
+    """Save the declared schedules. With `prune`, delete orphans; otherwise warn about them."""
     saved: list[Schedule] = []
     owners: list[Owner] = []
     for owner, schedules in given:
@@ -57,7 +57,7 @@ def sync_schedules(queue: Queue, given: Sequence[Declaration], *, prune: bool) -
 
 
 def orphans(queue: Queue, schedules: Iterable[Schedule]) -> list[str]:
-    """Return the names of the schedules that their owners had dropped at their last sync."""
+    """Return the names of the schedules that their apps no longer declared at the last sync."""
     owners = _records(queue).read_owners()[0].owners
     return [each.name for each in schedules if any(owner.has_dropped(each) for owner in owners)]
 

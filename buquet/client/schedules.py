@@ -85,7 +85,7 @@ class Periodic:
 
 
 def with_defaults(given: ScheduleOptions, of_submit: Mapping[str, Any]) -> ScheduleOptions:
-    """Merge a schedule's options over the submit options that its runs can have."""
+    """Fill in a schedule's options from its task's submit options, where runs support them."""
     defaults: Any = {name: of_submit[name] for name in (*CARRIED_OVER, "ttl") if name in of_submit}
     if "ttl_seconds" in of_submit and defaults.get("ttl") is None:
         seconds = of_submit["ttl_seconds"]
@@ -117,9 +117,9 @@ def make_schedule(
         None if (value := given.pop(field, None)) is None else moment(value, field)
         for field in ("starts_at", "ends_at")
     )
-    if starts_at is None:  # by the later of two clocks, or workers would keep correcting each other
+    if starts_at is None:  # use the later clock, or workers would keep correcting each other
         starts_at = min(old.starts_at, max(now, old.changed_at)) if old else now
-        if ends_at is not None:  # one that has ended harms nobody, and may still be in the code
+        if ends_at is not None:  # an ended schedule may still be in the code, and is accepted
             starts_at = min(starts_at, ends_at - timedelta.resolution)
     terms = resolve.terms({key: given.pop(key) for key in CARRIED_OVER if key in given}, now)
     return Schedule(
@@ -256,7 +256,7 @@ class Schedules:
         self._records.delete(name)
 
     def trigger(self, name: str) -> Task:
-        """Submit a task of a schedule now, whenever the next run is due.
+        """Submit an extra run of a schedule now. Its regular runs are unaffected.
 
         Raises:
             ScheduleNotFound: if no schedule has this name.

@@ -1,7 +1,7 @@
 """Tells a sweeper which blocked batches it need not read again.
 
-A batch is blocked if it waits for dependencies, is paused, or has no worker. The index shows a
-thousand of them in one request: a task can't end without a new ended key, or without running first.
+A batch is blocked if it waits for dependencies, is paused, or has no worker. One listing of the
+index checks a thousand of them, since a task can't end without a new ended key, or without running.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ GETS_PER_LIST = 12
 """How many reads cost as much as one listing."""
 
 TRUSTED_FOR = timedelta(hours=1)
-"""How long the index stands in for a read. An entry whose delete was lost can hide a change."""
+"""How long a snapshot is trusted without a read. A failed delete of an entry can hide a change."""
 
 
 @frozen
@@ -72,7 +72,7 @@ class BlockedBatches:
         self._reviewed_at = EPOCH
 
     def note(self, batch: Batch, awaited: Iterable[Batch | None], now: datetime) -> None:
-        """Remember a batch with nothing to do, and the batches that its check has read."""
+        """Remember a batch that needed no change, and the batches that it waits for."""
         own = _Snapshot.of(batch, now)
         others = {each.id: _Snapshot.of(each, now) for each in awaited if each and each.unfinished}
         if others or not batch.waiting:
@@ -101,7 +101,7 @@ class BlockedBatches:
             return
         since, self._reviewed_at = min(self._reviewed_at, now), now
         before, awaited = self._by_key, self._awaited
-        self.forget()  # which is what remains if a request fails
+        self.forget()  # first, so that nothing outdated remains if a request fails
         blocked = [
             (own, others)
             for own, others in (before.values() if len(before) > FEW else ())

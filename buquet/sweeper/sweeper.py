@@ -75,7 +75,7 @@ class SweepReport:
     """The tasks that are due, by type."""
 
     def add(self, done: Mapping[str, int]) -> None:
-        """Add the result of one batch, by the names of these fields."""
+        """Add the counts of one batch, given by the names of this report's fields."""
         for name in done.keys() & _COUNTS:
             setattr(self, name, getattr(self, name) + done[name])
 
@@ -210,7 +210,7 @@ class Sweeper:
         interval, lock = seconds(interval, what="interval"), Lock(self._ledger, "sweep")
         # Another takes over after two intervals if this process dies.
         ahead = self._regular_ahead = max(3 * interval, AHEAD)
-        if ahead > AHEAD:  # what is planned so far may not last until the first sweep
+        if ahead > AHEAD:  # the runs planned so far may run out before the first sweep
             try:
                 self._plan(SweepReport(), ahead)
             except BuquetError as error:
@@ -222,7 +222,7 @@ class Sweeper:
                 elif metrics := lazy_metrics.load():
                     metrics.forget_sweep()
                 if self._pruner is not None and self._pruner.try_turn():
-                    self._schedules.plan()  # a run that is not noted yet would be stored again
+                    self._schedules.plan()  # or a pruned, unrecorded run would be stored again
                     self._pruner.prune_some()
             except BuquetError as error:
                 logger.warning("A sweep failed; the next one will retry: %s", error)
@@ -265,7 +265,7 @@ class Sweeper:
         if due > now:
             return False
         if entry.has_expired_at(now):
-            self._read_fleet()  # here, or each thread would
+            self._read_fleet()  # now, or each visiting thread would read them
             return True
         if entry.is_waiting:
             return now - found.modified >= RECHECK_EVERY
@@ -286,14 +286,17 @@ class Sweeper:
             self._recovered = {record.id: record.lease_expires_at for record in lapsed}
 
     def _visit_each(self, visit: Callable[[_T], _R], chosen: Iterable[_T]) -> Iterator[_R]:
-        """Visit batches, and call their hooks as it goes: a sweep that is killed loses few."""
+        """Visit batches in parallel, and call hooks after each, so that a crash loses few calls."""
         with closing(act_on_each(visit, chosen, threads=self._threads, name="sweep")) as results:
             for result in results:
                 with self._hooks.called_after():
                     yield result
 
     def _visit(self, found: ListedEntry) -> tuple[tuple[Entry, int | None] | None, Counter[str]]:
-        """Settle a batch. Return its entry and ready tasks if any are left, and the counts."""
+        """Settle a listed batch. Return its remaining tasks, and counts for the report.
+
+        The remaining tasks are an entry and its number of pending tasks, or None if all have ended.
+        """
 
         def read() -> Loaded | Standing:
             # Late tasks are expired by a commit, which is lost if there is an object after all.
@@ -330,7 +333,7 @@ class Sweeper:
         return batch, Counter(events) + Counter(visited=1, tidied=int(found is Standing.STALE))
 
     def _settle(self, current: Loaded) -> tuple[Batch, list[str]]:
-        """Commit the changes of `settle`, retrying lost races. Return the batch and the events."""
+        """Expire, recover and unblock tasks, and commit. Return the batch and its new events."""
         for _ in self._ledger.tries(10):
             facts = self._ledger.facts()
             awaited: Reads = {}
@@ -358,7 +361,7 @@ class Sweeper:
         return timing.why_late(task, paused, self._read_fleet(), declared)
 
     def _is_left_to_workers(self, entry: Entry) -> bool:
-        """Return whether a batch may be waiting for a limit. Workers settle it in its turn."""
+        """Return whether a batch may be waiting for a limit, so that workers will settle it."""
         return bool(entry.limit) and not self._is_unserved(entry)
 
     def _is_unserved(self, entry: Entry) -> bool:
@@ -372,7 +375,7 @@ class Sweeper:
         )
 
     def _read_fleet(self) -> Collection[WorkerRecord]:
-        """Read the records of all workers, once in a sweep that needs them."""
+        """Return the records of all workers, which are read at most once per sweep."""
         if self._fleet is None:
             self._fleet = tuple(self._ledger.workers.all(listing=self._listed))
         return self._fleet
@@ -393,7 +396,7 @@ class Sweeper:
                 max(batch.count - pending, 0),
             )
 
-    # --- the rest
+    # --- full sweeps
 
     def _reindex(self, report: SweepReport) -> None:
         """Restore the missing entries of batches."""
@@ -425,7 +428,7 @@ class Sweeper:
         return len(missing)
 
     def _tidy_checks(self, now: datetime, report: SweepReport) -> None:
-        """Delete test objects of workers that died while they checked the store."""
+        """Delete the test objects left by workers that died during their check of the store."""
         old = [
             listed.key
             for listed in walk(self._ledger.store, CHECK_PREFIX)

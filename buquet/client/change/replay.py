@@ -74,7 +74,7 @@ class Replay(BulkChange):
 def replay_with_dependents(change: Replay, ids: Sequence[str]) -> ChangeReport:
     """Replay tasks, and then their dependents, level by level.
 
-    It passes through tasks that need no replay, so a second call finishes an interrupted one. The
+    It continues past tasks that need no replay, so a second call finishes an interrupted one. The
     errors include dependents that stay cancelled.
     """
     first = change.apply_and_report(ids)
@@ -126,12 +126,12 @@ def _has_cascaded(task: Task) -> bool:
 def secure_dependencies(
     ledger: Ledger, task: Task, *, is_dry: bool, revived: Container[str]
 ) -> None:
-    """Mark the dependencies of an ended task again: prune no longer keeps them for it.
+    """Check an ended task's dependencies, and mark them again so that prune keeps them.
 
     A dry run only checks them, and counts the `revived` ones as pending.
 
     Raises:
-        CannotReplay: if one is gone, or would end the task again at once.
+        CannotReplay: if a dependency is gone, or would end the task again at once.
     """
     runs = id_runs.by_batch(ledger.dependencies.needs(task))
     for batch_id, own in runs.items():

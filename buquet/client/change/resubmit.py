@@ -133,7 +133,7 @@ def _copies(
     copy_of: Callable[[Task, int], build.Item],
     new: Results,
 ) -> Iterator[build.Item]:
-    """Yield the copies of tasks, by number. `new` has the earlier copies, and gets the errors."""
+    """Yield a copy of each task. `new` has the earlier copies by id, and receives any errors."""
     read = lru_cache(maxsize=8)(ledger.dependencies.batch)
 
     @cache

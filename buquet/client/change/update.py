@@ -96,7 +96,7 @@ class BulkChange:
     transition: Transition
     by: str | None = None
     wake: bool = False
-    """Whether pollers must read the batches at once."""
+    """Whether workers must notice the changed tasks at once."""
     is_dry: bool = False
     """Whether this is a dry run, which changes nothing."""
     results: Results = field(factory=dict, init=False)
@@ -205,7 +205,7 @@ class BulkChange:
 
 
 def normalized(task_ids: Iterable[str]) -> list[str]:
-    """Return one id or many, deduplicated and in their stored form."""
+    """Return one id or many as a list, in lower case and without duplicates."""
     return list(
         dict.fromkeys(
             each.strip().lower() if isinstance(each, str) else keys.check_task_id(each)
@@ -215,7 +215,7 @@ def normalized(task_ids: Iterable[str]) -> list[str]:
 
 
 def needs_of(task: Task) -> str:
-    """Return a task's dependencies for `levels`. Reporting damage is left to the change."""
+    """Return a task's packed dependencies; empty if damaged, which the change itself reports."""
     try:
         return intern(task.needs or "")
     except DamagedObject:
@@ -223,7 +223,10 @@ def needs_of(task: Task) -> str:
 
 
 def levels(needs: Mapping[str, str]) -> Iterator[list[str]]:
-    """Split ids, given with their dependencies, into groups that depend only on earlier groups."""
+    """Yield groups of task ids, each depending only on earlier groups.
+
+    `needs` has the packed dependencies of each task, by id.
+    """
     # The nodes are the distinct lists, since thousands of tasks may share a long one.
     sharing: dict[str, list[str]] = {}
     for task_id, runs in needs.items():

@@ -1,7 +1,7 @@
 """Decides which batches a list must read, and in which order, on a store that only lists keys.
 
-The keys of batches are in no order of time. So in a large queue, a list starts with those that are
-cheap to find, and walks all keys only if the reader goes on past them.
+Batch keys are not sorted by time. So in a large queue, a list starts with the recent batches that
+are cheap to find, and walks all keys only if the caller reads past them.
 """
 
 from __future__ import annotations
@@ -26,14 +26,13 @@ from buquet.ledger.worker_records import WorkerRecords
 from buquet.store import PAGE, Listed, Store, walk
 
 CLOCKS_AGREE = timedelta(minutes=1)
-"""By how much an object's time may differ from that in its tasks, which was taken before the
-write."""
+"""How far an object's time may differ from its tasks' times, which were taken before the write."""
 
 FEW_OBJECTS = 20_000
-"""Up to about this many batches are listed in full, not found through workers' records."""
+"""A queue with up to about this many batches is listed in full. A larger one uses heartbeats."""
 
 FEW_READS = 20
-"""Up to this many batches are simply read, not ruled out by another listing."""
+"""Up to this many batches are read directly, without another listing to rule some out."""
 
 RECENT = 120
 """How many recent tasks are cheap to find: two pages of a list. A worker reports as many."""
@@ -41,7 +40,7 @@ RECENT = 120
 
 @frozen
 class Candidate:
-    """A batch that may have wanted tasks, and when it last changed, as far as is known."""
+    """A batch that may have matching tasks, and the last known time at which it changed."""
 
     batch_id: str
     modified: datetime
@@ -62,7 +61,7 @@ def candidates_of(listed: Iterable[Listed], wanted: Selection) -> Iterator[Candi
 
 @define
 class ListedCandidates:
-    """The candidates for a selection, last changed first. A batch may come more than once."""
+    """Finds a selection's candidates by listing keys, last changed first. Batches may repeat."""
 
     _store: Store
     _wanted: Selection
@@ -72,10 +71,9 @@ class ListedCandidates:
     is_partial: bool = field(default=False, init=False)
     """Whether a listing was cut short, so that batches may be missing."""
     is_reported: bool = field(default=False, init=False)
-    """Whether the first batches come from workers' last heartbeats."""
+    """Whether the first batches were found through workers' last heartbeats."""
 
     def __iter__(self) -> Iterator[Candidate]:
-        """Find the candidates, as they are needed."""
         wanted = self._wanted
         if wanted.retrying or (wanted.due_after and set(wanted.statuses) == {TaskStatus.PENDING}):
             yield from self._scheduled_batches()
@@ -105,10 +103,10 @@ class ListedCandidates:
             yield from _newest_first(entries + objects)
 
     def _recent_entries(self) -> tuple[list[Candidate], datetime]:
-        """Return some entries, and a time since which no others were written.
+        """Return the newest entries, and the time from which that list is complete.
 
         No entry is written with a minute in the past, so the newest are in the last minutes. A
-        listing only goes forward: bisect for the minute at which to start.
+        listing only goes forward, so it bisects for the minute at which to start.
         """
         first = self._store.list(keys.READY)
         if len(first) < PAGE:
@@ -126,7 +124,7 @@ class ListedCandidates:
         return self._walk(keys.READY, after=start), keys.start_of(low)
 
     def _recent_objects(self) -> tuple[list[Candidate], datetime]:
-        """Return some batches, and a time since which workers have reported no others."""
+        """Return the newest batches, and the time from which workers have reported no others."""
         first = self._store.list(keys.BATCHES)
         # Ids start with random digits, so the first page is a sample, and tells the total.
         last_of_few = f"{keys.BATCHES}{0x10000 * PAGE // FEW_OBJECTS:04x}"

@@ -35,12 +35,16 @@ READ_AT_MOST = 100
 """Up to this many unfinished batches, `stats` reads them all and counts exactly."""
 
 LATE_SAMPLE = 20
-"""How many batches with a past deadline are sampled in a bucket with too many to read."""
+"""How many batches with a past deadline are sampled if there are too many to read."""
 
 QUICK_DUE = 52 * PAGE
+"""How many of the oldest index keys a quick count lists."""
+
 QUICK_LATER = 10 * PAGE
+"""How many keys of future minutes it lists in addition."""
+
 QUICK_ENDED = 3 * PAGE
-"""How many keys a quick count lists: from the front, of later minutes, and of each final status."""
+"""How many keys it lists for each final status."""
 
 MAX_LIMITS = 20
 """How many limits are read. The limits with the most waiting tasks come first."""
@@ -136,7 +140,7 @@ def count_late(ledger: Ledger, wanted: Selection) -> Late:
 
 @define
 class _Census:
-    """A count in progress, and how exact it is."""
+    """The state of one count: the numbers so far, and how exact they are."""
 
     ledger: Ledger
     now: datetime
@@ -150,7 +154,7 @@ class _Census:
     listed: int = 0
     """How many keys a quick count has listed."""
     late_reads: int = 0
-    """How many requests the sample of late batches may have taken."""
+    """An upper bound for the requests spent on sampling late batches."""
 
     def count_unfinished(self, workers: Collection[WorkerRecord]) -> None:
         entries = (found.entry for found in self.ledger.entries())
@@ -164,7 +168,6 @@ class _Census:
             self._estimate(self._sample_entries(every) if self.is_quick else every, workers)
 
     def _read(self, batch_ids: Collection[str], workers: Iterable[WorkerRecord]) -> None:
-        """Count the tasks of batches by reading them."""
         leases = {record.id: record.lease_expires_at for record in workers}
         read = partial(listing.read_batch, self.ledger)
         for batch in act_on_each(read, sorted(batch_ids), name="stats"):
@@ -174,7 +177,7 @@ class _Census:
                 self.tally.add(backlog, batch.name, entry_of(batch).limit)
 
     def _sample_entries(self, entries: Iterator[Entry]) -> list[Entry]:
-        """Return the oldest entries, and also the next to come due, however many lie between."""
+        """Return the oldest entries, plus the next ones to come due. Skip those in between."""
         found = list(islice(entries, QUICK_DUE))
         if len(found) == QUICK_DUE:
             self.cut.append(TaskStatus.PENDING)
@@ -184,7 +187,7 @@ class _Census:
         return found
 
     def late_by_batch(self, entries: list[Entry], wanted: Selection, reads: int) -> Counter[str]:
-        """Count the late tasks that `wanted` matches once expired, in up to `reads` batches."""
+        """Count by batch the late tasks that will match once expired, reading `reads` at most."""
         ledger, now = self.ledger, self.now
 
         def count_in(entry: Entry) -> int:
@@ -282,7 +285,8 @@ class _Census:
 def by_batch(entries: Iterable[Entry], count: Callable[[Entry], int], reads: int) -> Counter[str]:
     """Count the late tasks in a sample of batches, and extrapolate to similar batches.
 
-    A key can't tell: the task with its deadline may have run, and the others may have none.
+    Keys alone can't tell: the task whose deadline a key shows may have run, and the batch's other
+    tasks may have no deadline.
     """
     groups: dict[tuple[str, int], list[Entry]] = defaultdict(list)
     for entry in sorted(entries, key=attrgetter("batch_id")):  # ids start with random digits

@@ -26,7 +26,7 @@ from buquet.ledger.ledger import Ledger
 from buquet.store import walk
 
 MAX_READS_FOR_NAMES = 20
-"""How many batches one view reads for the names that older workers do not report."""
+"""How many batches a view may read to find the task names that older workers do not report."""
 
 SHORTEST = 4
 """The fewest digits of an id that are accepted."""
@@ -42,7 +42,7 @@ class AmbiguousId(InvalidOptions):
 
 
 class NotAnId(TaskNotFound):
-    """Raised for a word that can't be the id of a task."""
+    """Raised for text that does not have the form of a task id."""
 
     def __str__(self) -> str:
         return shortened(
@@ -52,7 +52,7 @@ class NotAnId(TaskNotFound):
 
 
 class Inspector:
-    """Reads a queue in smaller steps than `Queue` does, so that a tool reads nothing twice."""
+    """Gives tools finer reads than `Queue` has. They may not use the ledger themselves."""
 
     def __init__(self, ledger: Ledger, declared_queues: Callable[[], Mapping[str, str]]) -> None:
         self._ledger = ledger
@@ -61,9 +61,9 @@ class Inspector:
         self._opened_at = ledger.store.clock.monotonic()
 
     def queue_by_type(self, workers: Iterable[WorkerRecord] | None = None) -> dict[str, str]:
-        """Return the queue names of types, as live workers and this process know them.
+        """Return the queue name of each task type that live workers or this process know.
 
-        Whichever started last decides, since it has the code of the last deploy.
+        If they disagree, the process that started last wins, since it has the newest code.
         """
         now = self._ledger.now()
         age = self._ledger.store.clock.monotonic() - self._opened_at
@@ -102,11 +102,11 @@ class Inspector:
         return listing.read_batch(self._ledger, batch_id)
 
     def unfinished_batches(self) -> Iterator[tuple[str, datetime]]:
-        """Walk the index: the batch id of each entry, and when the entry was written."""
+        """Iterate over the index, yielding each entry's batch id and time of writing."""
         return ((each.entry.batch_id, each.modified) for each in self._ledger.entries())
 
     def batch_ids(self, start: str) -> set[str]:
-        """Return the ids with this prefix: of all unfinished batches, and of up to two others."""
+        """Return the batch ids with a prefix: of all unfinished batches, and up to two others."""
         objects = self._ledger.store.list(keys.BATCHES + start, limit=2)
         batch_ids = {batch_id for each in objects if (batch_id := keys.batch_id_of(each.key))}
         listed = (each.key for each in walk(self._ledger.store, keys.READY) if start in each.key)
@@ -151,16 +151,17 @@ class Inspector:
         return task_ids[0]
 
     def count_stale_entries(self, limit: int) -> int:
-        """Count the stale entries among the first entries of the index."""
+        """Count how many of the first `limit` index entries are stale."""
         entries = (each.entry for each in islice(self._ledger.entries(), limit))
         return sum(
             index.standing(each, self.batch(each.batch_id)) is Standing.STALE for each in entries
         )
 
     def unrung_at(self, since: float) -> float | None:
-        """Return when the last entry without a ring was written after a time; 0 if none is known.
+        """Return when a producer last wrote an entry without ringing the doorbell.
 
-        Live workers tell, and one page of the index. None if the queue uses no doorbell.
+        It checks live workers' reports and one page of the index. The result is in epoch seconds:
+        0 if none is known after `since`, and None if the queue uses no doorbell.
         """
         ledger = self._ledger
         now = ledger.now()  # before the reading, which then shows the rings of older entries
@@ -186,11 +187,11 @@ class Inspector:
         return listing.Search(self._ledger, wanted, most_requests)
 
     def late(self, wanted: Selection) -> Late:
-        """Count the tasks that a selection lacks because no sweep has expired them yet."""
+        """Count the late tasks that will match a selection once a sweep has expired them."""
         return counting.count_late(self._ledger, wanted)
 
     def tree(self, task: Task) -> Node:
-        """Read some of the dependencies of a task, and theirs."""
+        """Read a task's dependencies recursively, up to a limit."""
         return TreeReader(self._ledger).node(task)
 
     def dependents(self, task_id: str) -> Iterator[Task]:
@@ -201,13 +202,13 @@ class Inspector:
             self._ledger.pass_over(keys.batch_id_of_task(task_id), error)
 
     def last_run(self, schedule: Schedule, now: datetime) -> Task | None:
-        """Read the last run that was due since a schedule changed; None if it is not stored."""
+        """Read a schedule's latest due run since its last change; None if that is not stored."""
         due = next(schedule.back_from(min(now, schedule.planned_until)), None)
         batch = self.readable_batch(schedule.batch_id(due)) if due else None
         return batch.tasks[0] if batch and batch.tasks else None
 
     def with_payloads(self, task: Task) -> Task:
-        """Return a task with the payloads that are stored apart."""
+        """Return a task with its large payloads loaded."""
         return self._ledger.payloads.fill(task)
 
     def progress(self, task: Task) -> Progress | None:
@@ -219,7 +220,7 @@ class Inspector:
         return self._ledger.workers.read(worker_id)
 
     def named(self, workers: Collection[WorkerRecord]) -> tuple[WorkerRecord, ...]:
-        """Fill in the names of running tasks where records lack them, with a few reads."""
+        """Return workers' records, with the task names that older workers omit filled in."""
         now = self._ledger.now()
         live = (each for each in workers if not each.is_lapsed_at(now))
         unnamed = (one for each in live for one in each.running if one not in each.names)
@@ -242,7 +243,7 @@ class Inspector:
     ) -> Stats:
         """Count tasks, given the workers' records. With `is_quick`, make few requests.
 
-        `known` has the queue names of types, if they have been looked up.
+        `known` is the result of `queue_by_type`, if the caller already has it.
 
         Raises:
             InvalidOptions: if the types of a wanted queue are not known, unless the count is quick.
@@ -254,7 +255,7 @@ class Inspector:
         return found
 
     def count_events(self) -> Counter[str]:
-        """Return a live count of the events that this queue writes to histories from now on."""
+        """Return a counter that from now on counts the history events that this queue writes."""
         events: Counter[str] = Counter()
         self._ledger.observers.append(
             lambda commit: events.update(revision.event for _, revision in commit.revisions)
@@ -263,13 +264,13 @@ class Inspector:
 
 
 def _has_needed_ring(entry: keys.Entry, written_at: float) -> bool:
-    """Only a first entry is sure to have had pending tasks."""
+    """Return whether an entry needed a ring. Only a first entry is sure to have pending tasks."""
     is_soon = doorbell.is_rung_for(entry, written_at - doorbell.RUNG_WITHIN)
     return entry.is_first and not entry.is_waiting and is_soon
 
 
 def or_first(typed: str) -> str:
-    """Expand an id's first group to its batch's first task. Too lax for commands that write."""
+    """Expand eight digits to the id of their batch's first task. Use it only for reading."""
     return f"{typed}…0000" if re.fullmatch("[0-9a-fA-F]{8}", typed) else typed
 
 

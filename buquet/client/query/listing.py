@@ -55,7 +55,7 @@ class BudgetExhausted(Exception):
 
 
 class MeteredStore:
-    """Counts the reads of a store, and refuses more than `most`."""
+    """Wraps a store, counts its reads, and raises `BudgetExhausted` after `most` of them."""
 
     def __init__(self, store: Store, most: float = math.inf) -> None:
         self._store = store
@@ -84,7 +84,10 @@ class MeteredStore:
 
 
 class Search:
-    """The selected tasks, last changed first. Except on SQLite, it stops after `most_requests`."""
+    """Iterates over the selected tasks, last changed first.
+
+    Except on SQLite, it stops after `most_requests` requests.
+    """
 
     def __init__(self, ledger: Ledger, wanted: Selection, most_requests: float = math.inf) -> None:
         self._wanted = wanted
@@ -99,12 +102,12 @@ class Search:
 
     @property
     def is_cut(self) -> bool:
-        """Whether tasks may be missing so far, because the requests did not suffice."""
+        """Whether tasks may be missing because the request budget ran out."""
         return self._is_exhausted or (self._listed is not None and self._listed.is_partial)
 
     @property
     def is_reported(self) -> bool:
-        """Whether the first tasks come from workers' last heartbeats."""
+        """Whether the first tasks were found through heartbeats, which may lag behind."""
         return self._listed is not None and self._listed.is_reported
 
     def __iter__(self) -> Iterator[Task]:
@@ -145,7 +148,7 @@ class Search:
         return self._matching(EndedIndex(self._ledger).tasks(status, since, until), wanted)
 
     def _from_batches(self, wanted: Selection) -> Iterator[Task]:
-        """Read batches in order. Hold each task back until no later batch can have a newer one."""
+        """Read batches, newest first, and yield a task once no later batch can have a newer one."""
         store, held, seen = self._ledger.store, _SortBuffer(), set()
         found: Iterable[Candidate]
         if isinstance(store, SqlStore):
@@ -181,7 +184,7 @@ class Search:
 
 
 class _SortBuffer:
-    """Tasks that have been read but not yet yielded, by batch, the newest last."""
+    """Holds the tasks that have been read until they can be yielded in order."""
 
     def __init__(self) -> None:
         self._batches: list[list[Task]] = []
@@ -191,9 +194,10 @@ class _SortBuffer:
             self._batches.append(found)
 
     def release(self, after: datetime | None) -> Iterator[Task]:
-        """Yield the tasks that changed after a time, or all.
+        """Yield the tasks that changed after a time, or all if it is None, newest first.
 
-        In a store that was copied, every object is newer than every task: so only a few are held.
+        It also yields once too many batches are held: in a store that was copied, every object
+        is newer than every task.
         """
         while self._batches:
             newest = max(self._batches, key=lambda tasks: tasks[-1].updated_at)
@@ -207,7 +211,7 @@ class _SortBuffer:
 def read_batch(ledger: Ledger, batch_id: str, entry: Entry | None = None) -> Batch | None:
     """Read a batch. Return None if there is none, or if it can't be read, which is logged.
 
-    Its first entry, if that is known, saves a LIST.
+    Passing the batch's first entry saves a LIST.
     """
     try:
         found = ledger.read_entry(entry, EPOCH, tidy=False) if entry and entry.is_first else None
@@ -219,7 +223,7 @@ def read_batch(ledger: Ledger, batch_id: str, entry: Entry | None = None) -> Bat
 
 
 class EndedIndex:
-    """The `ended` keys of a queue, for one walk: it remembers the batches that it has read."""
+    """Finds failed, cancelled and expired tasks by their `ended` keys, caching batches."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
@@ -237,7 +241,7 @@ class EndedIndex:
     def walk(
         self, status: TaskStatus, since: int, until: int | None = None
     ) -> Iterator[tuple[EndedKey, datetime]]:
-        """Walk the keys of a status, newest minute first, with the times when they were written."""
+        """Yield a status's keys, newest minute first, each with the time when it was written."""
         after = "" if until is None else EndedKey(status, until, "").key
         for listed in walk(self._ledger.store, keys.ended_prefix(status), after=after):
             key = keys.parse_ended(listed.key)
@@ -247,7 +251,7 @@ class EndedIndex:
                 yield key, listed.modified
 
     def tasks_of(self, key: EndedKey, modified: datetime) -> list[Task]:
-        """Return the tasks that an ended key lists. Delete an old key that lists none."""
+        """Return the tasks that an ended key refers to. If an old key has none, delete it."""
         try:
             tasks, read_at = self._read(key.batch_id)
         except OF_ONE_BATCH as error:
@@ -266,7 +270,7 @@ class EndedIndex:
         return found
 
     def _read_uncached(self, batch_id: str) -> tuple[tuple[Task, ...], datetime]:
-        """Read tasks, and return when the read began: a young key may have become wanted since."""
+        """Return a batch's tasks and when the read began, since tasks may have ended after that."""
         begun = self._ledger.now()
         loaded = self._ledger.load(batch_id)
         return loaded.batch.tasks if loaded else (), begun

@@ -50,12 +50,12 @@ class QueueFilter:
 
     @property
     def unknown(self) -> list[str]:
-        """The queue names that no known function has, nor any task of `django.tasks` so far."""
+        """The wanted queue names that match no known function, and no Django task seen so far."""
         return sorted(set(self.names) - self._seen_queues - set(self.queue_by_type.values()))
 
     @property
     def notice(self) -> str:
-        """Why tasks may be missing so far; empty if none are."""
+        """A warning that tasks were left out because their queue is unknown; empty if none were."""
         if unknown := self.unknown:
             known = sorted({*self.queue_by_type.values(), *self._seen_queues})
             others = f" Known queues: {', '.join(known)}." if known else ""
@@ -110,7 +110,7 @@ class Filters(MoreFilters, total=False):
 
 @frozen(kw_only=True)
 class Selection:
-    """A selection of tasks."""
+    """Validated `Filters`, against which tasks and index entries are matched."""
 
     statuses: Collection[TaskStatus]
     task_type: str | None = None
@@ -133,7 +133,7 @@ class Selection:
         default: Collection[TaskStatus] = tuple(TaskStatus),
         queue_by_type: Callable[[], Mapping[str, str]] = dict,
     ) -> Selection:
-        """Check filters, and return their selection. `default` has the statuses if none is given.
+        """Validate filters and return their selection. Without a status filter, `default` applies.
 
         `queue_by_type` is called only if a filter needs the queue names of types.
         """
@@ -175,7 +175,7 @@ class Selection:
         return bool(self.retrying) or set(self.statuses) == {TaskStatus.RUNNING}
 
     def may_have(self, entry: Entry) -> bool:
-        """Return whether tasks of an entry can match. An old entry does not name its function."""
+        """Return whether an entry's tasks may match. Old entries lack a Django function's name."""
         if self.waiting and entry.count == 1 and not entry.is_waiting:
             return False
         # A single task is due within the minute of its entry, or earlier.
@@ -185,16 +185,16 @@ class Selection:
         return is_named and self.has_queue_of(entry.task_type)
 
     def has_queue_of(self, task_type: str) -> bool:
-        """Return whether the queue of a type matches."""
+        """Return whether a task type belongs to a wanted queue."""
         return self.queues is None or self.queues.has(task_type)
 
     @property
     def notice(self) -> str:
-        """Why tasks of its queues may have been left out so far; empty if none were."""
+        """The warning of the queue filter: see `QueueFilter.notice`."""
         return self.queues.notice if self.queues else ""
 
     def has_name(self, task_type: str, name: str) -> bool:
-        """Return whether a type or name matches."""
+        """Return whether a task's type or name matches the `task_type` filter."""
         pattern = self.task_type
         return pattern is None or fnmatchcase(task_type, pattern) or fnmatchcase(name, pattern)
 
@@ -226,7 +226,7 @@ def _contains(value: Any, wanted: str) -> bool:
 
 
 def split(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Split options into filters and others."""
+    """Split keyword arguments into the filters and the remaining options."""
     names = options.keys() & Filters.__annotations__.keys()
     others = {name: value for name, value in options.items() if name not in names}
     return {name: options[name] for name in names}, others

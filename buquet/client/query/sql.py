@@ -4,7 +4,7 @@ The table has no index but its key, since every write would pay for another. So 
 and avoid bodies where keys will do. They rely on the keys and documents of docs/protocol.md.
 """
 
-# ruff: noqa: S608 -- of what users type, only times and plain words enter a query
+# ruff: noqa: S608 -- the only user input in a query is times and plain words
 
 from __future__ import annotations
 
@@ -37,8 +37,11 @@ LOOKUP_COST = 20
 
 MAX_LOOKUPS = 20_000
 
-_MINUTE, _MICROS, _ID, _REST = slice(17), slice(19, 27), slice(28, 64), slice(64, None)
-"""The parts of an entry's key."""
+# The parts of an entry's key.
+_MINUTE = slice(17)
+_MICROS = slice(19, 27)
+_ID = slice(28, 64)
+_REST = slice(64, None)
 
 _TEXT = "CAST(body AS TEXT)"
 _ENTRIES = "key > 'ready/' AND key < 'ready0'"
@@ -67,7 +70,7 @@ def has_over(store: SqlStore, number: int, prefix: str) -> bool:
 
 
 def candidates(store: SqlStore, wanted: Selection) -> Iterator[Candidate]:
-    """Iterate over the candidates, last changed first. A batch may come more than once."""
+    """Iterate over the batches that may match, last changed first. Batches may repeat."""
     filters = "".join(f" AND {each}" for each in _filters(wanted))
     query = " UNION ALL ".join(
         f"SELECT key, modified FROM buquet_objects WHERE {each}{filters}"
@@ -105,7 +108,7 @@ def _row_conditions(store: SqlStore, wanted: Selection) -> Iterator[str]:
 
 
 def _filters(wanted: Selection) -> Iterator[str]:
-    """Yield conditions that each batch with a wanted task meets, however its JSON is escaped."""
+    """Yield SQL conditions that rule out batches without a match, however JSON escapes text."""
     if wanted.since:
         yield f"modified >= {(wanted.since - CLOCKS_AGREE - EPOCH) // timedelta.resolution}"
     if wanted.until:
@@ -147,7 +150,7 @@ def _ended_objects(store: SqlStore, status: TaskStatus, since: int) -> str:
 
 
 def _objects_of(store: SqlStore, batch_id: str, where: str) -> str:
-    """Return a condition for the batches of some keys: lookups if they are few, else a scan."""
+    """Return a condition for the batches that some keys name. It uses lookups if they are few."""
     chosen = f"key IN (SELECT 'tasks/' || {batch_id} || '.json' FROM buquet_objects WHERE {where})"
     number = len(store.select(f"SELECT 1 FROM buquet_objects WHERE {where} LIMIT {MAX_LOOKUPS}"))
     are_few = number < MAX_LOOKUPS and has_over(store, number * LOOKUP_COST, keys.BATCHES)
@@ -171,9 +174,10 @@ def count_ended(store: SqlStore, tally: Tally, status: TaskStatus, since: int) -
 
 
 def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
-    """Count the tasks of plain batches. Return the ids of the other batches.
+    """Count unfinished tasks in SQL. Return the ids of the batches that the caller must read.
 
-    Those have running tasks, or use another feature that decides which tasks may start.
+    SQL counts only plain batches: those without running tasks, and without a feature other than
+    dependencies that decides which tasks may start.
     """
     is_plain = dict(
         store.select(
@@ -210,9 +214,9 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
 def _first_entries(
     store: SqlStore, now: datetime, *, but: Container[object]
 ) -> Iterator[tuple[Entry, list[str]]]:
-    """Group the keys of first entries that differ only in id and time, and are all due or not.
+    """Group the keys of first entries that differ only in id and time, with due ones apart.
 
-    To parse each key would take ten times as long.
+    Only one key per group is parsed: parsing each would take ten times as long.
     """
     minute, micros = keys.split_minute(now)
     present = f"{keys.ready_after(minute)}{micros:08d}"
@@ -227,7 +231,7 @@ def _first_entries(
 
 
 def _mixed_batches(store: SqlStore, entry_keys: list[str]) -> dict[str, bool]:
-    """Return the first entries whose tasks may differ in their times, and whether each is plain."""
+    """Map each first entry whose tasks may have different times to whether it is plain."""
     if not entry_keys:
         return {}
     rows = store.select(
@@ -270,7 +274,7 @@ def _count_pending(store: SqlStore, tally: Tally, now: datetime, batch_keys: lis
 
 
 def _tasks(where: str) -> str:
-    """Return a FROM and a WHERE clause that have each task of some batches as `value`."""
+    """Return FROM and WHERE clauses with one row, `value`, per task of the matching batches."""
     # The LIMIT keeps SQLite from merging the two, and parsing the batch again for each task.
     return (
         f"(SELECT body, json_extract({_DOCUMENT}, '$.labels') AS labels FROM buquet_objects"

@@ -86,7 +86,7 @@ class Stats:
         return bool(self.by_queue.keys() - {DEFAULT_QUEUE}) or QUEUE + DEFAULT_QUEUE in self.paused
 
     def marked(self, number: int, status: TaskStatus) -> str:
-        """Write a count of tasks: `1,200`, or `~1,200` if estimated, or `1,200+` if cut short."""
+        """Format a count of tasks: `1,200`, or `~1,200` if estimated, or `1,200+` if cut short."""
         if status in self.cut:
             return f"{number:,}+"
         is_estimate = status in self.sampled if status.is_final else self.is_estimate
@@ -95,7 +95,7 @@ class Stats:
 
 @frozen
 class Counts:
-    """The tasks of one type that have one name."""
+    """The task counts for one task type and name."""
 
     task_type: str
     name: str
@@ -107,7 +107,7 @@ class Counts:
 
 @frozen(kw_only=True)
 class LimitUse:
-    """A shared limit, for one value of its `per`."""
+    """The current use of a shared limit, for one value of its `per` option."""
 
     key: str
     name: str
@@ -119,7 +119,7 @@ class LimitUse:
     holders: dict[str, int]
     """How many slots each worker holds, by its id."""
     ready: int
-    """How many tasks are due and need it."""
+    """How many due tasks need the limit."""
     task_name: str = ""
     """The name of a due or running task that needs it, if there is one."""
 
@@ -133,7 +133,7 @@ class LimitUse:
 
     @property
     def terms(self) -> str:
-        """The held slots and the rate, in words."""
+        """A description of the limit's use, such as `2 of 5 held, 10/s`."""
         held = (
             f"{sum(self.holders.values())} of {self.concurrency} held" if self.concurrency else ""
         )
@@ -151,7 +151,7 @@ class Late:
     """Whether any worker is alive; None if their records were not read."""
 
     def advice(self, command: str) -> str:
-        """Return advice on how to get a sweep."""
+        """Return a sentence that tells the user how to make a sweep happen."""
         if self.has_workers is False:
             return f"Start a worker, or run {command}."
         return f"Live workers sweep every minute by default. To sweep now, run {command}."
@@ -179,12 +179,12 @@ class Tally:
     """Whether to count the tasks of a type."""
     _counts: dict[tuple[str, str], Counts] = field(factory=dict)
     ready_by_limit: Counter[str] = field(factory=Counter)
-    """The due tasks of each shared limit that has due or running ones, by its key."""
+    """The number of due tasks by limit key, for each shared limit with due or running tasks."""
     name_by_limit: dict[str, str] = field(factory=dict)
     """The name of one due or running task of each shared limit, by its key."""
 
     def add(self, found: Backlog, name: str, limit: str) -> None:
-        """Add a backlog under its task name, and under its limit's key if there is one."""
+        """Add a backlog to the counts of its task name, and of its shared limit if it has one."""
         self.of(found.task_type, name).unfinished.merge(found)
         if limit and (found.ready or found.running) and self._is_wanted(found.task_type):
             self.ready_by_limit[limit] += found.ready
@@ -220,7 +220,7 @@ class Tally:
 
 
 def total(name: str, parts: Iterable[Counts]) -> Counts:
-    """Add up counts of any types under one name."""
+    """Return the sum of several counts, under a new name."""
     found = Counts("", name, Backlog(""))
     for each in parts:
         found.unfinished.merge(each.unfinished)
@@ -229,7 +229,7 @@ def total(name: str, parts: Iterable[Counts]) -> Counts:
 
 
 def late_in(found: Stats) -> Late:
-    """Add up the late tasks of all types."""
+    """Return the number of late tasks of all types."""
     number = sum(each.late for each in found.unfinished.values())
     is_cut = TaskStatus.PENDING in found.cut
     return Late(number, found.is_estimate, is_cut, bool(found.workers)) if number else Late()
@@ -258,7 +258,7 @@ def ended_lately(
 
 
 def types_of_running(record: WorkerRecord, task_id: str, counted: Iterable[Counts]) -> list[str]:
-    """Return the types that a worker's task may have. A Django function may be in any queue."""
+    """Return the possible types of a running task. A Django function may be in any queue."""
     name = record.names.get(task_id)
     if name is None or name in record.task_types:
         return [name] if name else list(record.task_types)

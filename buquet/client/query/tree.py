@@ -16,8 +16,11 @@ from buquet.ledger.ledger import Ledger
 MAX_BATCHES = 40
 """How many batches are read for a tree."""
 
-MAX_BRANCHES, MAX_NODES, MAX_DEPTH = 10, 50, 5
-"""How many dependencies are shown for one task and in all, and how many levels."""
+MAX_BRANCHES = 10
+"""How many dependencies are shown for one task."""
+
+MAX_NODES = 50
+MAX_DEPTH = 5
 
 
 @frozen
@@ -41,14 +44,14 @@ class Node:
 
     @property
     def progress(self) -> str:
-        """How many dependencies have completed, in words."""
+        """A text such as `3 of 5 completed`."""
         return (
             f"{'' if self.is_exact else 'at least '}{self.completed:,} of {self.total:,} completed"
         )
 
 
 class TreeReader:
-    """Reads one tree."""
+    """Reads the dependency tree of one task, within the limits above."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._needs = ledger.dependencies.needs

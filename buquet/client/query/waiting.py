@@ -18,7 +18,7 @@ from buquet.ledger.reader import Loaded
 
 FIRST_PAUSE = 0.05
 LONGEST_PAUSE = 2.0
-"""Seconds between two reads of a task: at first, and at most."""
+"""The pause between two reads of a task grows from the first value to the second."""
 
 
 def wait_for(
@@ -61,7 +61,7 @@ def _is_span(seconds: float) -> bool:
 
 @contextmanager
 def _change_event(ledger: Ledger, batch_ids: set[str]) -> Iterator[Event]:
-    """Provide an event that each change of these batches through this ledger sets."""
+    """Provide an event that is set whenever this ledger commits to one of these batches."""
     changed_event = ledger.store.clock.event()
 
     def on_commit(commit: Commit) -> None:
