@@ -115,7 +115,7 @@ class Selector:
         filters = self.filters(queue.now(), action.default_statuses) | {"limit": self.limit}
         filters["due_after"] = queue.now() if action.is_for_later else None
         wanted = select(session, queue, filters)
-        show.note_late(queue.inspector.late(evolve(wanted, limit=None)))
+        show.note_late(queue.inspector.count_late(evolve(wanted, limit=None)))
         ids = list(action.ids_in_order(queue.inspector.tasks(wanted)))
         warn_about_unknown_queues(wanted)
         return ids
@@ -221,7 +221,7 @@ def find_ids(queue: Queue, typed: Iterable[str]) -> tuple[list[str], list[Buquet
     errors: list[BuquetError] = []
     for each in _read_ids(typed):
         try:
-            found.append(queue.inspector.whole_id(each))
+            found.append(queue.inspector.resolve_id(each))
         except StoreError:
             raise
         except BuquetError as error:
@@ -234,6 +234,6 @@ def find_dependencies(queue: Queue, typed: Iterable[str]) -> list[str]:
 
     An empty list is an error, since the command before the pipe may have failed.
     """
-    if found := [queue.inspector.whole_id(each) for each in _read_ids(typed)]:
+    if found := [queue.inspector.resolve_id(each) for each in _read_ids(typed)]:
         return found
     raise InvalidOptions("--depends-on found no ids on stdin. Nothing was submitted.")

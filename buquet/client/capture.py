@@ -24,7 +24,7 @@ from buquet.handlers.options import SubmitOptions
 
 Call = tuple[str, Any, SubmitOptions]
 
-OWN_SCOPE = "on commit"
+ON_COMMIT_SCOPE = "on commit"
 """The scope of the random unique key that fixes a task's id before it is stored."""
 
 
@@ -83,7 +83,7 @@ def _capture(
         )
         now, task_id = queue.store.clock.now(), None  # the store's own time may take a request
         terms = resolve.terms(item.options, now)
-        if item.is_unique and _has_own_key(queue, task_type, input, own):
+        if item.is_unique and _sets_unique_key(queue, task_type, input, own):
             unique.key_of(item)
         elif key:
             item = _with_key(item, key)
@@ -97,7 +97,7 @@ def _capture(
     return Captured(item, task_id), headers
 
 
-def _has_own_key(queue: Queue, task_type: str, input: Any, own: SubmitOptions) -> bool:
+def _sets_unique_key(queue: Queue, task_type: str, input: Any, own: SubmitOptions) -> bool:
     """Return whether the call or its function sets a unique key. Site defaults don't count."""
     handler = queue.intake.handler(task_type, input)
     return bool(resolve.KEY_OPTIONS & {*own, *(handler.defaults if handler else ())})
@@ -107,7 +107,7 @@ def _with_key(item: Item, key: str) -> Item:
     """Give an item the unique key that fixes its id, and drop the options of any other key."""
     meant_for_others = ("unique_for", "idempotency_ttl", "on_conflict")
     kept: Any = {name: it for name, it in item.options.items() if name not in meant_for_others}
-    own = SubmitOptions(unique=key, idempotency_scope=OWN_SCOPE)
+    own = SubmitOptions(unique=key, idempotency_scope=ON_COMMIT_SCOPE)
     return evolve(item, options=resolve.merged(kept, own))
 
 

@@ -16,7 +16,7 @@ MAX_REPEATS = 1000
 """How often a task may be postponed, or functions may submit themselves, within one submit."""
 
 
-class Changes(Protocol):
+class QueueMethods(Protocol):
     """The methods of `Queue` that immediate and eager mode need."""
 
     def get(self, task_id: str, /) -> Task:
@@ -26,11 +26,11 @@ class Changes(Protocol):
         """See `Queue.change_many`."""
 
 
-class _Tracked(NamedTuple):
-    queue: Changes
+class _TrackedTask(NamedTuple):
+    queue: QueueMethods
     callers: frozenset[str]
     """The names of the task and of the tasks that submitted it, directly or not."""
-    is_own: bool
+    is_from_outer_submit: bool
     """Whether the task stems from the outermost submit, and not from a leftover task."""
 
 
@@ -42,14 +42,14 @@ class Eager:
     """
 
     def __init__(self) -> None:
-        self.is_own_turn = True
+        self.is_running_outer_submit = True
         """Whether the task that started last stems from the outermost submit."""
         self.is_behind = False
         """Whether a task is due by eager time, but not yet by the store's."""
         self._now = 0  # in epoch microseconds, like the due times
-        self._tracked: dict[str, _Tracked] = {}
+        self._tracked: dict[str, _TrackedTask] = {}
         self._due: dict[str, int] = {}
-        self._later: dict[str, Task] = {}
+        self._postponed: dict[str, Task] = {}
         self._repeats = 0
         self._errors: list[BaseException] = []
 
@@ -58,7 +58,7 @@ class Eager:
         """Whether a task has been submitted to an eager queue."""
         return bool(self._now)
 
-    def add(self, queue: Changes, submitted: Sequence[Task], *, is_nested: bool) -> None:
+    def add(self, queue: QueueMethods, submitted: Sequence[Task], *, is_nested: bool) -> None:
         """Track submitted tasks. `is_nested` means that a handler or a hook submitted them."""
         parent = current_task.get()
         # Hooks have no current task. Whatever they submit may lead back to them.
@@ -66,54 +66,58 @@ class Eager:
         known = self._tracked.get(parent.id if parent else "")
         callers = known.callers if known else frozenset()
         for task in submitted:
-            self._now = self._now or order.micros(task.updated_at)
-            is_own = self.is_own_turn or (task.id in self._tracked and self._is_own(task))
-            self._tracked[task.id] = _Tracked(queue, callers | {task.name}, is_own)
+            self._now = self._now or order.epoch_micros(task.updated_at)
+            is_from_outer_submit = self.is_running_outer_submit or (
+                task.id in self._tracked and self._is_from_outer_submit(task)
+            )
+            self._tracked[task.id] = _TrackedTask(
+                queue, callers | {task.name}, is_from_outer_submit
+            )
             self._repeats += is_hook or task.name in callers
             if task.status is TaskStatus.PENDING and task.id not in self._due:
                 self._postpone(task)
             if self._repeats > MAX_REPEATS:
-                self._stop(task)
+                self._cancel_endless(task)
 
     def observe(self, commit: Commit) -> None:
         """Record the tasks that the loop postpones, and the errors of failed tasks."""
         for task, revision in commit.revisions:
             if revision.event == "claimed":
-                self.is_own_turn = self._is_own(task)
+                self.is_running_outer_submit = self._is_from_outer_submit(task)
             elif task.id not in self._tracked:
                 continue
             elif task.status.is_final:
                 self._end(task, revision, commit.errors.get(task.id))
             elif revision.event == "unblocked":
                 self._due[task.id] = max(self._due.get(task.id, 0), self._now)
-                self._note_if_later(task)
+                self._note_if_postponed(task)
             elif revision.event == "brought forward":
-                self._later.pop(task.id, None)
+                self._postponed.pop(task.id, None)
                 self._due[task.id] = self._now
             elif task.status is TaskStatus.PENDING:
                 self._postpone(task)
 
     def _end(self, task: Task, revision: Revision, error: AttemptError | None) -> None:
-        self._later.pop(task.id, None)
+        self._postponed.pop(task.id, None)
         self._due.pop(task.id, None)
-        if error and error.is_failure and self._is_own(task):
+        if error and error.is_failure and self._is_from_outer_submit(task):
             self._errors.append(error.exception)
-        elif revision.event == "failed" and self._is_own(task):
+        elif revision.event == "failed" and self._is_from_outer_submit(task):
             self._errors.append(TaskFailed(task.id, task.last_error or ""))
 
-    def _is_own(self, task: Task) -> bool:
-        return task.id in self._tracked and self._tracked[task.id].is_own
+    def _is_from_outer_submit(self, task: Task) -> bool:
+        return task.id in self._tracked and self._tracked[task.id].is_from_outer_submit
 
     def _postpone(self, task: Task) -> None:
-        due = order.micros(task.available_at)
+        due = order.epoch_micros(task.available_at)
         if not order.has_fixed_time(task):
-            due += self._now - order.micros(task.updated_at)
+            due += self._now - order.epoch_micros(task.updated_at)
         self._due[task.id] = max(due, self._now)
-        self._note_if_later(task)
+        self._note_if_postponed(task)
 
-    def _note_if_later(self, task: Task) -> None:
+    def _note_if_postponed(self, task: Task) -> None:
         if task.available_at > task.updated_at:
-            self._later[task.id] = task
+            self._postponed[task.id] = task
             self.is_behind |= self._due[task.id] <= self._now
 
     def place_of(self, task: Task) -> Place:
@@ -131,26 +135,26 @@ class Eager:
         """Return whether a place is not yet due by eager time, so that its task must wait."""
         return 0 < self._now < place.due
 
-    def jump(self) -> bool:
+    def advance_time(self) -> bool:
         """Advance eager time to the next postponed task. Return whether there was one."""
-        if not self._later:
+        if not self._postponed:
             return False
-        self._now = max(self._now, min(self._due[each] for each in self._later))
+        self._now = max(self._now, min(self._due[each] for each in self._postponed))
         self.bring_forward()
         return True
 
     def bring_forward(self) -> None:
         """Make the tasks that are due by eager time due in the store too."""
         self.is_behind = False
-        for task in [each for each in self._later.values() if self._due[each.id] <= self._now]:
+        for task in [each for each in self._postponed.values() if self._due[each.id] <= self._now]:
             queue = self._tracked[task.id].queue
             if task.retry_count + task.reschedule_count > MAX_REPEATS:
-                self._stop(task)
+                self._cancel_endless(task)
             elif not (task.has_dependencies and queue.get(task.id).is_waiting):
                 queue.change_many("run_now", [task.id])
-            self._later.pop(task.id, None)
+            self._postponed.pop(task.id, None)
 
-    def _stop(self, task: Task) -> None:
+    def _cancel_endless(self, task: Task) -> None:
         queue = self._tracked[task.id].queue
         queue.change_many("cancel", [task.id], reason="it repeats for ever in eager mode")
         error = RecursionError(

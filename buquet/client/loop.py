@@ -13,7 +13,7 @@ from contextvars import Context, copy_context
 from typing import Protocol
 
 from buquet.client import order
-from buquet.client.eager import Changes, Eager
+from buquet.client.eager import Eager, QueueMethods
 from buquet.client.order import Place
 from buquet.core.commit import Commit
 from buquet.core.model import Task, changed
@@ -25,7 +25,7 @@ Bid = tuple[Place, int]
 """The place of a worker's next task, and the worker's rank, which breaks ties."""
 
 
-class Member(Protocol):
+class LoopWorker(Protocol):
     """A worker, as a loop drives it."""
 
     def next_place(self) -> Place:
@@ -34,14 +34,14 @@ class Member(Protocol):
     def step(self, rank: int, rival: Bid | None) -> bool:
         """Do one job, unless the `rival` worker's task comes first. Return whether it did."""
 
-    def look_again(self) -> bool:
+    def poll_again(self) -> bool:
         """Poll again, since no worker has a job. Return whether there may be new work."""
 
     def wait(self) -> bool:
         """Wait for a task that is nearly due. Return whether there may be new work."""
 
 
-Join = Callable[["Loop"], AbstractContextManager[Member]]
+Join = Callable[["Loop"], AbstractContextManager[LoopWorker]]
 """Starts a worker for a loop, and stops it afterwards."""
 
 
@@ -56,7 +56,7 @@ class Loop:
         self._outer = current_loop()
         self._queues: dict[Immediate, None] = {}
         self._has_new_work = False
-        self._members: dict[Join, Member] = {}
+        self._members: dict[Join, LoopWorker] = {}
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
@@ -71,26 +71,26 @@ class Loop:
             self.eager, self._queues, self._members, self._outer = Eager(), {}, {}, None
             self.batches = []
 
-    def call(self, queue: Immediate) -> None:
+    def add_queue(self, queue: Immediate) -> None:
         """Add a queue's workers to the loop, since a task has been submitted to that queue."""
         self._queues[queue] = None
         self._has_new_work = True
 
     @property
-    def is_alone(self) -> bool:
+    def has_one_worker(self) -> bool:
         """Whether the loop has only one worker."""
         return len({*self._members, *self._joins()}) == 1
 
-    def leaves_to_another(self, batch_id: str) -> bool:
+    def belongs_to_other_loop(self, batch_id: str) -> bool:
         """Return whether a batch belongs to a loop that is under way in another thread."""
         owner, loop = order.owner_of(batch_id), self
         while loop is not owner and loop._outer:  # a handler may call `drain`
             loop = loop._outer
         return owner is not None and owner is not loop
 
-    def drain(self, join: Join, member: Member) -> None:
+    def drain(self, join: Join, member: LoopWorker) -> None:
         """Run a started worker's due tasks, and the tasks that they lead to."""
-        self.eager.is_own_turn = False
+        self.eager.is_running_outer_submit = False
         self._members, self._has_new_work = {join: member}, True
         try:
             self.run()
@@ -100,31 +100,31 @@ class Loop:
     def run(self) -> None:
         """Run the submitted tasks, and the tasks that they lead to. See `Eager.raise_error` too."""
         self.has_begun, started = True, self._members
-        while self._has_new_work or self.eager.jump():
+        while self._has_new_work or self.eager.advance_time():
             # Workers restart, and so learn of the handlers and pauses that tasks have added.
             self._has_new_work, self._members = False, dict(started)
             with ExitStack() as stack:
-                while self._advance(self._start_workers(stack)):
+                while self._do_next_job(self._start_workers(stack)):
                     pass
         self.eager.raise_error()
 
     def _joins(self) -> list[Join]:
         return [join for each in tuple(self._queues) for join in (*each.workers, *each.fallbacks)]
 
-    def _start_workers(self, stack: ExitStack) -> Sequence[Member]:
+    def _start_workers(self, stack: ExitStack) -> Sequence[LoopWorker]:
         for join in self._joins():
             if join not in self._members:
                 self._members[join] = stack.enter_context(join(self))
         return list(self._members.values())
 
-    def _advance(self, members: Sequence[Member]) -> bool:
+    def _do_next_job(self, members: Sequence[LoopWorker]) -> bool:
         if self.eager.is_behind:
             self.eager.bring_forward()
         bids = sorted((each.next_place(), rank) for rank, each in enumerate(members))
         for (_, rank), rival in zip(bids, [*bids[1:], None], strict=True):
             if self._fresh_context().run(members[rank].step, rank, rival):
                 return True
-        may_have_more = [each.look_again() for each in members]
+        may_have_more = [each.poll_again() for each in members]
         return any(may_have_more) or any(each.wait() for each in members)
 
     def _fresh_context(self) -> Context:
@@ -153,7 +153,7 @@ class Immediate:
     Otherwise everything is as usual: the same JSON, the same deadlines, the same handlers.
     """
 
-    def __init__(self, queue: Changes, reporter: Reporter, *, is_eager: bool) -> None:
+    def __init__(self, queue: QueueMethods, reporter: Reporter, *, is_eager: bool) -> None:
         self.workers: list[Join] = []
         """For each worker of this process, the function that starts it for a loop."""
         self.fallbacks: list[Join] = []
@@ -177,7 +177,7 @@ class Immediate:
         self._closing.close()
 
     @contextmanager
-    def held_back(self) -> Iterator[Loop]:
+    def deferring_runs(self) -> Iterator[Loop]:
         """Run the tasks submitted within the block at its end, and hide them from other threads.
 
         Inside a handler or a hook, they join the current loop instead.
@@ -191,7 +191,7 @@ class Immediate:
             loop.run()
 
     def run(self, submitted: Sequence[Task] = ()) -> None:
-        """Run these tasks and all other due tasks: at once, or at the end of `held_back`.
+        """Run these tasks and all other due tasks: at once, or at the end of `deferring_runs`.
 
         Raises:
             ConfigurationError: if there is no worker.
@@ -202,8 +202,8 @@ class Immediate:
                 "Immediate mode needs a worker in the same process, and there is none. "
                 "Import the module that creates the Worker for this queue."
             )
-        with self.held_back() as loop:
-            loop.call(self)
+        with self.deferring_runs() as loop:
+            loop.add_queue(self)
             if self._is_eager:
                 loop.eager.add(self._queue, submitted, is_nested=loop.has_begun)
 

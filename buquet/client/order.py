@@ -21,7 +21,7 @@ from buquet.core import keys
 from buquet.core.model import Task
 from buquet.events.hooks import SubmitScope, submitter
 
-KEPT = 5000
+MAX_REMEMBERED_BATCHES = 5000
 """For how many batches the order is remembered: as many as a worker keeps in its table."""
 
 
@@ -62,7 +62,7 @@ class Submit:
     def lag(self, created_at: datetime) -> int:
         """Return how many microseconds after the call's first batch another was made."""
         self._began = self._began or created_at
-        return micros(created_at) - micros(self._began)
+        return epoch_micros(created_at) - epoch_micros(self._began)
 
     def note(self, batch_id: str, items: Sequence[_Item], created_at: datetime | None) -> None:
         """Remember a batch of this call. `created_at` is None if it may be a duplicate."""
@@ -78,8 +78,8 @@ class Submit:
             return
         numbers = array("I", [each.number for each in items])
         lag = self.lag(created_at) if created_at else 0
-        _submitted_batches[batch_id] = _Batch(self, self.owner, numbers, fixed, lag)
-        if len(_submitted_batches) > KEPT:
+        _submitted_batches[batch_id] = _SubmittedBatch(self, self.owner, numbers, fixed, lag)
+        if len(_submitted_batches) > MAX_REMEMBERED_BATCHES:
             _submitted_batches.popitem(last=False)  # atomic, where an iterator would not be
 
     @classmethod
@@ -90,7 +90,7 @@ class Submit:
         return has_moved
 
 
-class _Batch(NamedTuple):
+class _SubmittedBatch(NamedTuple):
     submit: Submit
     owner: SubmitScope | None
     numbers: Sequence[int]
@@ -103,34 +103,34 @@ class _Batch(NamedTuple):
         return min(keys.task_number(task.id), len(self.numbers) - 1)
 
 
-_submitted_batches: OrderedDict[str, _Batch] = OrderedDict()
+_submitted_batches: OrderedDict[str, _SubmittedBatch] = OrderedDict()
 
 
 def place_of(task: Task) -> Place:
     """Return the place of a pending task. The tasks of one call count as submitted at once."""
     due, known = (
-        micros(max(task.available_at, task.created_at)),
+        epoch_micros(max(task.available_at, task.created_at)),
         _submitted_batches.get(task.batch_id),
     )
     if known is None:
-        return Place(-task.priority, due, 0, micros(task.created_at))
+        return Place(-task.priority, due, 0, epoch_micros(task.created_at))
     if task.version == 1 and not has_fixed_time(task):
         due -= known.submit.lag(task.created_at)
     return Place(-task.priority, due, known.submit.serial, known.numbers[known.position(task)])
 
 
-def of_submit(task: Task) -> tuple[int, int, int]:
+def submit_order_key(task: Task) -> tuple[int, int, int]:
     """Return a key that sorts tasks in the order of their submits."""
     known = _submitted_batches.get(task.batch_id)
     lag = known.submit.lag(task.created_at) if known else 0
-    return micros(task.created_at) - lag, *place_of(task)[2:]
+    return epoch_micros(task.created_at) - lag, *place_of(task)[2:]
 
 
 def first_place(entry: keys.Entry, modified: datetime) -> Place:
     """Return the earliest place that a task of an unread batch may have."""
     due, known = round(entry.due * 1e6), _submitted_batches.get(entry.batch_id)
     if known is None:
-        return Place(-entry.priority, due, 0, micros(modified))
+        return Place(-entry.priority, due, 0, epoch_micros(modified))
     lag = max(known.lag, 0) if known.fixed or not entry.is_first else known.lag
     return Place(-entry.priority, due - lag, known.submit.serial, known.numbers[0])
 
@@ -148,6 +148,6 @@ def owner_of(batch_id: str) -> SubmitScope | None:
     return known.owner if known and known.owner and known.owner.is_open else None
 
 
-def micros(moment: datetime) -> int:
+def epoch_micros(moment: datetime) -> int:
     """Return a moment in epoch microseconds, which compare exactly."""
     return (moment - EPOCH) // timedelta.resolution

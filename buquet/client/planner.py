@@ -31,7 +31,7 @@ from buquet.ledger.reader import Loaded
 from buquet.ledger.schedule_records import Saved, ScheduleRecords
 from buquet.store import Listed
 
-AHEAD = timedelta(minutes=3)
+PLAN_AHEAD = timedelta(minutes=3)
 """How far ahead runs are planned by default, for a sweeper that sweeps once a minute."""
 
 
@@ -46,7 +46,7 @@ class Planner:
     def plan_all(self, ahead: timedelta, *, regularly: bool) -> int:
         """Plan all schedules, several at a time. Return how many runs were stored."""
         control = self._ledger.control.read()
-        seconds = ahead.total_seconds() if ahead > AHEAD else 0.0
+        seconds = ahead.total_seconds() if ahead > PLAN_AHEAD else 0.0
         if regularly and control.plan_ahead_seconds != seconds:
             control = self._ledger.control.change(partial(evolve, plan_ahead_seconds=seconds))
         if not control.has_schedules:
@@ -56,44 +56,46 @@ class Planner:
 
         def plan(listed: Listed) -> int:
             saved = self._records.current(listed)
-            return self._plan(self._corrected(saved, now, until), now, until) if saved else 0
+            return (
+                self._plan(self._withdraw_outdated(saved, now, until), now, until) if saved else 0
+            )
 
         return sum(act_on_each(plan, self._records.listed(), name="plan"))
 
     def replace(self, saved: Saved | None, new: Schedule, now: datetime) -> Saved | None:
         """Write and plan a new version of a schedule; None if another write came first."""
         old = saved.schedule if saved else None
-        new = self._restarted(new, old, now)
+        new = self._with_new_version(new, old, now)
         if old is not None:
-            new = self._inherit(new, old, now)
+            new = self._store_missed_runs(new, old, now)
         seconds = self._ledger.control.expect_schedules().plan_ahead_seconds
         written = self._records.write(new, saved.etag if saved else None)
         if written is not None:
             written = self.withdraw(written)
-            seconds = min(max(seconds, AHEAD.total_seconds()), PLANNED_WITHIN.total_seconds())
+            seconds = min(max(seconds, PLAN_AHEAD.total_seconds()), PLANNED_WITHIN.total_seconds())
             self._plan(written, now, now + timedelta(seconds=seconds))
         return written
 
-    def _inherit(self, new: Schedule, old: Schedule, now: datetime) -> Schedule:
+    def _store_missed_runs(self, new: Schedule, old: Schedule, now: datetime) -> Schedule:
         """Store the missed runs that both versions share. Return `new` without withdrawing them."""
         missed = new.inherited(old, now)
         for due in missed:
             # Under the old version's id, since another planner may be storing the same run.
-            self._store(evolve(new, changed_at=old.changed_at), due, now)
+            self._store_run(evolve(new, changed_at=old.changed_at), due, now)
         kept = set(map(old.batch_id, missed))
         return evolve(new, withdrawn=tuple(each for each in new.withdrawn if each not in kept))
 
-    def _restarted(self, new: Schedule, old: Schedule | None, now: datetime) -> Schedule:
+    def _with_new_version(self, new: Schedule, old: Schedule | None, now: datetime) -> Schedule:
         """Return `new` with nothing planned yet, and the planned runs of `old` to withdraw."""
         # A run planned by an older version must not pass for a run of the new one.
         changed_at = max(now, old.changed_at + timedelta.resolution) if old else now
-        withdrawn = (*old.withdrawn, *self._planned(old, now)) if old else ()
+        withdrawn = (*old.withdrawn, *self._planned_batch_ids(old, now)) if old else ()
         return evolve(new, changed_at=changed_at, planned_until=now, withdrawn=withdrawn)
 
-    def _corrected(self, saved: Saved, now: datetime, until: datetime) -> Saved:
+    def _withdraw_outdated(self, saved: Saved, now: datetime, until: datetime) -> Saved:
         """Withdraw the runs that an older version or a fast clock had planned."""
         if saved.schedule.is_misplanned(now, until):
-            begun = self._restarted(saved.schedule, saved.schedule, now)
+            begun = self._with_new_version(saved.schedule, saved.schedule, now)
             saved = self._records.write(begun, saved.etag) or saved
         return self.withdraw(saved)
 
@@ -102,13 +104,13 @@ class Planner:
         due = schedule.to_plan(now, until)
         if not due:
             return 0
-        stored = [self._store(schedule, each, now) for each in due]
+        stored = [self._store_run(schedule, each, now) for each in due]
         # Stored first, recorded afterwards: a sweeper that dies in between loses nothing.
         if self._records.write(evolve(schedule, planned_until=due[-1]), saved.etag) is None:
-            self._retract(schedule)
+            self._cancel_if_changed(schedule)
         return sum(stored)
 
-    def _retract(self, schedule: Schedule) -> None:
+    def _cancel_if_changed(self, schedule: Schedule) -> None:
         """Cancel the runs just planned, if the schedule has changed in the meantime."""
         saved = self._records.read(schedule.name)
         now = self._ledger.now()
@@ -120,15 +122,15 @@ class Planner:
                 now = max(now, current.changed_at)
                 until = max(schedule.planned_until, current.changed_at)
                 schedule = evolve(schedule, planned_until=until)
-        self._cancel(schedule, self._planned(schedule, now))
+        self._cancel_runs(schedule, self._planned_batch_ids(schedule, now))
 
-    def _planned(self, schedule: Schedule, now: datetime) -> list[str]:
+    def _planned_batch_ids(self, schedule: Schedule, now: datetime) -> list[str]:
         """Return the batch ids of a schedule's future runs, and of those about to be planned.
 
         These may include missed runs. Runs are stored in order, so any that a planner has stored
         but not yet recorded come directly after the recorded ones.
         """
-        until = now + AHEAD
+        until = now + PLAN_AHEAD
         is_misplanned = schedule.is_misplanned(now, until)
         if not is_misplanned:
             until = max(until, schedule.planned_until)
@@ -143,7 +145,7 @@ class Planner:
         far = takewhile(is_stored, schedule.planned_last() if is_misplanned else ())
         return [schedule.batch_id(due) for due in (*schedule.to_plan(now, now), *coming, *far)]
 
-    def _store(self, schedule: Schedule, due: datetime, read_at: datetime) -> bool:
+    def _store_run(self, schedule: Schedule, due: datetime, read_at: datetime) -> bool:
         """Store one run, unless another planner has. Return whether it was new."""
         facts = self._ledger.facts(f"schedule {schedule.name}")
         if facts.now - read_at > PRUNED_AFTER / 2:  # it may have been stored, run and pruned since
@@ -179,10 +181,10 @@ class Planner:
         schedule = saved.schedule
         if not schedule.withdrawn:
             return saved
-        self._cancel(schedule, schedule.withdrawn)
+        self._cancel_runs(schedule, schedule.withdrawn)
         return self._records.write(evolve(schedule, withdrawn=()), saved.etag) or saved
 
-    def _cancel(self, schedule: Schedule, runs: Sequence[str]) -> None:
+    def _cancel_runs(self, schedule: Schedule, runs: Sequence[str]) -> None:
         """Cancel runs of a schedule that have not started, by the ids of their batches."""
         with self._hooks.called_after():
             list(act_on_each(partial(self._cancel_run, schedule), runs, name="schedule"))
@@ -198,7 +200,7 @@ class Planner:
                     return task
                 return transitions.cancel(task, facts, reason="its schedule has changed")
 
-            # A copy is written even if the run has ended: see `_store`.
+            # A copy is written even if the run has ended: see `_store_run`.
             return evolve(transitions.change_tasks(batch, facts, cancel))
 
         try:

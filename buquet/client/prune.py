@@ -34,10 +34,10 @@ from buquet.store import PAGE, Listed, Store, check_deleting, walk
 KEYS_PER_SWEEP = 5 * PAGE
 """How many keys one sweep examines."""
 
-TURN = timedelta(hours=1)
+LOCK_DURATION = timedelta(hours=1)
 """How long other workers wait before they take over from a pruning worker that has died."""
 
-PAUSE = timedelta(days=1)
+PAUSE_BETWEEN_PASSES = timedelta(days=1)
 """How long sweeps wait before they start again with the first key."""
 
 ALL_ENDED = Selection(statuses=[status for status in TaskStatus if status.is_final])
@@ -68,9 +68,8 @@ class _Prunable:
     key: str
     etag: str
     tasks: int
-    first: str | None
-    """The key of its first entry."""
-    others: tuple[str, ...]
+    first_entry_key: str | None
+    other_keys: tuple[str, ...]
     """The ended keys and payload keys of the batch's tasks."""
 
 
@@ -104,9 +103,9 @@ class Pruner:
         self._is_dry = is_dry
         self._check_store = cache(partial(check_deleting, ledger.store))
         self._remaining_keys: Iterator[Listed] = iter(())
-        self._begins_at = EPOCH
+        self._next_pass_at = EPOCH
         # One lock per age, so that workers that keep tasks for longer don't block this one.
-        self._turn = Lock(ledger, f"prune-{format_duration(older_than)}")
+        self._lock = Lock(ledger, f"prune-{format_duration(older_than)}")
 
     def prune(self) -> PruneReport:
         """Prune the whole queue, a page at a time.
@@ -123,21 +122,24 @@ class Pruner:
                 self._prune_among(page, report)
         return report
 
-    def try_turn(self) -> bool:
+    def try_lock(self) -> bool:
         """Try to become the one worker that prunes, among those with the same `prune_after`."""
-        return self._turn.try_acquire(TURN)
+        return self._lock.try_acquire(LOCK_DURATION)
 
     def prune_some(self) -> PruneReport:
         """Prune among the next few thousand keys; after the last one, rest for a day."""
         report, now = PruneReport(), self._ledger.now()
         try:
             page = list(islice(self._remaining_keys, KEYS_PER_SWEEP))
-            if not page and now >= self._begins_at:
-                self._remaining_keys, self._begins_at = self._walk_from_random_key(), now + PAUSE
+            if not page and now >= self._next_pass_at:
+                self._remaining_keys, self._next_pass_at = (
+                    self._walk_from_random_key(),
+                    now + PAUSE_BETWEEN_PASSES,
+                )
                 page = list(islice(self._remaining_keys, KEYS_PER_SWEEP))
         except BuquetError:
             # After a failure, this generator would continue behind keys that it has not seen.
-            self._remaining_keys, self._begins_at = iter(()), now
+            self._remaining_keys, self._next_pass_at = iter(()), now
             raise
         self._prune_among(page, report)
         return report
@@ -154,7 +156,7 @@ class Pruner:
     def _prune_among(self, page: Sequence[Listed], report: PruneReport) -> None:
         now = self._ledger.now()
         old = [each.key for each in page if now - each.modified > self._older_than]
-        owned = list(filter(_batch_id_of, old))
+        owned = list(filter(_owning_batch_id, old))
         orphans = list(compress(owned, act_on_each(self._is_orphan, owned, name="prune")))
         report.payloads += sum(key.startswith(keys.PAYLOADS) for key in orphans)
         self._ledger.store.delete([] if self._is_dry else orphans)
@@ -179,7 +181,7 @@ class Pruner:
             loaded = self._ledger.load(batch_id) if batch_id else None
             if loaded is None or loaded.etag is None:
                 return None
-            if kept := self._kept(loaded.batch, now):
+            if kept := self._count_kept(loaded.batch, now):
                 return kept
             first_key = index.first_key(loaded.batch)
         except OF_ONE_BATCH as error:
@@ -189,10 +191,12 @@ class Pruner:
         others = (*index.all_ended_keys(batch), *chain(*map(payload_keys, batch.tasks)))
         return _Prunable(key, loaded.etag, len(batch.tasks), first_key, others)
 
-    def _kept(self, batch: Batch, now: datetime) -> PruneReport | None:
+    def _count_kept(self, batch: Batch, now: datetime) -> PruneReport | None:
         """Count a batch's matching tasks by why they must stay; None if the batch can go."""
         old = [
-            task for task in batch.tasks if self._selection.has(task) and self._is_old(task, now)
+            task
+            for task in batch.tasks
+            if self._selection.matches(task) and self._is_old(task, now)
         ]
         free = sum((now - ended_at(task)).total_seconds() > task.remembered_seconds for task in old)
         if free < len(batch.tasks):
@@ -208,12 +212,12 @@ class Pruner:
         store = self._ledger.store
         if not self._is_dry and batches:
             self._check_store()
-            store.delete([batch.first for batch in batches if batch.first])
+            store.delete([batch.first_entry_key for batch in batches if batch.first_entry_key])
             is_gone = act_on_each(
                 lambda batch: store.delete_if(batch.key, batch.etag), batches, name="prune"
             )
             batches = list(compress(batches, is_gone))
-            store.delete(chain(*(batch.others for batch in batches)))
+            store.delete(chain(*(batch.other_keys for batch in batches)))
         report.batches += len(batches)
         report.tasks += sum(batch.tasks for batch in batches)
 
@@ -228,7 +232,7 @@ class Pruner:
     def _is_orphan(self, key: str) -> bool:
         """Return whether a payload or an ended key belongs to no task."""
         try:
-            loaded = self._ledger.load(_batch_id_of(key) or "")
+            loaded = self._ledger.load(_owning_batch_id(key) or "")
         except OF_ONE_BATCH:
             return False
         if loaded is None:
@@ -242,7 +246,7 @@ def _walk_auxiliary_keys(store: Store) -> Iterator[Listed]:
     return chain(walk(store, keys.PAYLOADS), walk(store, keys.ENDED), walk(store, keys.LIMITS))
 
 
-def _batch_id_of(key: str) -> str | None:
+def _owning_batch_id(key: str) -> str | None:
     """Return the id of the batch that owns a payload or an ended key; None for other keys."""
     ended, task_id = keys.parse_ended(key), keys.payload_task(key)
     return ended.batch_id if ended else task_id and keys.batch_id_of_task(task_id)

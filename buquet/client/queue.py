@@ -485,7 +485,7 @@ class Queue:
                 or both.
         """
         resolve.known(options, ReplayManyOptions)
-        filters, deadline = selection.split(options)
+        filters, deadline = selection.split_filters(options)
         resolve.deadline(deadline, self.now())
         ids = self._ids_or_matches(task_ids, filters, "replay")
         return self.change_many(
@@ -535,7 +535,7 @@ class Queue:
             InvalidOptions: as `submit` does; if neither ids nor filters are given, or both.
         """
         resolve.known(options, ResubmitManyOptions)
-        filters, own = selection.split(options)
+        filters, own = selection.split_filters(options)
         resolve.check_batch_size(batch_size)
         resolve.terms(own, self.now())
         ids = self._ids_or_matches(task_ids, filters, "resubmit")
@@ -619,7 +619,7 @@ class Queue:
             resolve.deadline(options, self.now())
         change = bulk_change(self.ledger, action, options, by, is_dry=dry_run)
         with self.hooks.called_after():
-            ids = update.normalized(task_ids)
+            ids = update.normalize_ids(task_ids)
             if dependents:
                 return replay_with_dependents(cast(Replay, change), ids)
             return change.apply_and_report(ids)
@@ -727,7 +727,7 @@ class Queue:
 
     def _deferring_runs(self) -> AbstractContextManager[object]:
         """In immediate mode, run the tasks that the block submits at its end."""
-        return self.immediate.held_back() if self.immediate else nullcontext()
+        return self.immediate.deferring_runs() if self.immediate else nullcontext()
 
     def _run_immediately(self, tasks: Sequence[Task]) -> None:
         if self.immediate and not self.immediate.is_left_to_worker(tasks):
@@ -777,9 +777,9 @@ class Queue:
                 "A limit alone is not enough."
             )
         if task_ids is not None:
-            return update.normalized(task_ids)
+            return update.normalize_ids(task_ids)
         wanted = self.inspector.select(cast(Filters, filters), ACTIONS[action].default_statuses)
-        return update.normalized(task.id for task in self._matching_tasks(wanted))
+        return update.normalize_ids(task.id for task in self._matching_tasks(wanted))
 
     def _change(self, task_id: str, name: str, by: str | None, /, **options: Any) -> Task:
         change = bulk_change(self.ledger, name, options, by)

@@ -259,7 +259,7 @@ class Registry(HookDecorators):
             task, handler, call_of = self._to_schedule(function)
             parameters = cast(Parameters, handler.parameters)
             parameters.require_object(arguments or {})
-            _require_options_of_runs(handler)
+            _require_schedulable_options(handler)
             if name is None and handler.aliases:
                 raise ConfigurationError(
                     f"Task {handler.task_type!r} has aliases, so its schedule needs a name. Pass "
@@ -288,7 +288,7 @@ class Registry(HookDecorators):
     ) -> tuple[TaskFunction[P, R], Handler, Callable[..., Any]]:
         """Return a function as a task, its handler, and a function that builds its calls."""
         task = function if isinstance(function, TaskFunction) else self.task(function)
-        return task, task.handler, task._call_of  # noqa: SLF001
+        return task, task.handler, task._build_call  # noqa: SLF001
 
     def _declare(
         self, task_type: str | None, function: Callable[P, R], options: Mapping[str, Any]
@@ -323,7 +323,7 @@ class TaskFunction(Generic[P, R]):
     if not TYPE_CHECKING:  # which would then accept any attribute
 
         def __getattr__(self, name: str) -> Any:
-            raise no_attribute(self, name, "submit")
+            raise missing_attribute_error(self, name, "submit")
 
     def __reduce__(self) -> str:
         """Pickle the task by name, like a plain function: a handler may use a process pool."""
@@ -350,7 +350,7 @@ class TaskFunction(Generic[P, R]):
             ConfigurationError: if its registry has no queue yet.
             BuquetError: as `Queue.submit` does.
         """
-        task_type, input, options = self._call_of(args, kwargs)
+        task_type, input, options = self._build_call(args, kwargs)
         return self._registry.queue.submit(task_type, input, **options)
 
     def prepare(self, *args: P.args, **kwargs: P.kwargs) -> tuple[str, Any, SubmitOptions]:
@@ -364,9 +364,9 @@ class TaskFunction(Generic[P, R]):
         queue = None
         with suppress(Exception):  # it may have no queue yet, no settings or no current app
             queue = self._registry.queue
-        return capture.prepare(queue, self._call_of(args, kwargs))
+        return capture.prepare(queue, self._build_call(args, kwargs))
 
-    def _call_of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> capture.Call:
+    def _build_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> capture.Call:
         schema = self.handler.options.get("input_schema")
         return self.task_type, self._parameters.bind(args, kwargs, schema), self._options
 
@@ -384,7 +384,7 @@ class TaskFunction(Generic[P, R]):
         def bound(number: int, call: Mapping[str, Any]) -> Any:
             try:
                 self._parameters.require_object(call)
-                return self._call_of((), dict(**call))[:2]
+                return self._build_call((), dict(**call))[:2]
             except InvalidPayload as error:
                 error.path = f"tasks[{number}].{error.path}"
                 raise
@@ -415,7 +415,7 @@ class TaskFunction(Generic[P, R]):
         return cast(R, self._parameters.types.result(task.result(), task.output_defaults))
 
 
-def no_attribute(function: object, name: str, verb: str) -> AttributeError:
+def missing_attribute_error(function: object, name: str, verb: str) -> AttributeError:
     """Return the error for a missing attribute, with advice for names such as Celery's `delay`."""
     is_verb = name in ("delay", "apply_async", "send", "schedule", "enqueue", "submit")
     advice = f". Write .{verb}(…), or .using(…).{verb}(…) with options." if is_verb else ""
@@ -438,7 +438,7 @@ def _reachable(
     return found
 
 
-def _require_options_of_runs(handler: Handler) -> None:
+def _require_schedulable_options(handler: Handler) -> None:
     """Refuse options that runs of a schedule would ignore."""
     for name, value in handler.defaults.items():
         if value and name not in (*CARRIED_OVER, "ttl", "ttl_seconds"):

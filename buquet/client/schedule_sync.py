@@ -9,7 +9,7 @@ from contextlib import suppress
 from attrs import evolve, frozen
 
 from buquet.client.queue import Queue
-from buquet.client.schedules import TRIES, Periodic
+from buquet.client.schedules import MAX_TRIES, Periodic
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys
 from buquet.core.owners import FILE, Owner, fingerprint
@@ -41,7 +41,7 @@ def sync_schedules(queue: Queue, given: Sequence[Declaration], *, prune: bool) -
         owners.append(evolve(owner, declared=marks))
         saved += own
     try:
-        found = _record(queue, owners, saved)
+        found = _record_owners(queue, owners, saved)
     except StoreError as error:
         if prune:
             raise
@@ -83,7 +83,7 @@ def _save_all(queue: Queue, schedules: Sequence[Periodic], *, is_code: bool) -> 
     return list(filter(None, act_on_each(save, schedules, name="declare")))
 
 
-def _record(queue: Queue, owners: Sequence[Owner], saved: Sequence[Schedule]) -> list[str]:
+def _record_owners(queue: Queue, owners: Sequence[Owner], saved: Sequence[Schedule]) -> list[str]:
     """Record the owners' current schedules, and return the names of their orphans."""
     if not owners or not (saved or queue.ledger.control.read().has_schedules):
         return []
@@ -94,10 +94,10 @@ def _record(queue: Queue, owners: Sequence[Owner], saved: Sequence[Schedule]) ->
         [each for each in queue.workers() if not each.is_lapsed_at(queue.now())] if others else []
     )
     served = {task_type for each in live for task_type in each.task_types}
-    for _ in queue.ledger.tries(TRIES):
+    for _ in queue.ledger.tries(MAX_TRIES):
         old, etag = records.read_owners()
         new, found = old, set[str]()
-        for owner in _merged(owners):
+        for owner in _merge_by_name(owners):
             new, recorded = new.with_deploy(owner, others, served)
             found.update(recorded.dropped)
         if new == old or records.write_owners(new, etag):
@@ -105,7 +105,7 @@ def _record(queue: Queue, owners: Sequence[Owner], saved: Sequence[Schedule]) ->
     raise StoreUnavailable("Other processes keep syncing schedules. Try again.")
 
 
-def _merged(owners: Iterable[Owner]) -> Iterable[Owner]:
+def _merge_by_name(owners: Iterable[Owner]) -> Iterable[Owner]:
     """Merge registries of the same name, which would otherwise replace each other."""
     found: dict[str, Owner] = {}
     for each in owners:

@@ -11,7 +11,7 @@ from typing import Any, TypedDict, Unpack, cast
 from attrs import evolve, field, frozen
 
 from buquet.client.intake import Intake
-from buquet.client.planner import AHEAD, Planner
+from buquet.client.planner import PLAN_AHEAD, Planner
 from buquet.client.submit import build, insert
 from buquet.clock import EPOCH
 from buquet.core import cron, keys, payload
@@ -36,7 +36,7 @@ from buquet.ledger.schedule_records import ScheduleRecords
 
 logger = logging.getLogger("buquet.client.schedules.schedules")  # users filter by this name
 
-TRIES = 10
+MAX_TRIES = 10
 """How often a change is tried while others keep winning the race."""
 
 
@@ -84,11 +84,13 @@ class Periodic:
         make_schedule(self.name, self.task_type, self.input, self.options, None, EPOCH)
 
 
-def with_defaults(given: ScheduleOptions, of_submit: Mapping[str, Any]) -> ScheduleOptions:
+def with_defaults(given: ScheduleOptions, submit_options: Mapping[str, Any]) -> ScheduleOptions:
     """Fill in a schedule's options from its task's submit options, where runs support them."""
-    defaults: Any = {name: of_submit[name] for name in (*CARRIED_OVER, "ttl") if name in of_submit}
-    if "ttl_seconds" in of_submit and defaults.get("ttl") is None:
-        seconds = of_submit["ttl_seconds"]
+    defaults: Any = {
+        name: submit_options[name] for name in (*CARRIED_OVER, "ttl") if name in submit_options
+    }
+    if "ttl_seconds" in submit_options and defaults.get("ttl") is None:
+        seconds = submit_options["ttl_seconds"]
         defaults["ttl"] = None if seconds is None else resolve.span(seconds, "ttl_seconds")
     return cast(ScheduleOptions, resolve.merged(defaults, cast(SubmitOptions, given)))
 
@@ -179,7 +181,7 @@ class Schedules:
         """
         input = self._stored_input(task_type, input)
         settled = with_defaults(options, self._intake.options(task_type, input, {}))
-        return _with_warnings(
+        return _log_cron_warnings(
             self._change(name, partial(make_schedule, name, task_type, input, settled))
         )
 
@@ -207,7 +209,7 @@ class Schedules:
         settled = with_defaults(
             given.options, self._intake.options(given.task_type, given.input, {})
         )
-        return _with_warnings(self._change(given.name, edit))
+        return _log_cron_warnings(self._change(given.name, edit))
 
     def _stored_input(self, task_type: str, input: Any) -> Any:
         item = self._intake.item(task_type, input, {})
@@ -270,7 +272,7 @@ class Schedules:
         return insert.store(self._ledger, [item])[0]
 
     def _change(self, name: str, edit: Callable[[Schedule | None, datetime], Schedule]) -> Schedule:
-        for _ in self._ledger.tries(TRIES):
+        for _ in self._ledger.tries(MAX_TRIES):
             saved = self._records.read(name)
             now = self._ledger.now()
             new = edit(saved.schedule if saved else None, now)
@@ -282,7 +284,7 @@ class Schedules:
             f"Other processes keep changing schedule {name!r}. Nothing was changed."
         )
 
-    def plan(self, ahead: Duration = AHEAD, *, regularly: bool = False) -> int:
+    def plan(self, ahead: Duration = PLAN_AHEAD, *, regularly: bool = False) -> int:
         """Store the runs that are due within a time, and those that were missed.
 
         Sweepers call this. Several may do so at the same time: each run is stored once.
@@ -300,7 +302,7 @@ class Schedules:
         return self._planner.plan_all(seconds(ahead, what="ahead"), regularly=regularly)
 
 
-def _with_warnings(schedule: Schedule) -> Schedule:
+def _log_cron_warnings(schedule: Schedule) -> Schedule:
     for warning in cron.surprises(schedule.cron, schedule.timezone) if schedule.cron else ():
         logger.warning("Schedule %s: %s", schedule.name, warning)
     return schedule

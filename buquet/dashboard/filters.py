@@ -35,10 +35,10 @@ class _ByName(Selection):
     name: str
     name_of: Callable[[Task], str]
 
-    def has(self, task: Task) -> bool:
+    def matches(self, task: Task) -> bool:
         """Return whether a task matches."""
         names = (self.name_of(task), task.task_type)
-        return any(fnmatchcase(each, self.name) for each in names) and super().has(task)
+        return any(fnmatchcase(each, self.name) for each in names) and super().matches(task)
 
 
 def selection(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from functools import partial
 
-from buquet.client.query.stats import Counts, Stats, ignoring_queue_pauses, late_in
+from buquet.client.query.stats import Counts, Stats, old_workers_warning, total_late
 from buquet.core import texts
 from buquet.core.backlog import Backlog
 from buquet.core.model import TaskStatus
@@ -117,7 +117,7 @@ def _queues(view: View, found: Snapshot) -> Markup:
     rows = [row(*each) for each in stats.by_queue.items()]
     return markup(
         tag.h2("Queues"),
-        warning(ignoring_queue_pauses(alive)) if has_pauses else None,
+        warning(old_workers_warning(alive)) if has_pauses else None,
         table("Tasks by queue", ("Queue", *COLUMNS, ""), rows, numbers=COLUMNS),
         note(UNKNOWN_QUEUE_NOTE) if has_unknown else None,
         tag.h2("Types"),
@@ -267,7 +267,7 @@ def _summary(view: View, found: Snapshot) -> Markup:
     by = f"on {texts.count(stats.workers, 'worker')}"
     return markup(
         _worker_warning(stats),
-        widgets.late_warning(late_in(stats)),
+        widgets.late_warning(total_late(stats)),
         tag.dl(
             tile("Ready", total.ready, since, TaskStatus.PENDING),
             tile("Deadline near", near, "within 5 minutes", TaskStatus.PENDING, sort="Deadline"),

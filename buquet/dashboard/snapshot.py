@@ -87,11 +87,11 @@ class SnapshotCache:
         if not isinstance(queue.store, SqlStore):  # whose reads are free
             queue = Queue(cast(Store, store))
         try:
-            workers = queue.inspector.named(queue.workers())
+            workers = queue.inspector.with_task_names(queue.workers())
             known = self._queue.inspector.queue_by_type(workers)  # only it knows the functions
             found = queue.inspector.stats(workers, known=known)
             now = queue.now()
-            ended = stats.ended_lately(self._remembered(workers, now), now, minutes=MINUTES)
+            ended = stats.ended_per_minute(self._remembered(workers, now), now, minutes=MINUTES)
             return Snapshot(now, workers, ended, found), store.spent
         except BuquetError as error:  # cached like a snapshot
             return error, store.spent

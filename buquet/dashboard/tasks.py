@@ -11,7 +11,7 @@ from operator import attrgetter
 from typing import Any
 
 from buquet.client.change.actions import ACTIONS
-from buquet.client.query.inspector import or_first
+from buquet.client.query.inspector import expand_to_first_task
 from buquet.client.query.listing import HEARTBEAT_LAG_NOTICE, PAGE_REQUESTS
 from buquet.client.query.selection import Selection
 from buquet.core import texts, timing
@@ -59,7 +59,9 @@ _LABELS = {
 def tasks(view: View) -> Page | Redirect:
     """Return a page of the task list, or a redirect to the task whose id was entered."""
     if task_id := first(view.request.query, "task").strip():
-        return Redirect(view.link("tasks", view.queue.inspector.whole_id(or_first(task_id))))
+        return Redirect(
+            view.link("tasks", view.queue.inspector.resolve_id(expand_to_first_task(task_id)))
+        )
     chosen, order = filters.given(view.request.query), _order(view)
     page = _number(view, "page", 1, 10_000)
     try:
@@ -74,7 +76,7 @@ def tasks(view: View) -> Page | Redirect:
         body=markup(
             _statuses(view, chosen),
             _filters(view, chosen, shown),
-            widgets.late_warning(view.queue.inspector.late(wanted)),
+            widgets.late_warning(view.queue.inspector.count_late(wanted)),
             warning(wanted.notice),
             note,
             _list(view, shown, chosen, order) if shown or not note else None,
@@ -122,7 +124,7 @@ def _find(
         note = warning(SORT_LIMIT_NOTE) if next(tasks, None) else None
     if search.is_cut:
         note = _partial_search_note(view, search.examined, further, has_found=bool(found))
-    elif search.is_reported and found and not note:
+    elif search.is_from_heartbeats and found and not note:
         note = widgets.note(HEARTBEAT_LAG_NOTICE)
     return found, note
 

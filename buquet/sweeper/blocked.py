@@ -23,13 +23,13 @@ from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.store import PAGE, walk
 
-FEW = 20
+MAX_UNTRACKED_BATCHES = 20
 """Up to this many blocked batches are cheaper to read than to track."""
 
 GETS_PER_LIST = 12
 """How many reads cost as much as one listing."""
 
-TRUSTED_FOR = timedelta(hours=1)
+SNAPSHOT_LIFETIME = timedelta(hours=1)
 """How long a snapshot is trusted without a read. A failed delete of an entry can hide a change."""
 
 
@@ -51,7 +51,7 @@ class _Snapshot:
         return cls(index.entry_of(batch), now, hash(ids), pending, pending < len(batch.active))
 
     def is_trusted_at(self, now: datetime) -> bool:
-        return not self.is_running and self.at <= now < self.at + TRUSTED_FOR
+        return not self.is_running and self.at <= now < self.at + SNAPSHOT_LIFETIME
 
 
 class BlockedBatches:
@@ -68,24 +68,24 @@ class BlockedBatches:
         """By entry key: the snapshot of a blocked batch, and a map from the id of each batch that
         it waits for to a hash of that batch's unfinished tasks."""
         self._awaited: dict[str, _Snapshot] = {}
-        self._listed: set[str] = set()
+        self._listed_keys: set[str] = set()
         self._reviewed_at = EPOCH
 
-    def note(self, batch: Batch, awaited: Iterable[Batch | None], now: datetime) -> None:
+    def remember(self, batch: Batch, awaited: Iterable[Batch | None], now: datetime) -> None:
         """Remember a batch that needed no change, and the batches that it waits for."""
         own = _Snapshot.of(batch, now)
         others = {each.id: _Snapshot.of(each, now) for each in awaited if each and each.unfinished}
         if others or not batch.waiting:
             self._awaited.update(others)
             self._by_key[own.entry.key] = own, {k: each.unfinished for k, each in others.items()}
-            self._listed.add(own.entry.key)
+            self._listed_keys.add(own.entry.key)
 
-    def pending_in(self, entry: Entry, now: datetime) -> int | None:
+    def count_pending(self, entry: Entry, now: datetime) -> int | None:
         """Return how many tasks of a blocked batch could start; None if it needs a read."""
-        if entry.key not in self._by_key or len(self._by_key) <= FEW:
+        if entry.key not in self._by_key or len(self._by_key) <= MAX_UNTRACKED_BATCHES:
             return None
         own, _ = self._by_key[entry.key]
-        self._listed.add(entry.key)
+        self._listed_keys.add(entry.key)
         is_blocked = entry.is_waiting or (own.is_trusted_at(now) and self._is_unserved(entry))
         return own.pending if is_blocked and not entry.has_expired_at(now) else None
 
@@ -93,10 +93,10 @@ class BlockedBatches:
         """Forget all batches, so that they are read again."""
         self._by_key, self._awaited = {}, {}
 
-    def review(self, now: datetime) -> None:
+    def forget_changed(self, now: datetime) -> None:
         """Before a sweep, forget the batches that may have changed, or whose dependencies have."""
-        self._by_key = {key: each for key, each in self._by_key.items() if key in self._listed}
-        self._listed = set()
+        self._by_key = {key: each for key, each in self._by_key.items() if key in self._listed_keys}
+        self._listed_keys = set()
         if self._reviewed_at <= now < self._reviewed_at + RECHECK_EVERY:
             return
         since, self._reviewed_at = min(self._reviewed_at, now), now
@@ -104,14 +104,14 @@ class BlockedBatches:
         self.forget()  # first, so that nothing outdated remains if a request fails
         blocked = [
             (own, others)
-            for own, others in (before.values() if len(before) > FEW else ())
+            for own, others in (before.values() if len(before) > MAX_UNTRACKED_BATCHES else ())
             if own.entry.is_waiting or self._is_unserved(own.entry)
         ]
         if not blocked:
             return
         ended = self._ended_since(since)
         ids = sorted({batch_id for _, others in blocked for batch_id in others} - ended)
-        self._awaited = self._refreshed([awaited[each] for each in ids], now)
+        self._awaited = self._refresh_snapshots([awaited[each] for each in ids], now)
         current = {(batch_id, each.unfinished) for batch_id, each in self._awaited.items()}
         self._by_key = {
             own.entry.key: (own, others)
@@ -129,7 +129,9 @@ class BlockedBatches:
             found.update(each.batch_id for each in map(keys.parse_ended, recent) if each)
         return found
 
-    def _refreshed(self, awaited: Collection[_Snapshot], now: datetime) -> dict[str, _Snapshot]:
+    def _refresh_snapshots(
+        self, awaited: Collection[_Snapshot], now: datetime
+    ) -> dict[str, _Snapshot]:
         """Read batches again, unless an unmoved entry shows that they have not run."""
 
         def read(old: _Snapshot) -> _Snapshot | None:
@@ -139,7 +141,7 @@ class BlockedBatches:
                 return None
             return _Snapshot.of(loaded.batch, now) if loaded else None
 
-        there = self._find(
+        there = self._find_in_index(
             sorted(each.entry.key for each in awaited if self._is_tracked_by_entry(each, now))
         )
         same = [each for each in awaited if each.entry.key in there]
@@ -154,7 +156,7 @@ class BlockedBatches:
         is_stuck = not must_move and entry.count == 1 and self._is_unserved(entry)
         return seen.is_trusted_at(now) and (must_move or is_stuck)
 
-    def _find(self, wanted: list[str]) -> set[str]:
+    def _find_in_index(self, wanted: list[str]) -> set[str]:
         """Find sorted keys in the index, while listing is cheaper than reading their batches."""
         found: set[str] = set()
         place = pages = 0

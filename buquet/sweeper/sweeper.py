@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from attrs import define, evolve, field, fields
 
-from buquet.client.planner import AHEAD
+from buquet.client.planner import PLAN_AHEAD
 from buquet.client.prune import Pruner
 from buquet.client.queue import Queue
 from buquet.clock import EPOCH, Event
@@ -40,10 +40,10 @@ from buquet.sweeper.blocked import BlockedBatches
 
 logger = logging.getLogger("buquet.sweeper")  # users filter their logs by this name
 
-OLDEST = 1000
+MAX_OLDEST_BATCHES = 1000
 """How many of the oldest due batches a sweep reads, whatever their keys say."""
 
-FORGET_WORKER = timedelta(hours=1)
+DEAD_WORKER_RETENTION = timedelta(hours=1)
 """How long the record of a dead worker is kept after its lease."""
 
 _T = TypeVar("_T")
@@ -76,11 +76,11 @@ class SweepReport:
 
     def add(self, done: Mapping[str, int]) -> None:
         """Add the counts of one batch, given by the names of this report's fields."""
-        for name in done.keys() & _COUNTS:
+        for name in done.keys() & _COUNT_FIELDS:
             setattr(self, name, getattr(self, name) + done[name])
 
 
-_COUNTS = {each.name for each in fields(SweepReport)} - {"backlog", "planned"}
+_COUNT_FIELDS = {each.name for each in fields(SweepReport)} - {"backlog", "planned"}
 
 
 class Sweeper:
@@ -105,7 +105,7 @@ class Sweeper:
         self._hooks = queue.hooks
         self._declared_queues = queue.inspector.declared_queues
         self._threads = threads
-        self._seen: dict[str, tuple[datetime, int]] = {}
+        self._next_visits: dict[str, tuple[datetime, int]] = {}
         """For each batch already read, by its entry's key: when it next needs a visit, and how many
         of the entry's tasks are not pending."""
         self._recovered: dict[str, datetime] = {}
@@ -113,15 +113,15 @@ class Sweeper:
         self._blocked = BlockedBatches(queue.ledger, self._is_unserved, threads)
         self._watermark = Watermark()
         self._pruner = Pruner(queue.ledger, prune_after) if prune_after else None
-        self._begun = self._plan_again_at = EPOCH
+        self._sweep_began_at = self._plan_again_at = EPOCH
         self._regular_ahead: timedelta | None = None
         self._has_lost_a_race = False
-        self._moved: set[str] = set()
+        self._written_keys: set[str] = set()
         """The keys of the entries that the visits of this sweep have written."""
-        self._listed: list[Listed] = []
-        self._fleet: Collection[WorkerRecord] | None = None
+        self._worker_listing: list[Listed] = []
+        self._workers: Collection[WorkerRecord] | None = None
 
-    def sweep_once(self, *, full: bool = False, ahead: Duration = AHEAD) -> SweepReport:
+    def sweep_once(self, *, full: bool = False, ahead: Duration = PLAN_AHEAD) -> SweepReport:
         """Expire late tasks, recover lost ones, delete stale entries, and plan schedules.
 
         With `prune_after`, it also prunes among a few thousand objects, or with `full` among all.
@@ -155,44 +155,46 @@ class Sweeper:
         self._plan_again_at = self._ledger.now() + ahead / 3
 
     def _sweep(self, report: SweepReport, ahead: timedelta, *, full: bool) -> None:
-        now, self._has_lost_a_race, self._fleet = self._ledger.now(), False, None
-        self._begun = now
-        self._listed = list(walk(self._ledger.store, keys.WORKERS))
-        silent = self._ledger.workers.all(silent_at=now, listing=self._listed)
+        now, self._has_lost_a_race, self._workers = self._ledger.now(), False, None
+        self._sweep_began_at = now
+        self._worker_listing = list(walk(self._ledger.store, keys.WORKERS))
+        silent = self._ledger.workers.all(silent_at=now, listing=self._worker_listing)
         lapsed = [each for each in silent if each.is_lapsed_at(now)]
         self._recover_lost(lapsed, report)
         try:
-            self._blocked.review(now)
+            self._blocked.forget_changed(now)
         except StoreError as error:
             logger.warning("Could not list what has changed; reading each batch instead: %s", error)
         self._visit_due(report, ahead, full=full)
         if full:
             self._reindex(report)
-            self._tidy_checks(now, report)
+            self._delete_old_check_objects(now, report)
         for record in lapsed:
-            if now - record.lease_expires_at > FORGET_WORKER:  # its tasks are long recovered
+            if (
+                now - record.lease_expires_at > DEAD_WORKER_RETENTION
+            ):  # its tasks are long recovered
                 self._ledger.workers.forget(record.id)
                 report.tidied += 1
-        self._seen = {key: seen for key, seen in self._seen.items() if seen[0] > now}
+        self._next_visits = {key: seen for key, seen in self._next_visits.items() if seen[0] > now}
         if metrics := lazy_metrics.load():
             metrics.observe_sweep(report.backlog, lapsed, now)
 
     def _visit_due(self, report: SweepReport, ahead: timedelta, *, full: bool) -> None:
-        now, self._moved = self._begun, set()
+        now, self._written_keys = self._sweep_began_at, set()
 
         def count(entry: Entry, pending: int | None) -> None:
-            _, not_pending = self._seen.get(entry.key, (now, 0))
+            _, not_pending = self._next_visits.get(entry.key, (now, 0))
             backlog_of(report.backlog, entry.task_type).count(
                 entry, now, not_pending=not_pending if pending is None else entry.count - pending
             )
 
         def worth_a_visit() -> Iterator[ListedEntry]:
             place = 0
-            for found in self._due(now, report, everything=full):
-                if found.entry.key in self._moved:  # counted under its old key
+            for found in self._due_entries(now, report, everything=full):
+                if found.entry.key in self._written_keys:  # counted under its old key
                     continue
                 place += not (found.entry.is_waiting or self._is_left_to_workers(found.entry))
-                pending = self._blocked.pending_in(found.entry, now)
+                pending = self._blocked.count_pending(found.entry, now)
                 if full or (pending is None and self._is_worth_a_visit(found, place, now)):
                     yield found
                 else:
@@ -209,8 +211,8 @@ class Sweeper:
         """Sweep repeatedly until `stop` is set, taking turns with other sweepers."""
         interval, lock = seconds(interval, what="interval"), Lock(self._ledger, "sweep")
         # Another takes over after two intervals if this process dies.
-        ahead = self._regular_ahead = max(3 * interval, AHEAD)
-        if ahead > AHEAD:  # the runs planned so far may run out before the first sweep
+        ahead = self._regular_ahead = max(3 * interval, PLAN_AHEAD)
+        if ahead > PLAN_AHEAD:  # the runs planned so far may run out before the first sweep
             try:
                 self._plan(SweepReport(), ahead)
             except BuquetError as error:
@@ -221,7 +223,7 @@ class Sweeper:
                     self._plan_and_sweep(ahead)
                 elif metrics := lazy_metrics.load():
                     metrics.forget_sweep()
-                if self._pruner is not None and self._pruner.try_turn():
+                if self._pruner is not None and self._pruner.try_lock():
                     self._schedules.plan()  # or a pruned, unrecorded run would be stored again
                     self._pruner.prune_some()
             except BuquetError as error:
@@ -231,7 +233,7 @@ class Sweeper:
 
     # --- what to visit
 
-    def _due(
+    def _due_entries(
         self, now: datetime, report: SweepReport, *, everything: bool
     ) -> Iterator[ListedEntry]:
         """Iterate over the entries that are due, oldest minute first."""
@@ -240,7 +242,7 @@ class Sweeper:
             return
         last, first = self._watermark.start(now), None
         try:
-            for found in self._up_to(now, after=last):
+            for found in self._entries_until(now, after=last):
                 first, last = first or found.entry, found.entry.key
                 yield found
         except StoreError as error:
@@ -249,11 +251,11 @@ class Sweeper:
                 raise
             logger.warning("Could not list older entries; the next sweep will retry: %s", error)
             report.errors += 1
-            yield from self._up_to(now, after=recent(now))
+            yield from self._entries_until(now, after=recent(now))
         else:
             self._watermark.advance(now, keys.ready_after(first.minute) if first else None)
 
-    def _up_to(self, now: datetime, *, after: str) -> Iterator[ListedEntry]:
+    def _entries_until(self, now: datetime, *, after: str) -> Iterator[ListedEntry]:
         minute = minute_of(now)
         return takewhile(
             lambda each: each.entry.minute <= minute, self._ledger.entries(after=after)
@@ -261,15 +263,15 @@ class Sweeper:
 
     def _is_worth_a_visit(self, found: ListedEntry, place: int, now: datetime) -> bool:
         entry = found.entry
-        due, _ = self._seen.get(entry.key, (now, 0))
+        due, _ = self._next_visits.get(entry.key, (now, 0))
         if due > now:
             return False
         if entry.has_expired_at(now):
-            self._read_fleet()  # now, or each visiting thread would read them
+            self._read_workers()  # now, or each visiting thread would read them
             return True
         if entry.is_waiting:
             return now - found.modified >= RECHECK_EVERY
-        is_due = place <= OLDEST and entry.due <= now.timestamp()
+        is_due = place <= MAX_OLDEST_BATCHES and entry.due <= now.timestamp()
         return is_due and not self._is_left_to_workers(entry)
 
     # --- visits
@@ -339,12 +341,12 @@ class Sweeper:
             awaited: Reads = {}
             checked = self._ledger.dependencies.check(current.batch, facts, read=awaited)
             settled = self._ledger.settle(checked, facts, why_late=self._why_late)
-            self._remember(settled, facts.now)
+            self._note_next_visit(settled, facts.now)
             if settled is current.batch:
-                self._blocked.note(settled, awaited.values(), facts.now)
+                self._blocked.remember(settled, awaited.values(), facts.now)
                 break
             if (key := index.ready_key(settled)) and key != index.ready_key(current.batch):
-                self._moved.add(key)
+                self._written_keys.add(key)
             commits = [Commit.of(current.batch, settled, facts.now)]
             result = self._ledger.commit(current, settled, facts, cascade=commits)
             if isinstance(result, Loaded):
@@ -358,7 +360,7 @@ class Sweeper:
     def _why_late(self, task: Task) -> str:
         paused = self._ledger.control.last.paused
         declared = self._declared_queues() if paused else {}
-        return timing.why_late(task, paused, self._read_fleet(), declared)
+        return timing.why_late(task, paused, self._read_workers(), declared)
 
     def _is_left_to_workers(self, entry: Entry) -> bool:
         """Return whether a batch may be waiting for a limit, so that workers will settle it."""
@@ -369,18 +371,18 @@ class Sweeper:
         paused = self._ledger.control.last.paused
         if pauses_of(paused, entry.task_type, entry.name, {}):  # without reading the fleet
             return True
-        fleet, now = self._read_fleet(), self._begun
+        fleet, now = self._read_workers(), self._sweep_began_at
         return timing.is_paused(entry.task_type, entry.name, paused, fleet, now) or not any(
             entry.task_type in each.task_types and not each.is_lapsed_at(now) for each in fleet
         )
 
-    def _read_fleet(self) -> Collection[WorkerRecord]:
+    def _read_workers(self) -> Collection[WorkerRecord]:
         """Return the records of all workers, which are read at most once per sweep."""
-        if self._fleet is None:
-            self._fleet = tuple(self._ledger.workers.all(listing=self._listed))
-        return self._fleet
+        if self._workers is None:
+            self._workers = tuple(self._ledger.workers.all(listing=self._worker_listing))
+        return self._workers
 
-    def _remember(self, batch: Batch, now: datetime) -> None:
+    def _note_next_visit(self, batch: Batch, now: datetime) -> None:
         """Remember when a batch next needs a visit, so that it is not read before."""
         # Due tasks may be claimed at any moment by a worker that then dies, so always read them.
         due = index.next_event(batch, self._ledger.workers.leases(batch, now))
@@ -391,7 +393,7 @@ class Sweeper:
             # Running tasks may be pending again by their deadline, without a move of the entry.
             deadlines = [task.expires_at for task in batch.unfinished if task.expires_at]
             pending = sum(task.status is TaskStatus.PENDING for task in batch.active)
-            self._seen[key] = (
+            self._next_visits[key] = (
                 min([due, *(each for each in deadlines if each > now)]),
                 max(batch.count - pending, 0),
             )
@@ -407,12 +409,12 @@ class Sweeper:
         }
         for listed in walk(self._ledger.store, keys.BATCHES):
             try:
-                report.tidied += self._restore(listed, there)
+                report.tidied += self._restore_entries(listed, there)
             except (StoreError, DamagedObject) as error:
                 self._ledger.pass_over(listed.key, error)
                 report.errors += 1
 
-    def _restore(self, listed: Listed, there: set[str]) -> int:
+    def _restore_entries(self, listed: Listed, there: set[str]) -> int:
         batch_id = keys.batch_id_of(listed.key)
         loaded = self._ledger.load(batch_id) if batch_id else None
         if loaded is None:
@@ -427,12 +429,12 @@ class Sweeper:
                 self._ledger.store.put(key, b"")
         return len(missing)
 
-    def _tidy_checks(self, now: datetime, report: SweepReport) -> None:
+    def _delete_old_check_objects(self, now: datetime, report: SweepReport) -> None:
         """Delete the test objects left by workers that died during their check of the store."""
         old = [
             listed.key
             for listed in walk(self._ledger.store, CHECK_PREFIX)
-            if now - listed.modified > FORGET_WORKER
+            if now - listed.modified > DEAD_WORKER_RETENTION
         ]
         if old:
             self._ledger.store.delete(old)

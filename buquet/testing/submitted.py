@@ -40,7 +40,7 @@ def assert_submitted(
         wanted = task_type.task_type
     else:
         wanted = task_type if isinstance(task_type, str) else task_type.module_path
-    found = sorted(queue.list(), key=order.of_submit, reverse=True)
+    found = sorted(queue.list(), key=order.submit_order_key, reverse=True)
     for task in found:
         given = task.input if task.task_type == wanted else _arguments(queue, task)
         if wanted in (task.task_type, task.name) and _input_matches(given, input):

@@ -124,7 +124,7 @@ class Drain(Run):
         self._has_worked = True
         return True
 
-    def look_again(self) -> bool:
+    def poll_again(self) -> bool:
         """Poll, if a job was done since the last poll. Return whether there may be more to do."""
         free = [each for each in self._set_aside.values() if not self._must_wait(each)]
         for each in free:
@@ -173,7 +173,7 @@ class Drain(Run):
         if is_outdated or self._loop.eager.is_behind or self._is_held_back(batch.id, place):
             return False
         may_change = with_result and self._is_exact
-        if may_change and (batch.marks or self._has_hooks() or not self._loop.is_alone):
+        if may_change and (batch.marks or self._has_hooks() or not self._loop.has_one_worker):
             return False  # dependents, hooks or other workers may have a more urgent task by then
         if not with_result and place == self._expected:
             return True
@@ -218,7 +218,7 @@ class Drain(Run):
         return self._is_held_back(candidate.entry.batch_id, self.place_of_batch(candidate))
 
     def _is_held_back(self, batch_id: str, place: Place) -> bool:
-        is_theirs = self._queue.immediate and self._loop.leaves_to_another(batch_id)
+        is_theirs = self._queue.immediate and self._loop.belongs_to_other_loop(batch_id)
         return is_theirs or self._loop.eager.is_early(place)
 
     def _has_checks(self) -> bool:

@@ -9,7 +9,7 @@ from typing import Any
 
 from attrs import define, evolve, field
 
-from buquet.client.query.candidates import RECENT
+from buquet.client.query.candidates import RECENT_TASKS
 from buquet.clock import Event
 from buquet.core.keys import batch_id_of_task, minute_of
 from buquet.core.model import Revision, Task, TaskStatus
@@ -55,7 +55,9 @@ class Heartbeat:
     """How many tasks the worker has completed, failed and so on. Each beat publishes the counts."""
     _ended: Counter[tuple[int, TaskStatus]] = field(factory=Counter, init=False)
     """How many tasks have ended, by minute and status."""
-    _recent: deque[tuple[str, datetime]] = field(factory=lambda: deque(maxlen=RECENT), init=False)
+    _recent: deque[tuple[str, datetime]] = field(
+        factory=lambda: deque(maxlen=RECENT_TASKS), init=False
+    )
     """The latest tasks to end. Task lists start from these, since completed tasks have no index."""
     _etag: str | None = field(default=None, init=False)
     _has_lapsed: bool = field(default=False, init=False)
@@ -132,7 +134,7 @@ class Heartbeat:
     def leave_recent(self) -> None:
         """Store the last finished tasks, so that lists find them once the record is gone."""
         if recent := self._recent_batches():
-            self._ledger.workers.leave_recent(evolve(self._record, recent=recent), RECENT)
+            self._ledger.workers.leave_recent(evolve(self._record, recent=recent), RECENT_TASKS)
 
     def _read_control(self) -> None:
         try:

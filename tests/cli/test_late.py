@@ -19,7 +19,7 @@ from tests.dashboard.test_large_queues import look
 
 
 def late(queue: Queue, **filters: Any) -> Late:
-    return queue.inspector.late(Selection.of({"status": "expired", **filters}))
+    return queue.inspector.count_late(Selection.of({"status": "expired", **filters}))
 
 
 def test_each_view_says_how_many_are_late(cli: Callable[..., Any], queue: Queue) -> None:
@@ -50,7 +50,7 @@ def test_each_view_says_how_many_are_late(cli: Callable[..., Any], queue: Queue)
 def test_the_count_is_what_a_sweep_expires(
     place: str, read_at_most: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(counting, "READ_AT_MOST", read_at_most)
+    monkeypatch.setattr(counting, "MAX_EXACT_BATCHES", read_at_most)
     clock = FakeClock()
     with connect(place.format(tmp_path), clock=clock) as queue:
         Worker(queue).task("limited", limit=Limit("api", concurrency=1))(lambda _: None)
@@ -73,7 +73,7 @@ def test_the_count_is_what_a_sweep_expires(
         assert late(queue) == late(queue, since=clock.now() - timedelta(seconds=5)) == Late(7)
         assert late(queue, task_type="shop.*") == late(queue, worker="web-1") == Late(1)
         assert Sweeper(queue).sweep_once().expired == 7
-        assert late(queue) == stats.late_in(queue.stats()) == Late()
+        assert late(queue) == stats.total_late(queue.stats()) == Late()
 
 
 def test_a_large_queue_is_sampled_without_writes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -89,6 +89,6 @@ def test_a_large_queue_is_sampled_without_writes(monkeypatch: pytest.MonkeyPatch
     mixed = queue.stats().unfinished["mixed"]
     assert (mixed.late, mixed.ready) == (300, 600)
     assert "a sample had none" in late(queue, input="rare").notice
-    monkeypatch.setattr(counting, "QUICK_DUE", 200)
+    monkeypatch.setattr(counting, "QUICK_DUE_KEYS", 200)
     assert late(queue).notice.startswith("At least 200 tasks")
     assert {call.op for call in store.calls} == {"get", "list"}

@@ -39,7 +39,7 @@ def file(large: LargeQueue, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 @pytest.fixture
 def bucket(large: LargeQueue, monkeypatch: pytest.MonkeyPatch) -> Queue:
-    monkeypatch.setattr(candidates, "FEW_OBJECTS", 1500)
+    monkeypatch.setattr(candidates, "SMALL_QUEUE_BATCHES", 1500)
     return Queue(FaultyStore(large.in_memory()))
 
 
@@ -114,8 +114,8 @@ def test_a_list_that_is_read_to_its_end_has_each_task_once(
     tmp_path: Path, clock: FakeClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shrink_pages(monkeypatch)
-    monkeypatch.setattr(candidates, "FEW_OBJECTS", 150)
-    monkeypatch.setattr(candidates, "RECENT", 12)
+    monkeypatch.setattr(candidates, "SMALL_QUEUE_BATCHES", 150)
+    monkeypatch.setattr(candidates, "RECENT_TASKS", 12)
     large = LargeQueue.of(clock.now(), **{kind: 1 + size // 10 for kind, size in SIZES.items()})
     bucket = Queue(large.in_memory())
     bucket.ledger.workers.write(large.heartbeat(), None)
@@ -160,7 +160,7 @@ def test_the_overview_of_a_bucket_marks_estimates(
     assert "Ready ~3,100 " in page
     assert "Failed ~1" in page
     assert "Expired 60 " in page
-    monkeypatch.setattr(counting, "QUICK_DUE", 1000)
+    monkeypatch.setattr(counting, "QUICK_DUE_KEYS", 1000)
     assert "+ oldest" in look(bucket, "").text
     assert bucket.stats().unfinished["django:default"].ready == 3100
 
@@ -191,9 +191,9 @@ def test_sql_counts_what_reading_every_batch_counts(
             clock.advance(2)
         worker.drain()
         for _ in range(3):
-            monkeypatch.setattr(counting, "READ_AT_MOST", 1000)
+            monkeypatch.setattr(counting, "MAX_EXACT_BATCHES", 1000)
             read = queue.stats()
-            monkeypatch.setattr(counting, "READ_AT_MOST", 0)
+            monkeypatch.setattr(counting, "MAX_EXACT_BATCHES", 0)
             assert queue.stats() == read
             clock.advance(50)
 
@@ -217,7 +217,7 @@ def test_a_damaged_batch_does_not_stop_sql(tmp_path: Path, clock: FakeClock, bod
 def test_a_list_says_when_it_has_seen_only_some_keys(
     large: LargeQueue, bucket: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listing, "SHARE_OF_READS", 0.99)
+    monkeypatch.setattr(listing, "READ_SHARE_OF_BUDGET", 0.99)
 
     page = look(bucket, "/tasks?status=completed")
 
@@ -235,7 +235,7 @@ def test_sql_counts_the_queue_of_a_release(
     store = restore.in_sqlite(recorded, restore.clock_of(recorded), tmp_path / "queue.db")
     with Queue(store) as queue:
         read = queue.stats()
-        monkeypatch.setattr(counting, "READ_AT_MOST", 0)
+        monkeypatch.setattr(counting, "MAX_EXACT_BATCHES", 0)
 
         assert queue.stats() == read
 

@@ -167,9 +167,11 @@ def test_running_tasks_have_names_also_if_their_worker_reports_none(browser, que
 
     assert f"{short_id(ids[0])} job0" in browser.open("/queue").text
     assert f"{ids[0]}  job0  old" in map(str, live._screen(queue, 100))
-    inspector.named([evolve(old, names=dict.fromkeys(ids, "job"))])
+    inspector.with_task_names([evolve(old, names=dict.fromkeys(ids, "job"))])
     assert not store.calls
-    assert list(inspector.named([old])[0].names.values()) == [f"job{n}" for n in range(20)]
+    assert list(inspector.with_task_names([old])[0].names.values()) == [
+        f"job{n}" for n in range(20)
+    ]
 
 
 def test_the_overview_says_what_its_chart_and_a_pause_cover(browser: Browser, queue: Queue) -> None:

@@ -25,7 +25,7 @@ CONSTANTS = {
         "worker.wakes.RECHECK_EVERY",
     ],
     "large payload": ["ledger.payloads.LARGE"],
-    "few blocked": ["sweeper.blocked.FEW"],
+    "few blocked": ["sweeper.blocked.MAX_UNTRACKED_BATCHES"],
     "gets per list": ["sweeper.blocked.GETS_PER_LIST"],
     "paced join": ["worker.wakes.LARGE_JOIN"],
     "small join": ["core.dependencies.SAVED_AFTER"],

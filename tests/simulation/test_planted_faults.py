@@ -99,7 +99,9 @@ def test_renewing_keeps_good_seeds_replaces_others_and_names_what_is_not_found(
     finds = [is_found(name, run_planted(name, seed)) for seed in range(8)]
     good, bad = [seed for seed in range(8) if finds[seed]], finds.index(False)
     faults = dict.fromkeys(["kept", "new", "stale"], FAULTS[name])
-    faults["harmless"] = SimulatedFault("harmless", "sweeper.sweeper.OLDEST", 999, "G2", "progress")
+    faults["harmless"] = SimulatedFault(
+        "harmless", "sweeper.sweeper.MAX_OLDEST_BATCHES", 999, "G2", "progress"
+    )
     monkeypatch.setattr(seeds, "FAULTS", faults)
     monkeypatch.setattr(seeds, "TROUBLE", {"created"})
     path = tmp_path / "seeds.json"

@@ -43,8 +43,8 @@ def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     for path, size in {
         "store.memory.PAGE": PAGE,
         "client.query.candidates.PAGE": PAGE,
-        "client.query.candidates.FEW_OBJECTS": 20 * PAGE,
-        "sweeper.sweeper.OLDEST": PAGE,
+        "client.query.candidates.SMALL_QUEUE_BATCHES": 20 * PAGE,
+        "sweeper.sweeper.MAX_OLDEST_BATCHES": PAGE,
         "worker.scheduler.scans.PAGE": PAGE,
         "worker.scheduler.scans.SHORT_PAGE": PAGE // 10,
         "worker.scheduler.table.KEPT": 5 * PAGE,

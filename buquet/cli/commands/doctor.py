@@ -15,7 +15,7 @@ from buquet.cli.commands.stats import live_workers
 from buquet.cli.commands.store_checks import Finding, Level, examine_store, finding_for, in_stages
 from buquet.cli.output import show
 from buquet.cli.session import Session
-from buquet.client.query.stats import late_in
+from buquet.client.query.stats import total_late
 from buquet.client.queue import Queue
 from buquet.client.schedule_sync import describe_orphans, orphans
 from buquet.core import texts
@@ -128,13 +128,13 @@ def _due_tasks(queue: Queue) -> Iterator[Finding]:
     )
     is_late = now - oldest > OVERDUE_AFTER
     yield finding_for("due tasks", fault if is_late else "", "No task is long overdue.")
-    if (late := late_in(found)).notice:
+    if (late := total_late(found)).notice:
         yield finding_for("deadlines", f"{late.notice} {late.advice('buquet sweep')}", "")
 
 
 def _doorbell(queue: Queue) -> Iterator[Finding]:
     now = queue.now()
-    unrung_at = queue.inspector.unrung_at((now - MISSED_RING_WINDOW).timestamp())
+    unrung_at = queue.inspector.last_missed_ring_at((now - MISSED_RING_WINDOW).timestamp())
     if unrung_at is None:
         return
     written = datetime.fromtimestamp(min(unrung_at, now.timestamp()), UTC)

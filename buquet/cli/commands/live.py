@@ -138,7 +138,7 @@ class Changes:
             return
         for revision in task.history:
             then = evolve(task, status=revision.status, updated_at=revision.at)
-            if revision.version > told and revision.at >= self.since and self.wanted.has(then):
+            if revision.version > told and revision.at >= self.since and self.wanted.matches(then):
                 yield revision
 
 
@@ -231,10 +231,10 @@ def _run(queue: Queue, budget: Budget, console: Console, names: tuple[str, ...] 
 
 
 def _screen(queue: Queue, width: int, names: tuple[str, ...] | None = None) -> list[Text]:
-    workers, now = queue.inspector.named(queue.workers()), queue.now()
+    workers, now = queue.inspector.with_task_names(queue.workers()), queue.now()
     only = QueueFilter(names, queue.inspector.queue_by_type(workers)) if names else None
     found = queue.inspector.stats(workers, only)
-    lately = stats.ended_lately(workers, now, minutes=MINUTES)
+    lately = stats.ended_per_minute(workers, now, minutes=MINUTES)
     ended = ", ".join(f"{sum(getattr(each, name) for each in lately):,} {name}" for name in _ENDS)
     head = [
         (f"{url_of(queue.store)}  {texts.absolute(now)}  q: quit", "dim"),
@@ -248,7 +248,7 @@ def _screen(queue: Queue, width: int, names: tuple[str, ...] | None = None) -> l
         head += [(line, "yellow") for line in textwrap.wrap(only.notice, width)]
     if found.unserved:
         head.append((unserved(found, width), "yellow"))
-    if notice := stats.late_in(found).notice:
+    if notice := stats.total_late(found).notice:
         head.append((notice, "yellow"))
     return [
         *(Text(truncate(texts.clean(text), width), style) for text, style in head),
@@ -273,7 +273,7 @@ def _running(
         for record in workers
         if not record.is_lapsed_at(now)
         for task_id in record.running
-        if not only or all(map(only.has, stats.types_of_running(record, task_id, found.by_name)))
+        if not only or all(map(only.matches, stats.possible_types(record, task_id, found.by_name)))
     ]
     for task_id, record in sorted(tasks, key=lambda each: each[0] not in each[1].progress):
         line = append_if_room(running_line(record, task_id, width), texts.clean(record.id), width)

@@ -12,7 +12,7 @@ from buquet.cli.options import QueueNames, split_names
 from buquet.cli.output import show
 from buquet.cli.selection import load_queue_names
 from buquet.cli.session import Session
-from buquet.client.query.stats import ignoring_queue_pauses
+from buquet.client.query.stats import old_workers_warning
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.records import EVERYTHING, QUEUE, pauses_of, queue_of
@@ -58,7 +58,7 @@ def pause(session: Session, *, task_type: AnyType = None, queue_name: QueueNames
         show.note(f"If it is a queue, run: buquet pause --queue-name {task_type}")
     if unknown := [name for name in names or () if name not in known]:
         show.note(f"Check the spelling. No live worker knows the queue {', '.join(unknown)}.")
-    if names and (notice := ignoring_queue_pauses(alive)):
+    if names and (notice := old_workers_warning(alive)):
         show.warn(notice)
 
 

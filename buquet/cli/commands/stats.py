@@ -15,7 +15,7 @@ from buquet.cli.output import show
 from buquet.cli.output.tables import truncate, truncate_middle
 from buquet.cli.selection import select, warn_about_unknown_queues
 from buquet.cli.session import Session
-from buquet.client.query.stats import Counts, Stats, late_in, total
+from buquet.client.query.stats import Counts, Stats, total, total_late
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.backlog import Backlog
@@ -97,7 +97,7 @@ def show_stats(found: Stats, now: datetime) -> None:
             show.say_fields(*row)
         if found.is_estimate:
             show.note("The counts of unfinished tasks are estimates.")
-        show.note_late(late_in(found))
+        show.note_late(total_late(found))
         return
     console.print(headline(found))
     note_pauses(found.paused)
@@ -108,7 +108,7 @@ def show_stats(found: Stats, now: datetime) -> None:
             console.print(line)
         if found.unserved:
             show.note(unserved(found))
-        show.note_late(late_in(found))
+        show.note_late(total_late(found))
     else:
         show.note(
             "No unfinished tasks, and none that failed, expired or were cancelled in the last day."

@@ -205,7 +205,7 @@ class _TaskFile:
 
     def _whole_id(self, typed: str) -> str:
         if typed not in self._ids:
-            self._ids[typed] = self.queue.inspector.whole_id(typed)
+            self._ids[typed] = self.queue.inspector.resolve_id(typed)
         return self._ids[typed]
 
     def _check_key(self, number: int, task: Call) -> None:

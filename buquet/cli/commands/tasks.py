@@ -19,8 +19,8 @@ from buquet.cli.output import lists, show, tables
 from buquet.cli.output.lists import Layout, parse_fields
 from buquet.cli.selection import Selector, find_ids
 from buquet.cli.session import Session
-from buquet.client.query.inspector import or_first
-from buquet.client.query.listing import HEARTBEAT_LAG_NOTICE, KEPT_BATCHES, PAGE_REQUESTS
+from buquet.client.query.inspector import expand_to_first_task
+from buquet.client.query.listing import CACHED_BATCHES, HEARTBEAT_LAG_NOTICE, PAGE_REQUESTS
 from buquet.client.query.stats import Late
 from buquet.client.queue import Queue
 from buquet.core import keys, texts, timing
@@ -46,7 +46,7 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
     Example: buquet status 8f3a
     """
     with session.queue() as queue:
-        tasks, code = _read(queue, [or_first(each) for each in task_ids])
+        tasks, code = _read(queue, [expand_to_first_task(each) for each in task_ids])
         alive = cache(partial(live_workers, queue))
         if session.as_json:
             told = [_as_json(queue, task, alive) for task in tasks]
@@ -118,7 +118,7 @@ def _read(queue: Queue, typed: Sequence[str]) -> tuple[list[Task], int]:
     """Return the tasks with these ids, and the exit code."""
     ids, errors = find_ids(queue, typed)
     tasks = []
-    load = lru_cache(KEPT_BATCHES)(queue.inspector.batch)
+    load = lru_cache(CACHED_BATCHES)(queue.inspector.batch)
     for task_id in ids:
         try:
             batch = load(keys.batch_id_of_task(task_id))
@@ -146,7 +146,7 @@ def history(session: Session, *, task_id: TaskId) -> None:
     Example: buquet history 8f3a
     """
     with session.queue() as queue:
-        task = queue.get(queue.inspector.whole_id(or_first(task_id)))
+        task = queue.get(queue.inspector.resolve_id(expand_to_first_task(task_id)))
         if session.as_json:
             show.say_json(task.to_dict()["history"])
         else:
@@ -253,7 +253,7 @@ def list_tasks(
         search = queue.inspector.tasks(wanted, PAGE_REQUESTS if is_quick else math.inf)
         found = iter(search)
         number = lists.show_list(islice(found, most), queue.now(), layout, names)
-        if search.is_reported and number == most:
+        if search.is_from_heartbeats and number == most:
             show.note(HEARTBEAT_LAG_NOTICE)
         if selector.limit is None and number == most and next(found, None) is not None:
             show.note(f"Showing only the first {number}. Use --limit N or --all to see more.")
@@ -262,5 +262,5 @@ def list_tasks(
         elif number == 0 and most != 0:
             show.note("No tasks match." if selector.has_filters else "There are no tasks.")
         if not session.quiet:
-            show.note_late(queue.inspector.late(wanted))
+            show.note_late(queue.inspector.count_late(wanted))
         selection.warn_about_unknown_queues(wanted)

@@ -30,7 +30,7 @@ def workers(session: Session) -> None:
     with session.queue() as queue:
         found = sorted(queue.workers(), key=lambda record: (record.host, record.started_at))
         if session.as_json or show.terminal():
-            found = list(queue.inspector.named(found))
+            found = list(queue.inspector.with_task_names(found))
         now, paused = queue.now(), queue.paused()
     note_pauses(paused)
     if session.as_json:

@@ -11,7 +11,7 @@ from attrs import Factory, frozen
 
 from buquet.client.change.replay import Replay
 from buquet.client.change.resubmit import require_ended
-from buquet.client.change.update import BulkChange, levels, needs_of
+from buquet.client.change.update import BulkChange, dependency_levels, packed_dependencies
 from buquet.core import transitions
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import Task, TaskStatus
@@ -57,10 +57,10 @@ class Action:
         needs: dict[str, str] = {}
         for task in tasks:
             if self.runs_again and task.has_dependencies:
-                needs[task.id] = needs_of(task)
+                needs[task.id] = packed_dependencies(task)
             else:
                 yield task.id
-        yield from chain.from_iterable(levels(needs))
+        yield from chain.from_iterable(dependency_levels(needs))
 
 
 def _replay(task: Task, facts: Facts, **deadline: Unpack[Deadline]) -> Task:

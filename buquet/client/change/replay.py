@@ -6,7 +6,12 @@ from collections.abc import Container, Sequence
 
 from attrs import define, evolve
 
-from buquet.client.change.update import BulkChange, ChangeReport, levels, needs_of
+from buquet.client.change.update import (
+    BulkChange,
+    ChangeReport,
+    dependency_levels,
+    packed_dependencies,
+)
 from buquet.client.submit import marks
 from buquet.core import id_runs, keys, transitions
 from buquet.core.dependencies import has_failed, tasks_in
@@ -30,7 +35,7 @@ class Replay(BulkChange):
         def replay(task: Task, facts: Facts) -> Task:
             new = self.transition(task, facts)
             if task.has_dependencies:
-                needs[task.id] = needs_of(task)
+                needs[task.id] = packed_dependencies(task)
             return new
 
         results = last = evolve(self, transition=replay).try_apply(ids)
@@ -40,7 +45,7 @@ class Replay(BulkChange):
             if key in needs and isinstance(results[key], CannotReplay)
         }
         revived: set[str] = set()
-        for level in levels(refused):
+        for level in dependency_levels(refused):
             revived.update(key for key, each in last.items() if isinstance(each, Task))
             if not revived or any(isinstance(each, StoreError) for each in last.values()):
                 break
@@ -63,7 +68,7 @@ class Replay(BulkChange):
                 new.is_waiting
                 and (terms := (task.needs, task.on_dependency_failure)) not in secured
             ):
-                secure_dependencies(self.ledger, task, is_dry=self.is_dry, revived=self.revived)
+                mark_dependencies_again(self.ledger, task, is_dry=self.is_dry, revived=self.revived)
                 secured.add(terms)
             has_unfinished = True
             return new
@@ -82,7 +87,7 @@ def replay_with_dependents(change: Replay, ids: Sequence[str]) -> ChangeReport:
     errors: dict[str, BuquetError] = dict(first.errors)
 
     def revive(task: Task, facts: Facts) -> Task:
-        if _has_cascaded(task):
+        if _was_cancelled_by_dependency(task):
             return change.transition(task, facts)
         # This write defeats a check that saw the failure, and is about to cancel the task.
         return changed(task) if task.is_waiting else task
@@ -90,7 +95,11 @@ def replay_with_dependents(change: Replay, ids: Sequence[str]) -> ChangeReport:
     level, passed = list(filter(keys.is_task_id, ids)), set(ids)
     while level:
         found = {task.id: task for task in change.ledger.dependencies.on(level)}
-        chosen = [key for key, task in found.items() if task.is_waiting or _has_cascaded(task)]
+        chosen = [
+            key
+            for key, task in found.items()
+            if task.is_waiting or _was_cancelled_by_dependency(task)
+        ]
         results = evolve(change, transition=revive, revived=revived).try_apply(chosen)
         report = ChangeReport.of(chosen, results)
         new = {
@@ -116,14 +125,14 @@ def replay_with_dependents(change: Replay, ids: Sequence[str]) -> ChangeReport:
     return ChangeReport(changed=tuple(revived.values()), errors=left)
 
 
-def _has_cascaded(task: Task) -> bool:
+def _was_cancelled_by_dependency(task: Task) -> bool:
     is_cancelled = task.status is TaskStatus.CANCELLED
     return is_cancelled and any(
         transitions.DEPENDENCY in each.details for each in task.history[-1:]
     )
 
 
-def secure_dependencies(
+def mark_dependencies_again(
     ledger: Ledger, task: Task, *, is_dry: bool, revived: Container[str]
 ) -> None:
     """Check an ended task's dependencies, and mark them again so that prune keeps them.

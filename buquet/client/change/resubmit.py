@@ -7,7 +7,13 @@ from functools import cache, lru_cache
 
 from attrs import evolve
 
-from buquet.client.change.update import BulkChange, ChangeReport, Results, levels, needs_of
+from buquet.client.change.update import (
+    BulkChange,
+    ChangeReport,
+    Results,
+    dependency_levels,
+    packed_dependencies,
+)
 from buquet.client.order import Submit
 from buquet.client.submit import build, insert
 from buquet.concurrency.fan_out import act_on_each
@@ -73,9 +79,9 @@ def resubmit_many(
 
     numbers = {task.id: number for number, task in enumerate(old)}
     try:
-        for level in levels({task.id: needs_of(task) for task in old}):
+        for level in dependency_levels({task.id: packed_dependencies(task) for task in old}):
             tasks = {numbers[each]: old[numbers[each]] for each in level}
-            groups = build.groups(_copies(ledger, tasks, copy_of, new), batch_size)
+            groups = build.groups(_make_copies(ledger, tasks, copy_of, new), batch_size)
             list(act_on_each(store, groups, name="submit"))
     except StoreError as error:
         results |= {task.id: error for task in old}
@@ -108,7 +114,7 @@ def _archive_copied(
         for task_id, error in errors.items()
         if isinstance(error, CannotResubmit)
     }
-    withdrawal = BulkChange(ledger, _withdraw, by).apply_and_report(list(second))
+    withdrawal = BulkChange(ledger, _withdraw_copy, by).apply_and_report(list(second))
     for copy_id, error in withdrawal.errors.items():
         errors[second[copy_id]] = error
     return {
@@ -116,7 +122,7 @@ def _archive_copied(
     }
 
 
-def _withdraw(copy: Task, facts: Facts) -> Task:
+def _withdraw_copy(copy: Task, facts: Facts) -> Task:
     """Cancel a copy that has not started, and archive it so that it is not resubmitted.
 
     Raises:
@@ -127,7 +133,7 @@ def _withdraw(copy: Task, facts: Facts) -> Task:
     return transitions.archive(transitions.cancel(copy, facts, reason="a second copy"), facts)
 
 
-def _copies(
+def _make_copies(
     ledger: Ledger,
     tasks: Mapping[int, Task],
     copy_of: Callable[[Task, int], build.Item],

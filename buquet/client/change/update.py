@@ -137,7 +137,7 @@ class BulkChange:
         """Change all unfinished tasks of a type or name, found by the keys of the index alone."""
         task_type = keys.check_task_type(task_type)
         wanted = Selection.of({"task_type": task_type})
-        found = (each.entry for each in self.ledger.entries() if wanted.may_have(each.entry))
+        found = (each.entry for each in self.ledger.entries() if wanted.may_match(each.entry))
         self._apply_to_batches({entry.batch_id: () for entry in found}, task_type)
         return dict(sorted(self.results.items()))
 
@@ -204,7 +204,7 @@ class BulkChange:
         return self.transition
 
 
-def normalized(task_ids: Iterable[str]) -> list[str]:
+def normalize_ids(task_ids: Iterable[str]) -> list[str]:
     """Return one id or many as a list, in lower case and without duplicates."""
     return list(
         dict.fromkeys(
@@ -214,7 +214,7 @@ def normalized(task_ids: Iterable[str]) -> list[str]:
     )
 
 
-def needs_of(task: Task) -> str:
+def packed_dependencies(task: Task) -> str:
     """Return a task's packed dependencies; empty if damaged, which the change itself reports."""
     try:
         return intern(task.needs or "")
@@ -222,7 +222,7 @@ def needs_of(task: Task) -> str:
         return ""
 
 
-def levels(needs: Mapping[str, str]) -> Iterator[list[str]]:
+def dependency_levels(needs: Mapping[str, str]) -> Iterator[list[str]]:
     """Yield groups of task ids, each depending only on earlier groups.
 
     `needs` has the packed dependencies of each task, by id.

@@ -25,21 +25,21 @@ from buquet.core.records import WorkerRecord
 from buquet.ledger.worker_records import WorkerRecords
 from buquet.store import PAGE, Listed, Store, walk
 
-CLOCKS_AGREE = timedelta(minutes=1)
+CLOCK_TOLERANCE = timedelta(minutes=1)
 """How far an object's time may differ from its tasks' times, which were taken before the write."""
 
-FEW_OBJECTS = 20_000
+SMALL_QUEUE_BATCHES = 20_000
 """A queue with up to about this many batches is listed in full. A larger one uses heartbeats."""
 
-FEW_READS = 20
+MAX_DIRECT_READS = 20
 """Up to this many batches are read directly, without another listing to rule some out."""
 
-RECENT = 120
+RECENT_TASKS = 120
 """How many recent tasks are cheap to find: two pages of a list. A worker reports as many."""
 
 
 @frozen
-class Candidate:
+class CandidateBatch:
     """A batch that may have matching tasks, and the last known time at which it changed."""
 
     batch_id: str
@@ -48,15 +48,15 @@ class Candidate:
     """The entry that led to the batch, if any."""
 
 
-def candidates_of(listed: Iterable[Listed], wanted: Selection) -> Iterator[Candidate]:
+def candidates_of(listed: Iterable[Listed], wanted: Selection) -> Iterator[CandidateBatch]:
     """Turn the keys of entries and batches into candidates, unless a key rules its batch out."""
-    earliest = wanted.since - CLOCKS_AGREE if wanted.since else EPOCH
+    earliest = wanted.since - CLOCK_TOLERANCE if wanted.since else EPOCH
     for each in listed:
         if entry := keys.parse_entry(each.key):
-            if wanted.may_have(entry):
-                yield Candidate(entry.batch_id, each.modified, entry)
+            if wanted.may_match(entry):
+                yield CandidateBatch(entry.batch_id, each.modified, entry)
         elif each.modified >= earliest and (batch_id := keys.batch_id_of(each.key)):
-            yield Candidate(batch_id, each.modified)
+            yield CandidateBatch(batch_id, each.modified)
 
 
 @define
@@ -70,16 +70,16 @@ class ListedCandidates:
     """Returns how many more pages of keys may be listed."""
     is_partial: bool = field(default=False, init=False)
     """Whether a listing was cut short, so that batches may be missing."""
-    is_reported: bool = field(default=False, init=False)
+    is_from_heartbeats: bool = field(default=False, init=False)
     """Whether the first batches were found through workers' last heartbeats."""
 
-    def __iter__(self) -> Iterator[Candidate]:
+    def __iter__(self) -> Iterator[CandidateBatch]:
         wanted = self._wanted
         if wanted.retrying or (wanted.due_after and set(wanted.statuses) == {TaskStatus.PENDING}):
             yield from self._scheduled_batches()
-        yield from self._claimed_batches() if wanted.are_started else self._by_time()
+        yield from self._claimed_batches() if wanted.has_only_started_tasks else self._all_batches()
 
-    def _scheduled_batches(self) -> Iterator[Candidate]:
+    def _scheduled_batches(self) -> Iterator[CandidateBatch]:
         """Find most scheduled or retrying tasks. The rest share a batch with due tasks."""
         now = self._store.now()
         listed = self._walk(keys.READY, after=keys.ready_after(keys.minute_of(now)))
@@ -89,7 +89,7 @@ class ListedCandidates:
             if self._wanted.retrying in (None, is_likely_retry(each.entry)):
                 yield each
 
-    def _by_time(self) -> Iterator[Candidate]:
+    def _all_batches(self) -> Iterator[CandidateBatch]:
         are_final = [each.is_final for each in self._wanted.statuses]
         # Entries first: a batch that finishes in between has an object by then.
         entries, entries_since = ([], EPOCH) if all(are_final) else self._recent_entries()
@@ -102,7 +102,7 @@ class ListedCandidates:
             objects += self._walk(keys.BATCHES) if any(are_final) else ()
             yield from _newest_first(entries + objects)
 
-    def _recent_entries(self) -> tuple[list[Candidate], datetime]:
+    def _recent_entries(self) -> tuple[list[CandidateBatch], datetime]:
         """Return the newest entries, and the time from which that list is complete.
 
         No entry is written with a minute in the past, so the newest are in the last minutes. A
@@ -115,32 +115,32 @@ class ListedCandidates:
         later = keys.ready_after(high)
         while high - low > 1:
             middle = (low + high) // 2
-            page = self._store.list(keys.READY, after=keys.ready_after(middle), limit=RECENT)
-            has_enough = len(page) == RECENT and page[-1].key < later
+            page = self._store.list(keys.READY, after=keys.ready_after(middle), limit=RECENT_TASKS)
+            has_enough = len(page) == RECENT_TASKS and page[-1].key < later
             low, high = (middle, high) if has_enough else (low, middle)
         start = keys.ready_after(low)
         if start < first[0].key:
             return self._walk(keys.READY, first), EPOCH
         return self._walk(keys.READY, after=start), keys.start_of(low)
 
-    def _recent_objects(self) -> tuple[list[Candidate], datetime]:
+    def _recent_objects(self) -> tuple[list[CandidateBatch], datetime]:
         """Return the newest batches, and the time from which workers have reported no others."""
         first = self._store.list(keys.BATCHES)
         # Ids start with random digits, so the first page is a sample, and tells the total.
-        last_of_few = f"{keys.BATCHES}{0x10000 * PAGE // FEW_OBJECTS:04x}"
+        last_of_few = f"{keys.BATCHES}{0x10000 * PAGE // SMALL_QUEUE_BATCHES:04x}"
         are_many = len(first) == PAGE and first[-1].key < last_of_few
         if are_many and TaskStatus.COMPLETED in self._wanted.statuses:
             records = (*self._workers.all(), *self._workers.stopped())
             reported = _newest_first(chain.from_iterable(map(self._from_heartbeat, records)))
             # What an idle worker did long ago is not recent if others, now gone, have worked since.
-            floor = sorted(each.modified for each in first)[-FEW_READS]
-            if recent := [each for each in reported[:RECENT] if each.modified >= floor]:
-                self.is_reported = True
+            floor = sorted(each.modified for each in first)[-MAX_DIRECT_READS]
+            if recent := [each for each in reported[:RECENT_TASKS] if each.modified >= floor]:
+                self.is_from_heartbeats = True
                 return recent, recent[-1].modified
         return self._walk(keys.BATCHES, first), EPOCH
 
-    def _from_heartbeat(self, record: WorkerRecord) -> Iterator[Candidate]:
-        latest = self._store.now().timestamp() + CLOCKS_AGREE.total_seconds()
+    def _from_heartbeat(self, record: WorkerRecord) -> Iterator[CandidateBatch]:
+        latest = self._store.now().timestamp() + CLOCK_TOLERANCE.total_seconds()
         listed = (
             Listed(keys.batch_key(batch_id), EPOCH + timedelta(seconds=at))
             for batch_id, at in record.recent.items()
@@ -148,15 +148,15 @@ class ListedCandidates:
         )
         return candidates_of(listed, self._wanted)
 
-    def _claimed_batches(self) -> Iterator[Candidate]:
+    def _claimed_batches(self) -> Iterator[CandidateBatch]:
         """Find unfinished batches that a worker has written: they have an entry and an object."""
         first = self._store.list(keys.READY)
         front = list(candidates_of(first, self._wanted))
-        if len(first) < PAGE and len(front) <= FEW_READS:
+        if len(first) < PAGE and len(front) <= MAX_DIRECT_READS:
             yield from _newest_first(front)
             return
         first_objects = self._store.list(keys.BATCHES)
-        if len(first_objects) <= FEW_READS:
+        if len(first_objects) <= MAX_DIRECT_READS:
             yield from _newest_first(candidates_of(first_objects, self._wanted))
             return
         if PAGE in (len(first), len(first_objects)) and not self._wanted.retrying:
@@ -170,18 +170,18 @@ class ListedCandidates:
         objects = self._walk(keys.BATCHES, first_objects)
         yield from _newest_first(each for each in objects if each.batch_id in unfinished)
 
-    def _likely_running(self, front: list[Candidate]) -> Iterator[Candidate]:
+    def _likely_running(self, front: list[CandidateBatch]) -> Iterator[CandidateBatch]:
         """Guess the running batches. They get no time, so their tasks are not held for sorting."""
         for record in self._workers.all():
             for task_id in record.running:
-                yield Candidate(keys.batch_id_of_task(task_id), EPOCH)
+                yield CandidateBatch(keys.batch_id_of_task(task_id), EPOCH)
         # Since their heartbeats, workers have claimed from the front of the queue.
-        likely = sorted(front, key=attrgetter("entry.position"))[: FEW_READS // 2]
-        yield from (Candidate(each.batch_id, EPOCH, each.entry) for each in likely)
+        likely = sorted(front, key=attrgetter("entry.position"))[: MAX_DIRECT_READS // 2]
+        yield from (CandidateBatch(each.batch_id, EPOCH, each.entry) for each in likely)
 
     def _walk(
         self, prefix: str, first: list[Listed] | None = None, *, after: str = ""
-    ) -> list[Candidate]:
+    ) -> list[CandidateBatch]:
         """List keys, up to the page budget. `first` is the first page, if it is known."""
         listed = list(first or ())
         if first is None or len(first) == PAGE:
@@ -193,5 +193,5 @@ class ListedCandidates:
         return list(candidates_of(listed, self._wanted))
 
 
-def _newest_first(found: Iterable[Candidate]) -> list[Candidate]:
+def _newest_first(found: Iterable[CandidateBatch]) -> list[CandidateBatch]:
     return sorted(found, key=attrgetter("modified"), reverse=True)

@@ -14,7 +14,7 @@ from attrs import define, evolve, field
 from buquet.client.query import listing, sql
 from buquet.client.query.listing import EndedIndex
 from buquet.client.query.selection import QueueFilter, Selection
-from buquet.client.query.stats import Late, LimitUse, Stats, Tally, may_be_late, types_of_running
+from buquet.client.query.stats import Late, LimitUse, Stats, Tally, may_be_late, possible_types
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys, slots
 from buquet.core.backlog import Backlog, is_late
@@ -31,29 +31,29 @@ from buquet.ledger.reader import OF_ONE_BATCH
 from buquet.store import PAGE
 from buquet.store.base import SqlStore
 
-READ_AT_MOST = 100
+MAX_EXACT_BATCHES = 100
 """Up to this many unfinished batches, `stats` reads them all and counts exactly."""
 
-LATE_SAMPLE = 20
+LATE_SAMPLE_BATCHES = 20
 """How many batches with a past deadline are sampled if there are too many to read."""
 
-QUICK_DUE = 52 * PAGE
+QUICK_DUE_KEYS = 52 * PAGE
 """How many of the oldest index keys a quick count lists."""
 
-QUICK_LATER = 10 * PAGE
+QUICK_LATER_KEYS = 10 * PAGE
 """How many keys of future minutes it lists in addition."""
 
-QUICK_ENDED = 3 * PAGE
+QUICK_ENDED_KEYS = 3 * PAGE
 """How many keys it lists for each final status."""
 
 MAX_LIMITS = 20
 """How many limits are read. The limits with the most waiting tasks come first."""
 
-WINDOW = timedelta(days=1)
+ENDED_WINDOW = timedelta(days=1)
 """How far back `stats` counts tasks that have ended."""
 
 
-def count(
+def count_tasks(
     ledger: Ledger,
     workers: Collection[WorkerRecord],
     queue_by_type: Mapping[str, str],
@@ -70,17 +70,18 @@ def count(
     alive = [record for record in workers if not record.is_lapsed_at(census.now)]
     served = {task_type for record in alive for task_type in record.task_types}
     if only:
-        census.tally = Tally(only.has)
+        census.tally = Tally(only.matches)
         queue_by_type = {key: name for key, name in queue_by_type.items() if name in only.names}
     census.count_unfinished(workers)
     unfinished = census.tally.unfinished_by_type()
-    limits, other_limits = busiest(
+    limits, other_limits = read_busiest_limits(
         ledger, census.tally.ready_by_limit, census.tally.name_by_limit, alive, census.now
     )
     census.count_ended(listing.PAGE_REQUESTS - len(limits) - census.late_reads)
     found = Stats(
         unfinished=unfinished,
-        running=sum(backlog.running for backlog in unfinished.values()) + census.running_elsewhere,
+        running=sum(backlog.running for backlog in unfinished.values())
+        + census.running_of_unknown_type,
         workers=len(alive),
         ended=census.tally.ended_by_type(),
         paused=tuple(ledger.control.read().paused),
@@ -126,16 +127,22 @@ def count_late(ledger: Ledger, wanted: Selection) -> Late:
             each.unfinished.late
             for each in census.tally.by_name()
             if each.unfinished.late
-            and wanted.has_name(each.task_type, each.name)
-            and wanted.has_queue_of(each.task_type)
+            and wanted.matches_name(each.task_type, each.name)
+            and wanted.matches_queue(each.task_type)
         )
         return Late(number, has_workers=not all(each.is_lapsed_at(census.now) for each in workers))
     last = minute_of(census.now + PARKED_FOR)
     due = takewhile(lambda each: each.entry.minute <= last, ledger.entries())
-    entries = [each.entry for each in islice(due, QUICK_DUE)]
-    reads = PAGE if is_sql else READ_AT_MOST if len(entries) <= READ_AT_MOST else LATE_SAMPLE
-    found = census.late_by_batch(entries, wanted, reads)
-    return Late(found.total(), len(found) > reads, len(entries) == QUICK_DUE)
+    entries = [each.entry for each in islice(due, QUICK_DUE_KEYS)]
+    reads = (
+        PAGE
+        if is_sql
+        else MAX_EXACT_BATCHES
+        if len(entries) <= MAX_EXACT_BATCHES
+        else LATE_SAMPLE_BATCHES
+    )
+    found = census.count_late_by_batch(entries, wanted, reads)
+    return Late(found.total(), len(found) > reads, len(entries) == QUICK_DUE_KEYS)
 
 
 @define
@@ -149,25 +156,31 @@ class _Census:
     is_estimate: bool = False
     sampled: list[TaskStatus] = field(factory=list)
     cut: list[TaskStatus] = field(factory=list)
-    running_elsewhere: int = 0
+    running_of_unknown_type: int = 0
     """Running tasks that are known only from heartbeats, which do not tell their type."""
-    listed: int = 0
+    listed_keys: int = 0
     """How many keys a quick count has listed."""
     late_reads: int = 0
     """An upper bound for the requests spent on sampling late batches."""
 
     def count_unfinished(self, workers: Collection[WorkerRecord]) -> None:
         entries = (found.entry for found in self.ledger.entries())
-        first = list(islice(entries, READ_AT_MOST + 1))
-        if len(first) <= READ_AT_MOST:
-            self._read({entry.batch_id for entry in first}, workers)
+        first = list(islice(entries, MAX_EXACT_BATCHES + 1))
+        if len(first) <= MAX_EXACT_BATCHES:
+            self._count_by_reading({entry.batch_id for entry in first}, workers)
         elif isinstance(self.ledger.store, SqlStore):
-            self._read(sql.count_unfinished(self.ledger.store, self.tally, self.now), workers)
+            self._count_by_reading(
+                sql.count_unfinished(self.ledger.store, self.tally, self.now), workers
+            )
         else:
             every = chain(first, entries)
-            self._estimate(self._sample_entries(every) if self.is_quick else every, workers)
+            self._estimate_from_index(
+                self._sample_entries(every) if self.is_quick else every, workers
+            )
 
-    def _read(self, batch_ids: Collection[str], workers: Iterable[WorkerRecord]) -> None:
+    def _count_by_reading(
+        self, batch_ids: Collection[str], workers: Iterable[WorkerRecord]
+    ) -> None:
         leases = {record.id: record.lease_expires_at for record in workers}
         read = partial(listing.read_batch, self.ledger)
         for batch in act_on_each(read, sorted(batch_ids), name="stats"):
@@ -178,15 +191,19 @@ class _Census:
 
     def _sample_entries(self, entries: Iterator[Entry]) -> list[Entry]:
         """Return the oldest entries, plus the next ones to come due. Skip those in between."""
-        found = list(islice(entries, QUICK_DUE))
-        if len(found) == QUICK_DUE:
+        found = list(islice(entries, QUICK_DUE_KEYS))
+        if len(found) == QUICK_DUE_KEYS:
             self.cut.append(TaskStatus.PENDING)
             after = max(found[-1].key, keys.ready_after(minute_of(self.now)))
-            found += (each.entry for each in islice(self.ledger.entries(after=after), QUICK_LATER))
-        self.listed += len(found)
+            found += (
+                each.entry for each in islice(self.ledger.entries(after=after), QUICK_LATER_KEYS)
+            )
+        self.listed_keys += len(found)
         return found
 
-    def late_by_batch(self, entries: list[Entry], wanted: Selection, reads: int) -> Counter[str]:
+    def count_late_by_batch(
+        self, entries: list[Entry], wanted: Selection, reads: int
+    ) -> Counter[str]:
         """Count by batch the late tasks that will match once expired, reading `reads` at most."""
         ledger, now = self.ledger, self.now
 
@@ -195,7 +212,7 @@ class _Census:
             leases = ledger.workers.leases(batch, now) if batch else {}
             try:
                 return sum(
-                    wanted.has(changed(task, status=TaskStatus.EXPIRED, updated_at=now))
+                    wanted.matches(changed(task, status=TaskStatus.EXPIRED, updated_at=now))
                     for task in (batch.tasks if batch else ())
                     if is_late(task, now, leases)
                 )
@@ -203,12 +220,12 @@ class _Census:
                 ledger.pass_over(entry.batch_id, error)
                 return 0
 
-        past = (each for each in entries if may_be_late(each, now) and wanted.may_have(each))
-        found = by_batch({each.batch_id: each for each in past}.values(), count_in, reads)
+        past = (each for each in entries if may_be_late(each, now) and wanted.may_match(each))
+        found = _extrapolate_late({each.batch_id: each for each in past}.values(), count_in, reads)
         self.late_reads = 2 * min(len(found), reads)
         return found
 
-    def _with_late(self, entries: Iterable[Entry]) -> Iterator[tuple[Entry, int]]:
+    def _with_late_counts(self, entries: Iterable[Entry]) -> Iterator[tuple[Entry, int]]:
         """Yield each entry with the number of its late tasks."""
         past = []
         for entry in entries:
@@ -216,10 +233,12 @@ class _Census:
                 past.append(entry)
             else:
                 yield entry, 0
-        found = self.late_by_batch(past, Selection.of({}), LATE_SAMPLE)
+        found = self.count_late_by_batch(past, Selection.of({}), LATE_SAMPLE_BATCHES)
         yield from ((entry, found.pop(entry.batch_id, 0)) for entry in past)
 
-    def _estimate(self, entries: Iterable[Entry], workers: Iterable[WorkerRecord]) -> None:
+    def _estimate_from_index(
+        self, entries: Iterable[Entry], workers: Iterable[WorkerRecord]
+    ) -> None:
         """Count from the index, and take the running tasks from live workers' heartbeats."""
         self.is_estimate, now = True, self.now
         reported = {
@@ -231,7 +250,7 @@ class _Census:
         running = Counter(map(keys.batch_id_of_task, reported))
         backlogs: dict[str, Backlog] = {}  # by batch, which may have an old entry beside its own
         named: set[tuple[str, int]] = set()
-        for entry, late_tasks in self._with_late(entries):
+        for entry, late_tasks in self._with_late_counts(entries):
             if keys.is_named(entry.batch_id):  # each planner that raced for a run left an entry
                 if (entry.batch_id, entry.generation) in named:
                     continue
@@ -243,31 +262,37 @@ class _Census:
             backlog.count(counted, now, not_pending=not_pending, late=late_tasks)
             self.tally.add(backlog, entry.name, entry.limit)
             if not_pending:
-                backlogs[entry.batch_id] = self.tally.of(entry.task_type, entry.name).unfinished
+                backlogs[entry.batch_id] = self.tally.counts_of(
+                    entry.task_type, entry.name
+                ).unfinished
         for batch_id, backlog in backlogs.items():
             backlog.running += running[batch_id]
         # Short tasks have ended since the heartbeat, and others have taken their threads.
         known = self.tally.by_name()
         for task_id, record in reported.items():
             if keys.batch_id_of_task(task_id) not in backlogs:
-                types = types_of_running(record, task_id, known)
+                types = possible_types(record, task_id, known)
                 if len(types) == 1 and task_id in record.names:
-                    self.tally.of(types[0], str(record.names[task_id])).unfinished.running += 1
+                    self.tally.counts_of(
+                        types[0], str(record.names[task_id])
+                    ).unfinished.running += 1
                 else:
-                    self.running_elsewhere += 1
+                    self.running_of_unknown_type += 1
 
     def count_ended(self, requests: int) -> None:
         store, index = self.ledger.store, EndedIndex(self.ledger)
-        since, found = minute_of(self.now - WINDOW), {}
+        since, found = minute_of(self.now - ENDED_WINDOW), {}
         for status in INDEXED_STATUSES:
             prefix = keys.ended_prefix(status)
-            if isinstance(store, SqlStore) and sql.has_over(store, READ_AT_MOST, prefix):
+            if isinstance(store, SqlStore) and sql.has_more_keys_than(
+                store, MAX_EXACT_BATCHES, prefix
+            ):
                 sql.count_ended(store, self.tally, status, since)
             else:
-                most = QUICK_ENDED if self.is_quick else None
+                most = QUICK_ENDED_KEYS if self.is_quick else None
                 found[status] = list(islice(index.walk(status, since), most))
                 self.cut += [status] if len(found[status]) == most else []
-        reads = requests - (self.listed + sum(map(len, found.values()))) // PAGE
+        reads = requests - (self.listed_keys + sum(map(len, found.values()))) // PAGE
         # The rarest status first: what it does not need of its share is left for the others.
         for number, status in enumerate(sorted(found, key=lambda each: len(found[each]))):
             listed = found[status]
@@ -279,10 +304,12 @@ class _Census:
             sample = (listed[each * len(listed) // size] for each in range(size))
             tasks = chain.from_iterable(index.tasks_of(*each) for each in sample)
             for names, seen in Counter((task.task_type, task.name) for task in tasks).items():
-                self.tally.of(*names).ended[status] += round(seen * len(listed) / size)
+                self.tally.counts_of(*names).ended[status] += round(seen * len(listed) / size)
 
 
-def by_batch(entries: Iterable[Entry], count: Callable[[Entry], int], reads: int) -> Counter[str]:
+def _extrapolate_late(
+    entries: Iterable[Entry], count: Callable[[Entry], int], reads: int
+) -> Counter[str]:
     """Count the late tasks in a sample of batches, and extrapolate to similar batches.
 
     Keys alone can't tell: the task whose deadline a key shows may have run, and the batch's other
@@ -309,7 +336,7 @@ def by_batch(entries: Iterable[Entry], count: Callable[[Entry], int], reads: int
     return found
 
 
-def busiest(
+def read_busiest_limits(
     ledger: Ledger,
     ready: Mapping[str, int],
     names: Mapping[str, str],

@@ -28,13 +28,13 @@ from buquet.store import walk
 MAX_READS_FOR_NAMES = 20
 """How many batches a view may read to find the task names that older workers do not report."""
 
-SHORTEST = 4
+MIN_ID_DIGITS = 4
 """The fewest digits of an id that are accepted."""
 
 _SHORT_ID = re.compile(r"([0-9a-f]{1,32})(?:(?:…|\.{2,3})([0-9a-f]{4}))?")
 _ID_DIGITS = 32
 _BATCH_DIGITS = 28
-_GROUPS = (8, 12, 16, 20)
+_DASH_POSITIONS = (8, 12, 16, 20)
 
 
 class AmbiguousId(InvalidOptions):
@@ -83,7 +83,7 @@ class Inspector:
         batch = self.readable_batch(task.batch_id)
         key = index.entry_of(batch).limit if batch and batch.unfinished else ""
         alive = (evolve(each, limits=(key,)) for each in workers if key in each.limits)
-        found, _ = counting.busiest(
+        found, _ = counting.read_busiest_limits(
             self._ledger, {key: 1}, {key: task.name}, alive, self._ledger.now()
         )
         return found[0] if found else None
@@ -113,7 +113,7 @@ class Inspector:
         unfinished = (entry.batch_id for entry in map(keys.parse_entry, listed) if entry)
         return batch_ids | {each for each in unfinished if each.startswith(start)}
 
-    def whole_id(self, typed: str) -> str:
+    def resolve_id(self, typed: str) -> str:
         """Return the id of the only task that matches `8f3a`, or `8f3a…0012`.
 
         Raises:
@@ -125,9 +125,9 @@ class Inspector:
         if match is None:
             raise NotAnId(typed)
         digits, number = match.groups("")
-        if len(digits) < SHORTEST:
+        if len(digits) < MIN_ID_DIGITS:
             raise InvalidOptions(
-                f"{typed!r} is too short for an id: type at least {SHORTEST} digits."
+                f"{typed!r} is too short for an id: type at least {MIN_ID_DIGITS} digits."
             )
         start = _with_dashes(digits)
         if len(digits) == _ID_DIGITS and not number:
@@ -157,7 +157,7 @@ class Inspector:
             index.standing(each, self.batch(each.batch_id)) is Standing.STALE for each in entries
         )
 
-    def unrung_at(self, since: float) -> float | None:
+    def last_missed_ring_at(self, since: float) -> float | None:
         """Return when a producer last wrote an entry without ringing the doorbell.
 
         It checks live workers' reports and one page of the index. The result is in epoch seconds:
@@ -186,7 +186,7 @@ class Inspector:
         """Search for the selected tasks, last changed first."""
         return listing.Search(self._ledger, wanted, most_requests)
 
-    def late(self, wanted: Selection) -> Late:
+    def count_late(self, wanted: Selection) -> Late:
         """Count the late tasks that will match a selection once a sweep has expired them."""
         return counting.count_late(self._ledger, wanted)
 
@@ -219,7 +219,7 @@ class Inspector:
         """Read a worker's last heartbeat."""
         return self._ledger.workers.read(worker_id)
 
-    def named(self, workers: Collection[WorkerRecord]) -> tuple[WorkerRecord, ...]:
+    def with_task_names(self, workers: Collection[WorkerRecord]) -> tuple[WorkerRecord, ...]:
         """Return workers' records, with the task names that older workers omit filled in."""
         now = self._ledger.now()
         live = (each for each in workers if not each.is_lapsed_at(now))
@@ -249,7 +249,7 @@ class Inspector:
             InvalidOptions: if the types of a wanted queue are not known, unless the count is quick.
         """
         known = only.queue_by_type if only else known or self.queue_by_type(workers)
-        found = counting.count(self._ledger, workers, known, only, is_quick=is_quick)
+        found = counting.count_tasks(self._ledger, workers, known, only, is_quick=is_quick)
         if only and not is_quick:
             only.require_known()
         return found
@@ -269,11 +269,11 @@ def _has_needed_ring(entry: keys.Entry, written_at: float) -> bool:
     return entry.is_first and not entry.is_waiting and is_soon
 
 
-def or_first(typed: str) -> str:
+def expand_to_first_task(typed: str) -> str:
     """Expand eight digits to the id of their batch's first task. Use it only for reading."""
     return f"{typed}…0000" if re.fullmatch("[0-9a-fA-F]{8}", typed) else typed
 
 
 def _with_dashes(digits: str) -> str:
-    cuts = (0, *(cut for cut in _GROUPS if cut < len(digits)), len(digits))
+    cuts = (0, *(cut for cut in _DASH_POSITIONS if cut < len(digits)), len(digits))
     return "-".join(digits[begin:end] for begin, end in pairwise(cuts))

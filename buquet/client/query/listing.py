@@ -16,7 +16,7 @@ from typing import Any, cast
 from attrs import evolve
 
 from buquet.client.query import sql
-from buquet.client.query.candidates import Candidate, ListedCandidates
+from buquet.client.query.candidates import CandidateBatch, ListedCandidates
 from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
 from buquet.core import keys
@@ -32,16 +32,16 @@ from buquet.store.base import PAGE, SqlStore
 
 logger = logging.getLogger("buquet.client.query.ended")  # users filter by this name
 
-SORTED_TOGETHER = 50
+MAX_SORTED_BATCHES = 50
 """The most batches that are read and sorted before the next task is yielded."""
 
-KEPT_BATCHES = 64
+CACHED_BATCHES = 64
 """How many batches are remembered while walking the index, since several keys may lead to one."""
 
 PAGE_REQUESTS = 140
 """How many requests the first page of a view may make, besides reading workers' records."""
 
-SHARE_OF_READS = 0.38
+READ_SHARE_OF_BUDGET = 0.38
 """The share of a request budget that is reserved for reading batches. It is doubled for pending
 tasks, since a batch without an object takes two reads."""
 
@@ -106,9 +106,9 @@ class Search:
         return self._is_exhausted or (self._listed is not None and self._listed.is_partial)
 
     @property
-    def is_reported(self) -> bool:
+    def is_from_heartbeats(self) -> bool:
         """Whether the first tasks were found through heartbeats, which may lag behind."""
-        return self._listed is not None and self._listed.is_reported
+        return self._listed is not None and self._listed.is_from_heartbeats
 
     def __iter__(self) -> Iterator[Task]:
         """Walk the tasks.
@@ -116,9 +116,9 @@ class Search:
         Raises:
             InvalidOptions: at the end, if the types of a wanted queue are not known.
         """
-        return islice(self._checking_queues(), self._wanted.limit)
+        return islice(self._tasks_then_check_queues(), self._wanted.limit)
 
-    def _checking_queues(self) -> Iterator[Task]:
+    def _tasks_then_check_queues(self) -> Iterator[Task]:
         yield from self._tasks()
         if self._wanted.queues and not self.is_cut:
             self._wanted.queues.require_known()
@@ -133,14 +133,14 @@ class Search:
         if unfinished:
             yield from self._from_batches(evolve(wanted, statuses=unfinished))
         try:
-            yield from heapq.merge(*map(self._ended, indexed), key=ended_at, reverse=True)
+            yield from heapq.merge(*map(self._ended_tasks, indexed), key=ended_at, reverse=True)
         except BudgetExhausted:
             self._is_exhausted = True
 
-    def _ended(self, status: TaskStatus) -> Iterator[Task]:
+    def _ended_tasks(self, status: TaskStatus) -> Iterator[Task]:
         wanted, store = evolve(self._wanted, statuses=[status]), self._ledger.store
-        if isinstance(store, SqlStore) and sql.has_over(
-            store, SORTED_TOGETHER, keys.ended_prefix(status)
+        if isinstance(store, SqlStore) and sql.has_more_keys_than(
+            store, MAX_SORTED_BATCHES, keys.ended_prefix(status)
         ):
             return self._from_batches(wanted)
         since = minute_of(wanted.since) if wanted.since else 0
@@ -150,7 +150,7 @@ class Search:
     def _from_batches(self, wanted: Selection) -> Iterator[Task]:
         """Read batches, newest first, and yield a task once no later batch can have a newer one."""
         store, held, seen = self._ledger.store, _SortBuffer(), set()
-        found: Iterable[Candidate]
+        found: Iterable[CandidateBatch]
         if isinstance(store, SqlStore):
             found, precision = sql.candidates(store, wanted), timedelta.resolution
         else:
@@ -171,13 +171,13 @@ class Search:
 
     def _pages_left(self) -> float:
         reads = 2 if TaskStatus.PENDING in self._wanted.statuses else 1
-        return self._most * (1 - reads * SHARE_OF_READS) - self._meter.spent
+        return self._most * (1 - reads * READ_SHARE_OF_BUDGET) - self._meter.spent
 
     def _matching(self, tasks: Iterable[Task], wanted: Selection) -> Iterator[Task]:
         for task in tasks:
             self.examined += 1
             try:
-                if wanted.has(task):
+                if wanted.matches(task):
                     yield task
             except OF_ONE_BATCH as error:  # a filter on the input may have to read it
                 self._ledger.pass_over(task.batch_id, error)
@@ -201,7 +201,11 @@ class _SortBuffer:
         """
         while self._batches:
             newest = max(self._batches, key=lambda tasks: tasks[-1].updated_at)
-            if after and newest[-1].updated_at <= after and len(self._batches) <= SORTED_TOGETHER:
+            if (
+                after
+                and newest[-1].updated_at <= after
+                and len(self._batches) <= MAX_SORTED_BATCHES
+            ):
                 return
             yield newest.pop()
             if not newest:
@@ -227,14 +231,14 @@ class EndedIndex:
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
-        self._read = lru_cache(KEPT_BATCHES)(self._read_uncached)
+        self._read = lru_cache(CACHED_BATCHES)(self._read_uncached)
 
     def tasks(self, status: TaskStatus, since: int, until: int | None) -> Iterator[Task]:
         """Iterate over the tasks that ended in a status between two minutes, newest first."""
         for _, found in groupby(self.walk(status, since, until), key=lambda each: each[0].minute):
             # The time of a key is that of its first task, so some are read and sorted together.
             entries = iter(sorted(found, key=itemgetter(1), reverse=True))
-            while some := list(islice(entries, SORTED_TOGETHER)):
+            while some := list(islice(entries, MAX_SORTED_BATCHES)):
                 tasks = [task for each in some for task in self.tasks_of(*each)]
                 yield from sorted(tasks, key=ended_at, reverse=True)
 

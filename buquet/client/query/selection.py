@@ -22,7 +22,9 @@ from buquet.core.records import queue_names, queue_of
 from buquet.core.times import moment, rfc3339
 from buquet.errors import InvalidOptions
 
-_ADVICE = "Start a worker of 0.4 or later, run this where the functions are known, or use the type."
+_UNKNOWN_QUEUE_ADVICE = (
+    "Start a worker of 0.4 or later, run this where the functions are known, or use the type."
+)
 
 
 StatusName = TaskStatus | str
@@ -39,7 +41,7 @@ class QueueFilter:
     _seen_queues: set[str] = field(factory=set, init=False)
     _types_without_queue: set[str] = field(factory=set, init=False)
 
-    def has(self, task_type: str) -> bool:
+    def matches(self, task_type: str) -> bool:
         """Return whether a type is known to belong to one of the queues."""
         name = queue_of(task_type, self.queue_by_type)
         if name is None:
@@ -61,12 +63,14 @@ class QueueFilter:
             others = f" Known queues: {', '.join(known)}." if known else ""
             return (
                 f"Can't tell which task types queue {unknown[0]!r} has: neither a live worker nor "
-                f"this process knows it.{others} {_ADVICE}"
+                f"this process knows it.{others} {_UNKNOWN_QUEUE_ADVICE}"
             )
         if not self._types_without_queue:
             return ""
         types = texts.some(sorted(self._types_without_queue))
-        return f"Can't tell the queue of {types}, so those tasks are left out. {_ADVICE}"
+        return (
+            f"Can't tell the queue of {types}, so those tasks are left out. {_UNKNOWN_QUEUE_ADVICE}"
+        )
 
     def require_known(self) -> None:
         """Raise `InvalidOptions` for an unknown queue name, so that it does not look empty."""
@@ -146,63 +150,63 @@ class Selection:
             isinstance(limit, bool) or not isinstance(limit, int) or not 0 <= limit <= sys.maxsize
         ):
             raise InvalidOptions(f"limit must be an integer, 0 or more, not {limit!r}.")
-        since, until = _time(given, "since"), _time(given, "until")
+        since, until = _checked_time(given, "since"), _checked_time(given, "until")
         if since is not None and until is not None and since > until:
             raise InvalidOptions(
                 f"since ({rfc3339(since)}) is after until ({rfc3339(until)}). Swap them."
             )
-        retrying, waiting = _flag(given, "retrying"), _flag(given, "waiting")
-        statuses = frozenset(default if status is None else _statuses(status))
+        retrying, waiting = _checked_flag(given, "retrying"), _checked_flag(given, "waiting")
+        statuses = frozenset(default if status is None else _checked_statuses(status))
         queues = given.get("queue_name")
         return cls(
             queues=None if queues is None else QueueFilter(queue_names(queues), queue_by_type()),
             statuses=statuses & {TaskStatus.PENDING} if retrying or waiting else statuses,
             retrying=retrying,
             waiting=waiting,
-            due_after=_time(given, "due_after"),
-            task_type=_text(given, "task_type"),
+            due_after=_checked_time(given, "due_after"),
+            task_type=_checked_text(given, "task_type"),
             since=since,
             until=until,
-            worker=_text(given, "worker"),
-            error=_text(given, "error"),
-            input=_text(given, "input"),
+            worker=_checked_text(given, "worker"),
+            error=_checked_text(given, "error"),
+            input=_checked_text(given, "input"),
             limit=limit,
         )
 
     @property
-    def are_started(self) -> bool:
+    def has_only_started_tasks(self) -> bool:
         """Whether all selected tasks are unfinished, and have been claimed before."""
         return bool(self.retrying) or set(self.statuses) == {TaskStatus.RUNNING}
 
-    def may_have(self, entry: Entry) -> bool:
+    def may_match(self, entry: Entry) -> bool:
         """Return whether an entry's tasks may match. Old entries lack a Django function's name."""
         if self.waiting and entry.count == 1 and not entry.is_waiting:
             return False
         # A single task is due within the minute of its entry, or earlier.
         if self.due_after and entry.count == 1 and entry.minute < minute_of(self.due_after):
             return False
-        is_named = self.has_name(entry.task_type, entry.name) or entry.name.startswith(DJANGO)
-        return is_named and self.has_queue_of(entry.task_type)
+        is_named = self.matches_name(entry.task_type, entry.name) or entry.name.startswith(DJANGO)
+        return is_named and self.matches_queue(entry.task_type)
 
-    def has_queue_of(self, task_type: str) -> bool:
+    def matches_queue(self, task_type: str) -> bool:
         """Return whether a task type belongs to a wanted queue."""
-        return self.queues is None or self.queues.has(task_type)
+        return self.queues is None or self.queues.matches(task_type)
 
     @property
     def notice(self) -> str:
         """The warning of the queue filter: see `QueueFilter.notice`."""
         return self.queues.notice if self.queues else ""
 
-    def has_name(self, task_type: str, name: str) -> bool:
+    def matches_name(self, task_type: str, name: str) -> bool:
         """Return whether a task's type or name matches the `task_type` filter."""
         pattern = self.task_type
         return pattern is None or fnmatchcase(task_type, pattern) or fnmatchcase(name, pattern)
 
-    def has(self, task: Task) -> bool:
+    def matches(self, task: Task) -> bool:
         """Return whether a task matches."""
         return (
             task.status in self.statuses
-            and self.has_name(task.task_type, task.name)
+            and self.matches_name(task.task_type, task.name)
             and (self.retrying is None or self.retrying == is_retrying(task))
             and (self.waiting is None or self.waiting == task.is_waiting)
             and (self.due_after is None or task.available_at > self.due_after)
@@ -210,12 +214,12 @@ class Selection:
             and (self.until is None or task.updated_at < self.until)
             and (self.worker is None or (task.worker_id or "").startswith(self.worker))
             and (self.error is None or self.error.lower() in (task.last_error or "").lower())
-            and (self.input is None or _contains(task.input, self.input))
-            and self.has_queue_of(task.task_type)
+            and (self.input is None or _json_contains(task.input, self.input))
+            and self.matches_queue(task.task_type)
         )
 
 
-def _contains(value: Any, wanted: str) -> bool:
+def _json_contains(value: Any, wanted: str) -> bool:
     """Return whether a value contains a piece of JSON, however that is spaced or escaped."""
     wanted = wanted.lower()
     if wanted in texts.payload(value).lower():
@@ -225,19 +229,19 @@ def _contains(value: Any, wanted: str) -> bool:
     return wanted in json.dumps(value, ensure_ascii="\\u" in wanted, separators=(",", ":")).lower()
 
 
-def split(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+def split_filters(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Split keyword arguments into the filters and the remaining options."""
     names = options.keys() & Filters.__annotations__.keys()
     others = {name: value for name, value in options.items() if name not in names}
     return {name: options[name] for name in names}, others
 
 
-def _statuses(given: Any) -> Iterable[TaskStatus]:
+def _checked_statuses(given: Any) -> Iterable[TaskStatus]:
     are_many = isinstance(given, Iterable) and not isinstance(given, str)
-    return [_status(each) for each in (given if are_many else (given,))]
+    return [_checked_status(each) for each in (given if are_many else (given,))]
 
 
-def _status(given: StatusName) -> TaskStatus:
+def _checked_status(given: StatusName) -> TaskStatus:
     try:
         return TaskStatus(given)
     except ValueError:
@@ -245,7 +249,7 @@ def _status(given: StatusName) -> TaskStatus:
         raise InvalidOptions(f"Unknown status {given!r}. Valid statuses: {known}.") from None
 
 
-def _text(given: Any, name: str) -> str | None:
+def _checked_text(given: Any, name: str) -> str | None:
     value = given.get(name)
     if value == "":  # it would match all tasks
         raise InvalidOptions(f"{name} is empty. Omit it, or pass a value.")
@@ -254,13 +258,13 @@ def _text(given: Any, name: str) -> str | None:
     return value
 
 
-def _flag(given: Any, name: str) -> bool | None:
+def _checked_flag(given: Any, name: str) -> bool | None:
     value = given.get(name)
     if not isinstance(value, bool | None):
         raise InvalidOptions(f"{name} must be True or False, not {value!r}.")
     return value
 
 
-def _time(given: Any, name: str) -> datetime | None:
+def _checked_time(given: Any, name: str) -> datetime | None:
     value = given.get(name)
     return None if value is None else max(moment(value, name), EPOCH)  # no task is older

@@ -18,7 +18,12 @@ from operator import itemgetter, methodcaller
 
 from attrs import evolve
 
-from buquet.client.query.candidates import CLOCKS_AGREE, RECENT, Candidate, candidates_of
+from buquet.client.query.candidates import (
+    CLOCK_TOLERANCE,
+    RECENT_TASKS,
+    CandidateBatch,
+    candidates_of,
+)
 from buquet.client.query.selection import Selection
 from buquet.client.query.stats import Tally, may_be_late
 from buquet.clock import EPOCH
@@ -41,24 +46,24 @@ MAX_LOOKUPS = 20_000
 _MINUTE = slice(17)
 _MICROS = slice(19, 27)
 _ID = slice(28, 64)
-_REST = slice(64, None)
+_SUFFIX = slice(64, None)
 
-_TEXT = "CAST(body AS TEXT)"
+_BODY = "CAST(body AS TEXT)"
 _ENTRIES = "key > 'ready/' AND key < 'ready0'"
 # A `+` keeps SQLite from using a term on the index, where it would read each row's body.
 _OBJECTS = "key > 'tasks/' AND +key < 'tasks0'"
 _IS_FLAT = "substr(key, 19, 1) = '/'"
 _BATCH_OF_ENTRY = f"substr(key, CASE WHEN {_IS_FLAT} THEN 29 ELSE 18 END, 36)"
-_CHOSEN = "key IN (SELECT value FROM json_each(:chosen))"
-_NO_FEATURES = f"""{_TEXT} LIKE '%"requires":["{FLAT_KEYS}"]%'"""
-_ONLY_DEPENDENCIES = f"""{_TEXT} LIKE '%"requires":["{FLAT_KEYS}","{DEPENDENCIES}"]%'"""
-_IS_PLAIN = f"({_NO_FEATURES} OR {_ONLY_DEPENDENCIES}) AND {_TEXT} NOT LIKE '%lease_id%'"
-_DOCUMENT = f"CASE WHEN json_valid({_TEXT}) THEN {_TEXT} ELSE '{{}}' END"
+_IS_CHOSEN_KEY = "key IN (SELECT value FROM json_each(:chosen))"
+_NO_FEATURES = f"""{_BODY} LIKE '%"requires":["{FLAT_KEYS}"]%'"""
+_ONLY_DEPENDENCIES = f"""{_BODY} LIKE '%"requires":["{FLAT_KEYS}","{DEPENDENCIES}"]%'"""
+_IS_PLAIN = f"({_NO_FEATURES} OR {_ONLY_DEPENDENCIES}) AND {_BODY} NOT LIKE '%lease_id%'"
+_DOCUMENT = f"CASE WHEN json_valid({_BODY}) THEN {_BODY} ELSE '{{}}' END"
 _EACH_TASK = f"json_each({_DOCUMENT}, '$.tasks')"
-_NAMES = "json_extract(value, '$.task_type', '$.function', '$.input.task')"
+_NAME_FIELDS = "json_extract(value, '$.task_type', '$.function', '$.input.task')"
 
 
-def has_over(store: SqlStore, number: int, prefix: str) -> bool:
+def has_more_keys_than(store: SqlStore, number: int, prefix: str) -> bool:
     """Return whether more than `number` keys have a prefix."""
     query = "SELECT key FROM buquet_objects WHERE key > :prefix ORDER BY key LIMIT 1 OFFSET :number"
     return any(
@@ -69,15 +74,15 @@ def has_over(store: SqlStore, number: int, prefix: str) -> bool:
 # --- lists
 
 
-def candidates(store: SqlStore, wanted: Selection) -> Iterator[Candidate]:
+def candidates(store: SqlStore, wanted: Selection) -> Iterator[CandidateBatch]:
     """Iterate over the batches that may match, last changed first. Batches may repeat."""
-    filters = "".join(f" AND {each}" for each in _filters(wanted))
+    filters = "".join(f" AND {each}" for each in _filter_conditions(wanted))
     query = " UNION ALL ".join(
         f"SELECT key, modified FROM buquet_objects WHERE {each}{filters}"
         for each in _row_conditions(store, wanted)
     )
     # The second query starts over: a cursor would miss batches that have changed in between.
-    for limit in (RECENT, -1):
+    for limit in (RECENT_TASKS, -1):
         rows = store.select(f"{query} ORDER BY modified DESC LIMIT {limit}")
         listed = (Listed(key, EPOCH + at * timedelta.resolution) for key, at in rows)
         yield from candidates_of(listed, wanted)
@@ -88,7 +93,7 @@ def candidates(store: SqlStore, wanted: Selection) -> Iterator[Candidate]:
 def _row_conditions(store: SqlStore, wanted: Selection) -> Iterator[str]:
     """Yield conditions for the rows that may hold tasks of the wanted statuses."""
     statuses = set(wanted.statuses)
-    if TaskStatus.PENDING in statuses and not wanted.are_started:
+    if TaskStatus.PENDING in statuses and not wanted.has_only_started_tasks:
         first = f"{_ENTRIES} AND length(body)"
         if wanted.due_after:  # only a scheduled task is due later than its entry
             later = keys.ready_after(keys.minute_of(wanted.due_after))
@@ -107,10 +112,10 @@ def _row_conditions(store: SqlStore, wanted: Selection) -> Iterator[str]:
         yield f"{_OBJECTS} AND {_contains('archived')}"
 
 
-def _filters(wanted: Selection) -> Iterator[str]:
+def _filter_conditions(wanted: Selection) -> Iterator[str]:
     """Yield SQL conditions that rule out batches without a match, however JSON escapes text."""
     if wanted.since:
-        yield f"modified >= {(wanted.since - CLOCKS_AGREE - EPOCH) // timedelta.resolution}"
+        yield f"modified >= {(wanted.since - CLOCK_TOLERANCE - EPOCH) // timedelta.resolution}"
     if wanted.until:
         yield (
             f"(modified < {(wanted.until - EPOCH) // timedelta.resolution}"
@@ -122,20 +127,20 @@ def _filters(wanted: Selection) -> Iterator[str]:
     if wanted.retrying:
         yield _contains("retry_count")
     for text in ((wanted.task_type or "").partition("[")[0], wanted.worker, wanted.error):
-        yield from map(_contains, _words(text or ""))
+        yield from map(_contains, _search_words(text or ""))
     if wanted.input and "\\" not in wanted.input:
-        for word in _words(wanted.input):
+        for word in _search_words(wanted.input):
             if word.lower() not in "null":  # an input that is null is left out
                 yield f"({_contains(word)} OR {_contains('apart')})"
 
 
-def _words(text: str) -> list[str]:
+def _search_words(text: str) -> list[str]:
     """Return the longest words of a text. They are safe in SQL, and JSON never escapes them."""
     return sorted(re.findall(r"[A-Za-z0-9_]{3,100}", text), key=len, reverse=True)[:3]
 
 
 def _contains(word: str) -> str:
-    return f"{_TEXT} LIKE '%{word}%'"
+    return f"{_BODY} LIKE '%{word}%'"
 
 
 def _unfinished_objects(store: SqlStore) -> str:
@@ -153,7 +158,7 @@ def _objects_of(store: SqlStore, batch_id: str, where: str) -> str:
     """Return a condition for the batches that some keys name. It uses lookups if they are few."""
     chosen = f"key IN (SELECT 'tasks/' || {batch_id} || '.json' FROM buquet_objects WHERE {where})"
     number = len(store.select(f"SELECT 1 FROM buquet_objects WHERE {where} LIMIT {MAX_LOOKUPS}"))
-    are_few = number < MAX_LOOKUPS and has_over(store, number * LOOKUP_COST, keys.BATCHES)
+    are_few = number < MAX_LOOKUPS and has_more_keys_than(store, number * LOOKUP_COST, keys.BATCHES)
     return chosen if are_few else f"{_OBJECTS} AND +{chosen}"
 
 
@@ -163,14 +168,14 @@ def _objects_of(store: SqlStore, batch_id: str, where: str) -> str:
 def count_ended(store: SqlStore, tally: Tally, status: TaskStatus, since: int) -> None:
     """Count the tasks that ended in a status since a minute."""
     rows = store.select(
-        f"SELECT {_NAMES}, count(*) FROM {_tasks(_ended_objects(store, status, since))}"
+        f"SELECT {_NAME_FIELDS}, count(*) FROM {_task_rows(_ended_objects(store, status, since))}"
         " AND json_extract(value, '$.status') = :status"
         " AND json_extract(value, '$.updated_at') >= :since GROUP BY 1",
         status=str(status),
         since=rfc3339(keys.start_of(since)),
     )
     for names, number in rows:
-        tally.of(*_type_and_name(names)).ended[status] += number
+        tally.counts_of(*_type_and_name(names)).ended[status] += number
 
 
 def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
@@ -185,7 +190,7 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
         )
     )
     started = set(map(keys.batch_id_of, is_plain))
-    groups = list(_first_entries(store, now, but=started))
+    groups = list(_group_first_entries(store, now, but=started))
     # The key tells the times of a single task. In a batch, they may differ.
     unclear = _mixed_batches(
         store, [key for entry, alike in groups if entry.count > 1 for key in alike]
@@ -211,7 +216,7 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
     return {each.batch_id for each in candidates_of(others, Selection.of({}))}
 
 
-def _first_entries(
+def _group_first_entries(
     store: SqlStore, now: datetime, *, but: Container[object]
 ) -> Iterator[tuple[Entry, list[str]]]:
     """Group the keys of first entries that differ only in id and time, with due ones apart.
@@ -224,7 +229,7 @@ def _first_entries(
     query = f"SELECT key FROM buquet_objects WHERE {_ENTRIES} AND length(body) ORDER BY key"
     for (key,) in store.select(query):
         if key[_ID] not in but:
-            groups[key[_REST], key[_MINUTE] + key[_MICROS] > present].append(key)
+            groups[key[_SUFFIX], key[_MINUTE] + key[_MICROS] > present].append(key)
     for alike in groups.values():
         if entry := next(filter(None, map(keys.parse_entry, alike)), None):
             yield entry, alike
@@ -235,7 +240,7 @@ def _mixed_batches(store: SqlStore, entry_keys: list[str]) -> dict[str, bool]:
     if not entry_keys:
         return {}
     rows = store.select(
-        f"SELECT key, {_IS_PLAIN} FROM buquet_objects WHERE {_ENTRIES} AND +{_CHOSEN}"
+        f"SELECT key, {_IS_PLAIN} FROM buquet_objects WHERE {_ENTRIES} AND +{_IS_CHOSEN_KEY}"
         f" AND ({_contains('schedule_at')} OR {_contains('expires_at')} OR NOT {_NO_FEATURES})",
         chosen=json.dumps(entry_keys),
     )
@@ -246,10 +251,10 @@ def _count_pending(store: SqlStore, tally: Tally, now: datetime, batch_keys: lis
     due, deadline = "json_extract(value, '$.available_at')", "json_extract(value, '$.expires_at')"
     rows = store.select(
         f"""
-        SELECT {_NAMES}, {deadline} <= :near, json_extract(value, '$.retry_count') > 0,
+        SELECT {_NAME_FIELDS}, {deadline} <= :near, json_extract(value, '$.retry_count') > 0,
             json_extract(value, '$.cursor') NOT NULL, labels, {deadline} <= :now,
             min({due}), count(*)
-        FROM {_tasks(_CHOSEN)}
+        FROM {_task_rows(_IS_CHOSEN_KEY)}
         AND json_extract(value, '$.status') IS NULL
         GROUP BY 1, 2, 3, 4, 5, 6, {due} > :now
         """,
@@ -273,7 +278,7 @@ def _count_pending(store: SqlStore, tally: Tally, now: datetime, batch_keys: lis
         tally.add(backlog, name, keys.limit_in(str(labels)))
 
 
-def _tasks(where: str) -> str:
+def _task_rows(where: str) -> str:
     """Return FROM and WHERE clauses with one row, `value`, per task of the matching batches."""
     # The LIMIT keeps SQLite from merging the two, and parsing the batch again for each task.
     return (

@@ -185,12 +185,12 @@ class Tally:
 
     def add(self, found: Backlog, name: str, limit: str) -> None:
         """Add a backlog to the counts of its task name, and of its shared limit if it has one."""
-        self.of(found.task_type, name).unfinished.merge(found)
+        self.counts_of(found.task_type, name).unfinished.merge(found)
         if limit and (found.ready or found.running) and self._is_wanted(found.task_type):
             self.ready_by_limit[limit] += found.ready
             self.name_by_limit.setdefault(limit, name)
 
-    def of(self, task_type: str, name: str) -> Counts:
+    def counts_of(self, task_type: str, name: str) -> Counts:
         """Return the mutable counts of a type and name."""
         found = self._counts.get((name, task_type))
         if found is None:
@@ -228,7 +228,7 @@ def total(name: str, parts: Iterable[Counts]) -> Counts:
     return found
 
 
-def late_in(found: Stats) -> Late:
+def total_late(found: Stats) -> Late:
     """Return the number of late tasks of all types."""
     number = sum(each.late for each in found.unfinished.values())
     is_cut = TaskStatus.PENDING in found.cut
@@ -240,7 +240,7 @@ def may_be_late(entry: Entry, now: datetime) -> bool:
     return entry.has_expired_at(now + timedelta(seconds=1))
 
 
-def ended_lately(
+def ended_per_minute(
     workers: Iterable[WorkerRecord], now: datetime, *, minutes: int
 ) -> tuple[Ended, ...]:
     """Add up how many tasks ended in each of the last minutes, the oldest first."""
@@ -257,7 +257,7 @@ def ended_lately(
     return tuple(found.values())
 
 
-def types_of_running(record: WorkerRecord, task_id: str, counted: Iterable[Counts]) -> list[str]:
+def possible_types(record: WorkerRecord, task_id: str, counted: Iterable[Counts]) -> list[str]:
     """Return the possible types of a running task. A Django function may be in any queue."""
     name = record.names.get(task_id)
     if name is None or name in record.task_types:
@@ -267,7 +267,7 @@ def types_of_running(record: WorkerRecord, task_id: str, counted: Iterable[Count
     return met or served
 
 
-def ignoring_queue_pauses(alive: Iterable[WorkerRecord]) -> str:
+def old_workers_warning(alive: Iterable[WorkerRecord]) -> str:
     """Return a warning about live workers that are too old to obey a named queue's pause."""
     older = [each.id for each in alive if not each.queue_by_type]
     if not older:

@@ -16,8 +16,8 @@ from buquet.errors import InvalidOptions, WaitTimeout, in_seconds
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import Loaded
 
-FIRST_PAUSE = 0.05
-LONGEST_PAUSE = 2.0
+FIRST_PAUSE_SECONDS = 0.05
+LONGEST_PAUSE_SECONDS = 2.0
 """The pause between two reads of a task grows from the first value to the second."""
 
 
@@ -26,7 +26,7 @@ def wait_for(
 ) -> tuple[Task, ...]:
     """Wait until tasks have ended, and return them in the order given. See `Queue.wait`."""
     span = in_seconds(timeout)
-    if span is not None and not _is_span(span):
+    if span is not None and not _is_seconds(span):
         raise InvalidOptions(
             f"timeout must be a number of seconds or a timedelta, not {timeout!r}."
         )
@@ -35,11 +35,11 @@ def wait_for(
     ids = tuple(keys.check_task_id(task_id) for task_id in task_ids)
     unfinished = list(dict.fromkeys(ids))
     loaded: dict[str, Loaded | None] = {}
-    pause = FIRST_PAUSE
+    pause = FIRST_PAUSE_SECONDS
     with _change_event(
         ledger, {keys.batch_id_of_task(task_id) for task_id in ids}
     ) as changed_event:
-        while unfinished := _read(ledger, unfinished, loaded):
+        while unfinished := _read_unfinished(ledger, unfinished, loaded):
             left = end - clock.monotonic()
             if left <= 0:
                 raise WaitTimeout(unfinished, timedelta(seconds=max(span or 0, 0)))
@@ -47,11 +47,11 @@ def wait_for(
                 has_changed = changed_event.wait(min(pause, left))
                 changed_event.clear()
             if not has_changed:
-                pause = min(pause * 1.5, LONGEST_PAUSE)
-    return tuple(ledger.fill(_task(loaded, task_id)) for task_id in ids)
+                pause = min(pause * 1.5, LONGEST_PAUSE_SECONDS)
+    return tuple(ledger.fill(_loaded_task(loaded, task_id)) for task_id in ids)
 
 
-def _is_span(seconds: float) -> bool:
+def _is_seconds(seconds: float) -> bool:
     """Return whether a value is a number of seconds, which may be infinite."""
     try:
         return isinstance(seconds, int | float) and not math.isnan(seconds)
@@ -75,14 +75,16 @@ def _change_event(ledger: Ledger, batch_ids: set[str]) -> Iterator[Event]:
         ledger.observers.remove(on_commit)
 
 
-def _read(ledger: Ledger, task_ids: list[str], loaded: dict[str, Loaded | None]) -> list[str]:
+def _read_unfinished(
+    ledger: Ledger, task_ids: list[str], loaded: dict[str, Loaded | None]
+) -> list[str]:
     """Read the batches that may have changed. Return the ids of unfinished tasks."""
     for batch_id in dict.fromkeys(map(keys.batch_id_of_task, task_ids)):
         known = loaded.get(batch_id)
         loaded[batch_id] = ledger.load(batch_id, unless=known) or known
-    return [task_id for task_id in task_ids if not _task(loaded, task_id).status.is_final]
+    return [task_id for task_id in task_ids if not _loaded_task(loaded, task_id).status.is_final]
 
 
-def _task(loaded: dict[str, Loaded | None], task_id: str) -> Task:
+def _loaded_task(loaded: dict[str, Loaded | None], task_id: str) -> Task:
     found = loaded[keys.batch_id_of_task(task_id)]
     return task_in(found.batch if found else None, task_id)

@@ -65,7 +65,7 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
         task_type, input, options = call_of(task, self, args, kwargs)
         queue = self.queue
         # Receivers expect task_enqueued before task_started.
-        with queue.immediate.held_back() if queue.immediate else nullcontext():
+        with queue.immediate.deferring_runs() if queue.immediate else nullcontext():
             result = result_of(queue.submit(task_type, input, **options), task)
             compat.send_signal("task_enqueued", result, type(self))
         return result_of(queue.get(result.id), task) if queue.immediate else result

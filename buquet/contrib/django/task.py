@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from buquet.client import capture
 from buquet.client.intake import Prepared
-from buquet.client.registry import no_attribute
+from buquet.client.registry import missing_attribute_error
 from buquet.contrib.django import compat
 from buquet.contrib.django.compat import InvalidTask, Task, TaskResult, TaskResultMismatch
 from buquet.contrib.django.handlers import make_handler
@@ -67,7 +67,7 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
                 raise InvalidTask(str(error)) from error
 
     def __getattr__(self, name: str) -> Any:
-        raise no_attribute(self, name, "enqueue")
+        raise missing_attribute_error(self, name, "enqueue")
 
     def using(self, **options: Any) -> BuquetTask:
         """Return the same task with other options: those of Django, and those of `submit`.

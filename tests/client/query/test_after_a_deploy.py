@@ -10,7 +10,7 @@ from tests.support.helpers import World, shrink_pages
 def test_stopped_workers_leave_word_of_their_last_tasks(monkeypatch):
     shrink_pages(monkeypatch)
     world, latest = World(), []
-    for number in range(3 * candidates.FEW_OBJECTS):  # never read
+    for number in range(3 * candidates.SMALL_QUEUE_BATCHES):  # never read
         world.store.put(keys.batch_key(keys.new_batch_id(number << 112, 0)), b"")
     queue = world.queue()
     for _ in range(3):

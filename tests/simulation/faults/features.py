@@ -185,7 +185,7 @@ def _(checked, task, *rest):
 # --- needed
 
 
-@wrap("needed", "a replay does not mark again", "client.change.replay.secure_dependencies")
+@wrap("needed", "a replay does not mark again", "client.change.replay.mark_dependencies_again")
 def _(secure, ledger, task, *, is_dry, revived):
     secure(ledger, task, is_dry=True, revived=revived if is_dry else ())
 
@@ -202,7 +202,7 @@ def _(is_in_force, reader, mark, now):
 add(
     "needed",
     "prune ignores marks",
-    "client.prune.Pruner._kept",
+    "client.prune.Pruner._count_kept",
     with_altered("_ledger.dependencies.is_in_force", returns(False)),
 )
 add(
@@ -253,7 +253,7 @@ add(
 # --- recheck
 
 
-@wrap("recheck", "a sweep overlooks that an awaited entry is gone", f"{BLOCKED}._find")
+@wrap("recheck", "a sweep overlooks that an awaited entry is gone", f"{BLOCKED}._find_in_index")
 def _(find, blocked, wanted):
     return find(blocked, wanted) | set(wanted)
 

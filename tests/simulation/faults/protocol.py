@@ -5,7 +5,7 @@ from datetime import timedelta
 
 from attrs import evolve
 
-from buquet.client.planner import AHEAD
+from buquet.client.planner import PLAN_AHEAD
 from buquet.clock import EPOCH
 from buquet.core import index, keys
 from buquet.core.index import Standing
@@ -456,13 +456,13 @@ def _(plan, planner, saved, now, until):
     return plan(planner, saved, now, until)
 
 
-@wrap("schedule", "each planner has its own id for a run", f"{PLANNER}._store")
+@wrap("schedule", "each planner has its own id for a run", f"{PLANNER}._store_run")
 def _(store, planner, schedule, *rest):
     own_id = keys.named_batch_id(planner._ledger.digits(8))
     return store(planner, altered(schedule, "batch_id", returns(own_id)), *rest)
 
 
-@wrap("schedule", "an old run is pruned as soon as it is noted", f"{PLANNER}._store")
+@wrap("schedule", "an old run is pruned as soon as it is noted", f"{PLANNER}._store_run")
 def _(store, planner, *rest):
     def commit_if_changed(old, new, facts):
         return old if new is old.batch else planner._ledger.commit(old, new, facts)
@@ -480,18 +480,20 @@ def _(copy, value, **changes):
     return copy(value, **changes) if changes else value
 
 
-@wrap("schedule", "a missed run gets a new id", f"{PLANNER}._inherit")
+@wrap("schedule", "a missed run gets a new id", f"{PLANNER}._store_missed_runs")
 def _(inherit, planner, new, *rest):
-    as_new = altered(planner, "_store", lambda _, *times: planner._store(new, *times))
+    as_new = altered(planner, "_store_run", lambda _, *times: planner._store_run(new, *times))
     return inherit(as_new, new, *rest)
 
 
-@wrap("schedule", "a change withdraws the missed runs it has stored", f"{PLANNER}._inherit")
+@wrap(
+    "schedule", "a change withdraws the missed runs it has stored", f"{PLANNER}._store_missed_runs"
+)
 def _(inherit, planner, new, *rest):
     return evolve(inherit(planner, new, *rest), withdrawn=new.withdrawn)
 
 
-@wrap("schedule", "an overtaken planner cancels missed runs", f"{PLANNER}._retract")
+@wrap("schedule", "an overtaken planner cancels missed runs", f"{PLANNER}._cancel_if_changed")
 def _(retract, planner, schedule):
     saved = planner._records.read(schedule.name)
     disabled = saved and altered(saved, "schedule.is_enabled", False)
@@ -501,7 +503,7 @@ def _(retract, planner, schedule):
 @wrap("schedule", "a new schedule ignores a slow sweeper", f"{PLANNER}.replace")
 def _(replace, planner, *rest):
     def plan_as_usual(saved, now, until):
-        return planner._plan(saved, now, now + AHEAD)
+        return planner._plan(saved, now, now + PLAN_AHEAD)
 
     return replace(altered(planner, "_plan", plan_as_usual), *rest)
 
@@ -529,7 +531,7 @@ def _(delete, pruner, *rest):
 
 @wrap("G2", "the first entry of what is pruned stays", f"{PRUNER}._delete")
 def _(delete, pruner, batches, report):
-    delete(pruner, [evolve(each, first=None) for each in batches], report)
+    delete(pruner, [evolve(each, first_entry_key=None) for each in batches], report)
 
 
 @wrap("G2", "pruning takes a first entry for one of format 2", "core.index.first_key")

@@ -17,7 +17,7 @@ from attrs import frozen
 from django.db import Error as DatabaseError
 from django.utils import timezone
 
-from buquet.client.capture import OWN_SCOPE
+from buquet.client.capture import ON_COMMIT_SCOPE
 from buquet.client.submit import insert, unique
 from buquet.client.submit.build import Item
 from buquet.contrib.django.outbox import table, threads
@@ -151,7 +151,7 @@ class Relay:
 
     def _supersede_earlier_rows(self, row: Any, key: unique.Key) -> None:
         """Stop retrying earlier rows with the same key: they would bring back an old input."""
-        if key.scope == OWN_SCOPE:
+        if key.scope == ON_COMMIT_SCOPE:
             return
         rows = table.rows(self.database)
         passed = rows.filter(backend=row.backend, batch_id=row.batch_id, pk__lt=row.pk)
