@@ -73,7 +73,7 @@ def show_traceback(error: Exception) -> None:
         stderr.write(f"{clean(line)}\n")
 
 
-def explain(error: Exception, *, debug: bool) -> int:
+def report_error(error: Exception, *, debug: bool) -> int:
     """Write an error to stderr in one line. Return the exit code."""
     if debug:
         show_traceback(error)
@@ -108,7 +108,7 @@ def run_and_exit(main: Callable[[], object], *, debug: bool = False) -> NoReturn
         stdout.discard_output()
         status = BROKEN_PIPE
     except Exception as error:  # noqa: BLE001 -- nothing above this would explain it
-        status = explain(error, debug=debug)
+        status = report_error(error, debug=debug)
     code = status if isinstance(status, int) else FAILED
     exit_deadline.exit_within(EXIT_SECONDS, code)
     lifeline.tell_supervisor(lifeline.EXIT, code)  # or the exit would count as a crash
