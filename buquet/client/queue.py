@@ -16,7 +16,7 @@ from buquet.client.change import resubmit, update
 from buquet.client.change.actions import ACTIONS, action_named, bulk_change
 from buquet.client.change.replay import Replay, replay_with_dependents
 from buquet.client.change.update import CancelReport, ChangeReport
-from buquet.client.intake import Intake, NewTask, Submission
+from buquet.client.intake import Intake, NewTask
 from buquet.client.loop import Immediate
 from buquet.client.prune import ALL_ENDED, Pruner, PruneReport
 from buquet.client.query import selection, waiting
@@ -200,7 +200,7 @@ class Queue:
         now = self.now()
         resolve.terms(options, now)
         with self._deferring_runs():
-            with self._submitting(options) as submission:
+            with self.intake.submission(options) as submission, self.hooks.called_after():
                 items = list(self.intake.items(tasks, options, now))
                 submission.tasks = insert.store_all(self.ledger, items, batch_size)
             self._run_immediately(submission.tasks)
@@ -541,7 +541,7 @@ class Queue:
         ids = self._ids_or_matches(task_ids, filters, "resubmit")
         of_each = cast(SubmitOptions, own)
         with self._deferring_runs():
-            with self._submitting(of_each) as submission:
+            with self.intake.submission(of_each) as submission, self.hooks.called_after():
                 report = resubmit.resubmit_many(
                     self.ledger,
                     ids,
@@ -703,7 +703,8 @@ class Queue:
         return report
 
     def _store_one(self, task_type: str, input: Any, options: SubmitOptions) -> Sequence[Task]:
-        with self._submitting(options, task_type) as submission:
+        # A unique submit may expire the task that had its key, which makes hooks due.
+        with self.intake.submission(options, task_type) as submission, self.hooks.called_after():
             item = self.intake.item(
                 task_type, input, self.intake.options(task_type, input, options)
             )
@@ -713,17 +714,6 @@ class Queue:
             else:
                 submission.tasks = new_operation().run(insert.store, self.ledger, [item])
         return submission.tasks
-
-    @contextmanager
-    def _submitting(
-        self, options: SubmitOptions, task_type: str | None = None
-    ) -> Iterator[Submission]:
-        """Run the middleware around a submit, and then call the hooks that are due.
-
-        A unique submit may expire the task that had its key.
-        """
-        with self.intake.submission(options, task_type) as submission, self.hooks.called_after():
-            yield submission
 
     def _deferring_runs(self) -> AbstractContextManager[object]:
         """In immediate mode, run the tasks that the block submits at its end."""

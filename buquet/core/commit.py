@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
@@ -57,20 +57,21 @@ class Commit:
     ) -> Commit:
         """Compute the commit between two states of a batch."""
         added, dropped = index.difference(old, new)
-        return cls(old, new, at, tuple(_new_revisions(old, new)), added, dropped, errors or {})
+        return cls(old, new, at, _new_revisions(old, new), added, dropped, errors or {})
 
     @property
     def is_claim(self) -> bool:
         """Whether the commit only claims tasks. If it is lost, they are simply pending again."""
-        return bool(self.revisions) and all(each.event == "claimed" for _, each in self.revisions)
+        return {each.event for _, each in self.revisions} == {"claimed"}
 
 
-def _new_revisions(old: Batch | None, new: Batch) -> Iterator[tuple[Task, Revision]]:
+def _new_revisions(old: Batch | None, new: Batch) -> tuple[tuple[Task, Revision], ...]:
     before = {task.id: task.version for task in old.tasks} if old else {}
+    found = []
     for task in new.tasks:
-        known = before.get(task.id, 0)
-        for revision in task.history[known - task.version :] if task.version > known else ():
-            yield task, revision
+        if (changes := task.version - before.get(task.id, 0)) > 0:
+            found += [(task, revision) for revision in task.history[-changes:]]
+    return tuple(found)
 
 
 def task_in(batch: Batch | None, task_id: str) -> Task:

@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Any
 
+import orjson
 from attrs import Attribute, asdict
 
 from buquet.errors import InvalidOptions, in_seconds
@@ -155,9 +156,12 @@ def json_values(value: Any, *but: str) -> dict[str, Any]:
     )
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=2048)  # enough for the tasks that a worker has claimed
 def rfc3339(moment: datetime) -> str:
     """Format a moment as in the store: in UTC, with microseconds."""
+    # orjson is quicker, but leaves out a fraction of zero, and refuses subclasses.
+    if moment.microsecond and moment.tzinfo is UTC and type(moment) is datetime:
+        return orjson.dumps(moment, option=orjson.OPT_UTC_Z)[1:-1].decode()
     return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 

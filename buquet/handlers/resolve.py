@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import datetime, timedelta
 from typing import Any, cast
 from uuid import UUID
@@ -41,12 +41,12 @@ class Terms:
     """The options of a submit, with defaults and absolute times."""
 
     available_at: datetime
-    expires_at: datetime | None
-    timeout_seconds: float | None
-    max_retries: int
-    retry_policy: RetryPolicy
-    priority: int
-    max_reschedules: int | None
+    expires_at: datetime | None = None
+    timeout_seconds: float | None = None
+    max_retries: int = 3
+    retry_policy: RetryPolicy = DEFAULT_RETRY_POLICY
+    priority: int = 0
+    max_reschedules: int | None = None
     headers: Mapping[str, str] = field(factory=dict)
 
 
@@ -74,6 +74,8 @@ def terms(options: Mapping[str, Any], now: datetime) -> Terms:
         TypeError: if an option does not exist; the message lists those that do.
         InvalidOptions: if one is out of range, or two contradict each other.
     """
+    if not options:
+        return Terms(available_at=now)
     given = known(options, SubmitOptions)
     _require_key(given)
     _check_dependency_options(given)
@@ -85,23 +87,8 @@ def terms(options: Mapping[str, Any], now: datetime) -> Terms:
             f"The task could never start: it is scheduled for {rfc3339(available_at)}, "
             f"and its deadline is {rfc3339(expires_at)}. Schedule it before its deadline."
         )
-    policy = given.get("retry_policy")
-    policy = DEFAULT_RETRY_POLICY if policy is None else policy
-    if not isinstance(policy, RetryPolicy):
-        raise InvalidOptions(f"retry_policy must be a RetryPolicy, not {policy!r}.")
-    timeout, reschedules = given.get("timeout_seconds"), given.get("max_reschedules")
-    return Terms(
-        available_at=available_at,
-        expires_at=expires_at,
-        timeout_seconds=None if timeout is None else _timeout(timeout),
-        max_retries=_int_in_range(given.get("max_retries", 3), "max_retries", 0, 1_000_000),
-        retry_policy=policy,
-        priority=_int_in_range(given.get("priority", 0), "priority", -100, 100),
-        max_reschedules=None
-        if reschedules is None
-        else _int_in_range(reschedules, "max_reschedules", 0, 1_000_000),
-        headers=headers(given.get("headers")),
-    )
+    checked = {name: _CHECKS[name](value) for name, value in given.items() if name in _CHECKS}
+    return Terms(available_at=available_at, expires_at=expires_at, **checked)
 
 
 def deadline(options: Mapping[str, Any], start: datetime) -> datetime | None:
@@ -206,8 +193,7 @@ def like(task: Task | Schedule, options: SubmitOptions) -> SubmitOptions:
 
 def known(options: Mapping[str, Any], kind: type) -> Mapping[str, Any]:
     """Return the options. Raise `TypeError`, which lists the valid names, for an unknown option."""
-    unknown = options.keys() - kind.__annotations__.keys()
-    if unknown:
+    if unknown := options.keys() - kind.__annotations__.keys():
         names = ", ".join(sorted(kind.__annotations__))
         advice = f"{OPTION_HINTS.get(min(unknown), '')} Valid options: {names}.".lstrip()
         raise TypeError(f"Unknown option {min(unknown)!r}. {advice}")
@@ -216,9 +202,10 @@ def known(options: Mapping[str, Any], kind: type) -> Mapping[str, Any]:
 
 def _require_key(given: Mapping[str, Any]) -> None:
     """Refuse options that need a key if there is none. A call may remove a key with None."""
-    idle = next((name for name in _NEED_A_KEY if given.get(name) is not None), None)
-    if idle and not KEY_OPTIONS & given.keys():
-        raise InvalidOptions(f"{idle} needs a key: pass unique or idempotency_key, too.")
+    if KEY_OPTIONS.isdisjoint(given):
+        for name in _NEED_A_KEY:
+            if given.get(name) is not None:
+                raise InvalidOptions(f"{name} needs a key: pass unique or idempotency_key, too.")
 
 
 def _moment(given: Mapping[str, Any], start: datetime, *names: str) -> datetime | None:
@@ -256,13 +243,34 @@ def _length(value: Any, name: str) -> timedelta:
     return length
 
 
-def _timeout(value: Any) -> float:
-    if times.seconds(value, what="timeout_seconds") <= timedelta(0):
+def _timeout(value: Any) -> float | None:
+    if value is not None and times.seconds(value, what="timeout_seconds") <= timedelta(0):
         raise InvalidOptions(f"timeout_seconds must be above 0, not {value!r}.")
-    return float(in_seconds(value))
+    return None if value is None else float(in_seconds(value))
+
+
+def _retry_policy(value: Any) -> RetryPolicy:
+    if not isinstance(value, RetryPolicy | None):
+        raise InvalidOptions(f"retry_policy must be a RetryPolicy, not {value!r}.")
+    return value or DEFAULT_RETRY_POLICY
+
+
+def _max_reschedules(value: Any) -> int | None:
+    return None if value is None else _int_in_range(value, "max_reschedules", 0, 1_000_000)
 
 
 def _int_in_range(value: Any, name: str, low: int, high: int) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
         raise InvalidOptions(f"{name} must be an int from {low:,} to {high:,}, not {value!r}.")
     return value
+
+
+_CHECKS: Mapping[str, Callable[[Any], Any]] = {
+    "retry_policy": _retry_policy,
+    "timeout_seconds": _timeout,
+    "max_retries": lambda value: _int_in_range(value, "max_retries", 0, 1_000_000),
+    "priority": lambda value: _int_in_range(value, "priority", -100, 100),
+    "max_reschedules": _max_reschedules,
+    "headers": headers,
+}
+"""For each option that a task keeps, the function that checks and converts its value."""

@@ -8,8 +8,7 @@ import ctypes, os, sys
 from buquet.store import open_store
 
 def connections():
-    with sqlite._pool.lend() as connection:
-        return connection, s3.client
+    return sqlite._pool.lend(lambda connection: connection), s3.client
 
 sqlite = open_store(path=sys.argv[1])
 s3 = open_store("s3://bucket", endpoint_url="http://127.0.0.1:9")

@@ -19,17 +19,17 @@ class Recording(GroupCommit[int]):
         self.groups: list[list[int]] = []
 
     def write_all(self, writes: list[PendingWrite[int]]) -> None:
-        self.groups.append([write.what for write in writes])
+        self.groups.append([write.request for write in writes])
         for write in writes:
-            if write.what < 0:
-                write.fail(ValueError(write.what))
+            if write.request < 0:
+                write.fail(ValueError(write.request))
             else:
-                write.succeed(2 * write.what)
+                write.succeed(2 * write.request)
 
 
 def test_a_single_write_is_written_at_once_and_its_value_returned() -> None:
     group = Recording()
-    group.company_seconds = 3600
+    group.linger_seconds = 3600
 
     assert group.write(4) == 8
     assert group.groups == [[4]]
@@ -42,14 +42,14 @@ def test_what_fails_is_raised_in_its_own_thread_only() -> None:
         group.write(-1)
     good, bad = group.write_together([3, -2])
 
-    assert good.value == 6
+    assert good.result == 6
     assert isinstance(bad.error, ValueError)
     assert group.groups == [[-1], [3, -2]]
 
 
 def test_a_leader_waits_for_as_many_as_the_group_before_had() -> None:
     group = Recording()
-    group.company_seconds = 60
+    group.linger_seconds = 60
     group.write_together([1, 2, 3])
 
     with ThreadPoolExecutor(3) as pool:
@@ -62,7 +62,7 @@ def test_a_leader_waits_for_as_many_as_the_group_before_had() -> None:
 
 def test_a_leader_also_waits_for_those_whose_write_was_just_made() -> None:
     group = Gated()
-    group.company_seconds = 60
+    group.linger_seconds = 60
 
     with ThreadPoolExecutor(2) as pool:
         first = pool.submit(group.write, 1)
@@ -93,7 +93,7 @@ class Gated(Recording):
 def test_it_waits_no_longer_than_it_may() -> None:
     group = Recording()
     group.write_together([1, 2, 3])
-    group.company_seconds = 0.01
+    group.linger_seconds = 0.01
 
     assert group.write(4) == 8
     assert group.groups[1] == [4]

@@ -7,9 +7,9 @@ is released. Ours hold the lock.
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from contextlib import closing, suppress
-from pathlib import Path
 
 from buquet.errors import StoreUnsuitable
 
@@ -47,10 +47,10 @@ def take_over_checkpoints(connection: sqlite3.Connection) -> None:
         connection.execute("PRAGMA wal_autocheckpoint = 0")
 
 
-def checkpoint_if_due(connection: sqlite3.Connection, path: Path, log: Path) -> None:
+def checkpoint_if_due(connection: sqlite3.Connection, path: str, log: str) -> None:
     """Copy a full log into the file. Call it before a write, which then starts the log over."""
     try:
-        is_due = has_wal_reset_bug() and log.stat().st_size > LOG_LIMIT
+        is_due = has_wal_reset_bug() and os.stat(log).st_size > LOG_LIMIT  # noqa: PTH116 -- quick
     except OSError:  # there is no log
         return
     if not is_due:

@@ -141,10 +141,13 @@ def _commit(context: ClaimContext, writes: Sequence[Write]) -> None:
 
 def _try(context: ClaimContext, writes: Sequence[Write], *, may_claim: bool) -> list[Write]:
     """Commit batches with one call of the store. Return the writes that have lost a race."""
-    drafts = []
+    drafts: list[_Draft] = []
     for write in writes:
         try:
-            drafts.append(_draft(context, write, may_claim=may_claim and write.may_claim))
+            facts = context.ledger.facts(
+                context.worker_id, time_of=drafts[-1].facts if drafts else None
+            )
+            drafts.append(_draft(context, write, facts, may_claim=may_claim and write.may_claim))
         except BuquetError as error:
             write.error = error
     context.dispatcher.begin_write()
@@ -160,10 +163,11 @@ def _try(context: ClaimContext, writes: Sequence[Write], *, may_claim: bool) -> 
     return [draft.write for draft in drafts if draft.has_lost_race]
 
 
-def _draft(context: ClaimContext, write: Write, *, may_claim: bool, may_ask: bool = True) -> _Draft:
+def _draft(
+    context: ClaimContext, write: Write, facts: Facts, *, may_claim: bool, may_ask: bool = True
+) -> _Draft:
     """Apply results to a batch, settle it, and find the tasks that could be claimed."""
     ledger, held, turns = context.ledger, write.held, context.turns
-    facts = ledger.facts(context.worker_id)
     if turns:  # jitter would give retries another order in each run
         facts = evolve(facts, chance=0.0)
     batch = edits.with_outcomes(held.batch, write.outcomes, held.lease_ids(), facts)
@@ -182,7 +186,8 @@ def _draft(context: ClaimContext, write: Write, *, may_claim: bool, may_ask: boo
     if limit and write.is_next and may_ask:
         request = LimitRequest(limit.key, limit.limit, tasks[0].kind, len(tasks), limit.value)
         if context.limits.ask(request):  # time has passed
-            return _draft(context, write, may_claim=True, may_ask=False)
+            facts = ledger.facts(context.worker_id)
+            return _draft(context, write, facts, may_claim=True, may_ask=False)
     return _Draft(
         write, facts, batch, ending, tasks[:1] if turns else tasks, limit.key if limit else ""
     )

@@ -19,8 +19,7 @@ def is_writable(path):
 
 
 def pragma(store, name):
-    with store._pool.lend() as connection:
-        return connection.execute(f"PRAGMA {name}").fetchone()[0]
+    return store._pool.lend(lambda connection: connection.execute(f"PRAGMA {name}").fetchone()[0])
 
 
 @pytest.mark.parametrize("version", [(3, 40, 1), (3, 44, 5), (3, 45, 9), (3, 50, 6), (3, 51, 2)])
