@@ -1,4 +1,4 @@
-"""The content of a ring, and the entries that need one (docs/protocol.md).
+"""The content of a ring, and the entries that need one (docs/internals/protocol.md).
 
 Times are the store's, in epoch seconds.
 """

@@ -14,7 +14,7 @@ from buquet.concurrency.shield import shielded
 from buquet.errors import StoreError, StoreUnavailable, StoreUnclear, StoreUnsuitable, SubmitUnclear
 
 COMMIT_TIME_LIMIT = 300.0
-"""Seconds after which a writer abandons a commit. Pollers rely on it (docs/protocol.md)."""
+"""Seconds after which a writer abandons a commit. See docs/internals/protocol.md."""
 
 PAGE = 1000
 """The most keys that one LIST returns."""

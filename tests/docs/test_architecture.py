@@ -11,7 +11,7 @@ import pytest
 
 from tests.docs.reading import DOCUMENTS, ROOT, blocks, name_of
 
-ARCHITECTURE = ROOT / "docs" / "architecture.md"
+ARCHITECTURE = ROOT / "docs" / "internals" / "architecture.md"
 PATHS = re.compile(r"`((?:tests|buquet|examples)/[\w/.*]+)`")
 INSIDE = re.compile(
     r"`((?:cli|client|core|events|handlers|ledger|process|store|sweeper|testing|values|worker)/[\w/]+\.py)`"

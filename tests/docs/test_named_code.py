@@ -18,8 +18,8 @@ import buquet
 from tests.docs.reading import ROOT, name_of, prose
 from tests.docs.test_names import OURS
 
-ARCHITECTURE = ROOT / "docs" / "architecture.md"
-PAGES = [ARCHITECTURE, ROOT / "docs" / "protocol.md"]
+ARCHITECTURE = ROOT / "docs" / "internals" / "architecture.md"
+PAGES = [ARCHITECTURE, ROOT / "docs" / "internals" / "protocol.md"]
 FILE = re.compile(r"`((?!tests/)(?:\w+/)*\w+\.py)`")
 IN_CODE = re.compile(r"`([\w./]+)`")
 DOTTED = re.compile(r"`(\w+)\.(\w+)(?:\(\w*\))?`")

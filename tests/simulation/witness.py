@@ -538,7 +538,7 @@ class Witness(MemoryStore):
         return held - UNSURE < end
 
 
-# The rules of the index, as docs/protocol.md has them and without the code that follows them.
+# The rules of the index in docs/internals/protocol.md, without the code that follows them.
 
 
 def _ready_key(batch: Batch | None) -> str | None:
