@@ -67,12 +67,8 @@ class Eager:
         callers = known.callers if known else frozenset()
         for task in submitted:
             self._now = self._now or order.epoch_micros(task.updated_at)
-            is_from_outer_submit = self.is_running_outer_submit or (
-                task.id in self._tracked and self._is_from_outer_submit(task)
-            )
-            self._tracked[task.id] = _TrackedTask(
-                queue, callers | {task.name}, is_from_outer_submit
-            )
+            is_outer = self.is_running_outer_submit or self._is_from_outer_submit(task)
+            self._tracked[task.id] = _TrackedTask(queue, callers | {task.name}, is_outer)
             self._repeats += is_hook or task.name in callers
             if task.status is TaskStatus.PENDING and task.id not in self._due:
                 self._postpone(task)
@@ -100,9 +96,11 @@ class Eager:
     def _end(self, task: Task, revision: Revision, error: AttemptError | None) -> None:
         self._postponed.pop(task.id, None)
         self._due.pop(task.id, None)
-        if error and error.is_failure and self._is_from_outer_submit(task):
+        if not self._is_from_outer_submit(task):
+            return
+        if error and error.is_failure:
             self._errors.append(error.exception)
-        elif revision.event == "failed" and self._is_from_outer_submit(task):
+        elif revision.event == "failed":
             self._errors.append(TaskFailed(task.id, task.last_error or ""))
 
     def _is_from_outer_submit(self, task: Task) -> bool:

@@ -42,7 +42,7 @@ class LoopWorker(Protocol):
 
 
 Join = Callable[["Loop"], AbstractContextManager[LoopWorker]]
-"""Starts a worker for a loop, and stops it afterwards."""
+"""A function by which a worker joins a loop: it starts the worker, and stops it afterwards."""
 
 
 class Loop:
@@ -51,6 +51,7 @@ class Loop:
     def __init__(self) -> None:
         self.eager = Eager()
         self.has_begun = False
+        """Whether the loop has begun to run tasks. From then on, submits are nested."""
         self.is_open = False
         self.batches: list[str] = []
         self._outer = current_loop()

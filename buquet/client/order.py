@@ -108,10 +108,8 @@ _submitted_batches: OrderedDict[str, _SubmittedBatch] = OrderedDict()
 
 def place_of(task: Task) -> Place:
     """Return the place of a pending task. The tasks of one call count as submitted at once."""
-    due, known = (
-        epoch_micros(max(task.available_at, task.created_at)),
-        _submitted_batches.get(task.batch_id),
-    )
+    due = epoch_micros(max(task.available_at, task.created_at))
+    known = _submitted_batches.get(task.batch_id)
     if known is None:
         return Place(-task.priority, due, 0, epoch_micros(task.created_at))
     if task.version == 1 and not has_fixed_time(task):

@@ -56,9 +56,9 @@ class Planner:
 
         def plan(listed: Listed) -> int:
             saved = self._records.current(listed)
-            return (
-                self._plan(self._withdraw_outdated(saved, now, until), now, until) if saved else 0
-            )
+            if saved is None:
+                return 0
+            return self._plan(self._withdraw_outdated(saved, now, until), now, until)
 
         return sum(act_on_each(plan, self._records.listed(), name="plan"))
 

@@ -132,10 +132,8 @@ class Pruner:
         try:
             page = list(islice(self._remaining_keys, KEYS_PER_SWEEP))
             if not page and now >= self._next_pass_at:
-                self._remaining_keys, self._next_pass_at = (
-                    self._walk_from_random_key(),
-                    now + PAUSE_BETWEEN_PASSES,
-                )
+                self._remaining_keys = self._walk_from_random_key()
+                self._next_pass_at = now + PAUSE_BETWEEN_PASSES
                 page = list(islice(self._remaining_keys, KEYS_PER_SWEEP))
         except BuquetError:
             # After a failure, this generator would continue behind keys that it has not seen.

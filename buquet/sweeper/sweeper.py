@@ -155,8 +155,8 @@ class Sweeper:
         self._plan_again_at = self._ledger.now() + ahead / 3
 
     def _sweep(self, report: SweepReport, ahead: timedelta, *, full: bool) -> None:
-        now, self._has_lost_a_race, self._workers = self._ledger.now(), False, None
-        self._sweep_began_at = now
+        now = self._sweep_began_at = self._ledger.now()
+        self._has_lost_a_race, self._workers = False, None
         self._worker_listing = list(walk(self._ledger.store, keys.WORKERS))
         silent = self._ledger.workers.all(silent_at=now, listing=self._worker_listing)
         lapsed = [each for each in silent if each.is_lapsed_at(now)]
@@ -170,9 +170,7 @@ class Sweeper:
             self._reindex(report)
             self._delete_old_check_objects(now, report)
         for record in lapsed:
-            if (
-                now - record.lease_expires_at > DEAD_WORKER_RETENTION
-            ):  # its tasks are long recovered
+            if now - record.lease_expires_at > DEAD_WORKER_RETENTION:
                 self._ledger.workers.forget(record.id)
                 report.tidied += 1
         self._next_visits = {key: seen for key, seen in self._next_visits.items() if seen[0] > now}
@@ -369,11 +367,11 @@ class Sweeper:
     def _is_unserved(self, entry: Entry) -> bool:
         """Return whether the tasks of an entry are paused, or no live worker has their type."""
         paused = self._ledger.control.last.paused
-        if pauses_of(paused, entry.task_type, entry.name, {}):  # without reading the fleet
+        if pauses_of(paused, entry.task_type, entry.name, {}):  # without reading workers
             return True
-        fleet, now = self._read_workers(), self._sweep_began_at
-        return timing.is_paused(entry.task_type, entry.name, paused, fleet, now) or not any(
-            entry.task_type in each.task_types and not each.is_lapsed_at(now) for each in fleet
+        workers, now = self._read_workers(), self._sweep_began_at
+        return timing.is_paused(entry.task_type, entry.name, paused, workers, now) or not any(
+            entry.task_type in each.task_types and not each.is_lapsed_at(now) for each in workers
         )
 
     def _read_workers(self) -> Collection[WorkerRecord]:

@@ -14,18 +14,22 @@ from attrs import define, evolve, field
 from buquet.client.query import listing, sql
 from buquet.client.query.listing import EndedIndex
 from buquet.client.query.selection import QueueFilter, Selection
-from buquet.client.query.stats import Late, LimitUse, Stats, Tally, may_be_late, possible_types
+from buquet.client.query.stats import (
+    Counts,
+    Late,
+    LimitUse,
+    Stats,
+    Tally,
+    may_be_late,
+    possible_types,
+)
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys, slots
 from buquet.core.backlog import Backlog, is_late
 from buquet.core.index import INDEXED_STATUSES, PARKED_FOR, entry_of
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import TaskStatus, changed
-from buquet.core.records import (
-    EVERYTHING,
-    QUEUE,
-    WorkerRecord,
-)
+from buquet.core.records import EVERYTHING, QUEUE, WorkerRecord
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import OF_ONE_BATCH
 from buquet.store import PAGE
@@ -66,30 +70,30 @@ def count_tasks(
     `only` restricts the tasks, workers, limits and pauses to some queues. `is_quick` bounds the
     requests, for a view that refreshes constantly.
     """
-    census = _Census(ledger, ledger.now(), is_quick and not isinstance(ledger.store, SqlStore))
+    is_quick = is_quick and not isinstance(ledger.store, SqlStore)
+    census = _Census(ledger, ledger.now(), workers, is_quick)
     alive = [record for record in workers if not record.is_lapsed_at(census.now)]
-    served = {task_type for record in alive for task_type in record.task_types}
     if only:
         census.tally = Tally(only.matches)
         queue_by_type = {key: name for key, name in queue_by_type.items() if name in only.names}
-    census.count_unfinished(workers)
+    census.count_unfinished()
     unfinished = census.tally.unfinished_by_type()
     limits, other_limits = read_busiest_limits(
         ledger, census.tally.ready_by_limit, census.tally.name_by_limit, alive, census.now
     )
     census.count_ended(listing.PAGE_REQUESTS - len(limits) - census.late_reads)
+    running = sum(backlog.running for backlog in unfinished.values())
+    pending_types = {name for name, each in unfinished.items() if each.pending}
+    served_types = {task_type for record in alive for task_type in record.task_types}
     found = Stats(
         unfinished=unfinished,
-        running=sum(backlog.running for backlog in unfinished.values())
-        + census.running_of_unknown_type,
+        running=running + census.running_of_unknown_type,
         workers=len(alive),
         ended=census.tally.ended_by_type(),
         paused=tuple(ledger.control.read().paused),
         is_estimate=census.is_estimate,
         by_name=census.tally.by_name(),
-        unserved=tuple(
-            sorted({name for name, each in unfinished.items() if each.pending} - served)
-        ),
+        unserved=tuple(sorted(pending_types - served_types)),
         limits=limits,
         other_limits=other_limits,
         sampled=tuple(census.sampled),
@@ -118,11 +122,11 @@ def count_late(ledger: Ledger, wanted: Selection) -> Late:
     """Count the tasks that will match a selection once a sweep has expired them."""
     if TaskStatus.EXPIRED not in wanted.statuses or TaskStatus.PENDING in wanted.statuses:
         return Late()
-    census, is_sql = _Census(ledger, ledger.now(), True), isinstance(ledger.store, SqlStore)
+    now, is_sql = ledger.now(), isinstance(ledger.store, SqlStore)
     by_name = Selection(statuses=wanted.statuses, task_type=wanted.task_type, queues=wanted.queues)
     if is_sql and wanted == by_name:
-        workers = tuple(ledger.workers.all())
-        census.count_unfinished(workers)
+        census = _Census(ledger, now, tuple(ledger.workers.all()), is_quick=True)
+        census.count_unfinished()
         number = sum(
             each.unfinished.late
             for each in census.tally.by_name()
@@ -130,18 +134,13 @@ def count_late(ledger: Ledger, wanted: Selection) -> Late:
             and wanted.matches_name(each.task_type, each.name)
             and wanted.matches_queue(each.task_type)
         )
-        return Late(number, has_workers=not all(each.is_lapsed_at(census.now) for each in workers))
-    last = minute_of(census.now + PARKED_FOR)
+        return Late(number, has_workers=not all(each.is_lapsed_at(now) for each in census.workers))
+    last = minute_of(now + PARKED_FOR)
     due = takewhile(lambda each: each.entry.minute <= last, ledger.entries())
     entries = [each.entry for each in islice(due, QUICK_DUE_KEYS)]
-    reads = (
-        PAGE
-        if is_sql
-        else MAX_EXACT_BATCHES
-        if len(entries) <= MAX_EXACT_BATCHES
-        else LATE_SAMPLE_BATCHES
-    )
-    found = census.count_late_by_batch(entries, wanted, reads)
+    reads = MAX_EXACT_BATCHES if len(entries) <= MAX_EXACT_BATCHES else LATE_SAMPLE_BATCHES
+    reads = PAGE if is_sql else reads
+    found = _count_late_by_batch(ledger, now, entries, wanted, reads)
     return Late(found.total(), len(found) > reads, len(entries) == QUICK_DUE_KEYS)
 
 
@@ -151,6 +150,7 @@ class _Census:
 
     ledger: Ledger
     now: datetime
+    workers: Collection[WorkerRecord]
     is_quick: bool
     tally: Tally = field(factory=Tally)
     is_estimate: bool = False
@@ -163,25 +163,19 @@ class _Census:
     late_reads: int = 0
     """An upper bound for the requests spent on sampling late batches."""
 
-    def count_unfinished(self, workers: Collection[WorkerRecord]) -> None:
+    def count_unfinished(self) -> None:
         entries = (found.entry for found in self.ledger.entries())
         first = list(islice(entries, MAX_EXACT_BATCHES + 1))
         if len(first) <= MAX_EXACT_BATCHES:
-            self._count_by_reading({entry.batch_id for entry in first}, workers)
+            self._count_by_reading({entry.batch_id for entry in first})
         elif isinstance(self.ledger.store, SqlStore):
-            self._count_by_reading(
-                sql.count_unfinished(self.ledger.store, self.tally, self.now), workers
-            )
+            self._count_by_reading(sql.count_unfinished(self.ledger.store, self.tally, self.now))
         else:
             every = chain(first, entries)
-            self._estimate_from_index(
-                self._sample_entries(every) if self.is_quick else every, workers
-            )
+            self._estimate_from_index(self._sample_entries(every) if self.is_quick else every)
 
-    def _count_by_reading(
-        self, batch_ids: Collection[str], workers: Iterable[WorkerRecord]
-    ) -> None:
-        leases = {record.id: record.lease_expires_at for record in workers}
+    def _count_by_reading(self, batch_ids: Collection[str]) -> None:
+        leases = {record.id: record.lease_expires_at for record in self.workers}
         read = partial(listing.read_batch, self.ledger)
         for batch in act_on_each(read, sorted(batch_ids), name="stats"):
             if batch is not None and batch.unfinished:
@@ -195,34 +189,9 @@ class _Census:
         if len(found) == QUICK_DUE_KEYS:
             self.cut.append(TaskStatus.PENDING)
             after = max(found[-1].key, keys.ready_after(minute_of(self.now)))
-            found += (
-                each.entry for each in islice(self.ledger.entries(after=after), QUICK_LATER_KEYS)
-            )
+            later = (each.entry for each in self.ledger.entries(after=after))
+            found += islice(later, QUICK_LATER_KEYS)
         self.listed_keys += len(found)
-        return found
-
-    def count_late_by_batch(
-        self, entries: list[Entry], wanted: Selection, reads: int
-    ) -> Counter[str]:
-        """Count by batch the late tasks that will match once expired, reading `reads` at most."""
-        ledger, now = self.ledger, self.now
-
-        def count_in(entry: Entry) -> int:
-            batch = listing.read_batch(ledger, entry.batch_id, entry)
-            leases = ledger.workers.leases(batch, now) if batch else {}
-            try:
-                return sum(
-                    wanted.matches(changed(task, status=TaskStatus.EXPIRED, updated_at=now))
-                    for task in (batch.tasks if batch else ())
-                    if is_late(task, now, leases)
-                )
-            except OF_ONE_BATCH as error:  # a filter on the input may have to read it
-                ledger.pass_over(entry.batch_id, error)
-                return 0
-
-        past = (each for each in entries if may_be_late(each, now) and wanted.may_match(each))
-        found = _extrapolate_late({each.batch_id: each for each in past}.values(), count_in, reads)
-        self.late_reads = 2 * min(len(found), reads)
         return found
 
     def _with_late_counts(self, entries: Iterable[Entry]) -> Iterator[tuple[Entry, int]]:
@@ -233,28 +202,24 @@ class _Census:
                 past.append(entry)
             else:
                 yield entry, 0
-        found = self.count_late_by_batch(past, Selection.of({}), LATE_SAMPLE_BATCHES)
+        everything = Selection.of({})
+        found = _count_late_by_batch(self.ledger, self.now, past, everything, LATE_SAMPLE_BATCHES)
+        self.late_reads = 2 * min(len(found), LATE_SAMPLE_BATCHES)
         yield from ((entry, found.pop(entry.batch_id, 0)) for entry in past)
 
-    def _estimate_from_index(
-        self, entries: Iterable[Entry], workers: Iterable[WorkerRecord]
-    ) -> None:
+    def _estimate_from_index(self, entries: Iterable[Entry]) -> None:
         """Count from the index, and take the running tasks from live workers' heartbeats."""
         self.is_estimate, now = True, self.now
-        reported = {
-            task_id: each
-            for each in workers
-            if not each.is_lapsed_at(now)
-            for task_id in each.running
-        }
+        alive = (each for each in self.workers if not each.is_lapsed_at(now))
+        reported = {task_id: each for each in alive for task_id in each.running}
         running = Counter(map(keys.batch_id_of_task, reported))
-        backlogs: dict[str, Backlog] = {}  # by batch, which may have an old entry beside its own
-        named: set[tuple[str, int]] = set()
+        started: dict[str, Counts] = {}  # by batch, which may have an old entry beside its own
+        seen: set[tuple[str, int]] = set()
         for entry, late_tasks in self._with_late_counts(entries):
             if keys.is_named(entry.batch_id):  # each planner that raced for a run left an entry
-                if (entry.batch_id, entry.generation) in named:
+                if (entry.batch_id, entry.generation) in seen:
                     continue
-                named.add((entry.batch_id, entry.generation))
+                seen.add((entry.batch_id, entry.generation))
             not_pending = running[entry.batch_id]
             is_parked = not_pending > 0 and entry.due > now.timestamp()
             counted = evolve(entry, minute=minute_of(now), micros=None) if is_parked else entry
@@ -262,31 +227,25 @@ class _Census:
             backlog.count(counted, now, not_pending=not_pending, late=late_tasks)
             self.tally.add(backlog, entry.name, entry.limit)
             if not_pending:
-                backlogs[entry.batch_id] = self.tally.counts_of(
-                    entry.task_type, entry.name
-                ).unfinished
-        for batch_id, backlog in backlogs.items():
-            backlog.running += running[batch_id]
-        # Short tasks have ended since the heartbeat, and others have taken their threads.
+                started[entry.batch_id] = self.tally.counts_of(entry.task_type, entry.name)
         known = self.tally.by_name()
         for task_id, record in reported.items():
-            if keys.batch_id_of_task(task_id) not in backlogs:
+            counts = started.get(keys.batch_id_of_task(task_id))
+            # Short tasks have ended since the heartbeat, and others have taken their threads.
+            if counts is None and task_id in record.names:
                 types = possible_types(record, task_id, known)
-                if len(types) == 1 and task_id in record.names:
-                    self.tally.counts_of(
-                        types[0], str(record.names[task_id])
-                    ).unfinished.running += 1
-                else:
-                    self.running_of_unknown_type += 1
+                if len(types) == 1:
+                    counts = self.tally.counts_of(types[0], str(record.names[task_id]))
+            if counts is None:
+                self.running_of_unknown_type += 1
+            else:
+                counts.unfinished.running += 1
 
     def count_ended(self, requests: int) -> None:
         store, index = self.ledger.store, EndedIndex(self.ledger)
         since, found = minute_of(self.now - ENDED_WINDOW), {}
         for status in INDEXED_STATUSES:
-            prefix = keys.ended_prefix(status)
-            if isinstance(store, SqlStore) and sql.has_more_keys_than(
-                store, MAX_EXACT_BATCHES, prefix
-            ):
+            if isinstance(store, SqlStore) and sql.has_more_ended(store, status, MAX_EXACT_BATCHES):
                 sql.count_ended(store, self.tally, status, since)
             else:
                 most = QUICK_ENDED_KEYS if self.is_quick else None
@@ -305,6 +264,30 @@ class _Census:
             tasks = chain.from_iterable(index.tasks_of(*each) for each in sample)
             for names, seen in Counter((task.task_type, task.name) for task in tasks).items():
                 self.tally.counts_of(*names).ended[status] += round(seen * len(listed) / size)
+
+
+def _count_late_by_batch(
+    ledger: Ledger, now: datetime, entries: list[Entry], wanted: Selection, reads: int
+) -> Counter[str]:
+    """Count by batch the late tasks that will match once expired, in up to `reads` reads."""
+
+    def count_in(entry: Entry) -> int:
+        batch = listing.read_batch(ledger, entry.batch_id, entry)
+        if batch is None:
+            return 0
+        leases = ledger.workers.leases(batch, now)
+        try:
+            return sum(
+                wanted.matches(changed(task, status=TaskStatus.EXPIRED, updated_at=now))
+                for task in batch.tasks
+                if is_late(task, now, leases)
+            )
+        except OF_ONE_BATCH as error:  # a filter on the input may have to read it
+            ledger.pass_over(entry.batch_id, error)
+            return 0
+
+    past = (each for each in entries if may_be_late(each, now) and wanted.may_match(each))
+    return _extrapolate_late({each.batch_id: each for each in past}.values(), count_in, reads)
 
 
 def _extrapolate_late(

@@ -139,9 +139,7 @@ class Search:
 
     def _ended_tasks(self, status: TaskStatus) -> Iterator[Task]:
         wanted, store = evolve(self._wanted, statuses=[status]), self._ledger.store
-        if isinstance(store, SqlStore) and sql.has_more_keys_than(
-            store, MAX_SORTED_BATCHES, keys.ended_prefix(status)
-        ):
+        if isinstance(store, SqlStore) and sql.has_more_ended(store, status, MAX_SORTED_BATCHES):
             return self._from_batches(wanted)
         since = minute_of(wanted.since) if wanted.since else 0
         until = minute_of(wanted.until) if wanted.until else None
@@ -201,11 +199,8 @@ class _SortBuffer:
         """
         while self._batches:
             newest = max(self._batches, key=lambda tasks: tasks[-1].updated_at)
-            if (
-                after
-                and newest[-1].updated_at <= after
-                and len(self._batches) <= MAX_SORTED_BATCHES
-            ):
+            has_room = len(self._batches) <= MAX_SORTED_BATCHES
+            if after and newest[-1].updated_at <= after and has_room:
                 return
             yield newest.pop()
             if not newest:

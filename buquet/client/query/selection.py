@@ -185,8 +185,10 @@ class Selection:
         # A single task is due within the minute of its entry, or earlier.
         if self.due_after and entry.count == 1 and entry.minute < minute_of(self.due_after):
             return False
-        is_named = self.matches_name(entry.task_type, entry.name) or entry.name.startswith(DJANGO)
-        return is_named and self.matches_queue(entry.task_type)
+        may_match_name = self.matches_name(entry.task_type, entry.name) or entry.name.startswith(
+            DJANGO
+        )
+        return may_match_name and self.matches_queue(entry.task_type)
 
     def matches_queue(self, task_type: str) -> bool:
         """Return whether a task type belongs to a wanted queue."""

@@ -63,8 +63,12 @@ _EACH_TASK = f"json_each({_DOCUMENT}, '$.tasks')"
 _NAME_FIELDS = "json_extract(value, '$.task_type', '$.function', '$.input.task')"
 
 
-def has_more_keys_than(store: SqlStore, number: int, prefix: str) -> bool:
-    """Return whether more than `number` keys have a prefix."""
+def has_more_ended(store: SqlStore, status: TaskStatus, number: int) -> bool:
+    """Return whether a final status has more than `number` keys in the index."""
+    return _has_more_keys(store, number, keys.ended_prefix(status))
+
+
+def _has_more_keys(store: SqlStore, number: int, prefix: str) -> bool:
     query = "SELECT key FROM buquet_objects WHERE key > :prefix ORDER BY key LIMIT 1 OFFSET :number"
     return any(
         key.startswith(prefix) for (key,) in store.select(query, prefix=prefix, number=number)
@@ -158,7 +162,7 @@ def _objects_of(store: SqlStore, batch_id: str, where: str) -> str:
     """Return a condition for the batches that some keys name. It uses lookups if they are few."""
     chosen = f"key IN (SELECT 'tasks/' || {batch_id} || '.json' FROM buquet_objects WHERE {where})"
     number = len(store.select(f"SELECT 1 FROM buquet_objects WHERE {where} LIMIT {MAX_LOOKUPS}"))
-    are_few = number < MAX_LOOKUPS and has_more_keys_than(store, number * LOOKUP_COST, keys.BATCHES)
+    are_few = number < MAX_LOOKUPS and _has_more_keys(store, number * LOOKUP_COST, keys.BATCHES)
     return chosen if are_few else f"{_OBJECTS} AND +{chosen}"
 
 
