@@ -1,7 +1,7 @@
 """Finds and counts tasks with SQL, on a store that has it.
 
 The table has no index but its key, since every write would pay for another. So these queries scan,
-and avoid bodies where keys will do. They rely on the keys and documents of docs/internals/protocol.md.
+and avoid bodies where keys will do. They rely on the formats in docs/internals/protocol.md.
 """
 
 # ruff: noqa: S608 -- the only user input in a query is times and plain words
