@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -12,7 +11,6 @@ from typing import Annotated, Any, TypeVar
 import typer
 from attrs import frozen
 
-from buquet.cli.output import show
 from buquet.core import times
 from buquet.core.model import TaskStatus
 from buquet.errors import InvalidOptions
@@ -23,7 +21,7 @@ _Choice = TypeVar("_Choice", bound=StrEnum)
 _Value = TypeVar("_Value")
 
 
-def _for_typer(parse: Callable[[str], _Value]) -> Callable[[str], _Value]:
+def for_typer(parse: Callable[[str], _Value]) -> Callable[[str], _Value]:
     """Make a parser raise `BadParameter`, to which typer adds the option's name."""
 
     def parse_text(text: str) -> _Value:
@@ -35,16 +33,8 @@ def _for_typer(parse: Callable[[str], _Value]) -> Callable[[str], _Value]:
     return parse_text
 
 
-parse_moment = _for_typer(times.parse_time)
-parse_span = _for_typer(times.parse_duration)
-
-
-@_for_typer
-def parse_past(text: str) -> datetime | timedelta:
-    """Parse a time, or how long ago it was."""
-    if re.fullmatch(r"20\d\d(0[1-9]|1[0-2])?", text):
-        show.warn(f"Reading {text} as {text} seconds ago. For a date, write e.g. {text[:4]}-01-01.")
-    return times.parse_past(text)
+parse_moment = for_typer(times.parse_time)
+parse_span = for_typer(times.parse_duration)
 
 
 def _parse_names(text: str) -> str:

@@ -74,8 +74,8 @@ def _too_large(what: str, limit: int) -> InvalidOptions:
     return InvalidOptions(f"{what} exceeds the limit of {limit // MIB} MiB. Make it smaller.")
 
 
-def parse_json(text: str | bytes, what: str) -> Any:
-    """Parse JSON from the user.
+def parse_json(text: str | bytes, what: str, advice: str = "") -> Any:
+    """Parse JSON from the user. `advice` is appended to the message for a syntax error.
 
     Raises:
         InvalidOptions: if it is not JSON, or clearly too large for a payload.
@@ -87,38 +87,31 @@ def parse_json(text: str | bytes, what: str) -> Any:
             raise _too_large(what, PAYLOAD_LIMIT)
     try:
         return codec.loads(text if isinstance(text, str) else text.decode("utf-8-sig"))
-    except UnicodeDecodeError as error:
-        raise NotJson(f"{what} is not JSON: it is not valid UTF-8. Save it as UTF-8.") from error
     except ValueError as error:
-        raise NotJson(f"{what} is not JSON: {str(error).rstrip('.')}.") from error
-
-
-class NotJson(InvalidOptions):
-    """Raised for input that can't be parsed as JSON."""
+        is_encoding = isinstance(error, UnicodeDecodeError)
+        reason = "it is not valid UTF-8. Save it as UTF-8" if is_encoding else str(error)
+        raise InvalidOptions(f"{what} is not JSON: {reason.rstrip('.')}.{advice}") from error
 
 
 def read_input(given: str) -> Any:
     """Read a task's input: JSON, `-` for JSON on stdin, or `@file` for JSON in a file."""
-    try:
-        if given == "-":
-            return _read_json(stdin("input"), "The input on stdin")
-        return _read_file(given[1:]) if given.startswith("@") else parse_json(given, "The input")
-    except NotJson as error:
-        raise InvalidOptions(
-            f"""{error} Write e.g. -i '{{"user_id": 123}}', or -i '"some text"'."""
-        ) from error
+    text: str | bytes = given
+    what = "The input"
+    if given == "-":
+        what = "The input on stdin"
+        text = joined(chunks(stdin("input")), what)
+    elif given.startswith("@"):
+        what = f"The content of {given[1:]!r}"
+        text = _read_file(given[1:], what)
+    return parse_json(text, what, """ Write e.g. -i '{"user_id": 123}', or -i '"some text"'.""")
 
 
-def _read_json(source: BinaryIO, what: str) -> Any:
-    return parse_json(joined(chunks(source), what), what)
-
-
-def _read_file(path: str) -> Any:
+def _read_file(path: str, what: str) -> bytes:
     if not path:
         raise InvalidOptions("@ needs a file name. Write e.g. -i @input.json.")
     try:
         with Path(path).open("rb") as file:
-            return _read_json(file, f"The content of {path!r}")
+            return joined(chunks(file), what)
     except InvalidOptions:
         raise
     except (OSError, ValueError) as error:

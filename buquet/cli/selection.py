@@ -12,39 +12,37 @@ from typing import Annotated, Any
 
 from attrs import evolve, frozen
 
-from buquet.cli import reading
-from buquet.cli.options import (
-    AnyTaskIds,
-    QueueNames,
-    Statuses,
-    flag,
-    number,
-    option,
-    parse_past,
-    split_names,
-)
+from buquet.cli import options, reading
+from buquet.cli.options import flag, for_typer, number, option, split_names
 from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.client.change.actions import Action
 from buquet.client.query.selection import Filters, Selection
 from buquet.client.queue import Queue
-from buquet.core import texts
+from buquet.core import texts, times
 from buquet.core.model import TaskStatus
-from buquet.core.times import earlier
 from buquet.errors import BuquetError, InvalidOptions, StoreError
 from buquet.process.loading import load_worker
 
 
+@for_typer
+def _parse_past(text: str) -> datetime | timedelta:
+    """Parse a time, or how long ago it was."""
+    if re.fullmatch(r"20\d\d(0[1-9]|1[0-2])?", text):
+        show.warn(f"Reading {text} as {text} seconds ago. For a date, write e.g. {text[:4]}-01-01.")
+    return times.parse_past(text)
+
+
 def _time_filter(when: str) -> Any:
-    return option("TIME|DURATION", f"Only tasks last changed {when}.", parser=parse_past)
+    return option("TIME|DURATION", f"Only tasks last changed {when}.", parser=_parse_past)
 
 
 @frozen(kw_only=True)
 class Selector:
     """The options that select tasks. A task must match all filters that are given."""
 
-    task_ids: AnyTaskIds = None
-    statuses: Statuses = None
+    task_ids: options.AnyTaskIds = None
+    statuses: options.Statuses = None
     task_type: Annotated[
         str | None,
         option(
@@ -54,7 +52,7 @@ class Selector:
             "-t",
         ),
     ] = None
-    queue_name: QueueNames = None
+    queue_name: options.QueueNames = None
     since: Annotated[Any, _time_filter("since this time; 2h means 2 hours ago")] = None
     until: Annotated[Any, _time_filter("before this time")] = None
     worker: Annotated[str | None, option("ID", "Only tasks that this worker ran last.")] = None
@@ -80,9 +78,8 @@ class Selector:
     def has_filters(self) -> bool:
         """Whether any filter is set. `--limit` is not a filter."""
         given = (self.task_type, self.since, self.until, self.worker, self.error, self.input)
-        return bool(self.statuses or self.queue_name or self.retrying or self.waiting) or any(
-            each is not None for each in given
-        )
+        others = (self.statuses, self.queue_name, self.retrying, self.waiting)
+        return any(others) or any(each is not None for each in given)
 
     @property
     def only_type(self) -> str | None:
@@ -95,12 +92,16 @@ class Selector:
 
         Durations count back from `now`. `default` gives the statuses if `--status` is not set.
         """
+        since, until = (
+            times.earlier(now, each) if isinstance(each, timedelta) else each
+            for each in (self.since, self.until)
+        )
         return {
             "status": self.statuses or default,
             "task_type": self.task_type,
             "queue_name": split_names(self.queue_name),
-            "since": _absolute_time(self.since, now),
-            "until": _absolute_time(self.until, now),
+            "since": since,
+            "until": until,
             "worker": self.worker,
             "error": self.error,
             "input": self.input,
@@ -119,10 +120,6 @@ class Selector:
         ids = list(action.ids_in_order(queue.inspector.tasks(wanted)))
         warn_about_unknown_queues(wanted)
         return ids
-
-
-def _absolute_time(given: datetime | timedelta | None, now: datetime) -> datetime | None:
-    return earlier(now, given) if isinstance(given, timedelta) else given
 
 
 # --- named queues
@@ -210,13 +207,7 @@ def _rows(text: str) -> Iterator[list[str]]:
 
 
 def find_ids(queue: Queue, typed: Iterable[str]) -> tuple[list[str], list[BuquetError]]:
-    """Return the full ids, and an error for each task that was not found.
-
-    A `-` stands for the ids on stdin.
-
-    Raises:
-        StoreError: if the store can't be used.
-    """
+    """Return the full ids, and an error for each that was not found. `-` reads ids from stdin."""
     found: list[str] = []
     errors: list[BuquetError] = []
     for each in _read_ids(typed):

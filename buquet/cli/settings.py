@@ -13,6 +13,7 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from difflib import get_close_matches
+from itertools import starmap
 from pathlib import Path
 from typing import Any
 
@@ -156,7 +157,8 @@ class _Reader:
             hint = f"Available profiles: {names}" if by_profile else "No profiles are configured"
             self.add_fault(PROFILES, f"Unknown profile {profile!r}. {hint}")
         found |= by_profile.get(profile or "", {})
-        return Settings(self.path, found, self.read_schedules(schedules), self.faults)
+        declared = starmap(self._read_schedule, self._table(schedules, SCHEDULES).items())
+        return Settings(self.path, found, [each for each in declared if each], self.faults)
 
     def find(self) -> dict[str, Any]:
         """Return the settings of the nearest file that has any."""
@@ -199,13 +201,8 @@ class _Reader:
                 self.add_fault(place, f"Unknown setting. {_hint(command, name)}")
         return found
 
-    def read_schedules(self, tables: Any) -> list[Periodic]:
-        """Read schedules by name. Each has the options of `buquet schedule add`."""
-        tables = self._table(tables, SCHEDULES)
-        found = (self._read_schedule(name, table) for name, table in tables.items())
-        return [schedule for schedule in found if schedule is not None]
-
     def _read_schedule(self, name: str, table: Any) -> Periodic | None:
+        """Read a schedule, which has the options of `buquet schedule add`; None if invalid."""
         place, faults = f"{SCHEDULES}.{name}", len(self.faults)
         given = self._table(table, place)
         if len(self.faults) > faults:
@@ -256,7 +253,6 @@ class _Reader:
         return text if folder == Path.cwd() else f"{_RELATIVE}{folder / name}"
 
     def add_fault(self, place: str, text: str) -> None:
-        """Record a mistake and its place in the file."""
         end = "" if text.endswith(("?", ".")) else "."
         self.faults.append(f"{self.path or 'There is no configuration file'}: {place}: {text}{end}")
 

@@ -36,7 +36,6 @@ class _ByName(Selection):
     name_of: Callable[[Task], str]
 
     def matches(self, task: Task) -> bool:
-        """Return whether a task matches."""
         names = (self.name_of(task), task.task_type)
         return any(fnmatchcase(each, self.name) for each in names) and super().matches(task)
 
@@ -51,23 +50,12 @@ def selection(
 
     Durations count back from `now`. `default` gives the statuses if none is chosen.
     """
-    name = chosen.get("type")
-    found = view.queue.inspector.select(_as_filters(chosen, now), default)
-    if name is None or view.request.name_of is own_name:
-        return found
-    # The index knows only types, so it can't leave out those with other names.
-    given = {each: getattr(found, each) for each in fields_dict(Selection)}
-    given["task_type"] = None
-    return _ByName(**given, name=name, name_of=view.request.name_of)
-
-
-def _as_filters(chosen: Mapping[str, str], now: datetime) -> Filters:
-    only = chosen.get("only")
+    name, only = chosen.get("type"), chosen.get("only")
     if only not in (None, *KINDS):
         raise InvalidOptions(f"The filter 'only' must be {' or '.join(KINDS)}, not {only!r}.")
-    return {
+    filters: Filters = {
         "status": chosen.get("status"),
-        "task_type": chosen.get("type"),
+        "task_type": name,
         "queue_name": chosen.get("queue"),
         "input": chosen.get("input"),
         "error": chosen.get("error"),
@@ -78,6 +66,13 @@ def _as_filters(chosen: Mapping[str, str], now: datetime) -> Filters:
         "since": time(chosen.get("since"), now),
         "until": time(chosen.get("until"), now),
     }
+    found = view.queue.inspector.select(filters, default)
+    if name is None or view.request.name_of is own_name:
+        return found
+    # The index knows only types, so it can't leave out those with other names.
+    given = {each: getattr(found, each) for each in fields_dict(Selection)}
+    given["task_type"] = None
+    return _ByName(**given, name=name, name_of=view.request.name_of)
 
 
 def time(text: str | None, now: datetime) -> datetime | None:

@@ -9,6 +9,7 @@ from http import HTTPStatus
 
 from attrs import evolve
 
+from buquet import errors
 from buquet.client.queue import Queue
 from buquet.core.times import rfc3339
 from buquet.dashboard.changes import Change
@@ -20,15 +21,7 @@ from buquet.dashboard.snapshot import REFRESH_SECONDS, SnapshotCache
 from buquet.dashboard.task import task
 from buquet.dashboard.tasks import tasks
 from buquet.dashboard.widgets import View, wrappable
-from buquet.errors import (
-    BuquetError,
-    ConfigurationError,
-    InvalidOptions,
-    InvalidTransition,
-    ScheduleNotFound,
-    StoreError,
-    TaskNotFound,
-)
+from buquet.errors import BuquetError, ConfigurationError
 
 logger = logging.getLogger(__name__)
 
@@ -38,11 +31,11 @@ LOGGED_FIELDS = ("do", "id", "which", "status", "queue", "type", "only", "name")
 _NAME = re.compile(r"[A-Za-z0-9._-]*[A-Za-z0-9_-][A-Za-z0-9._-]*")
 
 _STATUSES: Mapping[type[BuquetError], HTTPStatus] = {
-    TaskNotFound: HTTPStatus.NOT_FOUND,
-    ScheduleNotFound: HTTPStatus.NOT_FOUND,
-    InvalidOptions: HTTPStatus.BAD_REQUEST,
-    InvalidTransition: HTTPStatus.CONFLICT,
-    StoreError: HTTPStatus.SERVICE_UNAVAILABLE,
+    errors.TaskNotFound: HTTPStatus.NOT_FOUND,
+    errors.ScheduleNotFound: HTTPStatus.NOT_FOUND,
+    errors.InvalidOptions: HTTPStatus.BAD_REQUEST,
+    errors.InvalidTransition: HTTPStatus.CONFLICT,
+    errors.StoreError: HTTPStatus.SERVICE_UNAVAILABLE,
 }
 
 
@@ -77,7 +70,7 @@ class Pages:
         if name in views:
             return self._queue_page(views[name], rest)
         if name or rest:
-            return _with_heading(_not_found(), request)
+            return _with_heading(_NOT_FOUND, request)
         if len(views) == 1:
             return Redirect(request.link(*views))
         return _with_heading(start_page(views.values()), request)
@@ -89,7 +82,7 @@ class Pages:
         except BuquetError as error:
             known = (status for kind, status in _STATUSES.items() if isinstance(error, kind))
             answer = failure(str(error), next(known, HTTPStatus.INTERNAL_SERVER_ERROR))
-            if isinstance(error, StoreError) and form is None:  # it may be back soon
+            if isinstance(error, errors.StoreError) and form is None:  # it may be back soon
                 answer = evolve(answer, refresh_after=REFRESH_SECONDS)
         if isinstance(answer, Redirect):
             return answer
@@ -157,7 +150,7 @@ def _page(view: View, parts: Sequence[str]) -> Page | Redirect:
             return schedules(view)
         case ["change"] if view.request.viewer.may_change:
             return Change(view, view.request.query).confirmation()
-    return _not_found()
+    return _NOT_FOUND
 
 
 def _handle_form(view: View, parts: Sequence[str], form: Parameters) -> Page | Redirect:
@@ -175,7 +168,7 @@ def _handle_form(view: View, parts: Sequence[str], form: Parameters) -> Page | R
                 return change_schedule(view, form)
     finally:
         view.latest.forget()
-    return _not_found()
+    return _NOT_FOUND
 
 
 def _pause(view: View, form: Parameters) -> Redirect:
@@ -186,14 +179,13 @@ def _pause(view: View, form: Parameters) -> Redirect:
     elif do == "resume":
         view.queue.resume(task_type, queue_name=form.get("queue"))
     else:
-        raise InvalidOptions(f"Task types can be paused or resumed, not {do!r}.")
+        raise errors.InvalidOptions(f"Task types can be paused or resumed, not {do!r}.")
     return Redirect(view.link(after=rfc3339(view.queue.now())))
-
-
-def _not_found() -> Page:
-    return failure("Page not found.", HTTPStatus.NOT_FOUND)
 
 
 def failure(text: str, status: HTTPStatus) -> Page:
     """Return an error page."""
     return Page(title=status.phrase, body=tag.p(text, class_="warning"), status=status)
+
+
+_NOT_FOUND = failure("Page not found.", HTTPStatus.NOT_FOUND)

@@ -64,7 +64,9 @@ class SnapshotCache:
         with self._lock:
             found = self._found
             is_old = clock.monotonic() >= self._good_until
-            if found is None or is_old or self._is_before(after, found):
+            if isinstance(found, Snapshot) and after and not is_old:
+                is_old = found.now < after <= self._queue.now()  # a future time is ignored
+            if found is None or is_old:
                 found, spent = self._take()
                 pause = max(REFRESH_SECONDS, spent / REQUESTS_PER_SECOND)
                 self._found, self._good_until = found, clock.monotonic() + pause
@@ -75,12 +77,6 @@ class SnapshotCache:
     def forget(self) -> None:
         """Drop the snapshot, so that the next request sees a recent change."""
         self._found = None
-
-    def _is_before(self, moment: datetime | None, found: Snapshot | BuquetError) -> bool:
-        """Return whether a snapshot predates a time. A time in the future is ignored."""
-        if moment is None or isinstance(found, BuquetError):
-            return False
-        return found.now < moment <= self._queue.now()
 
     def _take(self) -> tuple[Snapshot | BuquetError, int]:
         queue, store = self._queue, MeteredStore(self._queue.store)

@@ -125,27 +125,23 @@ def _error(found: Task) -> Markup | None:
 
 
 def _history(found: Task, now: datetime) -> Iterator[Markup]:
+    """Yield the entries of the history, each with the time since the previous entry."""
     before: Revision | None = None
     for revision in found.history:
         if before and revision.version > before.version + 1:
             yield tag.li(f"Versions 2 to {revision.version - 1} are not kept.", class_="note")
             before = None
-        yield _revision(revision, before, now)
+        at = texts.absolute(revision.at)
+        passed = format_duration(max(revision.at, before.at) - before.at) if before else ""
+        yield tag.li(
+            badge(revision.status),
+            " ",
+            tag.strong(revision.event),
+            f" after {passed}" if passed else None,
+            tag.div(tag.time(at, title=texts.relative(revision.at, now)), f" by {revision.by}"),
+            [_detail(name, value) for name, value in revision.details.items()],
+        )
         before = revision
-
-
-def _revision(revision: Revision, before: Revision | None, now: datetime) -> Markup:
-    """Return a history entry, with the time since the previous entry."""
-    at = texts.absolute(revision.at)
-    passed = format_duration(max(revision.at, before.at) - before.at) if before else ""
-    return tag.li(
-        badge(revision.status),
-        " ",
-        tag.strong(revision.event),
-        f" after {passed}" if passed else None,
-        tag.div(tag.time(at, title=texts.relative(revision.at, now)), f" by {revision.by}"),
-        [_detail(name, value) for name, value in revision.details.items()],
-    )
 
 
 def _detail(name: str, value: object) -> Markup:

@@ -15,7 +15,7 @@ from urllib.parse import parse_qs, quote, unquote, urlsplit
 from attrs import evolve
 
 from buquet.client.queue import Queue
-from buquet.dashboard.markup import Markup, markup, tag
+from buquet.dashboard.markup import Markup, tag
 from buquet.dashboard.page import Page, Parameters, Redirect, Request, Viewer, home
 from buquet.dashboard.pages import Pages, failure
 from buquet.errors import ConfigurationError
@@ -206,18 +206,13 @@ def _framed(answer: Page | Redirect, path: str) -> _Response:
     if isinstance(answer, Redirect):
         return HTTPStatus.SEE_OTHER, {"Location": answer.to}, b""
     start = home(path)
-    document = markup(
-        Markup("<!doctype html>"),
-        tag.html(
-            tag.head(
-                tag.meta(charset="utf-8"),
-                tag.meta(name="viewport", content="width=device-width, initial-scale=1"),
-                tag.title(f"{answer.title} · buquet"),
-                tag.link(rel="icon", href=f"{start}icon.svg"),
-                tag.link(rel="stylesheet", href=f"{start}style.css"),
-            ),
-            tag.body(tag.main(answer.body, class_="buquet"), tag.script(Markup(SCRIPT))),
-            lang="en",
-        ),
+    head = tag.head(
+        tag.meta(charset="utf-8"),
+        tag.meta(name="viewport", content="width=device-width, initial-scale=1"),
+        tag.title(f"{answer.title} · buquet"),
+        tag.link(rel="icon", href=f"{start}icon.svg"),
+        tag.link(rel="stylesheet", href=f"{start}style.css"),
     )
+    body = tag.body(tag.main(answer.body, class_="buquet"), tag.script(Markup(SCRIPT)))
+    document = "<!doctype html>" + tag.html(head, body, lang="en")
     return answer.status, {}, document.encode("utf-8", "replace")

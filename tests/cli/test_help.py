@@ -8,13 +8,16 @@ import pytest
 from typer.main import get_command
 
 from buquet import Queue
+from buquet.cli import commands
 from buquet.cli.app import app
-from buquet.cli.commands import COMMANDS
 from tests.cli.command_tree import commands_of
 
 Cli = Callable[..., Any]
 ALL = dict(commands_of(get_command(app)))
 DOCS = Path(__file__).parents[2] / "docs" / "cli.md"
+
+
+COMMANDS = [path for path in commands.COMMANDS if path.split()[0] not in commands.GROUPS]
 
 
 def options_of(command: str) -> set[str]:

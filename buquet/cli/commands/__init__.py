@@ -27,11 +27,18 @@ COMMANDS = {
     "tail": "live:tail",
     "doctor": "doctor:doctor",
     "workers": "workers:workers",
+    "config show": "config:show_config",
+    "config path": "config:show_path",
+    "schedule list": "schedules:list_schedules",
+    "schedule show": "schedules:show_schedule",
+    "schedule add": "schedules:add",
+    "schedule enable": "schedules:enable",
+    "schedule disable": "schedules:disable",
+    "schedule trigger": "schedules:trigger",
+    "schedule delete": "schedules:delete",
+    "schedule sync": "schedules:sync",
 }
 """The module and function of each command, in the order of the help."""
 
-GROUPS = {
-    "config": ("Show the configuration.", "config:COMMANDS"),
-    "schedule": ("Manage recurring tasks.", "schedules:COMMANDS"),
-}
-"""The help of each group, and the module and table of its commands."""
+GROUPS = {"config": "Show the configuration.", "schedule": "Manage recurring tasks."}
+"""The help of each group of commands."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import typer
@@ -46,9 +46,6 @@ def show_path(session: Session) -> None:
         )
         raise typer.Exit(FAILED)
     session.print_result({"path": str(path)}, str(path))
-
-
-COMMANDS: dict[str, Callable[..., None]] = {"show": show_config, "path": show_path}
 
 
 def _text(value: Any) -> str:

@@ -60,13 +60,18 @@ class Rules:
                 "belong to the same tasks. Put the same rule on all three, or use buquet prune."
             )
 
-    def without_version_rule(self) -> str:
-        """Name the folders in which no rule removes all old versions."""
-        return self._uncovered(WRITTEN, _removes_versions)
-
-    def without_marker_rule(self) -> str:
-        """Name the folders in which no rule removes delete markers."""
-        return self._uncovered(DELETED, _removes_markers)
+    def leftovers(self, versioning: str) -> Iterator[str]:
+        """Yield a message if old versions, and one if delete markers, are never removed."""
+        if versioning == "Enabled" and (folders := self._uncovered(WRITTEN, _removes_versions)):
+            yield (
+                f"The bucket keeps old versions forever under {folders}. Add a lifecycle rule with "
+                "NoncurrentVersionExpiration."
+            )
+        if folders := self._uncovered(DELETED, _removes_markers):
+            yield (
+                f"The bucket keeps delete markers forever under {folders}, and they slow down "
+                "listings. Add a lifecycle rule with ExpiredObjectDeleteMarker."
+            )
 
     def _archiving(self, places: Iterable[str]) -> Iterator[str]:
         for rule in self._affecting(places, _archive):

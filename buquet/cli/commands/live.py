@@ -27,7 +27,6 @@ from buquet.cli.selection import Selector, find_ids, select, warn_about_unknown_
 from buquet.cli.session import Session
 from buquet.client.query import stats
 from buquet.client.query.selection import QueueFilter, Selection
-from buquet.client.query.stats import Stats
 from buquet.client.queue import Queue
 from buquet.clock import Clock, SystemClock
 from buquet.core import keys, texts
@@ -250,31 +249,25 @@ def _screen(queue: Queue, width: int, names: tuple[str, ...] | None = None) -> l
         head.append((unserved(found, width), "yellow"))
     if notice := stats.total_late(found).notice:
         head.append((notice, "yellow"))
-    return [
-        *(Text(truncate(texts.clean(text), width), style) for text, style in head),
-        Text(),
-        *table_lines(found, now, width),
-        *limit_lines(found, width),
-        Text(),
-        *_running(workers, found, only, now, width),
-    ]
-
-
-def _running(
-    workers: Iterable[WorkerRecord],
-    found: Stats,
-    only: QueueFilter | None,
-    now: datetime,
-    width: int,
-) -> Iterator[Text]:
-    """Yield a line for each running task. Tasks that report progress come first."""
-    tasks = [
+    running = [
         (task_id, record)
         for record in workers
         if not record.is_lapsed_at(now)
         for task_id in record.running
         if not only or all(map(only.matches, stats.possible_types(record, task_id, found.by_name)))
     ]
+    return [
+        *(Text(truncate(texts.clean(text), width), style) for text, style in head),
+        Text(),
+        *table_lines(found, now, width),
+        *limit_lines(found, width),
+        Text(),
+        *_running_lines(running, width),
+    ]
+
+
+def _running_lines(tasks: Iterable[tuple[str, WorkerRecord]], width: int) -> Iterator[Text]:
+    """Yield a line for each running task and its worker. Tasks that report progress come first."""
     for task_id, record in sorted(tasks, key=lambda each: each[0] not in each[1].progress):
         line = append_if_room(running_line(record, task_id, width), texts.clean(record.id), width)
         yield Text(truncate(line, width), "cyan")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from datetime import datetime, timedelta
 from itertools import islice
 from typing import Annotated, Any
@@ -48,7 +47,7 @@ def list_schedules(session: Session) -> None:
         found = list(queue.schedules)
         last = {each.name: queue.inspector.last_run(each, now) for each in found}
     if session.as_json:
-        show.say_json([as_json(each, now) | _last_as_json(last[each.name]) for each in found])
+        show.say_json([_as_json(each, now) | _last_as_json(last[each.name]) for each in found])
     elif not found:
         show.note("There are no schedules.")
     elif show.terminal():
@@ -71,9 +70,9 @@ def show_schedule(session: Session, *, name: Name) -> None:
     runs = list(islice(schedule.after(now), RUNS_SHOWN)) if schedule.is_enabled else []
     if session.as_json:
         following = {"next_runs": [rfc3339(each) for each in runs]}
-        show.say_json(as_json(schedule, now) | following | _last_as_json(last))
+        show.say_json(_as_json(schedule, now) | following | _last_as_json(last))
         return
-    for key, value in as_json(schedule, now).items():
+    for key, value in _as_json(schedule, now).items():
         if value not in (None, {}) and key != "next_run":
             shown = texts.payload(value) if key == "input" else detail(value, now)
             show.say(Text.assemble((f"{key}: ", "bold"), texts.clean(shown)))
@@ -208,36 +207,22 @@ def _sync(session: Session, queue: Queue, given: list[Declaration], *, prune: bo
     for name in report.deleted:
         show.note(f"{name}: deleted")
     if session.as_json:
-        show.say_json([as_json(schedule, now) for schedule in saved])
+        show.say_json([_as_json(schedule, now) for schedule in saved])
     else:
         for schedule in saved:
             show.say_fields(*_row(schedule, now))
 
 
-COMMANDS: dict[str, Callable[..., None]] = {
-    "list": list_schedules,
-    "show": show_schedule,
-    "add": add,
-    "enable": enable,
-    "disable": disable,
-    "trigger": trigger,
-    "delete": delete,
-    "sync": sync,
-}
-
-
-def as_json(schedule: Schedule, now: datetime) -> dict[str, Any]:
-    """Return a schedule as JSON values, with the time of its next run."""
+def _as_json(schedule: Schedule, now: datetime) -> dict[str, Any]:
     following = schedule.next_run(now)
-    return json_values(schedule, "withdrawn", "input_defaults") | {
-        "next_run": rfc3339(following) if following else None
-    }
+    stored = json_values(schedule, "withdrawn", "input_defaults")
+    return stored | {"next_run": rfc3339(following) if following else None}
 
 
 def _report(session: Session, schedule: Schedule, now: datetime) -> None:
     following = schedule.next_run(now)
     state = f"runs next at {texts.when(following, now)}" if following else _why_idle(schedule)
-    session.print_result(as_json(schedule, now), f"{schedule.name}: {state}")
+    session.print_result(_as_json(schedule, now), f"{schedule.name}: {state}")
 
 
 def _why_idle(schedule: Schedule) -> str:

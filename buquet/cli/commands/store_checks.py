@@ -83,23 +83,21 @@ def _check_features(store: Store) -> Iterator[Finding]:
 
 
 def _check_conditional_deletes(store: Store) -> Iterator[Finding]:
-    risk = "A task that is replayed while it is pruned could be lost"
-    yield _check_for_pruning(store, "conditional deletes", check_conditional_deletes, risk)
-    risk = "A late write could bring back a pruned task or a deleted schedule"
-    yield _check_for_pruning(store, "conditions on missing objects", check_missing_objects, risk)
-
-
-def _check_for_pruning(
-    store: Store, name: str, check: Callable[[Store], None], risk: str
-) -> Finding:
-    try:
-        check(store)
-    except StoreUnsuitable as error:
-        text = f"Tasks run correctly on this store, but pruning stays disabled. {error.detail}"
-        return Finding(Level.WARN, name, f"{text} {risk}.")
-    except StoreError as error:
-        return Finding(Level.WARN, name, f"{error} Only pruning needs it.")
-    return Finding(Level.OK, name, "The store supports them.")
+    lost = "A task that is replayed while it is pruned could be lost"
+    revived = "A late write could bring back a pruned task or a deleted schedule"
+    for name, check, risk in (
+        ("conditional deletes", check_conditional_deletes, lost),
+        ("conditions on missing objects", check_missing_objects, revived),
+    ):
+        try:
+            check(store)
+        except StoreUnsuitable as error:
+            text = f"Tasks run correctly on this store, but pruning stays disabled. {error.detail}"
+            yield Finding(Level.WARN, name, f"{text} {risk}.")
+        except StoreError as error:
+            yield Finding(Level.WARN, name, f"{error} Only pruning needs it.")
+        else:
+            yield Finding(Level.OK, name, "The store supports them.")
 
 
 def _check_file(store: SqliteStore) -> Iterator[Finding]:
@@ -183,7 +181,7 @@ def _check_settings(store: S3Store) -> Iterator[Finding]:
         yield Finding(Level.WARN, "bucket settings", text)
     rules = None if found.rules is None else Rules(found.rules, store.prefix)
     if found.versioning is not None:
-        fault = " ".join(_version_warnings(found.versioning, rules))
+        fault = _version_warning(found.versioning, rules)
         yield finding_for("versions", fault, "No old versions or delete markers pile up.")
     if rules is not None:
         losses = " ".join(rules.losses())
@@ -191,22 +189,12 @@ def _check_settings(store: S3Store) -> Iterator[Finding]:
         yield finding_for("lifecycle", fault, "No rule harms this queue.", level)
 
 
-def _version_warnings(versioning: str, rules: Rules | None) -> Iterator[str]:
+def _version_warning(versioning: str, rules: Rules | None) -> str:
     if versioning not in ("Enabled", "Suspended"):
-        return
+        return ""
     if rules is None:
-        yield (
+        return (
             "The bucket has versions, and its lifecycle rules could not be read. Check that they "
             "remove noncurrent versions and expired delete markers."
         )
-        return
-    if versioning == "Enabled" and (folders := rules.without_version_rule()):
-        yield (
-            f"The bucket keeps old versions forever under {folders}. Add a lifecycle rule with "
-            "NoncurrentVersionExpiration."
-        )
-    if folders := rules.without_marker_rule():
-        yield (
-            f"The bucket keeps delete markers forever under {folders}, and they slow down "
-            "listings. Add a lifecycle rule with ExpiredObjectDeleteMarker."
-        )
+    return " ".join(rules.leftovers(versioning))

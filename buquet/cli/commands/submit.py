@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
+from functools import cache
 from itertools import chain
 from typing import Annotated, Any, BinaryIO, cast
 
 import typer
-from attrs import asdict, define, field
+from attrs import asdict
 
+from buquet import errors
 from buquet.cli import options, reading
 from buquet.cli.output import show
 from buquet.cli.selection import find_dependencies
@@ -18,14 +20,7 @@ from buquet.client.queue import Queue
 from buquet.client.submit.build import OPEN_BYTES
 from buquet.core import payload, texts
 from buquet.core.model import Task
-from buquet.errors import (
-    BuquetError,
-    InvalidOptions,
-    StoreError,
-    SubmitManyError,
-    UniqueConflict,
-    shortened,
-)
+from buquet.errors import InvalidOptions, shortened
 from buquet.handlers.options import SubmitOptions
 from buquet.process.exits import INTERRUPTED, NOT_ALLOWED
 from buquet.process.stopping import stop_on_signal
@@ -137,21 +132,20 @@ Chunk = dict[int, Call]
 """Tasks by line or item number."""
 
 
-@define
 class _TaskFile:
     """One pass over a file of tasks, which checks them and may submit them."""
 
-    session: Session
-    queue: Queue
-    source: BinaryIO
-    unit: str = "line"
-    """The word for an entry of the file in messages: "line" or "item"."""
-    stored_ids: list[str] = field(factory=list, init=False)
-    """The ids of the stored tasks, in the order of their lines."""
-    _keys: dict[tuple[str, str], tuple[int, int]] = field(factory=dict, init=False)
-    """For each type and key, its first line and the hash of that line's input."""
-    _ids: dict[str, str] = field(factory=dict, init=False)
-    """The full ids of the dependencies found so far, by the ids as typed."""
+    def __init__(self, session: Session, queue: Queue, source: BinaryIO) -> None:
+        self.session = session
+        self.queue = queue
+        self.source = source
+        self.unit = "line"
+        """The word for an entry of the file in messages: "line" or "item"."""
+        self.stored_ids: list[str] = []
+        """The ids of the stored tasks, in the order of their lines."""
+        self._keys: dict[tuple[str, str], tuple[int, int]] = {}
+        """For each type and key, its first line and the hash of that line's input."""
+        self._whole_id = cache(queue.inspector.resolve_id)  # many lines may share a dependency
 
     def chunks(self) -> Iterator[Chunk]:
         """Yield validated tasks, a chunk at a time. Raise for a chunk with invalid lines."""
@@ -189,9 +183,9 @@ class _TaskFile:
                 tasks[number] = self.session.stored_call(task)
                 next(self.queue.intake.items([tasks[number]], {}, now))
                 self._check_key(number, task)
-            except StoreError:
+            except errors.StoreError:
                 raise
-            except (BuquetError, typer.BadParameter) as error:
+            except (errors.BuquetError, typer.BadParameter) as error:
                 text = _TASK_PREFIX.sub("", shortened(str(error))).rstrip(".")
                 faults.append(f"{self.unit} {number:,}: {text}")
         if faults:
@@ -202,11 +196,6 @@ class _TaskFile:
                 f"Fix {'; '.join(faults[:MAX_ERRORS_SHOWN])}{more}. Nothing{start} was submitted."
             )
         return tasks
-
-    def _whole_id(self, typed: str) -> str:
-        if typed not in self._ids:
-            self._ids[typed] = self.queue.inspector.resolve_id(typed)
-        return self._ids[typed]
 
     def _check_key(self, number: int, task: Call) -> None:
         task_type, input, given = task
@@ -224,13 +213,13 @@ class _TaskFile:
         with stop_on_signal(self.queue.store.clock, INTERRUPTED) as stop:
             try:
                 self._record(self.queue.submit_many(tasks.values()))
-            except SubmitManyError as error:
+            except errors.SubmitManyError as error:
                 self._record(error.stored)
                 show.error(
                     f"Stored {len(error.stored):,} of {self.unit}s {first:,} to {last:,}. "
                     "Lines with a key can safely be submitted again."
                 )
-                if isinstance(error.__cause__, UniqueConflict):
+                if isinstance(error.__cause__, errors.UniqueConflict):
                     show.error(self._describe_conflict(error.__cause__, tasks))
                     raise typer.Exit(NOT_ALLOWED) from None
                 raise (error.__cause__ or error) from None
@@ -246,7 +235,7 @@ class _TaskFile:
                 for task_id in ids:
                     show.say(task_id)
 
-    def _describe_conflict(self, error: UniqueConflict, tasks: Chunk) -> str:
+    def _describe_conflict(self, error: errors.UniqueConflict, tasks: Chunk) -> str:
         numbers = [
             f"{number:,}"
             for number, (_, _, given) in tasks.items()

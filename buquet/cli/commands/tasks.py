@@ -52,10 +52,8 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
             told = [_as_json(queue, task, alive) for task in tasks]
             is_one = len(task_ids) == 1 and task_ids != ["-"]
             show.say_json(told[0] if is_one else told)
-        paused, learn = (
-            cache(queue.paused),
-            cache(partial(selection.load_queue_names, session, queue)),
-        )
+        paused = cache(queue.paused)
+        load_queue_names = cache(partial(selection.load_queue_names, session, queue))
         for number, task in enumerate(() if session.as_json else tasks):
             if number:
                 show.say()
@@ -63,7 +61,7 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
             if task.status is TaskStatus.PENDING:
                 queues = queue.inspector.queue_by_type(alive())
                 may_be_paused = any(key.startswith(QUEUE) for key in paused())
-                if may_be_paused and not queue_of(task.task_type, queues) and learn():
+                if may_be_paused and not queue_of(task.task_type, queues) and load_queue_names():
                     queues = queue.inspector.queue_by_type(alive())
                 note_pauses(pauses_of(paused(), task.task_type, task.name, queues))
                 if not any(task.task_type in each.task_types for each in alive()):
@@ -121,8 +119,7 @@ def _read(queue: Queue, typed: Sequence[str]) -> tuple[list[Task], int]:
     load = lru_cache(CACHED_BATCHES)(queue.inspector.batch)
     for task_id in ids:
         try:
-            batch = load(keys.batch_id_of_task(task_id))
-            task = task_in(batch, task_id)
+            task = task_in(load(keys.batch_id_of_task(task_id)), task_id)
             tasks.append(queue.inspector.with_payloads(task))
         except TaskNotFound as error:
             errors.append(error)
