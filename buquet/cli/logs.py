@@ -1,4 +1,4 @@
-"""The names that users' logging configurations refer to."""
+"""Re-exports the log formatter and filter, since users' logging configurations name this module."""
 
 from buquet.process.logs import JsonFormatter, TaskFilter
 

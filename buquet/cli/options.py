@@ -22,7 +22,7 @@ _Value = TypeVar("_Value")
 
 
 def for_typer(parse: Callable[[str], _Value]) -> Callable[[str], _Value]:
-    """Make a parser raise `BadParameter`, to which typer adds the option's name."""
+    """Wrap a parser to raise `BadParameter`, to which typer adds the option's name."""
 
     def parse_text(text: str) -> _Value:
         try:
@@ -38,7 +38,7 @@ parse_span = for_typer(times.parse_duration)
 
 
 def _parse_names(text: str) -> str:
-    """Check a comma-separated list. An empty one usually comes from an unset shell variable."""
+    """Reject an empty list of names, which usually comes from an unset shell variable."""
     if not text.replace(",", "").strip():
         raise typer.BadParameter("it needs at least one name")
     return text
@@ -62,7 +62,7 @@ def integer(low: int, high: int) -> Callable[[str | int], int]:
     return parse
 
 
-def _one_of(choices: type[_Choice], text: str) -> _Choice:
+def _parse_choice(choices: type[_Choice], text: str) -> _Choice:
     try:
         return choices(text.strip().lower())
     except ValueError as error:
@@ -72,7 +72,7 @@ def _one_of(choices: type[_Choice], text: str) -> _Choice:
 def _parse_status(text: str) -> TaskStatus:
     if "," in text:
         raise typer.BadParameter(f"{text!r} is more than one status. Repeat the option for each")
-    return _one_of(TaskStatus, text)
+    return _parse_choice(TaskStatus, text)
 
 
 def option(metavar: str, description: str, *names: str, parser: Any = None) -> Any:
@@ -92,7 +92,7 @@ def number(low: int, high: int, description: str, *names: str) -> Any:
 
 def choice(choices: type[StrEnum], metavar: str, description: str, *names: str) -> Any:
     """Declare an option that takes a value of an enum."""
-    return option(metavar, description, *names, parser=lambda text: _one_of(choices, text))
+    return option(metavar, description, *names, parser=lambda text: _parse_choice(choices, text))
 
 
 def duration(description: str) -> Any:
@@ -117,7 +117,7 @@ def split_names(given: str | Iterable[str] | None) -> tuple[str, ...] | None:
     return tuple(dict.fromkeys(name for each in text.split(",") if (name := each.strip())))
 
 
-_IDS = "Ids, or at least their first 4 digits; - reads them from stdin."
+_IDS_HELP = "Ids, or at least their first 4 digits; - reads them from stdin."
 
 WorkerTarget = Annotated[
     str | None,
@@ -127,9 +127,9 @@ WorkerTarget = Annotated[
         " [default: app in the configuration file]",
     ),
 ]
-TaskIds = Annotated[list[str], typer.Argument(metavar="ID...", help=_IDS)]
+TaskIds = Annotated[list[str], typer.Argument(metavar="ID...", help=_IDS_HELP)]
 ExpiresAt = Annotated[datetime | None, time("The deadline as a time: start before it, or never.")]
-AnyTaskIds = Annotated[list[str] | None, typer.Argument(metavar="[ID...]", help=_IDS)]
+AnyTaskIds = Annotated[list[str] | None, typer.Argument(metavar="[ID...]", help=_IDS_HELP)]
 NewType = Annotated[
     str, option("TYPE", "The task type, which selects the handler.", "--type", "-t")
 ]
@@ -164,7 +164,7 @@ MetricsHost = Annotated[str, option("ADDRESS", "Where to serve them; 0.0.0.0 for
 
 
 @frozen(kw_only=True)
-class Timing:
+class TimingOptions:
     """The options that say when a new task may start."""
 
     ttl: Annotated[
@@ -180,7 +180,7 @@ class Timing:
 
 
 @frozen(kw_only=True)
-class Execution:
+class ExecutionOptions:
     """The options that say how a new task is run."""
 
     priority: Annotated[int, number(-100, 100, "From -100 to 100; higher runs first.")] = 0

@@ -1,4 +1,4 @@
-"""Reads files and stdin: up to a limit, and with any byte order mark or line ending."""
+"""Reads files and stdin up to a size limit, accepting any byte order mark or line ending."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from buquet.errors import InvalidOptions
 
 MIB = 1024 * 1024
 
-READ_LIMIT = 128 * MIB
+READ_LIMIT_BYTES = 128 * MIB
 """The most input held in memory. It fits the largest payload with indents and escapes."""
 
 
-def stdin(what: str) -> BinaryIO:
-    """Return stdin as a binary stream. `what` names its content in the error if it is closed."""
+def stdin(label: str) -> BinaryIO:
+    """Return stdin as a binary stream. `label` names its content in an error message."""
     if sys.stdin is None:
-        raise InvalidOptions(f"Can't read the {what} from stdin, which is closed. Pipe it in.")
+        raise InvalidOptions(f"Can't read the {label} from stdin, which is closed. Pipe it in.")
     return sys.stdin.buffer
 
 
@@ -45,13 +45,13 @@ def chunks(source: BinaryIO) -> Iterator[bytes]:
         raise InvalidOptions("The input is not valid UTF-8. Save it as UTF-8.") from error
 
 
-def joined(parts: Iterable[bytes], what: str, limit: int = READ_LIMIT) -> bytes:
+def joined(parts: Iterable[bytes], label: str, limit: int = READ_LIMIT_BYTES) -> bytes:
     """Join chunks. Raise `InvalidOptions` as soon as they exceed the limit."""
     found = bytearray()
     for part in parts:
         found += part
         if len(found) > limit:
-            raise _too_large(what, limit)
+            raise _too_large_error(label, limit)
     return bytes(found)
 
 
@@ -61,8 +61,8 @@ def lines(parts: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
     for part in parts:
         first, *others = part.split(b"\n")
         pending += first
-        if len(pending) > READ_LIMIT:
-            raise _too_large(f"Line {number:,}", READ_LIMIT)
+        if len(pending) > READ_LIMIT_BYTES:
+            raise _too_large_error(f"Line {number:,}", READ_LIMIT_BYTES)
         for other in others:
             line, pending = bytes(pending), bytearray(other)
             yield number, line
@@ -70,11 +70,11 @@ def lines(parts: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
     yield number, bytes(pending)
 
 
-def _too_large(what: str, limit: int) -> InvalidOptions:
-    return InvalidOptions(f"{what} exceeds the limit of {limit // MIB} MiB. Make it smaller.")
+def _too_large_error(label: str, limit: int) -> InvalidOptions:
+    return InvalidOptions(f"{label} exceeds the limit of {limit // MIB} MiB. Make it smaller.")
 
 
-def parse_json(text: str | bytes, what: str, advice: str = "") -> Any:
+def parse_json(text: str | bytes, label: str, advice: str = "") -> Any:
     """Parse JSON from the user. `advice` is appended to the message for a syntax error.
 
     Raises:
@@ -84,34 +84,34 @@ def parse_json(text: str | bytes, what: str, advice: str = "") -> Any:
         # Parsing takes many times the memory, so first estimate the size without padding.
         compact = len(text.translate(None, b" \t\n\\")) - 4 * text.count(b"\\u")
         if compact > PAYLOAD_LIMIT + 1024:
-            raise _too_large(what, PAYLOAD_LIMIT)
+            raise _too_large_error(label, PAYLOAD_LIMIT)
     try:
         return codec.loads(text if isinstance(text, str) else text.decode("utf-8-sig"))
     except ValueError as error:
         is_encoding = isinstance(error, UnicodeDecodeError)
         reason = "it is not valid UTF-8. Save it as UTF-8" if is_encoding else str(error)
-        raise InvalidOptions(f"{what} is not JSON: {reason.rstrip('.')}.{advice}") from error
+        raise InvalidOptions(f"{label} is not JSON: {reason.rstrip('.')}.{advice}") from error
 
 
 def read_input(given: str) -> Any:
     """Read a task's input: JSON, `-` for JSON on stdin, or `@file` for JSON in a file."""
     text: str | bytes = given
-    what = "The input"
+    label = "The input"
     if given == "-":
-        what = "The input on stdin"
-        text = joined(chunks(stdin("input")), what)
+        label = "The input on stdin"
+        text = joined(chunks(stdin("input")), label)
     elif given.startswith("@"):
-        what = f"The content of {given[1:]!r}"
-        text = _read_file(given[1:], what)
-    return parse_json(text, what, """ Write e.g. -i '{"user_id": 123}', or -i '"some text"'.""")
+        label = f"The content of {given[1:]!r}"
+        text = _read_file(given[1:], label)
+    return parse_json(text, label, """ Write e.g. -i '{"user_id": 123}', or -i '"some text"'.""")
 
 
-def _read_file(path: str, what: str) -> bytes:
+def _read_file(path: str, label: str) -> bytes:
     if not path:
         raise InvalidOptions("@ needs a file name. Write e.g. -i @input.json.")
     try:
         with Path(path).open("rb") as file:
-            return joined(chunks(file), what)
+            return joined(chunks(file), label)
     except InvalidOptions:
         raise
     except (OSError, ValueError) as error:

@@ -27,7 +27,7 @@ from buquet.process.loading import load_worker
 
 @for_typer
 def _parse_past(text: str) -> datetime | timedelta:
-    """Parse a time, or how long ago it was."""
+    """Parse a time, or a duration such as `2h`, which means two hours ago."""
     if re.fullmatch(r"20\d\d(0[1-9]|1[0-2])?", text):
         show.warn(f"Reading {text} as {text} seconds ago. For a date, write e.g. {text[:4]}-01-01.")
     return times.parse_past(text)
@@ -83,7 +83,7 @@ class Selector:
 
     @property
     def only_type(self) -> str | None:
-        """The task type, if it is the only filter and no pattern."""
+        """The task type if it is the only filter and has no wildcards; otherwise None."""
         is_plain = self.task_type is not None and not set("*?[") & set(self.task_type)
         return self.task_type if is_plain and self == Selector(task_type=self.task_type) else None
 
@@ -110,7 +110,7 @@ class Selector:
         }
 
     def find(self, session: Session, queue: Queue, action: Action) -> list[str]:
-        """Return the ids of the tasks that match the filters and that an action applies to."""
+        """Return the ids of the matching tasks to which an action can be applied."""
         if not self.has_filters:
             raise InvalidOptions("Specify the tasks: pass their ids, or filters such as --status.")
         filters = self.filters(queue.now(), action.default_statuses) | {"limit": self.limit}
@@ -134,9 +134,9 @@ def select(session: Session, queue: Queue, filters: Filters) -> Selection:
 
 
 def load_queue_names(session: Session, queue: Queue) -> bool:
-    """Import the configured `app` to learn its functions' queues. Return whether there is one.
+    """Import the configured `app` to learn its tasks' queue names. Return whether one is set.
 
-    Call this only if no live worker knows the answer: `app` may not be importable here.
+    Call this only if no live worker reports the names: `app` may not be importable here.
     """
     if session.site or not session.app:
         return False
@@ -159,32 +159,32 @@ def warn_about_unknown_queues(wanted: Selection) -> None:
 
 # --- ids that were typed, or piped in as lines, `buquet list` output or CSV
 
-_WHOLE = re.compile(r"(?:[0-9a-f]-?){32}", re.IGNORECASE)
-_SHORT = re.compile(r"[0-9a-f]{4}[0-9a-f-]{0,31}", re.IGNORECASE)
-_HEADING = re.compile(r"(?:task[ _-]?)?ids?|sep=", re.IGNORECASE)
-_DELIMITER = re.compile(r"[,;]")
+_WHOLE_ID = re.compile(r"(?:[0-9a-f]-?){32}", re.IGNORECASE)
+_SHORT_ID = re.compile(r"[0-9a-f]{4}[0-9a-f-]{0,31}", re.IGNORECASE)
+_CSV_HEADING = re.compile(r"(?:task[ _-]?)?ids?|sep=", re.IGNORECASE)
+_CSV_DELIMITER = re.compile(r"[,;]")
 
 
-def _read_ids(given: Iterable[str]) -> list[str]:
+def _with_ids_from_stdin(given: Iterable[str]) -> list[str]:
     """Return the given ids, with `-` replaced by the ids on stdin."""
-    return [found for each in given for found in (_from_stdin() if each == "-" else [each])]
+    return [found for each in given for found in (_ids_from_stdin() if each == "-" else [each])]
 
 
-def _from_stdin() -> Iterator[str]:
+def _ids_from_stdin() -> Iterator[str]:
     saved = reading.joined(reading.chunks(reading.stdin("ids")), "The list of ids")
     text = saved.decode("utf-8", "replace")
     if text.lstrip().startswith(("[", "{")):
         raise InvalidOptions("Expected ids on stdin, but got JSON. Pass one id per line.")
     ignored: list[str] = []
-    for cells in _rows(text):
-        if whole := [cell for cell in cells if _WHOLE.fullmatch(cell)]:
+    for cells in _csv_rows(text):
+        if whole := [cell for cell in cells if _WHOLE_ID.fullmatch(cell)]:
             yield from whole  # beside these, digits in the first cell are a row or order number
-        elif cells and cells[0] and not any(map(_HEADING.fullmatch, cells)):
+        elif cells and cells[0] and not any(map(_CSV_HEADING.fullmatch, cells)):
             first, *others = cells[0].split()
             yield first
-            yield from filter(_WHOLE.fullmatch, others)
+            yield from filter(_WHOLE_ID.fullmatch, others)
             ignored += (
-                word for word in others if _SHORT.fullmatch(word) and not _WHOLE.match(word)
+                word for word in others if _SHORT_ID.fullmatch(word) and not _WHOLE_ID.match(word)
             )
     if ignored:
         more = f" and {len(ignored) - 1:,} more" if ignored[1:] else ""
@@ -194,11 +194,11 @@ def _from_stdin() -> Iterator[str]:
         )
 
 
-def _rows(text: str) -> Iterator[list[str]]:
+def _csv_rows(text: str) -> Iterator[list[str]]:
     lines = text.split("\n")
     if "\t" in text:  # the other fields of `buquet list` may mention other tasks
         lines = [line.partition("\t")[0] for line in lines]
-    delimiter = next((found[0] for found in map(_DELIMITER.search, lines) if found), ",")
+    delimiter = next((found[0] for found in map(_CSV_DELIMITER.search, lines) if found), ",")
     try:
         for row in csv.reader(lines, delimiter=delimiter, skipinitialspace=True, strict=True):
             yield [cell.strip().strip("'") for cell in row]
@@ -210,7 +210,7 @@ def find_ids(queue: Queue, typed: Iterable[str]) -> tuple[list[str], list[Buquet
     """Return the full ids, and an error for each that was not found. `-` reads ids from stdin."""
     found: list[str] = []
     errors: list[BuquetError] = []
-    for each in _read_ids(typed):
+    for each in _with_ids_from_stdin(typed):
         try:
             found.append(queue.inspector.resolve_id(each))
         except StoreError:
@@ -225,6 +225,6 @@ def find_dependencies(queue: Queue, typed: Iterable[str]) -> list[str]:
 
     An empty list is an error, since the command before the pipe may have failed.
     """
-    if found := [queue.inspector.resolve_id(each) for each in _read_ids(typed)]:
+    if found := [queue.inspector.resolve_id(each) for each in _with_ids_from_stdin(typed)]:
         return found
     raise InvalidOptions("--depends-on found no ids on stdin. Nothing was submitted.")

@@ -66,25 +66,25 @@ class Site:
     relaying: Callable[[], AbstractContextManager[object]] = nullcontext
     """Returns a context manager that keeps relaying the outbox."""
     checks: Callable[[], Iterable[tuple[str, str, str]]] = tuple
-    """Yields extra checks for `doctor`: a name, a fault or "", and the text if all is well."""
+    """Yields extra checks for `doctor`, each as its name, its problem or "", and its ok text."""
 
 
-_site: ContextVar[Site | None] = ContextVar("site", default=None)
+_current_site: ContextVar[Site | None] = ContextVar("site", default=None)
 
 
 @contextmanager
 def within(site: Site) -> Iterator[None]:
     """Make commands use a site's queue and worker, unless their arguments name others."""
-    token = _site.set(site)
+    token = _current_site.set(site)
     try:
         yield
     finally:
-        _site.reset(token)
+        _current_site.reset(token)
 
 
 @define
 class Session:
-    """The common options of one call of `buquet`."""
+    """The global options of one run of `buquet`, and the queue that they select."""
 
     url: str | None = None
     as_json: bool = False
@@ -102,8 +102,8 @@ class Session:
     @contextmanager
     def queue(self, *, is_new: bool = False, **options: Any) -> Iterator[Queue]:
         """Open the selected queue. Warn if it does not exist yet, unless `is_new` is set."""
-        _export("BUQUET_ENDPOINT_URL", self.endpoint_url)
-        with self._open(options) as queue:
+        _set_variable("BUQUET_ENDPOINT_URL", self.endpoint_url)
+        with self._open_queue(options) as queue:
             if not is_new:
                 warn_if_missing(queue.store)
             starting.end()
@@ -111,9 +111,9 @@ class Session:
 
     @contextmanager
     def queue_with_hooks(self, target: str | None) -> Iterator[Queue]:
-        """Open the queue of the named worker, or else the selected one with its site's hooks.
+        """Open a queue whose hooks run: the worker's if `target` names one, else the selected one.
 
-        `app` in the configuration is no default: it may not be importable where cron runs.
+        The configured `app` is not used as a default: it may not be importable where cron runs.
         """
         if target is None:
             with self.queue() as queue:
@@ -124,32 +124,34 @@ class Session:
         require_current_folder()
         worker = load_worker(target)
         with worker.queue as queue:
-            _refuse_memory(url_of(queue.store))
+            _refuse_memory_url(url_of(queue.store))
             warn_if_missing(queue.store)
             yield queue
 
-    def _open(self, options: Mapping[str, Any]) -> Queue:
+    def _open_queue(self, options: Mapping[str, Any]) -> Queue:
         if self.site and self.url is None:
             self.site.import_tasks()
             queue = self.site.queue
             if url_of(queue.store) == "memory:" and is_test_run():
                 return queue
-            _refuse_memory(url_of(queue.store))
+            _refuse_memory_url(url_of(queue.store))
             if not (options and queue.opener):
                 return queue
             own = queue.opener(**options)
             own.intake.handlers, own.intake.on_site = queue.intake.handlers, queue.intake.on_site
             return own
         if self.url is None:
-            _point_to_manage_py("No store specified.", "pass --url")
-        _refuse_memory(self.url)
+            _raise_if_django_project("No store specified.", "pass --url")
+        _refuse_memory_url(self.url)
         check_url(self.url)
         return connect(self.url, **options)
 
     def given(self, **options: Any) -> Any:
         """Return only the options that the user has set, so that a function's defaults apply."""
         return {
-            key: it for key, it in options.items() if it is not None and key not in self.omitted
+            key: value
+            for key, value in options.items()
+            if value is not None and key not in self.omitted
         }
 
     def print_result(self, document: Any, *lines: str) -> None:
@@ -161,25 +163,25 @@ class Session:
                 show.say(line)
 
     def stored_call(self, call: Call) -> Call:
-        """Convert a task as it was typed to its stored form."""
+        """Convert a task from the command line to the form in which the site stores it."""
         return self.site.stored_call(call) if self.site else call
 
     def export(self) -> None:
-        """Make `connect()` in the user's code open the selected queue."""
+        """Set the environment so that `connect()` in the user's code opens the selected queue."""
         if self.site:
             if self.url is not None:
                 show.warn("The URL is ignored: a site's worker uses the store in its settings.")
             self.site.export()
             return
         check_url(self.url)
-        _export("BUQUET_URL", self.url)
-        _export("BUQUET_ENDPOINT_URL", self.endpoint_url)
+        _set_variable("BUQUET_URL", self.url)
+        _set_variable("BUQUET_ENDPOINT_URL", self.endpoint_url)
 
     def worker(self, target: str | None) -> str:
         """Return the import path of the selected worker, such as `app.tasks:worker`."""
         found = target or self.app
         if found is None:
-            _point_to_manage_py("No worker specified.", f"name one, as in {EXAMPLE}")
+            _raise_if_django_project("No worker specified.", f"name one, as in {EXAMPLE}")
             raise ConfigurationError(
                 f"No worker specified. Pass its module and variable, as in {EXAMPLE}, or set app "
                 "in the configuration file."
@@ -187,19 +189,19 @@ class Session:
         return found
 
 
-def _export(name: str, value: str | None) -> None:
+def _set_variable(name: str, value: str | None) -> None:
     if value is not None:
         os.environ[name] = value
 
 
-def _refuse_memory(url: str | None) -> None:
+def _refuse_memory_url(url: str | None) -> None:
     if url is not None and url.startswith("memory:"):
         raise ConfigurationError(
             "A memory: queue is lost when this command exits. Use an S3 bucket or a SQLite file."
         )
 
 
-def _point_to_manage_py(problem: str, alternative: str) -> None:
+def _raise_if_django_project(problem: str, alternative: str) -> None:
     with suppress(OSError):  # the current folder may be gone
         for folder in (Path.cwd(), *Path.cwd().parents):
             if (script := folder / "manage.py").is_file():
@@ -212,7 +214,7 @@ def _point_to_manage_py(problem: str, alternative: str) -> None:
 def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable[..., None]:
     """Turn a function into a command: add the common options, and pass them as a session.
 
-    A parameter that is an attrs class stands for its fields: each is an option.
+    A parameter whose type is an attrs class is expanded into one option for each field.
     """
     _, *own = _parameters(function)
     groups = {each.name: each.annotation for each in own if has(each.annotation)}
@@ -228,8 +230,8 @@ def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable
     ) -> None:
         session: Session = context.find_object(Session) or Session()
         session.url = session.url if url is None else url
-        if site := _site.get():
-            _use_site(session, site, context)
+        if site := _current_site.get():
+            _apply_site(session, site, context)
         session.as_json = session.as_json or as_json
         session.debug = session.debug or debug
         session.quiet = session.quiet or quiet
@@ -255,8 +257,8 @@ def _parameters(function: Callable[..., object]) -> list[inspect.Parameter]:
     return list(inspect.signature(function, eval_str=True).parameters.values())
 
 
-def _use_site(session: Session, site: Site, context: typer.Context) -> None:
-    """Prefer a site to the environment and the configuration file, but not to arguments."""
+def _apply_site(session: Session, site: Site, context: typer.Context) -> None:
+    """Take the queue and the worker from a site, unless the command line names others."""
     session.site = site
     if not is_on_command_line(context, "app"):
         session.app = site.worker
@@ -266,16 +268,16 @@ def _use_site(session: Session, site: Site, context: typer.Context) -> None:
 
 # --- URLs that probably name the wrong queue
 
-_VARIABLE = re.compile(r"\$\{[^{}]*\}|\$\(?[A-Z_]\w*\)?|%[A-Z_]{3,}%|\{\{[^{}]*\}\}")
+_UNEXPANDED_VARIABLE = re.compile(r"\$\{[^{}]*\}|\$\(?[A-Z_]\w*\)?|%[A-Z_]{3,}%|\{\{[^{}]*\}\}")
 _QUEUE_PREFIXES = (keys.BATCHES, keys.READY, keys.WORKERS, keys.CONTROL, "locks/")
 
 
 def check_url(url: str | None) -> None:
     """Warn about an unexpanded variable in a URL, or raise if it would name a new file.
 
-    A warning is all that is safe otherwise: a queue may already exist under that very name.
+    In other cases it must not raise, since a queue may already exist under that literal name.
     """
-    if url is None or not (variable := _VARIABLE.search(url.rpartition("@")[2])):
+    if url is None or not (variable := _UNEXPANDED_VARIABLE.search(url.rpartition("@")[2])):
         return
     hint = (
         f"buquet does not expand {variable[0]} in a URL. Write the value itself, or set BUQUET_URL "

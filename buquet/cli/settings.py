@@ -29,10 +29,10 @@ PYPROJECT = "pyproject.toml"
 PROFILES = "profiles"
 SCHEDULES = "schedules"
 
-_RELATIVE = "sqlite:///"
+_SQLITE_SCHEME = "sqlite:///"
 
-_DEEP_KEY = re.compile(r"""(?:\.[ \t]*+(?:[\w-]++|"[^"\n]*+"|'[^'\n]*+')[ \t]*+){100}""")
-"""tomllib takes quadratic time and memory for a dotted key."""
+_DEEPLY_NESTED_KEY = re.compile(r"""(?:\.[ \t]*+(?:[\w-]++|"[^"\n]*+"|'[^'\n]*+')[ \t]*+){100}""")
+"""Matches a key with 100 dots, for which tomllib would take quadratic time and memory."""
 
 
 @frozen
@@ -45,11 +45,11 @@ class Setting:
 
 
 Defaults = dict[tuple[str, ...], Setting]
-"""Defaults, by the names of their commands and parameters."""
+"""Option defaults by their path: the names of the commands, and then of the parameter."""
 
 
 @frozen
-class Settings:
+class ConfigFile:
     """The contents of the configuration file."""
 
     path: Path | None = None
@@ -88,14 +88,14 @@ def set_envvar_names(context: typer.Context) -> None:
         vars(option)["show_envvar"] = False  # else --help would be twice as long
 
 
-def settings_of(context: Any) -> Settings:
-    """Return the contents of the configuration file, once it has been read."""
-    found: Settings = context.meta.get(__name__, Settings())
+def settings_of(context: Any) -> ConfigFile:
+    """Return the configuration file that `use_file` has read; empty before that."""
+    found: ConfigFile = context.meta.get(__name__, ConfigFile())
     return found
 
 
 def override_warnings(context: Any) -> Iterator[str]:
-    """Describe each setting of the chosen profile that a variable overrides for this command."""
+    """Yield a warning for each profile setting that an environment variable overrides."""
     for each in (context.find_root(), context):
         for option in options_of(each.command).values():
             setting = settings_of(each).options.get((*each.command_path.split()[1:], option.name))
@@ -127,29 +127,29 @@ def source_of(context: Any, name: str) -> str | None:
 
 def use_file(context: typer.Context, profile: str | None) -> None:
     """Take the defaults of all commands from the configuration file."""
-    settings = context.meta[__name__] = _Reader(context).load(profile)
+    settings = context.meta[__name__] = _ConfigReader(context).load(profile)
     context.default_map = settings.default_map()
     if settings.path is not None:
         sys.path.append(str(settings.path.parent))  # so that `app` is found from any folder below
 
 
 @define
-class _Reader:
-    """Reads the file, and collects all mistakes in it."""
+class _ConfigReader:
+    """Reads the configuration file, and collects all mistakes in it."""
 
     context: typer.Context
     path: Path | None = None
     faults: list[str] = field(factory=list)
 
-    def load(self, profile: str | None) -> Settings:
+    def load(self, profile: str | None) -> ConfigFile:
         """Read the file for the current folder, with a profile's settings on top."""
-        table, program = self.find(), self.context.command
+        table, program = self._find_table(), self.context.command
         if self.faults:
-            return Settings(self.path, faults=self.faults)
+            return ConfigFile(self.path, faults=self.faults)
         profiles, schedules = table.pop(PROFILES, {}), table.pop(SCHEDULES, {})
-        found = self.read(program, table)
+        found = self._read_options(program, table)
         by_profile = {
-            name: self.read(program, each, at=f"{PROFILES}.{name}")
+            name: self._read_options(program, each, at=f"{PROFILES}.{name}")
             for name, each in (profiles.items() if isinstance(profiles, Mapping) else ())
         }
         if profile is not None and profile not in by_profile:
@@ -157,12 +157,12 @@ class _Reader:
             hint = f"Available profiles: {names}" if by_profile else "No profiles are configured"
             self.add_fault(PROFILES, f"Unknown profile {profile!r}. {hint}")
         found |= by_profile.get(profile or "", {})
-        declared = starmap(self._read_schedule, self._table(schedules, SCHEDULES).items())
-        return Settings(self.path, found, [each for each in declared if each], self.faults)
+        declared = starmap(self._read_schedule, self._as_table(schedules, SCHEDULES).items())
+        return ConfigFile(self.path, found, [each for each in declared if each], self.faults)
 
-    def find(self) -> dict[str, Any]:
+    def _find_table(self) -> dict[str, Any]:
         """Return the settings of the nearest file that has any."""
-        for self.path in _files():
+        for self.path in _config_files_nearest_first():
             try:
                 table: Any = _read_toml(self.path)
                 if self.path.name == PYPROJECT:
@@ -172,39 +172,42 @@ class _Reader:
                 self.faults.append(f"{self.path} can't be read: {str(error).rstrip('.')}.")
                 return {}
             if table is not None:
-                return self._table(table, "tool.buquet")
+                return self._as_table(table, "tool.buquet")
         self.path = None
         return {}
 
-    def _table(self, value: Any, place: str) -> dict[str, Any]:
+    def _as_table(self, value: Any, place: str) -> dict[str, Any]:
         """Return a copy of a table. For any other value, record a fault and return an empty one."""
         if isinstance(value, Mapping):
             return dict(value)
         self.add_fault(place, "Make it a table")
         return {}
 
-    def read(self, command: Any, table: Any, names: tuple[str, ...] = (), at: str = "") -> Defaults:
+    def _read_options(
+        self, command: Any, table: Any, names: tuple[str, ...] = (), at: str = ""
+    ) -> Defaults:
         """Read the settings of a command and its subcommands from a table."""
         options = options_of(command)
         below = {name.replace("-", "_"): name for name in getattr(command, "commands", ())}
         found: Defaults = {}
-        for key, value in self._table(table, at).items():
+        for key, value in self._as_table(table, at).items():
             place = f"{at}.{key}".lstrip(".")
             name = key.replace("-", "_")
             if name in below:
                 group = command.commands[below[name]]
-                found |= self.read(group, value, (*names, below[name]), place)
+                found |= self._read_options(group, value, (*names, below[name]), place)
             elif name in options:
                 option = options[name]
-                found[*names, option.name] = Setting(self._value(option, value, place), place)
+                converted = self._option_value(option, value, place)
+                found[*names, option.name] = Setting(converted, place)
             else:
-                self.add_fault(place, f"Unknown setting. {_hint(command, name)}")
+                self.add_fault(place, f"Unknown setting. {_suggest_correction(command, name)}")
         return found
 
     def _read_schedule(self, name: str, table: Any) -> Periodic | None:
         """Read a schedule, which has the options of `buquet schedule add`; None if invalid."""
         place, faults = f"{SCHEDULES}.{name}", len(self.faults)
-        given = self._table(table, place)
+        given = self._as_table(table, place)
         if len(self.faults) > faults:
             return None
         program: Any = self.context.command
@@ -213,7 +216,7 @@ class _Reader:
         for key in options_of(program):  # all commands have these, but no schedule
             if given.pop(key, None) is not None:
                 self.add_fault(f"{place}.{key}", "Unknown setting. Remove it")
-        found = self.read(add, given, at=place)
+        found = self._read_options(add, given, at=place)
         if "type" not in given:
             self.add_fault(place, "Add a type, which decides which handler runs its tasks")
         if len(self.faults) > faults:
@@ -229,8 +232,8 @@ class _Reader:
             self.add_fault(place, str(error))
             return None
 
-    def _value(self, option: Any, value: Any, place: str) -> Any:
-        """Return a value as it would come from the command line."""
+    def _option_value(self, option: Any, value: Any, place: str) -> Any:
+        """Validate a setting, and convert it to the form that it has on the command line."""
         if option.is_flag or isinstance(value, bool | Mapping):
             if not (option.is_flag and isinstance(value, bool)):
                 wanted = "true or false" if option.is_flag else "a string or a number"
@@ -245,12 +248,12 @@ class _Reader:
         return text
 
     def _resolve_path(self, text: str) -> str:
-        """Make the relative path of a queue relative to the folder of the file."""
-        name = text.removeprefix(_RELATIVE)
+        """Resolve a relative SQLite URL against the configuration file's folder."""
+        name = text.removeprefix(_SQLITE_SCHEME)
         if self.path is None or name == text or Path(name).is_absolute():
             return text
         folder = self.path.parent
-        return text if folder == Path.cwd() else f"{_RELATIVE}{folder / name}"
+        return text if folder == Path.cwd() else f"{_SQLITE_SCHEME}{folder / name}"
 
     def add_fault(self, place: str, text: str) -> None:
         end = "" if text.endswith(("?", ".")) else "."
@@ -260,13 +263,13 @@ class _Reader:
 def _read_toml(path: Path) -> dict[str, Any]:
     with path.open("rb") as file:
         text = reading.joined(reading.chunks(file), "it", reading.MIB).decode()
-    if not _DEEP_KEY.search(text):
+    if not _DEEPLY_NESTED_KEY.search(text):
         with suppress(RecursionError):
             return tomllib.loads(text)
     raise ValueError("it is nested too deeply. Use fewer than 100 levels")
 
 
-def _hint(command: Any, name: str) -> str:
+def _suggest_correction(command: Any, name: str) -> str:
     """Return advice for an unknown setting."""
     if name in ("tool", "buquet"):
         return f"In {OWN_FILE}, leave out 'tool.buquet': write url = … at the top, and [worker]"
@@ -280,8 +283,7 @@ def _hint(command: Any, name: str) -> str:
     return f"Did you mean {close[0]!r}?" if close else "Remove it"
 
 
-def _files() -> Iterator[Path]:
-    """Yield the files that may apply, nearest first."""
+def _config_files_nearest_first() -> Iterator[Path]:
     try:
         folder = Path.cwd()
     except OSError:  # it has been removed

@@ -1,4 +1,4 @@
-"""Changes tasks: a single task at once, and several after a confirmation."""
+"""The pages that change tasks: a single task at once, or several after a confirmation."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from buquet.client.query.selection import Selection
 from buquet.core import texts
 from buquet.core.model import Task, TaskStatus
 from buquet.core.times import parse_duration, rfc3339
-from buquet.dashboard import filters
+from buquet.dashboard import filters, widgets
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.page import Page, Parameters, Redirect, first
-from buquet.dashboard.widgets import View, button, facts, hidden, label_of, short_id, warning
+from buquet.dashboard.page import Page, Parameters, Redirect, first_value
+from buquet.dashboard.widgets import View, action_label, button, hidden, short_id, warning
 from buquet.errors import BuquetError, InvalidOptions, StoreError
 
 CHUNK_SIZE = 250
-"""How many tasks are changed between two checks of `TIME_LIMIT`."""
+"""How many tasks are changed between two checks of `TIME_LIMIT_SECONDS`."""
 
-TIME_LIMIT = 10.0
-"""Seconds after which a bulk change stops, and the page offers to continue."""
+TIME_LIMIT_SECONDS = 10.0
+"""How long a bulk change runs before it stops, and the page offers to continue."""
 
-MAX_COUNTED = 1_000
-MAX_REQUESTS = 300
-"""The most tasks counted, and the most requests made, for a confirmation page."""
+MAX_TASKS_COUNTED = 1_000
+MAX_REQUESTS_FOR_COUNT = 300
+"""How many store requests a confirmation page may make to count its tasks."""
 
 CLOCK_TOLERANCE = timedelta(seconds=1)
 """How far a task's time of change may be ahead of this process's clock."""
@@ -40,7 +40,7 @@ ARCHIVE_NOTE = "The originals are archived, which removes them from this list."
 MAX_ERRORS_SHOWN = 20
 
 
-class Change:
+class ChangeRequest:
     """A request to apply an action to some tasks, from a form or from a URL's query.
 
     Raises:
@@ -49,13 +49,13 @@ class Change:
 
     def __init__(self, view: View, form: Parameters) -> None:
         self._view = view
-        self._name = first(form, "do")
+        self._name = first_value(form, "do")
         self._action = action_named(self._name)
-        self._filters = filters.given(form)
+        self._filters = filters.from_parameters(form)
         now = view.queue.now()
-        self._asked_at = filters.time(first(form, "asked_at"), now) or now
+        self._asked_at = filters.parse_time(first_value(form, "asked_at"), now) or now
         """When the confirmation page was shown."""
-        self._ttl = first(form, "ttl").strip()
+        self._ttl = first_value(form, "ttl").strip()
         """The new deadline for replayed or resubmitted tasks, as typed."""
         self._deadline = _parse_deadline(self._ttl)
         self._with_dependents = "dependents" in form
@@ -67,9 +67,9 @@ class Change:
         self._is_from_task_page = "which" not in form
         self._archives = self._action.makes_copies and is_all
         """Whether the originals are archived, so that a repeat continues with the other tasks."""
-        self._selection = self._select(now)
+        self._selection = self._build_selection(now)
 
-    def _select(self, now: datetime) -> Selection:
+    def _build_selection(self, now: datetime) -> Selection:
         view, action = self._view, self._action
         selection = filters.selection(view, self._filters, self._asked_at, action.default_statuses)
         if action.is_for_later:
@@ -80,12 +80,12 @@ class Change:
 
     def confirmation(self) -> Page:
         """Return the page that asks to confirm the change."""
-        number = texts.count(len(self._ids), "task") if self._ids else self._count()
+        number = texts.count(len(self._ids), "task") if self._ids else self._count_text()
         back = self._view.link_to_list("Back", **self._filters)
         if number == texts.count(0, "task"):
-            title = f"No tasks to {label_of(self._name).lower()}"
-            return Page(title=title, body=markup(self._description(), tag.p(back)))
-        verb, _, adverb = label_of(self._name).partition(" ")
+            title = f"No tasks to {action_label(self._name).lower()}"
+            return Page(title=title, body=markup(self._describe_tasks(), tag.p(back)))
+        verb, _, adverb = action_label(self._name).partition(" ")
         label = f"{verb} {number} {adverb}".strip()
         form = self._view.form(
             self._hidden_fields(self._ids),
@@ -96,22 +96,23 @@ class Change:
             to="change",
         )
         archive_note = tag.p(ARCHIVE_NOTE) if self._archives else None
-        body = markup(tag.p(self._action.meaning), archive_note, self._description(), form)
+        body = markup(tag.p(self._action.meaning), archive_note, self._describe_tasks(), form)
         return Page(title=f"{label}?", body=body)
 
-    def _count(self) -> str:
+    def _count_text(self) -> str:
         """Return the number of matching tasks as text, or a lower bound if there are many."""
-        search = self._view.queue.inspector.tasks(self._selection, MAX_REQUESTS)
-        number = sum(1 for _ in islice(search, MAX_COUNTED))
-        is_all = number < MAX_COUNTED and not search.is_cut
+        search = self._view.queue.inspector.tasks(self._selection, MAX_REQUESTS_FOR_COUNT)
+        number = sum(1 for _ in islice(search, MAX_TASKS_COUNTED))
+        is_all = number < MAX_TASKS_COUNTED and not search.is_cut
         return texts.count(number, "task") if is_all else f"{number:,} tasks or more"
 
-    def _description(self) -> Markup:
+    def _describe_tasks(self) -> Markup:
         if self._ids is not None:
             return tag.p("Tasks: ", ", ".join(map(short_id, self._ids)))
         named = {name.capitalize(): text for name, text in self._filters.items()}
         statuses = ", ".join(sorted(self._selection.statuses))
-        return markup(facts(named | {"Status": statuses}), warning(self._selection.notice))
+        listed = widgets.definition_list(named | {"Status": statuses})
+        return markup(listed, warning(self._selection.notice))
 
     def _hidden_fields(self, ids: Sequence[str] | None) -> Markup:
         """Return the fields that select these tasks, or without ids all that match the filters."""
@@ -126,13 +127,13 @@ class Change:
         """Change the tasks, and return a report, or a redirect to the only task.
 
         Raises:
-            BuquetError: if the form is from the page of a task that can't be changed so.
+            BuquetError: if the form is from the page of a task that does not allow the action.
         """
         if not (self._is_from_task_page and self._ids and len(self._ids) == 1):
             return self._apply_in_chunks()
         report = self._apply_to(self._ids)
         if report.errors and report.changed:  # some of its dependents were refused
-            return self._report(report.changed, report.errors)
+            return self._result_page(report.changed, report.errors)
         for error in report.errors.values():
             raise error
         task_id = report.changed[0].id if report.changed else self._ids[0]
@@ -140,7 +141,7 @@ class Change:
 
     def _apply_in_chunks(self) -> Page:
         queue = self._view.queue
-        end = queue.store.clock.monotonic() + TIME_LIMIT
+        end = queue.store.clock.monotonic() + TIME_LIMIT_SECONDS
         ids = iter(self._ids or self._action.ids_in_order(queue.inspector.tasks(self._selection)))
         changed: list[Task] = []
         errors: dict[str, BuquetError] = {}
@@ -152,9 +153,9 @@ class Change:
             if has_failed or queue.store.clock.monotonic() >= end:
                 untried = tuple(ids) if self._ids else None
                 if len(chunk) == CHUNK_SIZE and untried != ():
-                    return self._report(changed, errors, self._continue_form(untried))
+                    return self._result_page(changed, errors, self._continue_form(untried))
                 break
-        return self._report(changed, errors)
+        return self._result_page(changed, errors)
 
     def _apply_to(self, ids: Sequence[str]) -> ChangeReport:
         offered = {**self._deadline, "archive": self._archives, "dependents": self._with_dependents}
@@ -172,7 +173,7 @@ class Change:
             to="change",
         )
 
-    def _report(
+    def _result_page(
         self, changed: Sequence[Task], errors: Mapping[str, BuquetError], form: Markup | None = None
     ) -> Page:
         done, parts = self._action.done, []

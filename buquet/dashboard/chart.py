@@ -9,16 +9,17 @@ from buquet.core.keys import start_of
 from buquet.core.records import Ended
 from buquet.dashboard.markup import Markup, tag
 
-ENDS = ("completed", "failed", "expired")
+CHARTED_STATUSES = ("completed", "failed", "expired")
 
 COVERAGE_NOTE = (
     "Covers only the heartbeats of live workers and of those that this dashboard has seen. "
     "Tasks that other stopped workers, sweeps or commands ended are missing."
 )
 
-HEIGHT = 100
-WIDTH = 10
-"""The chart's height and a minute's width, in SVG units."""
+CHART_HEIGHT = 100
+MINUTE_WIDTH = 10
+BAR_WIDTH = 8
+"""All sizes are in SVG units."""
 
 MIN_BAR_HEIGHT = 3
 """Keeps a single failure among thousands of tasks visible."""
@@ -26,56 +27,56 @@ MIN_BAR_HEIGHT = 3
 
 def chart(minutes: Sequence[Ended]) -> Markup:
     """Return a stacked bar for each minute, with totals; or a message if no task has ended."""
-    most = max(sum(_numbers(each)) for each in minutes)
+    most = max(sum(_counts_by_status(each)) for each in minutes)
     if not most:
         text = f"Workers report no tasks that ended in the last {len(minutes)} minutes."
         return tag.p(f"{text} {COVERAGE_NOTE}", class_="empty")
     bars = [
-        tag.g(tag.title(_tooltip(each)), _bars(each, index * WIDTH, most))
+        tag.g(tag.title(_tooltip(each)), _stacked_bar(each, index * MINUTE_WIDTH, most))
         for index, each in enumerate(minutes)
-        if any(_numbers(each))
+        if any(_counts_by_status(each))
     ]
-    sums = [sum(numbers) for numbers in zip(*map(_numbers, minutes), strict=True)]
+    sums = [sum(numbers) for numbers in zip(*map(_counts_by_status, minutes), strict=True)]
     legend = [
         tag.span(f"{number:,} {name}", class_=f"key {name}")
-        for name, number in zip(ENDS, sums, strict=True)
+        for name, number in zip(CHARTED_STATUSES, sums, strict=True)
     ]
     return tag.figure(
         tag.figcaption(f"Last {len(minutes)} minutes: ", legend),
         tag.svg(
             bars,
-            viewBox=f"0 0 {len(minutes) * WIDTH} {HEIGHT}",
+            viewBox=f"0 0 {len(minutes) * MINUTE_WIDTH} {CHART_HEIGHT}",
             preserveAspectRatio="none",
             role="img",
             aria_label=f"Tasks ended per minute. Peak: {most:,}.",
         ),
         tag.p(
-            tag.span(_time(minutes[0])),
+            tag.span(_time_label(minutes[0])),
             tag.span(f"highest: {texts.count(most, 'task')} a minute"),
-            tag.span(_time(minutes[-1])),
+            tag.span(_time_label(minutes[-1])),
             class_="note",
         ),
         tag.p(COVERAGE_NOTE, class_="note"),
     )
 
 
-def _numbers(minute: Ended) -> tuple[int, ...]:
-    return tuple(max(getattr(minute, name), 0) for name in ENDS)
+def _counts_by_status(minute: Ended) -> tuple[int, ...]:
+    return tuple(max(getattr(minute, name), 0) for name in CHARTED_STATUSES)
 
 
-def _bars(minute: Ended, left: int, most: int) -> Iterator[Markup]:
-    top = HEIGHT
-    for name, number in zip(ENDS, _numbers(minute), strict=True):
+def _stacked_bar(minute: Ended, left: int, most: int) -> Iterator[Markup]:
+    top = CHART_HEIGHT
+    for name, number in zip(CHARTED_STATUSES, _counts_by_status(minute), strict=True):
         if number:
-            height = max(number * HEIGHT // most, MIN_BAR_HEIGHT)
+            height = max(number * CHART_HEIGHT // most, MIN_BAR_HEIGHT)
             top -= height
-            yield tag.rect(x=left, y=max(top, 0), width=WIDTH - 2, height=height, class_=name)
+            yield tag.rect(x=left, y=max(top, 0), width=BAR_WIDTH, height=height, class_=name)
 
 
-def _time(minute: Ended) -> str:
+def _time_label(minute: Ended) -> str:
     return f"{start_of(minute.minute):%H:%M} UTC"
 
 
 def _tooltip(minute: Ended) -> str:
-    told = zip(_numbers(minute), ENDS, strict=True)
-    return f"{_time(minute)}: {', '.join(f'{number:,} {name}' for number, name in told)}"
+    counts = zip(_counts_by_status(minute), CHARTED_STATUSES, strict=True)
+    return f"{_time_label(minute)}: {', '.join(f'{number:,} {name}' for number, name in counts)}"

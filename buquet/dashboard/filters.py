@@ -15,21 +15,21 @@ from buquet.dashboard.page import Parameters, own_name
 from buquet.dashboard.widgets import View
 from buquet.errors import InvalidOptions
 
-NAMES = ("status", "queue", "type", "input", "error", "worker", "since", "until", "only")
+FILTER_NAMES = ("status", "queue", "type", "input", "error", "worker", "since", "until", "only")
 """The query parameters that filter tasks."""
 
-KINDS = ("scheduled", "retrying", "waiting")
+PENDING_KINDS = ("scheduled", "retrying", "waiting")
 """The kinds of pending tasks that have a list of their own."""
 
 
-def given(values: Parameters) -> dict[str, str]:
+def from_parameters(values: Parameters) -> dict[str, str]:
     """Return the non-empty filters of a query or a form."""
-    found = {name: values[name][0].strip() for name in NAMES if values.get(name)}
+    found = {name: values[name][0].strip() for name in FILTER_NAMES if values.get(name)}
     return {name: text for name, text in found.items() if text}
 
 
 @frozen(kw_only=True)
-class _ByName(Selection):
+class _DisplayNameSelection(Selection):
     """A selection that matches a pattern against display names as well as task types."""
 
     name: str
@@ -51,8 +51,10 @@ def selection(
     Durations count back from `now`. `default` gives the statuses if none is chosen.
     """
     name, only = chosen.get("type"), chosen.get("only")
-    if only not in (None, *KINDS):
-        raise InvalidOptions(f"The filter 'only' must be {' or '.join(KINDS)}, not {only!r}.")
+    if only not in (None, *PENDING_KINDS):
+        raise InvalidOptions(
+            f"The filter 'only' must be {' or '.join(PENDING_KINDS)}, not {only!r}."
+        )
     filters: Filters = {
         "status": chosen.get("status"),
         "task_type": name,
@@ -63,8 +65,8 @@ def selection(
         "retrying": only == "retrying" if only else None,
         "waiting": only == "waiting" if only else None,
         "due_after": now if only == "scheduled" else None,
-        "since": time(chosen.get("since"), now),
-        "until": time(chosen.get("until"), now),
+        "since": parse_time(chosen.get("since"), now),
+        "until": parse_time(chosen.get("until"), now),
     }
     found = view.queue.inspector.select(filters, default)
     if name is None or view.request.name_of is own_name:
@@ -72,10 +74,10 @@ def selection(
     # The index knows only types, so it can't leave out those with other names.
     given = {each: getattr(found, each) for each in fields_dict(Selection)}
     given["task_type"] = None
-    return _ByName(**given, name=name, name_of=view.request.name_of)
+    return _DisplayNameSelection(**given, name=name, name_of=view.request.name_of)
 
 
-def time(text: str | None, now: datetime) -> datetime | None:
+def parse_time(text: str | None, now: datetime) -> datetime | None:
     """Parse a time, or a duration before `now`; None for an empty text."""
     if not text:
         return None

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 
 from buquet.core.texts import clean
 
-_VOID = frozenset({"br", "hr", "input", "link", "meta"})
+_VOID_ELEMENTS = frozenset({"br", "hr", "input", "link", "meta"})
 """Elements that have no content, and no end tag."""
 
 
@@ -39,12 +39,12 @@ def _escaped(piece: object) -> str:
     return html.escape(clean(piece))
 
 
-def lines(text: str) -> Markup:
+def escape_lines(text: str) -> Markup:
     """Escape a multi-line text for a `pre` element."""
     return Markup("\n".join(markup(line) for line in text.split("\n")))
 
 
-class _Tags:
+class _ElementBuilder:
     """Builds elements: `tag.a("text", href="/")`. Attributes that are None or False are omitted.
 
     >>> tag.p("1 < 2", class_="note", hidden=True, id=None)
@@ -53,17 +53,18 @@ class _Tags:
 
     def __getattr__(self, name: str) -> Callable[..., Markup]:
         def element(*content: object, **attributes: object) -> Markup:
-            start = f"<{name}{''.join(_attribute(*each) for each in attributes.items())}>"
-            return Markup(start if name in _VOID else f"{start}{markup(*content)}</{name}>")
+            start = f"<{name}{''.join(_render_attribute(*each) for each in attributes.items())}>"
+            rest = "" if name in _VOID_ELEMENTS else f"{markup(*content)}</{name}>"
+            return Markup(start + rest)
 
         return element
 
 
-def _attribute(name: str, value: object) -> str:
+def _render_attribute(name: str, value: object) -> str:
     if value is None or value is False:
         return ""
     name = name.rstrip("_").replace("_", "-")
     return f" {name}" if value is True else f' {name}="{_escaped(value)}"'
 
 
-tag = _Tags()
+tag = _ElementBuilder()

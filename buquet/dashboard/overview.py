@@ -11,10 +11,10 @@ from buquet.core.backlog import Backlog
 from buquet.core.model import TaskStatus
 from buquet.core.records import EVERYTHING, QUEUE, WorkerRecord
 from buquet.dashboard import filters, widgets
-from buquet.dashboard.chart import ENDS, chart
+from buquet.dashboard.chart import CHARTED_STATUSES, chart
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.page import Page, first
-from buquet.dashboard.snapshot import REFRESH_SECONDS, Snapshot
+from buquet.dashboard.page import Page, first_value
+from buquet.dashboard.snapshot import REFRESH_SECONDS, QueueSnapshot
 from buquet.dashboard.widgets import View, ago, badge, button, hidden, note, table, warning
 from buquet.errors import BuquetError
 
@@ -33,7 +33,7 @@ LEGEND = (
     "Failed, expired and cancelled: in the last day."
 )
 
-UNFINISHED = {
+UNFINISHED_COLUMNS = {
     "Ready": "ready",
     "Scheduled": "postponed",
     "Retrying": "retrying",
@@ -45,42 +45,42 @@ UNFINISHED = {
 }
 """The columns for unfinished tasks, each with its field of `Backlog`."""
 
-ENDED = {
+ENDED_COLUMNS = {
     status.capitalize(): status
     for status in (TaskStatus.FAILED, TaskStatus.EXPIRED, TaskStatus.CANCELLED)
 }
 """The columns for tasks that ended in the last day, each with its status."""
 
-COLUMNS = (*UNFINISHED, *ENDED)
+COLUMNS = (*UNFINISHED_COLUMNS, *ENDED_COLUMNS)
 
 
 def overview(view: View) -> Page:
     """Return the overview of a queue."""
-    after = filters.time(first(view.request.query, "after"), view.queue.now())
-    found = view.latest.snapshot(after=after)
+    after = filters.parse_time(first_value(view.request.query, "after"), view.queue.now())
+    found = view.snapshots.snapshot(after=after)
     stats = found.stats
     is_paused = EVERYTHING in stats.paused
     return Page(
         title="Overview",
         body=markup(
-            _resume_all(view) if is_paused else None,
-            _summary(view, found),
+            _all_paused_banner(view) if is_paused else None,
+            _summary_tiles(view, found),
             chart(found.ended),
-            _queues(view, found) if stats.has_named_queues else None,
-            _types(view, found),
+            _queue_table(view, found) if stats.has_named_queues else None,
+            _type_table(view, found),
             note(ESTIMATE_NOTE) if stats.is_estimate or stats.sampled else None,
             note(PARTIAL_NOTE) if stats.cut else None,
-            None if is_paused else _pause_many(view, found),
-            _limits(view, stats) if stats.limits else None,
+            None if is_paused else _bulk_pause_form(view, found),
+            _limit_table(view, stats) if stats.limits else None,
             tag.h2("Workers"),
-            _workers(view, found),
+            _worker_table(view, found),
         ),
         refresh_after=REFRESH_SECONDS,
     )
 
 
-def _pause_many(view: View, found: Snapshot) -> Markup | None:
-    """Return the buttons that pause everything, or a Django queue, which has no row of its own."""
+def _bulk_pause_form(view: View, found: QueueSnapshot) -> Markup | None:
+    """Return the "Pause all" button, and a button for each Django queue without a row."""
     counted = found.stats.by_name
     queues = {each.task_type for each in counted} - {each.name for each in counted}
     return view.form(
@@ -89,18 +89,18 @@ def _pause_many(view: View, found: Snapshot) -> Markup | None:
         [
             button(f"Pause {name}", name="type", value=name)
             for name in sorted(queues.difference(found.stats.paused))
-            if not found.stats.has_named_queues  # whose table has these buttons
+            if not found.stats.has_named_queues  # otherwise the queue table has these buttons
         ],
         to="pause",
     )
 
 
-def _resume_all(view: View) -> Markup:
+def _all_paused_banner(view: View) -> Markup:
     resume = view.form(hidden("do", "resume"), button("Resume all"), to="pause")
     return tag.div("Everything is paused: workers start no tasks.", resume, class_="warning")
 
 
-def _queues(view: View, found: Snapshot) -> Markup:
+def _queue_table(view: View, found: QueueSnapshot) -> Markup:
     """Return the table of named queues, and the heading for the table of types."""
     stats = found.stats
 
@@ -108,8 +108,8 @@ def _queues(view: View, found: Snapshot) -> Markup:
         is_paused = QUEUE + name in stats.paused
         link = view.link_to_list(widgets.wrappable(name), queue=name)
         label = tag.div(link, badge("paused") if is_paused else None)
-        numbers = _numbers(view, found, counts, queue=name)
-        return label, *numbers, _pause(view, "queue", name, is_paused=is_paused)
+        numbers = _count_cells(view, found, counts, queue=name)
+        return label, *numbers, _pause_form(view, "queue", name, is_paused=is_paused)
 
     alive = (each for each in found.workers if not each.is_lapsed_at(found.now))
     has_pauses = any(key.startswith(QUEUE) for key in stats.paused)
@@ -124,18 +124,19 @@ def _queues(view: View, found: Snapshot) -> Markup:
     )
 
 
-def _types(view: View, found: Snapshot) -> Markup:
+def _type_table(view: View, found: QueueSnapshot) -> Markup:
     counted = found.stats.by_name
     # A pause needs a row to be resumed from, even if no task has its name.
     others = set(found.stats.paused) - {EVERYTHING, *(each.name for each in counted)}
     unused = (Counts(key, key, Backlog(key)) for key in others if not key.startswith(QUEUE))
     types = [*counted, *unused]
     keys = {column: partial(_sort_key, found.stats, column) for column in ("Type", *COLUMNS)}
-    order = widgets.Order(view.request, keys, default="Type", largest_first={*COLUMNS} - {"Oldest"})
+    counts = {*COLUMNS} - {"Oldest"}
+    order = widgets.SortOrder(view.request, keys, default="Type", largest_first=counts)
     shown = table(
         "Tasks by type",
         ("Type", *COLUMNS, ""),
-        [tuple(_row(view, found, each)) for each in order.first(types, len(types))],
+        [tuple(_type_row(view, found, each)) for each in order.first(types, len(types))],
         empty="No tasks are waiting, and none failed, expired or were cancelled in the last day.",
         numbers=COLUMNS,
         order=order,
@@ -144,15 +145,15 @@ def _types(view: View, found: Snapshot) -> Markup:
 
 
 def _sort_key(stats: Stats, column: str, counts: Counts) -> object:
-    if column in UNFINISHED:
-        return getattr(counts.unfinished, UNFINISHED[column]) or None
-    if column in ENDED:
-        return counts.ended.get(ENDED[column])
+    if column in UNFINISHED_COLUMNS:
+        return getattr(counts.unfinished, UNFINISHED_COLUMNS[column]) or None
+    if column in ENDED_COLUMNS:
+        return counts.ended.get(ENDED_COLUMNS[column])
     queue = stats.has_named_queues and stats.queue_of(counts.task_type)
     return queue or "", counts.name
 
 
-def _row(view: View, found: Snapshot, counts: Counts) -> Iterator[object]:
+def _type_row(view: View, found: QueueSnapshot, counts: Counts) -> Iterator[object]:
     name, stats = counts.name, found.stats
     is_unserved = counts.unfinished.pending and stats.workers and counts.task_type in stats.unserved
     caption = counts.task_type if name != counts.task_type else None
@@ -164,12 +165,14 @@ def _row(view: View, found: Snapshot, counts: Counts) -> Iterator[object]:
         tag.span("no worker", class_="badge paused") if is_unserved else None,
         tag.div(caption, class_="note") if caption else None,
     )
-    yield from _numbers(view, found, counts, type=name)
-    yield _pause(view, "type", name, is_paused=name in stats.paused)
+    yield from _count_cells(view, found, counts, type=name)
+    yield _pause_form(view, "type", name, is_paused=name in stats.paused)
 
 
-def _numbers(view: View, found: Snapshot, counts: Counts, **chosen: str) -> Iterator[object]:
-    """Yield the cells of `COLUMNS`. Each links to the list of its tasks."""
+def _count_cells(
+    view: View, found: QueueSnapshot, counts: Counts, **chosen: str
+) -> Iterator[object]:
+    """Yield a row's cells for `COLUMNS`. Each count links to the list of its tasks."""
     unfinished = counts.unfinished
 
     def tasks(number: int, status: TaskStatus = TaskStatus.PENDING, **query: str) -> Markup | None:
@@ -184,18 +187,18 @@ def _numbers(view: View, found: Snapshot, counts: Counts, **chosen: str) -> Iter
     yield tasks(unfinished.late, sort="Deadline")
     yield ago(unfinished.oldest_due_at, found.now, units=1)
     yield tasks(unfinished.running, TaskStatus.RUNNING)
-    for status in ENDED.values():
+    for status in ENDED_COLUMNS.values():
         yield tasks(counts.ended[status], status)
 
 
-def _pause(view: View, field: str, name: str, *, is_paused: bool) -> Markup | None:
+def _pause_form(view: View, field: str, name: str, *, is_paused: bool) -> Markup | None:
     do = "resume" if is_paused else "pause"
     label = f"{do.capitalize()} {QUEUE * (field == 'queue')}{name}"
     submit = button(do.capitalize(), aria_label=label)
     return view.form(hidden(field, name), hidden("do", do), submit, to="pause")
 
 
-def _limits(view: View, stats: Stats) -> Markup:
+def _limit_table(view: View, stats: Stats) -> Markup:
     rows = [
         (
             widgets.wrappable(each.label),
@@ -216,14 +219,14 @@ def _limits(view: View, stats: Stats) -> Markup:
     )
 
 
-def _workers(view: View, found: Snapshot) -> Markup:
+def _worker_table(view: View, found: QueueSnapshot) -> Markup:
     rows = [
         (
             view.link_to_list(record.id, worker=record.id),
             badge("lapsed" if record.is_lapsed_at(found.now) else "healthy"),
             record.threads,
             ago(record.heartbeat_at, found.now),
-            _running(view, record) if record.running else None,
+            _running_tasks(view, record) if record.running else None,
         )
         for record in found.workers
     ]
@@ -231,7 +234,7 @@ def _workers(view: View, found: Snapshot) -> Markup:
     return table("Workers", header, rows, empty="There are no workers.", numbers=("Threads",))
 
 
-def _running(view: View, record: WorkerRecord) -> Markup:
+def _running_tasks(view: View, record: WorkerRecord) -> Markup:
     shown = [
         tag.li(
             view.link_to_task(task_id, widgets.short_id(task_id)),
@@ -249,9 +252,9 @@ def _running(view: View, record: WorkerRecord) -> Markup:
 NO_WORKERS_WARNING = "Tasks are ready, but no worker is alive. Start one to run them."
 
 
-def _summary(view: View, found: Snapshot) -> Markup:
+def _summary_tiles(view: View, found: QueueSnapshot) -> Markup:
     """Return the totals over all types. Each links to the list of its tasks."""
-    stats, total = found.stats, _total(found.stats)
+    stats, total = found.stats, _total_backlog(found.stats)
 
     def tile(name: str, value: int, caption: object, status: TaskStatus, **query: str) -> Markup:
         link = view.link_to_list(stats.marked(value, status), status=status, **query)
@@ -279,7 +282,7 @@ def _summary(view: View, found: Snapshot) -> Markup:
     )
 
 
-def _total(stats: Stats) -> Backlog:
+def _total_backlog(stats: Stats) -> Backlog:
     total = Backlog("")
     for each in stats.unfinished.values():
         total.merge(each)
@@ -300,7 +303,7 @@ QUEUE_COLUMNS = ("Ready", "Late", "Oldest", "Running", "Workers", "Completed", "
 
 def start_page(views: Iterable[View]) -> Page:
     """Return a page with a line for each queue."""
-    rows = [_queue_row(view) for view in views]
+    rows = [_start_page_row(view) for view in views]
     body = markup(
         table("Queues", ("Queue", *QUEUE_COLUMNS), rows, numbers=QUEUE_COLUMNS),
         note("Completed, failed and expired: in the last hour, as live workers report them."),
@@ -308,15 +311,15 @@ def start_page(views: Iterable[View]) -> Page:
     return Page(title="Queues", body=body, refresh_after=REFRESH_SECONDS)
 
 
-def _queue_row(view: View) -> tuple[object, ...]:
-    """Return the cells of a queue. Zeros are left blank, which is easier to scan."""
+def _start_page_row(view: View) -> tuple[object, ...]:
+    """Return a queue's cells. Zeros are left blank, which makes the table easier to scan."""
     link = tag.a(view.name, href=view.link())
     try:
-        found = view.latest.snapshot()
+        found = view.snapshots.snapshot()
     except BuquetError as error:  # the other queues are still shown
         return markup(link, tag.div(error, class_="error")), *[""] * len(QUEUE_COLUMNS)
-    stats, total = found.stats, _total(found.stats)
-    ended = [sum(getattr(each, name) for each in found.ended) for name in ENDS]
+    stats, total = found.stats, _total_backlog(found.stats)
+    ended = [sum(getattr(each, name) for each in found.ended) for name in CHARTED_STATUSES]
     return (
         link,
         stats.marked(total.ready, TaskStatus.PENDING) if total.ready else "",

@@ -15,15 +15,15 @@ Parameters = Mapping[str, Sequence[str]]
 """The values of a URL's query or of a form, by name."""
 
 
-def first(parameters: Parameters, name: str) -> str:
+def first_value(parameters: Parameters, name: str) -> str:
     """Return the first value of a parameter; empty if it is missing."""
     return parameters.get(name, [""])[0]
 
 
-def home(path: str) -> str:
-    """Return the relative URL of the dashboard's root from a page.
+def root_url(path: str) -> str:
+    """Return the URL of the dashboard's root, relative to the page at `path`.
 
-    >>> home("/"), home("/mail/tasks")
+    >>> root_url("/"), root_url("/mail/tasks")
     ('./', '../')
     """
     return "../" * (path.count("/") - 1) or "./"
@@ -40,7 +40,7 @@ class Viewer:
 
 
 def own_name(task: Task) -> str:
-    """Return the name of a task."""
+    """Return `task.name`, which is the default display name."""
     return task.name
 
 
@@ -67,7 +67,7 @@ class Request:
         """
         given = {name: value for name, value in query.items() if value}
         path = "/".join(quote(part, safe="") for part in parts)
-        return f"{home(self.path)}{path}{'?' if given else ''}{urlencode(given)}"
+        return f"{root_url(self.path)}{path}{'?' if given else ''}{urlencode(given)}"
 
     def again(self, **changes: str | None) -> str:
         """Return this page's URL with some query parameters changed. None removes a parameter."""

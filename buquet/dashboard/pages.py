@@ -12,10 +12,10 @@ from attrs import evolve
 from buquet import errors
 from buquet.client.queue import Queue
 from buquet.core.times import rfc3339
-from buquet.dashboard.changes import Change
+from buquet.dashboard.changes import ChangeRequest
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.overview import overview, start_page
-from buquet.dashboard.page import Page, Parameters, Redirect, Request, first
+from buquet.dashboard.page import Page, Parameters, Redirect, Request, first_value
 from buquet.dashboard.schedules import change_schedule, schedules
 from buquet.dashboard.snapshot import REFRESH_SECONDS, SnapshotCache
 from buquet.dashboard.task import task
@@ -28,9 +28,9 @@ logger = logging.getLogger(__name__)
 LOGGED_FIELDS = ("do", "id", "which", "status", "queue", "type", "only", "name")
 """The form fields that are logged. Search texts are not: they may be confidential, like inputs."""
 
-_NAME = re.compile(r"[A-Za-z0-9._-]*[A-Za-z0-9_-][A-Za-z0-9._-]*")
+_VALID_QUEUE_NAME = re.compile(r"[A-Za-z0-9._-]*[A-Za-z0-9_-][A-Za-z0-9._-]*")
 
-_STATUSES: Mapping[type[BuquetError], HTTPStatus] = {
+_STATUS_BY_ERROR: Mapping[type[BuquetError], HTTPStatus] = {
     errors.TaskNotFound: HTTPStatus.NOT_FOUND,
     errors.ScheduleNotFound: HTTPStatus.NOT_FOUND,
     errors.InvalidOptions: HTTPStatus.BAD_REQUEST,
@@ -46,7 +46,7 @@ class Pages:
         queues: the queues, by the names that they have in URLs.
 
     Raises:
-        ConfigurationError: if these are no queues by name, or a name can't stand in a URL.
+        ConfigurationError: if `queues` is empty or no mapping, or a name is not valid in a URL.
     """
 
     def __init__(self, queues: Mapping[str, Queue]) -> None:
@@ -56,7 +56,7 @@ class Pages:
                 f"not {queues!r}."
             )
         for name in queues:
-            if not _NAME.fullmatch(name):
+            if not _VALID_QUEUE_NAME.fullmatch(name):
                 raise ConfigurationError(
                     f"Invalid dashboard queue name {name!r}. Use only letters, digits, dots, "
                     "dashes and underscores."
@@ -78,10 +78,10 @@ class Pages:
     def _queue_page(self, view: View, parts: Sequence[str]) -> Page | Redirect:
         form = view.request.form
         try:
-            answer = _page(view, parts) if form is None else _handle_form(view, parts, form)
+            answer = _route(view, parts) if form is None else _handle_form(view, parts, form)
         except BuquetError as error:
-            known = (status for kind, status in _STATUSES.items() if isinstance(error, kind))
-            answer = failure(str(error), next(known, HTTPStatus.INTERNAL_SERVER_ERROR))
+            known = (status for kind, status in _STATUS_BY_ERROR.items() if isinstance(error, kind))
+            answer = error_page(str(error), next(known, HTTPStatus.INTERNAL_SERVER_ERROR))
             if isinstance(error, errors.StoreError) and form is None:  # it may be back soon
                 answer = evolve(answer, refresh_after=REFRESH_SECONDS)
         if isinstance(answer, Redirect):
@@ -111,16 +111,17 @@ class Pages:
 
 def _with_heading(page: Page, request: Request, navigation: Markup | None = None) -> Page:
     """Add the navigation, the heading and the refresh links to a page."""
-    heading = tag.header(tag.h1(wrappable(page.title), id="page"), _refresh_links(page, request))
+    heading = tag.header(
+        tag.h1(wrappable(page.title), id="page"), _refresh_rate_links(page, request)
+    )
     return evolve(page, body=markup(navigation, heading, page.body))
 
 
-def _refresh_links(page: Page, request: Request) -> Markup | None:
-    """Return the links that set how often a page reloads."""
+def _refresh_rate_links(page: Page, request: Request) -> Markup | None:
     if page.refresh_after is None:
         return None
     rates = {"": f"{page.refresh_after} s", "60": "1 min", "off": "off"}
-    given = first(request.query, "refresh")
+    given = first_value(request.query, "refresh")
     chosen = given if given in rates else ""
     return tag.p(
         "Update: ",
@@ -138,7 +139,7 @@ def _refresh_links(page: Page, request: Request) -> Markup | None:
     )
 
 
-def _page(view: View, parts: Sequence[str]) -> Page | Redirect:
+def _route(view: View, parts: Sequence[str]) -> Page | Redirect:
     match parts:
         case []:
             return overview(view)
@@ -149,31 +150,30 @@ def _page(view: View, parts: Sequence[str]) -> Page | Redirect:
         case ["schedules"]:
             return schedules(view)
         case ["change"] if view.request.viewer.may_change:
-            return Change(view, view.request.query).confirmation()
+            return ChangeRequest(view, view.request.query).confirmation()
     return _NOT_FOUND
 
 
 def _handle_form(view: View, parts: Sequence[str], form: Parameters) -> Page | Redirect:
     if not view.request.viewer.may_change:
-        return failure("You have read-only access.", HTTPStatus.FORBIDDEN)
+        return error_page("You have read-only access.", HTTPStatus.FORBIDDEN)
     fields = {name: form[name] for name in LOGGED_FIELDS if name in form}
     logger.info("%r sent the form %r of %s: %r", view.request.viewer.name, parts, view.name, fields)
     try:
         match parts:
             case ["change"]:
-                return Change(view, form).apply()
+                return ChangeRequest(view, form).apply()
             case ["pause"]:
-                return _pause(view, form)
+                return _handle_pause_form(view, form)
             case ["schedules"]:
                 return change_schedule(view, form)
     finally:
-        view.latest.forget()
+        view.snapshots.forget()
     return _NOT_FOUND
 
 
-def _pause(view: View, form: Parameters) -> Redirect:
-    """Pause or resume a task type, a named queue, or everything."""
-    task_type, do = form.get("type", [None])[0], first(form, "do")
+def _handle_pause_form(view: View, form: Parameters) -> Redirect:
+    task_type, do = form.get("type", [None])[0], first_value(form, "do")
     if do == "pause":
         view.queue.pause(task_type, queue_name=form.get("queue"), by=view.request.viewer.name)
     elif do == "resume":
@@ -183,9 +183,9 @@ def _pause(view: View, form: Parameters) -> Redirect:
     return Redirect(view.link(after=rfc3339(view.queue.now())))
 
 
-def failure(text: str, status: HTTPStatus) -> Page:
+def error_page(text: str, status: HTTPStatus) -> Page:
     """Return an error page."""
     return Page(title=status.phrase, body=tag.p(text, class_="warning"), status=status)
 
 
-_NOT_FOUND = failure("Page not found.", HTTPStatus.NOT_FOUND)
+_NOT_FOUND = error_page("Page not found.", HTTPStatus.NOT_FOUND)

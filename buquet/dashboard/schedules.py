@@ -1,4 +1,4 @@
-"""The schedules of a queue."""
+"""The page that lists a queue's schedules, and its form."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from datetime import datetime
 from buquet.core.schedule import Schedule
 from buquet.core.timing import last_active
 from buquet.dashboard.markup import Markup
-from buquet.dashboard.page import Page, Parameters, Redirect, first
+from buquet.dashboard.page import Page, Parameters, Redirect, first_value
 from buquet.dashboard.widgets import View, ago, badge, button, hidden, table, wrappable
 from buquet.errors import InvalidOptions
 
@@ -20,9 +20,9 @@ def schedules(view: View) -> Page:
             wrappable(each.name),
             each.zoned_rhythm,
             ago(each.next_run(now), now) or ("over" if each.is_enabled else "disabled"),
-            _last_run(view, each, now),
+            _last_run_link(view, each, now),
             view.link_to_list(wrappable(each.task_name), type=each.task_name),
-            _changes(view, each.name, is_enabled=each.is_enabled),
+            _schedule_form(view, each.name, is_enabled=each.is_enabled),
         )
         for each in view.queue.schedules
     ]
@@ -31,14 +31,14 @@ def schedules(view: View) -> Page:
     return Page(title="Schedules", body=body)
 
 
-def _last_run(view: View, schedule: Schedule, now: datetime) -> Markup | None:
+def _last_run_link(view: View, schedule: Schedule, now: datetime) -> Markup | None:
     run = view.queue.inspector.last_run(schedule, now)
     if run is None:
         return None
     return view.link_to_task(run.id, badge(run.status), " ", ago(last_active(run), now))
 
 
-def _changes(view: View, name: str, *, is_enabled: bool) -> Markup | None:
+def _schedule_form(view: View, name: str, *, is_enabled: bool) -> Markup | None:
     do = "disable" if is_enabled else "enable"
     return view.form(
         hidden("name", name),
@@ -50,7 +50,7 @@ def _changes(view: View, name: str, *, is_enabled: bool) -> Markup | None:
 
 def change_schedule(view: View, form: Parameters) -> Redirect:
     """Enable, disable or trigger a schedule."""
-    name, do = first(form, "name"), first(form, "do")
+    name, do = first_value(form, "name"), first_value(form, "do")
     if do == "trigger":
         return Redirect(view.link("tasks", view.queue.schedules.trigger(name).id))
     if do == "enable":

@@ -25,12 +25,12 @@ REFRESH_SECONDS = 10
 REQUESTS_PER_SECOND = 10
 """The budget for snapshots: one that takes 200 requests is cached for 20 seconds."""
 
-MINUTES = 60
+HISTORY_MINUTES = 60
 """How many minutes of ended tasks a snapshot covers."""
 
 
 @frozen
-class Snapshot:
+class QueueSnapshot:
     """A queue at one moment."""
 
     now: datetime
@@ -47,12 +47,12 @@ class SnapshotCache:
         self._queue = queue
         self._lock = threading.Lock()
         renew_lock_after_fork(self)
-        self._found: Snapshot | BuquetError | None = None
-        self._good_until = 0.0
+        self._cached: QueueSnapshot | BuquetError | None = None
+        self._expires_at = 0.0
         self._records: dict[str, WorkerRecord] = {}
         """The worker records seen in the last hour, including workers that have stopped."""
 
-    def snapshot(self, *, after: datetime | None = None) -> Snapshot:
+    def snapshot(self, *, after: datetime | None = None) -> QueueSnapshot:
         """Return the cached snapshot, or a new one if it is stale or was taken before `after`.
 
         `after` is the time of a change that must be visible, perhaps from another process.
@@ -62,40 +62,40 @@ class SnapshotCache:
         """
         clock = self._queue.store.clock
         with self._lock:
-            found = self._found
-            is_old = clock.monotonic() >= self._good_until
-            if isinstance(found, Snapshot) and after and not is_old:
+            found = self._cached
+            is_old = clock.monotonic() >= self._expires_at
+            if isinstance(found, QueueSnapshot) and after and not is_old:
                 is_old = found.now < after <= self._queue.now()  # a future time is ignored
             if found is None or is_old:
-                found, spent = self._take()
+                found, spent = self._take_snapshot()
                 pause = max(REFRESH_SECONDS, spent / REQUESTS_PER_SECOND)
-                self._found, self._good_until = found, clock.monotonic() + pause
+                self._cached, self._expires_at = found, clock.monotonic() + pause
         if isinstance(found, BuquetError):
             raise found
         return found
 
     def forget(self) -> None:
         """Drop the snapshot, so that the next request sees a recent change."""
-        self._found = None
+        self._cached = None
 
-    def _take(self) -> tuple[Snapshot | BuquetError, int]:
+    def _take_snapshot(self) -> tuple[QueueSnapshot | BuquetError, int]:
         queue, store = self._queue, MeteredStore(self._queue.store)
-        if not isinstance(queue.store, SqlStore):  # whose reads are free
+        if not isinstance(queue.store, SqlStore):  # SQLite's reads are free, and not metered
             queue = Queue(cast(Store, store))
         try:
             workers = queue.inspector.with_task_names(queue.workers())
-            known = self._queue.inspector.queue_by_type(workers)  # only it knows the functions
+            known = self._queue.inspector.queue_by_type(workers)  # the copy has no handlers
             found = queue.inspector.stats(workers, known=known)
             now = queue.now()
-            ended = stats.ended_per_minute(self._remembered(workers, now), now, minutes=MINUTES)
-            return Snapshot(now, workers, ended, found), store.spent
+            self._remember_workers(workers, now)
+            ended = stats.ended_per_minute(self._records.values(), now, minutes=HISTORY_MINUTES)
+            return QueueSnapshot(now, workers, ended, found), store.spent
         except BuquetError as error:  # cached like a snapshot
             return error, store.spent
 
-    def _remembered(self, workers: Iterable[WorkerRecord], now: datetime) -> Iterable[WorkerRecord]:
-        earliest = now - timedelta(minutes=MINUTES)
+    def _remember_workers(self, workers: Iterable[WorkerRecord], now: datetime) -> None:
+        earliest = now - timedelta(minutes=HISTORY_MINUTES)
         known = self._records | {record.id: record for record in workers}
         self._records = {
             name: record for name, record in known.items() if record.heartbeat_at > earliest
         }
-        return self._records.values()

@@ -15,15 +15,15 @@ from buquet.core.model import Revision, Task, TaskStatus, without_unread
 from buquet.core.times import count_seconds, format_duration
 from buquet.dashboard import widgets
 from buquet.dashboard.changes import deadline_field, dependents_field
-from buquet.dashboard.markup import Markup, lines, markup, tag
+from buquet.dashboard.markup import Markup, escape_lines, markup, tag
 from buquet.dashboard.page import Page
 from buquet.dashboard.snapshot import REFRESH_SECONDS
-from buquet.dashboard.widgets import View, badge, facts, hidden, note, short_id, wrappable
+from buquet.dashboard.widgets import View, badge, definition_list, hidden, note, short_id, wrappable
 
-MAX_TEXT_SHOWN = 20_000
+MAX_TEXT_CHARACTERS = 20_000
 """How many characters of an input, an output or an error the page shows."""
 
-MAX_DETAIL_SHOWN = 500
+MAX_DETAIL_CHARACTERS = 500
 """How many characters the history shows of an error or another detail."""
 
 
@@ -39,28 +39,28 @@ def task(view: View, task_id: str) -> Page:
     now = timing.as_of(stored, view.queue.now())
     # Large payloads are stored apart, and read only on request.
     found = view.queue.get(task_id) if is_whole else without_unread(stored)
-    needed_by = _dependents(view, stored) if batch and batch.marks else None
+    needed_by = _dependents_section(view, stored) if batch and batch.marks else None
     is_completed = found.status is TaskStatus.COMPLETED
     has_output = is_completed or found.output is not None or "output" in found.apart
     return Page(
         title=f"{view.request.name_of(found)} {short_id(found.id)}",
         body=markup(
-            _action_form(view, found, now, is_needed=needed_by is not None),
-            facts(_facts(view, found, now)),
-            _error(found),
-            _dependencies(view, stored),
+            _action_form(view, found, now, has_dependents=needed_by is not None),
+            definition_list(_labelled_fields(view, found, now)),
+            _error_section(found),
+            _dependencies_section(view, stored),
             needed_by,
-            _payload(view, found, "input"),
-            _payload(view, found, "output") if has_output else None,
-            [tag.h2("Headers"), facts(found.headers)] if found.headers else None,
+            _payload_section(view, found, "input"),
+            _payload_section(view, found, "output") if has_output else None,
+            [tag.h2("Headers"), definition_list(found.headers)] if found.headers else None,
             tag.h2("History"),
-            tag.ol(_history(found, now), class_="history"),
+            tag.ol(_history_entries(found, now), class_="history"),
         ),
         refresh_after=None if found.status.is_final or is_whole else REFRESH_SECONDS,
     )
 
 
-def _facts(view: View, found: Task, now: datetime) -> dict[str, object]:
+def _labelled_fields(view: View, found: Task, now: datetime) -> dict[str, object]:
     def when(moment: datetime) -> Markup:
         return markup(tag.time(texts.absolute(moment)), f" ({texts.relative(moment, now)})")
 
@@ -83,8 +83,7 @@ def _facts(view: View, found: Task, now: datetime) -> dict[str, object]:
     }
 
 
-def _payload(view: View, found: Task, name: str) -> Markup:
-    """Return the input or the output of a task, under its heading."""
+def _payload_section(view: View, found: Task, name: str) -> Markup:
     value = getattr(found, name)
     if value is None and name in found.apart:
         body = tag.p(
@@ -96,12 +95,12 @@ def _payload(view: View, found: Task, name: str) -> Markup:
 
 
 def _preformatted(text: str) -> Markup:
-    left = len(text) - MAX_TEXT_SHOWN
+    left = len(text) - MAX_TEXT_CHARACTERS
     omission = note(f"{left:,} more characters are not shown.") if left > 0 else None
-    return markup(tag.pre(lines(text[:MAX_TEXT_SHOWN]), tabindex="0"), omission)
+    return markup(tag.pre(escape_lines(text[:MAX_TEXT_CHARACTERS]), tabindex="0"), omission)
 
 
-def _action_form(view: View, found: Task, now: datetime, *, is_needed: bool) -> Markup | None:
+def _action_form(view: View, found: Task, now: datetime, *, has_dependents: bool) -> Markup | None:
     possible = {name: each for name, each in ACTIONS.items() if found.status in each.statuses}
     if found.available_at <= now:
         possible.pop("run_now", None)
@@ -111,20 +110,20 @@ def _action_form(view: View, found: Task, now: datetime, *, is_needed: bool) -> 
         hidden("id", found.id),
         map(widgets.action_button, possible),
         deadline_field() if any(each.has_deadline for each in possible.values()) else None,
-        dependents_field() if is_needed and "replay" in possible else None,
+        dependents_field() if has_dependents and "replay" in possible else None,
         to="change",
     )
 
 
-def _error(found: Task) -> Markup | None:
+def _error_section(found: Task) -> Markup | None:
     if found.last_error is None:
         return None
     trace = _preformatted(found.last_traceback) if found.last_traceback else None
-    text = found.last_error[:MAX_TEXT_SHOWN]
+    text = found.last_error[:MAX_TEXT_CHARACTERS]
     return tag.section(tag.h2("Last error"), tag.p(text, class_="error"), trace)
 
 
-def _history(found: Task, now: datetime) -> Iterator[Markup]:
+def _history_entries(found: Task, now: datetime) -> Iterator[Markup]:
     """Yield the entries of the history, each with the time since the previous entry."""
     before: Revision | None = None
     for revision in found.history:
@@ -139,13 +138,13 @@ def _history(found: Task, now: datetime) -> Iterator[Markup]:
             tag.strong(revision.event),
             f" after {passed}" if passed else None,
             tag.div(tag.time(at, title=texts.relative(revision.at, now)), f" by {revision.by}"),
-            [_detail(name, value) for name, value in revision.details.items()],
+            [_history_detail(name, value) for name, value in revision.details.items()],
         )
         before = revision
 
 
-def _detail(name: str, value: object) -> Markup:
-    text = str(value)[:MAX_DETAIL_SHOWN]
+def _history_detail(name: str, value: object) -> Markup:
+    text = str(value)[:MAX_DETAIL_CHARACTERS]
     label = name.replace("_", " ")
     return tag.div(f"{label}: {text}", class_="error" if name == "error" else None)
 
@@ -155,28 +154,27 @@ def _detail(name: str, value: object) -> Markup:
 MAX_DEPENDENTS_SHOWN = 20
 
 
-def _dependencies(view: View, task: Task) -> Markup | None:
+def _dependencies_section(view: View, task: Task) -> Markup | None:
     root = view.queue.inspector.tree(task)
     if not root.total:
         return None
     done = tag.progress(value=root.completed, max=root.total, aria_label="Dependencies completed")
-    return markup(tag.h2("Depends on"), tag.p(done, " ", root.progress), _branches(view, root))
+    return markup(tag.h2("Depends on"), tag.p(done, " ", root.progress), _tree_list(view, root))
 
 
-def _dependents(view: View, task: Task) -> Markup | None:
-    """Return the first tasks that depend on a task."""
+def _dependents_section(view: View, task: Task) -> Markup | None:
     found = view.queue.inspector.dependents(task.id)
-    items = [tag.li(_link(view, each)) for each in islice(found, MAX_DEPENDENTS_SHOWN)]
+    items = [tag.li(_status_and_link(view, each)) for each in islice(found, MAX_DEPENDENTS_SHOWN)]
     more = tag.li("and more") if next(found, None) else None
     return markup(tag.h2("Needed by"), tag.ul(items, more, class_="tree")) if items else None
 
 
-def _branches(view: View, node: Node) -> Markup | None:
+def _tree_list(view: View, node: Node) -> Markup | None:
     items = [
         tag.li(
-            _link(view, each.task) if each.task else f"{short_id(each.id)} is gone",
+            _status_and_link(view, each.task) if each.task else f"{short_id(each.id)} is gone",
             tag.span(f" {each.progress}", class_="note") if each.children else None,
-            _branches(view, each),
+            _tree_list(view, each),
         )
         for each in node.children
     ]
@@ -184,8 +182,8 @@ def _branches(view: View, node: Node) -> Markup | None:
     return tag.ul(items, more, class_="tree") if node.total else None
 
 
-def _link(view: View, task: Task) -> Markup:
+def _status_and_link(view: View, task: Task) -> Markup:
     name = wrappable(view.request.name_of(task))
     return markup(
-        widgets.state(task), " ", view.link_to_task(task.id, name, " ", short_id(task.id))
+        widgets.status_badge(task), " ", view.link_to_task(task.id, name, " ", short_id(task.id))
     )

@@ -19,32 +19,31 @@ from buquet.core.model import Task, TaskStatus, without_unread
 from buquet.core.times import format_duration
 from buquet.dashboard import filters, widgets
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.page import Page, Redirect, first
-from buquet.dashboard.widgets import Order, View, ago, button, hidden, short_id, warning, wrappable
+from buquet.dashboard.page import Page, Redirect, first_value
+from buquet.dashboard.widgets import SortOrder, View, ago, button, hidden, short_id, warning
 from buquet.errors import InvalidOptions
 
-PER_PAGE = 50
+TASKS_PER_PAGE = 50
 
 MAX_REQUESTS = 500
 """The request budget for one page of a filtered or sorted list."""
 
 SEARCH_FACTOR = 10
 MAX_SEARCH_STEPS = 2
-"""The factor by which "Search further" raises the budget, and how often it can."""
+"""How often "Search further" can multiply the request budget by `SEARCH_FACTOR`."""
 
-MAX_SORTED = 10_000
+MAX_TASKS_SORTED = 10_000
 """Sorting by a column covers only this many of the most recently changed tasks."""
 
 SORT_LIMIT_NOTE = (
-    f"Only the {MAX_SORTED:,} most recently changed tasks are sorted. "
+    f"Only the {MAX_TASKS_SORTED:,} most recently changed tasks are sorted. "
     "Narrow the filters to sort others."
 )
 
-MAX_INPUT_SHOWN = 200
-MAX_ERROR_SHOWN = 200
-"""How many characters of an input, and of an error, a list shows."""
+MAX_INPUT_CHARACTERS = 200
+MAX_ERROR_CHARACTERS = 200
 
-_LABELS = {
+_FILTER_FIELDS = {
     "queue": ("Queue", "name"),
     "type": ("Type", "shop.*"),
     "input": ("Input", "contains"),
@@ -54,39 +53,41 @@ _LABELS = {
     "until": ("Changed before", "1d"),
     "task": ("Id", "first digits"),
 }
+"""The label and the placeholder of each field of the filter form."""
 
 
 def tasks(view: View) -> Page | Redirect:
     """Return a page of the task list, or a redirect to the task whose id was entered."""
-    if task_id := first(view.request.query, "task").strip():
+    if task_id := first_value(view.request.query, "task").strip():
         return Redirect(
             view.link("tasks", view.queue.inspector.resolve_id(expand_to_first_task(task_id)))
         )
-    chosen, order = filters.given(view.request.query), _order(view)
-    page = _number(view, "page", 1, 10_000)
+    chosen, order = filters.from_parameters(view.request.query), _sort_order(view)
+    page = _clamped_parameter(view, "page", 1, 10_000)
     try:
         wanted = filters.selection(view, chosen, view.queue.now())
-        found, note = _find(view, wanted, chosen, order, page)
+        found, note = _search(view, wanted, chosen, order, page)
     except InvalidOptions as error:  # shown below the filters, so that they can be corrected
-        body = markup(_statuses(view, chosen), _filters(view, chosen, ()), warning(str(error)))
+        form = _filter_form(view, chosen, ())
+        body = markup(_status_links(view, chosen), form, warning(str(error)))
         return Page(title="Tasks", body=body, status=HTTPStatus.BAD_REQUEST)
-    shown = order.first(found[:PER_PAGE], PER_PAGE)  # a bucket gives the order only roughly
+    # Sort again, since a bucket lists tasks only roughly in order.
+    shown = order.first(found[:TASKS_PER_PAGE], TASKS_PER_PAGE)
     return Page(
         title="Tasks",
         body=markup(
-            _statuses(view, chosen),
-            _filters(view, chosen, shown),
+            _status_links(view, chosen),
+            _filter_form(view, chosen, shown),
             widgets.late_warning(view.queue.inspector.count_late(wanted)),
             warning(wanted.notice),
             note,
-            _list(view, shown, chosen, order) if shown or not note else None,
-            _pagination(view, page, has_more=len(found) > PER_PAGE),
+            _task_table(view, shown, chosen, order) if shown or not note else None,
+            _pagination(view, page, has_more=len(found) > TASKS_PER_PAGE),
         ),
     )
 
 
-def _order(view: View) -> Order:
-    """Return the order of the list; by default the tasks that changed last come first."""
+def _sort_order(view: View) -> SortOrder:
     now = view.queue.now()
     values: Mapping[str, Callable[[Task], Any]] = {
         "Status": attrgetter("status"),
@@ -98,29 +99,29 @@ def _order(view: View) -> Order:
         "Deadline": attrgetter("expires_at"),
     }
     largest_first = {"Changed", "Waited", "Ran", "Attempt"}
-    return Order(view.request, values, default="-Changed", largest_first=largest_first)
+    return SortOrder(view.request, values, default="-Changed", largest_first=largest_first)
 
 
-def _number(view: View, name: str, least: int, most: int) -> int:
-    text = first(view.request.query, name)
+def _clamped_parameter(view: View, name: str, least: int, most: int) -> int:
+    text = first_value(view.request.query, name)
     return min(max(int(text), least), most) if text.isdecimal() and len(text) < 9 else least
 
 
-def _find(
-    view: View, wanted: Selection, chosen: Mapping[str, str], order: Order, page: int
+def _search(
+    view: View, wanted: Selection, chosen: Mapping[str, str], order: SortOrder, page: int
 ) -> tuple[list[Task], Markup | None]:
-    """Return the tasks of a page plus the next task, and a note if some may be missing."""
-    further = _number(view, "further", 0, MAX_SEARCH_STEPS)
+    """Return the tasks of a page and the first of the next, and a note if some may be missing."""
+    further = _clamped_parameter(view, "further", 0, MAX_SEARCH_STEPS)
     is_plain = chosen.keys() <= {"status", "only"} and order.chosen == order.default
     requests = PAGE_REQUESTS if is_plain and page == 1 else MAX_REQUESTS
     search = view.queue.inspector.tasks(wanted, requests * SEARCH_FACTOR**further)
-    start = (page - 1) * PER_PAGE
-    end = start + PER_PAGE + 1
+    start = (page - 1) * TASKS_PER_PAGE
+    end = start + TASKS_PER_PAGE + 1
     tasks, note = iter(search), None
     if order.chosen == order.default:
         found = list(islice(tasks, start, end))
     else:
-        found = order.first(islice(tasks, MAX_SORTED), end)[start:]
+        found = order.first(islice(tasks, MAX_TASKS_SORTED), end)[start:]
         note = warning(SORT_LIMIT_NOTE) if next(tasks, None) else None
     if search.is_cut:
         note = _partial_search_note(view, search.examined, further, has_found=bool(found))
@@ -130,7 +131,6 @@ def _find(
 
 
 def _partial_search_note(view: View, examined: int, further: int, *, has_found: bool) -> Markup:
-    """Return the warning that a search stopped early, with a way to continue."""
     return tag.p(
         "Only part of this queue was searched, so tasks may be missing, also newer ones. "
         if has_found
@@ -142,7 +142,7 @@ def _partial_search_note(view: View, examined: int, further: int, *, has_found: 
     )
 
 
-def _statuses(view: View, chosen: Mapping[str, str]) -> Markup:
+def _status_links(view: View, chosen: Mapping[str, str]) -> Markup:
     """Return a link for each status, which keeps the other filters."""
     current = chosen.get("only") or chosen.get("status", "all")
 
@@ -152,11 +152,11 @@ def _statuses(view: View, chosen: Mapping[str, str]) -> Markup:
         return tag.a(label, href=href, aria_current="true" if label == current else None)
 
     pending, *others = map(link, TaskStatus)
-    kinds = [link(TaskStatus.PENDING, each) for each in filters.KINDS]
+    kinds = [link(TaskStatus.PENDING, each) for each in filters.PENDING_KINDS]
     return tag.nav(link(None), pending, kinds, others, aria_label="Status")
 
 
-def _filters(view: View, chosen: Mapping[str, str], found: Iterable[Task]) -> Markup:
+def _filter_form(view: View, chosen: Mapping[str, str], found: Iterable[Task]) -> Markup:
     fields = [
         tag.label(
             label,
@@ -168,9 +168,9 @@ def _filters(view: View, chosen: Mapping[str, str], found: Iterable[Task]) -> Ma
                 list="types" if name == "type" else None,
             ),
         )
-        for name, (label, hint) in _LABELS.items()
+        for name, (label, hint) in _FILTER_FIELDS.items()
     ]
-    kept = {name: first(view.request.query, name) for name in ("status", "only", "sort")}
+    kept = {name: first_value(view.request.query, name) for name in ("status", "only", "sort")}
     types = sorted({view.request.name_of(task) for task in found})
     form = tag.form(
         [hidden(name, value) for name, value in kept.items() if value],
@@ -183,26 +183,28 @@ def _filters(view: View, chosen: Mapping[str, str], found: Iterable[Task]) -> Ma
         class_="filters",
         role="search",
     )
-    active = ", ".join(f"{name} {chosen[name]}" for name in _LABELS if name in chosen)
-    # The script folds them on a phone.
+    active = ", ".join(f"{name} {chosen[name]}" for name in _FILTER_FIELDS if name in chosen)
+    # On a phone, the script collapses the filters.
     return tag.details(tag.summary(f"Filters: {active}" if active else "Filters"), form, open=True)
 
 
-def _list(view: View, found: Sequence[Task], chosen: Mapping[str, str], order: Order) -> Markup:
+def _task_table(
+    view: View, found: Sequence[Task], chosen: Mapping[str, str], order: SortOrder
+) -> Markup:
     now = view.queue.now()
     may_change = view.request.viewer.may_change
     rows = [
         (
             *([_checkbox(task, view.request.name_of(task))] if may_change else []),
-            widgets.state(task),
-            view.link_to_task(task.id, wrappable(view.request.name_of(task))),
+            widgets.status_badge(task),
+            view.link_to_task(task.id, widgets.wrappable(view.request.name_of(task))),
             tag.code(short_id(task.id)),
             ago(task.updated_at, timing.as_of(task, now)),
-            _span(timing.waited(task, now)),
-            _span(timing.ran(task, now)),
+            _duration_text(timing.waited(task, now)),
+            _duration_text(timing.ran(task, now)),
             f"{task.attempt} of {task.max_retries + 1}",
             ago(task.expires_at, now),
-            _details(task, now),
+            _details_cell(task, now),
         )
         for task in found
     ]
@@ -214,31 +216,31 @@ def _list(view: View, found: Sequence[Task], chosen: Mapping[str, str], order: O
     return tag.form(shown, _action_bar(chosen), method="get", action=view.link("change"))
 
 
-def _span(span: timedelta | None) -> str | None:
+def _duration_text(span: timedelta | None) -> str | None:
     return None if span is None else format_duration(span)
 
 
 def _checkbox(task: Task, name: str) -> Markup:
     label = f"Select {name} {short_id(task.id)}"
-    # Browsers that complete forms tick the same row again on the way back, whichever task it has.
+    # With autocomplete, "Back" would tick the same row again, even if it now shows another task.
     return tag.input(
         type="checkbox", name="id", value=task.id, aria_label=label, autocomplete="off"
     )
 
 
-def _details(task: Task, now: datetime) -> Markup:
+def _details_cell(task: Task, now: datetime) -> Markup:
     """Return the last cell of a row: the input, and any due time, reason or error."""
     is_early = task.status is TaskStatus.PENDING and not timing.is_due(task, now)
     given = without_unread(task).input
     if task.name != task.task_type and isinstance(given, dict):  # the function has its own column
         given = {name: given[name] for name in ("args", "kwargs") if given.get(name)} or None
-    reason = task.cancel_reason
+    reason, error = task.cancel_reason, task.last_error
     return markup(
-        None if given is None else tag.code(texts.payload(given)[:MAX_INPUT_SHOWN]),
+        None if given is None else tag.code(texts.payload(given)[:MAX_INPUT_CHARACTERS]),
         tag.div("due ", ago(task.available_at, now), class_="note") if is_early else None,
         tag.div(f"expired: {task.expiry_reason}", class_="note") if task.expiry_reason else None,
-        tag.div(reason[:MAX_ERROR_SHOWN], class_="note") if reason else None,
-        tag.div(task.last_error[:MAX_ERROR_SHOWN], class_="error") if task.last_error else None,
+        tag.div(reason[:MAX_ERROR_CHARACTERS], class_="note") if reason else None,
+        tag.div(error[:MAX_ERROR_CHARACTERS], class_="error") if error else None,
     )
 
 
@@ -246,8 +248,8 @@ def _action_bar(chosen: Mapping[str, str]) -> Markup:
     status = chosen.get("status")
     possible = [name for name, each in ACTIONS.items() if status is None or status in each.statuses]
     return tag.div(
-        _choice("selected", "selected", checked=True),
-        _choice("all", "all that match the filters"),
+        _scope_radio_button("selected", "selected", checked=True),
+        _scope_radio_button("all", "all that match the filters"),
         [hidden(name, value) for name, value in chosen.items()],
         map(widgets.action_button, possible),
         class_="bar",
@@ -256,7 +258,7 @@ def _action_bar(chosen: Mapping[str, str]) -> Markup:
     )
 
 
-def _choice(value: str, label: str, *, checked: bool = False) -> Markup:
+def _scope_radio_button(value: str, label: str, *, checked: bool = False) -> Markup:
     return tag.label(tag.input(type="radio", name="which", value=value, checked=checked), label)
 
 

@@ -18,10 +18,10 @@ from buquet.core.backlog import is_retrying
 from buquet.core.model import Task
 from buquet.core.records import Progress
 from buquet.dashboard.markup import Markup, markup, tag
-from buquet.dashboard.page import Request, first
+from buquet.dashboard.page import Request, first_value
 from buquet.dashboard.snapshot import SnapshotCache
 
-SHORT_NAME = 16
+MAX_UNWRAPPED_CHARACTERS = 16
 """A name of up to this many characters fits in any column."""
 
 
@@ -33,7 +33,7 @@ class View:
     name: str
     """The name of the queue."""
     queue: Queue
-    latest: SnapshotCache
+    snapshots: SnapshotCache
 
     def link(self, *parts: str, **query: str | None) -> str:
         """Return the URL of a page of this queue."""
@@ -72,7 +72,7 @@ def short_id(task_id: str) -> str:
     >>> short_id("632fbdd8-b66c-8933-972b-1c920da90012")
     '632fbdd8…0012'
     """
-    return f"{task_id[:8]}…{task_id[-4:]}"  # its batch, and its number in that
+    return f"{task_id[:8]}…{task_id[-4:]}"  # the start of its batch's id, and its number
 
 
 def late_warning(late: Late) -> Markup | None:
@@ -92,11 +92,11 @@ def note(text: str) -> Markup:
 
 
 def badge(status: str) -> Markup:
-    """Return a status in its colour."""
+    """Return a coloured label for a status."""
     return tag.span(status, class_=f"badge {status}")
 
 
-def state(task: Task) -> Markup:
+def status_badge(task: Task) -> Markup:
     """Return a task's status badge. A pending task may show as waiting or retrying."""
     kind = "waiting" if task.is_waiting else "retrying" if is_retrying(task) else task.status
     return tag.span(kind, class_=f"badge {task.status}")
@@ -113,8 +113,8 @@ def ago(moment: datetime | None, now: datetime, *, units: int = 2) -> Markup | N
 def progress_bar(progress: Progress) -> Markup:
     """Return a progress bar with its percentage and text."""
     done = min(max(progress.fraction, 0.0), 1.0)
-    told = tag.progress(f"{done:.0%}", value=f"{done:.3f}", max="1", aria_label="progress")
-    return markup(told, f" {done:.0%} {progress.text}")
+    bar = tag.progress(f"{done:.0%}", value=f"{done:.3f}", max="1", aria_label="progress")
+    return markup(bar, f" {done:.0%} {progress.text}")
 
 
 def wrappable(name: str) -> Markup:
@@ -123,18 +123,19 @@ def wrappable(name: str) -> Markup:
     >>> wrappable("shop.tasks.send_confirmation")
     'shop.<wbr>tasks.<wbr>send_<wbr>confirmation'
     """
-    words = re.split(r"(?<=[._:])(?=[^._:])", name) if len(name) > SHORT_NAME else [name]
+    is_long = len(name) > MAX_UNWRAPPED_CHARACTERS
+    words = re.split(r"(?<=[._:])(?=[^._:])", name) if is_long else [name]
     return Markup("<wbr>".join(map(markup, words)))
 
 
-def label_of(action: str) -> str:
+def action_label(action: str) -> str:
     """Return the label of an action's button."""
     return action.replace("_", " ").capitalize()
 
 
 def action_button(action: str) -> Markup:
     """Return the button that applies an action of `ACTIONS`."""
-    return button(label_of(action), name="do", value=action, title=ACTIONS[action].meaning)
+    return button(action_label(action), name="do", value=action, title=ACTIONS[action].meaning)
 
 
 def table(
@@ -144,7 +145,7 @@ def table(
     *,
     empty: str = "",
     numbers: Collection[str] = (),
-    order: Order | None = None,
+    order: SortOrder | None = None,
 ) -> Markup:
     """Return a table, or the text `empty` if there are no rows.
 
@@ -168,7 +169,7 @@ def table(
     return tag.table(tag.thead(head), tag.tbody(body), aria_label=label)
 
 
-def facts(given: Mapping[str, object]) -> Markup:
+def definition_list(given: Mapping[str, object]) -> Markup:
     """Return a definition list, without the entries whose value is None."""
     return tag.dl(
         tag.div(tag.dt(name), tag.dd(value)) for name, value in given.items() if value is not None
@@ -179,7 +180,7 @@ def facts(given: Mapping[str, object]) -> Markup:
 
 
 @frozen
-class Order:
+class SortOrder:
     """The sort order of a table, which the URL's `sort` parameter selects."""
 
     request: Request
@@ -193,11 +194,11 @@ class Order:
     @property
     def chosen(self) -> str:
         """The current order: a heading, prefixed with `-` for descending."""
-        given = first(self.request.query, "sort")
+        given = first_value(self.request.query, "sort")
         return given if given.removeprefix("-") in self.values else self.default
 
     def first(self, rows: Iterable[Any], most: int) -> list[Any]:
-        """Return the first `most` rows, with empty cells last. Memory holds only that many."""
+        """Sort rows, with empty cells last, and return the first `most`. Only these are kept."""
         value = self.values[self.chosen.removeprefix("-")]
         if self.chosen.startswith("-"):
             return heapq.nlargest(most, rows, lambda row: (value(row) is not None, value(row)))

@@ -16,8 +16,8 @@ from attrs import evolve
 
 from buquet.client.queue import Queue
 from buquet.dashboard.markup import Markup, tag
-from buquet.dashboard.page import Page, Parameters, Redirect, Request, Viewer, home
-from buquet.dashboard.pages import Pages, failure
+from buquet.dashboard.page import Page, Parameters, Redirect, Request, Viewer, root_url
+from buquet.dashboard.pages import Pages, error_page
 from buquet.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ HEADERS = {
         "frame-ancestors 'none'"
     ),
     "X-Content-Type-Options": "nosniff",
-    "Referrer-Policy": "same-origin",  # with none at all, browsers hide where a form comes from
+    "Referrer-Policy": "same-origin",  # "no-referrer" would also hide a form's origin
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cache-Control": "no-store",
@@ -55,7 +55,7 @@ HEADERS = {
 }
 """The default headers of every response."""
 
-_LOCAL = re.compile(r"(localhost|127\.0\.0\.1|\[::1\])(:\d+)?", re.IGNORECASE)
+_LOCAL_HOST = re.compile(r"(localhost|127\.0\.0\.1|\[::1\])(:\d+)?", re.IGNORECASE)
 """Matches the `Host` header of a browser on the same machine."""
 
 
@@ -90,11 +90,11 @@ class Dashboard:
             )
         self._pages = Pages({"queue": queues} if isinstance(queues, Queue) else queues)
         self._token = token or ""
-        self._viewer = viewer or self._by_cookie
+        self._viewer = viewer or self._viewer_from_cookie
         self._read_only = read_only
         self._is_local = is_local
         # Browsers send the cookies of one port to all others, so each dashboard has its own name.
-        self._cookie = f"buquet_{sha256(self._token.encode()).hexdigest()[:8]}"
+        self._cookie_name = f"buquet_{sha256(self._token.encode()).hexdigest()[:8]}"
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Answer a request."""
@@ -104,25 +104,25 @@ class Dashboard:
         return [b"" if environ["REQUEST_METHOD"] == "HEAD" else body]
 
     def _answer(self, environ: WSGIEnvironment) -> _Response:
-        path = _text(environ.get("PATH_INFO", ""))
-        mounted_at = quote(_text(environ.get("SCRIPT_NAME", "")).rstrip("/"))
-        if self._is_local and not _LOCAL.fullmatch(environ.get("HTTP_HOST", "")):
+        path = _decode_path(environ.get("PATH_INFO", ""))
+        mounted_at = quote(_decode_path(environ.get("SCRIPT_NAME", "")).rstrip("/"))
+        if self._is_local and not _LOCAL_HOST.fullmatch(environ.get("HTTP_HOST", "")):
             text = (
                 "This dashboard only accepts local connections. Open it on its own machine, at "
                 "localhost."
             )
-            return _refusal(HTTPStatus.MISDIRECTED_REQUEST, text, path)
+            return _error_response(HTTPStatus.MISDIRECTED_REQUEST, text, path)
         if path[1:] in FILES:
             kind, content = FILES[path[1:]]
             return HTTPStatus.OK, {"Content-Type": kind}, content
         query = parse_qs(environ.get("QUERY_STRING", ""), errors="replace")
         if "token" in query and self._token:
             return self._log_in(query["token"][0], path, mounted_at, environ["wsgi.url_scheme"])
-        if mounted_at and not path:  # links would lead out of it
+        if mounted_at and not path:  # without the slash, relative links would leave the app
             return HTTPStatus.SEE_OTHER, {"Location": f"{mounted_at}/"}, b""
-        return self._show(environ, path or "/", query)
+        return self._serve_page(environ, path or "/", query)
 
-    def _show(self, environ: WSGIEnvironment, path: str, query: Parameters) -> _Response:
+    def _serve_page(self, environ: WSGIEnvironment, path: str, query: Parameters) -> _Response:
         """Authorize a request, and render its page."""
         viewer, method = self._viewer(environ), environ["REQUEST_METHOD"]
         if not isinstance(viewer, Viewer | None):
@@ -133,7 +133,7 @@ class Dashboard:
                 if self._token
                 else "You do not have permission to view this page."
             )
-            return _refusal(HTTPStatus.FORBIDDEN, text, path)
+            return _error_response(HTTPStatus.FORBIDDEN, text, path)
         request = Request(
             path=path,
             query=query,
@@ -142,12 +142,12 @@ class Dashboard:
         if method == "POST":
             if not _is_same_origin(environ):
                 text = "This form was not sent from the dashboard."
-                return _refusal(HTTPStatus.FORBIDDEN, text, path)
-            request = evolve(request, form=_form(environ))
+                return _error_response(HTTPStatus.FORBIDDEN, text, path)
+            request = evolve(request, form=_read_form(environ))
         elif method not in ("GET", "HEAD"):
             text = "Method not allowed. Use GET, HEAD or POST."
-            return _refusal(HTTPStatus.METHOD_NOT_ALLOWED, text, path)
-        return _framed(self._pages.respond(request), path)
+            return _error_response(HTTPStatus.METHOD_NOT_ALLOWED, text, path)
+        return _to_response(self._pages.respond(request), path)
 
     # --- the token
 
@@ -155,17 +155,16 @@ class Dashboard:
         """Store the token in a cookie, and redirect to a URL without it."""
         if not self._is_token(token):
             text = "Invalid token. Open the link that was printed when the dashboard started."
-            return _refusal(HTTPStatus.FORBIDDEN, text, path)
-        cookie = f"{self._cookie}={quote(token, safe='')}; Path={mounted_at or '/'}"
+            return _error_response(HTTPStatus.FORBIDDEN, text, path)
+        cookie = f"{self._cookie_name}={quote(token, safe='')}; Path={mounted_at or '/'}"
         terms = f"; HttpOnly; SameSite=Lax{'; Secure' if scheme == 'https' else ''}"
-        start = home(path) if path else f"{mounted_at}/"
+        start = root_url(path) if path else f"{mounted_at}/"
         return HTTPStatus.SEE_OTHER, {"Location": start, "Set-Cookie": cookie + terms}, b""
 
-    def _by_cookie(self, environ: WSGIEnvironment) -> Viewer | None:
-        # Not by http.cookies: it stops at a cookie that breaks the rules, as others on this machine
-        # may have set.
+    def _viewer_from_cookie(self, environ: WSGIEnvironment) -> Viewer | None:
+        # http.cookies would stop at a malformed cookie, which another local app may have set.
         given = (each.strip().partition("=") for each in environ.get("HTTP_COOKIE", "").split(";"))
-        tokens = [unquote(value) for name, _, value in given if name == self._cookie]
+        tokens = [unquote(value) for name, _, value in given if name == self._cookie_name]
         return Viewer() if any(map(self._is_token, tokens)) else None
 
     def _is_token(self, given: str) -> bool:
@@ -175,7 +174,7 @@ class Dashboard:
 _Response = tuple[HTTPStatus, dict[str, str], bytes]
 
 
-def _text(given: str) -> str:
+def _decode_path(given: str) -> str:
     """Return a path as text: WSGI gives its bytes as if they were Latin-1."""
     return given.encode("latin-1", "replace").decode("utf-8", "replace")
 
@@ -191,21 +190,21 @@ def _is_same_origin(environ: WSGIEnvironment) -> bool:
     return bool(origin) and urlsplit(origin).netloc == environ.get("HTTP_HOST")
 
 
-def _form(environ: WSGIEnvironment) -> dict[str, list[str]]:
+def _read_form(environ: WSGIEnvironment) -> dict[str, list[str]]:
     length = environ.get("CONTENT_LENGTH") or "0"
     size = min(int(length), MAX_FORM_BYTES) if length.isdecimal() else 0
     body: bytes = environ["wsgi.input"].read(size)
     return parse_qs(body.decode("utf-8", "replace"))
 
 
-def _refusal(status: HTTPStatus, text: str, path: str) -> _Response:
-    return _framed(failure(text, status), path)
+def _error_response(status: HTTPStatus, text: str, path: str) -> _Response:
+    return _to_response(error_page(text, status), path)
 
 
-def _framed(answer: Page | Redirect, path: str) -> _Response:
+def _to_response(answer: Page | Redirect, path: str) -> _Response:
     if isinstance(answer, Redirect):
         return HTTPStatus.SEE_OTHER, {"Location": answer.to}, b""
-    start = home(path)
+    start = root_url(path)
     head = tag.head(
         tag.meta(charset="utf-8"),
         tag.meta(name="viewport", content="width=device-width, initial-scale=1"),

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from buquet import Limit, Queue, Sweeper, Worker, connect
-from buquet.cli.commands.live import _screen
+from buquet.cli.commands.live import _screen_lines
 from buquet.client.query import counting, stats
 from buquet.client.query.selection import Selection
 from buquet.client.query.stats import Late
@@ -38,7 +38,7 @@ def test_each_view_says_how_many_are_late(cli: Callable[..., Any], queue: Queue)
     assert notice in cli("resubmit", "-s", "expired", "--dry-run").stderr
     assert "late\tfax\t2\n" in cli("stats").stdout
     assert f"warn\tdeadlines\t{notice}" in cli("doctor").stdout
-    assert notice in map(str, _screen(queue, 80))
+    assert notice in map(str, _screen_lines(queue, 80))
     assert notice in look(queue, "").text
     assert notice in look(queue, "/tasks?status=expired").text
     assert "expired: 2\n" in cli("sweep").stdout

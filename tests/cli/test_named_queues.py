@@ -6,7 +6,7 @@ import pytest
 from attrs import evolve
 
 from buquet import Registry
-from buquet.cli.commands.live import _screen
+from buquet.cli.commands.live import _screen_lines
 from buquet.cli.session import Session, Site
 from tests.cli.commands.test_workers import claim, record
 from tests.cli.terminal import on_terminal, without_colours
@@ -36,7 +36,9 @@ def running(queue):
 
 def test_stats_and_top_group_by_queue_and_keep_functions_whole(environment, queue, running):
     lines = without_colours(on_terminal(environment, "stats")).splitlines()
-    mail, video = ([line.plain for line in _screen(queue, 80, (it,))] for it in ("mail", "video"))
+    mail, video = (
+        [line.plain for line in _screen_lines(queue, 80, (it,))] for it in ("mail", "video")
+    )
 
     rows = [line.split()[:3] for line in lines[2:5]]
     assert [rows[0], rows[1][:2], rows[2]] == [

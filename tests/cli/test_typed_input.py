@@ -24,7 +24,7 @@ def test_digits_that_may_be_a_time_select_nothing(cli, queue, typed):
     assert (result.exit_code, queue.get(task.id).status) == (2, "pending")
     assert f"'{typed}' is ambiguous" in result.stderr
     with pytest.raises(InvalidOptions, match="ambiguous"):
-        filters.time(typed, queue.now())
+        filters.parse_time(typed, queue.now())
 
 
 def test_seconds_that_look_like_a_year_get_a_warning(cli, queue):

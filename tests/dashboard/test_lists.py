@@ -10,7 +10,7 @@ import pytest
 
 from buquet import PermanentError, Queue, Worker
 from buquet.dashboard import Dashboard, changes, tasks
-from buquet.dashboard.tasks import PER_PAGE
+from buquet.dashboard.tasks import TASKS_PER_PAGE
 from buquet.testing import FakeClock
 from tests.cli.commands.test_workers import claim
 from tests.dashboard.browser import Answer, Browser
@@ -83,7 +83,7 @@ def test_another_status_keeps_the_other_filters(browser: Browser, queue: Queue) 
 def test_tasks_are_sorted_by_a_column_over_all_pages(
     browser: Browser, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tasks, "PER_PAGE", 2)
+    monkeypatch.setattr(tasks, "TASKS_PER_PAGE", 2)
     hours = {
         queue.submit("mail", ttl=timedelta(hours=hours) if hours else None).id: hours
         for hours in (3, None, 1, 4, 2)
@@ -109,7 +109,7 @@ def test_tasks_without_an_attempt_are_those_with_the_fewest(browser: Browser, qu
 def test_of_many_tasks_only_the_latest_are_sorted_and_it_says_so(
     browser: Browser, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tasks, "MAX_SORTED", 3)
+    monkeypatch.setattr(tasks, "MAX_TASKS_SORTED", 3)
     queue.submit_many([("mail", n) for n in range(4)])
 
     page = browser.open("/queue/tasks?sort=Type")
@@ -119,7 +119,7 @@ def test_of_many_tasks_only_the_latest_are_sorted_and_it_says_so(
 
 
 def test_the_pages_of_a_list_have_each_task_once(browser: Browser, queue: Queue) -> None:
-    tasks = queue.submit_many([("mail", n) for n in range(2 * PER_PAGE + 1)])
+    tasks = queue.submit_many([("mail", n) for n in range(2 * TASKS_PER_PAGE + 1)])
 
     url, found, pages = "/queue/tasks?type=mail", [], 0
     while url:
@@ -229,7 +229,7 @@ def test_what_takes_too_long_goes_on_with_another_click(
     browser: Browser, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changes, "CHUNK_SIZE", 2)
-    monkeypatch.setattr(changes, "TIME_LIMIT", 0.0)
+    monkeypatch.setattr(changes, "TIME_LIMIT_SECONDS", 0.0)
     fail(queue, 1, 2, 3)
     form = [("which", "all"), ("do", "resubmit")]
 
@@ -344,7 +344,7 @@ def test_several_queues_are_shown_side_by_side(queue: Queue) -> None:
 @pytest.mark.parametrize("which", ["all", "selected"])
 def test_continue_keeps_the_deadline_and_does_the_rest(browser, queue, monkeypatch, action, which):
     monkeypatch.setattr(changes, "CHUNK_SIZE", 2)
-    monkeypatch.setattr(changes, "TIME_LIMIT", 0.0)
+    monkeypatch.setattr(changes, "TIME_LIMIT_SECONDS", 0.0)
     ids = [("id", each) for each in fail(queue, 1, 2, 3)]
 
     first = browser.post("/queue/change", [("which", which), ("do", action), ("ttl", "1h"), *ids])

@@ -166,7 +166,7 @@ def test_running_tasks_have_names_also_if_their_worker_reports_none(browser, que
     inspector = Queue(store).inspector
 
     assert f"{short_id(ids[0])} job0" in browser.open("/queue").text
-    assert f"{ids[0]}  job0  old" in map(str, live._screen(queue, 100))
+    assert f"{ids[0]}  job0  old" in map(str, live._screen_lines(queue, 100))
     inspector.with_task_names([evolve(old, names=dict.fromkeys(ids, "job"))])
     assert not store.calls
     assert list(inspector.with_task_names([old])[0].names.values()) == [

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from buquet import Queue, RetryPolicy, Sweeper, Worker, connect
-from buquet.cli.commands.live import _screen
+from buquet.cli.commands.live import _screen_lines
 from buquet.core.commit import Commit
 from buquet.core.keys import DOORBELL
 from buquet.ledger import reader
@@ -484,7 +484,7 @@ def test_a_look_of_top_takes_five_lists_and_few_gets(meter: Meter) -> None:
     record(meter.queue, names={TASK: "job"})
 
     with meter.counting() as counted:
-        _screen(meter.queue, 80)
+        _screen_lines(meter.queue, 80)
 
     assert counted == {"get": 4, "list": 5}
 

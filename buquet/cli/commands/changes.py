@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 from attrs import asdict, field, frozen
 
-from buquet.cli.options import DependsOn, ExpiresAt, TaskIds, Timing, duration, flag, option
+from buquet.cli.options import DependsOn, ExpiresAt, TaskIds, TimingOptions, duration, flag, option
 from buquet.cli.output import lists, show
 from buquet.cli.selection import Selector, find_dependencies, find_ids
 from buquet.cli.session import Session
@@ -45,7 +45,7 @@ def run_now(session: Session, *, selector: Selector, dry_run: DryRun = False) ->
 
     Example: buquet run-now --retrying --type shop.mail
     """
-    _Change(session, "run_now", dry_run).run(selector)
+    _BulkCommand(session, "run_now", dry_run).run(selector)
 
 
 def cancel(
@@ -63,7 +63,7 @@ def cancel(
 
     Example: buquet cancel --type 'shop.*' --dry-run
     """
-    change = _Change(session, "cancel", dry_run, {"reason": reason})
+    change = _BulkCommand(session, "cancel", dry_run, {"reason": reason})
     if selector.only_type is None:
         change.run(selector)
         return
@@ -81,7 +81,7 @@ def expire(session: Session, *, task_ids: TaskIds) -> None:
 
     Example: buquet expire 8f3a
     """
-    _Change(session, "expire").run(Selector(task_ids=task_ids))
+    _BulkCommand(session, "expire").run(Selector(task_ids=task_ids))
 
 
 def replay(
@@ -105,7 +105,7 @@ def replay(
     Example: buquet replay --status failed --since 2h
     """
     options = {"ttl": ttl, "expires_at": expires_at, "dependents": dependents}
-    _Change(session, "replay", dry_run, options).run(selector)
+    _BulkCommand(session, "replay", dry_run, options).run(selector)
 
 
 def archive(session: Session, *, selector: Selector, dry_run: DryRun = False) -> None:
@@ -115,7 +115,7 @@ def archive(session: Session, *, selector: Selector, dry_run: DryRun = False) ->
 
     Example: buquet archive --until 7d
     """
-    _Change(session, "archive", dry_run).run(selector)
+    _BulkCommand(session, "archive", dry_run).run(selector)
 
 
 def resubmit(
@@ -123,7 +123,7 @@ def resubmit(
     *,
     selector: Selector,
     dry_run: DryRun = False,
-    timing: Timing,
+    timing: TimingOptions,
     depends_on: DependsOn = None,
 ) -> None:
     """Submit copies of tasks that have ended.
@@ -141,7 +141,7 @@ def resubmit(
             raise InvalidOptions("Only one of the task ids and --depends-on can read stdin.")
         with session.queue() as queue:
             options["depends_on"] = find_dependencies(queue, depends_on)
-    _Change(session, "resubmit", dry_run, options).run(selector)
+    _BulkCommand(session, "resubmit", dry_run, options).run(selector)
 
 
 _Outcome = dict[str, Any]
@@ -149,8 +149,8 @@ _Outcome = dict[str, Any]
 
 
 @frozen
-class _Change:
-    """An action to apply to many tasks, with its report."""
+class _BulkCommand:
+    """One run of a command that changes tasks: applies the action, and prints the result."""
 
     session: Session
     action: str
@@ -164,19 +164,19 @@ class _Change:
             raise InvalidOptions("Pass ids or --limit, not both.")
         with self.session.queue() as queue:
             if selector.task_ids:
-                code = self._change_named(queue, selector.task_ids)
+                code = self._change_by_ids(queue, selector.task_ids)
             else:
                 ids = selector.find(self.session, queue, ACTIONS[self.action])
                 code = self._change_in_chunks(queue, ids)
         if code:
             raise typer.Exit(code)
 
-    def _change_named(self, queue: Queue, typed: list[str]) -> int:
+    def _change_by_ids(self, queue: Queue, typed: list[str]) -> int:
         """Change and show the tasks whose ids were typed. Return the exit code."""
         ids, errors = find_ids(queue, typed)
         report = queue.change_many(self.action, ids, dry_run=self.is_dry_run, **self.options)
         errors += report.errors.values()
-        code = show.report_errors(errors, is_all=not report.changed)
+        code = show.report_errors(errors, has_no_success=not report.changed)
         with self._ids_to_stderr_on_failure(self._outcome(report)):
             self._show_tasks(queue, report.changed)
         if self.is_dry_run and report.changed:
@@ -228,7 +228,7 @@ class _Change:
         if self.action == "resubmit" and not self.is_dry_run:
             if as_json:
                 show.say_json([task.to_dict() for task in tasks])
-            show.new_tasks(tasks, queue.now(), as_json=as_json)
+            show.report_new_tasks(tasks, queue.now(), as_json=as_json)
             return
         if self.action == "cancel" and not self.is_dry_run:
             for task in tasks:

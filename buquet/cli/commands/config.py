@@ -20,11 +20,11 @@ def show_config(session: Session) -> None:
 
     Example: buquet config show
     """
-    rows = list(_rows(session.program))
+    rows = list(_configured_options(session.program))
     if session.as_json:
         show.say_json([dict(zip(("name", "value", "from"), row, strict=True)) for row in rows])
         return
-    plain = [(name, texts.clean(_text(value)), texts.clean(where)) for name, value, where in rows]
+    plain = [(name, _value_text(value), texts.clean(where)) for name, value, where in rows]
     if show.terminal():
         show_columns(("SETTING", "VALUE", "FROM"), plain)
     else:
@@ -48,11 +48,13 @@ def show_path(session: Session) -> None:
     session.print_result({"path": str(path)}, str(path))
 
 
-def _text(value: Any) -> str:
-    return ",".join(value) if isinstance(value, list) else str(value)
+def _value_text(value: Any) -> str:
+    return texts.clean(",".join(value) if isinstance(value, list) else value)
 
 
-def _rows(context: Any, names: tuple[str, ...] = ()) -> Iterator[tuple[str, Any, str]]:
+def _configured_options(
+    context: Any, names: tuple[str, ...] = ()
+) -> Iterator[tuple[str, Any, str]]:
     """Yield the name, value and source of each option that is set, subcommands included."""
     settings = settings_of(context)
     for name, option in options_of(context.command).items():
@@ -67,4 +69,4 @@ def _rows(context: Any, names: tuple[str, ...] = ()) -> Iterator[tuple[str, Any,
                 yield key, setting.value, f"{settings.path}: {setting.place}"
     for name, command in getattr(context.command, "commands", {}).items():
         below = command.make_context(name, [], parent=context, resilient_parsing=True)
-        yield from _rows(below, (*names, name))
+        yield from _configured_options(below, (*names, name))

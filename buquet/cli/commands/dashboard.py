@@ -29,16 +29,16 @@ from buquet.process.exits import DONE
 from buquet.process.stopping import stop_on_signal
 from buquet.store.location import url_of
 
-STORE_TIMEOUT = 5.0
-"""How many seconds a page waits for the store."""
+TIMEOUT_SECONDS = 5.0
+"""How long a page waits for the store."""
 
 
-class _Server(ThreadingMixIn, WSGIServer):
+class _DashboardServer(ThreadingMixIn, WSGIServer):
     daemon_threads = True
 
     def __init__(self, host: str, port: int) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        super().__init__((host, port), _Handler)
+        super().__init__((host, port), _SilentRequestHandler)
 
     def server_bind(self) -> None:
         """Bind to the address without the usual DNS lookup, which may be slow."""
@@ -47,12 +47,12 @@ class _Server(ThreadingMixIn, WSGIServer):
         self.setup_environ()
 
 
-class _Handler(WSGIRequestHandler):
-    """Does not log requests: their URLs may contain the token."""
+class _SilentRequestHandler(WSGIRequestHandler):
+    """A request handler that logs nothing, since URLs may contain the token."""
 
     timeout = 30  # else a browser that sends nothing keeps its thread for ever
 
-    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 -- as its parent has it
+    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 -- as in the base class
         """Log nothing."""
 
 
@@ -82,7 +82,7 @@ def dashboard(
 
     token = os.environ.get("BUQUET_DASHBOARD_TOKEN") or secrets.token_urlsafe(16)
     with _open_queues(session, urls or []) as queues:
-        app = Dashboard(queues, token=token, read_only=read_only, is_local=_is_local(host))
+        app = Dashboard(queues, token=token, read_only=read_only, is_local=_is_loopback(host))
         with _listen(host, port) as server:
             server.set_app(app)
             link = f"http://{_host_for_link(host)}:{server.server_port}/?token={quote(token)}"
@@ -104,8 +104,8 @@ def _open_queues(session: Session, urls: Sequence[str | None]) -> Iterator[dict[
     with ExitStack() as stack:
         queues: dict[str, Queue] = {}
         for url in urls or [session.url]:
-            chosen = evolve(session, url=url)
-            queue = stack.enter_context(chosen.queue(is_new=True, give_up_after=STORE_TIMEOUT))
+            opener = evolve(session, url=url).queue(is_new=True, give_up_after=TIMEOUT_SECONDS)
+            queue = stack.enter_context(opener)
             with suppress(StoreError):  # its pages report a store that is down
                 warn_if_missing(queue.store)
             name = _queue_name(queue)
@@ -114,12 +114,12 @@ def _open_queues(session: Session, urls: Sequence[str | None]) -> Iterator[dict[
 
 
 def _queue_name(queue: Queue) -> str:
-    """Return the last part of a queue's URL, as it can appear in a URL path."""
+    """Return a queue's name in the dashboard: the end of its URL, made safe for a path."""
     last = PurePath(url_of(queue.store)).stem
     return "".join(each if each.isascii() and each.isalnum() else "-" for each in last)
 
 
-def _is_local(host: str) -> bool:
+def _is_loopback(host: str) -> bool:
     with suppress(ValueError):
         return ip_address(host).is_loopback
     return host == "localhost"
@@ -127,14 +127,14 @@ def _is_local(host: str) -> bool:
 
 def _host_for_link(host: str) -> str:
     """Return an address for a link. If the server listens on all of them, use the host name."""
-    if host in ("", "0.0.0.0", "::"):  # noqa: S104 -- only if somebody asks for it
+    if host in ("", "0.0.0.0", "::"):  # noqa: S104 -- only a comparison
         return socket.gethostname()
     return f"[{host}]" if ":" in host else host
 
 
-def _listen(host: str, port: int) -> _Server:
+def _listen(host: str, port: int) -> _DashboardServer:
     try:
-        return _Server(host, port)
+        return _DashboardServer(host, port)
     except OSError as error:
         raise ConfigurationError(
             f"The dashboard can't listen on {host}:{port}: {error.strerror or error}. "

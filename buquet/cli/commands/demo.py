@@ -38,8 +38,8 @@ class Scene:
     """Tasks of one type that demonstrate one feature."""
 
     task_type: str
-    shows: str
-    ends: TaskStatus = TaskStatus.COMPLETED
+    caption: str
+    final_status: TaskStatus = TaskStatus.COMPLETED
     count: int = 1
     input: Any = None
     options: SubmitOptions = field(factory=SubmitOptions)
@@ -55,46 +55,46 @@ SCENES = (
         task_type="send_email",
         count=3,
         input={"to": "ann"},
-        shows="go first: they have a higher priority",
+        caption="go first: they have a higher priority",
         options={"priority": 10},
     ),
     Scene(
         task_type="thumbnail",
         count=500,
         input={"picture": "cat.png"},
-        shows="submitted in one call, in 5 writes",
+        caption="submitted in one call, in 5 writes",
     ),
     Scene(
         task_type="flaky",
-        shows="fails twice, and is retried",
+        caption="fails twice, and is retried",
         options={"retry_policy": RetryPolicy(initial_seconds=0.8, jitter=0)},
     ),
     Scene(
         task_type="broken",
-        shows="fails permanently: a retry would not help",
-        ends=TaskStatus.FAILED,
+        caption="fails permanently: a retry would not help",
+        final_status=TaskStatus.FAILED,
     ),
     Scene(
         task_type="report",
-        shows="scheduled for 4 seconds from now",
+        caption="scheduled for 4 seconds from now",
         options={"delay": timedelta(seconds=4)},
     ),
     Scene(
         task_type="stale_news",
-        shows="its deadline has passed: it never runs",
-        ends=TaskStatus.EXPIRED,
+        caption="its deadline has passed: it never runs",
+        final_status=TaskStatus.EXPIRED,
         options={"ttl_seconds": 0},
     ),
     Scene(
         task_type="fax",
-        shows="no worker handles it; deadline in 3 s",
-        ends=TaskStatus.EXPIRED,
+        caption="no worker handles it; deadline in 3 s",
+        final_status=TaskStatus.EXPIRED,
         options={"ttl_seconds": 3},
     ),
     Scene(
         task_type="upload",
-        shows="fails; a retry would be too late",
-        ends=TaskStatus.EXPIRED,
+        caption="fails; a retry would be too late",
+        final_status=TaskStatus.EXPIRED,
         options={"ttl_seconds": 5, "retry_policy": RetryPolicy(initial_seconds=10, jitter=0)},
     ),
 )
@@ -139,7 +139,7 @@ def _make_worker(queue: Queue) -> Worker:
 
 
 @frozen
-class _Snapshot:
+class _DemoState:
     """The demo's tasks at one moment."""
 
     tasks: list[Task]
@@ -147,10 +147,10 @@ class _Snapshot:
     seconds: float
     """How long the demo has been running."""
 
-    def first(self, task_type: str) -> Task:
+    def first_task(self, task_type: str) -> Task:
         return next(task for task in self.tasks if task.task_type == task_type)
 
-    def statuses(self, scene: Scene) -> Counter[TaskStatus]:
+    def status_counts(self, scene: Scene) -> Counter[TaskStatus]:
         return Counter(task.status for task in self.tasks if task.task_type == scene.task_type)
 
 
@@ -161,25 +161,25 @@ def demo(session: Session) -> None:
     """
     with tempfile.TemporaryDirectory(prefix="buquet-demo-") as folder:
         url = f"sqlite:///{Path(folder) / 'queue.db'}"
-        with _silence(), connect(url) as queue:
+        with _silence_log(), connect(url) as queue:
             if session.as_json:
-                last = _run(queue, lambda _: None)
-                counts = {scene.task_type: dict(last.statuses(scene)) for scene in SCENES}
+                last = _run_scenes(queue, lambda _: None)
+                counts = {scene.task_type: dict(last.status_counts(scene)) for scene in SCENES}
                 expired = [task.id for task in queue.list(TaskStatus.EXPIRED)]
                 show.say_json(
                     {"seconds": round(last.seconds, 3), "tasks": counts, "expired": expired}
                 )
             else:
-                _introduce()
-                with _display() as update:
-                    last = _run(queue, update)
-                _show_sample_commands(queue, last.first("upload"))
-    if any(last.statuses(scene) != {scene.ends: scene.count} for scene in SCENES):
+                _print_introduction()
+                with _progress_display() as update:
+                    last = _run_scenes(queue, update)
+                _show_sample_commands(queue, last.first_task("upload"))
+    if any(last.status_counts(scene) != {scene.final_status: scene.count} for scene in SCENES):
         show.error("Some demo tasks did not end as expected.")
         raise typer.Exit(FAILED)
 
 
-def _run(queue: Queue, update: Callable[[_Snapshot], None]) -> _Snapshot:
+def _run_scenes(queue: Queue, update: Callable[[_DemoState], None]) -> _DemoState:
     """Run the scenes, and pass snapshots to `update` until all tasks end. Return the last."""
     worker, clock = _make_worker(queue), queue.store.clock
     thread = threading.Thread(target=worker.run, name="buquet-demo-worker")
@@ -189,7 +189,7 @@ def _run(queue: Queue, update: Callable[[_Snapshot], None]) -> _Snapshot:
     thread.start()
     try:
         while True:
-            snapshot = _Snapshot(list(queue.list()), queue.now(), clock.monotonic() - begun)
+            snapshot = _DemoState(list(queue.list()), queue.now(), clock.monotonic() - begun)
             update(snapshot)
             is_over = all(task.status.is_final for task in snapshot.tasks)
             if is_over or snapshot.seconds > TIME_LIMIT_SECONDS:
@@ -200,7 +200,7 @@ def _run(queue: Queue, update: Callable[[_Snapshot], None]) -> _Snapshot:
         thread.join()
 
 
-def _introduce() -> None:
+def _print_introduction() -> None:
     total = sum(scene.count for scene in SCENES)
     subtitle = ": a queue in one SQLite file, and a worker with 8 threads."
     show.say(Text.assemble(("buquet demo", "bold"), subtitle))
@@ -209,48 +209,48 @@ def _introduce() -> None:
 
 
 @contextmanager
-def _display() -> Iterator[Callable[[_Snapshot], None]]:
-    """Yield a function that shows a snapshot: as a live table, or in a pipe as changed lines."""
+def _progress_display() -> Iterator[Callable[[_DemoState], None]]:
+    """Yield a function that shows the progress: as a live table, or as lines in a pipe."""
     printed: dict[str, Counter[TaskStatus]] = {}
 
-    def print_changes(snapshot: _Snapshot) -> None:
+    def print_changes(snapshot: _DemoState) -> None:
         for scene in SCENES:
-            if (statuses := snapshot.statuses(scene)) != printed.get(scene.task_type):
+            if (statuses := snapshot.status_counts(scene)) != printed.get(scene.task_type):
                 printed[scene.task_type] = statuses
-                state = _state(snapshot, scene).plain
-                show.say(f"{snapshot.seconds:4.1f} s  {scene.title:<14}  {scene.shows}: {state}")
+                state = _scene_status(snapshot, scene).plain
+                show.say(f"{snapshot.seconds:4.1f} s  {scene.title:<14}  {scene.caption}: {state}")
 
     if console := show.terminal():
         with Live(console=console, auto_refresh=False) as live:
-            yield lambda snapshot: live.update(_table(snapshot), refresh=True)
+            yield lambda snapshot: live.update(_scene_table(snapshot), refresh=True)
     else:
         yield print_changes
 
 
-def _table(snapshot: _Snapshot) -> Table:
+def _scene_table(snapshot: _DemoState) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold", padding=(0, 2, 0, 0))
     table.add_column("TASKS", no_wrap=True, min_width=14)
     table.add_column("WHAT THEY SHOW", no_wrap=True, min_width=38)
     table.add_column(f"AFTER {snapshot.seconds:.1f} s", no_wrap=True)
     for scene in SCENES:
-        table.add_row(scene.title, scene.shows, _state(snapshot, scene))
+        table.add_row(scene.title, scene.caption, _scene_status(snapshot, scene))
     return table
 
 
-def _state(snapshot: _Snapshot, scene: Scene) -> Text:
-    statuses = snapshot.statuses(scene)
+def _scene_status(snapshot: _DemoState, scene: Scene) -> Text:
+    statuses = snapshot.status_counts(scene)
     if scene.count == 1 and statuses[TaskStatus.PENDING]:
-        return _pending_state(snapshot.first(scene.task_type), snapshot.now)
+        return _pending_status(snapshot.first_task(scene.task_type), snapshot.now)
     if scene.count > 1 and any(not status.is_final for status in statuses):
-        return Text(f"{statuses[scene.ends]} of {scene.count} {scene.ends}", "cyan")
+        return Text(f"{statuses[scene.final_status]} of {scene.count} {scene.final_status}", "cyan")
     parts = [
-        Text(f"{number} {status}" if scene.count > 1 else str(status), show.STYLES[status])
+        Text(f"{number} {status}" if scene.count > 1 else str(status), show.STATUS_STYLES[status])
         for status, number in sorted(statuses.items())
     ]
     return Text(", ").join(parts)
 
 
-def _pending_state(task: Task, now: datetime) -> Text:
+def _pending_status(task: Task, now: datetime) -> Text:
     text = show.status(task.status)
     if task.available_at > now:
         event = f"retry {task.retry_count}" if task.retry_count else "due"
@@ -277,7 +277,7 @@ def _show_sample_commands(queue: Queue, example: Task) -> None:
 
 
 @contextmanager
-def _silence() -> Iterator[None]:
+def _silence_log() -> Iterator[None]:
     """Hide the worker's log: the failures are part of the demo."""
     logger = logging.getLogger("buquet")
     before = logger.propagate

@@ -28,13 +28,13 @@ from buquet.version import VERSION
 OVERDUE_AFTER = timedelta(minutes=5)
 """`doctor` warns about tasks that have been due for longer than this."""
 
-ENTRIES_READ = 50
+ENTRIES_CHECKED = 50
 """How many index entries are compared with their batches, oldest first."""
 
 MISSED_RING_WINDOW = timedelta(days=1)
-"""How far back `doctor` looks for tasks that were submitted without a ring."""
+"""How far back `doctor` looks for tasks whose producer did not ring the doorbell."""
 
-STYLES = {Level.OK: "green", Level.WARN: "yellow", Level.FAIL: "bold red"}
+_LEVEL_STYLES = {Level.OK: "green", Level.WARN: "yellow", Level.FAIL: "bold red"}
 
 
 def doctor(session: Session) -> None:
@@ -52,16 +52,16 @@ def doctor(session: Session) -> None:
         for finding in chain(examine(queue), starmap(finding_for, site_findings)):
             found.append(finding)
             if not session.as_json:
-                _show(finding)
+                _show_finding(finding)
     if session.as_json:
         show.say_json([asdict(finding) for finding in found])
     if any(finding.level is Level.FAIL for finding in found):
         raise typer.Exit(FAILED)
 
 
-def _show(finding: Finding) -> None:
+def _show_finding(finding: Finding) -> None:
     if show.terminal():
-        line = Text(f"{finding.level:<4}  ", STYLES[finding.level])
+        line = Text(f"{finding.level:<4}  ", _LEVEL_STYLES[finding.level])
         show.say(line.append(f"{finding.check}: {texts.clean(finding.text)}", "default"), wrap=True)
     else:
         show.say_fields(finding.level, finding.check, texts.clean(finding.text))
@@ -70,19 +70,19 @@ def _show(finding: Finding) -> None:
 def examine(queue: Queue) -> Iterator[Finding]:
     """Check the store and, if it works, its contents."""
     checks = {
-        "workers": _workers,
-        "handlers": _handlers,
-        "due tasks": _due_tasks,
-        "doorbell": _doorbell,
-        "index": _index,
-        "pauses": _pauses,
-        "schedules": _schedules,
+        "workers": _check_workers,
+        "handlers": _check_unserved_types,
+        "due tasks": _check_overdue_tasks,
+        "doorbell": _check_doorbell,
+        "index": _check_index,
+        "pauses": _check_pauses,
+        "schedules": _check_schedules,
     }
-    contents = chain(*(_catching(name, check(queue)) for name, check in checks.items()))
-    return in_stages(_catching("store", examine_store(queue.store)), contents)
+    contents = chain(*(_catch_errors(name, check(queue)) for name, check in checks.items()))
+    return in_stages(_catch_errors("store", examine_store(queue.store)), contents)
 
 
-def _catching(name: str, findings: Iterator[Finding]) -> Iterator[Finding]:
+def _catch_errors(name: str, findings: Iterator[Finding]) -> Iterator[Finding]:
     """Yield the findings of a check, and a failure if it raises an error."""
     try:
         yield from findings
@@ -90,7 +90,7 @@ def _catching(name: str, findings: Iterator[Finding]) -> Iterator[Finding]:
         yield Finding(Level.FAIL, name, str(error))
 
 
-def _workers(queue: Queue) -> Iterator[Finding]:
+def _check_workers(queue: Queue) -> Iterator[Finding]:
     versions = Counter(each.version for each in live_workers(queue))
     alive = versions.total()
     fault = "No workers are running, so no tasks will run. Start one: buquet worker MODULE:ATTR."
@@ -108,7 +108,7 @@ def _served_types(queue: Queue) -> set[str]:
     return {task_type for each in live_workers(queue) for task_type in each.task_types}
 
 
-def _handlers(queue: Queue) -> Iterator[Finding]:
+def _check_unserved_types(queue: Queue) -> Iterator[Finding]:
     if served := _served_types(queue):
         unserved = ", ".join(sorted(queue.stats().unfinished.keys() - served))
         fault = f"No running worker handles {unserved}. Start one that does."
@@ -116,7 +116,7 @@ def _handlers(queue: Queue) -> Iterator[Finding]:
         yield finding_for("handlers", fault if unserved else "", fine)
 
 
-def _due_tasks(queue: Queue) -> Iterator[Finding]:
+def _check_overdue_tasks(queue: Queue) -> Iterator[Finding]:
     now = queue.now()
     found = queue.inspector.stats(queue.workers())
     backlogs = found.unfinished.values()
@@ -132,7 +132,7 @@ def _due_tasks(queue: Queue) -> Iterator[Finding]:
         yield finding_for("deadlines", f"{late.notice} {late.advice('buquet sweep')}", "")
 
 
-def _doorbell(queue: Queue) -> Iterator[Finding]:
+def _check_doorbell(queue: Queue) -> Iterator[Finding]:
     now = queue.now()
     unrung_at = queue.inspector.last_missed_ring_at((now - MISSED_RING_WINDOW).timestamp())
     if unrung_at is None:
@@ -148,20 +148,20 @@ def _doorbell(queue: Queue) -> Iterator[Finding]:
     yield finding_for("doorbell", fault if unrung_at else "", fine)
 
 
-def _index(queue: Queue) -> Iterator[Finding]:
-    stale = queue.inspector.count_stale_entries(ENTRIES_READ)
-    fault = f"{stale} of the first {ENTRIES_READ} entries are stale. buquet sweep removes them."
+def _check_index(queue: Queue) -> Iterator[Finding]:
+    stale = queue.inspector.count_stale_entries(ENTRIES_CHECKED)
+    fault = f"{stale} of the first {ENTRIES_CHECKED} entries are stale. buquet sweep removes them."
     yield finding_for("index", fault if stale else "", "No stale entries.")
 
 
-def _pauses(queue: Queue) -> Iterator[Finding]:
+def _check_pauses(queue: Queue) -> Iterator[Finding]:
     paused = queue.paused()
     what = "everything" if EVERYTHING in paused else ", ".join(paused)
     fault = f"Paused: {what}. Workers skip these tasks until you run buquet resume."
     yield finding_for("pauses", fault if paused else "", "Nothing is paused.")
 
 
-def _schedules(queue: Queue) -> Iterator[Finding]:
+def _check_schedules(queue: Queue) -> Iterator[Finding]:
     now, schedules = queue.now(), list(queue.schedules)
     if not schedules:
         return

@@ -18,15 +18,15 @@ from rich.console import Console, Group
 from rich.live import Live
 from rich.text import Text
 
-from buquet.cli.commands.stats import count_and_show, headline, limit_lines, table_lines, unserved
+from buquet.cli.commands import stats
 from buquet.cli.commands.workers import append_if_room, running_line
 from buquet.cli.options import QueueNames, split_names
 from buquet.cli.output import show
 from buquet.cli.output.tables import status_cell, truncate, truncate_middle
 from buquet.cli.selection import Selector, find_ids, select, warn_about_unknown_queues
 from buquet.cli.session import Session
-from buquet.client.query import stats
 from buquet.client.query.selection import QueueFilter, Selection
+from buquet.client.query.stats import ended_per_minute, possible_types, total_late
 from buquet.client.queue import Queue
 from buquet.clock import Clock, SystemClock
 from buquet.core import keys, texts
@@ -50,61 +50,61 @@ MAX_REMEMBERED_TASKS = 100_000
 BATCHES_PER_SORT = 20
 """How many changed batches are read before their changes are sorted and shown."""
 
-OVERLAP = timedelta(seconds=2)
+POLL_OVERLAP = timedelta(seconds=2)
 """How much consecutive polls overlap, since stores round modification times to seconds."""
 
-_EVENT = 20
-_WIDE = 110
+_EVENT_WIDTH = 20
+_MIN_WIDTH_FOR_EVENTS = 110
 
 
 @define
-class Budget:
+class RequestBudget:
     """Spaces requests evenly, to stay within `REQUESTS_PER_MINUTE`."""
 
     clock: Clock
     wait: Callable[[float], bool]
     """Waits for some seconds; returns whether to stop."""
-    _free_at: float = field(default=0.0, init=False)
+    _next_request_at: float = field(default=0.0, init=False)
 
     def spend(self, operation: str) -> None:  # noqa: ARG002 -- as stores call it
-        """Count a request."""
+        """Count a request, which postpones the next one."""
         now = self.clock.monotonic()
-        self._free_at = max(self._free_at, now) + 60 / REQUESTS_PER_MINUTE
+        self._next_request_at = max(self._next_request_at, now) + 60 / REQUESTS_PER_MINUTE
 
     def pause(self, least: float = 0.0) -> bool:
         """Wait until the next request is allowed. Return whether to stop."""
-        return self.wait(max(self._free_at - self.clock.monotonic(), least))
+        return self.wait(max(self._next_request_at - self.clock.monotonic(), least))
 
 
 # --- tail
 
 
 @define
-class Changes:
+class ChangeFeed:
     """Polls for changes of tasks."""
 
     queue: Queue
-    budget: Budget
+    budget: RequestBudget
     wanted: Selection
     since: datetime
     task_ids: tuple[str, ...] = ()
     """The tasks to follow; empty for all."""
-    _versions: dict[str, int] = field(factory=dict, init=False)
+    _shown_versions: dict[str, int] = field(factory=dict, init=False)
     """The last version of each task that has been shown."""
 
     def __iter__(self) -> Iterator[tuple[Task, Revision]]:
-        """Yield each change once, until told to stop."""
+        """Yield each change once, until the process is told to stop."""
         earliest = self.since
         while True:
             begun = self.queue.now()
-            batch_ids = iter(self._changed_batches(earliest - OVERLAP))
+            batch_ids = iter(self._changed_batches(earliest - POLL_OVERLAP))
             while some := list(islice(batch_ids, BATCHES_PER_SORT)):
-                tasks = (task for batch_id in some for task in self._read(batch_id))
+                tasks = (task for batch_id in some for task in self._read_tasks(batch_id))
                 new = [(task, each) for task in tasks for each in self._new_revisions(task)]
                 yield from sorted(new, key=lambda change: change[1].at)
             earliest = begun
-            if len(self._versions) > MAX_REMEMBERED_TASKS:
-                self._versions.clear()
+            if len(self._shown_versions) > MAX_REMEMBERED_TASKS:
+                self._shown_versions.clear()
                 self.since = earliest
             if self.budget.pause(POLL_SECONDS):
                 return
@@ -124,20 +124,21 @@ class Changes:
                 return []
         return sorted(found, key=found.__getitem__)
 
-    def _read(self, batch_id: str) -> tuple[Task, ...]:
+    def _read_tasks(self, batch_id: str) -> tuple[Task, ...]:
         if self.budget.pause():
             return ()
         batch = self.queue.inspector.readable_batch(batch_id)
         return batch.tasks if batch else ()
 
     def _new_revisions(self, task: Task) -> Iterator[Revision]:
-        told = self._versions.get(task.id, 0)
-        self._versions[task.id] = task.version
+        shown_version = self._shown_versions.get(task.id, 0)
+        self._shown_versions[task.id] = task.version
         if self.task_ids and task.id not in self.task_ids:
             return
         for revision in task.history:
             then = evolve(task, status=revision.status, updated_at=revision.at)
-            if revision.version > told and revision.at >= self.since and self.wanted.matches(then):
+            is_new = revision.version > shown_version and revision.at >= self.since
+            if is_new and self.wanted.matches(then):
                 yield revision
 
 
@@ -151,10 +152,10 @@ def tail(session: Session, *, selector: Selector) -> None:
     """
     clock = SystemClock()
     with stop_on_signal(clock, DONE) as stop:
-        budget = Budget(clock, stop.wait)
+        budget = RequestBudget(clock, stop.wait)
         with session.queue(on_request=budget.spend) as queue:
             ids, errors = find_ids(queue, selector.task_ids or ())
-            code = show.report_errors(errors, is_all=not ids)
+            code = show.report_errors(errors, has_no_success=not ids)
             if selector.task_ids and not ids:
                 raise typer.Exit(code)
             now = queue.now()
@@ -162,38 +163,38 @@ def tail(session: Session, *, selector: Selector) -> None:
             since = filters.pop("since", None) or now
             wanted = select(session, queue, filters)
             warn_about_unknown_queues(wanted)
-            changes = Changes(queue, budget, wanted, since, tuple(ids))
+            changes = ChangeFeed(queue, budget, wanted, since, tuple(ids))
             for task, revision in islice(changes, selector.limit):
-                _show(session, task, revision)
+                _show_change(session, task, revision)
                 stdout.flush()
 
 
-def _show(session: Session, task: Task, revision: Revision) -> None:
+def _show_change(session: Session, task: Task, revision: Revision) -> None:
     if session.as_json:
         identity = {"id": task.id, "task_type": task.task_type, "name": task.name}
         show.say_json(identity | json_values(revision), on_one_line=True)
     elif console := show.terminal():
-        show.say(_row(task, revision, console.width))
+        show.say(_change_row(task, revision, console.width))
     else:
         names = (task.id, revision.status, task.task_type, revision.event, revision.by)
         show.say_fields(texts.absolute(revision.at), *map(texts.clean, names))
 
 
-def _row(task: Task, revision: Revision, width: int) -> Text:
+def _change_row(task: Task, revision: Revision, width: int) -> Text:
     row = Text(f"{revision.at:%H:%M:%S}  {texts.clean(task.id)}  ")
     row.append(status_cell(revision.status))
-    if width >= _WIDE:
-        row.append(f"  {set_cell_size(texts.clean(revision.event), _EVENT)}")
+    if width >= _MIN_WIDTH_FOR_EVENTS:
+        row.append(f"  {set_cell_size(texts.clean(revision.event), _EVENT_WIDTH)}")
     return row.append(f"  {truncate_middle(texts.clean(task.name), width - len(row.plain) - 2)}")
 
 
 # --- top
 
 
-MINUTES = 5
-"""The window in which ended tasks are counted."""
+WINDOW_MINUTES = 5
+"""How far back `top` counts ended tasks."""
 
-_ENDS = ("completed", "failed", "expired")
+_COUNTED_STATUSES = ("completed", "failed", "expired")
 
 
 def top(session: Session, *, queue_name: QueueNames = None) -> None:
@@ -205,40 +206,41 @@ def top(session: Session, *, queue_name: QueueNames = None) -> None:
     Example: buquet top
     """
     clock = SystemClock()
-    with _quit_key(clock) as wait:
-        budget = Budget(clock, wait)
+    with _quit_key_listener(clock) as wait:
+        budget = RequestBudget(clock, wait)
         with session.queue(on_request=budget.spend) as queue:
             console = show.terminal()
             if session.as_json or console is None or console.is_dumb_terminal:
-                count_and_show(session, queue, queue_name)
+                stats.count_and_show(session, queue, queue_name)
             else:
                 names = split_names(queue_name)
                 select(session, queue, {"queue_name": names})  # it may import the app
-                _run(queue, budget, console, names)
+                with suppress(KeyboardInterrupt):
+                    _refresh_until_quit(queue, budget, console, names)
 
 
-def _run(queue: Queue, budget: Budget, console: Console, names: tuple[str, ...] | None) -> None:
-    with (
-        suppress(KeyboardInterrupt),
-        Live(console=console, screen=True, auto_refresh=False) as live,
-    ):
+def _refresh_until_quit(
+    queue: Queue, budget: RequestBudget, console: Console, names: tuple[str, ...] | None
+) -> None:
+    with Live(console=console, screen=True, auto_refresh=False) as live:
         while True:
-            lines = _screen(queue, console.width, names)
+            lines = _screen_lines(queue, console.width, names)
             live.update(Group(*lines[: console.height - 1]), refresh=True)
             if budget.pause(POLL_SECONDS):
                 return
 
 
-def _screen(queue: Queue, width: int, names: tuple[str, ...] | None = None) -> list[Text]:
+def _screen_lines(queue: Queue, width: int, names: tuple[str, ...] | None = None) -> list[Text]:
     workers, now = queue.inspector.with_task_names(queue.workers()), queue.now()
     only = QueueFilter(names, queue.inspector.queue_by_type(workers)) if names else None
     found = queue.inspector.stats(workers, only)
-    lately = stats.ended_per_minute(workers, now, minutes=MINUTES)
-    ended = ", ".join(f"{sum(getattr(each, name) for each in lately):,} {name}" for name in _ENDS)
+    lately = ended_per_minute(workers, now, minutes=WINDOW_MINUTES)
+    sums = {name: sum(getattr(each, name) for each in lately) for name in _COUNTED_STATUSES}
+    ended = ", ".join(f"{number:,} {name}" for name, number in sums.items())
     head = [
         (f"{url_of(queue.store)}  {texts.absolute(now)}  q: quit", "dim"),
-        (headline(found), ""),
-        (f"last {MINUTES} minutes: {ended}", ""),
+        (stats.headline(found), ""),
+        (f"last {WINDOW_MINUTES} minutes: {ended}", ""),
         (f"  as live workers report{' for all queues' if names else ''}", "dim"),
     ]
     if found.paused:
@@ -246,21 +248,21 @@ def _screen(queue: Queue, width: int, names: tuple[str, ...] | None = None) -> l
     if only and only.notice:
         head += [(line, "yellow") for line in textwrap.wrap(only.notice, width)]
     if found.unserved:
-        head.append((unserved(found, width), "yellow"))
-    if notice := stats.total_late(found).notice:
+        head.append((stats.unserved_notice(found, width), "yellow"))
+    if notice := total_late(found).notice:
         head.append((notice, "yellow"))
     running = [
         (task_id, record)
         for record in workers
         if not record.is_lapsed_at(now)
         for task_id in record.running
-        if not only or all(map(only.matches, stats.possible_types(record, task_id, found.by_name)))
+        if not only or all(map(only.matches, possible_types(record, task_id, found.by_name)))
     ]
     return [
         *(Text(truncate(texts.clean(text), width), style) for text, style in head),
         Text(),
-        *table_lines(found, now, width),
-        *limit_lines(found, width),
+        *stats.table_lines(found, now, width),
+        *stats.limit_lines(found, width),
         Text(),
         *_running_lines(running, width),
     ]
@@ -274,7 +276,7 @@ def _running_lines(tasks: Iterable[tuple[str, WorkerRecord]], width: int) -> Ite
 
 
 @contextmanager
-def _quit_key(clock: Clock) -> Iterator[Callable[[float], bool]]:
+def _quit_key_listener(clock: Clock) -> Iterator[Callable[[float], bool]]:
     """Yield a function that waits for some seconds, and returns whether q was pressed."""
     if sys.stdin is None or not sys.stdin.isatty():
         yield clock.event().wait

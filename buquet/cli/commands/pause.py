@@ -19,13 +19,13 @@ from buquet.core.records import EVERYTHING, QUEUE, pauses_of, queue_of
 from buquet.errors import InvalidOptions
 from buquet.store.sqlite.pool import is_missing
 
-AnyType = Annotated[
+TaskType = Annotated[
     str | None,
     typer.Argument(metavar="[TYPE]", help="A task type or Django function.  [default: all types]"),
 ]
 
 
-def pause(session: Session, *, task_type: AnyType = None, queue_name: QueueNames = None) -> None:
+def pause(session: Session, *, task_type: TaskType = None, queue_name: QueueNames = None) -> None:
     """Keep workers from starting tasks. Running tasks continue, and deadlines still apply.
 
     Example: buquet pause send_reminder
@@ -52,7 +52,7 @@ def pause(session: Session, *, task_type: AnyType = None, queue_name: QueueNames
         queue.pause(task_type, queue_name=names)
     if is_created:
         show.warn(f"Created the file {str(path)!r} to store the pause.")
-    _report(session, "paused", _keys(task_type, names))
+    _print_result(session, "paused", _pause_keys(task_type, names))
     if task_type not in {None, EVERYTHING, *served, *queues, *waiting}:
         show.note("Check the spelling. No task with this name is waiting.")
         show.note(f"If it is a queue, run: buquet pause --queue-name {task_type}")
@@ -62,20 +62,20 @@ def pause(session: Session, *, task_type: AnyType = None, queue_name: QueueNames
         show.warn(notice)
 
 
-def resume(session: Session, *, task_type: AnyType = None, queue_name: QueueNames = None) -> None:
+def resume(session: Session, *, task_type: TaskType = None, queue_name: QueueNames = None) -> None:
     """Let workers start paused tasks again.
 
     Example: buquet resume send_reminder
     """
     names = split_names(queue_name)
-    asked = _keys(task_type, names)
+    asked = _pause_keys(task_type, names)
     with session.queue() as queue:
         paused = queue.paused()
         queue.resume(task_type, queue_name=names)
         ends_all = task_type is None and names is None
         left = [] if ends_all else _still_paused(queue, paused.keys() - asked, task_type, names)
     if ended := asked if ends_all and paused else [key for key in asked if key in paused]:
-        _report(session, "resumed", ended)
+        _print_result(session, "resumed", ended)
     elif session.as_json:
         show.say_json({"resumed": None})
     else:
@@ -88,7 +88,7 @@ def resume(session: Session, *, task_type: AnyType = None, queue_name: QueueName
 def _still_paused(
     queue: Queue, paused: Collection[str], task_type: str | None, names: Sequence[str] | None
 ) -> list[str]:
-    """Return the pauses that still apply: a resumed type's queue, or a resumed queue's types."""
+    """Return the other pauses that still hold back the tasks that were resumed."""
     if not (paused and (names or any(key.startswith(QUEUE) for key in paused))):
         return []
     known = queue.inspector.queue_by_type()
@@ -98,11 +98,11 @@ def _still_paused(
     return sorted(same_name.union(pauses_of(paused, task_type, task_type, known)))
 
 
-def _keys(task_type: str | None, names: Sequence[str] | None) -> list[str]:
+def _pause_keys(task_type: str | None, names: Sequence[str] | None) -> list[str]:
     return [QUEUE + name for name in names] if names else [task_type or EVERYTHING]
 
 
-def _report(session: Session, done: str, keys: Sequence[str]) -> None:
+def _print_result(session: Session, done: str, keys: Sequence[str]) -> None:
     what = ", ".join(keys)
     if session.as_json:
         show.say_json({done: what})

@@ -18,7 +18,7 @@ from buquet.process.exits import FAILED
 from buquet.store.sqlite import SqliteStore
 from buquet.store.sqlite.compact import compact as compact_file
 
-_WHY_KEPT = {
+_REASONS_FOR_KEEPING = {
     "kept": "a batch is deleted as a whole, and other tasks in it are unfinished or do not match",
     "reserved": "the unique or idempotency key is still reserved",
     "needed": "an unfinished task depends on the batch",
@@ -60,10 +60,10 @@ def prune(
         show.say_json(asdict(report))
     else:
         for name, number in asdict(report).items():
-            if name not in _WHY_KEPT:
+            if name not in _REASONS_FOR_KEEPING:
                 show.say(f"{name}: {number}")
             elif number:
-                show.note(f"Kept {count(number, 'matching task')}: {_WHY_KEPT[name]}.")
+                show.note(f"Kept {count(number, 'matching task')}: {_REASONS_FOR_KEEPING[name]}.")
     if report.errors:
         show.error("Some batches could not be read. The log above names them.")
         raise typer.Exit(FAILED)

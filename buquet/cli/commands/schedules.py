@@ -12,7 +12,7 @@ from rich.text import Text
 
 from buquet.cli import options
 from buquet.cli.output import lists, show
-from buquet.cli.output.tables import detail, show_columns
+from buquet.cli.output.tables import format_value, show_columns
 from buquet.cli.reading import read_input
 from buquet.cli.session import Session
 from buquet.cli.settings import settings_of
@@ -27,10 +27,9 @@ from buquet.core.timing import last_active
 from buquet.process import stdout
 from buquet.process.loading import load_worker
 
-RUNS_SHOWN = 5
-"""How many of the next runs `schedule show` lists."""
+NEXT_RUNS_SHOWN = 5
 
-Name = Annotated[str, typer.Argument(metavar="NAME", help="The schedule's name.")]
+ScheduleName = Annotated[str, typer.Argument(metavar="NAME", help="The schedule's name.")]
 
 
 def _parse_ttl(text: str) -> timedelta | str:
@@ -47,18 +46,18 @@ def list_schedules(session: Session) -> None:
         found = list(queue.schedules)
         last = {each.name: queue.inspector.last_run(each, now) for each in found}
     if session.as_json:
-        show.say_json([_as_json(each, now) | _last_as_json(last[each.name]) for each in found])
+        show.say_json([_as_json(each, now) | _last_run_as_json(last[each.name]) for each in found])
     elif not found:
         show.note("There are no schedules.")
     elif show.terminal():
-        rows = [(*_row(each, now), _last_run_text(last[each.name], now)) for each in found]
+        rows = [(*_list_row(each, now), _last_run_text(last[each.name], now)) for each in found]
         show_columns(("SCHEDULE", "WHEN", "NEXT", "TYPE", "LAST STATUS"), rows)
     else:
         for schedule in found:
-            show.say_fields(*_row(schedule, now))
+            show.say_fields(*_list_row(schedule, now))
 
 
-def show_schedule(session: Session, *, name: Name) -> None:
+def show_schedule(session: Session, *, name: ScheduleName) -> None:
     """Show a schedule, and its next runs.
 
     Example: buquet schedule show report
@@ -67,14 +66,14 @@ def show_schedule(session: Session, *, name: Name) -> None:
         now = queue.now()
         schedule = queue.schedules.get(name)
         last = queue.inspector.last_run(schedule, now)
-    runs = list(islice(schedule.after(now), RUNS_SHOWN)) if schedule.is_enabled else []
+    runs = list(islice(schedule.after(now), NEXT_RUNS_SHOWN)) if schedule.is_enabled else []
     if session.as_json:
         following = {"next_runs": [rfc3339(each) for each in runs]}
-        show.say_json(_as_json(schedule, now) | following | _last_as_json(last))
+        show.say_json(_as_json(schedule, now) | following | _last_run_as_json(last))
         return
     for key, value in _as_json(schedule, now).items():
         if value not in (None, {}) and key != "next_run":
-            shown = texts.payload(value) if key == "input" else detail(value, now)
+            shown = texts.payload(value) if key == "input" else format_value(value, now)
             show.say(Text.assemble((f"{key}: ", "bold"), texts.clean(shown)))
     if last is not None:
         show.say(f"last: {last.id} {_last_run_text(last, now)}")
@@ -111,7 +110,7 @@ def add(  # noqa: PLR0913 -- each is an option of the command
             CatchUp, "latest|all|none", "Which missed runs to catch up on after downtime."
         ),
     ] = CatchUp.LATEST,
-    execution: options.Execution,
+    execution: options.ExecutionOptions,
 ) -> None:
     """Save a schedule, replacing any with the same name.
 
@@ -131,28 +130,28 @@ def add(  # noqa: PLR0913 -- each is an option of the command
             catch_up=catch_up,
             **session.given(ttl=ttl, **asdict(execution)),
         )
-        _report(session, schedule, queue.now())
+        _print_next_run(session, schedule, queue.now())
 
 
-def enable(session: Session, *, name: Name) -> None:
+def enable(session: Session, *, name: ScheduleName) -> None:
     """Enable a schedule again, from now on.
 
     Example: buquet schedule enable report
     """
     with session.queue() as queue:
-        _report(session, queue.schedules.enable(name), queue.now())
+        _print_next_run(session, queue.schedules.enable(name), queue.now())
 
 
-def disable(session: Session, *, name: Name) -> None:
+def disable(session: Session, *, name: ScheduleName) -> None:
     """Disable a schedule, and cancel its planned runs.
 
     Example: buquet schedule disable report
     """
     with session.queue() as queue:
-        _report(session, queue.schedules.disable(name), queue.now())
+        _print_next_run(session, queue.schedules.disable(name), queue.now())
 
 
-def trigger(session: Session, *, name: Name) -> None:
+def trigger(session: Session, *, name: ScheduleName) -> None:
     """Run a schedule now, and print the task id.
 
     Example: buquet schedule trigger report
@@ -163,7 +162,7 @@ def trigger(session: Session, *, name: Name) -> None:
         session.print_result(task.to_dict(), task.id)
 
 
-def delete(session: Session, *, name: Name) -> None:
+def delete(session: Session, *, name: ScheduleName) -> None:
     """Delete a schedule, and cancel its planned runs.
 
     Example: buquet schedule delete report
@@ -193,15 +192,15 @@ def sync(
         in_file.append((Owner(name=FILE, folder=str(file.path.parent)), file.schedules))
     if in_file and (file.schedules or prune) and not (target or session.app):
         with session.queue(is_new=True) as queue:
-            _sync(session, queue, in_file, prune=prune)
+            _save_all(session, queue, in_file, prune=prune)
         return
     session.export()
     with stdout.reserved_for_json(session.as_json):
         worker = load_worker(session.worker(target))
-    _sync(session, worker.queue, [*in_file, *worker.declarations()], prune=prune)
+    _save_all(session, worker.queue, [*in_file, *worker.declarations()], prune=prune)
 
 
-def _sync(session: Session, queue: Queue, given: list[Declaration], *, prune: bool) -> None:
+def _save_all(session: Session, queue: Queue, given: list[Declaration], *, prune: bool) -> None:
     report = sync_schedules(queue, given, prune=prune)
     saved, now = report.saved, queue.now()
     for name in report.deleted:
@@ -210,7 +209,7 @@ def _sync(session: Session, queue: Queue, given: list[Declaration], *, prune: bo
         show.say_json([_as_json(schedule, now) for schedule in saved])
     else:
         for schedule in saved:
-            show.say_fields(*_row(schedule, now))
+            show.say_fields(*_list_row(schedule, now))
 
 
 def _as_json(schedule: Schedule, now: datetime) -> dict[str, Any]:
@@ -219,17 +218,17 @@ def _as_json(schedule: Schedule, now: datetime) -> dict[str, Any]:
     return stored | {"next_run": rfc3339(following) if following else None}
 
 
-def _report(session: Session, schedule: Schedule, now: datetime) -> None:
+def _print_next_run(session: Session, schedule: Schedule, now: datetime) -> None:
     following = schedule.next_run(now)
-    state = f"runs next at {texts.when(following, now)}" if following else _why_idle(schedule)
+    state = f"runs next at {texts.when(following, now)}" if following else _idle_state(schedule)
     session.print_result(_as_json(schedule, now), f"{schedule.name}: {state}")
 
 
-def _why_idle(schedule: Schedule) -> str:
+def _idle_state(schedule: Schedule) -> str:
     return "over" if schedule.is_enabled else "disabled"
 
 
-def _row(schedule: Schedule, now: datetime) -> tuple[str, ...]:
+def _list_row(schedule: Schedule, now: datetime) -> tuple[str, ...]:
     following = schedule.next_run(now)
     if show.terminal():
         rhythm, task = schedule.zoned_rhythm, schedule.task_name
@@ -237,10 +236,10 @@ def _row(schedule: Schedule, now: datetime) -> tuple[str, ...]:
     else:
         rhythm, task = schedule.rhythm, schedule.task_type
         next_run = following and texts.absolute(following)
-    return schedule.name, texts.clean(rhythm), next_run or _why_idle(schedule), texts.clean(task)
+    return schedule.name, texts.clean(rhythm), next_run or _idle_state(schedule), texts.clean(task)
 
 
-def _last_as_json(run: Task | None) -> dict[str, Any]:
+def _last_run_as_json(run: Task | None) -> dict[str, Any]:
     return {"last_run": lists.as_json(run, ("id", "status", "updated_at")) if run else None}
 
 

@@ -24,13 +24,16 @@ from buquet.core.model import TaskStatus
 from buquet.core.records import EVERYTHING, QUEUE, WorkerRecord
 from buquet.core.times import json_values
 
-_ENDED = sorted(INDEXED_STATUSES)
-_UNFINISHED = ("READY", "SCHEDULED", "RETRY", "WAIT", "NEAR", "LATE", "OLDEST", "RUN")
-_HEADER = ("TYPE", *_UNFINISHED, *(each.upper() for each in _ENDED))
-_SHORT = {"SCHEDULED": "SCHED", "CANCELLED": "CANCEL"}
-_NARROW = 20
+_ENDED_STATUSES = sorted(INDEXED_STATUSES)
+_UNFINISHED_HEADINGS = ("READY", "SCHEDULED", "RETRY", "WAIT", "NEAR", "LATE", "OLDEST", "RUN")
+_HEADER = ("TYPE", *_UNFINISHED_HEADINGS, *(each.upper() for each in _ENDED_STATUSES))
+_SHORT_HEADINGS = {"SCHEDULED": "SCHED", "CANCELLED": "CANCEL"}
+_MIN_NAME_WIDTH = 20
 """With less room for names than this, headings are shortened."""
-_NUMBER_STYLES = (*[""] * 7, *(show.STYLES[each] for each in (TaskStatus.RUNNING, *_ENDED)))
+_NUMBER_STYLES = (
+    *[""] * 7,
+    *(show.STATUS_STYLES[each] for each in (TaskStatus.RUNNING, *_ENDED_STATUSES)),
+)
 _LEGEND = "NEAR: deadline within 5 minutes. CANCELLED, EXPIRED, FAILED: in the last day."
 
 
@@ -60,9 +63,9 @@ def live_workers(queue: Queue) -> list[WorkerRecord]:
     return [each for each in queue.workers() if not each.is_lapsed_at(now)]
 
 
-def backlog_as_json(found: Mapping[str, Backlog], *but: str) -> dict[str, Any]:
-    """Return backlogs by task type as JSON values, without the fields in `but`."""
-    return {name: json_values(each, "task_type", *but) for name, each in sorted(found.items())}
+def backlog_as_json(found: Mapping[str, Backlog], *omitted: str) -> dict[str, Any]:
+    """Return backlogs by task type as JSON values, without the fields in `omitted`."""
+    return {name: json_values(each, "task_type", *omitted) for name, each in sorted(found.items())}
 
 
 def _as_json(found: Stats) -> dict[str, Any]:
@@ -72,7 +75,7 @@ def _as_json(found: Stats) -> dict[str, Any]:
         "is_estimate": found.is_estimate,
         "paused": list(found.paused),
         "unfinished": backlog_as_json(found.unfinished),
-        "ended": {str(status): dict(found.ended.get(status, {})) for status in _ENDED},
+        "ended": {str(status): dict(found.ended.get(status, {})) for status in _ENDED_STATUSES},
         "by_name": [
             _counts_as_json(each) | {"queue_name": found.queue_of(each.task_type)}
             for each in found.by_name
@@ -84,16 +87,16 @@ def _as_json(found: Stats) -> dict[str, Any]:
     }
 
 
-def _counts_as_json(counts: Counts, *but: str) -> dict[str, Any]:
-    ended = {str(status): counts.ended[status] for status in _ENDED}
-    return {"name": counts.name} | json_values(counts.unfinished, *but) | ended
+def _counts_as_json(counts: Counts, *omitted: str) -> dict[str, Any]:
+    ended = {str(status): counts.ended[status] for status in _ENDED_STATUSES}
+    return {"name": counts.name} | json_values(counts.unfinished, *omitted) | ended
 
 
 def show_stats(found: Stats, now: datetime) -> None:
     """Show the counts of a queue: as a table on a terminal, else one number per line."""
     console = show.terminal()
     if console is None:
-        for row in _numbers(found):
+        for row in _rows_for_pipe(found):
             show.say_fields(*row)
         if found.is_estimate:
             show.note("The counts of unfinished tasks are estimates.")
@@ -107,7 +110,7 @@ def show_stats(found: Stats, now: datetime) -> None:
         for line in limit_lines(found, console.width):
             console.print(line)
         if found.unserved:
-            show.note(unserved(found))
+            show.note(unserved_notice(found))
         show.note_late(total_late(found))
     else:
         show.note(
@@ -122,8 +125,8 @@ def headline(found: Stats) -> str:
     return f"{workers} alive, {about}{tasks} running"
 
 
-def unserved(found: Stats, width: int = 200) -> str:
-    """Return a line with the types that wait for a worker."""
+def unserved_notice(found: Stats, width: int = 200) -> str:
+    """Return a sentence that names the task types for which no worker has a handler."""
     types = texts.some(found.unserved, width - 50)  # the rest is for the sentence
     return texts.clean(f"No running worker has a handler for {types}.")
 
@@ -137,7 +140,7 @@ def note_pauses(paused: Collection[str]) -> None:
         show.note(f"Paused: {what}. Workers skip these tasks until you run `{command}`.")
 
 
-def _numbers(found: Stats) -> Iterator[tuple[str, str, int]]:
+def _rows_for_pipe(found: Stats) -> Iterator[tuple[str, str, int]]:
     yield "workers", "-", found.workers
     for task_type in found.paused:
         yield "paused", texts.clean(task_type), 1
@@ -147,7 +150,7 @@ def _numbers(found: Stats) -> Iterator[tuple[str, str, int]]:
             yield field, name, getattr(each, field)
         if each.late:
             yield "late", name, each.late
-    for status in _ENDED:
+    for status in _ENDED_STATUSES:
         for task_type, number in sorted(found.ended.get(status, {}).items()):
             yield str(status), texts.clean(task_type), number
     for queue_name, counts in found.by_queue.items() if found.has_named_queues else ():
@@ -161,19 +164,19 @@ def _numbers(found: Stats) -> Iterator[tuple[str, str, int]]:
 def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
     """Yield the lines of the table of counts.
 
-    To make it fit, it leaves out empty columns, then cuts the modules of long names, and last
-    gives them a line of their own.
+    To fit the width, empty columns are hidden first. Then long names are shortened, or put on a
+    line of their own.
     """
     if not found.by_name:
         return
-    grouped = list(_grouped(found))
-    rows = [_HEADER, *(_row(found, each, now) for each in grouped)]
+    grouped = list(_grouped_by_queue(found))
+    rows = [_HEADER, *(_table_row(found, each, now) for each in grouped)]
     is_heading = [True, *(not each.task_type for each in grouped)]
-    first, widths = _widths(rows, width)
-    if first < _NARROW and any(cell_len(row[0]) > first for row in rows):
-        rows[0] = tuple(_SHORT.get(each, each) for each in _HEADER)
-        first, widths = _widths(rows, width)
-    short = [_shortened(row[0], first) for row in rows]
+    first, widths = _column_widths(rows, width)
+    if first < _MIN_NAME_WIDTH and any(cell_len(row[0]) > first for row in rows):
+        rows[0] = tuple(_SHORT_HEADINGS.get(each, each) for each in _HEADER)
+        first, widths = _column_widths(rows, width)
+    short = [_shortened_name(row[0], first) for row in rows]
     for row, name, is_bold in zip(rows, short, is_heading, strict=True):
         # Functions of different modules may have one name.
         fits = name == row[0] or (name and short.count(name) == 1)
@@ -196,7 +199,7 @@ def _footnotes(found: Stats) -> Iterator[Text]:
         yield Text("+ means that there may be more: `buquet stats` counts all.", "dim")
 
 
-def _widths(rows: Sequence[tuple[str, ...]], width: int) -> tuple[int, list[int]]:
+def _column_widths(rows: Sequence[tuple[str, ...]], width: int) -> tuple[int, list[int]]:
     """Return the widths of the name column and of the other columns; 0 hides a column."""
     longest, *widths = (max(map(cell_len, column)) for column in zip(*rows, strict=True))
 
@@ -210,8 +213,8 @@ def _widths(rows: Sequence[tuple[str, ...]], width: int) -> tuple[int, list[int]
     return max(min(room(), longest), 0), widths
 
 
-def _grouped(found: Stats) -> Iterator[Counts]:
-    """Yield the rows: with named queues, the sum of each, and its types indented below it."""
+def _grouped_by_queue(found: Stats) -> Iterator[Counts]:
+    """Yield the counts by task name. With named queues, each queue's sum precedes its types."""
     if not found.has_named_queues:
         yield from found.by_name
         return
@@ -221,7 +224,7 @@ def _grouped(found: Stats) -> Iterator[Counts]:
             yield from (evolve(each, name=f"  {each.name}") for each in types)
 
 
-def _shortened(name: str, width: int) -> str:
+def _shortened_name(name: str, width: int) -> str:
     """Return a name with its module cut to fit a width; empty if the function would be cut too."""
     if cell_len(name) <= width:
         return name
@@ -230,7 +233,7 @@ def _shortened(name: str, width: int) -> str:
 
 
 def limit_lines(found: Stats, width: int) -> Iterator[Text]:
-    """Return a line for each shared limit in use, and one with its holders."""
+    """Yield a line for each shared limit in use, and a line with the workers that hold it."""
     for each in found.limits:
         ready = f"{found.marked(each.ready, TaskStatus.PENDING)} ready"
         state = texts.clean(", ".join(filter(None, (each.terms, ready))))
@@ -242,7 +245,7 @@ def limit_lines(found: Stats, width: int) -> Iterator[Text]:
         yield Text(f"and {texts.count(found.other_limits, 'more limit')}", "dim")
 
 
-def _row(found: Stats, counts: Counts, now: datetime) -> tuple[str, ...]:
+def _table_row(found: Stats, counts: Counts, now: datetime) -> tuple[str, ...]:
     def shown(number: int, status: TaskStatus = TaskStatus.PENDING) -> str:
         return found.marked(number, status) if number else ""
 
@@ -255,5 +258,5 @@ def _row(found: Stats, counts: Counts, now: datetime) -> tuple[str, ...]:
         shown(each.late),
         texts.relative(oldest, now, units=1).removesuffix(" ago") if oldest else "",
         shown(each.running, TaskStatus.RUNNING),
-        *(shown(counts.ended[status], status) for status in _ENDED),
+        *(shown(counts.ended[status], status) for status in _ENDED_STATUSES),
     )

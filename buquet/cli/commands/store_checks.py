@@ -13,7 +13,7 @@ from itertools import chain
 from attrs import frozen
 from rich.filesize import decimal
 
-from buquet.cli.commands.lifecycle_rules import Rules
+from buquet.cli.commands.lifecycle_rules import LifecycleRules
 from buquet.errors import StoreError, StoreUnsuitable
 from buquet.store import Store
 from buquet.store.check import PREFIX, check_conditional_deletes, check_missing_objects, check_store
@@ -26,11 +26,11 @@ from buquet.store.sqlite.library import has_wal_reset_bug, require_version
 MAX_CLOCK_OFFSET = timedelta(seconds=5)
 """`doctor` warns if the local clock differs from the store's by more than this."""
 
-LARGE_FILE = 10 * 2**30
+LARGE_FILE_BYTES = 10 * 2**30
 """`doctor` warns about a SQLite file that holds more bytes than this."""
 
-_WAL = 2
-"""The 19th byte of a SQLite file that has a write-ahead log."""
+_WAL_FORMAT = 2
+"""The value of the 19th byte of a SQLite file that uses a write-ahead log."""
 
 
 class Level(StrEnum):
@@ -51,12 +51,12 @@ class Finding:
 
 
 def finding_for(check: str, fault: str, fine: str, level: Level = Level.WARN) -> Finding:
-    """Return a finding of `level` if there is a fault, and otherwise an ok finding."""
+    """Return a finding of `level` with the text `fault`, or if that is empty, "ok" with `fine`."""
     return Finding(level, check, fault) if fault else Finding(Level.OK, check, fine)
 
 
 def in_stages(first: Iterable[Finding], second: Iterable[Finding]) -> Iterator[Finding]:
-    """Yield the findings of the first stage and, unless one is a failure, those of the second."""
+    """Yield the findings of `first` and then, if none is a failure, those of `second`."""
     levels = set()
     for finding in first:
         levels.add(finding.level)
@@ -69,9 +69,9 @@ def examine_store(store: Store) -> Iterator[Finding]:
     """Check a store's setup and then, if nothing has failed, its features."""
     setup: Iterable[Finding] = ()
     if isinstance(store, SqliteStore):
-        setup = _check_file(store)
+        setup = _check_sqlite_file(store)
     elif isinstance(store, S3Store):
-        setup = chain(_check_clock(store), _check_permissions(store), _check_settings(store))
+        setup = chain(_check_clock(store), _check_permissions(store), _check_bucket_settings(store))
     return in_stages(setup, _check_features(store))
 
 
@@ -100,7 +100,7 @@ def _check_conditional_deletes(store: Store) -> Iterator[Finding]:
             yield Finding(Level.OK, name, "The store supports them.")
 
 
-def _check_file(store: SqliteStore) -> Iterator[Finding]:
+def _check_sqlite_file(store: SqliteStore) -> Iterator[Finding]:
     path = store.path
     try:
         size = path.stat().st_size
@@ -113,11 +113,11 @@ def _check_file(store: SqliteStore) -> Iterator[Finding]:
         )
         return
     text = f"{str(path)!r} is {decimal(size)}."
-    has_log = header[18:19] == bytes([_WAL])
+    has_log = header[18:19] == bytes([_WAL_FORMAT])
     # Pruning does not shrink the file, but SQLite reuses the free pages that its header counts.
     free = int.from_bytes(header[16:18]) * int.from_bytes(header[36:40])
     fault = f"{text} Delete old tasks, so that their space is reused: buquet prune --older-than 30d"
-    yield finding_for("file", fault if size - free > LARGE_FILE else "", text)
+    yield finding_for("file", fault if size - free > LARGE_FILE_BYTES else "", text)
     may_write = os.access(path.parent, os.W_OK | os.X_OK) and os.access(path, os.W_OK)
     fault = (
         f"This user needs write permission for both the file and {str(path.parent)!r}. Grant it."
@@ -130,10 +130,10 @@ def _check_file(store: SqliteStore) -> Iterator[Finding]:
     yield finding_for("disk", fault if kind in NETWORK else "", fine, Level.FAIL)
     fault = "Not enabled, so readers and writers block each other. Move the file to another disk."
     yield finding_for("write-ahead log", "" if has_log else fault, "Enabled.")
-    yield _check_library()
+    yield _check_sqlite_version()
 
 
-def _check_library() -> Finding:
+def _check_sqlite_version() -> Finding:
     try:
         require_version()
     except StoreUnsuitable as error:
@@ -173,23 +173,24 @@ def _check_permissions(store: S3Store) -> Iterator[Finding]:
             yield Finding(Level.OK, right, "Permission granted.")
 
 
-def _check_settings(store: S3Store) -> Iterator[Finding]:
+def _check_bucket_settings(store: S3Store) -> Iterator[Finding]:
     found = read_settings(store)
     yield Finding(Level.OK, "region", f"{found.region or 'none'}, at {found.endpoint}")
     if found.failure:
         text = f"They could not be read: {found.failure}. Run buquet doctor again."
         yield Finding(Level.WARN, "bucket settings", text)
-    rules = None if found.rules is None else Rules(found.rules, store.prefix)
+    rules = None if found.rules is None else LifecycleRules(found.rules, store.prefix)
     if found.versioning is not None:
         fault = _version_warning(found.versioning, rules)
         yield finding_for("versions", fault, "No old versions or delete markers pile up.")
     if rules is not None:
-        losses = " ".join(rules.losses())
-        fault, level = losses or " ".join(rules.risks()), Level.FAIL if losses else Level.WARN
+        failures = " ".join(rules.failures())
+        fault = failures or " ".join(rules.warnings())
+        level = Level.FAIL if failures else Level.WARN
         yield finding_for("lifecycle", fault, "No rule harms this queue.", level)
 
 
-def _version_warning(versioning: str, rules: Rules | None) -> str:
+def _version_warning(versioning: str, rules: LifecycleRules | None) -> str:
     if versioning not in ("Enabled", "Suspended"):
         return ""
     if rules is None:
@@ -197,4 +198,4 @@ def _version_warning(versioning: str, rules: Rules | None) -> str:
             "The bucket has versions, and its lifecycle rules could not be read. Check that they "
             "remove noncurrent versions and expired delete markers."
         )
-    return " ".join(rules.leftovers(versioning))
+    return " ".join(rules.versioning_warnings(versioning))

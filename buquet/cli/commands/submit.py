@@ -34,8 +34,8 @@ def submit(
     *,
     task_type: options.NewType,
     given_input: options.Input = "null",
-    timing: options.Timing,
-    execution: options.Execution,
+    timing: options.TimingOptions,
+    execution: options.ExecutionOptions,
     unique: Annotated[
         str | None,
         options.option("KEY", "Submit nothing if a task of this type with this key is unfinished."),
@@ -67,7 +67,7 @@ def submit(
         with show.ids_to_stderr_on_failure([task.id], "stored"):
             if session.as_json:
                 show.say_json(task.to_dict())
-            show.new_tasks([task], queue.now(), as_json=session.as_json)
+            show.report_new_tasks([task], queue.now(), as_json=session.as_json)
 
 
 def submit_many(
@@ -110,7 +110,7 @@ def submit_many(
 
 MAX_ERRORS_SHOWN = 10
 
-_OPTIONS: dict[str, tuple[str, Callable[[str], Any]]] = {
+_OPTIONAL_FIELDS: dict[str, tuple[str, Callable[[str], Any]]] = {
     "key": ("idempotency_key", str),
     "ttl": ("ttl", options.parse_span),
     "expires_at": ("expires_at", options.parse_moment),
@@ -121,12 +121,12 @@ _OPTIONS: dict[str, tuple[str, Callable[[str], Any]]] = {
     "timeout": ("timeout_seconds", options.parse_seconds),
     "on_dependency_failure": ("on_dependency_failure", str),
 }
-"""The optional fields of a line, each with its option of `submit` and its parser."""
+"""The optional fields of a line, each with its keyword for `Queue.submit` and its parser."""
 
-_FIELDS = ("type", "input", "depends_on", *_OPTIONS)
+_ALL_FIELDS = ("type", "input", "depends_on", *_OPTIONAL_FIELDS)
 
-_TASK_PREFIX = re.compile(r"^tasks\[0\](\.|: )")
-"""Matches the index with which `submit_many` starts an error."""
+_ERROR_PREFIX = re.compile(r"^tasks\[0\](\.|: )")
+"""Matches the `tasks[0]` with which `Queue.submit_many` starts an error message."""
 
 Chunk = dict[int, Call]
 """Tasks by line or item number."""
@@ -143,7 +143,7 @@ class _TaskFile:
         """The word for an entry of the file in messages: "line" or "item"."""
         self.stored_ids: list[str] = []
         """The ids of the stored tasks, in the order of their lines."""
-        self._keys: dict[tuple[str, str], tuple[int, int]] = {}
+        self._seen_keys: dict[tuple[str, str], tuple[int, int]] = {}
         """For each type and key, its first line and the hash of that line's input."""
         self._whole_id = cache(queue.inspector.resolve_id)  # many lines may share a dependency
 
@@ -151,16 +151,16 @@ class _TaskFile:
         """Yield validated tasks, a chunk at a time. Raise for a chunk with invalid lines."""
         lines: dict[int, bytes] = {}
         size = 0
-        for number, line in self._lines():
+        for number, line in self._numbered_lines():
             lines[number] = line
             size += len(line)
             if len(lines) == CHUNK_SIZE or size > OPEN_BYTES:
-                yield self._checked(lines)
+                yield self._parse_chunk(lines)
                 lines, size = {}, 0
         if lines:
-            yield self._checked(lines)
+            yield self._parse_chunk(lines)
 
-    def _lines(self) -> Iterator[tuple[int, bytes]]:
+    def _numbered_lines(self) -> Iterator[tuple[int, bytes]]:
         rest, start = reading.chunks(self.source), b""
         for chunk in rest:
             start += chunk
@@ -173,20 +173,20 @@ class _TaskFile:
         items = reading.parse_json(reading.joined(chunks, "The array"), "The array")
         return enumerate(map(payload.dumps, items), 1)
 
-    def _checked(self, lines: dict[int, bytes]) -> Chunk:
+    def _parse_chunk(self, lines: dict[int, bytes]) -> Chunk:
         tasks: Chunk = {}
         faults: list[str] = []
         now = self.queue.now()
         for number, line in lines.items():
             try:
-                task = _parse(reading.parse_json(line, "it"), self._whole_id)
+                task = _parse_task(reading.parse_json(line, "it"), self._whole_id)
                 tasks[number] = self.session.stored_call(task)
                 next(self.queue.intake.items([tasks[number]], {}, now))
                 self._check_key(number, task)
             except errors.StoreError:
                 raise
             except (errors.BuquetError, typer.BadParameter) as error:
-                text = _TASK_PREFIX.sub("", shortened(str(error))).rstrip(".")
+                text = _ERROR_PREFIX.sub("", shortened(str(error))).rstrip(".")
                 faults.append(f"{self.unit} {number:,}: {text}")
         if faults:
             hidden = len(faults) - MAX_ERRORS_SHOWN
@@ -201,7 +201,7 @@ class _TaskFile:
         task_type, input, given = task
         if (key := given.get("idempotency_key")) is not None:
             digest = hash(payload.canonical(input))
-            first, known = self._keys.setdefault((task_type, key), (number, digest))
+            first, known = self._seen_keys.setdefault((task_type, key), (number, digest))
             if known != digest:
                 raise InvalidOptions(
                     f"{self.unit} {first:,} has the key {key!r} with a different input"
@@ -212,9 +212,9 @@ class _TaskFile:
         first, last = min(tasks), max(tasks)
         with stop_on_signal(self.queue.store.clock, INTERRUPTED) as stop:
             try:
-                self._record(self.queue.submit_many(tasks.values()))
+                self._record_stored(self.queue.submit_many(tasks.values()))
             except errors.SubmitManyError as error:
-                self._record(error.stored)
+                self._record_stored(error.stored)
                 show.error(
                     f"Stored {len(error.stored):,} of {self.unit}s {first:,} to {last:,}. "
                     "Lines with a key can safely be submitted again."
@@ -227,7 +227,7 @@ class _TaskFile:
             show.note(f"Stored {self.unit}s up to {last:,}, and none after that.")
             raise typer.Exit(INTERRUPTED)
 
-    def _record(self, tasks: Sequence[Task]) -> None:
+    def _record_stored(self, tasks: Sequence[Task]) -> None:
         ids = [task.id for task in tasks]
         self.stored_ids += ids
         if not self.session.as_json and show.terminal() is None:
@@ -247,19 +247,19 @@ class _TaskFile:
         )
 
 
-def _parse(given: Any, find: Callable[[str], str]) -> Call:
+def _parse_task(given: Any, find: Callable[[str], str]) -> Call:
     if not isinstance(given, dict) or "type" not in given:
         raise InvalidOptions('not an object with a "type"')
     found: dict[str, Any] = {}
     for name, value in given.items():
-        if name in _OPTIONS and value is not None:
-            option, parse = _OPTIONS[name]
+        if name in _OPTIONAL_FIELDS and value is not None:
+            option, parse = _OPTIONAL_FIELDS[name]
             try:
                 found[option] = parse(str(value))
             except typer.BadParameter as error:
                 raise InvalidOptions(f"{name}: {error.message}") from error
-        elif name not in _FIELDS:
-            raise InvalidOptions(f"unknown field {name!r}; valid fields: {', '.join(_FIELDS)}")
+        elif name not in _ALL_FIELDS:
+            raise InvalidOptions(f"unknown field {name!r}; valid fields: {', '.join(_ALL_FIELDS)}")
     if (ids := given.get("depends_on")) is not None:
         found["depends_on"] = [
             find(str(each)) for each in (ids if isinstance(ids, list) else [ids])

@@ -1,4 +1,4 @@
-"""The commands `sweep`, which tidies a queue once, and `sweeper`, which keeps doing so."""
+"""The commands `sweep`, which sweeps a queue once, and `sweeper`, which sweeps repeatedly."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from buquet.sweeper import Sweeper
 
 logger = logging.getLogger(__name__)
 
-Target = Annotated[
+HookSource = Annotated[
     str | None,
     typer.Argument(
         metavar="[MODULE:ATTR]",
@@ -37,7 +37,7 @@ Target = Annotated[
 def sweep(
     session: Session,
     *,
-    target: Target = None,
+    target: HookSource = None,
     full: Annotated[
         bool, flag("--full", "Read every batch in the queue, and repair the index.")
     ] = False,
@@ -64,7 +64,7 @@ def sweep(
 def sweeper(
     session: Session,
     *,
-    target: Target = None,
+    target: HookSource = None,
     interval: Annotated[
         timedelta | None, duration("Time from one sweep to the next: 60s, 5m.  [default: 60s]")
     ] = None,

@@ -46,18 +46,18 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
     Example: buquet status 8f3a
     """
     with session.queue() as queue:
-        tasks, code = _read(queue, [expand_to_first_task(each) for each in task_ids])
+        tasks, code = _read_tasks(queue, [expand_to_first_task(each) for each in task_ids])
         alive = cache(partial(live_workers, queue))
         if session.as_json:
-            told = [_as_json(queue, task, alive) for task in tasks]
+            documents = [_status_as_json(queue, task, alive) for task in tasks]
             is_one = len(task_ids) == 1 and task_ids != ["-"]
-            show.say_json(told[0] if is_one else told)
+            show.say_json(documents[0] if is_one else documents)
         paused = cache(queue.paused)
         load_queue_names = cache(partial(selection.load_queue_names, session, queue))
         for number, task in enumerate(() if session.as_json else tasks):
             if number:
                 show.say()
-            _show(queue, task, alive)
+            _show_status(queue, task, alive)
             if task.status is TaskStatus.PENDING:
                 queues = queue.inspector.queue_by_type(alive())
                 may_be_paused = any(key.startswith(QUEUE) for key in paused())
@@ -71,13 +71,13 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
 
 
 LiveWorkers = Callable[[], Sequence[WorkerRecord]]
-"""Returns the records of live workers, which it reads only once."""
+"""A function that returns the records of live workers, and reads them only once."""
 
 
-def _as_json(queue: Queue, task: Task, alive: LiveWorkers) -> dict[str, object]:
+def _status_as_json(queue: Queue, task: Task, alive: LiveWorkers) -> dict[str, object]:
     progress = queue.inspector.progress(task)
     first: dict[str, object] = {"id": task.id, "status": task.status}  # above a long input
-    if limit := _limit_of(queue, task, alive):
+    if limit := _blocking_limit(queue, task, alive):
         first["waits_for"] = limit
     return {
         **first,
@@ -87,10 +87,10 @@ def _as_json(queue: Queue, task: Task, alive: LiveWorkers) -> dict[str, object]:
     }
 
 
-def _show(queue: Queue, task: Task, alive: LiveWorkers) -> None:
+def _show_status(queue: Queue, task: Task, alive: LiveWorkers) -> None:
     now, progress = timing.as_of(task, queue.now()), queue.inspector.progress(task)
     task = _with_renewed_lease(queue, task)
-    tables.show_task(task, now, progress, _limit_of(queue, task, alive))
+    tables.show_task(task, now, progress, _blocking_limit(queue, task, alive))
     tables.show_tree(queue.inspector.tree(task))
     if is_late(task, now, {}):
         show.note_late(Late(1, has_workers=bool(alive())))
@@ -98,7 +98,7 @@ def _show(queue: Queue, task: Task, alive: LiveWorkers) -> None:
         show.note("Its worker's lease expired. Another worker will take over the task.")
 
 
-def _limit_of(queue: Queue, task: Task, alive: LiveWorkers) -> str:
+def _blocking_limit(queue: Queue, task: Task, alive: LiveWorkers) -> str:
     """Describe the limit that holds back a due task; empty if none is known."""
     now = timing.as_of(task, queue.now())
     is_due = task.status is TaskStatus.PENDING and timing.is_due(task, now)
@@ -112,7 +112,7 @@ def _limit_of(queue: Queue, task: Task, alive: LiveWorkers) -> str:
     return f"the limit {limit.label} ({limit.terms})" if is_full or limit.rate else ""
 
 
-def _read(queue: Queue, typed: Sequence[str]) -> tuple[list[Task], int]:
+def _read_tasks(queue: Queue, typed: Sequence[str]) -> tuple[list[Task], int]:
     """Return the tasks with these ids, and the exit code."""
     ids, errors = find_ids(queue, typed)
     tasks = []
@@ -123,11 +123,11 @@ def _read(queue: Queue, typed: Sequence[str]) -> tuple[list[Task], int]:
             tasks.append(queue.inspector.with_payloads(task))
         except TaskNotFound as error:
             errors.append(error)
-    return tasks, show.report_errors(errors, is_all=not tasks)
+    return tasks, show.report_errors(errors, has_no_success=not tasks)
 
 
 def _with_renewed_lease(queue: Queue, task: Task) -> Task:
-    """Return the task with its effective lease, which its worker renews in its own record."""
+    """Return a task with its current lease, which heartbeats renew in the worker's record."""
     if task.status is not TaskStatus.RUNNING or task.worker_id is None:
         return task
     record = queue.inspector.worker(task.worker_id)
@@ -164,20 +164,20 @@ def wait(
 
     Example: buquet wait 8f3a --timeout 5m
     """
-    told = []
+    documents = []
     with session.queue() as queue:
         ids, errors = find_ids(queue, task_ids)
-        code = show.report_errors(errors, is_all=not ids)
+        code = show.report_errors(errors, has_no_success=not ids)
         clock = queue.store.clock
         end = math.inf if timeout is None else clock.monotonic() + timeout.total_seconds()
         for task in _wait_for_each(queue, ids, lambda: max(end - clock.monotonic(), 0)):
             code = code or (DONE if task.status is TaskStatus.COMPLETED else FAILED)
-            told.append(lists.as_json(task, ("id", "status", "output", "last_error")))
+            documents.append(lists.as_json(task, ("id", "status", "output", "last_error")))
             if not session.as_json:
                 tables.show_result(task)
                 stdout.flush()  # somebody may be waiting for each
-    session.print_result(told)
-    if late := sum(not TaskStatus(each["status"]).is_final for each in told):
+    session.print_result(documents)
+    if late := sum(not TaskStatus(each["status"]).is_final for each in documents):
         show.note(f"Timed out: {texts.count(late, 'task has', 'tasks have')} not ended.")
     raise typer.Exit(code)
 
@@ -238,7 +238,7 @@ def list_tasks(
     layout = Layout.JSON if session.as_json else layout
     with session.queue() as queue:
         if selector.task_ids:
-            tasks, code = _read(queue, selector.task_ids)
+            tasks, code = _read_tasks(queue, selector.task_ids)
             lists.show_list(tasks, queue.now(), layout, names)
             raise typer.Exit(code)
         limit = DEFAULT_LIMIT if selector.limit is None else selector.limit

@@ -25,7 +25,7 @@ RELOAD_GRACE = timedelta(seconds=1)
 """The grace period with `--reload`. It is short, because a developer is waiting."""
 
 
-def _default(value: int | timedelta) -> str:
+def _default_hint(value: int | timedelta) -> str:
     """Return the "[default: …]" suffix of a help text."""
     shown = format_duration(value) if isinstance(value, timedelta) else value
     return f"  [default: {shown}]"
@@ -37,24 +37,26 @@ class WorkerOptions:
 
     target: options.WorkerTarget = None
     threads: Annotated[
-        int | None, number(1, 1000, f"How many tasks run at a time.{_default(THREADS)}")
+        int | None, number(1, 1000, f"How many tasks run at a time.{_default_hint(THREADS)}")
     ] = None
     processes: Annotated[
         int | None, number(1, MAX_PROCESSES, "Run N processes, and replace those that die.")
     ] = None
     grace: Annotated[
-        timedelta | None, duration(f"Time for running tasks to finish.{_default(GRACE)}")
+        timedelta | None, duration(f"Time for running tasks to finish.{_default_hint(GRACE)}")
     ] = None
     lease: Annotated[
         timedelta | None,
-        duration(f"How long the worker may be silent before others take over.{_default(LEASE)}"),
+        duration(
+            f"How long the worker may be silent before others take over.{_default_hint(LEASE)}"
+        ),
     ] = None
     poll_min: Annotated[
         timedelta | None, duration("Shortest pause between two polls.  [default: automatic]")
     ] = None
     poll_max: Annotated[
         timedelta | None,
-        duration(f"Longest wait for a new task; longer is cheaper.{_default(POLL_MAX)}"),
+        duration(f"Longest wait for a new task; longer is cheaper.{_default_hint(POLL_MAX)}"),
     ] = None
     prune_after: Annotated[
         timedelta | None,
@@ -98,8 +100,8 @@ class WorkerOptions:
             "poll_min": self.poll_min,
             "poll_max": self.poll_max,
             "prune_after": self.prune_after,
-            "task_types": _names(self.types, "--types needs at least one task type"),
-            "queue_names": _names(self.queue_name, "--queue-name needs at least one name"),
+            "task_types": _nonempty_names(self.types, "--types needs at least one task type"),
+            "queue_names": _nonempty_names(self.queue_name, "--queue-name needs at least one name"),
             "max_tasks": self.max_tasks,
             "health_file": self.health_file,
             "check": False if self.no_check else None,
@@ -112,7 +114,7 @@ class WorkerOptions:
             raise typer.BadParameter("--burst and --reload can't be combined: use one")
         target, settings = session.worker(self.target), self.settings()
         if self.health_file is not None:
-            settings["health_file"] = _health_file(self.health_file)
+            settings["health_file"] = _checked_health_file(self.health_file)
         file = settings_of(session.program).path if session.program else None
         return Service(
             target=target,
@@ -142,7 +144,7 @@ def worker(session: Session, *, given: WorkerOptions) -> None:
     process.serve(given.service(session))
 
 
-def _health_file(given: Path) -> Path:
+def _checked_health_file(given: Path) -> Path:
     require_current_folder()
     path = given.absolute()  # a handler may change the current folder
     if path.is_dir():
@@ -152,7 +154,7 @@ def _health_file(given: Path) -> Path:
     return path
 
 
-def _names(given: list[str] | None, error: str) -> tuple[str, ...] | None:
+def _nonempty_names(given: list[str] | None, error: str) -> tuple[str, ...] | None:
     if (names := split_names(given)) == ():
         raise typer.BadParameter(error)
     return names

@@ -52,10 +52,10 @@ def _as_json(record: WorkerRecord, now: datetime) -> dict[str, Any]:
     last: tuple[str, ...] = ()
     if record.is_lapsed_at(now):
         last, record = record.running, evolve(record, running=(), names={}, progress={})
-    return json_values(record, "recent") | {"state": _state(record, now), "last_running": last}
+    return json_values(record, "recent") | {"state": _health(record, now), "last_running": last}
 
 
-def _state(record: WorkerRecord, now: datetime) -> str:
+def _health(record: WorkerRecord, now: datetime) -> str:
     return "lapsed" if record.is_lapsed_at(now) else "healthy"
 
 
@@ -69,21 +69,21 @@ def _show_fields(record: WorkerRecord, now: datetime) -> None:
         texts.clean(record.host),
         record.pid,
         record.threads,
-        _state(record, now),
+        _health(record, now),
         texts.absolute(record.heartbeat_at),
         ",".join(tasks) or "-",
     )
 
 
 def _show_table(found: list[WorkerRecord], now: datetime, width: int) -> None:
-    header = _columns("WORKER", "PID", "THREADS", "RUNNING", "HEARTBEAT")
+    header = _aligned_cells("WORKER", "PID", "THREADS", "RUNNING", "HEARTBEAT")
     show.say(Text(f"{header}STATE", "bold"))
     for record in found:
         is_lapsed = record.is_lapsed_at(now)
         running = 0 if is_lapsed else len(record.running)
         heartbeat = texts.relative(record.heartbeat_at, now, units=1)
-        row = _columns(texts.clean(record.id), record.pid, record.threads, running, heartbeat)
-        show.say(Text.assemble(row, (_state(record, now), "bold red" if is_lapsed else "green")))
+        row = _aligned_cells(texts.clean(record.id), record.pid, record.threads, running, heartbeat)
+        show.say(Text.assemble(row, (_health(record, now), "bold red" if is_lapsed else "green")))
         if not is_lapsed:
             _show_details(record, width)
         elif record.running:
@@ -91,7 +91,7 @@ def _show_table(found: list[WorkerRecord], now: datetime, width: int) -> None:
             show.say(Text(f"  had {had} at its last heartbeat; other workers take over", "dim"))
 
 
-def _columns(name: str, pid: object, threads: object, running: object, heartbeat: str) -> str:
+def _aligned_cells(name: str, pid: object, threads: object, running: object, heartbeat: str) -> str:
     """Align the cells of the header or of a row, except the last."""
     name = set_cell_size(truncate_middle(name, _ID_WIDTH), _ID_WIDTH)
     return f"{name}  {pid!s:>7}  {threads!s:>7}  {running!s:>7}  {heartbeat:10.10}  "
@@ -113,7 +113,7 @@ def _show_details(record: WorkerRecord, width: int) -> None:
 
 
 def running_line(record: WorkerRecord, task_id: str, width: int) -> str:
-    """Return the id, name and progress of a running task. To fit, the name's module is cut."""
+    """Return the id, name and progress of a running task, shortened to fit a width."""
     progress = record.progress.get(task_id)
     done = "" if progress is None else f"  {percent(progress):>3}%"
     name = texts.clean(record.names.get(task_id, ""))
@@ -123,6 +123,6 @@ def running_line(record: WorkerRecord, task_id: str, width: int) -> str:
 
 
 def append_if_room(line: str, rest: str, width: int) -> str:
-    """Append as much of `rest` to a line as fits, unless that is too little to read."""
+    """Append `rest` to a line, truncated to the width; omit it if too little would be left."""
     room = width - cell_len(line) - 2
     return f"{line}  {truncate(rest, room)}" if rest and room >= min(cell_len(rest), 6) else line

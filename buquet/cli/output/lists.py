@@ -20,10 +20,10 @@ from buquet.core.model import Task, TaskStatus, changed, unread
 from buquet.core.texts import absolute, clean, payload, relative
 from buquet.core.times import format_duration, rfc3339
 
-_SECRET = frozenset({"input", "output", "last_error", "last_traceback", "history"})
-"""Payloads, and texts that may quote them. A pipe gets them only through `--fields`."""
+_SENSITIVE_FIELDS = frozenset({"input", "output", "last_error", "last_traceback", "history"})
+"""Payloads, and texts that may quote them. Lists show them only through `--fields`."""
 
-PLAIN = (
+_PIPE_FIELDS = (
     "id",
     "status",
     "task_type",
@@ -32,12 +32,12 @@ PLAIN = (
     "expires_at",
     "ended_at",
 )
-"""The default fields in a pipe. A Django task appends its function, so no field moves."""
+"""The default fields in a pipe. A Django task's function comes last, so no field moves."""
 
-_INTERNAL = ("extra", "function", "needs", "cursor")
+_INTERNAL_FIELDS = ("extra", "function", "needs", "cursor")
 
 FIELDS = (
-    *(each.name for each in fields(Task) if each.init and each.name not in _INTERNAL),
+    *(each.name for each in fields(Task) if each.init and each.name not in _INTERNAL_FIELDS),
     "ended_at",
     "name",
     "expiry_reason",
@@ -46,13 +46,12 @@ FIELDS = (
 )
 """The valid names for `--fields`."""
 
-_WHEN = 14
-_TIME = 20
-_SPAN = 6
-_ONE_LINE = 100
-"""From this width on, a list has a column for types. Below it, they have a line of their own."""
-_WIDE = 120
-"""From this width on, a list also shows deadlines."""
+_WHEN_WIDTH = 14
+_TIME_WIDTH = 20
+_DURATION_WIDTH = 6
+_MIN_WIDTH_FOR_TYPES = 100
+"""On a narrower terminal, a task's type gets a line of its own."""
+_MIN_WIDTH_FOR_DEADLINES = 120
 
 
 class Layout(StrEnum):
@@ -88,7 +87,7 @@ def show_list(
         show.say_json(rows)
         return len(rows)
     if layout is Layout.TABLE and names:
-        plain = [[_plain(task, name) for name in names] for task in tasks]
+        plain = [[_field_text(task, name) for name in names] for task in tasks]
         tables.show_columns([name.upper() for name in names], plain)
         return len(plain)
     console = show.console() if layout is Layout.TABLE else None
@@ -97,34 +96,39 @@ def show_list(
         if console:
             if number == 1:
                 console.print(Text(_header(console.width).rstrip(), "bold"))
-            console.print(*_lines(task, timing.as_of(task, now), console.width), sep="\n")
+            console.print(*_task_lines(task, timing.as_of(task, now), console.width), sep="\n")
         elif layout is Layout.JSONL:
             show.say_json(as_json(task, names), on_one_line=True)
         else:
-            usual = PLAIN if task.name == task.task_type else (*PLAIN, "name")
-            show.say_fields(*(_plain(task, name) for name in names or usual))
+            usual = _PIPE_FIELDS if task.name == task.task_type else (*_PIPE_FIELDS, "name")
+            show.say_fields(*(_field_text(task, name) for name in names or usual))
     return number
 
 
 def _header(width: int) -> str:
-    first = "ID" if width >= _ONE_LINE else "ID / TYPE"
-    cells = [first.ljust(tables.ID_WIDTH), "STATUS".ljust(tables.STATUS_WIDTH), "WHEN".ljust(_WHEN)]
-    cells += ["WAITED".rjust(_SPAN), "RAN".rjust(_SPAN)]
-    if width >= _WIDE:
-        cells.append("DEADLINE".ljust(_TIME))
-    return "  ".join([*cells, "TYPE"] if width >= _ONE_LINE else cells)
+    first = "ID" if width >= _MIN_WIDTH_FOR_TYPES else "ID / TYPE"
+    cells = [first.ljust(tables.ID_WIDTH), "STATUS".ljust(tables.STATUS_WIDTH)]
+    cells += [
+        "WHEN".ljust(_WHEN_WIDTH),
+        "WAITED".rjust(_DURATION_WIDTH),
+        "RAN".rjust(_DURATION_WIDTH),
+    ]
+    if width >= _MIN_WIDTH_FOR_DEADLINES:
+        cells.append("DEADLINE".ljust(_TIME_WIDTH))
+    return "  ".join([*cells, "TYPE"] if width >= _MIN_WIDTH_FOR_TYPES else cells)
 
 
-def _lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
+def _task_lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
     """Yield a task's row, then its name if that did not fit, and then its error."""
     row, name = Text(f"{clean(task.id)}  "), clean(task.name)
     row.append(tables.status_cell(task.status))
-    row.append(f"  {set_cell_size(_when_text(task, now), _WHEN)}  ")
+    row.append(f"  {set_cell_size(_when_text(task, now), _WHEN_WIDTH)}  ")
     for span in (timing.waited(task, now), timing.ran(task, now)):
-        row.append(f"{'' if span is None else format_duration(span).split()[0]:>{_SPAN}}  ")
-    if width >= _WIDE:
-        row.append(f"{absolute(task.expires_at) if task.expires_at else '':<{_TIME}}  ")
-    if width >= max(_ONE_LINE, cell_len(row.plain + name)):
+        largest_unit = "" if span is None else format_duration(span).split()[0]
+        row.append(f"{largest_unit:>{_DURATION_WIDTH}}  ")
+    if width >= _MIN_WIDTH_FOR_DEADLINES:
+        row.append(f"{absolute(task.expires_at) if task.expires_at else '':<{_TIME_WIDTH}}  ")
+    if width >= max(_MIN_WIDTH_FOR_TYPES, cell_len(row.plain + name)):
         yield row.append(name)
     else:
         row.rstrip()
@@ -135,7 +139,7 @@ def _lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
 
 
 def _when_text(task: Task, now: datetime) -> str:
-    """Describe the most important time of a task in 14 characters."""
+    """Return the WHEN cell: a task's most relevant time, relative to now."""
     if task.ended_at is not None:
         return relative(task.ended_at, now, units=1)
     if task.cancel_requested:
@@ -152,16 +156,17 @@ def _when_text(task: Task, now: datetime) -> str:
 
 
 def as_json(task: Task, names: Sequence[str] = ()) -> dict[str, Any]:
-    """Return the named fields of a task as JSON values, or all that hold no secrets."""
+    """Return the named fields of a task as JSON values; by default all but the sensitive ones."""
     to_read = {*names, "needs"} if "depends_on" in names or not names else names
-    told = changed(task, **{name: None for name in unread(task) if name not in to_read}).to_dict()
+    skipped = {name: None for name in unread(task) if name not in to_read}
+    document = changed(task, **skipped).to_dict()
     if not names:
-        return {name: value for name, value in told.items() if name not in _SECRET}
-    told["ended_at"] = rfc3339(task.ended_at) if task.ended_at else None
-    return {name: told[name] for name in names}
+        return {name: value for name, value in document.items() if name not in _SENSITIVE_FIELDS}
+    document["ended_at"] = rfc3339(task.ended_at) if task.ended_at else None
+    return {name: document[name] for name in names}
 
 
-def _plain(task: Task, name: str) -> str:
+def _field_text(task: Task, name: str) -> str:
     match getattr(task, name):
         case None:
             return "-"

@@ -1,4 +1,4 @@
-"""Prints a task with its history and dependencies, and the cells of all tables."""
+"""Prints one task with its history and dependencies, and lays out tables for a terminal."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from buquet.core.texts import absolute, clean, payload, relative, when
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderResult
 
-_TIMES = (
+_TIME_FIELDS = (
     "created_at",
     "available_at",
     "started_at",
@@ -36,8 +36,8 @@ _TIMES = (
 
 ID_WIDTH = 36
 STATUS_WIDTH = 9
-_GAP = 2
-MAX_PAYLOAD_SHOWN = 400
+_COLUMN_GAP = 2
+MAX_PAYLOAD_CHARACTERS = 400
 
 
 # --- one task
@@ -45,30 +45,30 @@ MAX_PAYLOAD_SHOWN = 400
 
 def show_task(task: Task, now: datetime, progress: Progress | None = None, limit: str = "") -> None:
     """Show a task, one line for each field. `limit` describes the limit that it waits for."""
-    _field("id", task.id)
-    _field("status", show.status(task.status))
+    _show_field("id", task.id)
+    _show_field("status", show.status(task.status))
     if limit:
-        _field("waits_for", limit)
+        _show_field("waits_for", limit)
     if progress is not None:
         text = f" {progress.text}" if progress.text else ""
-        _field("progress", f"{percent(progress)}%{text} ({relative(progress.at, now)})")
-    _field("type", task.task_type)
+        _show_field("progress", f"{percent(progress)}%{text} ({relative(progress.at, now)})")
+    _show_field("type", task.task_type)
     if task.name != task.task_type:
-        _field("name", task.name)
-    for name in _TIMES:
+        _show_field("name", task.name)
+    for name in _TIME_FIELDS:
         moment: datetime | None = getattr(task, name)
         if moment is not None and not (name == "available_at" and moment == task.created_at):
-            _field(name, when(moment, now))
-    _field("attempt", f"{task.attempt} of {task.max_retries + 1}")
+            _show_field(name, when(moment, now))
+    _show_field("attempt", f"{task.attempt} of {task.max_retries + 1}")
     _show_optional_fields(task)
     if task.last_error is not None:
-        _field("last_error", task.last_error)
+        _show_field("last_error", task.last_error)
         lines = (task.last_traceback or "").splitlines()
-        for line in lines if len(lines) > 1 else ():  # the last is the class, which the error names
+        for line in lines if len(lines) > 1 else ():  # a single line only repeats the error
             show.say(f"  {clean(line)}")
-    _field("input", _payload_text(task.input))
+    _show_field("input", _payload_text(task.input))
     if task.status is TaskStatus.COMPLETED or task.output is not None:
-        _field("output", _payload_text(task.output))
+        _show_field("output", _payload_text(task.output))
 
 
 def _show_optional_fields(task: Task) -> None:
@@ -85,15 +85,16 @@ def _show_optional_fields(task: Task) -> None:
     }
     for name, value in optional.items():
         if value:
-            _field(name, value)
+            _show_field(name, value)
 
 
 def _payload_text(value: Any) -> str:
     """Return a payload as JSON, truncated if it would push the status off a terminal."""
     text = payload(value)
-    if len(text) <= MAX_PAYLOAD_SHOWN or not show.terminal():
+    if len(text) <= MAX_PAYLOAD_CHARACTERS or not show.terminal():
         return text
-    return f"{text[:MAX_PAYLOAD_SHOWN]}.. ({len(text):,} characters: see --json, or use a pipe)"
+    start = text[:MAX_PAYLOAD_CHARACTERS]
+    return f"{start}.. ({len(text):,} characters: see --json, or use a pipe)"
 
 
 def show_result(task: Task) -> None:
@@ -106,18 +107,18 @@ def show_result(task: Task) -> None:
         show.say_fields(clean(task.id), task.status, clean(result or "-"))
 
 
-def _field(name: str, value: Any) -> None:
+def _show_field(name: str, value: Any) -> None:
     shown = value if isinstance(value, Text) else Text(clean(value))
     show.say(Text.assemble((f"{name}: ", "bold"), shown))
 
 
 def percent(progress: Progress) -> int:
-    """Return the progress as a number from 0 to 100, whatever fraction is stored."""
+    """Return the progress in percent, clamped to the range from 0 to 100."""
     # Rounded down: only a finished task reads 100 %. (0.57 * 100 is a little less than 57.)
     return int(round(min(max(progress.fraction, 0.0), 1.0) * 100, 6))
 
 
-# --- its history
+# --- a task's history
 
 
 def show_history(task: Task, now: datetime) -> None:
@@ -130,11 +131,13 @@ def show_history(task: Task, now: datetime) -> None:
 
 
 def _show_revision(revision: Revision, now: datetime) -> None:
-    told = [] if revision.event == revision.status else [clean(revision.event)]
-    told += [f"{clean(name)}: {detail(value, now)}" for name, value in revision.details.items()]
+    details = [] if revision.event == revision.status else [clean(revision.event)]
+    details += [
+        f"{clean(name)}: {format_value(value, now)}" for name, value in revision.details.items()
+    ]
     line = Text.assemble(f"Version {revision.version}: ", show.status(revision.status))
-    if told:
-        line.append(f" ({', '.join(told)})")
+    if details:
+        line.append(f" ({', '.join(details)})")
     if show.terminal():
         show.say(line, wrap=True)
         show.say(Text(f"    {when(revision.at, now)} by {clean(revision.by)}", "dim"))
@@ -142,7 +145,7 @@ def _show_revision(revision: Revision, now: datetime) -> None:
         show.say_fields(line.plain, absolute(revision.at), clean(revision.by))
 
 
-def detail(value: Any, now: datetime) -> str:
+def format_value(value: Any, now: datetime) -> str:
     """Format a JSON value for people. Times are also shown relative to now."""
     if not isinstance(value, str):
         return clean(payload(value))
@@ -153,7 +156,7 @@ def detail(value: Any, now: datetime) -> str:
     return clean(value)
 
 
-# --- cells
+# --- tables
 
 
 def show_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
@@ -164,26 +167,26 @@ def show_columns(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     if not rows:
         return
     console = show.console()
-    table = Table(box=None, padding=(0, _GAP, 0, 0))
+    table = Table(box=None, padding=(0, _COLUMN_GAP, 0, 0))
     least = 0
     for number, column in enumerate(zip(header, *rows, strict=True)):
         # A truncated id or time is useless.
         is_vital = not number or column[0].endswith(("STATUS", "_AT"))
         width = max(map(cell_len, column))
         is_kept = is_vital and width <= ID_WIDTH
-        table.add_column(_Cell(column[0]), no_wrap=is_kept)
-        least += (width if is_kept else 1) + _GAP
+        table.add_column(_TruncatedCell(column[0]), no_wrap=is_kept)
+        least += (width if is_kept else 1) + _COLUMN_GAP
     for row in rows:
-        table.add_row(*map(_Cell, row))
+        table.add_row(*map(_TruncatedCell, row))
     # The gap after the last column is stripped, so it takes no room.
-    options = console.options.update_width(max(console.width + _GAP, least))
+    options = console.options.update_width(max(console.width + _COLUMN_GAP, least))
     for number, line in enumerate(console.render_lines(table, options)):
         console.print(Text("".join(part.text for part in line).rstrip(), "" if number else "bold"))
 
 
 @frozen
-class _Cell:
-    """A text that is cut, not wrapped, to the width that rich gives its column."""
+class _TruncatedCell:
+    """A table cell whose text is truncated, not wrapped, to the width of its column."""
 
     text: str
 
@@ -198,7 +201,7 @@ class _Cell:
 
 def status_cell(status: TaskStatus) -> Text:
     """Return a coloured status, padded to the column's width."""
-    return Text(set_cell_size(status, STATUS_WIDTH), show.STYLES[status])
+    return Text(set_cell_size(status, STATUS_WIDTH), show.STATUS_STYLES[status])
 
 
 def truncate(text: str, width: int) -> str:
@@ -236,8 +239,8 @@ def show_tree(node: Node, indent: str = "") -> None:
     show.say(Text.assemble(indent, ("dependencies: ", "dim" if indent else "bold"), summary))
     for each in node.children:
         task = each.task
-        told = (show.status(task.status), f"  {clean(task.name)}") if task else ("gone",)
-        show.say(Text.assemble(f"{indent}- {clean(each.id)}  ", *told))
+        details = (show.status(task.status), f"  {clean(task.name)}") if task else ("gone",)
+        show.say(Text.assemble(f"{indent}- {clean(each.id)}  ", *details))
         show_tree(each, f"{indent}  ")
     if node.children and node.hidden:
         show.say(f"{indent}- and {node.hidden:,} more")

@@ -34,7 +34,7 @@ def test_the_whole_demo_ends_as_it_says_within_80_columns_and_logs_nothing(
 
     shown = without_colours(on_terminal(environment, "demo"))
 
-    assert [scene for scene in SCENES if scene.shows not in shown] == []
+    assert [scene for scene in SCENES if scene.caption not in shown] == []
     assert "500 thumbnail" in shown
     assert "buquet is " in shown
     assert max(cell_len(line) for line in shown.splitlines()) <= 80
@@ -51,7 +51,7 @@ def test_in_a_pipe_the_demo_prints_plain_lines_and_leaves_nothing_behind(
     assert (result.exit_code, result.stderr) == (0, "")
     assert "\x1b" not in result.stdout
     for scene in short:
-        assert f"{scene.shows}: " in result.stdout
+        assert f"{scene.caption}: " in result.stdout
     assert "$ buquet list --status expired" in result.stdout
     assert "Version 3: expired (expired_at: " in result.stdout
     assert list(tmp_path.iterdir()) == []
@@ -60,5 +60,5 @@ def test_in_a_pipe_the_demo_prints_plain_lines_and_leaves_nothing_behind(
 def test_the_demo_says_the_same_in_json(cli: Cli, short: list[Scene]) -> None:
     told = json.loads(cli("demo", "--json").stdout)
 
-    assert told["tasks"] == {scene.task_type: {scene.ends: scene.count} for scene in short}
+    assert told["tasks"] == {scene.task_type: {scene.final_status: scene.count} for scene in short}
     assert len(told["expired"]) == 2

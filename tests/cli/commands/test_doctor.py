@@ -11,8 +11,12 @@ from botocore.exceptions import ConnectionClosedError, ReadTimeoutError
 from rich.cells import cell_len
 
 from buquet import Queue, connect
-from buquet.cli.commands.doctor import _doorbell
-from buquet.cli.commands.store_checks import Level, _check_conditional_deletes, _check_settings
+from buquet.cli.commands.doctor import _check_doorbell
+from buquet.cli.commands.store_checks import (
+    Level,
+    _check_bucket_settings,
+    _check_conditional_deletes,
+)
 from buquet.core.doorbell import encode, next_ring
 from buquet.core.keys import DOORBELL
 from buquet.store import walk
@@ -75,7 +79,7 @@ def test_a_task_type_that_no_worker_has_a_handler_for_is_warned_of(cli: Cli, que
 
 
 def doorbell_levels(world):
-    return [each.level for each in _doorbell(world.queue())]
+    return [each.level for each in _check_doorbell(world.queue())]
 
 
 @pytest.mark.parametrize("has_ever_rung", [False, True])
@@ -89,7 +93,7 @@ def test_a_task_without_a_ring_is_warned_of_once_its_ring_is_overdue_and_for_a_d
     world.clock.advance(seconds=2)
     assert doorbell_levels(world) == ["ok"]
     world.clock.advance(seconds=2)
-    (found,) = _doorbell(world.queue())
+    (found,) = _check_doorbell(world.queue())
     assert (found.level, found.check) == ("warn", "doorbell")
     assert re.search("did not ring.*poll_max.*Upgrade.*doorbell=False.*s3:PutObject", found.text)
     world.clock.advance(days=1)
@@ -147,12 +151,12 @@ def test_a_task_without_a_ring_is_found_behind_a_backlog_with_one_listing(monkey
     world.clock.advance(minutes=1)
     store = FaultyStore(world.store)
 
-    assert [each.level for each in _doorbell(Queue(store))] == ["warn"]
+    assert [each.level for each in _check_doorbell(Queue(store))] == ["warn"]
     assert [call.op for call in store.calls if call.key.startswith("ready/")] == ["list"]
 
 
 def test_a_queue_that_has_turned_the_doorbell_off_gets_no_line():
-    assert list(_doorbell(Queue(World().store, doorbell=False))) == []
+    assert list(_check_doorbell(Queue(World().store, doorbell=False))) == []
 
 
 def test_a_file_that_is_not_there_fails_and_is_not_made(cli: Cli, tmp_path: Path) -> None:
@@ -231,7 +235,7 @@ def test_a_lifecycle_rule_counts_for_what_it_does_to_this_queue(rule, check, lev
     rules = f"<LifecycleConfiguration><Rule>{enabled}{rule}</Rule></LifecycleConfiguration>"
     stub = Stub(Answer(200, versioning.encode()), Answer(200, rules.encode()))
 
-    found = {each.check: each.level for each in _check_settings(stub.store(prefix="shop"))}
+    found = {each.check: each.level for each in _check_bucket_settings(stub.store(prefix="shop"))}
 
     assert found[check] == level
 
@@ -251,7 +255,7 @@ def findings(rules, versioning="Enabled"):
         body = "".join(f"<Rule><Status>Enabled</Status>{rule}</Rule>" for rule in rules)
         rules = Answer(200, f"<LifecycleConfiguration>{body}</LifecycleConfiguration>".encode())
     store = Stub(Answer(200, status.encode()), rules).store(prefix="shop")
-    return list(_check_settings(store))
+    return list(_check_bucket_settings(store))
 
 
 def said(found, check):
@@ -319,7 +323,7 @@ def test_rules_that_this_user_may_not_read_are_not_taken_for_missing():
     ],
 )
 def test_settings_that_the_store_fails_to_send_are_named(failure):
-    found = list(_check_settings(Stub(failure).store()))
+    found = list(_check_bucket_settings(Stub(failure).store()))
 
     assert re.fullmatch("warn .*could not be read.*", said(found, "bucket settings"))
 

@@ -12,7 +12,7 @@ from rich.cells import cell_len
 
 from buquet import Queue
 from buquet.cli.commands import live
-from buquet.cli.commands.live import Budget, Changes
+from buquet.cli.commands.live import ChangeFeed, RequestBudget
 from buquet.client.query.selection import Selection
 from buquet.testing import FakeClock
 from tests.cli.terminal import on_terminal, without_colours
@@ -84,13 +84,13 @@ def test_no_minute_has_more_requests_than_its_share(
         budget.spend(operation)
 
     begun = clock.monotonic()
-    budget = Budget(clock, wait)
+    budget = RequestBudget(clock, wait)
     queue = Queue(moto.store(on_request=spend))
     since = queue.now() - timedelta(minutes=1)
     tasks = [queue.submit("a") for _ in range(share + 5)]
     minutes.clear()
 
-    found = list(Changes(queue, budget, Selection.of({}), since))
+    found = list(ChangeFeed(queue, budget, Selection.of({}), since))
 
     assert {task.id for task, _ in found} == {task.id for task in tasks}
     assert len(found) == len(tasks)

@@ -9,7 +9,7 @@ from typing import Any
 from rich.cells import cell_len
 
 from buquet import Queue
-from buquet.cli.commands.live import _screen
+from buquet.cli.commands.live import _screen_lines
 from buquet.core.keys import minute_of
 from buquet.core.records import Ended
 from tests.cli.commands.test_workers import claim, record
@@ -25,7 +25,7 @@ def test_the_screen_shows_what_waits_and_what_runs(queue: Queue) -> None:
     queue.pause("mail")
 
     for width in (80, 200):
-        lines = [line.plain for line in _screen(queue, width)]
+        lines = [line.plain for line in _screen_lines(queue, width)]
         assert "1 worker alive, 1 task running" in lines
         assert "paused: mail" in lines
         assert any(line.split()[:2] == [waits.task_type, "1"] for line in lines)
@@ -37,7 +37,7 @@ def test_it_shows_how_many_tasks_have_ended_in_the_last_minutes(queue: Queue) ->
     now = minute_of(queue.now())
     record(queue, ended=(Ended(now - 5, 100), Ended(now - 4, 20), Ended(now, 10, failed=3)))
 
-    lines = [line.plain for line in _screen(queue, 200)]
+    lines = [line.plain for line in _screen_lines(queue, 200)]
 
     assert "last 5 minutes: 30 completed, 3 failed, 0 expired" in lines
 
