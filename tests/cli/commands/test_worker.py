@@ -54,7 +54,7 @@ def test_each_of_several_processes_gets_the_options_and_its_own_health_file(tmp_
         health_file=tmp_path / "health",
     )
 
-    sent = options.service(Session()).of_process(2).to_json()
+    sent = options.service(Session()).for_process(2).to_json()
 
     assert Service.from_json(sent) == Service(
         target="a:b",
@@ -88,7 +88,7 @@ def test_every_setting_reaches_a_supervised_process() -> None:
     )
     service = options.service(Session(debug=True, quiet=True))
 
-    received = Service.from_json(service.of_process(1).to_json())
+    received = Service.from_json(service.for_process(1).to_json())
 
     assert received == service
     assert received.log_format is LogFormat.JSON
