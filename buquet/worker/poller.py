@@ -83,10 +83,8 @@ class Poller:
             self._claims.flush()
         for kind in plan.scans:
             if kind is ScanKind.POLL:
-                if (
-                    self._reading and self._reading.ring is None
-                ):  # this poll is for all writes so far
-                    self._read_doorbell()
+                if self._reading and self._reading.ring is None:
+                    self._read_doorbell()  # this poll covers all writes up to that revision
                 self._list(kind, self._begin(kind))
             else:
                 spawn(partial(self._list, kind, self._begin(kind)))

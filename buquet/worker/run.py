@@ -30,6 +30,7 @@ from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatches
 from buquet.worker.claim.claims import Claims
 from buquet.worker.claim.read import read_and_claim
 from buquet.worker.claim.shared_limits import SharedLimits
+from buquet.worker.claim.write import write_waiting
 from buquet.worker.dispatcher import Chore, Dispatcher, Job
 from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.execute.processes import end_if_forked
@@ -373,7 +374,7 @@ class Run(Forkable):
             return self.dispatcher.next()
         job = self.dispatcher.next(block=False)
         if not isinstance(job, Claim):
-            self.claims.write_all()
+            write_waiting(self._context)
         return job or self.dispatcher.next()
 
     def _abandon(self, attempt: TimedAttempt) -> None:

@@ -110,7 +110,7 @@ class Worker(HookDecorators):
         self._registries = registries
         for registry in registries:
             registry.bind(queue, unless_bound=True)
-        self._hooks = self._task_hooks = TaskHooks(handlers=self._registry.handlers)
+        self._task_hooks = TaskHooks(handlers=self._registry.handlers)
         self._adopted: set[Handler] = set()
         self._adopted_hooks = TaskHooks()
         """The startup and shutdown hooks that it has from its registries."""
@@ -172,9 +172,9 @@ class Worker(HookDecorators):
         That includes the task of a lost worker that any write through this queue fails, such as a
         sweep, even if this worker is not running. Of several workers, only one is told.
         """
-        register(hook, self._hooks.failed, "task")
-        if self._hooks not in self.queue.reporter.standby:
-            self.queue.reporter.standby.append(self._hooks)
+        register(hook, self._task_hooks.failed, "task")
+        if self._task_hooks not in self.queue.reporter.standby:
+            self.queue.reporter.standby.append(self._task_hooks)
         return hook
 
     def on_expired(self, hook: _Function) -> _Function:
@@ -199,7 +199,7 @@ class Worker(HookDecorators):
         """Register the tasks and hooks that its registries have declared since the last call."""
         for registry in with_included(self._registries):
             for event in _LIFE_EVENTS:
-                ours = getattr(self._hooks, event)
+                ours = getattr(self._task_hooks, event)
                 new = [each for each in getattr(hooks_of(registry), event) if each not in ours]
                 ours += new
                 getattr(self._adopted_hooks, event).extend(new)
@@ -211,7 +211,7 @@ class Worker(HookDecorators):
 
     def _hooks_for(self, task_types: Collection[str] | None) -> TaskHooks:
         """Return its hooks, without the startup and shutdown of registries that it leaves idle."""
-        hooks = self._hooks
+        hooks = self._task_hooks
         if task_types is None:
             return hooks
         served = [

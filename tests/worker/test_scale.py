@@ -127,7 +127,7 @@ def test_a_backlog_that_a_worker_can_not_run_hides_no_other_tasks_and_costs_one_
     worker = world.worker(queue)
     if because_of != "type":
         worker.task("other", rate="1/h")(lambda input: input)
-    run = Run(queue, worker.settings, worker._registry, worker._hooks)
+    run = Run(queue, worker.settings, worker._registry, worker._task_hooks)
     if because_of == "pause":
         queue.pause("other")
     run.heartbeat.beat()
@@ -171,7 +171,7 @@ def test_an_old_task_that_another_worker_runs_hides_no_others_behind_a_backlog()
     claim(world.queue(), world.queue(seed=5).submit("ok", "long"), lease=10**7)
     backlog_of_others(world)
     worker = world.worker(world.queue(seed=2))
-    run = Run(worker.queue, worker.settings, worker._registry, worker._hooks)
+    run = Run(worker.queue, worker.settings, worker._registry, worker._task_hooks)
     run.heartbeat.beat()
     own = world.queue(seed=7).submit("ok")
 
@@ -217,7 +217,7 @@ def test_a_backlog_that_is_always_full_starves_nobody() -> None:
     for number in range(150):
         hot.submit("hot", number)
     others = [hot.submit("ok", number).id for number in range(5)]
-    run = Run(worker.queue, worker.settings, worker._registry, worker._hooks)
+    run = Run(worker.queue, worker.settings, worker._registry, worker._task_hooks)
     run.heartbeat.beat()
     polls = 0
 

@@ -11,11 +11,10 @@ from buquet.errors import BuquetError
 from buquet.ledger.compare_and_set import Lost
 from buquet.ledger.reader import OF_ONE_BATCH, Loaded
 from buquet.store import COMMIT_TIME_LIMIT
-from buquet.worker.claim import edits
 from buquet.worker.claim.choice import Choice
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch
 from buquet.worker.claim.requeue import DAMAGED_AGAIN, offer, postpone, requeue
-from buquet.worker.claim.write import Write, write_group
+from buquet.worker.claim.write import Write, with_outcomes, write_group
 from buquet.worker.messages import LOOK_AGAIN, Candidate, LimitRequest
 
 CONTENDED_SECONDS = 60.0
@@ -184,7 +183,7 @@ def refresh(context: ClaimContext, held: ClaimedBatch) -> None:
         if current := ledger.load(held.batch.id, unless=held.loaded):
             held.see(current)
         facts, lease_ids = ledger.facts(context.worker_id), held.lease_ids()
-        batch = edits.with_outcomes(held.batch, [], lease_ids, facts)
+        batch = with_outcomes(held.batch, [], lease_ids, facts)
         if not held.outcomes and all(task.id in lease_ids for task in batch.active):
             batch = index.parked(batch, facts.now, facts.tail) or batch
         if batch is not held.batch:

@@ -10,7 +10,7 @@ gives the new claims to the pool. After a lost race, the next try starts from th
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import chain
 
@@ -23,10 +23,9 @@ from buquet.core.transitions import Facts
 from buquet.errors import BuquetError, Contention, StoreRefused
 from buquet.ledger.compare_and_set import Lost
 from buquet.ledger.reader import OF_ONE_BATCH, Loaded
-from buquet.worker.claim import edits
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch, logger
 from buquet.worker.claim.requeue import let_go
-from buquet.worker.jobs import Claim, Outcome, released
+from buquet.worker.jobs import Claim, Lease, Outcome, released
 from buquet.worker.messages import LimitRequest, Reservation
 
 claims_logger = logging.getLogger("buquet.worker.claim.claims")  # users filter by this name
@@ -77,6 +76,26 @@ class _Draft:
     @property
     def lease_id(self) -> str:
         return f"{self.facts.by}/{self.facts.tail}"
+
+
+def write_result(context: ClaimContext, outcome: Outcome) -> None:
+    """Add a result to its batch. Write it now, or leave it to share a write shortly."""
+    held = context.batches.get(outcome.claim.task.batch_id)
+    if held is None:  # the claim is lost
+        return
+    held.add([outcome])
+    if not held.is_ready():  # the results that it waits for may take long after all
+        context.dispatcher.timer.wake(held.flush_in())
+    elif context.combines:
+        write_waiting(context)
+    else:
+        write_group(context, [Write(held)])
+
+
+def write_waiting(context: ClaimContext) -> None:
+    """Write the waiting results of all batches, as one group."""
+    waiting = [held for held in context.batches.all() if held.outcomes]
+    write_group(context, [Write(held) for held in waiting if held.may_write()])
 
 
 def write_group(context: ClaimContext, writes: Sequence[Write]) -> None:
@@ -170,7 +189,7 @@ def _draft(
     ledger, held, turns = context.ledger, write.held, context.turns
     if turns:  # jitter would give retries another order in each run
         facts = evolve(facts, chance=0.0)
-    batch = edits.with_outcomes(held.batch, write.outcomes, held.lease_ids(), facts)
+    batch = with_outcomes(held.batch, write.outcomes, held.lease_ids(), facts)
     if write.checks_dependencies:
         batch = ledger.dependencies.check(batch, facts)
     why_late = partial(_why_late, context, held)
@@ -191,6 +210,33 @@ def _draft(
     return _Draft(
         write, facts, batch, ending, tasks[:1] if turns else tasks, limit.key if limit else ""
     )
+
+
+def with_outcomes(
+    batch: Batch, outcomes: Sequence[Outcome], lease_ids: Mapping[str, str | None], facts: Facts
+) -> Batch:
+    """Return the batch with results applied, and this worker's unknown claims released.
+
+    `lease_ids` has the known claims, by task id. An unknown claim comes from an unclear write that
+    took effect. Unless it is released, the heartbeat keeps its task from other workers for as long
+    as this worker lives.
+    """
+    by_task = _by_task(outcomes)
+
+    def ended(task: Task) -> Task:
+        outcome = by_task.get(task.id)
+        if outcome is not None and outcome.claim.holds(task):
+            return outcome.transition(task, facts)
+        is_orphan = task.worker_id == facts.by and task.lease_id != lease_ids.get(task.id)
+        return transitions.release(task, facts) if is_orphan and task.lease_id else task
+
+    wake = any(outcome.wake for outcome in outcomes)
+    return transitions.change_tasks(batch, facts, ended, wake=wake)
+
+
+def _by_task(outcomes: Sequence[Outcome]) -> dict[str, Outcome]:
+    # Of two results for one attempt, the first counts: the attempt ended before it was released.
+    return {outcome.claim.task.id: outcome for outcome in reversed(outcomes)}
 
 
 def _why_late(context: ClaimContext, held: ClaimedBatch, task: Task) -> str:
@@ -217,19 +263,25 @@ def _reserve(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
     for draft in drafts:
         batch, chosen = draft.batch, draft.reserved.tasks
         if chosen:
-            until = context.lease.expires_at
-            batch = edits.with_claims(
-                batch, chosen, draft.facts, lease_id=draft.lease_id, until=until
-            )
+            batch = _with_claims(draft, context.lease)
         has_ended = not batch.unfinished and batch is not draft.write.held.batch
         taken = hints if chosen else "" if has_ended else batch.taken
         draft.batch = batch if taken == batch.taken else changed(batch, taken=taken)
 
 
+def _with_claims(draft: _Draft, lease: Lease) -> Batch:
+    ids, facts = {task.id for task in draft.reserved.tasks}, draft.facts
+    claim = partial(transitions.claim, lease_id=draft.lease_id, lease_expires_at=lease.expires_at)
+    return transitions.change_tasks(
+        draft.batch, facts, lambda task: claim(task, facts) if task.id in ids else task
+    )
+
+
 def _change_of(draft: _Draft) -> tuple[Loaded, Batch, Facts, Errors]:
     held, outcomes = draft.write.held, draft.write.outcomes
     has_errors = any(each.error for each in outcomes)
-    errors = edits.errors_of(held.unwritten(outcomes)) if has_errors else {}
+    stored = _by_task(held.unwritten(outcomes)) if has_errors else {}
+    errors = {task_id: each.error for task_id, each in stored.items() if each.error}
     return held.loaded, draft.batch, draft.facts, errors
 
 

@@ -273,12 +273,12 @@ def _(claim, task, facts, **options):
 # --- claims and results
 
 
-@wrap("G3", "a result is taken under any lease", "worker.claim.edits.is_held")
-def _(is_held, task, claim):
-    return is_held(changed(task, lease_id=claim.task.lease_id), claim)
+@wrap("G3", "a result is taken under any lease", "worker.jobs.Claim.holds")
+def _(holds, claim, task):
+    return holds(claim, changed(task, lease_id=claim.task.lease_id))
 
 
-@wrap("G2", "claims that nobody knows of are kept", "worker.claim.edits.with_outcomes")
+@wrap("G2", "claims that nobody knows of are kept", "worker.claim.write.with_outcomes")
 def _(with_outcomes, batch, outcomes, known, facts):
     return with_outcomes(batch, outcomes, {task.id: task.lease_id for task in batch.tasks}, facts)
 
