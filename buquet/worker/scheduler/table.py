@@ -284,9 +284,9 @@ class Table:
             if row.candidate.not_before <= now and not row.is_being_read:
                 due[row.lane].append(row)
         waiting = self._trim_waiting(due.pop(WAITING, []), now)
-        # The lanes that run first get most of the room, and what a short lane leaves is passed on.
-        top = max((name.priority for name in due), default=0)
-        weights = {name: len(due) if name.priority == top else 1 for name in due}
+        # Each priority outweighs all lower ones, and room that a short lane leaves is passed on.
+        ranks = {priority: n for n, priority in enumerate(sorted({name.priority for name in due}))}
+        weights = {name: max(len(due), 2) ** ranks[name.priority] for name in due}
         room, parts = KEPT, sum(weights.values())
         for name in sorted(due, key=lambda name: len(due[name]) / weights[name]):
             rows, lane, kept = due[name], self.lanes[name], max(room * weights[name] // parts, 1)
