@@ -70,6 +70,18 @@ def test_what_is_urgent_takes_the_next_free_thread(fleet, workers, backlog):
         assert len(worker._run.dispatcher._scheduler._table.rows) < 3 * table.KEPT
 
 
+def test_a_backlog_of_many_priorities_and_times_to_live_takes_few_listings(fleet, monkeypatch):
+    monkeypatch.setattr(table, "KEPT", 300)
+    for _ in range(420):
+        ttl = fleet.chance.uniform(3600, 86400)
+        fleet.submit(0, priority=fleet.chance.randrange(30), ttl_seconds=ttl)
+
+    fleet.start()
+    fleet.finish()
+
+    assert fleet.calls["list"] <= 30
+
+
 def test_a_worker_watches_while_all_its_threads_are_busy(fleet):
     for _ in range(20):
         fleet.submit(30)
