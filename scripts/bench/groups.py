@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from scripts.bench import fleet, isolation, limits, process, s3, scale, sqlite, workflows
+from scripts.bench import fleet, isolation, limits, process, prompt, s3, scale, sqlite, workflows
 from scripts.bench.figures import Figure
 from scripts.bench.settings import Settings
 
@@ -13,6 +13,7 @@ Measure = Callable[[Settings], Iterator[Figure]]
 
 GROUPS: dict[str, Measure] = {
     "fleet": fleet.measure,
+    "prompt": prompt.measure,
     "sqlite": sqlite.measure,
     "s3": s3.measure,
     "scale": scale.measure,
@@ -21,4 +22,4 @@ GROUPS: dict[str, Measure] = {
     "limits": limits.measure,
     "workflows": workflows.measure,
 }
-ON_SEAWEEDFS = {"fleet", "s3", "limits"}
+ON_SEAWEEDFS = {"fleet", "prompt", "s3", "limits"}

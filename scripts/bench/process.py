@@ -41,25 +41,29 @@ def measure(settings: Settings) -> Iterator[Figure]:
 
 
 def starts(settings: Settings) -> Iterator[Figure]:
-    """Start Python with `import buquet`, the command line, and Python alone."""
-    programs = {
-        "import buquet": ("-c", "import buquet"),
-        "buquet --help": ("-m", "buquet", "--help"),
-        "Python alone": ("-c", "pass"),
-    }
-    for program in programs.values():
-        _seconds(program)  # compiles, and fills the caches
-    runs: dict[str, list[float]] = {name: [] for name in programs}
-    for _ in range(settings.runs):
-        for name, program in programs.items():
-            runs[name].append(_seconds(program))
+    """Start Python with an import of buquet, two commands on SQLite, and Python alone."""
+    with folder() as where, connect(path=where / "queue.db") as queue:
+        queue.submit_many([("noop", 0)] * 10)
+        url = f"--url=sqlite:///{where / 'queue.db'}"
+        programs = {
+            "from buquet import connect": ("-c", "from buquet import connect"),
+            "buquet list": ("-m", "buquet", "list", url),
+            "buquet sweep": ("-m", "buquet", "sweep", url),
+            "Python alone": ("-c", "pass"),
+        }
+        for program in programs.values():
+            _seconds(program)  # compiles, and fills the caches
+        runs: dict[str, list[float]] = {name: [] for name in programs}
+        for _ in range(settings.runs):
+            for name, program in programs.items():
+                runs[name].append(_seconds(program))
     alone = Beside(
         who="Python alone",
         version=sys.version.split()[0],
         unit="s",
         runs=tuple(runs.pop("Python alone")),
     )
-    for (name, seconds), most in zip(runs.items(), (0.25, 0.6), strict=True):
+    for (name, seconds), most in zip(runs.items(), (0.25, 0.6, 0.6), strict=True):
         yield Figure(
             what=f"{name}, from start to end",
             unit="s",

@@ -14,7 +14,7 @@ NOTES = "BUQUET_BENCH_NOTES"
 """Names the file in which a worker of the benchmarks notes its requests and attempts, if any."""
 
 STARTS = "BUQUET_BENCH_STARTS"
-"""Names the file in which it notes how long each `sleep` task has waited."""
+"""Names the file for the wait of each `sleep` task, and of each expired task's hook."""
 
 PATIENCE_SECONDS = 300
 TICK = 0.02

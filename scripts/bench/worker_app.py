@@ -7,7 +7,7 @@ import threading
 from pathlib import Path
 from time import perf_counter
 
-from buquet import Queue, TaskContext, Worker, connect
+from buquet import Queue, Task, TaskContext, Worker, connect
 from scripts.bench.counting import CountingStore
 from scripts.bench.limited_tasks import declare
 from scripts.bench.processes import NOTES, STARTS
@@ -36,8 +36,19 @@ def sleep(seconds: float, context: TaskContext) -> None:
     """Take so long, and then note how long the task had waited."""
     wait = (context.now() - context.task.available_at).total_seconds()
     threading.Event().wait(seconds)
+    _note_wait(context.task, wait)
+
+
+@worker.on_expired
+def expired(task: Task) -> None:
+    """Note how long after its deadline the hook of a task was called."""
+    if task.expires_at:
+        _note_wait(task, (queue.now() - task.expires_at).total_seconds())
+
+
+def _note_wait(task: Task, seconds: float) -> None:
     with Path(os.environ[STARTS]).open("a", encoding="utf-8") as starts:
-        starts.write(f"{context.task.id} {wait} {os.getpid()}\n")
+        starts.write(f"{task.id} {seconds} {os.getpid()}\n")
 
 
 @worker.task("hold")
