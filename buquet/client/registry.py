@@ -88,14 +88,17 @@ class Registry(HookDecorators):
                 f"include takes a Registry, not a value of type {type(given).__name__}. "
                 "Pass the registry that the functions are declared on."
             )
-        if self in with_included([other]):
-            raise ConfigurationError(
-                "A registry can't include itself, directly or through others. Remove one include."
-            )
+        other._require_includable(self)
         if other not in self._included:
             self._add(other.handlers.values(), other.schedules.values())
             self._included.append(other)
             other._includers.append(self)
+
+    def _require_includable(self, includer: Registry) -> None:
+        if includer in with_included([self]):
+            raise ConfigurationError(
+                "A registry can't include itself, directly or through others. Remove one include."
+            )
 
     def _add(
         self, handlers: Collection[Handler] = (), schedules: Collection[Periodic] = ()
