@@ -38,7 +38,7 @@ from buquet.handlers.handler import HandlerOptions
 from buquet.store.location import OPTIONS, QUEUE_OPTIONS, url_of
 from buquet.testing import sandbox
 from buquet.worker import Worker
-from buquet.worker.worker import join_of
+from buquet.worker.worker import loop_joiner_of
 
 logger = logging.getLogger(__name__)
 
@@ -157,7 +157,7 @@ class Buquet(Registry):
                 super()._bind(queue, unless_bound=False)
                 if queue.immediate is not None:
                     sandbox.add_worker_per_test(
-                        queue.immediate, lambda: join_of(self._worker_on(queue, app))
+                        queue.immediate, lambda: loop_joiner_of(self._worker_on(queue, app))
                     )
         return queue
 

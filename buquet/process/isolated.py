@@ -54,8 +54,8 @@ from buquet.worker.execute.isolation.results import Finished, PickledError
 from buquet.worker.execute.processes import current_folder, end_if_forked, flush_output
 from buquet.worker.execute.tracebacks import describe
 from buquet.worker.jobs import Claim
-from buquet.worker.signals import answering
-from buquet.worker.worker import Worker, parts_of
+from buquet.worker.signals import signal_handlers
+from buquet.worker.worker import Worker, worker_parts_of
 
 
 def main() -> None:
@@ -66,7 +66,7 @@ def main() -> None:
     if sys.stderr is not None:
         faulthandler.enable()
     # A handler that does nothing, since subprocesses would inherit SIG_IGN.
-    with end, suppress(EOFError), answering(STOP_SIGNALS, lambda *_: None):
+    with end, suppress(EOFError), signal_handlers(STOP_SIGNALS, lambda *_: None):
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
         while (greeting := channel.receive()) is None:
             pass
@@ -82,7 +82,7 @@ def main() -> None:
             channel.send(Started(str(error) if isinstance(error, BuquetError) else describe(error)))
             return
         # Again, since the application may have installed handlers of its own.
-        with parts.queue, answering(STOP_SIGNALS, lambda *_: None):
+        with parts.queue, signal_handlers(STOP_SIGNALS, lambda *_: None):
             _AttemptServer(channel, parts, idle_group).serve()
             for hook in parts.shutdown:
                 parts.queue.hooks.guarded(hook)
@@ -199,7 +199,7 @@ def _rebuild(blueprint: Blueprint) -> WorkerParts:
         worker = _find_or_build_worker(blueprint)
         for task_type, handler in blueprint.handlers.items():
             _add_handler(worker, task_type, handler)
-        parts = parts_of(worker, blueprint.served)
+        parts = worker_parts_of(worker, blueprint.served)
         for kind, hooks in parts.hooks.items():
             hooks[:] = list(_hooks_in_order(kind, blueprint.hooks[kind], hooks))
     if (url := url_of(parts.queue.store)) != blueprint.url:
@@ -253,8 +253,8 @@ def _add_handler(worker: Worker, task_type: str, handler: HandlerReference) -> N
             for name, each in handler.options.items()
         }
         declared = Handler(task_type, function, options, takes_arguments=handler.takes_arguments)
-        parts_of(worker).handlers.add(declared)
-    own = parts_of(worker).handlers.handlers[task_type].hooks.middleware
+        worker_parts_of(worker).handlers.add(declared)
+    own = worker_parts_of(worker).handlers.handlers[task_type].hooks.middleware
     own[:] = list(_hooks_in_order("middleware", handler.middleware, own))
 
 

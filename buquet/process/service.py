@@ -11,7 +11,7 @@ from attrs import evolve, field, frozen
 from cattrs.preconf.json import make_converter
 
 from buquet.process.logs import LogFormat, log_to_stderr
-from buquet.worker.health import file_of
+from buquet.worker.health import process_health_file
 
 LOOPBACK = "127.0.0.1"
 
@@ -64,7 +64,7 @@ class Service:
         """Return the service for the n-th supervised process."""
         settings = self.settings.copy()
         if "health_file" in settings:
-            settings["health_file"] = file_of(settings["health_file"], number)
+            settings["health_file"] = process_health_file(settings["health_file"], number)
         return evolve(self, settings=settings, processes=None, metrics_port=None, as_json=False)
 
     def set_up_logging(self, *, with_pid: bool) -> None:

@@ -24,7 +24,7 @@ from typing import Any
 from buquet.clock import Clock, Event, SystemClock
 from buquet.process.exits import CLEANUP_SECONDS, exit_deadline
 from buquet.process.lifeline import STOP_AT_ONCE, Lifeline
-from buquet.worker.signals import answering
+from buquet.worker.signals import signal_handlers
 
 logger = logging.getLogger(__name__)
 
@@ -115,7 +115,7 @@ def handling_signals(
     start_thread("buquet-signals", lambda: _read_signal_pipe(read_end, requests))
     descriptor_before = signal.set_wakeup_fd(write_end, warn_on_full_buffer=False)
     try:
-        with answering((*STOP_SIGNALS, WAKE_SIGNAL), on_signal):
+        with signal_handlers((*STOP_SIGNALS, WAKE_SIGNAL), on_signal):
             yield
     finally:
         signal.set_wakeup_fd(descriptor_before)

@@ -227,7 +227,7 @@ class Supervisor:
     def _touch_health_file(self) -> None:
         """Give the health file the oldest modification time of the processes' own files."""
         if path := self.service.settings.get("health_file"):
-            others = [health.file_of(path, slot.number) for slot in self._slots]
+            others = [health.process_health_file(path, slot.number) for slot in self._slots]
             health.copy_oldest_mtime(path, others)
 
     # --- events

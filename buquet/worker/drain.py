@@ -20,10 +20,10 @@ from buquet.store.location import url_of
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.messages import Candidate
 from buquet.worker.report import RunReport
-from buquet.worker.run import STORE_AGAIN, Run
+from buquet.worker.run import STORE_RETRY_SECONDS, Run
 from buquet.worker.settings import Settings
 
-FIRST, LAST = Place(-(10**9), 0, 0, 0), Place(10**9, 0, 0, 0)
+FIRST_PLACE, LAST_PLACE = Place(-(10**9), 0, 0, 0), Place(10**9, 0, 0, 0)
 """The places of jobs that go before every task, and after every task."""
 
 
@@ -53,19 +53,21 @@ class Drain(Run):
         self._loop, self._retries = loop, retries
         self._is_exact = bool(queue.immediate) or not url_of(queue.store).startswith("s3:")
         self._task_places: dict[str, tuple[Task, Place]] = {}  # each write asks for a whole batch
-        self._places: dict[str, Place] = {}  # of the batches that have been read, by entry key
-        self._observed: set[str] = set()  # ids of batches
-        self._checked = len(loop.batches)
-        self._set_aside: dict[str, Candidate] = {}
-        self._delayed: dict[str, float] = {}  # when entries are due, if it waits for retries
-        self._expected, self._rank = LAST, 0
-        self._rival: Bid | None = None
+        self._batch_places: dict[
+            str, Place
+        ] = {}  # of the batches that have been read, by entry key
+        self._observed_batches: set[str] = set()  # ids of batches
+        self._checked_submits = len(loop.batches)
+        self._held_back: dict[str, Candidate] = {}
+        self._due_times: dict[str, float] = {}  # when entries are due, if it waits for retries
+        self._expected_place, self._rank = LAST_PLACE, 0
+        self._rival_bid: Bid | None = None
         self._has_worked = False
         self.errors: dict[str, BaseException] = {}
         """The first exception of each task that this drain has run, by id."""
         self.failed: set[str] = set()
         """The tasks that have failed for good."""
-        super().__init__(queue, settings, registry, hooks, turns=self)
+        super().__init__(queue, settings, registry, hooks, drain_order=self)
         self._observers.insert(0, self._observe)  # the claims ask for places
 
     @contextmanager
@@ -75,7 +77,7 @@ class Drain(Run):
         Raises:
             StoreError: if the store can't be reached.
         """
-        with self._at_work(self.heartbeat.beat):
+        with self._registered(self.heartbeat.beat):
             try:
                 self.poller.poll_once()
                 yield self
@@ -94,25 +96,25 @@ class Drain(Run):
         """Poll if needed, and return where this drain's next job stands in the order of tasks."""
         if not self.lease.allows_claims(self._ledger.now()):
             self.heartbeat.beat()
-        self._expected = LAST
+        self._expected_place = LAST_PLACE
         if self.dispatcher.next_claim():
-            return FIRST
+            return FIRST_PLACE
         if self._has_missed_a_submit():
-            self._checked = len(self._loop.batches)
+            self._checked_submits = len(self._loop.batches)
             self.poller.poll_once()
         self.poller.step()
-        if self._has_checks():
-            return FIRST
+        if self._has_dependency_checks():
+            return FIRST_PLACE
         with self.dispatcher.scheduling() as scheduler:
             while (first := scheduler.first()) and self._must_wait(first):
-                self._set_aside[first.entry.key] = first._replace(loaded=None)
+                self._held_back[first.entry.key] = first._replace(loaded=None)
                 scheduler.batch_seen(first._replace(not_before=math.inf))
-        self._expected = self.place_of_batch(first) if first else LAST
-        return self._expected
+        self._expected_place = self.place_of_batch(first) if first else LAST_PLACE
+        return self._expected_place
 
     def step(self, rank: int, rival: Bid | None) -> bool:
         """Do one job without passing another drain's task. Return False if there is none."""
-        self._rank, self._rival = rank, rival
+        self._rank, self._rival_bid = rank, rival
         dispatcher = self.dispatcher
         is_chore_first = self._is_exact and not dispatcher.next_claim()
         chore = dispatcher.take_chore(math.inf) if is_chore_first else None
@@ -126,10 +128,10 @@ class Drain(Run):
 
     def poll_again(self) -> bool:
         """Poll, if a job was done since the last poll. Return whether there may be more to do."""
-        free = [each for each in self._set_aside.values() if not self._must_wait(each)]
+        free = [each for each in self._held_back.values() if not self._must_wait(each)]
         for each in free:
             with self.dispatcher.scheduling() as scheduler:
-                scheduler.batch_seen(self._set_aside.pop(each.entry.key))
+                scheduler.batch_seen(self._held_back.pop(each.entry.key))
         if free or not self._has_worked or self._rate_opens_in() <= BLOCK:
             return bool(free)
         self._poll()
@@ -141,7 +143,7 @@ class Drain(Run):
             if seconds > -math.inf:
                 self._ledger.store.clock.sleep(seconds + 0.0001)
             return True
-        has_more = self._just_submitted.wait() or (self._retries and self._wait_for_later())
+        has_more = self._just_submitted.wait() or (self._retries and self._wait_for_postponed())
         if has_more:
             self._poll()
         return has_more
@@ -161,33 +163,33 @@ class Drain(Run):
 
     def place_of_batch(self, candidate: Candidate) -> Place:
         """Return the place of a batch's next task; for an unread batch, the earliest possible."""
-        known = self._places.get(candidate.entry.key)
+        known = self._batch_places.get(candidate.entry.key)
         return known or self._loop.eager.best_place(
             first_place(candidate.entry, candidate.modified)
         )
 
-    def has_turn(self, batch: Batch, *, with_result: bool) -> bool:
+    def may_claim_next(self, batch: Batch, *, with_result: bool) -> bool:
         """Return whether the write of a batch may claim its next task."""
-        place = self._note(batch)
-        is_outdated = self._has_checks() or self._has_missed_a_submit()
+        place = self._update_batch_place(batch)
+        is_outdated = self._has_dependency_checks() or self._has_missed_a_submit()
         if is_outdated or self._loop.eager.is_behind or self._is_held_back(batch.id, place):
             return False
         may_change = with_result and self._is_exact
         if may_change and (batch.marks or self._has_hooks() or not self._loop.has_one_worker):
             return False  # dependents, hooks or other workers may have a more urgent task by then
-        if not with_result and place == self._expected:
+        if not with_result and place == self._expected_place:
             return True
         with self.dispatcher.scheduling() as scheduler:
             first = scheduler.first()
         if first and first.entry.batch_id != batch.id and self.place_of_batch(first) < place:
             return False
-        return self._rival is None or (place, self._rank) < self._rival
+        return self._rival_bid is None or (place, self._rank) < self._rival_bid
 
     def note_due_times(self, ready: Iterable[str]) -> None:
         """Remember when entries are due, so that a wait for a retry does not sleep past them."""
         for entry in map(keys.parse_entry, ready if self._retries else ()):
             if entry and not entry.is_waiting and entry.task_type in self._registry.handlers:
-                self._delayed[entry.key] = entry.due
+                self._due_times[entry.key] = entry.due
 
     def _observe(self, commit: Commit) -> None:
         for task, revision in commit.revisions:
@@ -198,20 +200,20 @@ class Drain(Run):
             if revision.event == "failed":
                 self.failed.add(task.id)
         for key in commit.dropped:
-            self._places.pop(key, None)
-            self._delayed.pop(key, None)
+            self._batch_places.pop(key, None)
+            self._due_times.pop(key, None)
         if commit.new.unfinished:
-            self._observed.add(commit.new.id)
-            self._note(commit.new)
+            self._observed_batches.add(commit.new.id)
+            self._update_batch_place(commit.new)
             self.note_due_times([index.entry_of(commit.new).key])
 
-    def _note(self, batch: Batch) -> Place:
+    def _update_batch_place(self, batch: Batch) -> Place:
         pending = (each for each in batch.active if each.status is TaskStatus.PENDING)
-        place = min(map(self.place_of, pending), default=LAST)
+        place = min(map(self.place_of, pending), default=LAST_PLACE)
         entry = index.entry_of(batch)
         if not self._is_exact and place.serial:
             place = place._replace(number=first_place(entry, EPOCH).number)
-        self._places[entry.key] = place
+        self._batch_places[entry.key] = place
         return place
 
     def _must_wait(self, candidate: Candidate) -> bool:
@@ -221,16 +223,19 @@ class Drain(Run):
         is_theirs = self._queue.immediate and self._loop.belongs_to_other_loop(batch_id)
         return is_theirs or self._loop.eager.is_early(place)
 
-    def _has_checks(self) -> bool:
+    def _has_dependency_checks(self) -> bool:
         """Return whether dependents wait to be unblocked."""
-        return self._is_exact and self.dispatcher.wakes.due_at() < math.inf
+        return self._is_exact and self.dispatcher.dependency_checks.due_at() < math.inf
 
     def _has_missed_a_submit(self) -> bool:
         """Return whether a task has submitted through another `Queue`, perhaps to this store."""
         batches = self._loop.batches
-        while self._checked < len(batches) and batches[self._checked] in self._observed:
-            self._checked += 1
-        return self._is_exact and self._checked < len(batches)
+        while (
+            self._checked_submits < len(batches)
+            and batches[self._checked_submits] in self._observed_batches
+        ):
+            self._checked_submits += 1
+        return self._is_exact and self._checked_submits < len(batches)
 
     def _has_hooks(self) -> bool:
         owners = (self._hooks, *(each.hooks for each in self._registry.handlers.values()))
@@ -244,9 +249,9 @@ class Drain(Run):
     def _poll(self) -> None:
         self._has_worked = False
         while self.claims.count_unwritten():
-            if problem := self.claims.problem(only_hopeless=True):
+            if problem := self.claims.problem(only_persistent=True):
                 raise problem
-            self._ledger.store.clock.sleep(STORE_AGAIN)
+            self._ledger.store.clock.sleep(STORE_RETRY_SECONDS)
             self.claims.write_ready()
         self.poller.poll_once()
 
@@ -259,15 +264,15 @@ class Drain(Run):
                 return -math.inf
             return backlog.next_start_in
 
-    def _wait_for_later(self) -> bool:
+    def _wait_for_postponed(self) -> bool:
         """Wait until a postponed or delayed task is due. Return False if none is postponed."""
-        if not self._tally.later:
+        if not self._counter.postponed:
             return False
-        task_id, due = min(self._tally.later.items(), key=itemgetter(1))
+        task_id, due = min(self._counter.postponed.items(), key=itemgetter(1))
         now = self._ledger.now()
         wait = (due - now).total_seconds()
         if wait > 0:
-            others = (each - now.timestamp() for each in tuple(self._delayed.values()))
+            others = (each - now.timestamp() for each in tuple(self._due_times.values()))
             wait = min([wait, *(each for each in others if each > 5e-7)])
         else:  # it is due, and may be held back by a shared rate
             with self.dispatcher.scheduling() as scheduler:
@@ -275,6 +280,6 @@ class Drain(Run):
         if 0 < wait < math.inf:
             self._ledger.store.clock.sleep(wait)
         else:  # the last poll skipped it, so it is no longer ours; one more poll makes sure
-            del self._tally.later[task_id]
+            del self._counter.postponed[task_id]
         self.heartbeat.beat()
         return True

@@ -28,12 +28,12 @@ REMOTE_THREADS = 32
 
 LOCAL_THREADS = 4
 
-TRIES = 10
+MAX_WRITE_TRIES = 10
 
-FLEET_KEPT = 5.0
+FLEET_CACHE_SECONDS = 5.0
 """For how many seconds workers' records are cached to explain why tasks expired."""
 
-LONGEST_WAIT = 60.0
+MAX_WAIT_SECONDS = 60.0
 """The longest wait for the next deadline, in seconds, since the clock may be reset meanwhile."""
 
 
@@ -59,7 +59,7 @@ class Expiry:
                 late, next_in = scheduler.take_late(self._next_deadlines)
             self._next_deadlines = {}
             if not late:
-                dispatcher.expiry_timer.wait(min(max(next_in, 0.001), LONGEST_WAIT))
+                dispatcher.expiry_timer.wait(min(max(next_in, 0.001), MAX_WAIT_SECONDS))
                 continue
             try:
                 self._expire_all(late)
@@ -75,7 +75,7 @@ class Expiry:
         if any(each.entry.task_type not in self._record.task_types for each in late):
             self._read_fleet()
         threads = LOCAL_THREADS if store.shares_commits else REMOTE_THREADS
-        for _ in act_on_each(self._visit_in_turn, late, name="expiry", threads=threads):
+        for _ in act_on_each(self._expire_when_hooks_allow, late, name="expiry", threads=threads):
             pass
         store.flush()  # so that the next worker in line need not read them
 
@@ -83,18 +83,21 @@ class Expiry:
         """Refresh the cached worker records: the roster may be too old to show all types."""
         now = self._ledger.store.clock.monotonic()
         if now >= self._fleet_until:
-            self._fleet, self._fleet_until = tuple(self._ledger.workers.all()), now + FLEET_KEPT
+            self._fleet, self._fleet_until = (
+                tuple(self._ledger.workers.all()),
+                now + FLEET_CACHE_SECONDS,
+            )
 
-    def _visit_in_turn(self, listed: ListedEntry) -> None:
-        with self._hook_threads.room_for(listed.entry.count), diverted(self._hook_threads):
+    def _expire_when_hooks_allow(self, listed: ListedEntry) -> None:
+        with self._hook_threads.reserve_room(listed.entry.count), diverted(self._hook_threads):
             if not self._dispatcher.is_closed:
-                self._visit(listed)
+                self._expire_entry(listed)
 
-    def _visit(self, listed: ListedEntry) -> None:
+    def _expire_entry(self, listed: ListedEntry) -> None:
         entry, deadline = listed.entry, math.inf
         try:
             found = self._ledger.read_entry(entry, listed.modified, tidy=False)
-            batch = self._expire(found) if isinstance(found, Loaded) else None
+            batch = self._expire_batch(found) if isinstance(found, Loaded) else None
         except BuquetError as error:
             self._ledger.pass_over(entry.batch_id, error)
             if not isinstance(error, OF_ONE_BATCH):
@@ -105,11 +108,11 @@ class Expiry:
             deadline = _next_deadline(batch, self._ledger.now()) if batch else math.inf
         self._next_deadlines[entry.key] = deadline
 
-    def _expire(self, current: Loaded) -> Batch | None:
+    def _expire_batch(self, current: Loaded) -> Batch | None:
         """Expire the late tasks of a batch, and return it."""
         ledger, worker_id = self._ledger, self._record.id
         why_late = partial(self._why_late, index.entry_of(current.batch).limit)
-        for _ in ledger.tries(TRIES):
+        for _ in ledger.tries(MAX_WRITE_TRIES):
             facts = ledger.facts(worker_id)
             batch = ledger.dependencies.check(current.batch, facts)
             batch = ledger.settle(batch, facts, but=worker_id, why_late=why_late)

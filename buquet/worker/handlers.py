@@ -61,10 +61,10 @@ class HandlerRegistry(Forkable):
         for name in names:
             self._drop_alias(name)
             self.handlers[name] = handler
-        self._add_script_names(handler)
+        self._add_script_aliases(handler)
         self.version = object()
 
-    def _add_script_names(self, handler: Handler) -> None:
+    def _add_script_aliases(self, handler: Handler) -> None:
         for alias in aliases(handler.function, handler.task_type):
             if alias in self._aliases:  # it could mean either function
                 self._drop_alias(alias)
@@ -103,12 +103,12 @@ class HandlerRegistry(Forkable):
             logger.debug("Could not import %s.", function, exc_info=True)
         if found is None:
             return of_type
-        found = self._unless_in_conflict(found)
+        found = self._defer_if_limit_conflicts(found)
         with self.usage_lock:  # no claim may come between these two
             self.version = object()
             return self._functions.setdefault(kind, found)
 
-    def _unless_in_conflict(self, handler: Handler) -> Handler:
+    def _defer_if_limit_conflicts(self, handler: Handler) -> Handler:
         """Return a function's handler; if its limit conflicts, a handler that defers tasks."""
         try:
             require_same_limits([*self.by_kind().values(), handler])

@@ -30,7 +30,7 @@ class HealthFile:
             self._has_warned = True
 
 
-def file_of(path: Path, number: int) -> Path:
+def process_health_file(path: Path, number: int) -> Path:
     """Return the file of the n-th of several processes."""
     return path.with_name(f"{path.name}.{number}")
 

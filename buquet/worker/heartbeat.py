@@ -22,18 +22,18 @@ from buquet.worker.jobs import Lease
 
 logger = logging.getLogger(__name__)
 
-REMEMBERED_MINUTES = 60
+ENDED_HISTORY_MINUTES = 60
 """For how long the worker reports how many of its tasks have ended."""
 
 BEATS_PER_LEASE = 3
 """One or two missed heartbeats are harmless."""
 
-PROGRESS_GAP_LOCAL = 0.25
-PROGRESS_GAP_REMOTE = 2.0
+LOCAL_PROGRESS_GAP_SECONDS = 0.25
+REMOTE_PROGRESS_GAP_SECONDS = 2.0
 """The fewest seconds between a beat and an extra beat for new progress. The gap is longer on a
 remote store, where writes cost money."""
 
-_ENDS = (TaskStatus.COMPLETED, TaskStatus.FAILED, TaskStatus.EXPIRED)
+_COUNTED_STATUSES = (TaskStatus.COMPLETED, TaskStatus.FAILED, TaskStatus.EXPIRED)
 
 
 @define(eq=False)
@@ -74,14 +74,14 @@ class Heartbeat:
 
     def count_end(self, task: Task, revision: Revision) -> None:
         """Count a change of a task if it ends the task."""
-        if revision.status in _ENDS:
+        if revision.status in _COUNTED_STATUSES:
             # Unlike +=, this misses none if another thread counts at the same time.
             self._ended.update(((minute_of(revision.at), revision.status),))
             self._recent.append((task.id, revision.at))
 
-    def _lately_ended(self, now: datetime) -> tuple[Ended, ...]:
+    def _ended_per_minute(self, now: datetime) -> tuple[Ended, ...]:
         """Return how many tasks ended in the last hour, by minute, and forget older ones."""
-        earliest = minute_of(now) - REMEMBERED_MINUTES
+        earliest = minute_of(now) - ENDED_HISTORY_MINUTES
         found: dict[int, dict[str, Any]] = {}
         for (minute, status), number in sorted(self._ended.copy().items()):
             if minute > earliest:
@@ -96,10 +96,10 @@ class Heartbeat:
         Raises:
             StoreError: if the record could not be written. The lease is unchanged.
         """
-        self._write()
+        self._write_record()
         self._read_control()
 
-    def _write(self) -> None:
+    def _write_record(self) -> None:
         now = self._ledger.now()
         until = now + self._lease.span
         claims = self._claims.all()
@@ -118,7 +118,7 @@ class Heartbeat:
             held_back=status.held_back,
             unrung_at=datetime.fromtimestamp(status.unrung_at, UTC) if status.unrung_at else None,
             counters=dict(self.counters),
-            ended=self._lately_ended(now),
+            ended=self._ended_per_minute(now),
             recent=self._recent_batches(),
         )
         self._etag = self._ledger.workers.write(self._record, self._etag)
@@ -159,7 +159,7 @@ class Heartbeat:
         """Beat until `stop` is called. Progress brings writes forward; reads keep their pace."""
         store = self._ledger.store
         clock, interval = store.clock, self.interval.total_seconds()
-        gap = PROGRESS_GAP_LOCAL if store.shares_commits else PROGRESS_GAP_REMOTE
+        gap = LOCAL_PROGRESS_GAP_SECONDS if store.shares_commits else REMOTE_PROGRESS_GAP_SECONDS
         begun = clock.monotonic()
         write_at = read_at = begun + interval
         earliest = begun + gap
@@ -174,7 +174,7 @@ class Heartbeat:
             self._check_lapse()  # a thread may be suspended for longer than a lease
             try:
                 if begun >= write_at or (begun >= earliest and self._has_new_progress()):
-                    self._write()
+                    self._write_record()
                     write_at, earliest = begun + interval, begun + gap
                 if begun >= read_at:
                     self._read_control()

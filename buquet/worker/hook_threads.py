@@ -14,14 +14,14 @@ from contextlib import contextmanager
 from buquet.clock import Clock
 from buquet.events.hooks import Call
 
-THREADS = 2
+THREAD_COUNT = 2
 """How many threads call hooks: few, since each may open a database connection, but enough that one
 slow hook does not hold up the rest."""
 
-BACKLOG_SECONDS = 2.0
+MAX_BACKLOG_SECONDS = 2.0
 """The most seconds of queued and expected hook calls. An empty backlog admits any one batch."""
 
-LONGEST_WAIT = 5.0
+HUNG_HOOK_SECONDS = 5.0
 """A writer goes on if no call has begun for this many seconds: tasks must expire if hooks hang."""
 
 
@@ -31,9 +31,9 @@ class HookThreads:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._calls: deque[Call] = deque()
-        self._expected = 0  # calls of the writes in progress
-        self._begun = 0  # calls
-        self._seconds = 0.1  # for a call, lately
+        self._expected_calls = 0  # calls of the writes in progress
+        self._calls_begun = 0  # calls
+        self._seconds_per_call = 0.1  # for a call, lately
         self._is_closed = False
         self._lock = threading.RLock()
         self._has_calls = threading.Condition(self._lock)
@@ -49,47 +49,52 @@ class HookThreads:
         """Wait until the backlog has room for `calls` more calls, or the hooks seem to hang."""
         with self._has_room:
             begun, give_up_at = None, 0.0
-            while self._is_too_long(calls) and not self._is_closed:
+            while self._is_backlog_full(calls) and not self._is_closed:
                 now = self._clock.monotonic()
-                if begun != self._begun:
-                    begun, give_up_at = self._begun, now + LONGEST_WAIT
+                if begun != self._calls_begun:
+                    begun, give_up_at = self._calls_begun, now + HUNG_HOOK_SECONDS
                 elif now >= give_up_at:
                     return
                 self._has_room.wait(give_up_at - now)
 
-    def _is_too_long(self, more: int) -> bool:
-        waiting = self._expected + len(self._calls)
-        return waiting > 0 and (waiting + more) * self._seconds > BACKLOG_SECONDS * THREADS
+    def _is_backlog_full(self, more: int) -> bool:
+        waiting = self._expected_calls + len(self._calls)
+        return (
+            waiting > 0
+            and (waiting + more) * self._seconds_per_call > MAX_BACKLOG_SECONDS * THREAD_COUNT
+        )
 
     @contextmanager
-    def room_for(self, calls: int) -> Iterator[None]:
+    def reserve_room(self, calls: int) -> Iterator[None]:
         """Wait until the backlog has room for `calls` more, and keep that room during a write."""
         with self._has_room:
             self.wait_for_room(calls)
-            self._expected += calls
+            self._expected_calls += calls
         try:
             yield
         finally:
             with self._has_room:
-                self._expected -= calls
+                self._expected_calls -= calls
                 self._has_room.notify_all()
 
     def serve(self, after_each: Callable[[], None]) -> None:
         """Make calls until `close` has been called and none is left."""
-        while call := self._next():
+        while call := self._next_call():
             begun = self._clock.monotonic()
             try:
                 call()
             finally:
                 after_each()
-            self._seconds += 0.2 * (self._clock.monotonic() - begun - self._seconds)
+            self._seconds_per_call += 0.2 * (
+                self._clock.monotonic() - begun - self._seconds_per_call
+            )
 
-    def _next(self) -> Call | None:
+    def _next_call(self) -> Call | None:
         with self._has_calls:
             self._has_room.notify_all()
             while not (self._calls or self._is_closed):
                 self._has_calls.wait()
-            self._begun += 1
+            self._calls_begun += 1
             self._has_room.notify_all()
             return self._calls.popleft() if self._calls else None
 
@@ -100,7 +105,7 @@ class HookThreads:
             self._has_calls.notify_all()
             self._has_room.notify_all()
 
-    def take_rest(self) -> list[Call]:
+    def take_remaining(self) -> list[Call]:
         """Remove and return the calls that no thread has begun."""
         with self._has_calls:
             rest, self._calls = list(self._calls), deque()

@@ -12,7 +12,7 @@ from buquet.core import keys, timing
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import OF_ONE_BATCH, Loaded
 from buquet.store import Listed
-from buquet.worker.messages import Turns
+from buquet.worker.messages import DrainOrder
 
 
 class JustSubmitted:
@@ -23,17 +23,17 @@ class JustSubmitted:
     read of its batch tells which.
     """
 
-    def __init__(self, ledger: Ledger, turns: Turns | None = None) -> None:
-        self._ledger, self._turns = ledger, turns
+    def __init__(self, ledger: Ledger, drain_order: DrainOrder | None = None) -> None:
+        self._ledger, self._drain_order = ledger, drain_order
         latest, now = ledger.latest(), ledger.now()  # in this order, an exact clock has no lead
         self._until = now.timestamp() + STORE_TIME_PRECISION_SECONDS if latest > now else 0.0
         self._polled_at = math.inf
-        self._ahead: list[tuple[keys.Entry, datetime]] = []
+        self._nearly_due: list[tuple[keys.Entry, datetime]] = []
 
     @contextmanager
     def polling(self) -> Iterator[None]:
         """Surround a poll after which the run may end."""
-        self._polled_at, self._ahead = self._ledger.now().timestamp(), []
+        self._polled_at, self._nearly_due = self._ledger.now().timestamp(), []
         try:
             yield
         finally:
@@ -41,12 +41,12 @@ class JustSubmitted:
 
     def note_page(self, page: Sequence[Listed]) -> None:
         """Remember the entries that lie just ahead."""
-        if self._turns:
-            self._turns.note_due_times(each.key for each in page)
+        if self._drain_order:
+            self._drain_order.note_due_times(each.key for each in page)
         for listed in page if self._polled_at < self._until else ():
             entry = keys.parse_entry(listed.key)
             if entry and not entry.is_waiting and self._polled_at < entry.due <= self._until:
-                self._ahead.append((entry, listed.modified))
+                self._nearly_due.append((entry, listed.modified))
 
     def wait(self) -> bool:
         """Wait until a task that only seems delayed is due. Return whether to poll again.
@@ -54,14 +54,14 @@ class JustSubmitted:
         Raises:
             StoreError: if the store can't be reached.
         """
-        while self._ahead:
-            entry, modified = self._ahead.pop()
-            if self._left(entry) <= 0 or self._is_due(entry, modified):
-                self._ledger.store.clock.sleep(max(self._left(entry), 0) + 0.0001)
+        while self._nearly_due:
+            entry, modified = self._nearly_due.pop()
+            if self._seconds_until_due(entry) <= 0 or self._is_due(entry, modified):
+                self._ledger.store.clock.sleep(max(self._seconds_until_due(entry), 0) + 0.0001)
                 return True
         return False
 
-    def _left(self, entry: keys.Entry) -> float:
+    def _seconds_until_due(self, entry: keys.Entry) -> float:
         return entry.due - self._ledger.now().timestamp()
 
     def _is_due(self, entry: keys.Entry, modified: datetime) -> bool:

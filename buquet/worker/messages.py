@@ -17,7 +17,7 @@ from buquet.core.slots import LimitRecord
 from buquet.handlers.limit import Limit
 from buquet.ledger.reader import Loaded
 
-LOOK_AGAIN = 5.0
+REREAD_SECONDS = 5.0
 """After how many seconds to read an object again if a read has come to nothing."""
 
 
@@ -71,7 +71,7 @@ class Candidate(NamedTuple):
     """Whether all tasks of the batch are claimed."""
     contended_until: float = 0.0
     """Until when the batch is left to another worker that has claimed in it."""
-    needs_thread: bool = False
+    needs_free_thread: bool = False
     """Whether the tasks are claimed only for free threads, and never prefetched."""
     was_dropped: bool = False
     """Whether the entry has been found stale before, and is still listed."""
@@ -109,7 +109,7 @@ class Candidate(NamedTuple):
         )
 
 
-class Turns(Protocol):
+class DrainOrder(Protocol):
     """The exact order of a drain, which takes the place of the order of a worker."""
 
     def place_of(self, task: Task) -> Place:
@@ -118,7 +118,7 @@ class Turns(Protocol):
     def place_of_batch(self, candidate: Candidate) -> Place:
         """Return the place of a batch's next task; for an unread batch, the earliest possible."""
 
-    def has_turn(self, batch: Batch, *, with_result: bool) -> bool:
+    def may_claim_next(self, batch: Batch, *, with_result: bool) -> bool:
         """Return whether the write of a batch may claim its next task."""
 
     def note_due_times(self, ready: Iterable[str]) -> None:
@@ -190,7 +190,7 @@ class Backlog(NamedTuple):
     """In how many seconds a shared rate may let a due task start."""
 
 
-class Status(NamedTuple):
+class SchedulerStatus(NamedTuple):
     """The fields of a worker's record that its scheduler knows."""
 
     limits: tuple[str, ...]
@@ -198,7 +198,7 @@ class Status(NamedTuple):
     unrung_at: float
 
 
-class Plan(NamedTuple):
+class PollPlan(NamedTuple):
     """The poll loop's next steps, and when to plan again."""
 
     read_roster: bool

@@ -17,7 +17,7 @@ from buquet.worker.claim.claims import Claims
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.health import HealthFile
 from buquet.worker.just_submitted import JustSubmitted
-from buquet.worker.messages import PageRequest, Plan, ScanKind
+from buquet.worker.messages import PageRequest, PollPlan, ScanKind
 
 logger = logging.getLogger(__name__)
 
@@ -36,12 +36,12 @@ class Poller:
     _health_file: HealthFile | None
     """Touched after each poll that the store has answered, and each read of the doorbell."""
     _just_submitted: JustSubmitted
-    _stays: bool
+    _reads_doorbell: bool
     """Whether the run waits for new tasks. If not, the doorbell is not worth a request."""
     problems: dict[ScanKind, BuquetError] = field(factory=dict, init=False)
     """The error of the last scan of each kind that has failed."""
     _should_stop: Callable[[], bool] = field(default=bool, init=False)
-    _reading: Reading | None = field(default=None, init=False)
+    _doorbell_reading: Reading | None = field(default=None, init=False)
     _read_doorbell_at: float = field(default=0.0, init=False)
     _known_types: set[str] = field(factory=set)
     """The task types that need no warning of a missing handler: those already warned of, and those
@@ -57,7 +57,7 @@ class Poller:
         self._read_roster()
         while not should_stop():
             plan = self.step(spawn)
-            if burst and self._is_done():
+            if burst and self._is_burst_done():
                 return
             self._dispatcher.timer.wait(
                 max(plan.wake_at - self._ledger.now().timestamp(), 0.001),
@@ -66,9 +66,9 @@ class Poller:
             )
 
     def _has_new_revision(self) -> bool:
-        return self._ledger.doorbell.revision() != self._reading
+        return self._ledger.doorbell.revision() != self._doorbell_reading
 
-    def step(self, spawn: Spawn = lambda scan: scan()) -> Plan:
+    def step(self, spawn: Spawn = lambda scan: scan()) -> PollPlan:
         """Do what the scheduler says, and return its plan."""
         self._dispatcher.release_idle_slots()
         flush_in = self._claims.flush_in()
@@ -83,18 +83,20 @@ class Poller:
             self._claims.flush()
         for kind in plan.scans:
             if kind is ScanKind.POLL:
-                if self._reading and self._reading.ring is None:
+                if self._doorbell_reading and self._doorbell_reading.ring is None:
                     self._read_doorbell()  # this poll covers all writes up to that revision
-                self._list(kind, self._begin(kind))
+                self._run_scan(kind, self._begin_scan(kind))
             else:
-                spawn(partial(self._list, kind, self._begin(kind)))
+                spawn(partial(self._run_scan, kind, self._begin_scan(kind)))
         if plan.read_roster:
             self._read_roster()
         return plan._replace(wake_at=min(plan.wake_at, wake_at))
 
     def _read_doorbell(self) -> None:
         doorbell, begun = self._ledger.doorbell, self._ledger.now().timestamp()
-        reading = self._reading = doorbell.read() if self._stays else doorbell.revision()
+        reading = self._doorbell_reading = (
+            doorbell.read() if self._reads_doorbell else doorbell.revision()
+        )
         with self._dispatcher.scheduling() as scheduler:
             scheduler.doorbell_read(reading, begun)
         if reading and reading.ring and self._health_file and ScanKind.POLL not in self.problems:
@@ -110,9 +112,9 @@ class Poller:
             looks_back = ScanKind.LOOK_BACK in scheduler.plan().scans
         with self._just_submitted.polling():
             if looks_back:
-                self._list(ScanKind.LOOK_BACK, self._begin(ScanKind.LOOK_BACK))
+                self._run_scan(ScanKind.LOOK_BACK, self._begin_scan(ScanKind.LOOK_BACK))
             if not looks_back or self.problems:
-                self._list(ScanKind.POLL, self._begin(ScanKind.POLL, whole=True))
+                self._run_scan(ScanKind.POLL, self._begin_scan(ScanKind.POLL, whole=True))
         if ScanKind.POLL in self.problems:
             raise self.problems[ScanKind.POLL]
 
@@ -121,10 +123,10 @@ class Poller:
         for problem in tuple(self.problems.values()):
             raise problem
 
-    def _is_done(self) -> bool:
+    def _is_burst_done(self) -> bool:
         """Return whether a burst is over: a poll between two idle moments has found nothing."""
         is_idle = self._dispatcher.is_idle()
-        if problem := self._claims.problem(only_hopeless=not is_idle):
+        if problem := self._claims.problem(only_persistent=not is_idle):
             raise problem
         if not self._has_nothing_to_do():
             return False
@@ -142,11 +144,11 @@ class Poller:
             backlog = scheduler.backlog()
             return self._dispatcher.is_idle() and not (backlog.due or backlog.is_listing)
 
-    def _begin(self, kind: ScanKind, *, whole: bool = False) -> PageRequest | None:
+    def _begin_scan(self, kind: ScanKind, *, whole: bool = False) -> PageRequest | None:
         with self._dispatcher.scheduling() as scheduler:
             return scheduler.scan_begun(kind, whole=whole)
 
-    def _list(self, kind: ScanKind, request: PageRequest | None) -> None:
+    def _run_scan(self, kind: ScanKind, request: PageRequest | None) -> None:
         try:
             while request and not (self._dispatcher.is_closed or self._should_stop()):
                 request = self._list_page(kind, request)
@@ -166,11 +168,13 @@ class Poller:
         dispatcher = self._dispatcher
         page = self._ledger.store.list(keys.READY, after=request.after, limit=request.limit)
         self._just_submitted.note_page(page)
-        look_back_in = dispatcher.wakes.note_page(page, is_look_back=kind is ScanKind.LOOK_BACK)
+        look_back_in = dispatcher.dependency_checks.note_page(
+            page, is_look_back=kind is ScanKind.LOOK_BACK
+        )
         with dispatcher.scheduling() as scheduler:
             result = scheduler.page_listed(kind, page, look_back_in)
         dispatcher.expiry_timer.wake(result.next_deadline_in)
-        self._warn_of_unknown(result.unhandled_types)
+        self._warn_of_unhandled(result.unhandled_types)
         return result.next_page
 
     def _read_roster(self) -> None:
@@ -184,7 +188,7 @@ class Poller:
         with self._dispatcher.scheduling() as scheduler:
             scheduler.roster_read(live)
 
-    def _warn_of_unknown(self, types: set[str]) -> None:
+    def _warn_of_unhandled(self, types: set[str]) -> None:
         for task_type in sorted(types - self._known_types):
             self._known_types.add(task_type)
             logger.warning(

@@ -27,14 +27,14 @@ class RunReport:
 
 
 @define(eq=False)
-class Tally:
+class RunCounter:
     """Observes the commits of one run."""
 
     _worker_id: str
     _queue: Queue
     _heartbeat: Heartbeat
-    _has_end: bool
-    later: dict[str, datetime] = field(factory=dict, init=False)
+    _ends_when_idle: bool
+    postponed: dict[str, datetime] = field(factory=dict, init=False)
     """The due time of each task that this run has postponed, by id. Only a burst or a drain keeps
     these: a long-running worker does not hear when peers finish the tasks."""
 
@@ -46,14 +46,14 @@ class Tally:
         for task, revision in commit.revisions:
             if revision.by == self._worker_id:
                 self._heartbeat.count_end(task, revision)
-                if self._has_end and task.available_at > commit.at:
-                    self.later[task.id] = task.available_at
-            elif revision.status.is_final and self._counts_for(revision.by):
+                if self._ends_when_idle and task.available_at > commit.at:
+                    self.postponed[task.id] = task.available_at
+            elif revision.status.is_final and self._counts_writes_of(revision.by):
                 self._heartbeat.count_end(task, revision)
             if task.status is not TaskStatus.PENDING:
-                self.later.pop(task.id, None)
+                self.postponed.pop(task.id, None)
 
-    def _counts_for(self, author: str) -> bool:
+    def _counts_writes_of(self, author: str) -> bool:
         """Return whether this worker counts the writes of a local sweeper or operator."""
         running = list(self._queue.reporter.running)
         return author not in running and running[:1] == [self._worker_id]

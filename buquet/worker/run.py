@@ -41,30 +41,30 @@ from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.health import HealthFile
 from buquet.worker.heartbeat import Heartbeat
 from buquet.worker.hook_threads import HookThreads
-from buquet.worker.jobs import Claim, Lease, Outcome, must_be_alone, released
+from buquet.worker.jobs import Claim, Lease, Outcome, must_run_alone, released
 from buquet.worker.just_submitted import JustSubmitted
-from buquet.worker.messages import Candidate, Turns
+from buquet.worker.messages import Candidate, DrainOrder
 from buquet.worker.poller import Poller
-from buquet.worker.report import RunReport, Tally
+from buquet.worker.report import RunCounter, RunReport
 from buquet.worker.settings import Settings
 from buquet.worker.threads import Threads
 
 logger = logging.getLogger(__name__)
 
-STORE_THERE_WITHIN = 30.0
+STORE_WAIT_SECONDS = 30.0
 """How many seconds to wait for the store at the start. A server restarts faster, and a mistyped
 endpoint is reported soon enough."""
 
-STORE_AGAIN = 1.0
+STORE_RETRY_SECONDS = 1.0
 """Seconds between two tries to reach the store."""
 
-LAST_WRITES_WITHIN = 5.0
+FINAL_WRITES_SECONDS = 5.0
 """How many seconds a stopping worker tries to write its last results."""
 
-LAST_PAUSE = 0.25
+FINAL_WRITE_RETRY_SECONDS = 0.25
 """Seconds between these tries."""
 
-SERVICES_END_WITHIN = 2.0
+SERVICE_STOP_SECONDS = 2.0
 """How many seconds a stopping worker waits for each service thread. Another sweeper finishes an
 abandoned sweep."""
 
@@ -79,7 +79,7 @@ class Run(Forkable):
         hooks: its hooks.
         burst: whether it ends when nothing is due.
         children: the processes for isolated handlers. Without them, these run like any other.
-        turns: the order of a drain.
+        drain_order: the order of a drain.
     """
 
     has_pool = True
@@ -93,7 +93,7 @@ class Run(Forkable):
         *,
         burst: bool = False,
         children: ChildPool | None = None,
-        turns: Turns | None = None,
+        drain_order: DrainOrder | None = None,
     ) -> None:
         queue_by_type = {key: each.queue_name for key, each in registry.handlers.items()}
         if settings.task_types is not None:
@@ -107,7 +107,7 @@ class Run(Forkable):
         self._pid = os.getpid()
         self._begun = count(1)
         self._has_done_enough = False
-        self.heeds_stop = False
+        self.is_stoppable = False
         """Whether the run reacts to `stop`. It does not during startup and shutdown hooks."""
         ledger = self._ledger = queue.ledger
         clock = ledger.store.clock
@@ -115,8 +115,10 @@ class Run(Forkable):
         self.lease = Lease(settings.lease, ledger.now())
         pool = settings if self.has_pool else evolve(settings, threads=1)
         sweeps = self.has_pool and not burst and settings.sweep_interval is not None
-        self.dispatcher = Dispatcher(ledger, pool, registry, self.lease, turns=turns, sweeps=sweeps)
-        record = evolve(_record(settings, registry, ledger), queue_by_type=queue_by_type)
+        self.dispatcher = Dispatcher(
+            ledger, pool, registry, self.lease, drain_order=drain_order, sweeps=sweeps
+        )
+        record = evolve(_first_record(settings, registry, ledger), queue_by_type=queue_by_type)
         self.timer = self.dispatcher.timer
         context = self._context = ClaimContext(
             worker_id=settings.id,
@@ -127,19 +129,19 @@ class Run(Forkable):
             limits=SharedLimits(ledger, self.dispatcher),
             batches=ClaimedBatches(),
             record=record,
-            gathers=self.has_pool,
-            turns=turns,
+            delays_results=self.has_pool,
+            drain_order=drain_order,
             ends_when_idle=burst or not self.has_pool,
         )
         self.claims = Claims(context)
-        self._just_submitted = JustSubmitted(ledger, turns)
+        self._just_submitted = JustSubmitted(ledger, drain_order)
         self.poller = Poller(
             worker_id=settings.id,
             ledger=ledger,
             dispatcher=self.dispatcher,
             claims=self.claims,
             just_submitted=self._just_submitted,
-            stays=not context.ends_when_idle,
+            reads_doorbell=not context.ends_when_idle,
             known_types=set(queue_by_type),
             health_file=HealthFile(settings.health_file) if settings.health_file else None,
         )
@@ -156,8 +158,8 @@ class Run(Forkable):
             children=children,
         )
         self.threads = Threads(clock, self.timer)
-        self._tally = Tally(settings.id, queue, self.heartbeat, context.ends_when_idle)
-        self._observers = [self.claims.observe, self._tally.observe]
+        self._counter = RunCounter(settings.id, queue, self.heartbeat, context.ends_when_idle)
+        self._observers = [self.claims.observe, self._counter.observe]
         self._hook_threads = HookThreads(clock)
         self._expiry = Expiry(ledger, self.dispatcher, self._hook_threads, record)
 
@@ -176,16 +178,16 @@ class Run(Forkable):
         def first_beat() -> None:
             if self._children is not None:
                 self._children.check(stop.is_set)
-            once_there(self.heartbeat.beat, self._ledger.store.clock, stop)
+            retry_until_available(self.heartbeat.beat, self._ledger.store.clock, stop)
 
-        with self._children or nullcontext(), self._at_work(first_beat):
+        with self._children or nullcontext(), self._registered(first_beat):
             try:
                 self._start_threads()
                 if self.heartbeat.control.has_schedules:  # this worker may end before it sweeps
-                    self._plan()
+                    self._plan_schedules()
                 self.poller.run(should_stop, self.threads.start_scan, burst=self._burst)
             finally:
-                self._end()
+                self._shut_down()
         if self.threads.error is not None:
             raise self.threads.error
         return self._report()
@@ -193,7 +195,7 @@ class Run(Forkable):
     def _report(self, held_back: int = 0) -> RunReport:
         done = dict(self.heartbeat.counters)
         done.pop("lost_threads", None)
-        return RunReport(len(self._tally.later) + held_back, done, self._has_done_enough)
+        return RunReport(len(self._counter.postponed) + held_back, done, self._has_done_enough)
 
     def do(self, job: Job) -> bool:
         """Do a job. Return False if this thread was abandoned meanwhile, and must end."""
@@ -214,7 +216,7 @@ class Run(Forkable):
         is_one_too_many = most is not None and number > most
         outcome = released(claim) if is_one_too_many else self._runner.run(claim)
         if outcome is None:
-            self.threads.come_back()
+            self.threads.note_lost_thread_ended()
             return False
         self._finish(outcome)
         del outcome  # its traceback leads back to this frame, and the cycle would keep both
@@ -224,7 +226,7 @@ class Run(Forkable):
         try:
             self.claims.finish(outcome)
         finally:
-            if must_be_alone(outcome.claim.task):
+            if must_run_alone(outcome.claim.task):
                 with self.dispatcher.scheduling() as scheduler:
                     scheduler.attempt_ended(outcome.claim.task)
                 self.timer.wake()
@@ -232,7 +234,7 @@ class Run(Forkable):
     # --- begin and end
 
     @contextmanager
-    def _at_work(self, first_beat: Callable[[], object]) -> Iterator[None]:
+    def _registered(self, first_beat: Callable[[], object]) -> Iterator[None]:
         """Start with a first heartbeat, and unregister at the end."""
         self._begin(first_beat)
         self._ledger.observers.extend(self._observers)
@@ -240,11 +242,11 @@ class Run(Forkable):
         watch_forks(self)
         try:
             with self._queue.hooks.hosted(self.dispatcher.call_hooks):
-                self.heeds_stop = True
+                self.is_stoppable = True
                 try:
                     yield
                 finally:
-                    self.heeds_stop = False
+                    self.is_stoppable = False
         finally:
             self._stop_observing()
             self._unregister()
@@ -274,23 +276,23 @@ class Run(Forkable):
         metrics.expect(self._registry.handlers)
         for _ in range(self._settings.threads):
             self.threads.start_in_pool(self._serve)
-        start, over = self.threads.start_service, self._ledger.store.clock.event()
+        start, stop_sweeps = self.threads.start_service, self._ledger.store.clock.event()
         start("heartbeat", self.heartbeat.run, self.heartbeat.stop)
         start("watchdog", self.watchdog.run, self.watchdog.stop)
         interval = self._settings.sweep_interval
         if interval is not None and not self._burst:
-            start("sweeper", partial(self._sweep, over, interval), over.set)
+            start("sweeper", partial(self._sweep, stop_sweeps, interval), stop_sweeps.set)
             start("expiry", self._expiry.run, self._expiry.stop)
             serve = partial(self._hook_threads.serve, partial(end_if_forked, self._pid))
-            for number in range(hook_threads.THREADS):
+            for number in range(hook_threads.THREAD_COUNT):
                 self.threads.start_in_pool(serve, f"hooks-{number + 1}")
 
-    def _sweep(self, over: Event, interval: timedelta) -> None:
+    def _sweep(self, stop_sweeps: Event, interval: timedelta) -> None:
         sweeper = Sweeper(self._queue, threads=1, prune_after=self._settings.prune_after)
         with diverted(self._hook_threads):
-            sweeper.run(over, interval=interval)
+            sweeper.run(stop_sweeps, interval=interval)
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         """Stop in order: new work, the pool, and last the heartbeat, which guards the claims."""
         self._settings.on_ending()
         try:
@@ -305,8 +307,8 @@ class Run(Forkable):
                 self._children.close()  # first, or another worker could start their tasks too
             self._end_claims()
         finally:
-            self.threads.stop_services(SERVICES_END_WITHIN)
-            self._queue.hooks.call_later(self._hook_threads.take_rest())
+            self.threads.stop_services(SERVICE_STOP_SECONDS)
+            self._queue.hooks.call_later(self._hook_threads.take_remaining())
 
     def _end_claims(self) -> None:
         """Release all remaining claims, and wait a moment for writes in progress."""
@@ -314,10 +316,10 @@ class Run(Forkable):
         for claim in left:
             claim.lease_lost = True
         clock = self._ledger.store.clock
-        end = clock.monotonic() + LAST_WRITES_WITHIN
+        end = clock.monotonic() + FINAL_WRITES_SECONDS
         self.claims.release(left)
         while self.claims.count_unwritten() and clock.monotonic() < end:
-            clock.sleep(LAST_PAUSE)
+            clock.sleep(FINAL_WRITE_RETRY_SECONDS)
             self.claims.write_ready(at_once=True)
         unwritten = self.claims.count_unwritten()
         self.claims.forget()
@@ -397,7 +399,7 @@ class Run(Forkable):
         if self.threads.lost > self._settings.threads:
             self.threads.fail(TooManyLostThreads(self.threads.lost))
 
-    def _plan(self) -> None:
+    def _plan_schedules(self) -> None:
         if self._settings.sweep_interval is None and not self._burst:
             logger.warning(
                 "This worker does not sweep, so schedules stop in a few minutes unless another "
@@ -409,7 +411,7 @@ class Run(Forkable):
             logger.warning("Recurring tasks could not be planned; a sweep will retry: %s", error)
 
 
-def once_there(act: Callable[[], None], clock: Clock, stop: Event) -> bool:
+def retry_until_available(act: Callable[[], None], clock: Clock, stop: Event) -> bool:
     """Call `act`, and retry while the store is unavailable.
 
     Returns:
@@ -419,7 +421,7 @@ def once_there(act: Callable[[], None], clock: Clock, stop: Event) -> bool:
         StoreUnavailable: if the store is unavailable for too long.
         StoreError: at once, if waiting would not help.
     """
-    end = clock.monotonic() + STORE_THERE_WITHIN
+    end = clock.monotonic() + STORE_WAIT_SECONDS
     while not stop.is_set():
         try:
             act()
@@ -427,13 +429,13 @@ def once_there(act: Callable[[], None], clock: Clock, stop: Event) -> bool:
             if clock.monotonic() >= end:
                 raise
             logger.warning("The worker can't start yet, and will try again: %s", error)
-            stop.wait(STORE_AGAIN)
+            stop.wait(STORE_RETRY_SECONDS)
         else:
             return True
     return False
 
 
-def _record(settings: Settings, registry: HandlerRegistry, ledger: Ledger) -> WorkerRecord:
+def _first_record(settings: Settings, registry: HandlerRegistry, ledger: Ledger) -> WorkerRecord:
     now = ledger.now()
     return WorkerRecord(
         id=settings.id,

@@ -21,12 +21,12 @@ LEASE = timedelta(seconds=60)
 GRACE = timedelta(seconds=30)
 POLL_MAX = timedelta(seconds=5)
 
-LONGEST = timedelta(days=1)
+MAX_DURATION = timedelta(days=1)
 """The longest durations allowed."""
 
 
-def _span(given: Duration | None) -> Any:
-    """Convert seconds to a timedelta. Leave invalid values for `_check_span` to report by name."""
+def _as_timedelta(given: Duration | None) -> Any:
+    """Convert seconds to a timedelta. Leave invalid values for `_check_duration` to report."""
     try:
         return given if given is None else seconds(given, what="")
     except InvalidOptions:
@@ -39,12 +39,12 @@ class Settings:
 
     id: str
     threads: int
-    lease: timedelta = field(converter=_span)
-    poll_min: timedelta | None = field(converter=_span)
-    poll_max: timedelta = field(converter=_span)
-    sweep_interval: timedelta | None = field(converter=_span)
-    prune_after: timedelta | None = field(default=None, converter=_span)
-    grace: timedelta = field(default=GRACE, converter=_span)
+    lease: timedelta = field(converter=_as_timedelta)
+    poll_min: timedelta | None = field(converter=_as_timedelta)
+    poll_max: timedelta = field(converter=_as_timedelta)
+    sweep_interval: timedelta | None = field(converter=_as_timedelta)
+    prune_after: timedelta | None = field(default=None, converter=_as_timedelta)
+    grace: timedelta = field(default=GRACE, converter=_as_timedelta)
     """How long running tasks may take to finish when the worker stops."""
     queue_names: Collection[str] | None = None
     task_types: tuple[str, ...] | None = None
@@ -75,23 +75,25 @@ class Settings:
         _check_count("threads", self.threads, 1000)
         if self.max_tasks is not None:
             _check_count("max_tasks", self.max_tasks, 10**9)
-        _check_span("lease", self.lease, timedelta(seconds=1))
-        _check_span("grace", self.grace, timedelta(0))
+        _check_duration("lease", self.lease, timedelta(seconds=1))
+        _check_duration("grace", self.grace, timedelta(0))
         if self.poll_min is not None:
-            _check_span("poll_min", self.poll_min, timedelta(milliseconds=1))
-        _check_span("poll_max", self.poll_max, timedelta(milliseconds=1))
+            _check_duration("poll_min", self.poll_min, timedelta(milliseconds=1))
+        _check_duration("poll_max", self.poll_max, timedelta(milliseconds=1))
         if self.poll_min and self.poll_min > self.poll_max:
             raise ConfigurationError(
                 f"poll_min must be at most poll_max, but they are {format_duration(self.poll_min)} "
                 f"and {format_duration(self.poll_max)}."
             )
         if self.sweep_interval is not None:
-            _check_span("sweep_interval", self.sweep_interval, timedelta(seconds=1))
+            _check_duration("sweep_interval", self.sweep_interval, timedelta(seconds=1))
         if self.prune_after is not None:
-            _check_span("prune_after", self.prune_after, PRUNED_AFTER, timedelta.max)
+            _check_duration("prune_after", self.prune_after, PRUNED_AFTER, timedelta.max)
 
 
-def _check_span(name: str, span: timedelta, least: timedelta, most: timedelta = LONGEST) -> None:
+def _check_duration(
+    name: str, span: timedelta, least: timedelta, most: timedelta = MAX_DURATION
+) -> None:
     if not isinstance(span, timedelta):
         raise ConfigurationError(
             f"{name} must be a number of seconds or a timedelta, not {span!r}."

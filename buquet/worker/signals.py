@@ -15,7 +15,7 @@ NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
 
 
 @contextmanager
-def answering(numbers: Iterable[int], answer: Callable[[int, Any], None]) -> Iterator[None]:
+def signal_handlers(numbers: Iterable[int], handler: Callable[[int, Any], None]) -> Iterator[None]:
     """Handle signals within the block, unless they are ignored or a host program handles them.
 
     Only the main thread may do so. A handler may fork, and `multiprocessing` ends its processes by
@@ -23,35 +23,35 @@ def answering(numbers: Iterable[int], answer: Callable[[int, Any], None]) -> Ite
 
     Args:
         numbers: the signals.
-        answer: is called with each.
+        handler: is called with each.
     """
     left_alone = (signal.SIG_IGN, None)  # None: not set by Python
-    depth = len(_answers.replaced)
+    depth = len(_handlers.stack)
     try:
         for number in numbers:
             if signal.getsignal(number) not in left_alone:
-                _answers.replaced.append((number, signal.signal(number, answer)))
+                _handlers.stack.append((number, signal.signal(number, handler)))
         yield
     finally:
-        _answers.restore(depth)
+        _handlers.restore(depth)
 
 
-class _Answers(Forkable):
+class _ReplacedHandlers(Forkable):
     """The stack of replaced signal handlers: one per process, so a fork undoes them in order."""
 
     def __init__(self) -> None:
-        self.replaced: list[tuple[int, Any]] = []
+        self.stack: list[tuple[int, Any]] = []
         self._blocked: Iterable[int] = ()
         watch_forks(self)
 
     def restore(self, depth: int) -> None:
         """Restore replaced signal handlers until only `depth` are left on the stack."""
-        while len(self.replaced) > depth:
-            signal.signal(*self.replaced.pop())
+        while len(self.stack) > depth:
+            signal.signal(*self.stack.pop())
 
     def before_fork(self) -> None:
         """Hold signals back: Python would forget one that reaches the child too early."""
-        self._blocked = signal.pthread_sigmask(signal.SIG_BLOCK, dict(self.replaced))
+        self._blocked = signal.pthread_sigmask(signal.SIG_BLOCK, dict(self.stack))
 
     def after_fork_in_parent(self) -> None:
         """Unblock the signals."""
@@ -59,10 +59,10 @@ class _Answers(Forkable):
 
     def after_fork_in_child(self) -> None:
         """Restore the original handlers, detach the parent's wakeup pipe, and unblock signals."""
-        if self.replaced:
+        if self.stack:
             signal.set_wakeup_fd(-1)
         self.restore(0)
         signal.pthread_sigmask(signal.SIG_SETMASK, self._blocked)
 
 
-_answers = _Answers()
+_handlers = _ReplacedHandlers()

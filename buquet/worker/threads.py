@@ -11,7 +11,7 @@ from itertools import count
 from buquet.clock import Clock
 from buquet.worker.timer import Timer
 
-LONGEST_WAIT = 1.0
+JOIN_STEP_SECONDS = 1.0
 
 
 class Threads:
@@ -44,13 +44,13 @@ class Threads:
 
     def start_service(self, name: str, run: Callable[[], None], stop: Callable[[], None]) -> None:
         """Start a thread outside the pool. `run` must return soon after a call of `stop`."""
-        thread = _daemon(name, partial(self._guard, run))
+        thread = _daemon_thread(name, partial(self._run_or_fail, run))
         thread.start()
         self._services.append((thread, stop))
 
     def start_scan(self, scan: Callable[[], None]) -> None:
         """Run a scan in a thread of its own, or in this one if the system has no more."""
-        thread = _daemon("scan", partial(self._guard, scan))
+        thread = _daemon_thread("scan", partial(self._run_or_fail, scan))
         try:
             thread.start()
         except RuntimeError:
@@ -73,10 +73,10 @@ class Threads:
         """
 
         def run() -> None:
-            self._guard(serve)
+            self._run_or_fail(serve)
             self._leave_pool(threading.current_thread())
 
-        thread = _daemon(name or f"pool-{next(self._numbers)}", run)
+        thread = _daemon_thread(name or f"pool-{next(self._numbers)}", run)
         with self._lock:
             self._pool.add(thread)
         try:
@@ -96,7 +96,7 @@ class Threads:
             self.lost += 1
         self._leave_pool(thread)
 
-    def come_back(self) -> None:
+    def note_lost_thread_ended(self) -> None:
         """Note that an abandoned thread has finished its task, and will end."""
         with self._lock:
             self.lost -= 1
@@ -105,11 +105,13 @@ class Threads:
         """Wait for the pool to end. Return whether it did within the grace period."""
         left = grace.total_seconds()
         # In short waits: a signal that arrives at another thread is handled when this one wakes.
-        while self._pool and left > 0 and not self._pool_has_ended.wait(min(left, LONGEST_WAIT)):
-            left -= LONGEST_WAIT
+        while (
+            self._pool and left > 0 and not self._pool_has_ended.wait(min(left, JOIN_STEP_SECONDS))
+        ):
+            left -= JOIN_STEP_SECONDS
         return not self._pool
 
-    def hurry(self) -> None:
+    def skip_grace(self) -> None:
         """End the wait of `join_pool`."""
         self._pool_has_ended.set()
 
@@ -119,12 +121,12 @@ class Threads:
             if not self._pool:
                 self._pool_has_ended.set()
 
-    def _guard(self, run: Callable[[], None]) -> None:
+    def _run_or_fail(self, run: Callable[[], None]) -> None:
         try:
             run()
         except BaseException as error:  # noqa: BLE001 -- the run raises it again
             self.fail(error)
 
 
-def _daemon(name: str, run: Callable[[], None]) -> threading.Thread:
+def _daemon_thread(name: str, run: Callable[[], None]) -> threading.Thread:
     return threading.Thread(target=run, name=f"buquet-{name}", daemon=True)

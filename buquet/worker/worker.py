@@ -33,15 +33,15 @@ from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.execute.processes import importing
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.report import RunReport
-from buquet.worker.run import Run, once_there
+from buquet.worker.run import Run, retry_until_available
 from buquet.worker.settings import GRACE, LEASE, POLL_MAX, THREADS, Settings, selected_types
-from buquet.worker.signals import answering
+from buquet.worker.signals import signal_handlers
 
 logger = logging.getLogger(__name__)
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
-_LIFE_EVENTS = ("startup", "shutdown")
+_LIFECYCLE_EVENTS = ("startup", "shutdown")
 
 
 class Worker(HookDecorators):
@@ -116,14 +116,14 @@ class Worker(HookDecorators):
         """The startup and shutdown hooks that it has from its registries."""
         self._lock = threading.RLock()  # in immediate mode, several threads may start it at once
         renew_lock_after_fork(self, threading.RLock)
-        self._adopt()
+        self._adopt_declarations()
         self._stop = queue.store.clock.event()
         if queue.immediate is not None:
             queue.immediate.workers.append(self._join)
         self._run: Run | None = None
-        self._started: list[Callable[..., object]] = []
+        self._called_startup_hooks: list[Callable[..., object]] = []
         """In immediate mode, the startup hooks that have been called."""
-        self._turn = threading.Lock()
+        self._run_lock = threading.Lock()
 
     @property
     def id(self) -> str:
@@ -187,7 +187,7 @@ class Worker(HookDecorators):
     def task_types(self) -> tuple[str, ...]:
         """The task types that it serves."""
         with self._lock:
-            self._adopt()
+            self._adopt_declarations()
         return selected_types(self._registry.handlers, self.settings)
 
     @property
@@ -195,10 +195,10 @@ class Worker(HookDecorators):
         """The ids of the tasks that it has claimed."""
         return tuple(claim.task.id for claim in self._run.claims.all()) if self._run else ()
 
-    def _adopt(self) -> None:
+    def _adopt_declarations(self) -> None:
         """Register the tasks and hooks that its registries have declared since the last call."""
         for registry in with_included(self._registries):
-            for event in _LIFE_EVENTS:
+            for event in _LIFECYCLE_EVENTS:
                 ours = getattr(self._task_hooks, event)
                 new = [each for each in getattr(hooks_of(registry), event) if each not in ours]
                 ours += new
@@ -219,7 +219,7 @@ class Worker(HookDecorators):
             for each in with_included(self._registries)
             if not each.handlers or not each.handlers.keys().isdisjoint(task_types)
         ]
-        for event in _LIFE_EVENTS:
+        for event in _LIFECYCLE_EVENTS:
             for hook in getattr(self._adopted_hooks, event):
                 if not any(hook in getattr(each, event) for each in served):
                     others = getattr(hooks, event).copy()
@@ -254,7 +254,7 @@ class Worker(HookDecorators):
         if self._run is not None:
             self._run.timer.wake()
             if at_once:
-                self._run.threads.hurry()
+                self._run.threads.skip_grace()
 
     def run(self, *, burst: bool = False) -> RunReport:
         """Run tasks until `stop` is called, or SIGTERM or SIGINT comes (on the main thread).
@@ -281,16 +281,16 @@ class Worker(HookDecorators):
                 "never end. Put worker.run() below: if __name__ == '__main__':"
             )
         self._require_handlers()
-        with self._taking_turn() as is_alone:
+        with self._exclusive_run() as is_alone:
             if not is_alone:
                 raise ConfigurationError(
                     "This worker is already running. To run more tasks at a time, give it more "
                     "threads. To run a second worker, create another Worker."
                 )
             try:
-                if once_there(self._try_store, self.queue.store.clock, self._stop):
+                if retry_until_available(self._check_store, self.queue.store.clock, self._stop):
                     self.declare_schedules()
-                    with self._signals():
+                    with self._stopping_on_signals():
                         return self._new_run(burst=burst).work(self._stop)
                 return RunReport(left=0)
             finally:
@@ -336,29 +336,31 @@ class Worker(HookDecorators):
     def _join(self, loop: Loop, *, retries: bool = False) -> Iterator[Drain]:
         """Take part in a loop within the block."""
         self._require_handlers()
-        self._try_store()
+        self._check_store()
         hooks = self._hooks_for(self.task_types)
         if self.queue.immediate is not None and hooks.startup:
             with self._lock:
-                self._start_once(self.queue.immediate)
+                self._run_startup_hooks_once(self.queue.immediate)
             hooks = evolve(hooks, startup=[], shutdown=[])
-        with self._taking_turn() as is_alone:
+        with self._exclusive_run() as is_alone:
             # Two runs with one id would take back each other's claims.
             settings = self.settings if is_alone else evolve(self.settings, id=self._new_id())
-            settings = self._with_types(settings)
+            settings = self._with_selected_types(settings)
             run = Drain(self.queue, settings, self._registry, hooks, loop=loop, retries=retries)
             if is_alone:
                 self._run = run
             with run.started():
                 yield run
 
-    def _start_once(self, immediate: Immediate) -> None:
+    def _run_startup_hooks_once(self, immediate: Immediate) -> None:
         """Call the startup hooks once for all submits, and keep what they open until the end."""
         is_fallback = self._join not in immediate.workers
         for hook in self._hooks_for(self.task_types).startup:
-            if hook not in self._started and not (is_fallback and hook in immediate.started):
+            if hook not in self._called_startup_hooks and not (
+                is_fallback and hook in immediate.started
+            ):
                 immediate.started += [] if is_fallback else [hook]
-                self._started.append(hook)  # first, since it may submit a task
+                self._called_startup_hooks.append(hook)  # first, since it may submit a task
                 immediate.on_close(self._shut_down)
                 try:
                     self.queue.hooks.call(hook)
@@ -367,9 +369,9 @@ class Worker(HookDecorators):
                     raise
 
     def _shut_down(self) -> None:
-        for hook in self._hooks_for(self.task_types).shutdown if self._started else ():
+        for hook in self._hooks_for(self.task_types).shutdown if self._called_startup_hooks else ():
             self.queue.hooks.guarded(hook)
-        self._started.clear()
+        self._called_startup_hooks.clear()
 
     def _require_handlers(self) -> None:
         if not self.task_types:
@@ -379,7 +381,7 @@ class Worker(HookDecorators):
                 "import the modules that do so."
             )
 
-    def _try_store(self) -> None:
+    def _check_store(self) -> None:
         # The first request must be a read: on a write, SeaweedFS creates the bucket of a mistyped
         # name.
         self.queue.now()
@@ -392,33 +394,33 @@ class Worker(HookDecorators):
         return f"{host_name()}-{self._pid}-{self.queue.ledger.digits(6)}"
 
     @contextmanager
-    def _taking_turn(self) -> Iterator[bool]:
+    def _exclusive_run(self) -> Iterator[bool]:
         """Tell whether no other run of this worker is under way: a handler may call `drain`."""
         if os.getpid() != self._pid:
             self.settings = evolve(self.settings, id=self._new_id())
-            self._turn = threading.Lock()
-        turn = self._turn
-        is_alone = turn.acquire(blocking=False)
+            self._run_lock = threading.Lock()
+        run_lock = self._run_lock
+        is_alone = run_lock.acquire(blocking=False)
         try:
             yield is_alone
         finally:
             if is_alone:
-                turn.release()
+                run_lock.release()
 
-    def _with_types(self, settings: Settings) -> Settings:
+    def _with_selected_types(self, settings: Settings) -> Settings:
         """Return settings with the types that their patterns and queue names select."""
         serves_all = settings.task_types is None and settings.queue_names is None
         return settings if serves_all else evolve(settings, task_types=self.task_types)
 
     def _new_run(self, *, burst: bool = False) -> Run:
-        settings = self._with_types(self.settings)
-        children = ChildPool(parts_of(self, settings.task_types), settings)
+        settings = self._with_selected_types(self.settings)
+        children = ChildPool(worker_parts_of(self, settings.task_types), settings)
         hooks = self._hooks_for(settings.task_types)
         self._run = Run(self.queue, settings, self._registry, hooks, burst=burst, children=children)
         return self._run
 
     @contextmanager
-    def _signals(self) -> Iterator[None]:
+    def _stopping_on_signals(self) -> Iterator[None]:
         """Stop on SIGTERM and SIGINT, and at once on a second one, if this is the main thread."""
         is_main = threading.current_thread() is threading.main_thread()
         if not (is_main and self.settings.handles_signals):
@@ -429,22 +431,22 @@ class Worker(HookDecorators):
 
         def on_signal(number: int, frame: object) -> None:  # noqa: ARG001 -- as signal wants it
             is_again = next(received) > 0
-            if is_again and self._run is not None and not self._run.heeds_stop:
+            if is_again and self._run is not None and not self._run.is_stoppable:
                 raise KeyboardInterrupt  # a hook hangs in this very thread
             # A signal handler may interrupt code that holds a lock that stop() needs.
             stop = partial(self.stop, at_once=is_again)
             threading.Thread(target=stop, name="buquet-stop", daemon=True).start()
 
-        with answering((signal.SIGTERM, signal.SIGINT), on_signal):
+        with signal_handlers((signal.SIGTERM, signal.SIGINT), on_signal):
             yield
 
 
-def join_of(worker: Worker) -> Join:
+def loop_joiner_of(worker: Worker) -> Join:
     """Return the function that joins `worker` to a loop. Not a method, as it is not public."""
     return worker._join  # noqa: SLF001
 
 
-def parts_of(worker: Worker, task_types: Collection[str] | None = None) -> WorkerParts:
+def worker_parts_of(worker: Worker, task_types: Collection[str] | None = None) -> WorkerParts:
     """Return the parts that attempts of `task_types` (None for all) need. Not a public method."""
     registries, handlers = tuple(with_included(worker._registries)), worker._registry  # noqa: SLF001
     hooks = worker._hooks_for(task_types)  # noqa: SLF001

@@ -8,13 +8,13 @@ import pytest
 from buquet import RetryPolicy
 from buquet.core import doorbell
 from buquet.core.keys import DOORBELL
-from buquet.worker.scheduler.pace import PROBATION
+from buquet.worker.scheduler.pace import DOORBELL_TRIAL_SECONDS
 from tests.fleet.fleet import measure
 from tests.fleet.test_order import CLAIM, POLL_MAX
 
 LONG = pytest.mark.long
 DAY = 86400
-WARM = PROBATION + 10
+WARM = DOORBELL_TRIAL_SECONDS + 10
 
 
 @pytest.fixture
@@ -190,7 +190,7 @@ def test_a_ring_does_not_hide_an_older_task_without_one(quiet):
 
 
 def test_a_worker_relies_on_the_doorbell_again_after_a_day(quiet, monkeypatch):
-    monkeypatch.setattr("buquet.worker.scheduler.rings.DOUBTED_FOR", 100)
+    monkeypatch.setattr("buquet.worker.scheduler.rings.DISTRUST_SECONDS", 100)
     fleet = quiet(sweep_interval=None)
     submit_unrung(fleet)
     fleet.run(110)

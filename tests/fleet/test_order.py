@@ -14,7 +14,7 @@ CLAIM = 0.2
 
 @pytest.fixture
 def small_table(monkeypatch):
-    monkeypatch.setattr(table, "KEPT", 100)
+    monkeypatch.setattr(table, "MAX_CANDIDATES", 100)
 
 
 @pytest.mark.heavy
@@ -67,11 +67,11 @@ def test_what_is_urgent_takes_the_next_free_thread(fleet, workers, backlog):
 
     assert relaxed not in fleet.waits
     for worker in fleet.workers:
-        assert len(worker._run.dispatcher._scheduler._table.rows) < 3 * table.KEPT
+        assert len(worker._run.dispatcher._scheduler._table.rows) < 3 * table.MAX_CANDIDATES
 
 
 def test_a_backlog_of_many_priorities_and_times_to_live_takes_few_listings(fleet, monkeypatch):
-    monkeypatch.setattr(table, "KEPT", 300)
+    monkeypatch.setattr(table, "MAX_CANDIDATES", 300)
     for _ in range(420):
         ttl = fleet.chance.uniform(3600, 86400)
         fleet.submit(0, priority=fleet.chance.randrange(30), ttl_seconds=ttl)

@@ -42,9 +42,9 @@ def _without_hidden_tasks(assess, queue, backlog, *rest):
     assess(queue, known, *rest)
 
 
-def _whatever_the_deadline(keep_settled, queue, now):
-    with mock.patch.object(ready_queue, "MARGIN", -math.inf):
-        keep_settled(altered(queue, "_risky_until", {}), now)
+def _whatever_the_deadline(keep_unchanged, queue, now):
+    with mock.patch.object(ready_queue, "RISK_MARGIN_SECONDS", -math.inf):
+        keep_unchanged(altered(queue, "_latest_at_risk", {}), now)
 
 
 def _from_the_present(begin_refill, table, now):
@@ -113,13 +113,13 @@ FAULTS = [
     ),
     noticed(
         "priorities are ignored",
-        f"{QUEUE}._Place",
+        f"{QUEUE}._HeapItem",
         lambda place, priority, *rest: place(0, *rest),
         test_order.test_a_worker_watches_while_all_its_threads_are_busy,
     ),
     noticed(
         "tasks at risk take every start",
-        f"{QUEUE}.JUMPS",
+        f"{QUEUE}.MAX_URGENT_STARTS",
         300,
         test_order.test_tasks_at_risk_run_by_deadline_and_leave_every_fourth_start,
     ),
@@ -137,13 +137,13 @@ FAULTS = [
     ),
     noticed(
         "a batch keeps its place as its deadline nears",
-        f"{QUEUE}.ReadyQueue.keep_settled",
+        f"{QUEUE}.ReadyQueue.keep_unchanged",
         _whatever_the_deadline,
         test_backlog_work.test_kept_places_are_right_as_deadlines_near_and_a_peer_is_stuck,
     ),
     noticed(
         "a batch keeps its place when it is overtaken",
-        f"{QUEUE}.ReadyQueue.keep_settled",
+        f"{QUEUE}.ReadyQueue.keep_unchanged",
         with_altered("_reached", [{}]),
         test_backlog_work.test_kept_places_are_right_as_deadlines_near_and_a_peer_is_stuck,
     ),
@@ -175,7 +175,7 @@ FAULTS = [
     ),
     noticed(
         "a batch that is held is not read again for a new entry",
-        "worker.claim.read._read",
+        "worker.claim.read._open_batch",
         _as_already_held,
         test_finding.test_a_replay_in_a_batch_that_the_worker_holds,
     ),
@@ -206,14 +206,14 @@ FAULTS = [
     noticed(
         "the limit key of an entry is forgotten at a cut",
         f"{TABLE}._cut",
-        lambda cut, table, *rest: cut(altered(table, "unlabelled", {}), *rest),
+        lambda cut, table, *rest: cut(altered(table, "limits_of_cut_entries", {}), *rest),
         test_waiting.test_spent_rates_hold_up_nothing_are_not_read_and_lose_no_turn,
         has_labels=False,
     ),
     noticed(
         "all batches of a slow key are needed at once",
         f"{TABLE}._trim_waiting",
-        with_altered("_rules.cost", returns(ready_queue.Cost(0, 0))),
+        with_altered("_rules.cost", returns(ready_queue.TaskCost(0, 0))),
         test_waiting.test_the_backlog_of_one_slow_key_is_not_listed_for_each_start,
     ),
     noticed(
@@ -231,7 +231,7 @@ FAULTS = [
     ),
     noticed(
         "each ring on a busy queue makes all workers poll",
-        f"{RINGS}.BUSY_AFTER",
+        f"{RINGS}.BUSY_AFTER_SECONDS",
         math.inf,
         test_doorbell.test_steady_traffic_of_producers_that_do_not_ring_or_cannot_read,
         workers=4,
@@ -258,13 +258,13 @@ FAULTS = [
     ),
     noticed(
         "all workers expire a batch at the same time",
-        f"{ROSTER}.Roster.place_in_line",
+        f"{ROSTER}.Roster.expiry_rank",
         returns(0),
         test_expiry.test_many_that_expire_together_delay_no_start_and_are_written_once,
     ),
     noticed(
         "the deadlines of entries that are gone are kept",
-        "worker.scheduler.deadlines.Deadlines.keep_listed",
+        "worker.scheduler.deadlines.Deadlines.remove_unlisted",
         returns(None),
         test_expiry.test_the_deadline_of_a_task_that_has_ended_costs_no_read,
     ),

@@ -19,8 +19,8 @@ PLAIN = {"key": "plain", "takes": 0}
 
 @pytest.fixture
 def limited(fleet, monkeypatch):
-    monkeypatch.setattr(table, "KEPT", 30)
-    monkeypatch.setattr(grants, "LOOKS_PER_POLL", 10)
+    monkeypatch.setattr(table, "MAX_CANDIDATES", 30)
+    monkeypatch.setattr(grants, "MAX_LIMIT_READS_PER_POLL", 10)
     return Limited(fleet)
 
 
@@ -69,7 +69,7 @@ def test_spent_rates_hold_up_nothing_are_not_read_and_lose_no_turn(
     fleet.run(100)
     assert fleet.calls["get"] - fleet.calls["doorbell get"] <= 6 * workers  # the pause state
     assert fleet.calls["list"] <= 23 * workers
-    assert len(fleet.workers[0]._run.dispatcher._scheduler._table.rows) <= table.KEPT // 5
+    assert len(fleet.workers[0]._run.dispatcher._scheduler._table.rows) <= table.MAX_CANDIDATES // 5
 
     fleet.run(170)
     assert all(299 <= limited.span(key) <= 300 + POLL_MAX for key in range(KEYS))
@@ -106,9 +106,9 @@ def test_many_full_keys_are_read_at_a_bounded_pace_until_they_are_free(fleet, li
     assert limited.limit_writes == KEYS  # those of the holder
     assert (
         fleet.calls["get"] - fleet.calls["doorbell get"]
-        <= 1.2 * grants.LOOKS_PER_POLL * 20 / POLL_MAX
+        <= 1.2 * grants.MAX_LIMIT_READS_PER_POLL * 20 / POLL_MAX
     )
-    fleet.finish(within=10 + KEYS / grants.LOOKS_PER_POLL * POLL_MAX)
+    fleet.finish(within=10 + KEYS / grants.MAX_LIMIT_READS_PER_POLL * POLL_MAX)
 
 
 def test_tasks_that_are_not_kept_expire_on_time(fleet, limited):

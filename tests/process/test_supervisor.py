@@ -24,7 +24,7 @@ from buquet.process.supervisor import (
     describe_exit,
 )
 from buquet.testing import FakeClock
-from buquet.worker.health import HealthFile, copy_oldest_mtime, file_of
+from buquet.worker.health import HealthFile, copy_oldest_mtime, process_health_file
 
 
 def supervisor(**given: object) -> tuple[Supervisor, ProcessSlot]:
@@ -226,7 +226,7 @@ def test_a_process_that_can_not_be_started_is_tried_again(monkeypatch: pytest.Mo
 
 def test_a_health_file_has_the_time_of_the_oldest(tmp_path: Path) -> None:
     path = tmp_path / "health"
-    others = [file_of(path, 1), file_of(path, 2)]
+    others = [process_health_file(path, 1), process_health_file(path, 2)]
     others[0].touch()
     copy_oldest_mtime(path, others)
     assert not path.exists()

@@ -61,7 +61,7 @@ THREADED = (
     "worker.execute.watchdog",
     "worker.hook_threads",
     "worker.threads",
-    "worker.wakes",
+    "worker.dependency_checks",
     "worker.worker",
 )
 """The modules that make threads or locks in a run."""

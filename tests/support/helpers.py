@@ -46,8 +46,8 @@ def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
         "client.query.candidates.SMALL_QUEUE_BATCHES": 20 * PAGE,
         "sweeper.sweeper.MAX_OLDEST_BATCHES": PAGE,
         "worker.scheduler.scans.PAGE": PAGE,
-        "worker.scheduler.scans.SHORT_PAGE": PAGE // 10,
-        "worker.scheduler.table.KEPT": 5 * PAGE,
+        "worker.scheduler.scans.SHORT_PAGE_KEYS": PAGE // 10,
+        "worker.scheduler.table.MAX_CANDIDATES": 5 * PAGE,
         "store.base.PAGE": PAGE,  # last, or a module that is imported above would keep this value
     }.items():
         monkeypatch.setattr(f"buquet.{path}", size)

@@ -46,7 +46,7 @@ def test_a_submit(url):
 
 
 def test_a_run(url, monkeypatch):
-    monkeypatch.setattr("buquet.worker.claim.claimed_batch.GATHER_SECONDS", 60)
+    monkeypatch.setattr("buquet.worker.claim.claimed_batch.RESULT_DELAY_SECONDS", 60)
     monkeypatch.setattr("buquet.worker.dispatcher.STALL_SECONDS", 60)
     with connect(url) as producer, connect(url) as queue:
         submit_all(producer)
@@ -62,7 +62,7 @@ def test_a_run(url, monkeypatch):
                 assert not isinstance(job, CallHooks)
                 run.do(job)
 
-        with run._at_work(run.heartbeat.beat):
+        with run._registered(run.heartbeat.beat):
             calls = calls_per_task(work)
 
         assert len(list(queue.list("completed"))) == TASKS

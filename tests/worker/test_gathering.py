@@ -14,7 +14,7 @@ from buquet import Queue, TaskStatus, Worker
 from buquet.core import transitions
 from buquet.store import MemoryStore
 from buquet.testing import FaultyStore
-from buquet.worker.claim.claimed_batch import GATHER_SECONDS
+from buquet.worker.claim.claimed_batch import RESULT_DELAY_SECONDS
 from buquet.worker.jobs import Claim, Outcome
 from buquet.worker.run import Run
 from tests.support.helpers import World, change_task, drain_with_prefetch
@@ -121,7 +121,7 @@ def test_a_result_that_waited_for_others_is_written_with_whatever_comes_next(
     end(run, first)
     assert ended(world) == 0
 
-    world.clock.advance(seconds=2 * GATHER_SECONDS)
+    world.clock.advance(seconds=2 * RESULT_DELAY_SECONDS)
     happens(run)
 
     assert ended(world) >= 1
@@ -134,7 +134,7 @@ def test_a_worker_that_stops_writes_results_that_wait_for_tasks_which_still_run(
     end(run, first)
     others = [run.dispatcher.next(block=False) for _ in range(2)]  # each has a thread, for long
 
-    run._end()
+    run._shut_down()
 
     assert None not in others
     statuses = world.statuses()
@@ -224,13 +224,13 @@ def test_results_of_two_batches_that_begin_to_wait_in_turn_are_both_written_in_t
     run.do(other)
     second = next(each for each in run.claims.all() if each.task.batch_id == other.entry.batch_id)
     end(run, first)
-    world.clock.advance(seconds=0.6 * GATHER_SECONDS)
+    world.clock.advance(seconds=0.6 * RESULT_DELAY_SECONDS)
     end(run, second)
     assert ended(world) == 0
 
     for written in (1, 2):
         wait = run.poller.step().wake_at - world.clock.now().timestamp()
-        assert 0 < wait < GATHER_SECONDS
+        assert 0 < wait < RESULT_DELAY_SECONDS
         world.clock.advance(wait + 0.001)
         run.poller.step()
         assert ended(world) == written

@@ -199,7 +199,7 @@ def test_short_tasks_are_claimed_ahead(world: World) -> None:
 def test_what_was_claimed_ahead_for_threads_that_are_stuck_is_given_to_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("buquet.worker.jobs.WAITS_AT_MOST", 1.5)
+    monkeypatch.setattr("buquet.worker.jobs.MAX_PREFETCH_WAIT_SECONDS", 1.5)
     queue = Queue(MemoryStore())
     quick = {"poll_min": timedelta(seconds=0.01), "poll_max": timedelta(seconds=0.05)}
     stuck = Worker(queue, threads=1, check=False, **quick)

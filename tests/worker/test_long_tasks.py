@@ -17,7 +17,7 @@ from buquet.core.index import PARKED_AFTER, PARKED_FOR
 from buquet.core.keys import batch_key, minute_of
 from buquet.core.model import Batch, Task
 from buquet.testing import FakeClock, FaultyStore
-from buquet.worker.claim.claimed_batch import GATHER_SECONDS
+from buquet.worker.claim.claimed_batch import RESULT_DELAY_SECONDS
 from buquet.worker.jobs import Claim, Outcome
 from buquet.worker.run import Run
 from tests.support.helpers import World
@@ -290,7 +290,7 @@ def test_a_retry_in_a_parked_batch_is_found_by_others_in_time(world: World) -> N
     assert isinstance(failing, Claim)
 
     run.claims.finish(Outcome(failing, partial(transitions.retry, error="no")))
-    world.clock.advance(seconds=GATHER_SECONDS)
+    world.clock.advance(seconds=RESULT_DELAY_SECONDS)
     run.claims.write_ready()  # as the poll loop does
 
     other = world.worker(world.queue(seed=3))

@@ -45,7 +45,7 @@ def test_seeking_misses_no_entry_of_either_format(store):
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 2))])
 def test_a_drain_keeps_the_order_of_many_lanes_in_a_small_table(monkeypatch, seed):
-    monkeypatch.setattr(table, "KEPT", 12)
+    monkeypatch.setattr(table, "MAX_CANDIDATES", 12)
     world, chance, tasks = World(), random.Random(seed), []
     queue = world.queue()
     for _ in range(200):

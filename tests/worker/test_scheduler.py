@@ -19,7 +19,7 @@ from buquet.handlers.handler import Handler
 from buquet.store import Listed
 from buquet.worker.jobs import Claim
 from buquet.worker.messages import LimitRequest, Reason, ScanKind, WorkerState
-from buquet.worker.scheduler import Mode, Scheduler, Usage, table
+from buquet.worker.scheduler import RunMode, Scheduler, Usage, table
 from buquet.worker.settings import Settings
 from tests.support.helpers import World
 
@@ -54,7 +54,7 @@ class Driver:
             sweep_interval=None,
         )
         self.usage = Usage()
-        self.scheduler = Scheduler(settings, self.usage, NOW, Mode(is_remote=True), salt=1)
+        self.scheduler = Scheduler(settings, self.usage, NOW, RunMode(is_remote=True), salt=1)
         self.index, self.claims, self._numbers = [], [], count()
         self.at(0)
         self.scheduler.handlers_changed(
@@ -87,8 +87,8 @@ class Driver:
 
     def ask(self, kind, key, record):
         request = LimitRequest(key, OPTIONS[kind]["limit"], kind, tasks=1)
-        assert self.scheduler.limit_wanted(request)
-        self.scheduler.limit_left(request, self.scheduler.limit_read(request, record, 0))
+        assert self.scheduler.begin_limit_request(request)
+        self.scheduler.limit_request_ended(request, self.scheduler.limit_read(request, record, 0))
 
     def claim(self, kind, key="", *, wins=1):
         if key:
@@ -238,7 +238,7 @@ def test_how_many_tasks_two_free_threads_claim(seconds, fields, claims):
 def test_the_waiting_lane_is_refilled_when_an_entry_beyond_its_cut_may_start(
     monkeypatch,
 ):
-    monkeypatch.setattr(table, "KEPT", 10)
+    monkeypatch.setattr(table, "MAX_CANDIDATES", 10)
     driver = Driver()
     for number in range(30):
         driver.ask("hourly", str(number), LimitRecord(last_start=NOW - 599 - 10 * number))

@@ -148,7 +148,7 @@ class HoldsSweepsUp(FaultyStore):
 
 
 def test_a_stop_does_not_wait_for_a_sweep_that_takes_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("buquet.worker.run.SERVICES_END_WITHIN", 0.1)
+    monkeypatch.setattr("buquet.worker.run.SERVICE_STOP_SECONDS", 0.1)
     world = World(FakeClock(sleeping_advances=False))
     world.queue().submit("unknown", 1)
     store = HoldsSweepsUp(world)

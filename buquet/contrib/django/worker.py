@@ -35,7 +35,7 @@ from buquet.testing.sandbox import add_worker_per_test, require_store_of_test
 from buquet.worker import RunReport, TaskContext, Worker
 from buquet.worker.execute.processes import importing
 from buquet.worker.handlers import require_same_limits
-from buquet.worker.worker import join_of, parts_of
+from buquet.worker.worker import loop_joiner_of, worker_parts_of
 
 logger = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ def prepare_queue(*, queue: Queue, **_: Any) -> None:
 
         handlers.send_task_finished(queue)
     if queue.immediate is not None:
-        add_worker_per_test(queue.immediate, lambda: join_of(_worker_of(queue)))
+        add_worker_per_test(queue.immediate, lambda: loop_joiner_of(_worker_of(queue)))
 
 
 def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **settings: Any) -> Worker:
@@ -94,7 +94,7 @@ def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **setti
     if HAS_DJANGO_TASKS:
         from buquet.contrib.django import handlers  # noqa: PLC0415 -- it needs django.tasks
 
-        own = parts_of(worker).handlers.handlers.values()
+        own = worker_parts_of(worker).handlers.handlers.values()
         require_same_limits([*own, *handlers.limited_handlers(served.backends)])
         handlers.cancel_coroutines_on_shutdown(worker)
         handlers.send_task_finished(queue)  # the app may not be installed

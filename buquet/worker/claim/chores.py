@@ -11,14 +11,14 @@ from buquet.errors import BuquetError
 from buquet.ledger.reader import Loaded
 from buquet.worker.claim.claimed_batch import ClaimContext
 from buquet.worker.claim.write import Write, write_group
-from buquet.worker.dispatcher import CHORE_WITHIN, Chore
+from buquet.worker.dispatcher import MAX_CHORE_WAIT_SECONDS, Chore
 from buquet.worker.messages import LimitRequest
 
-TIDY_SECONDS, TIDY_ALONE_SECONDS = 0.2, 1.0
+DELETE_DELAY_SECONDS, DELETE_DELAY_ALONE_SECONDS = 0.2, 1.0
 """How many seconds the entries of finished batches wait for a bulk delete: in a worker with peers,
 which would read those entries, and in a worker that is alone."""
 
-LAST_CHORES_WITHIN = 2.0
+FINAL_CHORES_SECONDS = 2.0
 """For how many seconds a stopping worker starts chores. Sweeps and lease expiry cover the rest."""
 
 
@@ -27,7 +27,7 @@ class Chores:
     """The chores of a run."""
 
     _context: ClaimContext
-    tidy_at: float = field(default=math.inf, init=False)
+    delete_at: float = field(default=math.inf, init=False)
     """When to delete the entries that commits have dropped, in monotonic seconds."""
 
     def do(self, chore: Chore, *, may_claim: bool = False) -> None:
@@ -35,7 +35,9 @@ class Chores:
         if isinstance(chore, LimitRequest):
             self._context.limits.ask(chore)
         else:
-            self._context.dispatcher.wakes.do(chore, self._check_and_claim if may_claim else None)
+            self._context.dispatcher.dependency_checks.do(
+                chore, self._check_and_claim if may_claim else None
+            )
 
     def _check_and_claim(self, loaded: Loaded) -> bool:
         """Unblock and claim a batch's tasks in one write. Return False if the batch is not next."""
@@ -50,26 +52,28 @@ class Chores:
             raise write.error
         return write.has_begun
 
-    def tidy_soon(self, *, has_peers: bool) -> None:
+    def schedule_deletes(self, *, has_peers: bool) -> None:
         """Have the poll loop delete the entries that commits have dropped."""
-        seconds = TIDY_SECONDS if has_peers else TIDY_ALONE_SECONDS
-        self.tidy_at = min(self.tidy_at, self._context.ledger.store.clock.monotonic() + seconds)
+        seconds = DELETE_DELAY_SECONDS if has_peers else DELETE_DELAY_ALONE_SECONDS
+        self.delete_at = min(self.delete_at, self._context.ledger.store.clock.monotonic() + seconds)
         self._context.dispatcher.timer.wake(seconds)
 
     def do_overdue(self, now: float) -> None:
         """Do a chore that no pool thread has taken in time, and the deletes that are due."""
         context = self._context
-        if context.gathers and (chore := context.dispatcher.take_chore(now - CHORE_WITHIN)):
+        if context.delays_results and (
+            chore := context.dispatcher.take_chore(now - MAX_CHORE_WAIT_SECONDS)
+        ):
             self.do(chore)
-        if self.tidy_at <= now:
-            self.tidy_at = math.inf
+        if self.delete_at <= now:
+            self.delete_at = math.inf
             with suppress(BuquetError):  # the next reader deletes them
                 context.ledger.store.flush()
 
     def finish(self) -> None:
         """Do the chores that a stopping worker has left, and give back its slots."""
         clock, dispatcher = self._context.ledger.store.clock, self._context.dispatcher
-        end = clock.monotonic() + LAST_CHORES_WITHIN
+        end = clock.monotonic() + FINAL_CHORES_SECONDS
         dispatcher.release_idle_slots(at_once=True)
         while clock.monotonic() < end and (chore := dispatcher.take_chore(math.inf)):
             self.do(chore)

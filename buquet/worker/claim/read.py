@@ -11,11 +11,11 @@ from buquet.errors import BuquetError
 from buquet.ledger.compare_and_set import Lost
 from buquet.ledger.reader import OF_ONE_BATCH, Loaded
 from buquet.store import COMMIT_TIME_LIMIT
-from buquet.worker.claim.choice import Choice
+from buquet.worker.claim.chooser import TaskChooser
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch
-from buquet.worker.claim.requeue import DAMAGED_AGAIN, offer, postpone, requeue
+from buquet.worker.claim.requeue import DAMAGED_REREAD_SECONDS, offer, postpone, requeue
 from buquet.worker.claim.write import Write, with_outcomes, write_group
-from buquet.worker.messages import LOOK_AGAIN, Candidate, LimitRequest
+from buquet.worker.messages import REREAD_SECONDS, Candidate, LimitRequest
 
 CONTENDED_SECONDS = 60.0
 """For how many seconds other batches take precedence over a batch in which a peer has claimed."""
@@ -30,16 +30,16 @@ def read_and_claim(context: ClaimContext, first: Candidate) -> None:
     won: Sequence[Candidate] = ()
     try:
         with dispatcher.scheduling() as scheduler:
-            candidates += scheduler.take_alike(first)
+            candidates += scheduler.take_similar(first)
             is_alone = not scheduler.has_peers()
-        won = _claim(context, _read_all(context, candidates, is_alone=is_alone))
+        won = _claim_tasks(context, _open_batches(context, candidates, is_alone=is_alone))
     finally:
         with dispatcher.scheduling() as scheduler:
             if scheduler.reads_ended(candidates, won):
                 dispatcher.timer.wake()
 
 
-def _read_all(
+def _open_batches(
     context: ClaimContext, candidates: Sequence[Candidate], *, is_alone: bool
 ) -> list[tuple[Candidate, ClaimedBatch]]:
     """Return the batches that are worth a write. The others are back in the scheduler's table."""
@@ -49,16 +49,16 @@ def _read_all(
         firsts = context.ledger.read_firsts(unread)
     for candidate in candidates:
         try:
-            if held := _read(
+            if held := _open_batch(
                 context, candidate, firsts.get(candidate.entry.key), now, is_alone=is_alone
             ):
                 found.append((candidate, held))
         except BuquetError as error:
-            _pass_over(context, candidate, error)
+            _skip_after_error(context, candidate, error)
     return found
 
 
-def _claim(
+def _claim_tasks(
     context: ClaimContext, found: Sequence[tuple[Candidate, ClaimedBatch]]
 ) -> list[Candidate]:
     """Write claims to batches. Return the candidates in whose batches this worker has won any."""
@@ -67,7 +67,7 @@ def _claim(
     for (candidate, _), write in zip(found, writes, strict=True):
         claimers = {task.worker_id for task in write.held.batch.tasks if task.worker_id}
         if write.error:
-            _pass_over(context, candidate, write.error)
+            _skip_after_error(context, candidate, write.error)
         elif context.worker_id in claimers:
             won.append(candidate)
         elif claimers:
@@ -77,12 +77,16 @@ def _claim(
     return won
 
 
-def _pass_over(context: ClaimContext, candidate: Candidate, error: BuquetError) -> None:
+def _skip_after_error(context: ClaimContext, candidate: Candidate, error: BuquetError) -> None:
     context.ledger.pass_over(candidate.entry.batch_id, error)
-    postpone(context, candidate, DAMAGED_AGAIN if isinstance(error, OF_ONE_BATCH) else LOOK_AGAIN)
+    postpone(
+        context,
+        candidate,
+        DAMAGED_REREAD_SECONDS if isinstance(error, OF_ONE_BATCH) else REREAD_SECONDS,
+    )
 
 
-def _read(
+def _open_batch(
     context: ClaimContext,
     candidate: Candidate,
     first: Loaded | None,
@@ -91,27 +95,27 @@ def _read(
     is_alone: bool,
 ) -> ClaimedBatch | None:
     """Read and open the batch of a candidate, unless its tasks have to wait or a peer is in it."""
-    if candidate.limit and not _has_room(context, candidate, now.timestamp()):
+    if candidate.limit and not _limit_has_room(context, candidate, now.timestamp()):
         offer(context, candidate._replace(not_before=candidate.due))
         return None
     if held := context.batches.get(candidate.entry.batch_id):
         if candidate.entry.generation > held.batch.generation:
             refresh(context, held)  # another process has made a task available
         return held
-    loaded = first or _load(context, candidate, now, is_alone=is_alone)
+    loaded = first or _load_batch(context, candidate, now, is_alone=is_alone)
     if loaded is None:
         return None
     contended_until = _note_peer_claims(context, loaded.batch, now)
     is_news = contended_until > now.timestamp() >= candidate.contended_until
     if is_news and any(task.is_available_at(now) for task in loaded.batch.active):
-        requeue(context, loaded, contended_until, Choice(context.registry, context.dispatcher))
+        requeue(context, loaded, contended_until, TaskChooser(context.registry, context.dispatcher))
         return None
     held = context.batches.open(context, loaded)
     held.contended_until = contended_until
     return held
 
 
-def _has_room(context: ClaimContext, candidate: Candidate, now: float) -> bool:
+def _limit_has_room(context: ClaimContext, candidate: Candidate, now: float) -> bool:
     """Return whether a candidate's shared limit has room, so that its batch is worth a read."""
     handler = context.registry.find(candidate.kind)
     if not (handler and handler.limit) or candidate.deadline <= now:
@@ -123,7 +127,7 @@ def _has_room(context: ClaimContext, candidate: Candidate, now: float) -> bool:
         return not scheduler.verdict(candidate.kind, candidate.limit).reason
 
 
-def _load(
+def _load_batch(
     context: ClaimContext, candidate: Candidate, now: datetime, *, is_alone: bool
 ) -> Loaded | None:
     """Return the batch of a candidate; None if its entry is stale, or its commit is unfinished."""
@@ -143,7 +147,7 @@ def _load(
         with context.dispatcher.scheduling() as scheduler:
             scheduler.entry_dropped(candidate.entry.key)
     else:  # for as long again as the entry has existed: its commit is slow, or was abandoned
-        postpone(context, candidate, min(max(age, COMMIT_GRACE_SECONDS), LOOK_AGAIN))
+        postpone(context, candidate, min(max(age, COMMIT_GRACE_SECONDS), REREAD_SECONDS))
     return None
 
 

@@ -9,12 +9,12 @@ from buquet.core import index
 from buquet.core.slots import BLOCK
 from buquet.errors import BuquetError
 from buquet.ledger.reader import Loaded
-from buquet.worker.claim.choice import Choice
+from buquet.worker.claim.chooser import TaskChooser
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch
-from buquet.worker.messages import LOOK_AGAIN, Candidate, Reason
+from buquet.worker.messages import REREAD_SECONDS, Candidate, Reason
 from buquet.worker.scheduler import Scheduler
 
-DAMAGED_AGAIN = 600.0
+DAMAGED_REREAD_SECONDS = 600.0
 """After how many seconds to read a damaged batch again."""
 
 
@@ -32,7 +32,7 @@ def postpone(context: ClaimContext, candidate: Candidate, seconds: float) -> Non
     offer(context, candidate._replace(not_before=not_before, loaded=None, is_taken=False))
 
 
-def let_go(context: ClaimContext, batches: Sequence[ClaimedBatch]) -> None:
+def requeue_unclaimed(context: ClaimContext, batches: Sequence[ClaimedBatch]) -> None:
     """Return the unclaimed tasks of batches to the scheduler, and close batches without claims."""
     ended, taken = [], []
     for held in batches:
@@ -41,7 +41,7 @@ def let_go(context: ClaimContext, batches: Sequence[ClaimedBatch]) -> None:
         if not context.batches.close(held):
             taken.append(held)
         elif held.batch.unfinished:
-            requeue(context, held.loaded, held.contended_until, held.choice)
+            requeue(context, held.loaded, held.contended_until, held.chooser)
         else:
             ended.append(index.entry_of(held.batch).key)
     if not (ended or taken):
@@ -53,10 +53,10 @@ def let_go(context: ClaimContext, batches: Sequence[ClaimedBatch]) -> None:
         now = context.ledger.now()
         for held in taken:
             if not (held.is_closed or held.is_writing):
-                _offer_rest(context, scheduler, held, now)
+                _offer_unclaimed(context, scheduler, held, now)
 
 
-def _offer_rest(
+def _offer_unclaimed(
     context: ClaimContext, scheduler: Scheduler, held: ClaimedBatch, now: datetime
 ) -> None:
     """Offer the scheduler the unclaimed tasks of a batch in which this worker has claims."""
@@ -64,13 +64,15 @@ def _offer_rest(
     if not candidate.is_taken:
         not_before = max(candidate.not_before, now.timestamp() + held.backoff.left())
         candidate = candidate._replace(not_before=not_before, contended_until=held.contended_until)
-        candidate = held.choice.describe(scheduler, candidate, held.batch)
+        candidate = held.chooser.refine_candidate(scheduler, candidate, held.batch)
         if candidate.not_before > now.timestamp():
             context.dispatcher.timer.wake(candidate.not_before - now.timestamp())
     scheduler.batch_seen(candidate)
 
 
-def requeue(context: ClaimContext, loaded: Loaded, contended_until: float, choice: Choice) -> None:
+def requeue(
+    context: ClaimContext, loaded: Loaded, contended_until: float, chooser: TaskChooser
+) -> None:
     """Schedule the next read of a batch in which this worker has no claims."""
     batch, now = loaded.batch, context.ledger.now()
     candidate = Candidate.of(batch, now)
@@ -79,18 +81,18 @@ def requeue(context: ClaimContext, loaded: Loaded, contended_until: float, choic
     try:
         leases = context.ledger.workers.leases(batch, now)
     except BuquetError:
-        postpone(context, candidate, LOOK_AGAIN)
+        postpone(context, candidate, REREAD_SECONDS)
         return
     with context.dispatcher.scheduling() as scheduler:
         reasons = [scheduler.verdict(kind).reason for kind in {each.kind for each in batch.active}]
         served = [each not in (Reason.PAUSED, Reason.NO_HANDLER) for each in reasons]
         moment = (index.next_event if all(served) else index.next_settling)(batch, leases)
-        not_before = moment.timestamp() if moment else now.timestamp() + DAMAGED_AGAIN
+        not_before = moment.timestamp() if moment else now.timestamp() + DAMAGED_REREAD_SECONDS
         if any(served) and not all(served):
-            not_before = now.timestamp() + LOOK_AGAIN
+            not_before = now.timestamp() + REREAD_SECONDS
         contended_until = 0.0 if candidate.is_taken else contended_until
         candidate = candidate._replace(not_before=not_before, contended_until=contended_until)
-        candidate = choice.describe(scheduler, candidate, batch)
+        candidate = chooser.refine_candidate(scheduler, candidate, batch)
         kept_for = BLOCK if candidate.waits_for is Reason.SHARED_RATE else 0
         if candidate.not_before <= now.timestamp() + kept_for:
             candidate = candidate._replace(loaded=loaded)

@@ -12,19 +12,19 @@ from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.limit_records import SavedLimit
 from buquet.worker.dispatcher import Dispatcher
-from buquet.worker.messages import LOOK_AGAIN, LimitRequest, LimitWrite
+from buquet.worker.messages import REREAD_SECONDS, LimitRequest, LimitWrite
 
 logger = logging.getLogger(__name__)
 
-TRIES = 5
+MAX_WRITE_TRIES = 5
 """How many races a write of a limit may lose in a row."""
 
-FRESH_FOR = 0.1
+CACHE_SECONDS = 0.1
 """For how many seconds a read of a limit is fresh enough to base a write on. It is short, since a
 refused write costs more than another read."""
 
 
-class _Look(NamedTuple):
+class _CachedLimit(NamedTuple):
     saved: SavedLimit
     fresh_until: float
 
@@ -35,7 +35,7 @@ class SharedLimits:
 
     _ledger: Ledger
     _dispatcher: Dispatcher
-    _looks: dict[str, _Look] = field(factory=dict, init=False)
+    _cache: dict[str, _CachedLimit] = field(factory=dict, init=False)
     """The limits that were just found to have room, by key. Guarded by the scheduler's lock."""
 
     def ask(self, request: LimitRequest) -> bool:
@@ -45,16 +45,16 @@ class SharedLimits:
             StoreError: if the limit can't be read or written, unless room is given back.
         """
         with self._dispatcher.scheduling() as scheduler:
-            if not scheduler.limit_wanted(request):
+            if not scheduler.begin_limit_request(request):
                 return False
             now = self._ledger.store.clock.monotonic()
-            self._looks = {key: each for key, each in self._looks.items() if now < each.fresh_until}
-            look = self._looks.pop(request.key, None)
-        saved, pause = look.saved if look and request.tasks else None, LOOK_AGAIN
+            self._cache = {key: each for key, each in self._cache.items() if now < each.fresh_until}
+            cached = self._cache.pop(request.key, None)
+        saved, pause = cached.saved if cached and request.tasks else None, REREAD_SECONDS
         written = None
         try:
-            for _ in self._ledger.tries(TRIES):
-                is_done, written = self._try(
+            for _ in self._ledger.tries(MAX_WRITE_TRIES):
+                is_done, written = self._try_request(
                     request, saved or self._ledger.limits.read(request.key)
                 )
                 if is_done:
@@ -69,11 +69,13 @@ class SharedLimits:
             logger.warning("Could not give back unused slots of a limit: %s", error)
         finally:
             with self._dispatcher.scheduling() as scheduler:
-                scheduler.limit_left(request, written, pause)
+                scheduler.limit_request_ended(request, written, pause)
             self._dispatcher.timer.wake()
         return True
 
-    def _try(self, request: LimitRequest, saved: SavedLimit) -> tuple[bool, LimitWrite | None]:
+    def _try_request(
+        self, request: LimitRequest, saved: SavedLimit
+    ) -> tuple[bool, LimitWrite | None]:
         """Try a request once. Return whether it is done, and the write that took effect, if any."""
         ledger, key, record = self._ledger, request.key, saved.record
         if record.holders:
@@ -85,8 +87,8 @@ class SharedLimits:
             write = scheduler.limit_read(request, record, ledger.chance.random())
             if write is None:
                 if not (request.tasks or scheduler.verdict(request.kind, key).is_lasting):
-                    fresh_until = ledger.store.clock.monotonic() + FRESH_FOR
-                    self._looks[key] = _Look(SavedLimit(record, saved.etag), fresh_until)
+                    fresh_until = ledger.store.clock.monotonic() + CACHE_SECONDS
+                    self._cache[key] = _CachedLimit(SavedLimit(record, saved.etag), fresh_until)
                 return True, None
         new = evolve(write.record, write=ledger.digits(12))
         if ledger.limits.write(key, saved, new).record is not new:

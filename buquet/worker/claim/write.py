@@ -3,8 +3,9 @@
 A store that shares commits gets the whole group in one call. On S3 a group has one batch.
 
 Each try has five steps: `_draft` applies results and finds claimable tasks, `_reserve` lets the
-scheduler choose, `Ledger.commit_many` writes, `_conclude` records the answer, and `_hand_over`
-gives the new claims to the pool. After a lost race, the next try starts from the winner's batch.
+scheduler choose, `Ledger.commit_many` writes, `_apply_answer` records the answer, and
+`_dispatch_claims` gives the new claims to the pool. After a lost race, the next try starts from the
+winner's batch.
 """
 
 from __future__ import annotations
@@ -24,16 +25,16 @@ from buquet.errors import BuquetError, Contention, StoreRefused
 from buquet.ledger.compare_and_set import Lost
 from buquet.ledger.reader import OF_ONE_BATCH, Loaded
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch, logger
-from buquet.worker.claim.requeue import let_go
+from buquet.worker.claim.requeue import requeue_unclaimed
 from buquet.worker.jobs import Claim, Lease, Outcome, released
 from buquet.worker.messages import LimitRequest, Reservation
 
 claims_logger = logging.getLogger("buquet.worker.claim.claims")  # users filter by this name
 
-TRIES = 20
+MAX_WRITE_TRIES = 20
 """How often a pool thread tries a write while others keep winning the race."""
 
-TRIES_OUTSIDE_POOL = 3
+MAX_TRIES_OUTSIDE_POOL = 3
 """How often a thread outside the pool tries a write: less often, since it has other duties."""
 
 
@@ -86,7 +87,7 @@ def write_result(context: ClaimContext, outcome: Outcome) -> None:
     held.add([outcome])
     if not held.is_ready():  # the results that it waits for may take long after all
         context.dispatcher.timer.wake(held.flush_in())
-    elif context.combines:
+    elif context.groups_batches:
         write_waiting(context)
     else:
         write_group(context, [Write(held)])
@@ -103,17 +104,17 @@ def write_group(context: ClaimContext, writes: Sequence[Write]) -> None:
     while writes:
         begun: list[Write] = []
         try:
-            begun.extend(write for write in writes if _begin(context, write))
+            begun.extend(write for write in writes if _begin_write(context, write))
             _commit(context, begun)
             for write in begun:
                 _handle_error(context, write)
         finally:
             for write in begun:
                 write.held.end_write(write.outcomes)
-        writes = _let_go_or_continue(context, writes)
+        writes = _requeue_or_continue(context, writes)
 
 
-def _begin(context: ClaimContext, write: Write) -> bool:
+def _begin_write(context: ClaimContext, write: Write) -> bool:
     """Become the only writer of a batch, and take its results. Return whether that worked."""
     if not (write.is_next or write.held.outcomes):
         return False
@@ -127,7 +128,7 @@ def _begin(context: ClaimContext, write: Write) -> bool:
     return True
 
 
-def _let_go_or_continue(context: ClaimContext, writes: Sequence[Write]) -> list[Write]:
+def _requeue_or_continue(context: ClaimContext, writes: Sequence[Write]) -> list[Write]:
     """Return the writes for batches with new results, and let go of the other batches."""
     more, done = [], []
     for write in writes:
@@ -137,7 +138,7 @@ def _let_go_or_continue(context: ClaimContext, writes: Sequence[Write]) -> list[
             more.append(Write(write.held, may_claim=write.may_claim))
         else:
             done.append(write.held)
-    let_go(context, done)
+    requeue_unclaimed(context, done)
     return more
 
 
@@ -146,19 +147,19 @@ def _commit(context: ClaimContext, writes: Sequence[Write]) -> None:
     writes = [write for write in writes if write.is_next or write.outcomes]
     if not writes:
         return
-    tries = TRIES if writes[0].may_claim else TRIES_OUTSIDE_POOL
+    tries = MAX_WRITE_TRIES if writes[0].may_claim else MAX_TRIES_OUTSIDE_POOL
     # A first entry may be outdated without any race, and a pause would move a test's clock.
-    free_try = [0] if context.turns and writes[0].held.loaded.etag is None else []
+    free_try = [0] if context.drain_order and writes[0].held.loaded.etag is None else []
     for number in chain(free_try, context.ledger.tries(tries)):
         # The later tries only store results: a worker that keeps losing leaves the tasks to peers.
-        writes = _try(context, writes, may_claim=number < TRIES // 2)
+        writes = _try_commit(context, writes, may_claim=number < MAX_WRITE_TRIES // 2)
         if not writes:
             return
     for write in writes:
         write.error = Contention(write.held.batch.id, tries) if write.outcomes else None
 
 
-def _try(context: ClaimContext, writes: Sequence[Write], *, may_claim: bool) -> list[Write]:
+def _try_commit(context: ClaimContext, writes: Sequence[Write], *, may_claim: bool) -> list[Write]:
     """Commit batches with one call of the store. Return the writes that have lost a race."""
     drafts: list[_Draft] = []
     for write in writes:
@@ -173,12 +174,12 @@ def _try(context: ClaimContext, writes: Sequence[Write], *, may_claim: bool) -> 
     try:
         _reserve(context, drafts)
         sent = [draft for draft in drafts if draft.batch is not draft.write.held.batch]
-        changes = [_change_of(draft) for draft in sent]
+        changes = [_commit_arguments(draft) for draft in sent]
         answers = dict(zip(sent, context.ledger.commit_many(changes), strict=True)) if sent else {}
         for draft in drafts:
-            _conclude(context, draft, answers.get(draft))
+            _apply_answer(context, draft, answers.get(draft))
     finally:
-        _hand_over(context, drafts)
+        _dispatch_claims(context, drafts)
     return [draft.write for draft in drafts if draft.has_lost_race]
 
 
@@ -186,8 +187,8 @@ def _draft(
     context: ClaimContext, write: Write, facts: Facts, *, may_claim: bool, may_ask: bool = True
 ) -> _Draft:
     """Apply results to a batch, settle it, and find the tasks that could be claimed."""
-    ledger, held, turns = context.ledger, write.held, context.turns
-    if turns:  # jitter would give retries another order in each run
+    ledger, held, drain_order = context.ledger, write.held, context.drain_order
+    if drain_order:  # jitter would give retries another order in each run
         facts = evolve(facts, chance=0.0)
     batch = with_outcomes(held.batch, write.outcomes, held.lease_ids(), facts)
     if write.checks_dependencies:
@@ -195,11 +196,11 @@ def _draft(
     why_late = partial(_why_late, context, held)
     batch = ledger.settle(batch, facts, but=context.worker_id, why_late=why_late)
     ending = [each.claim for each in held.unwritten(write.outcomes)]
-    if turns and may_claim:
-        may_claim = turns.has_turn(batch, with_result=not write.is_next)
+    if drain_order and may_claim:
+        may_claim = drain_order.may_claim_next(batch, with_result=not write.is_next)
     if not (may_claim and batch.unfinished):
         return _Draft(write, facts, batch, ending)
-    tasks, limit = held.choice.claimable(batch, facts.now, ending)
+    tasks, limit = held.chooser.claimable(batch, facts.now, ending)
     if held.contended_until:
         tasks = tasks[: (len(tasks) + 1) // 2]
     if limit and write.is_next and may_ask:
@@ -208,7 +209,7 @@ def _draft(
             facts = ledger.facts(context.worker_id)
             return _draft(context, write, facts, may_claim=True, may_ask=False)
     return _Draft(
-        write, facts, batch, ending, tasks[:1] if turns else tasks, limit.key if limit else ""
+        write, facts, batch, ending, tasks[:1] if drain_order else tasks, limit.key if limit else ""
     )
 
 
@@ -221,7 +222,7 @@ def with_outcomes(
     took effect. Unless it is released, the heartbeat keeps its task from other workers for as long
     as this worker lives.
     """
-    by_task = _by_task(outcomes)
+    by_task = _outcomes_by_task(outcomes)
 
     def ended(task: Task) -> Task:
         outcome = by_task.get(task.id)
@@ -234,13 +235,13 @@ def with_outcomes(
     return transitions.change_tasks(batch, facts, ended, wake=wake)
 
 
-def _by_task(outcomes: Sequence[Outcome]) -> dict[str, Outcome]:
+def _outcomes_by_task(outcomes: Sequence[Outcome]) -> dict[str, Outcome]:
     # Of two results for one attempt, the first counts: the attempt ended before it was released.
     return {outcome.claim.task.id: outcome for outcome in reversed(outcomes)}
 
 
 def _why_late(context: ClaimContext, held: ClaimedBatch, task: Task) -> str:
-    limit = held.choice.key_of(task) or index.entry_of(held.batch).limit
+    limit = held.chooser.limit_key_of(task) or index.entry_of(held.batch).limit
     with context.dispatcher.scheduling() as scheduler:
         return scheduler.why_late(task, limit, context.record, context.ledger.latest())
 
@@ -263,13 +264,13 @@ def _reserve(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
     for draft in drafts:
         batch, chosen = draft.batch, draft.reserved.tasks
         if chosen:
-            batch = _with_claims(draft, context.lease)
+            batch = _claim_reserved(draft, context.lease)
         has_ended = not batch.unfinished and batch is not draft.write.held.batch
         taken = hints if chosen else "" if has_ended else batch.taken
         draft.batch = batch if taken == batch.taken else changed(batch, taken=taken)
 
 
-def _with_claims(draft: _Draft, lease: Lease) -> Batch:
+def _claim_reserved(draft: _Draft, lease: Lease) -> Batch:
     ids, facts = {task.id for task in draft.reserved.tasks}, draft.facts
     claim = partial(transitions.claim, lease_id=draft.lease_id, lease_expires_at=lease.expires_at)
     return transitions.change_tasks(
@@ -277,15 +278,15 @@ def _with_claims(draft: _Draft, lease: Lease) -> Batch:
     )
 
 
-def _change_of(draft: _Draft) -> tuple[Loaded, Batch, Facts, Errors]:
+def _commit_arguments(draft: _Draft) -> tuple[Loaded, Batch, Facts, Errors]:
     held, outcomes = draft.write.held, draft.write.outcomes
     has_errors = any(each.error for each in outcomes)
-    stored = _by_task(held.unwritten(outcomes)) if has_errors else {}
+    stored = _outcomes_by_task(held.unwritten(outcomes)) if has_errors else {}
     errors = {task_id: each.error for task_id, each in stored.items() if each.error}
     return held.loaded, draft.batch, draft.facts, errors
 
 
-def _conclude(
+def _apply_answer(
     context: ClaimContext, draft: _Draft, answer: Loaded | Lost[Loaded] | BuquetError | None
 ) -> None:
     """Apply the ledger's answer to a draft. `answer` is None if there was nothing to write."""
@@ -299,13 +300,13 @@ def _conclude(
         held.forget(draft.ending)
         if answer is not None:
             for batch_id, failures in dependencies.woken(held.batch, draft.batch).items():
-                context.dispatcher.wakes.add(batch_id, failures)
+                context.dispatcher.dependency_checks.add(batch_id, failures)
             held.see(answer)
             if draft.reserved.tasks:
                 draft.claims = held.add_claims(draft.lease_id, draft.reserved)
 
 
-def _hand_over(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
+def _dispatch_claims(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
     """End the reservations, and give the claims to the pool. A stopping worker releases them."""
     dispatcher = context.dispatcher
     reserving = [draft for draft in drafts if draft.reserved.tasks]
@@ -369,20 +370,20 @@ def _bisect_refused(
     Returns:
         The error that has kept a result from being written, if any.
     """
-    again = partial(_write_results, context, held)
+    write_again = partial(_write_results, context, held)
     if len(outcomes) > 1:
         middle = len(outcomes) // 2
-        return again(outcomes[:middle]) or again(outcomes[middle:])
+        return write_again(outcomes[:middle]) or write_again(outcomes[middle:])
     if not outcomes or outcomes[0].is_refused:
         return error
     if refusals == 1:
-        return again(outcomes, refusals=refusals)
+        return write_again(outcomes, refusals=refusals)
     if refusals == 2:
-        return _write_unchanged(context, held) or again(outcomes, refusals=refusals)
+        return _write_unchanged(context, held) or write_again(outcomes, refusals=refusals)
     claim = outcomes[0].claim
     refusal = AttemptError(claim.task, error, (type(error), error, None), logger.name)
     transition = partial(transitions.retry, error=f"its result could not be stored: {error}")
-    return again([Outcome(claim, transition, is_refused=True, error=refusal)])
+    return write_again([Outcome(claim, transition, is_refused=True, error=refusal)])
 
 
 def _write_results(

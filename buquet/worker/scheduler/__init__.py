@@ -1,7 +1,7 @@
 """Decides what a worker lists, reads and claims. Start reading in `scheduler.py`."""
 
-from buquet.worker.scheduler.rules import Mode
+from buquet.worker.scheduler.rules import RunMode
 from buquet.worker.scheduler.scheduler import Scheduler
 from buquet.worker.scheduler.usage import Usage
 
-__all__ = ["Mode", "Scheduler", "Usage"]
+__all__ = ["RunMode", "Scheduler", "Usage"]

@@ -13,24 +13,24 @@ from buquet.store import Listed
 from buquet.worker.messages import PageRequest
 from buquet.worker.scheduler.roster import Roster
 
-KEPT = 2000
+MAX_TRACKED_ENTRIES = 2000
 """How many entries remain after a trim, which happens at twice this number. Sweeps and idle threads
 expire the others."""
 
-AT_ONCE = 250
+MAX_LATE_BATCHES = 250
 """How many late batches are handed out together."""
 
-EARLY = 0.2
+READ_EARLY_SECONDS = 0.2
 """How many seconds before the deadline in its key a batch is read. Keys round deadlines up to a
 second, and a task should expire within a second."""
 
-IN_LINE = 8
+MAX_EXPIRING_WORKERS = 8
 """How many workers check a late batch, one after another within twice `poll_max`. All but the first
 usually find its tasks expired already."""
 
 
 @define(eq=False)
-class _Alarm:
+class _TrackedEntry:
     listed: ListedEntry
     deadline: float
     """The next deadline in the batch. The key may show an earlier deadline."""
@@ -44,54 +44,54 @@ class Deadlines:
     _poll_max: float
     next_at: float = math.inf
     """No batch is worth a read before then."""
-    _alarms: dict[str, _Alarm] = field(factory=dict)
+    _tracked: dict[str, _TrackedEntry] = field(factory=dict)
 
     def add(self, listed: ListedEntry, deadline: float) -> None:
         """Keep an entry, unless it is known."""
-        if listed.entry.key in self._alarms:
+        if listed.entry.key in self._tracked:
             return
-        self._alarms[listed.entry.key] = _Alarm(listed, deadline - EARLY)
-        self.next_at = min(self.next_at, deadline - EARLY)
+        self._tracked[listed.entry.key] = _TrackedEntry(listed, deadline - READ_EARLY_SECONDS)
+        self.next_at = min(self.next_at, deadline - READ_EARLY_SECONDS)
         self._roster.note_use()
-        if len(self._alarms) > 2 * KEPT:
-            kept = nsmallest(KEPT, self._alarms.values(), key=self._turn_at)
-            self._alarms = {each.listed.entry.key: each for each in kept}
+        if len(self._tracked) > 2 * MAX_TRACKED_ENTRIES:
+            kept = nsmallest(MAX_TRACKED_ENTRIES, self._tracked.values(), key=self._read_at)
+            self._tracked = {each.listed.entry.key: each for each in kept}
 
     def remove(self, key: str) -> None:
         """Forget an entry."""
-        self._alarms.pop(key, None)
+        self._tracked.pop(key, None)
 
-    def keep_listed(self, request: PageRequest, page: Sequence[Listed]) -> None:
+    def remove_unlisted(self, request: PageRequest, page: Sequence[Listed]) -> None:
         """Forget the entries that lie in the range of `page` but are missing from it."""
-        if self._alarms:
+        if self._tracked:
             last = page[-1].key if len(page) >= request.limit else "~"
-            unlisted = self._alarms.keys() - {each.key for each in page}
+            unlisted = self._tracked.keys() - {each.key for each in page}
             for key in unlisted:
                 if request.after < key <= last:
-                    del self._alarms[key]
+                    del self._tracked[key]
 
     def take_late(self, now: float) -> list[ListedEntry]:
         """Return the entries whose turn has come. Each comes up again unless `move` is called."""
         if now < self.next_at:
             return []
-        late = [each for each in self._alarms.values() if each.deadline <= now]
-        turns = {each: self._turn_at(each) for each in late}
+        late = [each for each in self._tracked.values() if each.deadline <= now]
+        turns = {each: self._read_at(each) for each in late}
         taken = nsmallest(
-            AT_ONCE, (each for each in late if turns[each] <= now), key=turns.__getitem__
+            MAX_LATE_BATCHES, (each for each in late if turns[each] <= now), key=turns.__getitem__
         )
         for each in taken:
             each.deadline = turns[each] = now + self._poll_max
-        times = (turns.get(each, each.deadline) for each in self._alarms.values())
+        times = (turns.get(each, each.deadline) for each in self._tracked.values())
         # The roster may give this worker an earlier turn by then.
         self.next_at = min(*times, math.inf, now + self._poll_max if late else math.inf)
         return [each.listed for each in taken]
 
     def move(self, key: str, deadline: float) -> None:
         """Set an entry's next deadline, as read from its batch; infinite if there is none."""
-        if alarm := self._alarms.get(key):
-            alarm.deadline, self.next_at = deadline, min(self.next_at, deadline)
+        if tracked := self._tracked.get(key):
+            tracked.deadline, self.next_at = deadline, min(self.next_at, deadline)
 
-    def _turn_at(self, alarm: _Alarm) -> float:
-        place = self._roster.place_in_line(alarm.listed.entry)
-        wait = place / IN_LINE * 2 * self._poll_max
-        return alarm.deadline + wait if place < IN_LINE else math.inf
+    def _read_at(self, tracked: _TrackedEntry) -> float:
+        place = self._roster.expiry_rank(tracked.listed.entry)
+        wait = place / MAX_EXPIRING_WORKERS * 2 * self._poll_max
+        return tracked.deadline + wait if place < MAX_EXPIRING_WORKERS else math.inf

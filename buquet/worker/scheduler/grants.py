@@ -16,23 +16,23 @@ from typing import NamedTuple
 from attrs import define, evolve, field
 
 from buquet.core.slots import BLOCK, LimitRecord
-from buquet.worker.messages import LOOK_AGAIN, LimitRequest, LimitWrite, Reason, Verdict
+from buquet.worker.messages import REREAD_SECONDS, LimitRequest, LimitWrite, Reason, Verdict
 from buquet.worker.scheduler.roster import Roster
 from buquet.worker.settings import Settings
 
-START_WITHIN = 1.0
+START_VALID_SECONDS = 1.0
 """How many seconds after its time a reserved start may still be used. This bounds a burst."""
 
-CONFIRM_EVERY = 10.0
+SLOT_CONFIRM_SECONDS = 10.0
 """For how many seconds slots pass from task to task before the worker checks for waiting peers."""
 
-KEPT_REMOTE, KEPT_LOCAL = 1.0, 0.1
+REMOTE_IDLE_SLOT_SECONDS, LOCAL_IDLE_SLOT_SECONDS = 1.0, 0.1
 """For how many seconds an unused slot is kept for the next task, on S3 and on SQLite."""
 
-LOOKS_PER_POLL = 100
+MAX_LIMIT_READS_PER_POLL = 100
 """The most limit keys that are read again in each `poll_max`, to see if they are still full."""
 
-MAX_SPENT = 200_000
+MAX_CLOSED_KEYS = 200_000
 """The most keys with a spent rate that a worker remembers, even if no task waits for them."""
 
 
@@ -80,13 +80,15 @@ class _Grant:
     starts_at: float = 0.0
     """When to ask again, after slots or starts were refused."""
 
-    def spare(self, now: float, ending: int = 0) -> float:
+    def spare_slots(self, now: float, ending: int = 0) -> float:
         if self.concurrency is None:
             return math.inf if self.spacing else 0
-        return self.slots - self.used + ending if now < self.confirmed_at + CONFIRM_EVERY else 0
+        return (
+            self.slots - self.used + ending if now < self.confirmed_at + SLOT_CONFIRM_SECONDS else 0
+        )
 
     def lapsed(self, now: float) -> int:
-        return bisect_right(self.starts, now - START_WITHIN)
+        return bisect_right(self.starts, now - START_VALID_SECONDS)
 
     def lacks_starts(self, now: float) -> bool:
         return bool(self.spacing) and self.lapsed(now) == len(self.starts)
@@ -94,7 +96,7 @@ class _Grant:
     def may_ask(self, now: float) -> bool:
         if self.is_busy or now < self.starts_at:
             return False
-        if self.spare(now) > 0:
+        if self.spare_slots(now) > 0:
             return self.lacks_starts(now)
         is_all_in_use = self.used >= (self.concurrency or math.inf)
         return self.used < self.slots or (not is_all_in_use and now >= self.slots_at)
@@ -115,12 +117,12 @@ class Grants:
         self._poll_max = settings.poll_max.total_seconds()
         self._roster = roster
         self._is_remote = is_remote
-        self._kept_for = KEPT_REMOTE if is_remote else KEPT_LOCAL
+        self._idle_slot_seconds = REMOTE_IDLE_SLOT_SECONDS if is_remote else LOCAL_IDLE_SLOT_SECONDS
         self._grants: dict[str, _Grant] = {}
         self._closed: dict[str, Verdict] = {}
         self._purge_at = 0.0
-        self._next_looks: list[float] = []  # at full keys, sorted
-        self._write_takes = 0.0
+        self._next_reads: list[float] = []  # at full keys, sorted
+        self._write_seconds = 0.0
 
     def __contains__(self, key: str) -> bool:
         return key in self._grants
@@ -138,7 +140,7 @@ class Grants:
             return Verdict()
         come = bisect_right(grant.starts, now)
         starts = come - grant.lapsed(now) if grant.spacing else math.inf
-        room = max(min(grant.spare(now, ending), starts), 0)
+        room = max(min(grant.spare_slots(now, ending), starts), 0)
         if room + grant.may_ask(now) > reading:
             return Verdict(room=max(room - reading, 0))
         start_at = grant.starts[come] if come < len(grant.starts) else grant.starts_at
@@ -176,7 +178,7 @@ class Grants:
     def spend(self, key: str, start: float, now: float) -> None:
         """Note that `start` was used. If that spends a slow rate, close the key without a read."""
         grant = self._grants[key]
-        if not (grant.starts or grant.is_busy) and len(self._closed) < MAX_SPENT:
+        if not (grant.starts or grant.is_busy) and len(self._closed) < MAX_CLOSED_KEYS:
             self._close(key, Reason.SHARED_RATE, start + grant.spacing - BLOCK, now)
 
     def _close(self, key: str, reason: Reason, until: float, now: float) -> None:
@@ -226,14 +228,14 @@ class Grants:
         grant.refused_at, next_start = math.inf, record.last_start + grant.spacing
         if grant.lacks_starts(now) and next_start > now + BLOCK:
             grant.starts_at = next_start - BLOCK * (1 - chance * 0.75)  # spread, so few race
-            if now < record.last_start + LOOK_AGAIN:  # that start may yet be given back
-                grant.starts_at = min(grant.starts_at, now + LOOK_AGAIN)
+            if now < record.last_start + REREAD_SECONDS:  # that start may yet be given back
+                grant.starts_at = min(grant.starts_at, now + REREAD_SECONDS)
             self._close(request.key, Reason.SHARED_RATE, grant.starts_at, now)
             return None
         if not request.tasks:
             return None
         slots = min(max(grant.used + demand.free, grant.slots), free)
-        starts = self._block(grant, next_start, demand, slots, now)
+        starts = self._starts_to_reserve(grant, next_start, demand, slots, now)
         if not starts and slots == grant.stored and grant.is_certain:
             grant.slots, grant.confirmed_at, grant.idle_since = slots, now, now
             return None
@@ -251,42 +253,42 @@ class Grants:
         self, request: LimitRequest, record: LimitRecord, chance: float, now: float
     ) -> LimitWrite | None:
         """Decide when to look again. Get in line if the holder would never run this type itself."""
-        grant, looks = self._grants[request.key], self._next_looks
-        del looks[: bisect_right(looks, now)]
+        grant, reads = self._grants[request.key], self._next_reads
+        del reads[: bisect_right(reads, now)]
         grant.refused_at = min(grant.refused_at, now)
-        if len(looks) >= LOOKS_PER_POLL and grant.stored is None:
-            grant.slots_at = now + len(looks) / LOOKS_PER_POLL * self._poll_max
+        if len(reads) >= MAX_LIMIT_READS_PER_POLL and grant.stored is None:
+            grant.slots_at = now + len(reads) / MAX_LIMIT_READS_PER_POLL * self._poll_max
             self._close(request.key, Reason.SHARED_CONCURRENCY, grant.slots_at, now)
-            insort(looks, grant.slots_at)
+            insort(reads, grant.slots_at)
             return None
         longest = self._poll_max * (0.8 if self._is_remote and grant.stored != 0 else 0.1)
-        pause = max((now - grant.refused_at) / 2, self._kept_for / 4)
+        pause = max((now - grant.refused_at) / 2, self._idle_slot_seconds / 4)
         grant.slots_at = now + min(pause, longest) * (1 - chance / 4)
-        insort(looks, grant.slots_at)
+        insort(reads, grant.slots_at)
         holder = next((each.worker_id for each in record.holders if each.slots), None)
-        is_overdue = grant.stored is None and now > grant.refused_at + CONFIRM_EVERY
+        is_overdue = grant.stored is None and now > grant.refused_at + SLOT_CONFIRM_SECONDS
         if is_overdue and holder:
             known = self._roster.records.get(holder)
             if known is None:
-                self._roster.note_stranger()
+                self._roster.note_unknown_worker()
             elif request.kind.partition(" ")[0] not in known.task_types:
                 return self._write(grant, record, 0, now)
         return None
 
-    def _block(
+    def _starts_to_reserve(
         self, grant: _Grant, next_start: float, demand: Demand, slots: int, now: float
     ) -> list[float]:
         """Return the starts to reserve: no more than the worker can use, since nobody else will."""
         if not grant.lacks_starts(now):
             return []
         # On a slow store, a start must not lapse before the write returns.
-        soonest = now + max(self._write_takes - START_WITHIN / 4, 0)
+        soonest = now + max(self._write_seconds - START_VALID_SECONDS / 4, 0)
         free, threads = demand.free, self._threads
         if grant.concurrency is not None:
             free, threads = min(free, slots - grant.used), min(threads, slots)
         # Each round of its threads falls this much further behind the reserved times.
-        behind = demand.seconds + 4 * self._write_takes - threads * grant.spacing
-        usable = math.inf if behind <= 0 else free + threads * (START_WITHIN / 2 // behind)
+        behind = demand.seconds + 4 * self._write_seconds - threads * grant.spacing
+        usable = math.inf if behind <= 0 else free + threads * (START_VALID_SECONDS / 2 // behind)
         count = max(int(min(demand.tasks, usable, BLOCK / grant.spacing, 1000)), 1)
         return [max(next_start, soonest) + number * grant.spacing for number in range(count)]
 
@@ -325,7 +327,7 @@ class Grants:
         )
         if grant.is_certain and request.tasks:
             grant.slots, grant.confirmed_at, grant.idle_since = write.slots or 0, now, now
-        self._write_takes += (min(now - write.begun, 10) - self._write_takes) / 2
+        self._write_seconds += (min(now - write.begun, 10) - self._write_seconds) / 2
 
     def finish(self, request: LimitRequest, pause: float, now: float) -> None:
         """End a request. After a failure, the next one waits for a pause."""
@@ -359,15 +361,15 @@ class Grants:
         """Return when to give back each key's surplus, or to forget a key that has no surplus."""
         # Slots for which it has no thread would keep peers idle.
         has_too_many = sum(each.slots for each in self._grants.values()) > self._threads
-        kept_for = 0 if has_too_many and self._roster.peers else self._kept_for
+        kept_for = 0 if has_too_many and self._roster.peers else self._idle_slot_seconds
         times = {}
         for key, grant in self._grants.items():
             if grant.is_busy:
                 continue
             is_in_line = grant.stored == 0 and grant.is_certain
             if grant.has_surplus and not is_in_line:
-                last_start = grant.starts[-1] + START_WITHIN if grant.starts else 0
-                times[key] = max(grant.idle_since + max(kept_for, self._write_takes), last_start)
+                last_start = grant.starts[-1] + START_VALID_SECONDS if grant.starts else 0
+                times[key] = max(grant.idle_since + max(kept_for, self._write_seconds), last_start)
             elif grant.used:
                 times[key] = math.inf
             elif not is_in_line and key in self._closed and now < self._closed[key].until:

@@ -12,25 +12,25 @@ from buquet.worker.scheduler.roster import Roster, Seat
 from buquet.worker.scheduler.scans import Scans
 from buquet.worker.settings import Settings
 
-WATCH_EVERY = 0.025
+REVISION_CHECK_SECONDS = 0.025
 """Seconds between two reads of a store's revision, which are free."""
 
-KEYS_A_SECOND = 5000
+MAX_LISTED_KEYS_PER_SECOND = 5000
 """How many keys per second polls may list on a store with a revision: a few percent of a core."""
 
-READS = 10
+DOORBELL_READS_PER_POLL = 10
 """How often an idle worker reads the doorbell per `poll_max`. Each peer adds one for the fleet."""
 
-SHORTEST_READ_PAUSE = 0.1
+MIN_DOORBELL_PAUSE_SECONDS = 0.1
 
-QUIET_POLLS = 6
+QUIET_POLL_FACTOR = 6
 """While the doorbell is silent and reliable, polls are this many times `poll_max` apart."""
 
-PROBATION = 600.0
+DOORBELL_TRIAL_SECONDS = 600.0
 """For how many seconds a new worker that has heard no ring polls once per `poll_max`."""
 
 
-class Times(NamedTuple):
+class PollTimes(NamedTuple):
     """When to poll, and when to read the doorbell."""
 
     poll_at: float
@@ -45,19 +45,19 @@ class Pace:
     def __init__(
         self, settings: Settings, scans: Scans, roster: Roster, rings: Rings, now: float
     ) -> None:
-        self.won_at = now
+        self.claiming_poll_at = now
         """When the last poll began that led to a claim."""
-        self._won_type = ""
+        self._claimed_type = ""
         self._poll_min = settings.poll_min.total_seconds() if settings.poll_min else None
         self._poll_max = settings.poll_max.total_seconds()
-        self._probation_until = now + PROBATION
+        self._doorbell_trial_until = now + DOORBELL_TRIAL_SECONDS
         self._scans = scans
         self._roster = roster
         self._rings = rings
 
     def times(
         self, known: int, *, has_next: bool, is_free: bool, is_full: Callable[[], bool]
-    ) -> Times:
+    ) -> PollTimes:
         """Return when to poll, and when to read the doorbell.
 
         Args:
@@ -68,67 +68,78 @@ class Pace:
         """
         scans, longest = self._scans, self._poll_max
         if not scans.polled_at:
-            return Times(math.inf)  # the look-back comes first
+            return PollTimes(math.inf)  # the look-back comes first
         if scans.is_starting:
-            return Times(self._after(longest / 2))  # only the whole backlog tells what is first
+            return PollTimes(
+                self._after_last_poll(longest / 2)
+            )  # only the whole backlog tells what is first
         if has_next:  # listing each shard of a long backlog takes time
-            return Times(self._after(longest * (0.8 if scans.is_long else 1)))
+            return PollTimes(self._after_last_poll(longest * (0.8 if scans.is_long else 1)))
         if not self._rings.is_revision:
             is_idle = is_free and not is_full()
-            return self._when_idle() if is_idle else Times(self._next_poll(longest))
+            return self._idle_times() if is_idle else PollTimes(self._next_poll(longest))
         if not is_free:
-            return Times(self._after(longest))
+            return PollTimes(self._after_last_poll(longest))
         if self._rings.has_news:
-            return Times(self._after((known + scans.poll_size) / KEYS_A_SECOND))
-        return Times(self._after(longest), watch_every=self._poll_min or WATCH_EVERY)
+            return PollTimes(
+                self._after_last_poll((known + scans.poll_size) / MAX_LISTED_KEYS_PER_SECOND)
+            )
+        return PollTimes(
+            self._after_last_poll(longest), watch_every=self._poll_min or REVISION_CHECK_SECONDS
+        )
 
-    def _when_idle(self) -> Times:
+    def _idle_times(self) -> PollTimes:
         scans, rings = self._scans, self._rings
         polled_at = scans.polled_at
         if rings.has_news:
-            return Times(polled_at + (self._poll_min or 0))
-        unaided = self._next_poll(self._since_win(polled_at))
+            return PollTimes(polled_at + (self._poll_min or 0))
+        without_doorbell = self._next_poll(self._pause_since_claim(polled_at))
         if scans.is_long or not rings.is_reliable_after(polled_at):
-            poll_at = unaided
-        elif polled_at < self._probation_until and not rings.has_rung:
+            poll_at = without_doorbell
+        elif polled_at < self._doorbell_trial_until and not rings.has_rung:
             poll_at = self._next_poll(self._poll_max)
         else:
-            poll_at = polled_at + QUIET_POLLS * self._poll_max
-        return Times(min(poll_at, max(unaided, scans.needed_at)), self._next_read())
+            poll_at = polled_at + QUIET_POLL_FACTOR * self._poll_max
+        return PollTimes(
+            min(poll_at, max(without_doorbell, scans.needed_at)), self._next_doorbell_read()
+        )
 
-    def _since_win(self, moment: float) -> float:
+    def _pause_since_claim(self, moment: float) -> float:
         """Return half the time from the last successful poll to `moment`, as a growing pause."""
-        return (moment - self.won_at) / 2
+        return (moment - self.claiming_poll_at) / 2
 
     def _next_poll(self, pause: float) -> float:
-        seat = self._roster.seat(self._won_type)
+        seat = self._roster.seat(self._claimed_type)
         return self._next_turn(seat, self._scans.polled_at, pause, self._poll_max)
 
-    def _next_read(self) -> float:
+    def _next_doorbell_read(self) -> float:
         rings, seat = self._rings, self._roster.seat("")
         if not rings.is_readable:
             return rings.read_at + self._poll_max
-        reads = (READS + seat.size - 1) / seat.size
-        longest = max(self._poll_max / reads, SHORTEST_READ_PAUSE)
+        reads = (DOORBELL_READS_PER_POLL + seat.size - 1) / seat.size
+        longest = max(self._poll_max / reads, MIN_DOORBELL_PAUSE_SECONDS)
         last = max(rings.read_at, rings.covered_until)
-        return self._next_turn(seat, last, self._since_win(last), longest)
+        return self._next_turn(seat, last, self._pause_since_claim(last), longest)
 
     def _next_turn(self, seat: Seat, last: float, pause: float, longest: float) -> float:
         if self._poll_min is None:
             return seat.next_turn(last, pause, longest)
         return last + max(min(pause, longest), self._poll_min)
 
-    def _after(self, pause: float) -> float:
-        shortest = self._poll_min or WATCH_EVERY
+    def _after_last_poll(self, pause: float) -> float:
+        shortest = self._poll_min or REVISION_CHECK_SECONDS
         return self._scans.polled_at + min(max(pause, shortest), self._poll_max)
 
-    def start_over(self, now: float) -> None:
+    def reset_clock(self, now: float) -> None:
         """Count from now, after the store's clock was set back."""
-        self.won_at = now
+        self.claiming_poll_at = now
 
-    def note_win(self, candidate: Candidate) -> bool:
+    def note_claim(self, candidate: Candidate) -> bool:
         """Note that a read has led to a claim. Return whether the next poll may come sooner."""
-        is_news = candidate.polled_at > self.won_at
+        is_news = candidate.polled_at > self.claiming_poll_at
         if is_news:
-            self.won_at, self._won_type = candidate.polled_at, candidate.entry.task_type
+            self.claiming_poll_at, self._claimed_type = (
+                candidate.polled_at,
+                candidate.entry.task_type,
+            )
         return is_news

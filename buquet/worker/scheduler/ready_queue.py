@@ -14,10 +14,10 @@ from buquet.core.keys import Position
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.roster import Roster
 
-MARGIN = 10.0
+RISK_MARGIN_SECONDS = 10.0
 """A task is at risk if its deadline is nearer than this many seconds plus twice its wait."""
 
-JUMPS = 3
+MAX_URGENT_STARTS = 3
 """How many tasks at risk may start for each older task of their priority."""
 
 OVERTAKEN, OWN, OTHERS, CONTENDED = range(4)
@@ -43,14 +43,14 @@ WAITING = LaneKey(-math.inf, kind="(waiting)")
 """The lane of the batches whose shared limit is known to stay closed. They are not queued."""
 
 
-class Cost(NamedTuple):
+class TaskCost(NamedTuple):
     """The seconds for which one task occupies the fleet's threads, and its limit."""
 
     pool: float
     limit: float
 
 
-class _Place(NamedTuple):
+class _HeapItem(NamedTuple):
     negated_priority: int
     rank: float
     """The tier; among tasks at risk, the deadline."""
@@ -60,7 +60,7 @@ class _Place(NamedTuple):
     candidate: Candidate
 
 
-_Heaps = dict[LaneKey, list[_Place]]
+_Heaps = dict[LaneKey, list[_HeapItem]]
 MayStart = Callable[[Candidate], bool]
 Order = Callable[[Candidate], Place]
 
@@ -76,8 +76,8 @@ class ReadyQueue:
         self._tickets: dict[str, int] = {}  # a place with another ticket has been vacated
         self._by_age: _Heaps = {}
         self._at_risk: _Heaps = {}
-        self._risky_until: dict[int, float] = {}  # the latest deadline at risk, by priority
-        self._jumps = 0
+        self._latest_at_risk: dict[int, float] = {}  # the latest deadline at risk, by priority
+        self._urgent_starts = 0
         # How far this worker had come in its share, by priority: now, one listing ago, and two.
         self._reached: list[dict[int, float]] = [{}, {}, {}]
 
@@ -86,10 +86,14 @@ class ReadyQueue:
 
     def first(self, may_start: MayStart) -> Candidate | None:
         """Return the next candidate of those that may start."""
-        oldest = _best(self._by_age, may_start)
+        oldest = _first_startable(self._by_age, may_start)
         if oldest is None:
             return None
-        urgent = _best(self._at_risk, may_start) if self._jumps < JUMPS else None
+        urgent = (
+            _first_startable(self._at_risk, may_start)
+            if self._urgent_starts < MAX_URGENT_STARTS
+            else None
+        )
         if urgent and urgent.negated_priority == oldest.negated_priority:
             return urgent.candidate
         return oldest.candidate
@@ -106,14 +110,14 @@ class ReadyQueue:
         """Remove all candidates."""
         self._tickets, self._by_age, self._at_risk = {}, {}, {}
 
-    def keep_settled(self, now: float) -> None:
+    def keep_unchanged(self, now: float) -> None:
         """Remove the candidates whose place may have changed since they were pushed.
 
         A candidate stays if it has no limit, is not at risk, and is in the tier `OWN` or `OTHERS`.
         That keeps most of a long backlog, which would take too long to sort after each scan.
         """
         heaps, tickets, reached = self._by_age, self._tickets, self._reached[-1]
-        safe_after = max([now + MARGIN, *self._risky_until.values()])
+        safe_after = max([now + RISK_MARGIN_SECONDS, *self._latest_at_risk.values()])
         self.clear()
         for lane in (lane for lane in heaps if not lane.kind):
             overtaken_until = reached.get(int(lane.priority), 0)
@@ -129,10 +133,10 @@ class ReadyQueue:
             heapify(heap)
 
     def assess(
-        self, backlog: Sequence[Candidate], cost: Callable[[Candidate], Cost], now: float
+        self, backlog: Sequence[Candidate], cost: Callable[[Candidate], TaskCost], now: float
     ) -> None:
         """Find the latest deadline at risk in each priority. Earlier deadlines count too."""
-        self._risky_until, for_pool = {}, 0.0
+        self._latest_at_risk, for_pool = {}, 0.0
         if all(each.deadline == math.inf for each in backlog):
             return
         for_limit: defaultdict[str, float] = defaultdict(float)
@@ -140,8 +144,10 @@ class ReadyQueue:
             priority, seconds, limit = each.entry.priority, cost(each), each.limit or each.kind
             for_pool += each.tasks * seconds.pool
             for_limit[limit] += each.tasks * seconds.limit
-            if each.deadline < now + MARGIN + 2 * max(for_pool, for_limit[limit]):
-                self._risky_until[priority] = max(self._risky_until.get(priority, 0), each.deadline)
+            if each.deadline < now + RISK_MARGIN_SECONDS + 2 * max(for_pool, for_limit[limit]):
+                self._latest_at_risk[priority] = max(
+                    self._latest_at_risk.get(priority, 0), each.deadline
+                )
 
     def push(self, candidate: Candidate, lane: LaneKey, now: float) -> None:
         """Put a candidate in its place."""
@@ -152,8 +158,10 @@ class ReadyQueue:
             # Several workers go for these, so each has an order of its own within a minute.
             chance = crc32(f"{entry.batch_id}{self._salt}".encode()) * (self._salt | 1) % 997 / 997
             age = age // 60 + chance
-            deadline += chance * MARGIN + (0 if tier == OVERTAKEN else deadline - now + MARGIN)
-        place = _Place(-entry.priority, tier, age, entry.position, ticket, candidate)
+            deadline += chance * RISK_MARGIN_SECONDS + (
+                0 if tier == OVERTAKEN else deadline - now + RISK_MARGIN_SECONDS
+            )
+        place = _HeapItem(-entry.priority, tier, age, entry.position, ticket, candidate)
         if self._order:
             place = place._replace(rank=OWN, age=self._order(candidate))
         if candidate.deadline <= now:
@@ -161,7 +169,7 @@ class ReadyQueue:
         if lane is LATE:
             return
         heappush(self._by_age.setdefault(lane, []), place)
-        risky_until = max(self._risky_until.get(entry.priority, 0), now + MARGIN)
+        risky_until = max(self._latest_at_risk.get(entry.priority, 0), now + RISK_MARGIN_SECONDS)
         if candidate.deadline <= risky_until and not self._order:
             heappush(self._at_risk.setdefault(lane, []), place._replace(rank=deadline))
 
@@ -188,20 +196,20 @@ class ReadyQueue:
 
     def note_start(self, candidate: Candidate, tasks: int, may_start: MayStart) -> None:
         """Note that tasks of the first candidate are about to start."""
-        oldest = _best(self._by_age, may_start)
+        oldest = _first_startable(self._by_age, may_start)
         if oldest and oldest.candidate is candidate:
-            self._jumps = max(self._jumps - JUMPS * tasks, 0)
+            self._urgent_starts = max(self._urgent_starts - MAX_URGENT_STARTS * tasks, 0)
             if oldest.rank == OWN:
                 self._reached[0][candidate.entry.priority] = candidate.due
-        elif oldest and self._jumps < JUMPS:
-            self._jumps += tasks
+        elif oldest and self._urgent_starts < MAX_URGENT_STARTS:
+            self._urgent_starts += tasks
 
     def note_listing(self) -> None:
         """Note a new listing of the oldest entries. Old entries that remain were left behind."""
         self._reached = [dict(self._reached[0]), *self._reached[:-1]]
 
 
-def _best(heaps: _Heaps, may_start: MayStart) -> _Place | None:
+def _first_startable(heaps: _Heaps, may_start: MayStart) -> _HeapItem | None:
     best = None
     for lane, heap in heaps.items():
         if lane is not LATE and (best is None or heap[0] < best) and may_start(heap[0].candidate):

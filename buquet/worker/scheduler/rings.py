@@ -13,10 +13,10 @@ from buquet.core.doorbell import BUSY_GAP, RUNG_WITHIN, Ring
 from buquet.core.keys import Entry
 from buquet.ledger.doorbell import Reading
 
-DOUBTED_FOR = 86400.0
+DISTRUST_SECONDS = 86400.0
 """For how many seconds a worker distrusts the doorbell after finding an entry without a ring."""
 
-BUSY_AFTER = 4.0
+BUSY_AFTER_SECONDS = 4.0
 """After this many seconds of unbroken cover, a ring no longer triggers an extra poll."""
 
 
@@ -53,7 +53,7 @@ class Rings:
     _silence: _Silence = field(factory=_Silence)
     _last_silence: _Silence = field(factory=_Silence)
     """The silence that the last ring has ended. The poll for that ring may find older entries."""
-    _awaited_at: float = math.inf
+    _ring_awaited_since: float = math.inf
     """When the first entry was written whose ring may still come."""
 
     @property
@@ -63,7 +63,9 @@ class Rings:
 
     def is_reliable_after(self, moment: float) -> bool:
         """Return whether a ring will announce each entry that is written after a moment."""
-        is_doubted = self._awaited_at < math.inf or moment < self.unrung_at + DOUBTED_FOR
+        is_doubted = (
+            self._ring_awaited_since < math.inf or moment < self.unrung_at + DISTRUST_SECONDS
+        )
         may_be_covered = moment <= max(self.covered_until, self._next_cover_until)
         return self.is_readable and not (is_doubted or may_be_covered)
 
@@ -84,26 +86,29 @@ class Rings:
     def _note_ring(self, ring: Ring, now: float, *, is_new: bool, is_unlisted: bool) -> None:
         is_covered = ring.cover and now < ring.until + BUSY_GAP
         self._busy_since = min(self._busy_since, ring.at) if is_covered else math.inf
-        if (is_new or is_unlisted) and ring.until < self._busy_since + BUSY_AFTER:
+        if (is_new or is_unlisted) and ring.until < self._busy_since + BUSY_AFTER_SECONDS:
             self.has_news = True
         if ring.cover > BUSY_GAP:
             self._next_cover_until = doorbell.next_ring(ring, ring.until).until + BUSY_GAP
         if is_new:
             self.has_rung |= self._silence.since < math.inf
-            self._last_silence, self._awaited_at = self._silence, math.inf
+            self._last_silence, self._ring_awaited_since = self._silence, math.inf
         self._ring, self._silence = ring, _Silence(ring.until, now)
-        if self._silence.proves_missing_ring(self._awaited_at):
-            self.unrung_at, self._awaited_at = max(self.unrung_at, self._awaited_at), math.inf
+        if self._silence.proves_missing_ring(self._ring_awaited_since):
+            self.unrung_at, self._ring_awaited_since = (
+                max(self.unrung_at, self._ring_awaited_since),
+                math.inf,
+            )
 
     def note_poll(self) -> None:
         """Note that a poll begins, which finds the entries of all rings so far."""
         self.has_news = False
 
-    def start_over(self, now: float) -> None:
+    def reset_clock(self, now: float) -> None:
         """Forget the times that lie ahead, after the store's clock was set back."""
         self.read_at, self.unrung_at = now, min(self.unrung_at, now)
         self._ring, self._silence, self._last_silence = Ring(), _Silence(), _Silence()
-        self._awaited_at = self._busy_since = math.inf
+        self._ring_awaited_since = self._busy_since = math.inf
         self._next_cover_until = 0.0
 
     def note_entry(self, entry: Entry, modified: datetime) -> None:
@@ -119,4 +124,4 @@ class Rings:
         ):
             self.unrung_at = max(self.unrung_at, written_at)
         elif written_at > self._silence.since:
-            self._awaited_at = min(self._awaited_at, written_at)
+            self._ring_awaited_since = min(self._ring_awaited_since, written_at)

@@ -15,14 +15,14 @@ from attrs import define, field, frozen
 from buquet.core.keys import Entry
 from buquet.core.records import WorkerRecord
 
-TURN = 0.5
+TURN_SECONDS = 0.5
 """Seconds between two polls of the whole fleet, while there is work."""
 
-ROSTER_EVERY, SETTLED_AFTER = 60.0, 10.0
+ROSTER_REFRESH_SECONDS, STARTUP_SECONDS = 60.0, 10.0
 """Seconds between two reads of the roster while there is work. A worker reads it more often in its
 first seconds, since a deploy starts others at the same time."""
 
-IDLE_ROSTER_EVERY = 3600.0
+IDLE_ROSTER_REFRESH_SECONDS = 3600.0
 
 
 @frozen(order=True)
@@ -34,9 +34,9 @@ class Seat:
 
     def owns(self, batch_id: str) -> bool:
         """Return whether a batch is in this worker's share."""
-        return self.size == 1 or self.place_in_line(batch_id) == 0
+        return self.size == 1 or self.expiry_rank(batch_id) == 0
 
-    def place_in_line(self, batch_id: str) -> int:
+    def expiry_rank(self, batch_id: str) -> int:
         """Return how many ranks this worker is behind the worker whose share holds the batch."""
         # Not by the first digits: those order the batches that are due at the same time.
         return (self.rank - int(batch_id[4:8], 16)) % self.size
@@ -48,8 +48,8 @@ class Seat:
         that the polls of an idle fleet are evenly spaced too.
         """
         if self.size == 1:
-            return polled_at + min(max(pause, TURN), poll_max)
-        rounds = max(round(poll_max / (self.size * TURN)), 1)
+            return polled_at + min(max(pause, TURN_SECONDS), poll_max)
+        rounds = max(round(poll_max / (self.size * TURN_SECONDS)), 1)
         length, part = poll_max / rounds, self.rank / self.size
         idle = _tick_after(polled_at, poll_max, (part + round(part * (rounds - 1))) * length)
         busy = _tick_after(polled_at + max(pause - length, 0), length, part * length)
@@ -70,7 +70,7 @@ class Roster:
     peers: frozenset[str] = frozenset()
     """The ids of the workers that have a task type in common with this worker."""
     _seats: Mapping[str, Seat] = field(factory=dict)
-    _servers: Counter[str] = field(factory=Counter)
+    _workers_per_type: Counter[str] = field(factory=Counter)
     """How many others serve each type."""
     _seat_among_all: Seat = field(factory=Seat)
     read_at: float = 0.0
@@ -82,22 +82,22 @@ class Roster:
     def due_at(self, poll_max: float) -> float:
         """Return when to read the roster."""
         uptime = self.read_at - self._started_at
-        if 0 <= uptime < SETTLED_AFTER:
+        if 0 <= uptime < STARTUP_SECONDS:
             return self.read_at + max(3 * uptime, 1)
         if self.is_stale:
             return self.read_at + poll_max
-        pause = ROSTER_EVERY if self.is_needed else IDLE_ROSTER_EVERY
+        pause = ROSTER_REFRESH_SECONDS if self.is_needed else IDLE_ROSTER_REFRESH_SECONDS
         return self.read_at + pause if self.read_at else math.inf
 
     def note_use(self) -> None:
         """Have the roster read again within a minute."""
         self.is_needed = True
 
-    def note_stranger(self) -> None:
+    def note_unknown_worker(self) -> None:
         """Have the roster read again soon: a worker is at work that is not on it."""
         self.is_stale = True
 
-    def start_over(self, now: float) -> None:
+    def reset_clock(self, now: float) -> None:
         """Count from now, after the store's clock was set back."""
         self.read_at = now
 
@@ -114,20 +114,24 @@ class Roster:
             ids = [each.id for each in peers if name in each.task_types and each.takes_turns]
             seats[name] = Seat(len(ids) + 1, sum(each < self._worker_id for each in ids))
         self.peers, self._seats = frozenset(each.id for each in peers), seats
-        self._servers = Counter(name for each in self.records.values() for name in each.task_types)
+        self._workers_per_type = Counter(
+            name for each in self.records.values() for name in each.task_types
+        )
         rank = sum(each < self._worker_id for each in self.records)
         self._seat_among_all = Seat(len(self.records) + 1, rank)
         return seats != before
 
-    def place_in_line(self, entry: Entry) -> int:
+    def expiry_rank(self, entry: Entry) -> int:
         """Return how many workers get their turn to expire a late batch before this worker.
 
         Workers that serve the batch's type come first: they have its hooks, and know why it is
         late.
         """
         if seat := self._seats.get(entry.task_type):
-            return seat.place_in_line(entry.batch_id)
-        return self._servers[entry.task_type] + self._seat_among_all.place_in_line(entry.batch_id)
+            return seat.expiry_rank(entry.batch_id)
+        return self._workers_per_type[entry.task_type] + self._seat_among_all.expiry_rank(
+            entry.batch_id
+        )
 
     def owns(self, entry: Entry) -> bool:
         """Return whether an entry is in this worker's share."""

@@ -9,20 +9,20 @@ from typing import NamedTuple
 from buquet.core.model import Task
 from buquet.core.records import EVERYTHING, QUEUE
 from buquet.handlers.handler import Handler
-from buquet.worker.jobs import AHEAD_SECONDS, SHARED_WRITE_SECONDS, Claim, must_be_alone
+from buquet.worker.jobs import PREFETCH_SECONDS, SHARED_WRITE_SECONDS, Claim, must_run_alone
 from buquet.worker.messages import Candidate, Reason, Verdict
 from buquet.worker.scheduler.grants import Grants
-from buquet.worker.scheduler.ready_queue import MARGIN, Cost
+from buquet.worker.scheduler.ready_queue import RISK_MARGIN_SECONDS, TaskCost
 from buquet.worker.scheduler.roster import Roster
 from buquet.worker.scheduler.usage import LocalLimit, Usage
 
-AHEAD_PER_THREAD = 64
+MAX_PREFETCH_PER_THREAD = 64
 """How many tasks a worker prefetches for each thread at most. If it died, more would be held up."""
 
 _UNLIMITED = Verdict(room=math.inf)
 
 
-class Mode(NamedTuple):
+class RunMode(NamedTuple):
     """What kind of run a scheduler serves."""
 
     is_remote: bool
@@ -37,7 +37,7 @@ class Rules:
     """The handlers, pauses and limits of a worker, and the verdicts that follow from them."""
 
     def __init__(
-        self, threads: int, mode: Mode, usage: Usage, roster: Roster, grants: Grants
+        self, threads: int, mode: RunMode, usage: Usage, roster: Roster, grants: Grants
     ) -> None:
         self.handlers: Mapping[str, Handler] = {}
         """The handlers by kind. Django functions are added as they come up."""
@@ -47,7 +47,7 @@ class Rules:
         self._local_limits: dict[str, LocalLimit] = {}
         self._limited_kinds: set[str] = set()
         self._now, self._monotonic, self._may_claim = 0.0, 0.0, False
-        self._lone_task_id: str | None = None  # no other task may start beside this one
+        self._exclusive_task_id: str | None = None  # no other task may start beside this one
 
     def verdict(
         self,
@@ -89,7 +89,7 @@ class Rules:
             if room <= 0:
                 return Verdict(Reason.LOCAL_LIMIT, self._now + local.opens_in(self._monotonic))
             verdict = Verdict(room=min(room, verdict.room))
-        may_claim = self._may_claim and not self._lone_task_id
+        may_claim = self._may_claim and not self._exclusive_task_id
         return verdict if may_claim else Verdict(Reason.NOT_CLAIMING)
 
     def _is_paused(self, kind: str) -> bool:
@@ -122,18 +122,22 @@ class Rules:
         is_large = (
             self._mode.is_remote and left > 2 * self._threads and seconds <= SHARED_WRITE_SECONDS
         )
-        return self._threads * max(int(min(AHEAD_SECONDS / seconds, AHEAD_PER_THREAD)), is_large)
+        return self._threads * max(
+            int(min(PREFETCH_SECONDS / seconds, MAX_PREFETCH_PER_THREAD)), is_large
+        )
 
-    def needs_thread(self, task: Task) -> bool:
+    def needs_free_thread(self, task: Task) -> bool:
         """Return whether a task must not be prefetched.
 
         That is so if the task may kill its worker, can't be retried, or could expire here while a
         peer is free.
         """
-        is_pressing = bool(self._roster.peers) and deadline_of(task) < self._now + MARGIN
+        is_pressing = (
+            bool(self._roster.peers) and deadline_of(task) < self._now + RISK_MARGIN_SECONDS
+        )
         return task.lost_count > 0 or task.max_retries == 0 or is_pressing
 
-    def cost(self, candidate: Candidate) -> Cost:
+    def cost(self, candidate: Candidate) -> TaskCost:
         """Estimate for how long a task of a batch keeps the fleet, and its limit, busy."""
         kind, workers = candidate.kind, self._roster.seat(candidate.entry.task_type).size
         # A second for a type that has not run yet, and something for the requests of a batch.
@@ -143,7 +147,7 @@ class Rules:
         spacing = local.spacing(seconds) / workers if local else 0.0
         if candidate.limit and handler and (shared := handler.limit):
             spacing = max(spacing, shared.spacing, seconds / (shared.concurrency or math.inf))
-        return Cost(seconds / self._threads / workers, spacing)
+        return TaskCost(seconds / self._threads / workers, spacing)
 
     # --- events
 
@@ -169,12 +173,12 @@ class Rules:
         if local := self.local_limit(first.kind):
             local.take(count, self._monotonic)
         if count > 0:
-            self._lone_task_id = first.id if must_be_alone(first) else None
+            self._exclusive_task_id = first.id if must_run_alone(first) else None
 
     def end_attempt(self, task: Task) -> None:
         """Let other tasks start again, if `task` had to run alone."""
-        if self._lone_task_id == task.id:
-            self._lone_task_id = None
+        if self._exclusive_task_id == task.id:
+            self._exclusive_task_id = None
 
 
 def deadline_of(task: Task) -> float:

@@ -22,13 +22,13 @@ from buquet.worker.scheduler.ready_queue import WAITING, LaneKey, ReadyQueue
 from buquet.worker.scheduler.roster import Roster
 from buquet.worker.scheduler.table import Table
 
-OVERLAP = 5.0
+POLL_OVERLAP_SECONDS = 5.0
 """Seconds by which polls of the newest keys overlap: an entry is written after its due time."""
 
-CLOCK_ERROR = 0.5
+CLOCK_ERROR_SECONDS = 0.5
 """By how many seconds a process that has just connected may be ahead of the store's time."""
 
-SHORT_PAGE = 100
+SHORT_PAGE_KEYS = 100
 """How many keys to ask for where few are of use: parsing the others takes time."""
 
 
@@ -75,13 +75,13 @@ class Scans:
     _reviewed_at: float = math.inf
     _seen_until: float = math.inf
     _arranged_at: float = math.inf
-    _size: int = 0
+    _whole_scan_size: int = 0
     """How many keys the last whole scan had to pass."""
 
     @property
     def is_long(self) -> bool:
         """Whether more is due than fits into a page."""
-        return self._size >= PAGE
+        return self._whole_scan_size >= PAGE
 
     @property
     def is_listing(self) -> bool:
@@ -105,7 +105,9 @@ class Scans:
             return min((lane.refill_at for lane in lanes), default=math.inf)
         if not self.is_long:
             return math.inf
-        pause = self._size / PAGE * self._poll_max  # so that it costs no more than idle polls
+        pause = (
+            self._whole_scan_size / PAGE * self._poll_max
+        )  # so that it costs no more than idle polls
         stays_long = WAITING in self._table.lanes or any(lane.is_partial for lane in lanes)
         return self._reviewed_at + (pause if stays_long else min(pause, 60))
 
@@ -130,15 +132,15 @@ class Scans:
         fronts = (each for lane in table.lanes.values() for each in (lane.first, lane.cut) if each)
         scan = self._under_way[kind] = _Scan(min([(watermark, ""), *fronts]), (now, "z"), now, PAGE)
         if kind is ScanKind.LOOK_BACK:
-            scan.since, scan.unseen = (0, ""), set(table.unlabelled)
+            scan.since, scan.unseen = (0, ""), set(table.limits_of_cut_entries)
             self._look_back_at = now + LOOK_BACK_EVERY.total_seconds()
         elif kind is ScanKind.REFILL:
             lanes, scan.since, scan.until = table.begin_refill(now)
             scan.lanes, scan.is_whole = frozenset(lanes), False
         elif kind is ScanKind.POLL and self.is_long and not whole:
-            scan.since, scan.is_whole = (self._seen_until - OVERLAP, ""), False
+            scan.since, scan.is_whole = (self._seen_until - POLL_OVERLAP_SECONDS, ""), False
         elif kind is ScanKind.POLL:
-            scan.limit = min(2 * self._size + SHORT_PAGE, PAGE)
+            scan.limit = min(2 * self._whole_scan_size + SHORT_PAGE_KEYS, PAGE)
         if kind is ScanKind.POLL or not self.polled_at:
             self.polled_at = self._arranged_at = now
             self.needed_at = math.inf
@@ -150,7 +152,7 @@ class Scans:
         """Bring the next look-back forward."""
         self._look_back_at = min(self._look_back_at, moment)
 
-    def start_over(self, now: float) -> None:
+    def reset_clock(self, now: float) -> None:
         """Poll and look back at once, after the store's clock was set back."""
         self.polled_at, self._look_back_at = now - self._poll_max, 0
 
@@ -162,31 +164,31 @@ class Scans:
         for listed in page:
             if listed.key >= end:
                 if later := keys.parse_entry(listed.key):
-                    self.expect(later.minute * 60)
+                    self.ensure_poll_before(later.minute * 60)
                     break
                 continue
             scan.size += 1
             if not keys.only_waits(listed.key) and (
-                entry := self._enter(scan, listed, polled_at, now)
+                entry := self._add_entry(scan, listed, polled_at, now)
             ):
                 found.append(ListedEntry(entry, listed.modified))
         if len(page) >= scan.limit and page[-1].key < end:  # it may skip entries that are not due
-            self.expect(now)
+            self.ensure_poll_before(now)
         if scan.is_whole:  # so far
-            self._size = max(self._size, scan.size)
+            self._whole_scan_size = max(self._whole_scan_size, scan.size)
         if scan.is_whole or scan.lanes:
-            table.count_at_least(scan.tasks)
-        self._turn_page(scan, page)
+            table.raise_counts(scan.tasks)
+        self._advance(scan, page)
         if polled_at and scan.after and now - self._arranged_at > self._poll_max / 2:
             self._arranged_at = now
             table.arrange(now)  # threads don't wait for the end of a long poll
         return found
 
-    def expect(self, due: float) -> None:
+    def ensure_poll_before(self, due: float) -> None:
         """Have a poll come in time for an entry outside the table that falls due at `due`."""
         self.needed_at = min(self.needed_at, due - self._poll_max)
 
-    def _enter(self, scan: _Scan, listed: Listed, polled_at: float, now: float) -> Entry | None:
+    def _add_entry(self, scan: _Scan, listed: Listed, polled_at: float, now: float) -> Entry | None:
         """Add a listed entry to the table if it is new, and count its tasks."""
         scan.unseen.discard(listed.key)
         row = self._table.rows.get(listed.key)
@@ -206,11 +208,11 @@ class Scans:
             return entry
         is_for_others = self._is_remote and not self._roster.owns(entry)
         if is_for_others or entry.due > now + self._poll_max or len(self._table.rows) > 2 * PAGE:
-            self.expect(entry.due)
+            self.ensure_poll_before(entry.due)
             return None
         return entry
 
-    def _turn_page(self, scan: _Scan, page: Sequence[Listed]) -> None:
+    def _advance(self, scan: _Scan, page: Sequence[Listed]) -> None:
         if scan.lanes and WAITING not in scan.lanes:  # its front is anywhere in the index
             cuts = (self._table.lanes[name].cut or scan.until for name in scan.lanes)
             scan.until = min(scan.until, max(cuts))
@@ -220,7 +222,7 @@ class Scans:
         first, last = page[0].key, page[-1].key
         scan.after = keys.seek(last, scan.since, scan.until)
         is_dense = keys.shard_of(last) - keys.shard_of(first) <= 1
-        scan.limit = SHORT_PAGE if is_dense and scan.after != last else PAGE
+        scan.limit = SHORT_PAGE_KEYS if is_dense and scan.after != last else PAGE
 
     def finish(self, kind: ScanKind, now: float) -> None:
         """Remove the candidates that are gone, and put the others in order."""
@@ -234,7 +236,7 @@ class Scans:
 
     def _note_end(self, kind: ScanKind, scan: _Scan) -> None:
         if scan.is_whole:
-            self._size, self._reviewed_at = scan.size, max(self._reviewed_at, scan.begun)
+            self._whole_scan_size, self._reviewed_at = scan.size, max(self._reviewed_at, scan.begun)
         if scan.is_whole or scan.lanes:
             self._queue.note_listing()
         if kind is ScanKind.POLL:
@@ -245,10 +247,10 @@ class Scans:
         self._under_way[kind].resume_at = now + self._poll_max
         if kind is ScanKind.POLL:
             del self._under_way[kind]
-            self._size = max(self._size, PAGE)
+            self._whole_scan_size = max(self._whole_scan_size, PAGE)
         self._table.arrange(now)
 
 
 def _only_seems_delayed(entry: Entry, listed: Listed, now: float) -> bool:
     """Return whether an entry may have been due when it was written. Listings round times down."""
-    return entry.due <= min(now, listed.modified.timestamp() + 1) + CLOCK_ERROR
+    return entry.due <= min(now, listed.modified.timestamp() + 1) + CLOCK_ERROR_SECONDS

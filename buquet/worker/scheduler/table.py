@@ -23,16 +23,16 @@ from buquet.worker.scheduler.ready_queue import LATE, WAITING, LaneKey, ReadyQue
 from buquet.worker.scheduler.roster import Roster
 from buquet.worker.scheduler.rules import Rules
 
-KEPT = 5000
+MAX_CANDIDATES = 5000
 """How many due candidates are kept, in all lanes together. The waiting lane gets a fifth more."""
 
-WORTH_A_LISTING = 16
+READS_PER_LISTING = 16
 """About how many reads cost as much as one listing."""
 
 MAX_HINTS = 200
 """The most taken entries that a claim reports to other workers."""
 
-TIDIED_WITHIN = 60.0
+IGNORE_DROPPED_SECONDS = 60.0
 """An entry that was to be deleted, and is still listed after this many seconds, is read again."""
 
 _position = attrgetter("candidate.entry.position")
@@ -94,7 +94,7 @@ class Table:
         self.rows: dict[str, Row] = {}
         self.lanes: defaultdict[LaneKey, Lane] = defaultdict(Lane)
         self.dropped: OrderedDict[str, float] = OrderedDict()
-        self.unlabelled: dict[str, str] = {}
+        self.limits_of_cut_entries: dict[str, str] = {}
         """The limit keys that only a read revealed, for entries cut from a lane, by entry key."""
         self._queue = queue
         self._roster = roster
@@ -103,13 +103,13 @@ class Table:
         self._by_limit: dict[str, dict[str, Row]] = {}
         self._hints: dict[str, str] = {}  # the digests of taken entries, by their keys
         self._alarms: list[_Alarm] = []  # a heap
-        self._trim_at = KEPT
+        self._trim_at = MAX_CANDIDATES
 
     def add(self, candidate: Candidate, now: float) -> Row | None:
         """Add or replace a candidate, unless it is beyond a cut. Return None if it is of no use."""
         entry = candidate.entry
-        if candidate.is_unread and entry.key in self.unlabelled:
-            candidate = candidate._replace(limit=self.unlabelled[entry.key])
+        if candidate.is_unread and entry.key in self.limits_of_cut_entries:
+            candidate = candidate._replace(limit=self.limits_of_cut_entries[entry.key])
         if entry.key in self.dropped:
             candidate = candidate._replace(was_dropped=True)
         was_known = entry.key in self.rows and self.remove(entry.key)
@@ -138,8 +138,8 @@ class Table:
         if verdict.is_lasting and verdict.until < math.inf:
             return Row(candidate, WAITING, max(not_before, verdict.until))
         if verdict.is_lasting:  # the row is kept only if that saves reading the batch again
-            is_put_off = not_before > max(now, entry.due)
-            return Row(candidate, LATE, not_before) if is_put_off else None
+            is_postponed = not_before > max(now, entry.due)
+            return Row(candidate, LATE, not_before) if is_postponed else None
         if not (candidate.limit or self._rules.is_limited(kind)):
             return Row(candidate, LaneKey(entry.priority, ttl_class(candidate)), not_before)
         name = LaneKey(entry.priority, ttl_class(candidate), kind, candidate.limit)
@@ -194,9 +194,9 @@ class Table:
     def drop(self, key: str, now: float) -> None:
         """Remove a candidate, and ignore its entry: that is deleted later, in bulk."""
         self.remove(key)
-        self.unlabelled.pop(key, None)
-        self.dropped[key] = now + TIDIED_WITHIN
-        if len(self.dropped) > KEPT:
+        self.limits_of_cut_entries.pop(key, None)
+        self.dropped[key] = now + IGNORE_DROPPED_SECONDS
+        if len(self.dropped) > MAX_CANDIDATES:
             self.dropped.popitem(last=False)
 
     def reclassify(self, limit: str, now: float) -> None:
@@ -234,10 +234,10 @@ class Table:
         """Arrange the table after a change that may give any candidate another lane."""
         self._queue.clear()
         for row in tuple(self.rows.values()):
-            self._update(row, now)
+            self._reclassify_row(row, now)
         self.arrange(now)
 
-    def _update(self, row: Row, now: float) -> None:
+    def _reclassify_row(self, row: Row, now: float) -> None:
         if new := row if row.is_being_read else self._classify(row.candidate, now):
             row.lane, row.ready_at = new.lane, new.ready_at
         else:
@@ -247,7 +247,7 @@ class Table:
         """Put all due candidates in order, and work out when each lane must be listed again."""
         for row in tuple(self.rows.values()):
             if row.lane.kind or row.candidate.deadline <= now:  # time moves no other
-                self._update(row, now)
+                self._reclassify_row(row, now)
         due, backlog = self._trim(now), []
         for name, lane in tuple(self.lanes.items()):
             kept = [row.candidate for row in due.get(name, ())]
@@ -257,7 +257,7 @@ class Table:
                 kept[-1] = kept[-1]._replace(tasks=kept[-1].tasks + hidden)
             backlog += [] if name is LATE else kept
         self._queue.assess(backlog, self._rules.cost, now)
-        self._queue.keep_settled(now)
+        self._queue.keep_unchanged(now)
         self._alarms = []
         for key, row in self.rows.items():
             if key not in self._queue:
@@ -270,9 +270,9 @@ class Table:
         lane.last = kept[-1].entry.position if kept else None
         if not (kept or lane.is_partial):
             del self.lanes[name]
-        elif name is not WAITING and (lane.cut or len(kept) - own > 4 * WORTH_A_LISTING):
+        elif name is not WAITING and (lane.cut or len(kept) - own > 4 * READS_PER_LISTING):
             # Before the worker's share runs out: peers have taken much of the rest by then.
-            reads = min(max(own, WORTH_A_LISTING), len(kept))
+            reads = min(max(own, READS_PER_LISTING), len(kept))
             lane.reads_left = min(lane.reads_left, math.ceil(reads * 0.75))
         else:
             lane.reads_left = math.inf
@@ -287,19 +287,19 @@ class Table:
         # Each priority outweighs all lower ones, and room that a short lane leaves is passed on.
         ranks = {priority: n for n, priority in enumerate(sorted({name.priority for name in due}))}
         weights = {name: max(len(due), 2) ** ranks[name.priority] for name in due}
-        room, parts = KEPT, sum(weights.values())
+        room, parts = MAX_CANDIDATES, sum(weights.values())
         for name in sorted(due, key=lambda name: len(due[name]) / weights[name]):
             rows, lane, kept = due[name], self.lanes[name], max(room * weights[name] // parts, 1)
             lane.tasks = max(lane.tasks, len(rows))
             while len(rows) > kept:
                 self._cut(lane, rows.pop().candidate)
             room, parts = room - len(rows), parts - weights[name]
-        self._trim_at = len(self.rows) + KEPT
+        self._trim_at = len(self.rows) + MAX_CANDIDATES
         return {**due, WAITING: waiting}
 
     def _trim_waiting(self, rows: list[Row], now: float) -> list[Row]:
         """Keep the candidates that can start or expire soonest, and note when the next can."""
-        lane, room = self.lanes[WAITING], math.ceil(KEPT / 5)
+        lane, room = self.lanes[WAITING], math.ceil(MAX_CANDIDATES / 5)
         if len(rows) <= room:
             return rows
         lane.tasks = max(lane.tasks, len(rows))
@@ -323,7 +323,7 @@ class Table:
         self.remove(entry.key)
         lane.cut = min(lane.cut or entry.position, entry.position)
         if candidate.limit != entry.limit:
-            self.unlabelled[entry.key] = candidate.limit
+            self.limits_of_cut_entries[entry.key] = candidate.limit
 
     # --- What scans change
 
@@ -345,7 +345,7 @@ class Table:
             lane.cut, lane.needed_at, lane.is_refilling = None, math.inf, True
         return due, since, until
 
-    def count_at_least(self, tasks: Mapping[LaneKey, int]) -> None:
+    def raise_counts(self, tasks: Mapping[LaneKey, int]) -> None:
         """Raise each lane's task count to the number that a scan has found so far."""
         for name, lane in self.lanes.items():
             lane.tasks = max(lane.tasks, tasks.get(name, 0))
@@ -366,7 +366,7 @@ class Table:
         for key in keys:
             if key not in self.rows or self.rows[key].candidate.entry.position < until:
                 self.remove(key)
-                self.unlabelled.pop(key, None)
+                self.limits_of_cut_entries.pop(key, None)
 
     # --- A listing does not show that an entry is taken. Each claim names those that its worker
     # knows of, so that one read spares the next worker all the others.

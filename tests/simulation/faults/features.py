@@ -73,7 +73,7 @@ def _(give_back, grants, *rest):
 @wrap(
     "concurrency",
     "the tasks of a batch are taken to have one key",
-    "worker.claim.choice.Choice.claimable",
+    "worker.claim.chooser.TaskChooser.claimable",
 )
 def _(claimable, choice, batch, now, ending):
     _, limit = claimable(choice, batch, now, ending)
@@ -89,7 +89,7 @@ add(
 # --- rate
 
 
-@wrap("rate", "the starts of others are ignored", f"{GRANTS}._block")
+@wrap("rate", "the starts of others are ignored", f"{GRANTS}._starts_to_reserve")
 def _(block, grants, grant, next_start, *rest):
     return block(grants, grant, -math.inf, *rest)
 
@@ -124,7 +124,12 @@ def _(claimed, scheduler, *rest):
     return claimed(altered(scheduler, "_grants.end", end_none), *rest)
 
 
-add("leak", "unused slots are kept", f"{GRANTS}.idle_times", with_altered("_write_takes", math.inf))
+add(
+    "leak",
+    "unused slots are kept",
+    f"{GRANTS}.idle_times",
+    with_altered("_write_seconds", math.inf),
+)
 add(
     "leak",
     "a stopping worker keeps its slots for its grace period",
@@ -217,10 +222,16 @@ add("needed", "a submit trusts marks of any age", "client.submit.marks.Marked.re
 # --- wake
 
 
-@wrap("wake", "the check of a join is dropped during its pause", "worker.wakes.Wakes.add")
-def _(add_check, wakes, *rest, **options):
-    much_later = dict.fromkeys(wakes._paused_until, wakes._ledger.store.clock.monotonic() + 99)
-    add_check(altered(wakes, "_paused_until", much_later), *rest, **options)
+@wrap(
+    "wake",
+    "the check of a join is dropped during its pause",
+    "worker.dependency_checks.DependencyChecks.add",
+)
+def _(add_check, dependency_checks, *rest, **options):
+    much_later = dict.fromkeys(
+        dependency_checks._paused_until, dependency_checks._ledger.store.clock.monotonic() + 99
+    )
+    add_check(altered(dependency_checks, "_paused_until", much_later), *rest, **options)
 
 
 @wrap("wake", "a check that is cut short is not continued", "core.dependencies.woken")
@@ -238,8 +249,8 @@ add(
 add(
     "wake",
     "a result wakes nobody",
-    "worker.claim.write._conclude",
-    with_altered("dispatcher.wakes.add", skip),
+    "worker.claim.write._apply_answer",
+    with_altered("dispatcher.dependency_checks.add", skip),
 )
 add("wake", "an operator's change wakes nobody", f"{LEDGER}.commit", with_altered("wake", skip))
 add(
@@ -263,7 +274,11 @@ def _(is_worth_a_visit, sweeper, found, place, now):
     return is_worth_a_visit(sweeper, found._replace(modified=now), place, now)
 
 
-@wrap("recheck", "a worker without a sweeper does not recheck", "worker.wakes.Wakes.__init__")
+@wrap(
+    "recheck",
+    "a worker without a sweeper does not recheck",
+    "worker.dependency_checks.DependencyChecks.__init__",
+)
 def _(init, *arguments, rechecks):
     init(*arguments, rechecks=False)
 

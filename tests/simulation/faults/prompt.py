@@ -74,10 +74,10 @@ def _(decode, body, now):
 add(
     "prompt",
     "a task from a clock that is ahead is left to a busy peer",
-    "worker.scheduler.scans.CLOCK_ERROR",
+    "worker.scheduler.scans.CLOCK_ERROR_SECONDS",
     0.0,
 )
-add("prompt", "no safety poll", "worker.scheduler.pace.QUIET_POLLS", 100)
+add("prompt", "no safety poll", "worker.scheduler.pace.QUIET_POLL_FACTOR", 100)
 add("prompt", "an unrung entry raises no doubt", f"{RINGS}.note_entry", skip)
 add(
     "prompt",
@@ -88,13 +88,13 @@ add(
 add(
     "prompt",
     "a new worker relies on a doorbell that has never rung",
-    "worker.scheduler.pace.Pace._when_idle",
-    with_altered("_probation_until", 0),
+    "worker.scheduler.pace.Pace._idle_times",
+    with_altered("_doorbell_trial_until", 0),
 )
 add(
     "punctual",
     "a seen delayed entry is not polled for",
-    "worker.scheduler.scans.Scans.expect",
+    "worker.scheduler.scans.Scans.ensure_poll_before",
     skip,
 )
 add(
@@ -107,7 +107,7 @@ add(
 # --- expiry
 
 add("overdue", "no expiry thread", "worker.expiry.Expiry.run", skip)
-add("overdue", "only the first in line ever expires", f"{DEADLINES}.IN_LINE", 1)
+add("overdue", "only the first in line ever expires", f"{DEADLINES}.MAX_EXPIRING_WORKERS", 1)
 add("hook", "hooks wait for the pool", "worker.expiry.diverted", lambda *_: nullcontext())
 add(
     "overdue",
@@ -126,7 +126,7 @@ def _(add_alarm, deadlines, listed, deadline):
 @wrap(
     "overdue",
     "nobody is in line for a type without a handler",
-    "worker.scheduler.roster.Roster.place_in_line",
+    "worker.scheduler.roster.Roster.expiry_rank",
 )
-def _(place_in_line, roster, entry):
-    return place_in_line(roster, entry) if entry.task_type in roster._seats else math.inf
+def _(expiry_rank, roster, entry):
+    return expiry_rank(roster, entry) if entry.task_type in roster._seats else math.inf

@@ -333,7 +333,7 @@ def _(work, run, stop):
     return work(run, altered(stop, "is_set", returns(False)))
 
 
-@wrap("G2", "a poll that fails ends the worker", "worker.poller.Poller._list")
+@wrap("G2", "a poll that fails ends the worker", "worker.poller.Poller._run_scan")
 def _(scan, poller, *rest):
     scan(poller, *rest)
     poller.raise_problem()

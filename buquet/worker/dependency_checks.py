@@ -16,7 +16,7 @@ from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import ListedEntry, Loaded
 from buquet.store import Listed
 
-LARGE_JOIN = 8
+LARGE_JOIN_BATCHES = 8
 """A join over more batches than this is large: a worker does not check it after each of them."""
 
 JOIN_CHECK_SECONDS = 1.0
@@ -24,7 +24,7 @@ JOIN_CHECK_SECONDS = 1.0
 
 
 @frozen
-class Wake:
+class DependencyCheck:
     """A check of one waiting batch."""
 
     batch_id: str
@@ -36,7 +36,7 @@ class Wake:
     """The batch's entry, if this is a recheck."""
 
 
-class Wakes:
+class DependencyChecks:
     """The checks of waiting batches that a worker has yet to make, one at a time for each batch.
 
     Args:
@@ -50,8 +50,8 @@ class Wakes:
         self._notify = notify
         self._does_rechecks = rechecks
         self._lock = threading.Lock()
-        self._pending: dict[str, Wake] = {}
-        self._rechecks: dict[str, Wake] = {}
+        self._pending: dict[str, DependencyCheck] = {}
+        self._rechecks: dict[str, DependencyCheck] = {}
         self._running: set[str] = set()
         self._paused_until: dict[str, float] = {}
 
@@ -60,8 +60,8 @@ class Wakes:
         now = self._ledger.store.clock.monotonic()
         with self._lock:
             due = now if failures or at_once else max(now, self._paused_until.get(batch_id, now))
-            old = self._pending.get(batch_id) or Wake(batch_id, due)
-            self._pending[batch_id] = Wake(
+            old = self._pending.get(batch_id) or DependencyCheck(batch_id, due)
+            self._pending[batch_id] = DependencyCheck(
                 batch_id, min(old.due, due), old.failures.union(failures)
             )
         self._notify()
@@ -74,9 +74,11 @@ class Wakes:
             if entry and entry.due <= now.timestamp():
                 within = RECHECK_EVERY.total_seconds()
                 if is_look_back and now - listed.modified >= RECHECK_EVERY:
-                    wake = Wake(entry.batch_id, listed=ListedEntry(entry, listed.modified))
+                    check = DependencyCheck(
+                        entry.batch_id, listed=ListedEntry(entry, listed.modified)
+                    )
                     with self._lock:
-                        self._rechecks[entry.key] = wake
+                        self._rechecks[entry.key] = check
         return within
 
     def due_at(self) -> float:
@@ -84,23 +86,23 @@ class Wakes:
         if not self._pending:
             return math.inf
         with self._lock:
-            return wake.due if (wake := self._next()) else math.inf
+            return check.due if (check := self._next_check()) else math.inf
 
     def has_rechecks(self) -> bool:
         """Return whether rechecks wait. They are rarely of use, so they alternate with reads."""
         with self._lock:
             return self._next_recheck() is not None
 
-    def take(self, due_by: float) -> Wake | None:
+    def take(self, due_by: float) -> DependencyCheck | None:
         """Take the next check if it is due by `due_by`. The caller must pass it to `do`."""
         with self._lock:
-            wake = self._next()
-            if wake is None or wake.due > due_by:
+            check = self._next_check()
+            if check is None or check.due > due_by:
                 return None
-            self._running.add(wake.batch_id)
-            return self._pending.pop(wake.batch_id)
+            self._running.add(check.batch_id)
+            return self._pending.pop(check.batch_id)
 
-    def take_recheck(self) -> Wake | None:
+    def take_recheck(self) -> DependencyCheck | None:
         """Take the next recheck, if there is one. The caller must pass it to `do`."""
         with self._lock:
             if (key := self._next_recheck()) is None:
@@ -108,7 +110,7 @@ class Wakes:
             self._running.add(self._rechecks[key].batch_id)
             return self._rechecks.pop(key)
 
-    def _next(self) -> Wake | None:
+    def _next_check(self) -> DependencyCheck | None:
         free = (each for each in self._pending.values() if each.batch_id not in self._running)
         return min(free, key=lambda each: each.due, default=None)
 
@@ -118,41 +120,43 @@ class Wakes:
         free = (key for key, each in self._rechecks.items() if each.batch_id not in self._running)
         return next(free, None)
 
-    def _pace(self, batch: Batch) -> bool:
+    def _throttle_large_join(self, batch: Batch) -> bool:
         """Return whether `batch` is a large join, and if so, put off its next check."""
         task, now = batch.waiting[0], self._ledger.store.clock.monotonic()
         parts = len(id_runs.by_batch(self._ledger.dependencies.needs(task)))
-        if parts > LARGE_JOIN:
+        if parts > LARGE_JOIN_BATCHES:
             # At random, so that one worker moves the cursor before the next reads the same parts.
             pause = JOIN_CHECK_SECONDS / (10 if self._ledger.store.shares_commits else 1)
             until = now + pause * self._ledger.chance.uniform(0.5, 1.5)
             with self._lock:
                 self._paused_until = {k: at for k, at in self._paused_until.items() if at > now}
                 self._paused_until[batch.id] = until
-        return parts > LARGE_JOIN
+        return parts > LARGE_JOIN_BATCHES
 
-    def do(self, wake: Wake, check_and_claim: Callable[[Loaded], bool] | None = None) -> None:
+    def do(
+        self, check: DependencyCheck, check_and_claim: Callable[[Loaded], bool] | None = None
+    ) -> None:
         """Check a batch.
 
         Args:
-            wake: the check.
+            check: the check.
             check_and_claim: unblocks tasks and claims them in one write, or returns False.
         """
         try:
-            if wake.listed:
-                loaded: object = self._ledger.read_entry(wake.listed.entry, wake.listed.modified)
+            if check.listed:
+                loaded: object = self._ledger.read_entry(check.listed.entry, check.listed.modified)
             else:
-                loaded = self._ledger.load(wake.batch_id)
+                loaded = self._ledger.load(check.batch_id)
             if not (isinstance(loaded, Loaded) and loaded.batch.waiting):
                 return
-            is_large = self._pace(loaded.batch)
-            if is_large or wake.failures or not (check_and_claim and check_and_claim(loaded)):
-                for batch_id, failures in self._ledger.check(loaded, wake.failures).items():
-                    self.add(batch_id, failures, at_once=batch_id == wake.batch_id)
+            is_large = self._throttle_large_join(loaded.batch)
+            if is_large or check.failures or not (check_and_claim and check_and_claim(loaded)):
+                for batch_id, failures in self._ledger.check(loaded, check.failures).items():
+                    self.add(batch_id, failures, at_once=batch_id == check.batch_id)
         except BuquetError as error:  # a sweep makes up for it
-            self._ledger.pass_over(wake.batch_id, error)
+            self._ledger.pass_over(check.batch_id, error)
         finally:
             with self._lock:
-                self._running.remove(wake.batch_id)
-            if wake.batch_id in self._pending:
+                self._running.remove(check.batch_id)
+            if check.batch_id in self._pending:
                 self._notify()

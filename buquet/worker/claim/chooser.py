@@ -19,21 +19,21 @@ from buquet.handlers.limit import LimitKey
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.jobs import Claim
-from buquet.worker.messages import Candidate, Reason, Turns
+from buquet.worker.messages import Candidate, DrainOrder, Reason
 from buquet.worker.scheduler import Scheduler
 
-MIXED_AGAIN = 1.0
+MIXED_BATCH_REREAD_SECONDS = 1.0
 """After how many seconds to reread a batch with several limit keys, while one key is full."""
 
 
 @define(eq=False)
-class Choice:
+class TaskChooser:
     """Chooses tasks in one batch. Limit keys come from the worker's code: labels are only hints."""
 
     _registry: HandlerRegistry
     _dispatcher: Dispatcher
-    _turns: Turns | None = None
-    _limits: dict[tuple[str, int], LimitKey] = field(factory=dict, init=False)
+    _drain_order: DrainOrder | None = None
+    _limit_keys: dict[tuple[str, int], LimitKey] = field(factory=dict, init=False)
     """The limit key of each pending task, by the task's id and version."""
 
     def claimable(
@@ -46,8 +46,8 @@ class Choice:
         """
         registry = self._registry
         tasks = [task for task in batch.active if task.is_available_at(now)]
-        if self._turns:
-            tasks.sort(key=self._turns.place_of)
+        if self._drain_order:
+            tasks.sort(key=self._drain_order.place_of)
         if tasks and batch.task_type.startswith(DJANGO):
             registry.find(tasks[0].kind)  # it may be an alias of a paused function
             with self._dispatcher.scheduling() as scheduler:
@@ -57,20 +57,25 @@ class Choice:
         if handler is None or handler.limit is None:
             return tasks, None
         for task in batch.active:
-            if task.status is TaskStatus.PENDING and (task.id, task.version) not in self._limits:
-                self._limits[task.id, task.version] = registry.limit_key(task, handler.limit)
+            if (
+                task.status is TaskStatus.PENDING
+                and (task.id, task.version) not in self._limit_keys
+            ):
+                self._limit_keys[task.id, task.version] = registry.limit_key(task, handler.limit)
         by_key: dict[LimitKey, list[Task]] = {}
         for task in tasks:
-            by_key.setdefault(self._limits[task.id, task.version], []).append(task)
+            by_key.setdefault(self._limit_keys[task.id, task.version], []).append(task)
         freed, kind = {claim.limit for claim in ending}, tasks[0].kind
         with self._dispatcher.scheduling() as scheduler:
             full = {each for each in by_key if scheduler.verdict(kind, each.key).reason}
-        if self._turns:  # the first that may start
+        if self._drain_order:  # the first that may start
             freed |= {each.key for each in by_key if each not in full}
         best = min(by_key, key=lambda each: (each.key not in freed, each in full))
         return by_key[best], best
 
-    def describe(self, scheduler: Scheduler, candidate: Candidate, batch: Batch) -> Candidate:
+    def refine_candidate(
+        self, scheduler: Scheduler, candidate: Candidate, batch: Batch
+    ) -> Candidate:
         """Add to a candidate the kind, limit key and wait of its pending tasks."""
         now = candidate.modified
         pending = [task for task in batch.active if task.status is TaskStatus.PENDING]
@@ -78,30 +83,30 @@ class Choice:
         if not pending:
             return candidate
         due = [task for task in pending if task.is_available_at(now)]
-        is_careful = bool(due) and all(map(scheduler.needs_thread, due))
-        candidate = candidate._replace(kind=pending[0].kind, needs_thread=is_careful)
-        if not self._limits:
+        needs_free_thread = bool(due) and all(map(scheduler.needs_free_thread, due))
+        candidate = candidate._replace(kind=pending[0].kind, needs_free_thread=needs_free_thread)
+        if not self._limit_keys:
             return candidate
-        limits = {self._limits.get((task.id, task.version)) for task in pending}
+        limits = {self._limit_keys.get((task.id, task.version)) for task in pending}
         if len(limits) == 1 and (only := limits.pop()):
             return candidate._replace(limit=only.key)
         if not limits:
             return candidate
-        candidate = candidate._replace(limit="", needs_thread=True)
-        verdicts = [scheduler.verdict(task.kind, self.key_of(task)) for task in due]
+        candidate = candidate._replace(limit="", needs_free_thread=True)
+        verdicts = [scheduler.verdict(task.kind, self.limit_key_of(task)) for task in due]
         if not verdicts or not all(each.reason for each in verdicts):
             return candidate
         soonest = min(verdicts, key=lambda each: each.until)
         until = min(soonest.until, candidate.deadline)
         if len(due) < len(batch.active) or any(each.until == math.inf for each in verdicts):
-            until = min(until, now.timestamp() + MIXED_AGAIN)
+            until = min(until, now.timestamp() + MIXED_BATCH_REREAD_SECONDS)
         return candidate._replace(
             not_before=max(candidate.not_before, until), waits_for=soonest.reason
         )
 
-    def key_of(self, task: Task) -> str:
+    def limit_key_of(self, task: Task) -> str:
         """Return the limit key of a task, if `claimable` has found one."""
-        limit = self._limits.get((task.id, task.version))
+        limit = self._limit_keys.get((task.id, task.version))
         return limit.key if limit else ""
 
 
