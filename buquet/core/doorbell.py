@@ -80,6 +80,5 @@ def decode(body: bytes, now: float) -> Ring:
         ring = Ring(float(found["at"]), float(found["cover"]))
     except (ValueError, KeyError, TypeError, OverflowError):
         return Ring()
-    return (
-        ring if 0 <= ring.at <= now + RUNG_WITHIN and 0 <= ring.cover <= LONGEST_COVER else Ring()
-    )
+    is_valid = 0 <= ring.at <= now + RUNG_WITHIN and 0 <= ring.cover <= LONGEST_COVER
+    return ring if is_valid else Ring()

@@ -9,10 +9,7 @@ from typing import Any, cast
 
 from attrs import Attribute, field, frozen
 
-from buquet.errors import (
-    ConfigurationError,
-    in_seconds,
-)
+from buquet.errors import ConfigurationError, in_seconds
 
 LONGEST_WAIT = 366 * 86400
 """No retry policy waits longer, in seconds."""

@@ -117,9 +117,8 @@ class Schedule:
             raise InvalidOptions(
                 f"Schedule {self.name!r} needs either cron or every, but not both."
             )
-        if self.every_seconds is not None and not (
-            SHORTEST_INTERVAL <= self.every_seconds < math.inf
-        ):
+        interval = self.every_seconds
+        if interval is not None and not SHORTEST_INTERVAL <= interval < math.inf:
             raise InvalidOptions(f"Schedule {self.name!r} can run at most once a second.")
         if self.cron is not None:
             parse_cron(self.cron)
@@ -240,7 +239,7 @@ class Schedule:
         return self.planned_until > max(until, now + PLANNED_WITHIN)
 
     def planned_last(self) -> Iterator[datetime]:
-        """Return the runs up to the last that has been planned, the latest first."""
+        """Return the due times up to `planned_until`, the latest first."""
         return self.back_from(self.planned_until)
 
     def deadline(self, due: datetime) -> datetime | None:

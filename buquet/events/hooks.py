@@ -104,16 +104,18 @@ class HookRunner(Forkable):
         for wake in tuple(self._wake_workers) if calls else ():
             wake()
 
-    @contextmanager
-    def called_after(self) -> Iterator[None]:
-        """Run the pending hook calls after the block, even if it raises."""
-        try:
-            yield
-        finally:
-            if call_queue := _call_queue.get():
-                call_queue.wait_for_room()
-            elif not self._wake_workers:
-                self.run_pending()
+    def called_after(self) -> AbstractContextManager[None]:
+        """Return a context that runs the pending hook calls when it exits, even after an error."""
+        return self  # each submit enters it, and a generator would be slower
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        if call_queue := _call_queue.get():
+            call_queue.wait_for_room()
+        elif not self._wake_workers:
+            self.run_pending()
 
     @contextmanager
     def hosted(self, wake: Callable[[], None]) -> Iterator[None]:

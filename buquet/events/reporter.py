@@ -62,11 +62,8 @@ class Reporter:
         if error:
             self._log_error(task, revision, error)
             if error.is_failure:
-                collect(
-                    author.error + self._registry_hooks(task, author).error,
-                    error.task,
-                    error.exception,
-                )
+                hooks = author.error + self._registry_hooks(task, author).error
+                collect(hooks, error.task, error.exception)
         if event == "retried":
             hooks = author.retry + self._registry_hooks(task, author).retry
             collect(hooks, _as_retried(task, revision, error))
@@ -86,10 +83,8 @@ class Reporter:
             collect(author.success + own.success, task)
         elif event == "failed":
             is_own = revision.by == task.worker_id and author is not _NO_HOOKS
-            collect(
-                (author if is_own else self._choose_reporter(task, author)).failed + own.failed,
-                task,
-            )
+            reporter = author if is_own else self._choose_reporter(task, author)
+            collect(reporter.failed + own.failed, task)
         elif event == "expired":
             collect(self._hooks.expired + own.expired, task)
 

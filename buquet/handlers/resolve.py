@@ -173,13 +173,12 @@ def _check_dependency_options(given: Mapping[str, Any]) -> None:
     if (policy := given.get("on_dependency_failure", "cancel")) not in ("cancel", "run"):
         raise InvalidOptions(f"on_dependency_failure must be 'cancel' or 'run', not {policy!r}.")
     # New dependencies for a task that exists could close a cycle.
-    if given.get("depends_on") and given.get("on_conflict") in ("replace", "debounce"):
-        is_unique = any(given.get(name) for name in KEY_OPTIONS)
-        if is_unique:
-            raise InvalidOptions(
-                f"depends_on can't be combined with on_conflict='{given['on_conflict']}': a stored "
-                "task keeps its dependencies. Pass on_conflict='return', or unique=None."
-            )
+    replaces = given.get("depends_on") and given.get("on_conflict") in ("replace", "debounce")
+    if replaces and any(given.get(name) for name in KEY_OPTIONS):
+        raise InvalidOptions(
+            f"depends_on can't be combined with on_conflict='{given['on_conflict']}': a stored "
+            "task keeps its dependencies. Pass on_conflict='return', or unique=None."
+        )
 
 
 def like(task: Task | Schedule, options: SubmitOptions) -> SubmitOptions:

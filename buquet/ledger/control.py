@@ -19,6 +19,7 @@ logger = logging.getLogger(__name__)
 KEY = keys.CONTROL
 
 TRIES = 10
+"""How many races a change of the control object may lose."""
 
 
 class ControlRecord:

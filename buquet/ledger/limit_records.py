@@ -42,16 +42,11 @@ class LimitRecords:
 
     def write(self, key: str, old: SavedLimit, new: LimitRecord) -> SavedLimit:
         """Replace a limit if it is unchanged. Return `new`, or the record of the race's winner."""
-        result = put_if_unchanged(
-            self._store,
-            keys.limit_key(key),
-            codec.encode_record(new),
-            expected=old.etag,
-            tries=self._tries,
-        )
-        return (
-            _decoded(key, result.current) if isinstance(result, Lost) else SavedLimit(new, result)
-        )
+        path, body = keys.limit_key(key), codec.encode_record(new)
+        result = put_if_unchanged(self._store, path, body, expected=old.etag, tries=self._tries)
+        if isinstance(result, Lost):
+            return _decoded(key, result.current)
+        return SavedLimit(new, result)
 
     def without_lapsed(self, key: str, record: LimitRecord, now: datetime) -> LimitRecord:
         """Return a limit without the holders whose leases had expired at `now`."""

@@ -68,17 +68,14 @@ class ScheduleRecords:
         modified, saved = self._known.get(listed.key, (None, None))
         if modified != listed.modified:
             now = self._store.now()
-            saved = self._read_listed(listed.key)
+            try:
+                saved = self.read(listed.key.removeprefix(keys.SCHEDULES).removesuffix(".json"))
+            except DamagedObject as error:
+                logger.warning("Skipping a schedule: %s", error)
+                return None
             if saved is not None and now - listed.modified >= SETTLED_AFTER:
                 self._known[listed.key] = listed.modified, saved
         return saved
-
-    def _read_listed(self, key: str) -> Saved | None:
-        try:
-            return self.read(key.removeprefix(keys.SCHEDULES).removesuffix(".json"))
-        except DamagedObject as error:
-            logger.warning("Skipping a schedule: %s", error)
-            return None
 
     def write(self, schedule: Schedule, etag: str | None) -> Saved | None:
         """Replace the schedule with this etag; None if another write came first."""
