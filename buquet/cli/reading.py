@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from buquet.core import codec
-from buquet.core.payload import PAYLOAD_LIMIT
+from buquet.core.payload import MAX_PAYLOAD_BYTES
 from buquet.errors import InvalidOptions
 
 MIB = 1024 * 1024
@@ -80,11 +80,11 @@ def parse_json(text: str | bytes, label: str, advice: str = "") -> Any:
     Raises:
         InvalidOptions: if it is not JSON, or clearly too large for a payload.
     """
-    if isinstance(text, bytes) and len(text) > PAYLOAD_LIMIT:
+    if isinstance(text, bytes) and len(text) > MAX_PAYLOAD_BYTES:
         # Parsing takes many times the memory, so first estimate the size without padding.
         compact = len(text.translate(None, b" \t\n\\")) - 4 * text.count(b"\\u")
-        if compact > PAYLOAD_LIMIT + 1024:
-            raise _too_large_error(label, PAYLOAD_LIMIT)
+        if compact > MAX_PAYLOAD_BYTES + 1024:
+            raise _too_large_error(label, MAX_PAYLOAD_BYTES)
     try:
         return codec.loads(text if isinstance(text, str) else text.decode("utf-8-sig"))
     except ValueError as error:

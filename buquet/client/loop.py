@@ -18,7 +18,7 @@ from buquet.client.order import Place
 from buquet.core.commit import Commit
 from buquet.core.model import Task, changed
 from buquet.errors import ConfigurationError
-from buquet.events.hooks import current_task, submitter
+from buquet.events.hooks import current_task, submit_scope
 from buquet.events.reporter import Reporter
 
 Bid = tuple[Place, int]
@@ -62,12 +62,12 @@ class Loop:
     @contextmanager
     def collecting(self) -> Iterator[None]:
         """Make this the current loop within the block, so that submits add their tasks to it."""
-        token, self.is_open = submitter.set(self), True
+        token, self.is_open = submit_scope.set(self), True
         try:
             yield
         finally:
             self.is_open = False
-            submitter.reset(token)
+            submit_scope.reset(token)
             # Free the memory: `order` keeps a reference to this loop long after its end.
             self.eager, self._queues, self._members, self._outer = Eager(), {}, {}, None
             self.batches = []
@@ -135,7 +135,7 @@ class Loop:
         one has no other way to hand it to the tasks of a plain `Worker`.
         """
         fresh = Context()
-        fresh.run(submitter.set, self)
+        fresh.run(submit_scope.set, self)
         for variable, value in copy_context().items():
             if variable.name == "flask.app_ctx" and not getattr(value, "has_request", False):
                 fresh.run(variable.set, value)
@@ -144,7 +144,7 @@ class Loop:
 
 def current_loop() -> Loop | None:
     """Return the loop that is under way in this context."""
-    loop = submitter.get()
+    loop = submit_scope.get()
     return loop if isinstance(loop, Loop) and loop.is_open else None
 
 

@@ -19,7 +19,7 @@ from attrs import define, field
 from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.model import Task
-from buquet.events.hooks import SubmitScope, submitter
+from buquet.events.hooks import SubmitScope, submit_scope
 
 MAX_REMEMBERED_BATCHES = 5000
 """For how many batches the order is remembered: as many as a worker keeps in its table."""
@@ -52,7 +52,7 @@ class Submit:
     """One call that stores tasks. It is created in the caller's context."""
 
     serial: int = field(factory=_serials.__next__)
-    owner: SubmitScope | None = field(factory=submitter.get)
+    owner: SubmitScope | None = field(factory=submit_scope.get)
     is_timed: bool = False
     """Whether the call stores one task by the real clock, so that its time shows its order."""
     _began: datetime | None = None

@@ -18,9 +18,9 @@ from attrs import evolve, frozen
 from buquet.client.submit import build
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys, transitions
-from buquet.core.index import PRUNED_AFTER
+from buquet.core.index import MIN_PRUNE_AGE
 from buquet.core.model import Batch, Task, TaskStatus
-from buquet.core.schedule import PLANNED_WITHIN, Schedule
+from buquet.core.schedule import MAX_PLAN_AHEAD, Schedule
 from buquet.core.transitions import Facts
 from buquet.errors import DamagedObject, StoreUnavailable
 from buquet.events.hooks import HookRunner
@@ -28,7 +28,7 @@ from buquet.handlers.options import CARRIED_OVER
 from buquet.handlers.resolve import Terms
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import Loaded
-from buquet.ledger.schedule_records import Saved, ScheduleRecords
+from buquet.ledger.schedule_records import SavedSchedule, ScheduleRecords
 from buquet.store import Listed
 
 PLAN_AHEAD = timedelta(minutes=3)
@@ -62,7 +62,9 @@ class Planner:
 
         return sum(act_on_each(plan, self._records.listed(), name="plan"))
 
-    def replace(self, saved: Saved | None, new: Schedule, now: datetime) -> Saved | None:
+    def replace(
+        self, saved: SavedSchedule | None, new: Schedule, now: datetime
+    ) -> SavedSchedule | None:
         """Write and plan a new version of a schedule; None if another write came first."""
         old = saved.schedule if saved else None
         new = self._with_new_version(new, old, now)
@@ -72,7 +74,7 @@ class Planner:
         written = self._records.write(new, saved.etag if saved else None)
         if written is not None:
             written = self.withdraw(written)
-            seconds = min(max(seconds, PLAN_AHEAD.total_seconds()), PLANNED_WITHIN.total_seconds())
+            seconds = min(max(seconds, PLAN_AHEAD.total_seconds()), MAX_PLAN_AHEAD.total_seconds())
             self._plan(written, now, now + timedelta(seconds=seconds))
         return written
 
@@ -92,14 +94,16 @@ class Planner:
         withdrawn = (*old.withdrawn, *self._planned_batch_ids(old, now)) if old else ()
         return evolve(new, changed_at=changed_at, planned_until=now, withdrawn=withdrawn)
 
-    def _withdraw_outdated(self, saved: Saved, now: datetime, until: datetime) -> Saved:
+    def _withdraw_outdated(
+        self, saved: SavedSchedule, now: datetime, until: datetime
+    ) -> SavedSchedule:
         """Withdraw the runs that an older version or a fast clock had planned."""
         if saved.schedule.is_misplanned(now, until):
             begun = self._with_new_version(saved.schedule, saved.schedule, now)
             saved = self._records.write(begun, saved.etag) or saved
         return self.withdraw(saved)
 
-    def _plan(self, saved: Saved, now: datetime, until: datetime) -> int:
+    def _plan(self, saved: SavedSchedule, now: datetime, until: datetime) -> int:
         schedule = saved.schedule
         due = schedule.to_plan(now, until)
         if not due:
@@ -148,7 +152,7 @@ class Planner:
     def _store_run(self, schedule: Schedule, due: datetime, read_at: datetime) -> bool:
         """Store one run, unless another planner has. Return whether it was new."""
         facts = self._ledger.facts(f"schedule {schedule.name}")
-        if facts.now - read_at > PRUNED_AFTER / 2:  # it may have been stored, run and pruned since
+        if facts.now - read_at > MIN_PRUNE_AGE / 2:  # it may have been stored, run and pruned since
             raise _suspension_error(schedule)
         item = build.item(0, schedule.task_type, schedule.input, note=schedule.input_defaults)
         terms = Terms(
@@ -163,20 +167,20 @@ class Planner:
         try:
             result = self._ledger.commit(Loaded(absent, None), new, facts)
         except DamagedObject as error:  # it exists, though it can't be read
-            self._ledger.pass_over(absent.id, error)
+            self._ledger.log_skipped(absent.id, error)
             return False
         if isinstance(result, Loaded):
             return True
         current = result.current
         if current is None or current.etag is None:
             raise _suspension_error(schedule)
-        if any(facts.now - task.updated_at > PRUNED_AFTER / 2 for task in current.batch.tasks):
+        if any(facts.now - task.updated_at > MIN_PRUNE_AGE / 2 for task in current.batch.tasks):
             # Once it is recorded, it could be pruned while another planner is about to store it. A
             # write keeps it for another day.
             self._ledger.commit(current, current.batch, facts)
         return False
 
-    def withdraw(self, saved: Saved) -> Saved:
+    def withdraw(self, saved: SavedSchedule) -> SavedSchedule:
         """Cancel the planned runs of an older version of a schedule, unless that has been done."""
         schedule = saved.schedule
         if not schedule.withdrawn:
@@ -206,7 +210,7 @@ class Planner:
         try:
             self._ledger.change(batch_id, edit, absent=_empty_batch(schedule, batch_id))
         except DamagedObject as error:
-            self._ledger.pass_over(batch_id, error)
+            self._ledger.log_skipped(batch_id, error)
 
 
 def _empty_batch(schedule: Schedule, batch_id: str) -> Batch:

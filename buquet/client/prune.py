@@ -19,7 +19,7 @@ from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys
-from buquet.core.index import PRUNED_AFTER
+from buquet.core.index import MIN_PRUNE_AGE
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.times import Duration, format_duration
 from buquet.core.timing import ended_at
@@ -28,7 +28,7 @@ from buquet.handlers.resolve import span
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.lock import Lock
 from buquet.ledger.payloads import payload_keys
-from buquet.ledger.reader import OF_ONE_BATCH
+from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.store import PAGE, Listed, Store, check_deleting, walk
 
 KEYS_PER_SWEEP = 5 * PAGE
@@ -93,7 +93,7 @@ class Pruner:
                     f"Only tasks that have ended can be pruned, not {status} ones."
                 )
         older_than = span(older_than, "older_than")
-        if older_than < PRUNED_AFTER:
+        if older_than < MIN_PRUNE_AGE:
             raise InvalidOptions(
                 f"older_than must be at least a day, not {format_duration(older_than)}."
             )
@@ -182,8 +182,8 @@ class Pruner:
             if kept := self._count_kept(loaded.batch, now):
                 return kept
             first_key = index.first_key(loaded.batch)
-        except OF_ONE_BATCH as error:
-            self._ledger.pass_over(key, error)
+        except SINGLE_BATCH_ERRORS as error:
+            self._ledger.log_skipped(key, error)
             return PruneReport(errors=1)
         batch = loaded.batch
         others = (*index.all_ended_keys(batch), *chain(*map(payload_keys, batch.tasks)))
@@ -223,7 +223,7 @@ class Pruner:
         digest = key.removeprefix(keys.LIMITS).removesuffix(".json")
         saved = self._ledger.limits.read(digest)
         record = self._ledger.limits.without_lapsed(digest, saved.record, now)
-        is_idle = not record.holders and record.last_start < (now - PRUNED_AFTER).timestamp()
+        is_idle = not record.holders and record.last_start < (now - MIN_PRUNE_AGE).timestamp()
         if saved.etag and record.write and is_idle:
             self._ledger.store.delete_if(key, saved.etag)
 
@@ -231,7 +231,7 @@ class Pruner:
         """Return whether a payload or an ended key belongs to no task."""
         try:
             loaded = self._ledger.load(_owning_batch_id(key) or "")
-        except OF_ONE_BATCH:
+        except SINGLE_BATCH_ERRORS:
             return False
         if loaded is None:
             return True
@@ -246,5 +246,5 @@ def _walk_auxiliary_keys(store: Store) -> Iterator[Listed]:
 
 def _owning_batch_id(key: str) -> str | None:
     """Return the id of the batch that owns a payload or an ended key; None for other keys."""
-    ended, task_id = keys.parse_ended(key), keys.payload_task(key)
+    ended, task_id = keys.parse_ended(key), keys.task_id_of_payload(key)
     return ended.batch_id if ended else task_id and keys.batch_id_of_task(task_id)

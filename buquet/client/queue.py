@@ -484,7 +484,7 @@ class Queue:
             InvalidOptions: if the new deadline is not valid; if neither ids nor filters are given,
                 or both.
         """
-        resolve.known(options, ReplayManyOptions)
+        resolve.check_option_names(options, ReplayManyOptions)
         filters, deadline = selection.split_filters(options)
         resolve.deadline(deadline, self.now())
         ids = self._ids_or_matches(task_ids, filters, "replay")
@@ -534,7 +534,7 @@ class Queue:
         Raises:
             InvalidOptions: as `submit` does; if neither ids nor filters are given, or both.
         """
-        resolve.known(options, ResubmitManyOptions)
+        resolve.check_option_names(options, ResubmitManyOptions)
         filters, own = selection.split_filters(options)
         resolve.check_batch_size(batch_size)
         resolve.terms(own, self.now())

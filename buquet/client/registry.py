@@ -256,7 +256,7 @@ class Registry(HookDecorators):
                 "@tasks.periodic needs a schedule. Write e.g. @tasks.periodic('0 3 * * *')."
             )
         settled = cast(ScheduleOptions, {"cron": cron} | options)
-        resolve.known(settled, ScheduleOptions)
+        resolve.check_option_names(settled, ScheduleOptions)
 
         def declare(function: Callable[P, R]) -> TaskFunction[P, R]:
             task, handler, call_of = self._to_schedule(function)

@@ -31,7 +31,7 @@ from buquet.events.hooks import HookRunner
 from buquet.handlers import resolve
 from buquet.handlers.options import CARRIED_OVER, SubmitOptions
 from buquet.ledger.ledger import Ledger
-from buquet.ledger.payloads import LARGE
+from buquet.ledger.payloads import MAX_INLINE_BYTES
 from buquet.ledger.schedule_records import ScheduleRecords
 
 logger = logging.getLogger("buquet.client.schedules.schedules")  # users filter by this name
@@ -105,7 +105,7 @@ def make_schedule(
 ) -> Schedule:
     """Create a schedule from its options. A schedule that has begun keeps its start time."""
     payload.size(input, "input")  # refuses what is not JSON
-    given = dict(resolve.known(options, ScheduleOptions))
+    given = dict(resolve.check_option_names(options, ScheduleOptions))
     every, ttl = given.pop("every", None), given.pop("ttl", None)
     given["cron"], given["timezone"] = cron.normalized(
         given.get("cron"), given.get("timezone", "UTC")
@@ -213,8 +213,8 @@ class Schedules:
 
     def _stored_input(self, task_type: str, input: Any) -> Any:
         item = self._intake.item(task_type, input, {})
-        if item.size > LARGE:  # the record is rewritten for each occurrence
-            raise PayloadTooLarge("input", item.size, LARGE)
+        if item.size > MAX_INLINE_BYTES:  # the record is rewritten for each occurrence
+            raise PayloadTooLarge("input", item.size, MAX_INLINE_BYTES)
         return item.flagged
 
     def enable(self, name: str) -> Schedule:
@@ -265,7 +265,7 @@ class Schedules:
         """
         schedule = self.get(name)
         deadline = schedule.deadline(self._ledger.now())
-        options = resolve.like(schedule, {"expires_at": deadline})
+        options = resolve.inherited_options(schedule, {"expires_at": deadline})
         item = build.item(
             0, schedule.task_type, schedule.input, options, note=schedule.input_defaults
         )

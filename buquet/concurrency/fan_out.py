@@ -52,7 +52,7 @@ def act_on_each(
     try:
         for item in items:
             own = key(item)
-            _await_all(future for other, future in in_flight if other == own)
+            _wait_for_all(future for other, future in in_flight if other == own)
             in_flight.append((own, _submit(pool, guarded, item)))
             if len(in_flight) >= 2 * threads:
                 yield _result(in_flight.popleft()[1])
@@ -72,7 +72,7 @@ def _submit(pool: ThreadPoolExecutor, act: Callable[[T], R], item: T) -> Future[
             raise
 
 
-def _await_all(futures: Iterable[Future[R]]) -> None:
+def _wait_for_all(futures: Iterable[Future[R]]) -> None:
     with shielded():
         for future in futures:
             future.exception()

@@ -8,11 +8,11 @@ from datetime import datetime, timedelta
 from attrs import define
 
 from buquet.core.index import held_until
-from buquet.core.keys import Entry, is_named, start_of
+from buquet.core.keys import Entry, is_derived_id, start_of
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.timing import is_due
 
-NEAR = timedelta(minutes=5)
+NEAR_DEADLINE = timedelta(minutes=5)
 """A deadline is near when it is no further away than this."""
 
 
@@ -59,7 +59,7 @@ class Backlog:
             self.retrying += number * is_retry
         elif number:
             self.ready += number
-            self._note_due(due_at)
+            self._update_oldest_due(due_at)
 
     def add_waiting(self, number: int, *, is_near: bool) -> None:
         """Add tasks that wait for dependencies."""
@@ -76,7 +76,7 @@ class Backlog:
         self.running += other.running
         self.late += other.late
         if other.oldest_due_at:
-            self._note_due(other.oldest_due_at)
+            self._update_oldest_due(other.oldest_due_at)
 
     def count(self, entry: Entry, now: datetime, *, not_pending: int = 0, late: int = 0) -> None:
         """Add the tasks of one entry: an estimate.
@@ -86,7 +86,7 @@ class Backlog:
         are past their deadline.
         """
         self.late += late
-        is_near = entry.has_expired_at(now + NEAR) and not entry.has_expired_at(now)
+        is_near = entry.has_expired_at(now + NEAR_DEADLINE) and not entry.has_expired_at(now)
         if entry.is_waiting:
             self.add_waiting(max(entry.count - late, 0), is_near=is_near)
             return
@@ -108,18 +108,18 @@ class Backlog:
         self.scheduled += sum(not task.is_expired_at(now) for task in follow_ups)
         for task in batch.waiting:
             if not task.is_expired_at(now):
-                self.add_waiting(1, is_near=task.is_expired_at(now + NEAR))
+                self.add_waiting(1, is_near=task.is_expired_at(now + NEAR_DEADLINE))
         for task in batch.active:
             is_claimed = task.status is TaskStatus.RUNNING
             due_at = held_until(task, leases) if is_claimed else task.available_at
             if is_claimed and due_at > now:
                 self.running += 1
             elif not task.is_expired_at(now):
-                is_near = task.is_expired_at(now + NEAR)
+                is_near = task.is_expired_at(now + NEAR_DEADLINE)
                 due_at = min(due_at, now) if is_due(task, now) else due_at
                 self.add(1, due_at, now, is_near=is_near, is_retry=is_retrying(task))
 
-    def _note_due(self, due_at: datetime) -> None:
+    def _update_oldest_due(self, due_at: datetime) -> None:
         self.oldest_due_at = min(self.oldest_due_at or due_at, due_at)
 
 
@@ -136,7 +136,7 @@ def is_retrying(task: Task) -> bool:
 
 def is_likely_retry(entry: Entry) -> bool:
     """Guess whether a future entry waits for a retry, the usual reason for an entry to move."""
-    first_generation = 1 if is_named(entry.batch_id) else 0
+    first_generation = 1 if is_derived_id(entry.batch_id) else 0
     return entry.generation > first_generation and not entry.is_waiting
 
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-DJANGO = "django:"
+DJANGO_PREFIX = "django:"
 """Starts the task types of `django.tasks`. All functions of a Django queue share one type."""
 
 
 def function_of(task_type: str, input: Any) -> str:
     """Return the path of the Django function that an input calls; empty for other tasks."""
-    path = input.get("task") if task_type.startswith(DJANGO) and isinstance(input, dict) else ""
+    path = (
+        input.get("task") if task_type.startswith(DJANGO_PREFIX) and isinstance(input, dict) else ""
+    )
     return path if isinstance(path, str) and len(path) <= 500 and path.isprintable() else ""
 
 
@@ -19,7 +21,7 @@ def kind_of(task_type: str, function: str) -> str:
     return f"{task_type} {function}" if function else task_type
 
 
-def is_call(task_type: object, input: object) -> bool:
+def is_django_call(task_type: object, input: object) -> bool:
     """Return whether a type and an input stand for a call of a function of `django.tasks`."""
     has_form = isinstance(input, dict) and input.keys() == {"task", "backend", "args", "kwargs"}
-    return has_form and str(task_type).startswith(DJANGO)
+    return has_form and str(task_type).startswith(DJANGO_PREFIX)

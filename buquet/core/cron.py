@@ -24,12 +24,12 @@ _NICKNAMES = {
     "@annually": "0 0 1 1 *",
 }
 
-_USE_EVERY = "For a fixed interval, use every instead of cron."
-_ZONE_FIRST = re.compile(r"""\s*(?:CRON_)?TZ=["']?([^\s"']+)["']?\s+(.*)""", re.DOTALL)
+_INTERVAL_ADVICE = "For a fixed interval, use every instead of cron."
+_LINE_WITH_ZONE = re.compile(r"""\s*(?:CRON_)?TZ=["']?([^\s"']+)["']?\s+(.*)""", re.DOTALL)
 
 
 @frozen
-class _Field:
+class _CronField:
     name: str
     values: range
     words: str = ""
@@ -42,11 +42,11 @@ class _Field:
 
 _MONTHS = "january february march april may june july august september october november december"
 _FIELDS = (
-    _Field("minute", range(60)),
-    _Field("hour", range(24)),
-    _Field("day-of-month", range(1, 32)),
-    _Field("month", range(1, 13), _MONTHS),
-    _Field("day-of-week", range(7), "sunday monday tuesday wednesday thursday friday saturday"),
+    _CronField("minute", range(60)),
+    _CronField("hour", range(24)),
+    _CronField("day-of-month", range(1, 32)),
+    _CronField("month", range(1, 13), _MONTHS),
+    _CronField("day-of-week", range(7), "sunday monday tuesday wednesday thursday friday saturday"),
 )
 
 
@@ -61,7 +61,7 @@ def normalized(line: Any, timezone: Any) -> tuple[Any, Any]:
     timezone = _zone_name(timezone)
     if not isinstance(line, str):
         return line, timezone
-    if found := _ZONE_FIRST.fullmatch(line):
+    if found := _LINE_WITH_ZONE.fullmatch(line):
         if timezone not in ("UTC", found[1]):
             raise InvalidOptions(f"Got two time zones, {found[1]!r} and {timezone!r}. Remove one.")
         timezone, line = _zone_name(found[1]), found[2]
@@ -75,7 +75,7 @@ def _zone_name(given: Any) -> Any:
     return "UTC" if name in ("utc", "Z") else name
 
 
-def _standard_field(field: _Field, text: str) -> str:
+def _standard_field(field: _CronField, text: str) -> str:
     if text == "?" and field.name.startswith("day"):
         return "*"
     for word in field.words.split():
@@ -83,7 +83,7 @@ def _standard_field(field: _Field, text: str) -> str:
     return ",".join(map(partial(_expand_wrapping_range, field), text.split(",")))
 
 
-def _expand_wrapping_range(field: _Field, term: str) -> str:
+def _expand_wrapping_range(field: _CronField, term: str) -> str:
     """List the values of a range that wraps around, such as 23-6."""
     if found := re.fullmatch(r"(\w+)-(\w+)(?:/([1-9]\d?))?", term):
         first, last = field.number(found[1]), field.number(found[2])
@@ -100,7 +100,7 @@ def surprises(line: str, timezone: str) -> Iterator[str]:
         if found and len(field.values) % int(found[1]):
             yield (
                 f"{text} in the {field.name} field is not a fixed interval, because cron starts "
-                f"counting again after {field.values[-1]}. {_USE_EVERY}"
+                f"counting again after {field.values[-1]}. {_INTERVAL_ADVICE}"
             )
     if timezone in ("EST", "MST"):
         yield f"{timezone} has no daylight saving time. For that, name a city: America/New_York."
@@ -147,7 +147,7 @@ def _line_advice(line: str) -> str:
         return f"For every day at {line}, write '{int(found[2])} {int(found[1])} * * *'."
     if len(line.split()) > len(_FIELDS):
         return "Omit seconds, the year and any command, and pass a zone as timezone."
-    return _USE_EVERY
+    return _INTERVAL_ADVICE
 
 
 def _field_advice(problem: str) -> str:

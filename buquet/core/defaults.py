@@ -24,7 +24,7 @@ IMPLIED = 4
 REFINED = 8
 """An argument or result has instances of pydantic's URL and date types, not their strings."""
 
-NOTE_LIMIT = 32 * 1024
+MAX_NOTE_CHARS = 32 * 1024
 """The most characters in a note, which is rewritten with each change of its batch."""
 
 
@@ -66,7 +66,7 @@ def note_of(value: Any) -> str:
     """Return the note for a payload; empty if it has no flagged object."""
     if payload.is_plain(value):
         return ""
-    objects = list(_objects(value))
+    objects = list(_walk_objects(value))
     if Flagged not in map(type, objects):
         return ""
     flags = bytes(
@@ -79,7 +79,7 @@ def note_of(value: Any) -> str:
 
 def flagged(value: Any, note: str) -> Any:
     """Return a copy of a payload with a note's flags, unless the note is for another payload."""
-    if not 0 < len(note) <= NOTE_LIMIT or not note.startswith(f"{_digest(value)}:"):
+    if not 0 < len(note) <= MAX_NOTE_CHARS or not note.startswith(f"{_digest(value)}:"):
         return payload.copy(value)
     try:
         return _with_flags(value, iter(zlib.decompress(b64decode(note.split(":")[1]))))
@@ -106,13 +106,13 @@ def _digest(value: Any) -> str:
     return sha256(payload.canonical(value).encode()).hexdigest()[:12]
 
 
-def _objects(value: Any) -> Iterator[dict[str, Any]]:
+def _walk_objects(value: Any) -> Iterator[dict[str, Any]]:
     if isinstance(value, dict):
         yield value
         value = [value[key] for key in sorted(value)]
     for each in value if isinstance(value, list | tuple) else ():
         if isinstance(each, dict | list | tuple):
-            yield from _objects(each)
+            yield from _walk_objects(each)
 
 
 def _with_flags(value: Any, flags: Iterator[int]) -> Any:

@@ -9,25 +9,28 @@ from buquet.core import id_runs, transitions
 from buquet.core.model import DEPENDENCIES, Batch, Mark, Task, TaskStatus, changed
 from buquet.core.transitions import Facts
 
-MOST = 100_000
+MAX_DEPENDENCIES = 100_000
 """How many dependencies a task may have."""
 
 RECHECK_EVERY = timedelta(minutes=3)
 """How often a waiting task is checked, in case the process that should wake it has died."""
 
-MARK_HOLDS_FOR = timedelta(hours=1)
+MARK_LIFETIME = timedelta(hours=1)
 """How long a mark keeps its tasks for a dependent that is not stored yet, or not yet replayed."""
 
-SAVED_AFTER, MOST_READS = 8, 200
-"""After how many ended batches the cursor is saved, and the most batches that a check reads."""
+SAVE_CURSOR_AFTER_BATCHES = 8
+"""A check stores `Task.cursor` only after it has passed this many finished batches."""
 
-READ_AHEAD = 15
-"""How many more batches a check reads in parallel, once it has passed twice as many."""
+MAX_READS_PER_CHECK = 200
+"""The most batches that one check reads. Another check continues from the cursor."""
+
+READ_AHEAD_BATCHES = 15
+"""The most batches that a check prefetches in parallel: one for every two that it has passed."""
 
 Wakes = dict[str, set[str]]
 """The ids of the batches to check, each with the batches in which a dependency has failed."""
 
-Read = Callable[[str, Sequence[str]], Batch | None]
+ReadBatch = Callable[[str, Sequence[str]], Batch | None]
 
 
 def tasks_in(batch: Batch | None, runs: str) -> dict[str, Task | None]:
@@ -41,7 +44,9 @@ def has_failed(task: Task | None) -> bool:
     return task is None or task.outcome not in (None, TaskStatus.COMPLETED)
 
 
-def checked(task: Task, needs: str, facts: Facts, read: Read, failures: Collection[str]) -> Task:
+def checked(
+    task: Task, needs: str, facts: Facts, read: ReadBatch, failures: Collection[str]
+) -> Task:
     """Check a waiting task's dependencies, and return it unblocked, ended or still waiting.
 
     `read` loads a batch, and is told which batches are likely to follow. The batches in `failures`
@@ -49,7 +54,7 @@ def checked(task: Task, needs: str, facts: Facts, read: Read, failures: Collecti
     """
     runs, is_strict = id_runs.by_batch(needs), task.on_dependency_failure != "run"
     order, cursor = list(runs), task.cursor or 0
-    end = len(order) * _rounds(is_strict)
+    end = len(order) * _pass_count(is_strict)
 
     def failure(batch_id: str) -> Task | None:
         awaited = tasks_in(read(batch_id, ()), runs[batch_id]) if is_strict else {}
@@ -60,22 +65,28 @@ def checked(task: Task, needs: str, facts: Facts, read: Read, failures: Collecti
 
     if ended := next(filter(None, map(failure, sorted(runs.keys() & failures))), None):
         return ended
-    for place in range(cursor, min(end, cursor + MOST_READS)):
+    for place in range(cursor, min(end, cursor + MAX_READS_PER_CHECK)):
         reached = place % len(order)
-        batch_id, *ahead = order[reached : reached + 1 + min((place - cursor) // 2, READ_AHEAD)]
+        batch_id, *ahead = order[
+            reached : reached + 1 + min((place - cursor) // 2, READ_AHEAD_BATCHES)
+        ]
         batch = read(batch_id, ahead)
         if ended := failure(batch_id):
             return ended
         if not _have_ended(tasks_in(batch, runs[batch_id]).values()):
             rest = _batches_to_peek_at(order, reached)
-            waiting = task if 0 <= reached - cursor < SAVED_AFTER else changed(task, cursor=reached)
+            waiting = (
+                task
+                if 0 <= reached - cursor < SAVE_CURSOR_AFTER_BATCHES
+                else changed(task, cursor=reached)
+            )
             return next(filter(None, map(failure, rest)), waiting)
-    if cursor + MOST_READS < end:
-        return changed(task, cursor=cursor + MOST_READS)
+    if cursor + MAX_READS_PER_CHECK < end:
+        return changed(task, cursor=cursor + MAX_READS_PER_CHECK)
     return transitions.unblock(task, facts)
 
 
-def _rounds(is_strict: bool) -> int:
+def _pass_count(is_strict: bool) -> int:
     # A failed task may be replayed after the cursor has passed it, so that takes a second round.
     return 1 if is_strict else 2
 
@@ -83,7 +94,7 @@ def _rounds(is_strict: bool) -> int:
 def _batches_to_peek_at(order: Sequence[str], reached: int) -> Sequence[str]:
     # Word of a failure can be lost, or come before the task is stored. A large join finds that
     # failure in its turn, since reading all the rest each time would be quadratic.
-    return order[reached + 1 :] if len(order) - reached <= SAVED_AFTER else ()
+    return order[reached + 1 :] if len(order) - reached <= SAVE_CURSOR_AFTER_BATCHES else ()
 
 
 def _have_ended(tasks: Iterable[Task | None]) -> bool:
@@ -96,7 +107,7 @@ def marked(batch: Batch, marks: Collection[Mark]) -> Batch:
     return changed(batch, marks=tuple(new.values()))
 
 
-def woken(old: Batch, new: Batch) -> Wakes:
+def batches_to_wake(old: Batch, new: Batch) -> Wakes:
     """Return the batches to check after a commit."""
     wakes: Wakes = {}
     if new.marks:
@@ -112,7 +123,7 @@ def woken(old: Batch, new: Batch) -> Wakes:
         # A task has begun to wait, or its check was cut short.
         before = {task.id: task.cursor or 0 for task in old.waiting}
         if any(
-            task.id not in before or task.cursor == before[task.id] + MOST_READS
+            task.id not in before or task.cursor == before[task.id] + MAX_READS_PER_CHECK
             for task in new.waiting
         ):
             wakes.setdefault(new.id, set())

@@ -13,15 +13,15 @@ from buquet.core.commit import Commit
 from buquet.core.keys import Entry
 from buquet.core.model import TaskStatus
 
-HORIZON = 3700.0
+RING_HORIZON_SECONDS = 3700.0
 """An entry due more than this many seconds ahead needs no ring: workers list at least hourly."""
 
-BUSY_GAP = 1.0
+BUSY_GAP_SECONDS = 1.0
 """Rings less than this many seconds apart cost more than listings do."""
 
-LONGEST_COVER = 30.0
+MAX_COVER_SECONDS = 30.0
 
-RUNG_WITHIN = 3.0
+MAX_RING_LAG_SECONDS = 3.0
 """The most seconds between an entry's listed time and its ring. That time is rounded down, a ring
 takes up to a second, and clocks differ."""
 
@@ -40,7 +40,7 @@ class Ring(NamedTuple):
 
     def covers(self, now: float) -> bool:
         """Return whether an entry that was just written needs no ring of its own."""
-        return self.cover > 0 and self.at - RUNG_WITHIN <= now < self.until
+        return self.cover > 0 and self.at - MAX_RING_LAG_SECONDS <= now < self.until
 
 
 def next_ring(last: Ring | None, now: float) -> Ring:
@@ -49,23 +49,25 @@ def next_ring(last: Ring | None, now: float) -> Ring:
     Without the last ring, it covers a second: so each process rings once a second at most.
     """
     if last is None:
-        return Ring(now, BUSY_GAP)
+        return Ring(now, BUSY_GAP_SECONDS)
     gap = now - last.until
-    cover = 2 * last.cover + BUSY_GAP if gap < BUSY_GAP else last.cover / 2 - gap
-    return Ring(now, min(max(cover, 0), LONGEST_COVER))
+    cover = 2 * last.cover + BUSY_GAP_SECONDS if gap < BUSY_GAP_SECONDS else last.cover / 2 - gap
+    return Ring(now, min(max(cover, 0), MAX_COVER_SECONDS))
 
 
 def needs_ring(commit: Commit) -> bool:
     """Return whether a commit has written an entry that workers must be told of."""
     entry = index.entry_of(commit.new)
     has_pending = any(task.status is TaskStatus.PENDING for task in commit.new.unfinished)
-    return has_pending and entry.key in commit.added and is_rung_for(entry, commit.at.timestamp())
+    return (
+        has_pending and entry.key in commit.added and entry_needs_ring(entry, commit.at.timestamp())
+    )
 
 
-def is_rung_for(entry: Entry, written_at: float) -> bool:
+def entry_needs_ring(entry: Entry, written_at: float) -> bool:
     """Return whether the tasks of an entry can soon start, or expire."""
     is_idle = entry.is_waiting and entry.expires is None
-    return not is_idle and entry.due < written_at + HORIZON
+    return not is_idle and entry.due < written_at + RING_HORIZON_SECONDS
 
 
 def encode(ring: Ring) -> bytes:
@@ -80,5 +82,5 @@ def decode(body: bytes, now: float) -> Ring:
         ring = Ring(float(found["at"]), float(found["cover"]))
     except (ValueError, KeyError, TypeError, OverflowError):
         return Ring()
-    is_valid = 0 <= ring.at <= now + RUNG_WITHIN and 0 <= ring.cover <= LONGEST_COVER
+    is_valid = 0 <= ring.at <= now + MAX_RING_LAG_SECONDS and 0 <= ring.cover <= MAX_COVER_SECONDS
     return ring if is_valid else Ring()

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Any
 
-_RUN = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}(?:\+[0-9]{1,5})?"
-_RUNS = re.compile(rf"{_RUN}(?: {_RUN})*+")
+_RUN_PATTERN = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}(?:\+[0-9]{1,5})?"
+_PACKED_IDS = re.compile(rf"{_RUN_PATTERN}(?: {_RUN_PATTERN})*+")
 
 
 def pack(ids: Iterable[str]) -> str:
@@ -45,5 +45,5 @@ def by_batch(runs: str) -> dict[str, str]:
 
 def check(_: object, __: object, runs: Any) -> None:
     """Validate a field of an attrs class."""
-    if runs is not None and not _RUNS.fullmatch(runs):
+    if runs is not None and not _PACKED_IDS.fullmatch(runs):
         raise ValueError("its list of dependencies is not valid")

@@ -10,7 +10,7 @@ from attrs import evolve, field, frozen
 from buquet.core import keys, payload
 from buquet.core.schedule import Schedule
 
-FILE = "configuration file"
+FILE_OWNER = "configuration file"
 """The name of an owner that is not code."""
 
 
@@ -33,9 +33,9 @@ class Owner:
         The name alone does not tell, since many apps have a module `tasks`. Nor does the folder
         while workers serve the other's types, since many containers have an `/app`.
         """
-        if self.name == FILE:  # it may schedule the tasks of any app, so types prove nothing
+        if self.name == FILE_OWNER:  # it may schedule the tasks of any app, so types prove nothing
             is_related = self.folder == old.folder or self.declared.items() & old.declared.items()
-            return old.name == FILE and bool(is_related)
+            return old.name == FILE_OWNER and bool(is_related)
         types = set(old.task_types)
         is_in_its_place = self.folder == old.folder and types.isdisjoint(served)
         return self.name == old.name and (is_in_its_place or not types.isdisjoint(self.task_types))
@@ -61,7 +61,7 @@ class Owners:
         that it does not declare, and `served` the task types of live workers.
         """
         mine = [each for each in self.owners if new.succeeds(each, served)]
-        before, owned = _schedules(mine), _schedules(self.owners)
+        before, owned = _fingerprints_by_name(mine), _fingerprints_by_name(self.owners)
         dropped = {
             each.name: fingerprint(each)
             for each in others
@@ -70,7 +70,7 @@ class Owners:
             or (each.name not in owned and each.is_declared and each.task_type in new.task_types)
         }
         new = evolve(new, dropped=dropped, extra=mine[0].extra if mine else {})
-        rest = (_without(each, new.declared) for each in self.owners if each not in mine)
+        rest = (_without_schedules(each, new.declared) for each in self.owners if each not in mine)
         kept = [each for each in (*rest, new) if each.declared or each.dropped]
         kept.sort(key=lambda each: (each.name, each.folder, each.task_types))
         return evolve(self, owners=tuple(kept)), new
@@ -79,16 +79,16 @@ class Owners:
 def fingerprint(schedule: Schedule) -> str:
     """Return a digest of a schedule's task, its timing, and whether code declared it."""
     parts = [schedule.is_declared, schedule.task_type, schedule.input, schedule.rhythm]
-    return keys.named_batch_id(payload.canonical(parts))
+    return keys.derived_batch_id(payload.canonical(parts))
 
 
-def _schedules(owners: Iterable[Owner]) -> dict[str, str]:
+def _fingerprints_by_name(owners: Iterable[Owner]) -> dict[str, str]:
     return {
         name: mark for each in owners for name, mark in {**each.declared, **each.dropped}.items()
     }
 
 
-def _without(owner: Owner, names: Collection[str]) -> Owner:
+def _without_schedules(owner: Owner, names: Collection[str]) -> Owner:
     declared, dropped = (
         {name: mark for name, mark in each.items() if name not in names}
         for each in (owner.declared, owner.dropped)

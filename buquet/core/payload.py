@@ -12,7 +12,7 @@ import orjson
 
 from buquet.errors import InvalidPayload, PayloadTooLarge
 
-PAYLOAD_LIMIT = 50 * 1024 * 1024
+MAX_PAYLOAD_BYTES = 50 * 1024 * 1024
 """How large an input or output may be as JSON, in bytes."""
 
 MAX_DEPTH = 100
@@ -21,18 +21,18 @@ MAX_DEPTH = 100
 MAX_DIGITS = 4300
 """The most digits in an integer. Python itself refuses to parse more."""
 
-_TOO_MANY_DIGITS = 10**MAX_DIGITS
+_INTEGER_BOUND = 10**MAX_DIGITS
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 
-_PLAIN = frozenset({str, int, float, bool, type(None)})
+_SCALAR_TYPES = frozenset({str, int, float, bool, type(None)})
 """Types that come out of the store as they went in. Subclasses of these, such as enums, do not."""
 
-_TEXT = frozenset({str})
+_KEY_TYPES = frozenset({str})
 
-_LONG = 1000
+_LONG_STRING_BYTES = 1000
 """The size in bytes from which a string is measured only once, however often it occurs."""
 
-_Measured = dict[int, tuple[int, int]]
+_SizeCache = dict[int, tuple[int, int]]
 """The size and depth of each measured value, by its `id`."""
 
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
@@ -57,21 +57,21 @@ def size(value: Any, path: str) -> int:
 
     Raises:
         InvalidPayload: naming the path of the first value that is not JSON.
-        PayloadTooLarge: if it is above `PAYLOAD_LIMIT`.
+        PayloadTooLarge: if it is above `MAX_PAYLOAD_BYTES`.
     """
     if value is None:  # what most handlers return
         return 4
     length, _ = _measure(value, path, 0, {})
-    if length <= PAYLOAD_LIMIT:
+    if length <= MAX_PAYLOAD_BYTES:
         length = len(dumps(value))
-    if length > PAYLOAD_LIMIT:
-        raise PayloadTooLarge(path, length, PAYLOAD_LIMIT)
+    if length > MAX_PAYLOAD_BYTES:
+        raise PayloadTooLarge(path, length, MAX_PAYLOAD_BYTES)
     return length
 
 
 def copy(value: Any) -> Any:
     """Return a copy of a payload, as it would come out of the store."""
-    if type(value) in _PLAIN:
+    if type(value) in _SCALAR_TYPES:
         return value
     if isinstance(value, (list, tuple)):
         return [copy(item) for item in value]
@@ -86,10 +86,10 @@ def is_plain(value: Any) -> bool:
     while parts:
         part = parts.pop()
         kind = type(part)
-        if kind in _PLAIN or id(part) in seen:
+        if kind in _SCALAR_TYPES or id(part) in seen:
             continue
         seen.add(id(part))
-        if kind is dict and _TEXT.issuperset(map(type, part)):
+        if kind is dict and _KEY_TYPES.issuperset(map(type, part)):
             parts += part.values()
         elif kind is list or kind is tuple:
             parts += part
@@ -110,14 +110,14 @@ def order(value: Any) -> tuple[int, Any]:
     return (1, value) if isinstance(value, str) else (2, canonical(value))
 
 
-def _measure(value: Any, path: str, depth: int, known: _Measured) -> tuple[int, int]:
+def _measure(value: Any, path: str, depth: int, known: _SizeCache) -> tuple[int, int]:
     """Check a value; return a lower bound of its size as JSON, and its depth.
 
     Nested lists that share their items are small in memory and huge as JSON. So containers and long
     strings are measured once, and cached in `known`.
     """
     kind = type(value)
-    if depth <= MAX_DEPTH and kind in _PLAIN and (kind is not str or value.isascii()):
+    if depth <= MAX_DEPTH and kind in _SCALAR_TYPES and (kind is not str or value.isascii()):
         return scalar_size(value, path), 0
     size, height = known.get(id(value), (0, 0))
     if depth + height > MAX_DEPTH:
@@ -126,17 +126,17 @@ def _measure(value: Any, path: str, depth: int, known: _Measured) -> tuple[int, 
         return size, height
     if isinstance(value, (dict, list, tuple)):
         size = 2
-        for key_size, item, where in _items(value, path):
+        for key_size, item, where in _members(value, path):
             item_size, item_height = _measure(item, where, depth + 1, known)
             size, height = size + key_size + item_size, max(height, item_height + 1)
     else:
         size = scalar_size(value, path)
-    if height or size > _LONG:
+    if height or size > _LONG_STRING_BYTES:
         known[id(value)] = size, height
     return size, height
 
 
-def _items(value: Any, path: str) -> Iterator[tuple[int, Any, str]]:
+def _members(value: Any, path: str) -> Iterator[tuple[int, Any, str]]:
     """Yield the size of the key, the item, and its path, for each item of an object or list."""
     if not isinstance(value, dict):
         yield from ((0, item, f"{path}[{index}]") for index, item in enumerate(value))
@@ -157,7 +157,7 @@ def scalar_size(value: Any, path: str) -> int:
                 raise InvalidPayload(path, "has a lone surrogate, which is not valid Unicode")
             return 2 + len(value)
         case int():
-            if abs(value) >= _TOO_MANY_DIGITS:
+            if abs(value) >= _INTEGER_BOUND:
                 raise InvalidPayload(path, f"is an integer of more than {MAX_DIGITS:,} digits")
             return 1 + (value.bit_length() - 1) // 4  # a digit takes 3.3 bits
         case float():

@@ -10,14 +10,14 @@ from typing import Any
 
 from attrs import field, frozen
 
-from buquet.core.calls import DJANGO
+from buquet.core.calls import DJANGO_PREFIX
 from buquet.core.times import aware, moment
 from buquet.errors import InvalidOptions
 
 EVERYTHING = "*"
 """Stands for all task types."""
 
-QUEUE = "queue "
+QUEUE_PAUSE_PREFIX = "queue "
 """Starts the key of a named queue's pause. No task type has a space, so older workers ignore it."""
 
 DEFAULT_QUEUE = "default"
@@ -142,8 +142,8 @@ def reported_queues(workers: Iterable[WorkerRecord]) -> dict[str, str]:
 
 def queue_of(task_type: str, queue_by_type: Mapping[str, str]) -> str | None:
     """Return the queue name of a type, if it is known. A type of `django.tasks` contains it."""
-    if task_type.startswith(DJANGO):
-        return task_type.removeprefix(DJANGO)
+    if task_type.startswith(DJANGO_PREFIX):
+        return task_type.removeprefix(DJANGO_PREFIX)
     return queue_by_type.get(task_type)
 
 
@@ -152,5 +152,5 @@ def pauses_of(
 ) -> list[str]:
     """Return the pauses that cover the tasks with a type and a name."""
     queue = queue_of(task_type, queue_by_type)
-    keys = dict.fromkeys((EVERYTHING, task_type, name, queue and QUEUE + queue))
+    keys = dict.fromkeys((EVERYTHING, task_type, name, queue and QUEUE_PAUSE_PREFIX + queue))
     return [key for key in keys if key and key in paused]

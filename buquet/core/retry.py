@@ -11,7 +11,7 @@ from attrs import Attribute, field, frozen
 
 from buquet.errors import ConfigurationError, in_seconds
 
-LONGEST_WAIT = 366 * 86400
+MAX_WAIT_SECONDS = 366 * 86400
 """No retry policy waits longer, in seconds."""
 
 
@@ -28,28 +28,28 @@ def _number_validator(is_allowed: Callable[[float], bool], allowed: str) -> Any:
     return check
 
 
-def _seconds(span: float | timedelta) -> float:
+def _to_seconds(span: float | timedelta) -> float:
     return cast(float, in_seconds(span))
 
 
-_is_wait = _number_validator(
-    lambda seconds: 0 < seconds <= LONGEST_WAIT, "above 0 and at most a year"
+_check_wait = _number_validator(
+    lambda seconds: 0 < seconds <= MAX_WAIT_SECONDS, "above 0 and at most a year"
 )
-_is_factor = _number_validator(lambda factor: 1 <= factor <= sys.float_info.max, "of at least 1")
-_is_fraction = _number_validator(lambda part: 0 <= part <= 1, "from 0 to 1")
+_check_factor = _number_validator(lambda factor: 1 <= factor <= sys.float_info.max, "of at least 1")
+_check_fraction = _number_validator(lambda part: 0 <= part <= 1, "from 0 to 1")
 
 
 @frozen
 class RetryPolicy:
     """How long to wait before a retry: exponential backoff, capped, with jitter."""
 
-    initial_seconds: float = field(default=1.0, converter=_seconds, validator=_is_wait)
+    initial_seconds: float = field(default=1.0, converter=_to_seconds, validator=_check_wait)
     """The wait before the first retry."""
-    factor: float = field(default=2.0, validator=_is_factor)
+    factor: float = field(default=2.0, validator=_check_factor)
     """By which factor each wait is longer than the previous one."""
-    max_seconds: float = field(default=3600.0, converter=_seconds, validator=_is_wait)
+    max_seconds: float = field(default=3600.0, converter=_to_seconds, validator=_check_wait)
     """No wait is longer than this."""
-    jitter: float = field(default=0.5, validator=_is_fraction)
+    jitter: float = field(default=0.5, validator=_check_fraction)
     """The fraction of a wait that is random: 0 for none of it, 1 for all."""
 
     extra: Mapping[str, Any] = field(factory=dict, kw_only=True, repr=False)

@@ -25,17 +25,17 @@ from buquet.core.retry import RetryPolicy
 from buquet.core.times import format_duration, rfc3339
 from buquet.errors import InvalidOptions
 
-MAX_CATCH_UP = 100
+MAX_CATCH_UP_RUNS = 100
 """How many missed runs `CatchUp.ALL` makes up for at most: the latest ones."""
 
-SHORTEST_INTERVAL = 1.0
+MIN_INTERVAL_SECONDS = 1.0
 """The shortest interval, in seconds."""
 
-PLANNED_WITHIN = timedelta(days=7)
+MAX_PLAN_AHEAD = timedelta(days=7)
 """How far ahead a schedule can plausibly be planned; any further is blamed on a wrong clock. Even a
 worker that sweeps only once a day plans just three days ahead."""
 
-_NAME = re.compile(r"[A-Za-z0-9._:-]{1,128}")
+_SCHEDULE_NAME = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 
 
 class CatchUp(StrEnum):
@@ -49,10 +49,10 @@ class CatchUp(StrEnum):
     """None of them."""
 
 
-_CAUGHT_UP = {CatchUp.NONE: 0, CatchUp.LATEST: 1, CatchUp.ALL: MAX_CATCH_UP}
+_CATCH_UP_RUNS = {CatchUp.NONE: 0, CatchUp.LATEST: 1, CatchUp.ALL: MAX_CATCH_UP_RUNS}
 
 
-def _catch_up(value: Any) -> CatchUp:
+def _parse_catch_up(value: Any) -> CatchUp:
     try:
         return CatchUp(value)
     except ValueError:
@@ -60,8 +60,8 @@ def _catch_up(value: Any) -> CatchUp:
         raise InvalidOptions(f"catch_up must be one of {known}, not {value!r}.") from None
 
 
-def _name(_: object, __: Attribute[str], value: Any) -> None:
-    if not isinstance(value, str) or not _NAME.fullmatch(value):
+def _check_name(_: object, __: Attribute[str], value: Any) -> None:
+    if not isinstance(value, str) or not _SCHEDULE_NAME.fullmatch(value):
         raise InvalidOptions(
             f"{value!r} is not a valid schedule name. Use 1 to 128 letters, digits, '.', '_', ':' "
             "or '-'."
@@ -72,7 +72,7 @@ def _name(_: object, __: Attribute[str], value: Any) -> None:
 class Schedule:
     """A recurring task: what to submit, and when."""
 
-    name: str = field(validator=_name)
+    name: str = field(validator=_check_name)
     task_type: str
     input: Any = field(default=None, repr=False)
     input_defaults: str = field(default="", repr=False)
@@ -86,7 +86,7 @@ class Schedule:
     """No run is due before."""
     ends_at: datetime | None = None
     """No run is due at or after."""
-    catch_up: CatchUp = field(default=CatchUp.LATEST, converter=_catch_up)
+    catch_up: CatchUp = field(default=CatchUp.LATEST, converter=_parse_catch_up)
 
     ttl_seconds: float | None = None
     """The deadline of each run, counted from when it is due."""
@@ -118,7 +118,7 @@ class Schedule:
                 f"Schedule {self.name!r} needs either cron or every, but not both."
             )
         interval = self.every_seconds
-        if interval is not None and not SHORTEST_INTERVAL <= interval < math.inf:
+        if interval is not None and not MIN_INTERVAL_SECONDS <= interval < math.inf:
             raise InvalidOptions(f"Schedule {self.name!r} can run at most once a second.")
         if self.cron is not None:
             parse_cron(self.cron)
@@ -146,7 +146,7 @@ class Schedule:
 
     def batch_id(self, due: datetime) -> str:
         """Return the id of a run's batch, which is the same for every planner."""
-        return keys.named_batch_id("schedule", self.name, rfc3339(self.changed_at), rfc3339(due))
+        return keys.derived_batch_id("schedule", self.name, rfc3339(self.changed_at), rfc3339(due))
 
     def is_like(self, other: Schedule) -> bool:
         """Return whether two schedules are equal, apart from how far they are planned."""
@@ -176,12 +176,12 @@ class Schedule:
 
     def after(self, moment: datetime) -> Iterator[datetime]:
         """Return the times after a moment at which it is due, in order; there may be no end."""
-        return takewhile(self._has_not_ended, self._after(moment))
+        return takewhile(self._has_not_ended, self._due_times_after(moment))
 
     def _has_not_ended(self, due: datetime) -> bool:
         return self.ends_at is None or due < self.ends_at
 
-    def _after(self, moment: datetime) -> Iterator[datetime]:
+    def _due_times_after(self, moment: datetime) -> Iterator[datetime]:
         if self.every_seconds is not None:
             step = timedelta(seconds=self.every_seconds)
             number = max((moment - self.starts_at) // step + 1, 0)
@@ -190,7 +190,7 @@ class Schedule:
                 number += 1
         # A run at the very start counts: cron looks for what comes after a time.
         start = max(moment, self.starts_at - timedelta(microseconds=1))
-        yield from dropwhile(lambda due: due <= start, self._cron(start, reverse=False))
+        yield from dropwhile(lambda due: due <= start, self._cron_times(start, reverse=False))
 
     def back_from(self, moment: datetime) -> Iterator[datetime]:
         """Return the times up to a moment at which it was due, the latest first."""
@@ -203,10 +203,10 @@ class Schedule:
             return
         # Cron looks for what comes before a time.
         late = moment + timedelta(microseconds=1) + self._clock_shift(moment)
-        past = dropwhile(lambda due: due > moment, self._cron(late, reverse=True))
+        past = dropwhile(lambda due: due > moment, self._cron_times(late, reverse=True))
         yield from takewhile(lambda due: due >= self.starts_at, past)
 
-    def _cron(self, moment: datetime, *, reverse: bool) -> Iterator[datetime]:
+    def _cron_times(self, moment: datetime, *, reverse: bool) -> Iterator[datetime]:
         found = CronSim(parse_cron(self.cron or ""), moment.astimezone(self._zone), reverse=reverse)
         return (due.astimezone(UTC) for due in found)
 
@@ -224,11 +224,11 @@ class Schedule:
             return []
         missed = takewhile(lambda due: due > self.planned_until, self.back_from(now))
         coming = takewhile(lambda due: due <= until, self.after(max(now, self.planned_until)))
-        return [*reversed(list(islice(missed, _CAUGHT_UP[self.catch_up]))), *coming]
+        return [*reversed(list(islice(missed, _CATCH_UP_RUNS[self.catch_up]))), *coming]
 
     def inherited(self, old: Schedule, now: datetime) -> list[datetime]:
         """Return the missed runs of the previous version that this one makes up for."""
-        most = _CAUGHT_UP[self.catch_up]
+        most = _CATCH_UP_RUNS[self.catch_up]
         if not (self.is_enabled and most):
             return []
         missed = evolve(old, catch_up=CatchUp.ALL).to_plan(now, now)
@@ -236,7 +236,7 @@ class Schedule:
 
     def is_misplanned(self, now: datetime, until: datetime) -> bool:
         """Return whether a fast clock has planned the schedule far beyond `until`."""
-        return self.planned_until > max(until, now + PLANNED_WITHIN)
+        return self.planned_until > max(until, now + MAX_PLAN_AHEAD)
 
     def planned_last(self) -> Iterator[datetime]:
         """Return the due times up to `planned_until`, the latest first."""

@@ -12,7 +12,7 @@ from attrs import evolve, field, frozen
 from buquet.core.records import WorkerRecord
 from buquet.core.times import moment
 
-BLOCK = 1.0
+RESERVATION_SECONDS = 1.0
 """How many seconds' worth of starts one write reserves at most, and how far ahead they begin."""
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from buquet.core.times import format_duration
 
-_STEPS = (86400, 3600, 60, 1)
+_UNIT_SECONDS = (86400, 3600, 60, 1)
 """A day, an hour, a minute and a second."""
 
 
@@ -48,7 +48,7 @@ def relative(moment: datetime, now: datetime, *, units: int = 2) -> str:
     if seconds == 0:
         return "now"
     # To the nearest of the smallest unit shown: what is 2h 59m away should not read "in 2h".
-    step = [each for each in _STEPS if each <= abs(seconds)][:units][-1]
+    step = [each for each in _UNIT_SECONDS if each <= abs(seconds)][:units][-1]
     span = format_duration(timedelta(seconds=(abs(seconds) + (step - 1) // 2) // step * step))
     return f"in {span}" if seconds > 0 else f"{span} ago"
 

@@ -17,7 +17,7 @@ from buquet.errors import InvalidOptions, in_seconds
 Duration = float | timedelta
 """Seconds or a timedelta. Every argument that is a duration takes both."""
 
-_UNITS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
+_SECONDS_PER_UNIT = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 _NUMBER = re.compile(r"\d+(?:\.\d+)?", re.ASCII)
 _NUMBER_WITH_UNIT = re.compile(rf"({_NUMBER.pattern})\s*(ms|[smhdw])", re.ASCII)
 _DURATION = re.compile(rf"(?:{_NUMBER_WITH_UNIT.pattern}\s*)+", re.ASCII)
@@ -29,13 +29,13 @@ LIKE_A_TIME = re.compile(
 )
 """Digits that are more likely a date or a Unix timestamp than a number of seconds."""
 
-_LONGEST = 1000
+_MAX_DURATION_CHARS = 1000
 """Matching a longer string would take much memory."""
 
 
 # Stricter than `fromisoformat`, which takes any character for the T, even a digit or the sign of an
 # offset, and reads 17.30 as a fraction of a second past 17:00.
-_ISO = re.compile(
+_ISO_TIME = re.compile(
     r"(?P<date>\d{4}-?(?:\d\d-?\d\d|W\d\d(?:-?\d)?))"
     r"(?:(?:[^\d+-]|-(?!\d\d(?::?\d\d)?$))"
     r"(?P<time>\d\d(?::?\d\d(?::?\d\d(?:[.,]\d+)?)?)?)"
@@ -59,9 +59,11 @@ def parse_duration(text: str) -> timedelta:
         )
     if _NUMBER.fullmatch(given):
         return seconds(float(given), what="the duration")
-    if len(given) > _LONGEST or not _DURATION.fullmatch(given):
+    if len(given) > _MAX_DURATION_CHARS or not _DURATION.fullmatch(given):
         raise InvalidOptions(f"{text!r} is not a duration. Write e.g. 90s, 5m, 1h30m, 7d or 500ms.")
-    total = sum(float(number) * _UNITS[unit] for number, unit in _NUMBER_WITH_UNIT.findall(given))
+    total = sum(
+        float(number) * _SECONDS_PER_UNIT[unit] for number, unit in _NUMBER_WITH_UNIT.findall(given)
+    )
     return seconds(total, what="the duration")
 
 
@@ -117,7 +119,7 @@ def format_duration(span: timedelta) -> str:
     left = int(left)
     parts: list[str] = []
     for unit in ("d", "h", "m", "s"):
-        count, left = divmod(left, int(_UNITS[unit]))
+        count, left = divmod(left, int(_SECONDS_PER_UNIT[unit]))
         if count or parts:
             parts.append(f"{count}{unit}")
     return " ".join(part for part in parts[:2] if part[0] != "0")
@@ -167,7 +169,7 @@ def rfc3339(moment: datetime) -> str:
 
 def parse_time(text: str) -> datetime:
     """Parse a time in ISO 8601, or raise `InvalidOptions`. Without a zone, it is local time."""
-    if found := _ISO.fullmatch(text.strip().upper()):
+    if found := _ISO_TIME.fullmatch(text.strip().upper()):
         offset = "Z" if found["utc"] else found["offset"] or ""
         with suppress(ValueError):
             return moment(

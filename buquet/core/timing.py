@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 
 from buquet.core.model import Task, TaskStatus
-from buquet.core.records import QUEUE, WorkerRecord, pauses_of, reported_queues
+from buquet.core.records import QUEUE_PAUSE_PREFIX, WorkerRecord, pauses_of, reported_queues
 
 
 def as_of(task: Task, now: datetime) -> datetime:
@@ -86,6 +86,6 @@ def is_paused(
     at: datetime,
 ) -> bool:
     """Return whether a pause covers some tasks, by the queues of the workers alive at a time."""
-    has_queues = any(key.startswith(QUEUE) for key in paused)
+    has_queues = any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused)
     alive = (each for each in workers if has_queues and at <= each.lease_expires_at)
     return bool(pauses_of(paused, task_type, name, reported_queues(alive)))

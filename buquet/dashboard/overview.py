@@ -9,7 +9,7 @@ from buquet.client.query.stats import Counts, Stats, old_workers_warning, total_
 from buquet.core import texts
 from buquet.core.backlog import Backlog
 from buquet.core.model import TaskStatus
-from buquet.core.records import EVERYTHING, QUEUE, WorkerRecord
+from buquet.core.records import EVERYTHING, QUEUE_PAUSE_PREFIX, WorkerRecord
 from buquet.dashboard import filters, widgets
 from buquet.dashboard.chart import CHARTED_STATUSES, chart
 from buquet.dashboard.markup import Markup, markup, tag
@@ -105,14 +105,14 @@ def _queue_table(view: View, found: QueueSnapshot) -> Markup:
     stats = found.stats
 
     def row(name: str, counts: Counts) -> tuple[object, ...]:
-        is_paused = QUEUE + name in stats.paused
+        is_paused = QUEUE_PAUSE_PREFIX + name in stats.paused
         link = view.link_to_list(widgets.wrappable(name), queue=name)
         label = tag.div(link, badge("paused") if is_paused else None)
         numbers = _count_cells(view, found, counts, queue=name)
         return label, *numbers, _pause_form(view, "queue", name, is_paused=is_paused)
 
     alive = (each for each in found.workers if not each.is_lapsed_at(found.now))
-    has_pauses = any(key.startswith(QUEUE) for key in stats.paused)
+    has_pauses = any(key.startswith(QUEUE_PAUSE_PREFIX) for key in stats.paused)
     has_unknown = any(stats.queue_of(each.task_type) is None for each in stats.by_name)
     rows = [row(*each) for each in stats.by_queue.items()]
     return markup(
@@ -128,7 +128,9 @@ def _type_table(view: View, found: QueueSnapshot) -> Markup:
     counted = found.stats.by_name
     # A pause needs a row to be resumed from, even if no task has its name.
     others = set(found.stats.paused) - {EVERYTHING, *(each.name for each in counted)}
-    unused = (Counts(key, key, Backlog(key)) for key in others if not key.startswith(QUEUE))
+    unused = (
+        Counts(key, key, Backlog(key)) for key in others if not key.startswith(QUEUE_PAUSE_PREFIX)
+    )
     types = [*counted, *unused]
     keys = {column: partial(_sort_key, found.stats, column) for column in ("Type", *COLUMNS)}
     counts = {*COLUMNS} - {"Oldest"}
@@ -158,7 +160,7 @@ def _type_row(view: View, found: QueueSnapshot, counts: Counts) -> Iterator[obje
     is_unserved = counts.unfinished.pending and stats.workers and counts.task_type in stats.unserved
     caption = counts.task_type if name != counts.task_type else None
     if caption is None and stats.has_named_queues:
-        caption = QUEUE + (stats.queue_of(counts.task_type) or "not known")
+        caption = QUEUE_PAUSE_PREFIX + (stats.queue_of(counts.task_type) or "not known")
     yield tag.div(
         view.link_to_list(widgets.wrappable(name), type=name),
         badge("paused") if stats.is_paused(counts) else None,
@@ -193,7 +195,7 @@ def _count_cells(
 
 def _pause_form(view: View, field: str, name: str, *, is_paused: bool) -> Markup | None:
     do = "resume" if is_paused else "pause"
-    label = f"{do.capitalize()} {QUEUE * (field == 'queue')}{name}"
+    label = f"{do.capitalize()} {QUEUE_PAUSE_PREFIX * (field == 'queue')}{name}"
     submit = button(do.capitalize(), aria_label=label)
     return view.form(hidden(field, name), hidden("do", do), submit, to="pause")
 

@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core import payload
-from buquet.core.model import PAYLOADS, Task, changed, unread
+from buquet.core.model import PAYLOADS, Task, changed, unread_payloads
 from buquet.errors import TaskTimeout
 from buquet.handlers.hooks import Hook, name_of
 
@@ -54,7 +54,7 @@ _call_queue: ContextVar[HookCallQueue | None] = ContextVar("buquet_hook_callers"
 
 
 @contextmanager
-def diverted(call_queue: HookCallQueue) -> Iterator[None]:
+def diverting_hooks(call_queue: HookCallQueue) -> Iterator[None]:
     """Within the block, send the hook calls that this thread causes to `call_queue`."""
     token = _call_queue.set(call_queue)
     try:
@@ -63,7 +63,7 @@ def diverted(call_queue: HookCallQueue) -> Iterator[None]:
         _call_queue.reset(token)
 
 
-submitter: ContextVar[SubmitScope | None] = ContextVar("buquet_loop", default=None)
+submit_scope: ContextVar[SubmitScope | None] = ContextVar("buquet_loop", default=None)
 """The loop that will run the tasks submitted in this context."""
 
 
@@ -99,7 +99,7 @@ class HookRunner(Forkable):
         if call_queue := _call_queue.get():
             call_queue.add(calls)
             return
-        loop = submitter.get() if self._by_loop else None
+        loop = submit_scope.get() if self._by_loop else None
         (self._pending_by_loop.setdefault(loop, deque()) if loop else self._pending).extend(calls)
         for wake in tuple(self._wake_workers) if calls else ():
             wake()
@@ -135,7 +135,7 @@ class HookRunner(Forkable):
         for loop, calls in tuple(self._pending_by_loop.items()):
             if not loop.is_open:
                 self._pending_by_loop.pop(loop, None)
-            if not loop.is_open or loop is submitter.get():
+            if not loop.is_open or loop is submit_scope.get():
                 _run_queued_calls(calls)
         _run_queued_calls(self._pending)
 
@@ -174,7 +174,7 @@ def _run_queued_calls(calls: deque[Call]) -> None:
 
 def copy_for_user(task: Task) -> Task:
     """Return a copy of a task for user code, whose changes must not reach the store."""
-    lazy = unread(task)
+    lazy = unread_payloads(task)
     copies = {name: payload.copy(getattr(task, name)) for name in PAYLOADS if name not in lazy}
     return changed(task, headers=dict(task.headers), **copies)
 

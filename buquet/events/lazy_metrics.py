@@ -6,7 +6,7 @@ import os
 import sys
 from types import ModuleType
 
-FOLDER = "PROMETHEUS_MULTIPROC_DIR"
+MULTIPROCESS_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"
 """The variable that tells prometheus_client to count in the files of a folder."""
 
 is_command = False
@@ -16,7 +16,9 @@ reader: prometheus_client is already imported, or PROMETHEUS_MULTIPROC_DIR is se
 
 def load() -> ModuleType | None:
     """Import and return the module `metrics`; None if nothing could read the metrics."""
-    if is_command and not ("prometheus_client" in sys.modules or FOLDER in os.environ):
+    if is_command and not (
+        "prometheus_client" in sys.modules or MULTIPROCESS_VARIABLE in os.environ
+    ):
         return None
     from buquet.events import metrics  # noqa: PLC0415
 

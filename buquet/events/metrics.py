@@ -66,7 +66,7 @@ class _Gauge(_ForkSafe, Gauge): ...
 class _Histogram(_ForkSafe, Histogram): ...
 
 
-_BY_EVENT = {
+_COUNTERS_BY_EVENT = {
     event: _Counter(f"buquet_tasks_{name}", text, ["task_type"])
     for event, name, text in (
         ("created", "submitted", "Tasks submitted."),
@@ -120,11 +120,11 @@ _NEAR_EXPIRATION = _sweep_gauge(
     "tasks_near_expiration",
     "Ready, retrying and waiting tasks with a deadline within five minutes, at the last sweep.",
 )
-_OLDEST = _sweep_gauge(
+_OLDEST_READY_AGE = _sweep_gauge(
     "oldest_ready_task_seconds",
     "How long the oldest task that is due had been waiting, at the last sweep.",
 )
-_LAPSED = _sweep_gauge(
+_LAPSED_WORKERS = _sweep_gauge(
     "workers_lapsed", "Workers that died or went silent in the last hour, by host.", "host"
 )
 
@@ -133,35 +133,37 @@ def observe_commit(commit: Commit) -> None:
     """Count the changes of a commit."""
     with _fork_guard.lock:
         for task, revision in commit.revisions:
-            _count(task, revision)
+            _count_revision(task, revision)
 
 
-def _count(task: Task, revision: Revision) -> None:
-    counter = _BY_EVENT.get(revision.event)
+def _count_revision(task: Task, revision: Revision) -> None:
+    counter = _COUNTERS_BY_EVENT.get(revision.event)
     name = task.name
     if counter is not None:
-        _of_type(counter, task.task_type).inc()
+        _series_for_type(counter, task.task_type).inc()
         if name != task.task_type:
-            _events_of(task.task_type, name)[revision.event].inc()
+            _function_counters(task.task_type, name)[revision.event].inc()
     if revision.event == "created" and task.expires_at is not None:
         ttl = max(task.expires_at - task.available_at, timedelta(0))
         _TTL.labels(task.task_type).observe(ttl.total_seconds())
     if revision.event in ("completed", "failed") and task.started_at is not None:
         seconds = (revision.at - task.started_at).total_seconds()
-        _of_type(_DURATION, task.task_type).observe(seconds)
+        _series_for_type(_DURATION, task.task_type).observe(seconds)
         if name != task.task_type:
             _FUNCTION_DURATION.labels(task.task_type, name).observe(seconds)
 
 
 @cache
-def _of_type(metric: _Metric, task_type: str) -> _Metric:
+def _series_for_type(metric: _Metric, task_type: str) -> _Metric:
     return metric.labels(task_type)
 
 
 @cache
-def _events_of(task_type: str, function: str) -> Mapping[str, Counter]:
+def _function_counters(task_type: str, function: str) -> Mapping[str, Counter]:
     """Start all counters of a function at 0, so that its first failure shows as an increase."""
-    return {event: _FUNCTION_EVENTS.labels(task_type, function, event) for event in _BY_EVENT}
+    return {
+        event: _FUNCTION_EVENTS.labels(task_type, function, event) for event in _COUNTERS_BY_EVENT
+    }
 
 
 def count_lost_race(batch: Batch) -> None:
@@ -176,11 +178,11 @@ def count_request(operation: str) -> None:
         _REQUESTS.labels(operation).inc()
 
 
-def expect(task_types: Iterable[str]) -> None:
+def initialize_counters(task_types: Iterable[str]) -> None:
     """Start the counters of task types at 0, so that the first failure shows as an increase."""
     with _fork_guard.lock:
         for task_type in task_types:
-            for counter in _BY_EVENT.values():
+            for counter in _COUNTERS_BY_EVENT.values():
                 counter.labels(task_type)
 
 
@@ -188,30 +190,32 @@ def observe_sweep(
     backlog: Mapping[str, Backlog], lapsed: Iterable[WorkerRecord], now: datetime
 ) -> None:
     """Set the gauges to a sweep's findings."""
-    expect(backlog)
+    initialize_counters(backlog)
     found = backlog.items()
-    _set(_READY, {name: each.ready for name, each in found})
-    _set(_NEAR_EXPIRATION, {name: each.near_expiration for name, each in found})
-    _set(_OLDEST, {name: _seconds_since(each.oldest_due_at, now) for name, each in found})
-    _set(_LAPSED, Count(record.host for record in lapsed))
+    _set_gauge(_READY, {name: each.ready for name, each in found})
+    _set_gauge(_NEAR_EXPIRATION, {name: each.near_expiration for name, each in found})
+    _set_gauge(
+        _OLDEST_READY_AGE, {name: _seconds_since(each.oldest_due_at, now) for name, each in found}
+    )
+    _set_gauge(_LAPSED_WORKERS, Count(record.host for record in lapsed))
 
 
 def forget_sweep() -> None:
     """Set the gauges to 0, since another process sweeps and reports now."""
-    for gauge in (_READY, _NEAR_EXPIRATION, _OLDEST, _LAPSED):
-        _set(gauge, {})
+    for gauge in (_READY, _NEAR_EXPIRATION, _OLDEST_READY_AGE, _LAPSED_WORKERS):
+        _set_gauge(gauge, {})
 
 
-def _set(gauge: Gauge, found: Mapping[str, float]) -> None:
+def _set_gauge(gauge: Gauge, found: Mapping[str, float]) -> None:
     """Set a gauge for each label, and reset the labels that are no longer found to 0."""
-    labels = _labels.setdefault(gauge, set())
+    labels = _gauge_labels.setdefault(gauge, set())
     labels.update(found)
     with _fork_guard.lock:
         for label in tuple(labels):
             gauge.labels(label).set(found.get(label, 0))
 
 
-_labels: dict[Gauge, set[str]] = {}
+_gauge_labels: dict[Gauge, set[str]] = {}
 
 
 def _seconds_since(moment: datetime | None, now: datetime) -> float:

@@ -24,9 +24,9 @@ from buquet.handlers.hooks import Hook, TaskHooks
 _worker_log = logging.getLogger("buquet.worker.run")
 _queue_log = logging.getLogger("buquet.client.hooks")
 
-_ENDS = frozenset({"completed", "failed", "expired", "cancelled"})
+_END_EVENTS = frozenset({"completed", "failed", "expired", "cancelled"})
 
-NO_THREAD = "its deadline passed while it waited for a thread"
+NO_THREAD_REASON = "its deadline passed while it waited for a thread"
 """The expiry reason of a claimed task. Its last attempt is counted, but has not run."""
 
 
@@ -52,7 +52,7 @@ class Reporter:
         """Report each change once."""
         errors = dict(commit.errors)
         for task, revision in commit.revisions:
-            if errors or revision.event in _ENDS:
+            if errors or revision.event in _END_EVENTS:
                 # An outcome is its task's first change in a commit. A new claim may follow.
                 self._report(task, revision, errors.pop(task.id, None))
 
@@ -67,7 +67,7 @@ class Reporter:
         if event == "retried":
             hooks = author.retry + self._registry_hooks(task, author).retry
             collect(hooks, _as_retried(task, revision, error))
-        elif event in _ENDS:
+        elif event in _END_EVENTS:
             self._report_end(task, revision, author, error)
 
     def _report_end(
@@ -107,7 +107,7 @@ class Reporter:
         if revision.event == "failed":
             level, fate, text = logging.ERROR, f"failed permanently on {attempt}", task.last_error
         elif error.is_failure:
-            fate = f"failed on {attempt}, and {_next_step(task, revision)}"
+            fate = f"failed on {attempt}, and {_describe_next_step(task, revision)}"
             level, text = logging.WARNING, task.last_error
         elif revision.event == "deferred":
             is_outdated = isinstance(error.exception, HandlerOutdated)
@@ -167,10 +167,10 @@ def _as_retried(task: Task, retry: Revision, error: AttemptError | None) -> Task
 
 
 def _has_run(task: Task, end: Revision) -> bool:
-    return task.attempt + task.reschedule_count > (end.details.get("reason") == NO_THREAD)
+    return task.attempt + task.reschedule_count > (end.details.get("reason") == NO_THREAD_REASON)
 
 
-def _next_step(task: Task, revision: Revision) -> str:
+def _describe_next_step(task: Task, revision: Revision) -> str:
     if revision.event == "cancelled":
         return "is cancelled, as requested"
     if revision.event == "expired":

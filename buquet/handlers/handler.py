@@ -115,7 +115,7 @@ class Handler:
 
     def __attrs_post_init__(self) -> None:
         """Refuse options that would otherwise fail only in a worker."""
-        resolve.known(self.options, HandlerOptions)
+        resolve.check_option_names(self.options, HandlerOptions)
         resolve.terms(submit_options(self.options), EPOCH)
         for name in ("retry_on", "give_up_on"):
             _require_exception_classes(self._option(name, ()), name)

@@ -10,14 +10,14 @@ from uuid import UUID
 from attrs import field, frozen
 
 from buquet.core import dependencies, id_runs, keys, times
-from buquet.core.model import TASK_NUMBERS, Task
+from buquet.core.model import MAX_BATCH_TASKS, Task
 from buquet.core.retry import RetryPolicy
 from buquet.core.schedule import Schedule
 from buquet.core.times import moment, rfc3339
 from buquet.errors import InvalidOptions, UnknownDependency, in_seconds
 from buquet.handlers.options import CARRIED_OVER, Deadline, SubmitOptions
 
-HEADERS_LENGTH = 16 * 1024
+MAX_HEADER_CHARS = 16 * 1024
 """How many characters the headers of a task may have, names included."""
 
 OPTION_HINTS = {
@@ -51,9 +51,9 @@ class Terms:
 
 
 KEY_OPTIONS = frozenset({"unique", "idempotency_key"})
-_NEED_A_KEY = ("unique_for", "on_conflict", "idempotency_ttl", "idempotency_scope")
+_OPTIONS_NEEDING_KEY = ("unique_for", "on_conflict", "idempotency_ttl", "idempotency_scope")
 
-_ALTERNATIVES = (
+_EXCLUSIVE_OPTIONS = (
     Deadline.__annotations__.keys(),
     frozenset({"schedule_at", "delay"}),
     frozenset({"unique_for", "idempotency_ttl"}),
@@ -64,7 +64,7 @@ _ALTERNATIVES = (
 
 def check_batch_size(batch_size: int) -> int:
     """Return a valid batch size, or raise `InvalidOptions`."""
-    return _int_in_range(batch_size, "batch_size", 1, TASK_NUMBERS)
+    return _int_in_range(batch_size, "batch_size", 1, MAX_BATCH_TASKS)
 
 
 def terms(options: Mapping[str, Any], now: datetime) -> Terms:
@@ -76,24 +76,26 @@ def terms(options: Mapping[str, Any], now: datetime) -> Terms:
     """
     if not options:
         return Terms(available_at=now)
-    given = known(options, SubmitOptions)
+    given = check_option_names(options, SubmitOptions)
     _require_key(given)
     _check_dependency_options(given)
-    available_at = _moment(given, now, "schedule_at", "delay") or now
-    expires_at = _moment(given, available_at, *Deadline.__annotations__)
+    available_at = _resolve_time(given, now, "schedule_at", "delay") or now
+    expires_at = _resolve_time(given, available_at, *Deadline.__annotations__)
     is_scheduled = given.get("schedule_at") is not None or available_at > now
     if is_scheduled and expires_at is not None and available_at >= expires_at:
         raise InvalidOptions(
             f"The task could never start: it is scheduled for {rfc3339(available_at)}, "
             f"and its deadline is {rfc3339(expires_at)}. Schedule it before its deadline."
         )
-    checked = {name: _CHECKS[name](value) for name, value in given.items() if name in _CHECKS}
+    checked = {
+        name: _OPTION_CHECKS[name](value) for name, value in given.items() if name in _OPTION_CHECKS
+    }
     return Terms(available_at=available_at, expires_at=expires_at, **checked)
 
 
 def deadline(options: Mapping[str, Any], start: datetime) -> datetime | None:
     """Compute the deadline from `ttl`, `ttl_seconds` or `expires_at`; None if none is given."""
-    return _moment(known(options, Deadline), start, *Deadline.__annotations__)
+    return _resolve_time(check_option_names(options, Deadline), start, *Deadline.__annotations__)
 
 
 def merged(defaults: SubmitOptions, given: SubmitOptions) -> SubmitOptions:
@@ -102,7 +104,7 @@ def merged(defaults: SubmitOptions, given: SubmitOptions) -> SubmitOptions:
         return given
     if not given or defaults == given:
         return defaults | given
-    replaced = {name for names in _ALTERNATIVES if names & given.keys() for name in names}
+    replaced = {name for names in _EXCLUSIVE_OPTIONS if names & given.keys() for name in names}
     kept = {name: value for name, value in defaults.items() if name not in replaced}
     if kept.get("headers") and given.get("headers"):
         both = {**headers(kept["headers"]), **headers(given["headers"])}
@@ -118,9 +120,9 @@ def headers(value: Any) -> dict[str, str]:
     if not is_mapping or not all(isinstance(each, str) for pair in value.items() for each in pair):
         raise InvalidOptions(f"headers must be a dict of strings, not {value!r}.")
     length = sum(len(name) + len(text) for name, text in value.items())
-    if length > HEADERS_LENGTH:
+    if length > MAX_HEADER_CHARS:
         raise InvalidOptions(
-            f"headers have {length:,} characters; the limit is {HEADERS_LENGTH:,}. Put anything "
+            f"headers have {length:,} characters; the limit is {MAX_HEADER_CHARS:,}. Put anything "
             "large into the input."
         )
     return dict(value)
@@ -146,10 +148,10 @@ def needs(given: Any) -> Needs:
             "depends_on takes submitted tasks, not prepared ones. Submit it first."
         )
     is_list = isinstance(given, Collection) and not isinstance(given, str | bytes | Mapping)
-    if is_list and len(given) > dependencies.MOST:
+    if is_list and len(given) > dependencies.MAX_DEPENDENCIES:
         raise InvalidOptions(
-            f"depends_on has {len(given):,} tasks; the limit is {dependencies.MOST:,}. Join them "
-            "in groups, and depend on those joins."
+            f"depends_on has {len(given):,} tasks; the limit is "
+            f"{dependencies.MAX_DEPENDENCIES:,}. Join them in groups, and depend on those joins."
         )
     return Needs(id_runs.pack(map(_dependency_id, given if is_list else [given])))
 
@@ -181,7 +183,7 @@ def _check_dependency_options(given: Mapping[str, Any]) -> None:
         )
 
 
-def like(task: Task | Schedule, options: SubmitOptions) -> SubmitOptions:
+def inherited_options(task: Task | Schedule, options: SubmitOptions) -> SubmitOptions:
     """Return the options for repeating a task or schedule: its own, except for its times."""
     own = {name: getattr(task, name) for name in CARRIED_OVER}
     if isinstance(task, Task) and task.needs:
@@ -190,7 +192,7 @@ def like(task: Task | Schedule, options: SubmitOptions) -> SubmitOptions:
     return merged(cast(SubmitOptions, own), options)
 
 
-def known(options: Mapping[str, Any], kind: type) -> Mapping[str, Any]:
+def check_option_names(options: Mapping[str, Any], kind: type) -> Mapping[str, Any]:
     """Return the options. Raise `TypeError`, which lists the valid names, for an unknown option."""
     if unknown := options.keys() - kind.__annotations__.keys():
         names = ", ".join(sorted(kind.__annotations__))
@@ -202,12 +204,12 @@ def known(options: Mapping[str, Any], kind: type) -> Mapping[str, Any]:
 def _require_key(given: Mapping[str, Any]) -> None:
     """Refuse options that need a key if there is none. A call may remove a key with None."""
     if KEY_OPTIONS.isdisjoint(given):
-        for name in _NEED_A_KEY:
+        for name in _OPTIONS_NEEDING_KEY:
             if given.get(name) is not None:
                 raise InvalidOptions(f"{name} needs a key: pass unique or idempotency_key, too.")
 
 
-def _moment(given: Mapping[str, Any], start: datetime, *names: str) -> datetime | None:
+def _resolve_time(given: Mapping[str, Any], start: datetime, *names: str) -> datetime | None:
     """Return the time that one of these options gives, directly or as a duration from `start`."""
     named = [name for name in names if given.get(name) is not None]
     if not named:
@@ -219,19 +221,19 @@ def _moment(given: Mapping[str, Any], start: datetime, *names: str) -> datetime 
         return moment(value, name)
     # A computed one may have just passed. But a `ttl` of -1 means "never" in other queues.
     if name == "delay" or not isinstance(value, int):
-        value = max(_length(value, name), timedelta(0))
+        value = max(_to_timedelta(value, name), timedelta(0))
     return times.later(start, span(value, name), what=name)
 
 
 def span(value: Any, name: str) -> timedelta:
     """Return seconds or a timedelta as a timedelta. Raise `InvalidOptions` if it is negative."""
-    length = _length(value, name)
+    length = _to_timedelta(value, name)
     if length < timedelta(0):
         raise InvalidOptions(f"{name} must not be negative, but is {length.total_seconds():g} s.")
     return length
 
 
-def _length(value: Any, name: str) -> timedelta:
+def _to_timedelta(value: Any, name: str) -> timedelta:
     length = times.seconds(value, what=name)
     has_unit = isinstance(value, timedelta) or name.endswith("_seconds")
     if not has_unit and times.LIKE_A_TIMESTAMP.fullmatch(f"{length.total_seconds():.0f}"):
@@ -242,19 +244,19 @@ def _length(value: Any, name: str) -> timedelta:
     return length
 
 
-def _timeout(value: Any) -> float | None:
+def _check_timeout(value: Any) -> float | None:
     if value is not None and times.seconds(value, what="timeout_seconds") <= timedelta(0):
         raise InvalidOptions(f"timeout_seconds must be above 0, not {value!r}.")
     return None if value is None else float(in_seconds(value))
 
 
-def _retry_policy(value: Any) -> RetryPolicy:
+def _check_retry_policy(value: Any) -> RetryPolicy:
     if not isinstance(value, RetryPolicy | None):
         raise InvalidOptions(f"retry_policy must be a RetryPolicy, not {value!r}.")
     return value or DEFAULT_RETRY_POLICY
 
 
-def _max_reschedules(value: Any) -> int | None:
+def _check_max_reschedules(value: Any) -> int | None:
     return None if value is None else _int_in_range(value, "max_reschedules", 0, 1_000_000)
 
 
@@ -264,12 +266,12 @@ def _int_in_range(value: Any, name: str, low: int, high: int) -> int:
     return value
 
 
-_CHECKS: Mapping[str, Callable[[Any], Any]] = {
-    "retry_policy": _retry_policy,
-    "timeout_seconds": _timeout,
+_OPTION_CHECKS: Mapping[str, Callable[[Any], Any]] = {
+    "retry_policy": _check_retry_policy,
+    "timeout_seconds": _check_timeout,
     "max_retries": lambda value: _int_in_range(value, "max_retries", 0, 1_000_000),
     "priority": lambda value: _int_in_range(value, "priority", -100, 100),
-    "max_reschedules": _max_reschedules,
+    "max_reschedules": _check_max_reschedules,
     "headers": headers,
 }
 """For each option that a task keeps, the function that checks and converts its value."""

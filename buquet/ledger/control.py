@@ -9,7 +9,7 @@ from attrs import evolve
 
 from buquet.concurrency.shield import shielded
 from buquet.core import codec, keys
-from buquet.core.records import EVERYTHING, QUEUE, Control, Pause, queue_names
+from buquet.core.records import EVERYTHING, QUEUE_PAUSE_PREFIX, Control, Pause, queue_names
 from buquet.errors import DamagedObject, InvalidOptions, StoreUnavailable
 from buquet.ledger.compare_and_set import Lost, Tries, put_if_unchanged
 from buquet.store import Store
@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 KEY = keys.CONTROL
 
-TRIES = 10
+MAX_TRIES = 10
 """How many races a change of the control object may lose."""
 
 
@@ -51,7 +51,7 @@ class ControlRecord:
 
     def change(self, edit: Callable[[Control], Control]) -> Control:
         """Apply an edit, retrying lost races, and return the result."""
-        for _ in self._tries(TRIES):
+        for _ in self._tries(MAX_TRIES):
             old, etag = self._read()
             new = edit(old)
             if new == old:
@@ -93,8 +93,8 @@ def pause_keys(task_type: str | None, queue_name: str | Iterable[str] | None) ->
     """Return the keys under which a pause is stored. `task_type` may itself be such a key."""
     if queue_name is not None and task_type is not None:
         raise InvalidOptions("Pass a task type or a queue name, not both.")
-    if isinstance(task_type, str) and task_type.startswith(QUEUE):
-        queue_name = task_type.removeprefix(QUEUE)
+    if isinstance(task_type, str) and task_type.startswith(QUEUE_PAUSE_PREFIX):
+        queue_name = task_type.removeprefix(QUEUE_PAUSE_PREFIX)
     if queue_name is not None:
-        return [QUEUE + name for name in queue_names(queue_name)]
+        return [QUEUE_PAUSE_PREFIX + name for name in queue_names(queue_name)]
     return [EVERYTHING if task_type in (None, EVERYTHING) else keys.check_task_type(task_type)]

@@ -9,15 +9,15 @@ from functools import cache, partial
 
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import dependencies, id_runs, keys, transitions
-from buquet.core.model import Batch, Mark, Task, unread
+from buquet.core.model import Batch, Mark, Task, unread_payloads
 from buquet.core.transitions import Facts
 from buquet.errors import DamagedObject
 from buquet.ledger.reader import BatchReader
 
-KEPT_LISTS = 8
+MAX_CACHED_LISTS = 8
 """How many long lists of dependencies a process caches, since a join is checked many times."""
 
-Reads = dict[str, Batch | None]
+BatchesRead = dict[str, Batch | None]
 
 
 class Dependencies:
@@ -25,7 +25,7 @@ class Dependencies:
 
     def __init__(self, reader: BatchReader) -> None:
         self._reader = reader
-        self._lists: dict[str, str] = {}
+        self._cached_lists: dict[str, str] = {}
 
     def batch(self, batch_id: str) -> Batch | None:
         """Read a batch; None if there is none."""
@@ -34,15 +34,21 @@ class Dependencies:
 
     def needs(self, task: Task) -> str:
         """Return a task's dependencies, packed by `id_runs`."""
-        if "needs" not in unread(task):
+        if "needs" not in unread_payloads(task):
             return task.needs or ""
         digest = task.apart["needs"]
-        if len(self._lists) > KEPT_LISTS:
-            self._lists.clear()
-        return self._lists.get(digest) or self._lists.setdefault(digest, task.needs or "")
+        if len(self._cached_lists) > MAX_CACHED_LISTS:
+            self._cached_lists.clear()
+        return self._cached_lists.get(digest) or self._cached_lists.setdefault(
+            digest, task.needs or ""
+        )
 
     def check(
-        self, batch: Batch, facts: Facts, failures: Collection[str] = (), read: Reads | None = None
+        self,
+        batch: Batch,
+        facts: Facts,
+        failures: Collection[str] = (),
+        read: BatchesRead | None = None,
     ) -> Batch:
         """Unblock or end the waiting tasks of a batch, in memory, by their dependencies.
 
@@ -62,11 +68,11 @@ class Dependencies:
         try:
             return transitions.change_tasks(batch, facts, checked)
         except DamagedObject as error:  # its tasks can still expire, or be cancelled
-            self._reader.pass_over(batch.id, error)
+            self._reader.log_skipped(batch.id, error)
             found.clear()
             return batch
 
-    def _read(self, found: Reads, batch_id: str, ahead: Sequence[str]) -> Batch | None:
+    def _read(self, found: BatchesRead, batch_id: str, ahead: Sequence[str]) -> Batch | None:
         """Read a batch once. On a remote store, also read the batches likely to follow."""
         if batch_id not in found and ahead and not self._reader.store.shares_commits:
             ids = [each for each in (batch_id, *ahead) if each not in found]
@@ -97,7 +103,7 @@ class Dependencies:
 
     def is_in_force(self, mark: Mark, now: datetime) -> bool:
         """Return whether a mark still protects its tasks from pruning."""
-        is_recent = now - mark.at < dependencies.MARK_HOLDS_FOR
+        is_recent = now - mark.at < dependencies.MARK_LIFETIME
         try:
             batch = self.batch(mark.batch_id)
             dependents = [
@@ -111,4 +117,4 @@ class Dependencies:
             return True
         # A dependent may be about to be stored, or replayed.
         is_over = bool(dependents) and all(task.outcome == "completed" for task in dependents)
-        return is_recent and (keys.is_named(mark.batch_id) or not is_over)
+        return is_recent and (keys.is_derived_id(mark.batch_id) or not is_over)

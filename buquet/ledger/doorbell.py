@@ -22,18 +22,20 @@ from buquet.store.patience import begin_operation, without_retries
 
 logger = logging.getLogger(__name__)
 
-RING_WITHIN = 0.75
+RING_TIMEOUT_SECONDS = 0.75
 """How many seconds a writer waits for its ring. It leaves room within one second for the next
 coalesced write, which lingers for a quarter of the time that this write took."""
 
-QUIET_GAP, QUIET_FOR = 10.0, 600.0
-"""After QUIET_GAP seconds without a ring, a writer treats the queue as quiet for QUIET_FOR seconds.
-It then rings without reading first, unless it has just rung itself."""
+QUIET_GAP_SECONDS = 10.0
+"""A writer treats a queue as quiet if it finds no ring within this time."""
 
-REFUSED_PAUSE = 600.0
+QUIET_PERIOD_SECONDS = 600.0
+"""How long a writer then rings without reading first, unless it has just rung itself."""
+
+REFUSED_PAUSE_SECONDS = 600.0
 """For how many seconds a request that the store has refused is not made again."""
 
-FAILED_PAUSE = 10
+FAILED_PAUSE_FACTOR = 10
 """After a failure that may be temporary, pause for this many times the request's duration."""
 
 
@@ -69,7 +71,7 @@ class Doorbell:
         """Read the doorbell; None if it is off, or can't be read."""
         if (revision := self.revision()) or not self.is_rung:
             return revision
-        return self._try("read", self._read)
+        return self._try_request("read", self._read)
 
     def _read(self) -> Reading:
         stored = self._store.get(keys.DOORBELL)
@@ -82,25 +84,31 @@ class Doorbell:
         if self.revision() or self._is_paused("ring") or self._is_covered():
             return
         clock, limit = self._store.clock, self._store.give_up_after or math.inf
-        longest = min(RING_WITHIN, limit / 2)  # writes that wait for this one need time too
+        longest = min(
+            RING_TIMEOUT_SECONDS, limit / 2
+        )  # writes that wait for this one need time too
         seconds = min(longest, begin_operation(clock) + limit - clock.monotonic())
-        if not _ends_within(seconds, self._ring) and seconds == longest:
-            self._fail("ring", StoreUnavailable(f"no response in {seconds} s."), seconds)
+        if not _run_with_timeout(seconds, self._ring) and seconds == longest:
+            self._pause_after_failure(
+                "ring", StoreUnavailable(f"no response in {seconds} s."), seconds
+            )
 
     def _ring(self) -> None:
         with self._lock:  # the ring of one thread may cover the others
             if self._is_paused("ring") or self._is_covered():
                 return
-            self._try("ring", lambda: self._write(self._last_ring()))
+            self._try_request("ring", lambda: self._write(self._last_ring()))
 
     def _last_ring(self) -> Ring | None:
         """Return the last ring; None if unreadable. On a quiet queue, a cached ring will do."""
         now = self._now()
-        if self._last.until + QUIET_GAP < now < self._quiet_until:
+        if self._last.until + QUIET_GAP_SECONDS < now < self._quiet_until:
             return self._last
-        reading = self._try("read", self._read)
+        reading = self._try_request("read", self._read)
         last = reading.ring if reading else None
-        self._quiet_until = now + QUIET_FOR if last and last.until + QUIET_GAP < now else 0.0
+        self._quiet_until = (
+            now + QUIET_PERIOD_SECONDS if last and last.until + QUIET_GAP_SECONDS < now else 0.0
+        )
         return last
 
     def _write(self, last: Ring | None) -> None:
@@ -120,20 +128,22 @@ class Doorbell:
         """Return the store's latest possible time, so that no writer relies on an ended cover."""
         return self._store.latest().timestamp()
 
-    def _try(self, action: str, request: Callable[[], Reading | None]) -> Reading | None:
+    def _try_request(self, action: str, request: Callable[[], Reading | None]) -> Reading | None:
         if self._is_paused(action):
             return None
         begun = self._store.clock.monotonic()
         try:
             return without_retries(request)
         except Exception as error:  # noqa: BLE001 -- a hint must not fail a write that is stored
-            self._fail(action, error, self._store.clock.monotonic() - begun)
+            self._pause_after_failure(action, error, self._store.clock.monotonic() - begun)
             return None
 
-    def _fail(self, action: str, error: Exception, seconds: float) -> None:
+    def _pause_after_failure(self, action: str, error: Exception, seconds: float) -> None:
         may_pass = isinstance(error, StoreUnavailable)
-        pause = FAILED_PAUSE * seconds if may_pass else REFUSED_PAUSE
-        self._paused_until[action] = self._store.clock.monotonic() + min(pause, REFUSED_PAUSE)
+        pause = FAILED_PAUSE_FACTOR * seconds if may_pass else REFUSED_PAUSE_SECONDS
+        self._paused_until[action] = self._store.clock.monotonic() + min(
+            pause, REFUSED_PAUSE_SECONDS
+        )
         # A producer needs no right to read it.
         level = logging.WARNING if action == "ring" and not may_pass else logging.DEBUG
         logger.log(level, "Could not %s the doorbell, so tasks may start later: %s", action, error)
@@ -142,7 +152,7 @@ class Doorbell:
         return self._store.clock.monotonic() < self._paused_until[action]
 
 
-def _ends_within(seconds: float, action: Callable[[], None]) -> bool:
+def _run_with_timeout(seconds: float, action: Callable[[], None]) -> bool:
     """Run `action` in another thread, and return whether it ends within `seconds`.
 
     A thread is needed because request timeouts don't cover every way to hang.

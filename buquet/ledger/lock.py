@@ -34,7 +34,7 @@ class Lock:
         is_due = self._etag and not self._is_mine and self._until <= self._ledger.now()
         # Its holder has probably renewed it, and a read costs a twelfth of a refused write.
         if is_due and (renewed := self._ledger.store.get(self._key, unless=self._etag)):
-            self._note(renewed, span)
+            self._remember_holder(renewed, span)
         for _ in range(2):
             now = self._ledger.now()
             # If it is further ahead than the span, the clock has been set back since.
@@ -61,20 +61,20 @@ class Lock:
         if isinstance(result, str):
             self._etag, self._until = result, until
         else:
-            self._note(result.current, span)
+            self._remember_holder(result.current, span)
         return self._is_mine
 
-    def _note(self, current: Stored | None, span: timedelta) -> None:
+    def _remember_holder(self, current: Stored | None, span: timedelta) -> None:
         if current is None:
             self._etag, self._until = None, EPOCH
             return
         now = self._ledger.now()
         # Nobody may hold it for longer than `span`: a process that does the chore once a day,
         # or had a wrong clock, must not keep out those that do it each minute.
-        self._etag, self._until = current.etag, min(_until(current.body, now), now + span)
+        self._etag, self._until = current.etag, min(_parse_lease_end(current.body, now), now + span)
 
 
-def _until(body: bytes, now: datetime) -> datetime:
+def _parse_lease_end(body: bytes, now: datetime) -> datetime:
     try:
         return max(datetime.fromisoformat(codec.loads(body)["until"]), now)
     except (ValueError, KeyError, TypeError):

@@ -22,7 +22,7 @@ Observer = Callable[[Commit], None]
 """Called with each commit that took effect, during the write and under its locks. So it must not
 block, and must not call user code."""
 
-MAX_UNCLEAR = 256
+MAX_UNCLEAR_COMMITS = 256
 """The most unclear commits that are kept, since some of their batches are never read again."""
 
 
@@ -40,7 +40,7 @@ class UnclearCommits(Forkable):
     def add(self, commit: Commit, etag: str | None) -> None:
         """Keep a commit, with the etag that it expected."""
         self._by_write[commit.new.writes[-1]] = commit, etag
-        for write in list(self._by_write)[:-MAX_UNCLEAR]:
+        for write in list(self._by_write)[:-MAX_UNCLEAR_COMMITS]:
             self._by_write.pop(write, None)
 
     def recheck(self, read: Callable[[str], object], before: datetime) -> None:

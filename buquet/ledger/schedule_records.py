@@ -18,15 +18,15 @@ from buquet.store import Listed, Store, walk
 
 logger = logging.getLogger(__name__)
 
-OWNERS = "schedule-owners.json"
+OWNERS_KEY = "schedule-owners.json"
 
-SETTLED_AFTER = timedelta(seconds=2)
+MIN_CACHEABLE_AGE = timedelta(seconds=2)
 """How old an object must be before its modification time can validate a cached copy. On S3, these
 times are whole seconds."""
 
 
 @frozen
-class Saved:
+class SavedSchedule:
     """A stored schedule and its etag."""
 
     schedule: Schedule
@@ -39,10 +39,10 @@ class ScheduleRecords:
     def __init__(self, store: Store, tries: Tries) -> None:
         self._store = store
         self._tries = tries
-        self._known: dict[str, tuple[datetime, Saved]] = {}
+        self._cache: dict[str, tuple[datetime, SavedSchedule]] = {}
         """Cached schedules by key, each with the modification time of its object."""
 
-    def read(self, name: str) -> Saved | None:
+    def read(self, name: str) -> SavedSchedule | None:
         """Read a schedule; None if there is none.
 
         Raises:
@@ -51,21 +51,23 @@ class ScheduleRecords:
         key = keys.schedule_key(name)
         with shielded():
             stored = self._store.get(key)
-        return Saved(codec.decode_schedule(stored.body, key), stored.etag) if stored else None
+        return (
+            SavedSchedule(codec.decode_schedule(stored.body, key), stored.etag) if stored else None
+        )
 
-    def all(self) -> Iterator[Saved]:
+    def all(self) -> Iterator[SavedSchedule]:
         """Read all schedules, in order of name. Unchanged schedules come from the cache."""
         return filter(None, map(self.current, self.listed()))
 
     def listed(self) -> list[Listed]:
         """List the schedules, and drop deleted schedules from the cache."""
-        found, known = list(walk(self._store, keys.SCHEDULES)), self._known
-        self._known = {each.key: known[each.key] for each in found if each.key in known}
+        found, known = list(walk(self._store, keys.SCHEDULES)), self._cache
+        self._cache = {each.key: known[each.key] for each in found if each.key in known}
         return found
 
-    def current(self, listed: Listed) -> Saved | None:
+    def current(self, listed: Listed) -> SavedSchedule | None:
         """Read a listed schedule, unless it is cached; None if it is gone or damaged."""
-        modified, saved = self._known.get(listed.key, (None, None))
+        modified, saved = self._cache.get(listed.key, (None, None))
         if modified != listed.modified:
             now = self._store.now()
             try:
@@ -73,15 +75,15 @@ class ScheduleRecords:
             except DamagedObject as error:
                 logger.warning("Skipping a schedule: %s", error)
                 return None
-            if saved is not None and now - listed.modified >= SETTLED_AFTER:
-                self._known[listed.key] = listed.modified, saved
+            if saved is not None and now - listed.modified >= MIN_CACHEABLE_AGE:
+                self._cache[listed.key] = listed.modified, saved
         return saved
 
-    def write(self, schedule: Schedule, etag: str | None) -> Saved | None:
+    def write(self, schedule: Schedule, etag: str | None) -> SavedSchedule | None:
         """Replace the schedule with this etag; None if another write came first."""
         key, body = keys.schedule_key(schedule.name), codec.encode_record(schedule)
         result = put_if_unchanged(self._store, key, body, expected=etag, tries=self._tries)
-        return None if isinstance(result, Lost) else Saved(schedule, result)
+        return None if isinstance(result, Lost) else SavedSchedule(schedule, result)
 
     def delete(self, name: str) -> None:
         """Delete a schedule."""
@@ -90,11 +92,11 @@ class ScheduleRecords:
     def read_owners(self) -> tuple[Owners, str | None]:
         """Read which app declares which schedules, and the etag of that record."""
         with shielded():
-            stored = self._store.get(OWNERS)
+            stored = self._store.get(OWNERS_KEY)
         if stored is None:
             return Owners(), None
         try:
-            return codec.decode(stored.body, OWNERS, Owners), stored.etag
+            return codec.decode(stored.body, OWNERS_KEY, Owners), stored.etag
         except DamagedObject as error:
             logger.warning("The owners of schedules are unknown until their next sync: %s", error)
             return Owners(), stored.etag
@@ -102,5 +104,5 @@ class ScheduleRecords:
     def write_owners(self, owners: Owners, etag: str | None) -> bool:
         """Replace the record with this etag. Return False if another write came first."""
         body = codec.encode_record(owners)
-        result = put_if_unchanged(self._store, OWNERS, body, expected=etag, tries=self._tries)
+        result = put_if_unchanged(self._store, OWNERS_KEY, body, expected=etag, tries=self._tries)
         return not isinstance(result, Lost)

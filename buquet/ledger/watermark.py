@@ -10,7 +10,7 @@ from buquet.clock import EPOCH
 from buquet.core import index, keys
 from buquet.core.keys import minute_of
 
-LOOK_BACK_EVERY = timedelta(hours=1)
+FULL_WALK_INTERVAL = timedelta(hours=1)
 """How often a walk begins at the very start: a process that hung may have written there."""
 
 
@@ -24,8 +24,8 @@ class Watermark:
     def start(self, now: datetime) -> str:
         """Return the key to list after."""
         # Once the clock has been set back, all new entries lie below the watermark.
-        was_set_back = self._after > recent(now)
-        if was_set_back or now - self._looked_back_at >= LOOK_BACK_EVERY:
+        was_set_back = self._after > recent_start_key(now)
+        if was_set_back or now - self._looked_back_at >= FULL_WALK_INTERVAL:
             self._looked_back_at = now
             self._after = keys.ready_after(0)
         return self._after
@@ -35,9 +35,9 @@ class Watermark:
 
         The walk found no useful entry up to the key `after`, or none at all if `after` is None.
         """
-        self._after = min(recent(now), max(self._after, after or recent(now)))
+        self._after = min(recent_start_key(now), max(self._after, after or recent_start_key(now)))
 
 
-def recent(now: datetime) -> str:
+def recent_start_key(now: datetime) -> str:
     """Return the key after which all new entries are written."""
     return keys.ready_after(minute_of(now) - index.WATERMARK_MINUTES)

@@ -28,13 +28,13 @@ logger = logging.getLogger(__name__)
 LAPSED_CACHE_TTL = timedelta(seconds=10)
 """How long a worker counts as lapsed before its record is read again."""
 
-SILENCE = timedelta(seconds=30)
+ALIVE_WITHIN = timedelta(seconds=30)
 """A worker that wrote its record within this time is alive."""
 
-LONG_SILENCE = timedelta(minutes=10)
+GONE_AFTER = timedelta(minutes=10)
 """A worker that has been silent for this long is left off the roster, without a read."""
 
-TRIES = 5
+MAX_TRIES = 5
 """How many races a worker may lose for its own record."""
 
 
@@ -45,7 +45,7 @@ class WorkerRecords:
         self._store = store
         self._tries = tries
         self._leases: dict[str, tuple[datetime, datetime]] = {}
-        self._known: dict[str, WorkerRecord | None] = {}
+        self._cache: dict[str, WorkerRecord | None] = {}
 
     # --- of one worker
 
@@ -69,7 +69,7 @@ class WorkerRecords:
         The write is conditional, so that a delayed request can't overwrite a newer record.
         """
         key, body = keys.worker_key(record.id), codec.encode_record(record)
-        for _ in self._tries(TRIES):
+        for _ in self._tries(MAX_TRIES):
             result = put_if_unchanged(self._store, key, body, expected=etag, tries=self._tries)
             if isinstance(result, str):
                 return result
@@ -80,29 +80,31 @@ class WorkerRecords:
         """Delete a worker's record."""
         self._store.delete([keys.worker_key(worker_id)])
 
-    def leave_recent(self, record: WorkerRecord, most: int) -> None:
+    def add_to_stopped(self, record: WorkerRecord, most: int) -> None:
         """Add a stopping worker's recent batches to the record of stopped workers; keep `most`."""
-        for _ in self._tries(2 * TRIES, within=2.0):
-            earlier, etag = self._stopped()
+        for _ in self._tries(2 * MAX_TRIES, within=2.0):
+            earlier, etag = self._read_stopped()
             both = [each for one in (*earlier, record) for each in one.recent.items()]
             latest = sorted((each for each in both if isinstance(each[1], int)), key=itemgetter(1))
             left = evolve(record, recent=dict(latest[-most:]), running=(), names={}, progress={})
             body = codec.encode_record(left)
-            result = self._store.put(keys.STOPPED, body, if_match=etag, if_absent=etag is None)
+            result = self._store.put(
+                keys.STOPPED_WORKERS, body, if_match=etag, if_absent=etag is None
+            )
             if isinstance(result, str):
                 return
 
     def stopped(self) -> list[WorkerRecord]:
         """Read the record that stands for all stopped workers in lists, if there is one."""
-        return self._stopped()[0]
+        return self._read_stopped()[0]
 
-    def _stopped(self) -> tuple[list[WorkerRecord], str | None]:
+    def _read_stopped(self) -> tuple[list[WorkerRecord], str | None]:
         with shielded():
-            stored = self._store.get(keys.STOPPED)
+            stored = self._store.get(keys.STOPPED_WORKERS)
         if stored is None:
             return [], None
         with suppress(DamagedObject):  # it is only a hint
-            return [codec.decode_worker(stored.body, keys.STOPPED)], stored.etag
+            return [codec.decode_worker(stored.body, keys.STOPPED_WORKERS)], stored.etag
         return [], stored.etag
 
     def progress(self, task: Task) -> Progress | None:
@@ -124,7 +126,7 @@ class WorkerRecords:
         `listing` saves a request if the records have just been listed.
         """
         for listed in walk(self._store, keys.WORKERS) if listing is None else listing:
-            if silent_at is None or silent_at - listed.modified >= SILENCE:
+            if silent_at is None or silent_at - listed.modified >= ALIVE_WITHIN:
                 record = self.read(listed.key.removeprefix(keys.WORKERS).removesuffix(".json"))
                 if record is not None:
                     yield record
@@ -138,11 +140,11 @@ class WorkerRecords:
         for listed in walk(self._store, keys.WORKERS):
             name = listed.key.removeprefix(keys.WORKERS).removesuffix(".json")
             silence = now - listed.modified
-            if name != but and silence < LONG_SILENCE:
-                record = known[name] = self._known[name] if name in self._known else self.read(name)
+            if name != but and silence < GONE_AFTER:
+                record = known[name] = self._cache[name] if name in self._cache else self.read(name)
                 if record and not record.is_lapsed_at(min(record.heartbeat_at, now) + silence):
                     live.append(record)
-        self._known = known
+        self._cache = known
         return live
 
     # --- leases

@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 from prometheus_client import REGISTRY, CollectorRegistry, multiprocess, start_http_server, values
 
 from buquet.errors import BuquetError
-from buquet.events.lazy_metrics import FOLDER
+from buquet.events.lazy_metrics import MULTIPROCESS_VARIABLE
 
 logger = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ def serving_totals(port: int | None, host: str) -> Iterator[Callable[[int], dict
         registry = CollectorRegistry()
         multiprocess.MultiProcessCollector(registry, folder)
         serve(port, host, registry)
-        yield lambda number: {FOLDER: folder, NUMBER_VARIABLE: str(number)}
+        yield lambda number: {MULTIPROCESS_VARIABLE: folder, NUMBER_VARIABLE: str(number)}
 
 
 def use_shared_files() -> None:

@@ -28,11 +28,11 @@ from buquet.core.records import WorkerRecord, pauses_of
 from buquet.core.times import Duration, seconds
 from buquet.errors import BuquetError, DamagedObject, StoreError
 from buquet.events import lazy_metrics
-from buquet.ledger.dependencies import Reads
+from buquet.ledger.dependencies import BatchesRead
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.lock import Lock
 from buquet.ledger.reader import ListedEntry, Loaded
-from buquet.ledger.watermark import Watermark, recent
+from buquet.ledger.watermark import Watermark, recent_start_key
 from buquet.store import Listed, walk
 from buquet.store.check import PREFIX as CHECK_PREFIX
 from buquet.store.patience import without_retries
@@ -245,11 +245,11 @@ class Sweeper:
                 yield found
         except StoreError as error:
             # Listing old minutes can time out among delete markers. Recent ones must not wait.
-            if last >= recent(now):
+            if last >= recent_start_key(now):
                 raise
             logger.warning("Could not list older entries; the next sweep will retry: %s", error)
             report.errors += 1
-            yield from self._entries_until(now, after=recent(now))
+            yield from self._entries_until(now, after=recent_start_key(now))
         else:
             self._watermark.advance(now, keys.ready_after(first.minute) if first else None)
 
@@ -328,7 +328,7 @@ class Sweeper:
             found = read()
             batch, events = self._settle(found) if isinstance(found, Loaded) else (None, [])
         except (StoreError, DamagedObject) as error:
-            self._ledger.pass_over(batch_id, error)
+            self._ledger.log_skipped(batch_id, error)
             return None, Counter(visited=1, errors=1)
         return batch, Counter(events) + Counter(visited=1, tidied=int(found is Standing.STALE))
 
@@ -336,7 +336,7 @@ class Sweeper:
         """Expire, recover and unblock tasks, and commit. Return the batch and its new events."""
         for _ in self._ledger.tries(10):
             facts = self._ledger.facts()
-            awaited: Reads = {}
+            awaited: BatchesRead = {}
             checked = self._ledger.dependencies.check(current.batch, facts, read=awaited)
             settled = self._ledger.settle(checked, facts, why_late=self._why_late)
             self._note_next_visit(settled, facts.now)
@@ -409,7 +409,7 @@ class Sweeper:
             try:
                 report.tidied += self._restore_entries(listed, there)
             except (StoreError, DamagedObject) as error:
-                self._ledger.pass_over(listed.key, error)
+                self._ledger.log_skipped(listed.key, error)
                 report.errors += 1
 
     def _restore_entries(self, listed: Listed, there: set[str]) -> int:

@@ -73,8 +73,8 @@ class Encoder:
 
     def _add_size(self, size: int) -> None:
         self._size += size
-        if self._size > payload.PAYLOAD_LIMIT:
-            raise PayloadTooLarge(self._path, self._size, payload.PAYLOAD_LIMIT)
+        if self._size > payload.MAX_PAYLOAD_BYTES:
+            raise PayloadTooLarge(self._path, self._size, payload.MAX_PAYLOAD_BYTES)
 
     def _convert(self, value: Any, path: str, depth: int) -> Any:
         if isinstance(value, dict):

@@ -160,7 +160,7 @@ def _adds_parts(found: Any, stored: Any) -> bool:
 def defaults_note(document: Any, path: str, losses: list[str]) -> str:
     """Return the note on which fields have their defaults; empty if it would be too long."""
     found = defaults.note_of(document)
-    if len(found) <= defaults.NOTE_LIMIT:
+    if len(found) <= defaults.MAX_NOTE_CHARS:
         return found
     if defaults.without(document, defaults.UNSET) != document:
         losses.append(

@@ -70,7 +70,9 @@ class DependencyChecks:
         """Find batches to recheck in the index. Return within how many seconds to look back."""
         within, now = math.inf, self._ledger.now()
         for listed in page if self._does_rechecks else ():
-            entry = keys.parse_entry(listed.key) if listed.key.endswith(keys.WAITING) else None
+            entry = (
+                keys.parse_entry(listed.key) if listed.key.endswith(keys.WAITING_LABEL) else None
+            )
             if entry and entry.due <= now.timestamp():
                 within = RECHECK_EVERY.total_seconds()
                 if is_look_back and now - listed.modified >= RECHECK_EVERY:
@@ -127,7 +129,7 @@ class DependencyChecks:
         if parts > LARGE_JOIN_BATCHES:
             # At random, so that one worker moves the cursor before the next reads the same parts.
             pause = JOIN_CHECK_SECONDS / (10 if self._ledger.store.shares_commits else 1)
-            until = now + pause * self._ledger.chance.uniform(0.5, 1.5)
+            until = now + pause * self._ledger.rng.uniform(0.5, 1.5)
             with self._lock:
                 self._paused_until = {k: at for k, at in self._paused_until.items() if at > now}
                 self._paused_until[batch.id] = until
@@ -154,7 +156,7 @@ class DependencyChecks:
                 for batch_id, failures in self._ledger.check(loaded, check.failures).items():
                     self.add(batch_id, failures, at_once=batch_id == check.batch_id)
         except BuquetError as error:  # a sweep makes up for it
-            self._ledger.pass_over(check.batch_id, error)
+            self._ledger.log_skipped(check.batch_id, error)
         finally:
             with self._lock:
                 self._running.remove(check.batch_id)

@@ -14,7 +14,7 @@ from buquet.clock import EPOCH
 from buquet.core import index, keys
 from buquet.core.commit import Commit
 from buquet.core.model import Batch, Task, TaskStatus
-from buquet.core.slots import BLOCK
+from buquet.core.slots import RESERVATION_SECONDS
 from buquet.handlers.hooks import TaskHooks
 from buquet.store.location import url_of
 from buquet.worker.handlers import HandlerRegistry
@@ -132,14 +132,16 @@ class Drain(Run):
         for each in free:
             with self.dispatcher.scheduling() as scheduler:
                 scheduler.batch_seen(self._held_back.pop(each.entry.key))
-        if free or not self._has_worked or self._rate_opens_in() <= BLOCK:
+        if free or not self._has_worked or self._rate_opens_in() <= RESERVATION_SECONDS:
             return bool(free)
         self._poll()
         return True
 
     def wait(self) -> bool:
         """Wait for a rate, a task that is nearly due, or a retry. Return False if none is ahead."""
-        if (seconds := self._rate_opens_in()) <= BLOCK:  # it spaces even the first few
+        if (
+            seconds := self._rate_opens_in()
+        ) <= RESERVATION_SECONDS:  # it spaces even the first few
             if seconds > -math.inf:
                 self._ledger.store.clock.sleep(seconds + 0.0001)
             return True
@@ -157,7 +159,7 @@ class Drain(Run):
             return known[1]
         place = self._loop.eager.place_of(task)
         # The place of a unique or an eager task is settled only after its commit.
-        if not (self._loop.eager.is_in_use or keys.is_named(task.id)):
+        if not (self._loop.eager.is_in_use or keys.is_derived_id(task.id)):
             self._task_places[task.id] = task, place
         return place
 

@@ -15,9 +15,9 @@ from buquet.core.index import Standing
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import WorkerRecord
 from buquet.errors import BuquetError
-from buquet.events.hooks import diverted
+from buquet.events.hooks import diverting_hooks
 from buquet.ledger.ledger import Ledger
-from buquet.ledger.reader import OF_ONE_BATCH, ListedEntry, Loaded
+from buquet.ledger.reader import SINGLE_BATCH_ERRORS, ListedEntry, Loaded
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.hook_threads import HookThreads
 
@@ -89,7 +89,10 @@ class Expiry:
             )
 
     def _expire_when_hooks_allow(self, listed: ListedEntry) -> None:
-        with self._hook_threads.reserve_room(listed.entry.count), diverted(self._hook_threads):
+        with (
+            self._hook_threads.reserve_room(listed.entry.count),
+            diverting_hooks(self._hook_threads),
+        ):
             if not self._dispatcher.is_closed:
                 self._expire_entry(listed)
 
@@ -99,8 +102,8 @@ class Expiry:
             found = self._ledger.read_entry(entry, listed.modified, tidy=False)
             batch = self._expire_batch(found) if isinstance(found, Loaded) else None
         except BuquetError as error:
-            self._ledger.pass_over(entry.batch_id, error)
-            if not isinstance(error, OF_ONE_BATCH):
+            self._ledger.log_skipped(entry.batch_id, error)
+            if not isinstance(error, SINGLE_BATCH_ERRORS):
                 return
         else:
             if found is Standing.EARLY:

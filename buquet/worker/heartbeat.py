@@ -131,10 +131,10 @@ class Heartbeat:
     def _recent_batches(self) -> dict[str, int]:
         return {batch_id_of_task(each): int(at.timestamp()) for each, at in self._recent.copy()}
 
-    def leave_recent(self) -> None:
+    def add_to_stopped(self) -> None:
         """Store the last finished tasks, so that lists find them once the record is gone."""
         if recent := self._recent_batches():
-            self._ledger.workers.leave_recent(evolve(self._record, recent=recent), RECENT_TASKS)
+            self._ledger.workers.add_to_stopped(evolve(self._record, recent=recent), RECENT_TASKS)
 
     def _read_control(self) -> None:
         try:

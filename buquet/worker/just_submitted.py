@@ -10,7 +10,7 @@ from datetime import datetime
 from buquet.clock import STORE_TIME_PRECISION_SECONDS
 from buquet.core import keys, timing
 from buquet.ledger.ledger import Ledger
-from buquet.ledger.reader import OF_ONE_BATCH, Loaded
+from buquet.ledger.reader import SINGLE_BATCH_ERRORS, Loaded
 from buquet.store import Listed
 from buquet.worker.messages import DrainOrder
 
@@ -65,7 +65,7 @@ class JustSubmitted:
         return entry.due - self._ledger.now().timestamp()
 
     def _is_due(self, entry: keys.Entry, modified: datetime) -> bool:
-        with suppress(*OF_ONE_BATCH):  # the run that finds it due reports that
+        with suppress(*SINGLE_BATCH_ERRORS):  # the run that finds it due reports that
             found = self._ledger.read_entry(entry, modified, optimistic=True, tidy=False)
             if isinstance(found, Loaded):
                 now = self._ledger.now()

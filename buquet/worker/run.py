@@ -19,7 +19,7 @@ from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core.records import WorkerRecord
 from buquet.errors import BuquetError, StoreError, StoreUnavailable, TooManyLostThreads
 from buquet.events import metrics
-from buquet.events.hooks import diverted
+from buquet.events.hooks import diverting_hooks
 from buquet.handlers.hooks import Hook, TaskHooks
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.worker_records import host_name
@@ -273,7 +273,7 @@ class Run(Forkable):
         logger.info("Worker %s has started.", self._settings.id)
 
     def _start_threads(self) -> None:
-        metrics.expect(self._registry.handlers)
+        metrics.initialize_counters(self._registry.handlers)
         for _ in range(self._settings.threads):
             self.threads.start_in_pool(self._serve)
         start, stop_sweeps = self.threads.start_service, self._ledger.store.clock.event()
@@ -289,7 +289,7 @@ class Run(Forkable):
 
     def _sweep(self, stop_sweeps: Event, interval: timedelta) -> None:
         sweeper = Sweeper(self._queue, threads=1, prune_after=self._settings.prune_after)
-        with diverted(self._hook_threads):
+        with diverting_hooks(self._hook_threads):
             sweeper.run(stop_sweeps, interval=interval)
 
     def _shut_down(self) -> None:
@@ -338,7 +338,7 @@ class Run(Forkable):
             self._ledger.workers.forget(self._settings.id)
             self._ledger.store.flush()
             if self.has_pool and not self._ledger.store.shares_commits:
-                self.heartbeat.leave_recent()
+                self.heartbeat.add_to_stopped()
         except StoreError as error:
             logger.warning("Worker %s could not unregister: %s", self._settings.id, error)
         self._call_hooks(self._queue.hooks.guarded, self._hooks.shutdown)

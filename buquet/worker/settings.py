@@ -11,7 +11,7 @@ from typing import Any
 
 from attrs import field, frozen
 
-from buquet.core.index import PRUNED_AFTER
+from buquet.core.index import MIN_PRUNE_AGE
 from buquet.core.times import Duration, format_duration, seconds
 from buquet.errors import ConfigurationError, InvalidOptions
 from buquet.handlers.handler import DEFAULT_QUEUE, Handler
@@ -88,7 +88,7 @@ class Settings:
         if self.sweep_interval is not None:
             _check_duration("sweep_interval", self.sweep_interval, timedelta(seconds=1))
         if self.prune_after is not None:
-            _check_duration("prune_after", self.prune_after, PRUNED_AFTER, timedelta.max)
+            _check_duration("prune_after", self.prune_after, MIN_PRUNE_AGE, timedelta.max)
 
 
 def _check_duration(

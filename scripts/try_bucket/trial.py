@@ -20,7 +20,7 @@ from typing import TypeVar
 from attrs import asdict, define, field
 
 from buquet import BuquetError, Queue, StoreUnclear, StoreUnsuitable, Worker, connect
-from buquet.core.doorbell import BUSY_GAP
+from buquet.core.doorbell import BUSY_GAP_SECONDS
 from buquet.core.keys import DOORBELL
 from buquet.store import Store, check_store, open_store
 from buquet.store.check import check_conditional_deletes, check_missing_objects
@@ -199,7 +199,7 @@ class Trial:
 
 def _wait_after_ring(writer: Store, reader: Store, starts: SimpleQueue[float]) -> float:
     """Submit a task to a quiet queue; return the milliseconds until it starts."""
-    reader.clock.sleep(1.5 * BUSY_GAP)
+    reader.clock.sleep(1.5 * BUSY_GAP_SECONDS)
     last = reader.get(DOORBELL)
     Queue(writer).submit("note")  # a new queue rings even if the last ring was slow
     submitted = perf_counter()

@@ -292,8 +292,8 @@ def test_newer_tasks_with_its_key_do_not_displace_a_dependency(site, queue):
 
 
 def test_a_long_list_is_stored_apart_and_checked_in_portions(site, queue, monkeypatch):
-    monkeypatch.setattr("buquet.core.dependencies.MOST_READS", 40)
-    monkeypatch.setattr("buquet.ledger.payloads.LARGE", 2000)
+    monkeypatch.setattr("buquet.core.dependencies.MAX_READS_PER_CHECK", 40)
+    monkeypatch.setattr("buquet.ledger.payloads.MAX_INLINE_BYTES", 2000)
     parts = queue.submit_many([("ok", number) for number in range(100)], batch_size=2)
     site.errors[99] = PermanentError("no")
     site.worker().drain()

@@ -18,12 +18,12 @@ from buquet import (
 )
 from buquet.core import codec
 from buquet.core.keys import PAYLOADS
-from buquet.ledger.payloads import LARGE
+from buquet.ledger.payloads import MAX_INLINE_BYTES
 from buquet.store import Conflict, Stored
 from buquet.testing import FakeClock, FaultyStore
 from tests.support.helpers import World
 
-BIG = {"text": "é" * LARGE, "list": [1, None, 2.5]}
+BIG = {"text": "é" * MAX_INLINE_BYTES, "list": [1, None, 2.5]}
 
 
 def stored(world: World) -> list[str]:
@@ -31,7 +31,9 @@ def stored(world: World) -> list[str]:
     return [each.key for each in world.store.list(PAYLOADS)]
 
 
-@pytest.mark.parametrize("value", [BIG, "x" * LARGE, ["x"] * LARGE], ids=["object", "text", "list"])
+@pytest.mark.parametrize(
+    "value", [BIG, "x" * MAX_INLINE_BYTES, ["x"] * MAX_INLINE_BYTES], ids=["object", "text", "list"]
+)
 def test_a_large_input_comes_back_and_reaches_the_handler(value: Any) -> None:
     world = World()
     queue, worker = world.queue(), world.worker()
@@ -49,7 +51,7 @@ def test_a_batch_stays_small_whatever_its_tasks_hold() -> None:
     world.queue().submit_many([("ok", BIG), ("ok", "small"), ("ok", BIG)])
     world.worker().drain()
 
-    assert all(len(codec.encode_batch(batch)) < LARGE for batch in world.batches())
+    assert all(len(codec.encode_batch(batch)) < MAX_INLINE_BYTES for batch in world.batches())
     assert len(stored(world)) == 4
 
 
@@ -57,10 +59,10 @@ def test_a_payload_of_64_kib_is_stored_with_its_batch_and_a_larger_one_apart() -
     world = World()
     quotes = 2
 
-    world.queue().submit("ok", "x" * (LARGE - quotes))
+    world.queue().submit("ok", "x" * (MAX_INLINE_BYTES - quotes))
     assert stored(world) == []
 
-    world.queue().submit("ok", "x" * (LARGE - quotes + 1))
+    world.queue().submit("ok", "x" * (MAX_INLINE_BYTES - quotes + 1))
     assert len(stored(world)) == 1
 
 
@@ -232,4 +234,4 @@ def test_a_large_output_that_could_not_be_stored_is_stored_apart_the_next_time()
 
     assert store.has_refused
     assert world.queue().get(task.id).output == BIG
-    assert all(len(codec.encode_batch(batch)) < LARGE for batch in world.batches())
+    assert all(len(codec.encode_batch(batch)) < MAX_INLINE_BYTES for batch in world.batches())

@@ -22,9 +22,9 @@ from buquet import (
 )
 from buquet.client import prune
 from buquet.client.prune import Pruner, PruneReport
-from buquet.client.submit.unique import KEPT_TASKS
+from buquet.client.submit.unique import KEPT_TASKS_PER_KEY
 from buquet.core import index, keys
-from buquet.core.index import PRUNED_AFTER
+from buquet.core.index import MIN_PRUNE_AGE
 from buquet.core.keys import PAYLOADS
 from buquet.core.model import Task
 from buquet.store import PAGE, Listed, MemoryStore, Stored
@@ -405,16 +405,16 @@ def test_a_key_whose_tasks_keep_failing_leaves_nothing_behind() -> None:
     """Newer tasks displace older ones, and the keys under which these were listed stay."""
     world = World()
     queue = world.queue()
-    for _ in range(KEPT_TASKS + 5):
+    for _ in range(KEPT_TASKS_PER_KEY + 5):
         queue.cancel(queue.submit("ok", unique="key").id)
         world.clock.advance(minutes=1)
-    assert len(world.store.list(keys.ENDED)) == KEPT_TASKS + 5
+    assert len(world.store.list(keys.ENDED)) == KEPT_TASKS_PER_KEY + 5
     world.clock.advance(days=2)
     kept = queue.cancel(queue.submit("ok", unique="key").id)
 
     queue.prune(older_than=DAY)
     assert next(queue.list("cancelled")).id == kept.id
-    assert len(world.store.list(keys.ENDED)) == KEPT_TASKS
+    assert len(world.store.list(keys.ENDED)) == KEPT_TASKS_PER_KEY
 
     world.clock.advance(days=2)
     queue.prune(older_than=DAY)
@@ -500,7 +500,7 @@ def test_a_sweep_prunes_among_some_keys_at_a_time_and_goes_round_once_a_day(
     monkeypatch.setattr(prune, "KEYS_PER_SWEEP", 20)
     world = World()
     ended(world, 25, batch_size=1)
-    pruner = Pruner(world.queue().ledger, PRUNED_AFTER)
+    pruner = Pruner(world.queue().ledger, MIN_PRUNE_AGE)
     world.clock.advance(days=2)
 
     assert [pruner.prune_some().tasks for _ in range(3)] == [20, 5, 0]
@@ -518,7 +518,7 @@ def test_a_sweep_whose_listing_failed_starts_over_the_next_time() -> None:
     world.clock.advance(days=2)
     store = FaultyStore(world.store)
     store.fail_before(1, StoreUnavailable("busy"))
-    pruner = Pruner(Queue(store).ledger, PRUNED_AFTER)
+    pruner = Pruner(Queue(store).ledger, MIN_PRUNE_AGE)
 
     with pytest.raises(StoreUnavailable):
         pruner.prune_some()

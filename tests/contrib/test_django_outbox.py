@@ -497,7 +497,7 @@ def test_a_database_that_hangs_holds_up_no_other(site, monkeypatch, caplog):
     monkeypatch.setattr(threads, "QUERY_TIMEOUT_SECONDS", 0.5)
     with store_down():
         site.submit(1)
-        site.submit(0, depends_on=keys.task_id(keys.named_batch_id("gone"), 0))
+        site.submit(0, depends_on=keys.task_id(keys.derived_batch_id("gone"), 0))
         site.submit(2)
 
     with hanging_database():

@@ -19,7 +19,7 @@ LEASE = timedelta(seconds=60)
 
 def facts(seconds: float = 0, *, by: str = "me", chance: float = 0.0, tail: str = "aa") -> Facts:
     """What is known so many seconds after the start."""
-    return Facts(now=START + timedelta(seconds=seconds), by=by, chance=chance, tail=tail)
+    return Facts(now=START + timedelta(seconds=seconds), by=by, jitter=chance, tail=tail)
 
 
 def make_task(number: int = 0, **fields: Any) -> Task:

@@ -11,7 +11,9 @@ from tests.core.making import BATCH_ID, MINUTE
 
 def entry(task_type: str, minutes: int, count: int, *, expires_in: float | None = None) -> Entry:
     expires = (
-        None if expires_in is None else keys.epoch_seconds_up(START + timedelta(seconds=expires_in))
+        None
+        if expires_in is None
+        else keys.ceil_epoch_seconds(START + timedelta(seconds=expires_in))
     )
     return Entry(MINUTE + minutes, BATCH_ID, 1, "aa", 0, count, expires, task_type)
 

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from buquet import DamagedObject, InvalidPayload, PayloadTooLarge, RetryPolicy, TaskStatus
 from buquet.core import codec, index, keys, payload, transitions
 from buquet.core.model import Batch, Revision, Task, changed
-from buquet.core.payload import MAX_DEPTH, MAX_DIGITS, PAYLOAD_LIMIT
+from buquet.core.payload import MAX_DEPTH, MAX_DIGITS, MAX_PAYLOAD_BYTES
 from buquet.core.records import Ended, Progress, WorkerRecord
 from buquet.testing.clock import START
 from tests.core.making import (
@@ -125,7 +125,7 @@ BATCHES = st.builds(
     expires=st.none() | st.integers(0, 10**11),
     extra=EXTRA,
 )
-COUNTS = st.integers(0, codec.LARGEST_COUNT)
+COUNTS = st.integers(0, codec.MAX_INTEGER)
 WORKERS = st.builds(
     WorkerRecord,
     id=TEXT,
@@ -287,12 +287,12 @@ def test_the_deepest_payload_allowed_comes_back() -> None:
 
 def test_a_payload_may_be_as_large_as_the_limit_and_no_larger() -> None:
     quotes = 2
-    assert payload.size("a" * (PAYLOAD_LIMIT - quotes), "input") == PAYLOAD_LIMIT
+    assert payload.size("a" * (MAX_PAYLOAD_BYTES - quotes), "input") == MAX_PAYLOAD_BYTES
 
     with pytest.raises(PayloadTooLarge) as refused:
-        payload.size("é" * (PAYLOAD_LIMIT // 2), "input")
+        payload.size("é" * (MAX_PAYLOAD_BYTES // 2), "input")
 
-    assert (refused.value.size, refused.value.limit) == (PAYLOAD_LIMIT + 2, PAYLOAD_LIMIT)
+    assert (refused.value.size, refused.value.limit) == (MAX_PAYLOAD_BYTES + 2, MAX_PAYLOAD_BYTES)
     assert refused.value.path == "input"
     assert "pass a reference" in str(refused.value)
 
@@ -567,9 +567,9 @@ DAMAGE: list[tuple[list[Any], Any]] = [
     (["tasks", 0, "timeout_seconds"], True),
     (["tasks", 0, "timeout_seconds"], 10**400),
     (["tasks", 0, "attempt"], 1.5),
-    (["tasks", 0, "attempt"], codec.LARGEST_COUNT + 1),
+    (["tasks", 0, "attempt"], codec.MAX_INTEGER + 1),
     (["tasks", 0, "version"], 10**MAX_DIGITS - 1),
-    (["generation"], -codec.LARGEST_COUNT - 1),
+    (["generation"], -codec.MAX_INTEGER - 1),
     (["tasks", 0, "cancel_requested"], 1),
     (["tasks", 0, "retry_policy"], []),
     (["tasks", 0, "retry_policy", "initial_seconds"], -1),

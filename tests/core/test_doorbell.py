@@ -7,9 +7,9 @@ from itertools import accumulate
 import pytest
 
 from buquet.core.doorbell import (
-    BUSY_GAP,
-    LONGEST_COVER,
-    RUNG_WITHIN,
+    BUSY_GAP_SECONDS,
+    MAX_COVER_SECONDS,
+    MAX_RING_LAG_SECONDS,
     Ring,
     decode,
     encode,
@@ -44,11 +44,11 @@ def test_each_write_is_rung_for_or_covered_and_rings_are_few(seed, can_read):
     rings = rings_for(writes, can_read=can_read)
 
     assert all(any(ring.at <= now <= ring.until for ring in rings) for now in writes)
-    assert all(0 <= ring.cover <= LONGEST_COVER for ring in rings)
+    assert all(0 <= ring.cover <= MAX_COVER_SECONDS for ring in rings)
     assert all(decode(encode(ring), ring.at) == ring for ring in rings)
     # The second of two quick rings has a cover.
     later = rings[2:] if can_read else rings[1:]
-    assert all(b.at - a.at >= BUSY_GAP for a, b in zip(rings, later, strict=False))
+    assert all(b.at - a.at >= BUSY_GAP_SECONDS for a, b in zip(rings, later, strict=False))
 
 
 def test_the_cover_grows_while_the_queue_is_busy_and_shrinks_after():
@@ -62,7 +62,7 @@ def test_the_cover_grows_while_the_queue_is_busy_and_shrinks_after():
 
 def test_a_ring_covers_no_write_after_its_end_nor_long_before_it():
     ring = Ring(NOON, 7)
-    times = [NOON - RUNG_WITHIN - 0.1, NOON - RUNG_WITHIN, NOON + 6.9, NOON + 7]
+    times = [NOON - MAX_RING_LAG_SECONDS - 0.1, NOON - MAX_RING_LAG_SECONDS, NOON + 6.9, NOON + 7]
 
     assert [ring.covers(now) for now in times] == [False, True, True, False]
     assert not Ring(NOON, 0).covers(NOON - 1)
@@ -77,7 +77,10 @@ def test_no_body_covers_more_than_the_longest_cover():
         cover = chance.choice([chance.choice(odd), chance.uniform(-10, 60)])
         rings.append(decode(json.dumps({"at": at, "cover": cover}).encode(), NOON))
 
-    assert all(0 <= ring.at <= ring.until <= NOON + RUNG_WITHIN + LONGEST_COVER for ring in rings)
+    assert all(
+        0 <= ring.at <= ring.until <= NOON + MAX_RING_LAG_SECONDS + MAX_COVER_SECONDS
+        for ring in rings
+    )
     assert {ring.covers(NOON) for ring in rings} == {True, False}
 
 

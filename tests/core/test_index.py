@@ -49,7 +49,7 @@ def test_the_ready_entry_says_what_a_poller_must_know() -> None:
 
     assert (entry.batch_id, entry.minute, entry.count) == (batch.id, MINUTE, 3)
     assert (entry.priority, entry.task_type) == (7, "email")
-    assert entry.expires == keys.epoch_seconds_up(START) + 41
+    assert entry.expires == keys.ceil_epoch_seconds(START) + 41
 
 
 def test_a_deadline_before_the_epoch_is_written_as_its_beginning() -> None:
@@ -207,10 +207,10 @@ def test_a_move_counts_what_is_left_and_its_earliest_deadline_again() -> None:
 
     assert (wanted(put(old, *tasks)).count, wanted(put(old, *tasks)).expires) == (
         3,
-        keys.epoch_seconds_up(after(30)),
+        keys.ceil_epoch_seconds(after(30)),
     )
     new = wanted(put(old, *tasks, wake=True))
-    assert (new.count, new.expires) == (2, keys.epoch_seconds_up(after(90)))
+    assert (new.count, new.expires) == (2, keys.ceil_epoch_seconds(after(90)))
 
 
 @pytest.mark.parametrize("at", [0, 59, 60, 3600])
@@ -276,9 +276,9 @@ def test_the_next_event_is_when_a_task_is_due_or_a_claim_lapses() -> None:
 def test_the_next_settling_is_a_deadline_or_the_lapse_of_a_claim() -> None:
     batch = make_batch(make_task(0, delay=10, ttl=100), make_running(1, ttl=5), make_task(2))
 
-    assert index.next_settling(batch, {}) == after(60)
-    assert index.next_settling(batch, {"w1": after(300)}) == after(100)
-    assert index.next_settling(make_batch(make_task(0)), {}) is None
+    assert index.next_deadline_or_lease_end(batch, {}) == after(60)
+    assert index.next_deadline_or_lease_end(batch, {"w1": after(300)}) == after(100)
+    assert index.next_deadline_or_lease_end(make_batch(make_task(0)), {}) is None
 
 
 def test_an_entry_is_parked_when_all_that_is_left_has_been_running_for_five_minutes() -> None:

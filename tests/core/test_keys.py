@@ -192,7 +192,7 @@ def test_the_batch_and_its_key_follow_from_a_task_id(batch_id: str, number: int)
 
 @given(FIRST)
 def test_the_prefix_of_a_first_entry_follows_from_the_id(first: Entry) -> None:
-    prefix = keys.first_prefixes(first.batch_id)
+    prefix = keys.first_entry_prefixes(first.batch_id)
 
     assert first.is_first
     assert first.key.startswith(prefix)
@@ -207,7 +207,7 @@ def test_a_first_entry_lies_where_its_id_says_or_is_nobodys(first: Entry, minute
 
 
 def test_an_id_of_an_older_version_says_nothing_of_a_first_entry() -> None:
-    assert keys.first_prefixes("0b1c2d3e-4f50-4a6b-8c7d-9e0fa1b20000") == ()
+    assert keys.first_entry_prefixes("0b1c2d3e-4f50-4a6b-8c7d-9e0fa1b20000") == ()
 
 
 def test_ids_differ_in_their_random_bits() -> None:
@@ -263,7 +263,7 @@ def test_a_moment_lies_in_its_minute(moment: datetime) -> None:
 def test_the_deadline_in_a_key_is_never_too_early_and_less_than_a_second_late(
     moment: datetime,
 ) -> None:
-    said = keys.epoch_seconds_up(moment) - moment.timestamp()
+    said = keys.ceil_epoch_seconds(moment) - moment.timestamp()
 
     assert -1e-5 <= said < 1 + 1e-5
 

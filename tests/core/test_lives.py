@@ -106,7 +106,7 @@ class Lives(RuleBasedStateMachine):
 
     @rule(which=WHICH)
     def give_in(self, which: int) -> None:
-        self.change(which, transitions.give_in)
+        self.change(which, transitions.accept_cancel)
 
     @rule(which=WHICH)
     def cancel(self, which: int) -> None:
@@ -170,7 +170,7 @@ class Lives(RuleBasedStateMachine):
         may_revive: bool = False,
     ) -> None:
         self.writes += 1
-        facts = Facts(now=self.now, by="x", chance=0.25, tail=f"{self.writes:x}")
+        facts = Facts(now=self.now, by="x", jitter=0.25, tail=f"{self.writes:x}")
         leases = {"w1": self.now + LEASE} if alive else {}
         old = self.batch
         settled = transitions.settle(old, facts, leases)
@@ -253,7 +253,7 @@ class Lives(RuleBasedStateMachine):
         for task in self.batch.tasks:
             if task.status is TaskStatus.PENDING and task.expires_at is not None:
                 assert self.batch.expires is not None
-                assert self.batch.expires <= keys.epoch_seconds_up(task.expires_at)
+                assert self.batch.expires <= keys.ceil_epoch_seconds(task.expires_at)
 
     @invariant()
     def somebody_will_look_at_it_again_in_time(self) -> None:
@@ -262,7 +262,7 @@ class Lives(RuleBasedStateMachine):
             for task in self.batch.unfinished
             if task.status is TaskStatus.PENDING and task.expires_at is not None
         ]
-        look = index.next_settling(self.batch, {})
+        look = index.next_deadline_or_lease_end(self.batch, {})
         if deadlines:
             assert look is not None
             assert look <= min(deadlines)

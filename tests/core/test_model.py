@@ -18,16 +18,16 @@ from buquet import (
 )
 from buquet.core import transitions
 from buquet.core.model import Task, changed
-from buquet.core.retry import LONGEST_WAIT
+from buquet.core.retry import MAX_WAIT_SECONDS
 from buquet.core.times import moment, rfc3339
 from buquet.testing.clock import START
 from tests.core.making import facts, make_any, make_batch, make_running, make_task
 
 POLICIES = st.builds(
     RetryPolicy,
-    initial_seconds=st.floats(0.001, LONGEST_WAIT),
+    initial_seconds=st.floats(0.001, MAX_WAIT_SECONDS),
     factor=st.floats(1, 1e300) | st.integers(1, 10),
-    max_seconds=st.floats(0.001, LONGEST_WAIT),
+    max_seconds=st.floats(0.001, MAX_WAIT_SECONDS),
     jitter=st.floats(0, 1),
 )
 
@@ -77,7 +77,7 @@ def test_jitter_only_shortens_a_wait_and_by_its_part_at_most(
         ("initial_seconds", float("nan")),
         ("initial_seconds", float("inf")),
         ("max_seconds", 0),
-        ("max_seconds", LONGEST_WAIT + 1),
+        ("max_seconds", MAX_WAIT_SECONDS + 1),
         ("factor", 0.5),
         ("factor", float("nan")),
         ("factor", float("inf")),

@@ -60,7 +60,7 @@ TRANSITIONS: dict[str, tuple[Transition, set[TaskStatus], type[InvalidTransition
         InvalidTransition,
     ),
     "recover": (transitions.recover, {R}, InvalidTransition),
-    "give in": (transitions.give_in, {R}, InvalidTransition),
+    "give in": (transitions.accept_cancel, {R}, InvalidTransition),
     "replace": (
         partial(transitions.replace, input=1, available_at=START),
         {P},
@@ -394,7 +394,7 @@ def test_a_running_task_is_only_asked_to_give_in() -> None:
 
     assert (asked.status, asked.cancel_requested, asked.cancelled_by) == (R, True, "ann")
     assert (asked.lease_id, asked.history[-1].event) == ("l1", "cancel requested")
-    gave_in = transitions.give_in(asked, facts(2, by="w1"))
+    gave_in = transitions.accept_cancel(asked, facts(2, by="w1"))
     assert (gave_in.status, gave_in.cancelled_by) == (X, "ann")
     assert gave_in.cancelled_at == START + timedelta(seconds=2)
 

@@ -9,7 +9,7 @@ from urllib.parse import urljoin
 from buquet import Queue
 from buquet.core.keys import minute_of
 from buquet.core.records import Ended
-from buquet.ledger.payloads import LARGE
+from buquet.ledger.payloads import MAX_INLINE_BYTES
 from buquet.testing import FakeClock
 from tests.cli.commands.test_workers import claim, record
 from tests.dashboard.browser import Answer, Browser
@@ -105,7 +105,7 @@ def test_the_page_of_a_task_tells_what_has_become_of_it(
 
 
 def test_a_large_input_is_read_only_if_people_ask_for_it(browser: Browser, queue: Queue) -> None:
-    task = queue.submit("mail", ["start", "x" * LARGE])
+    task = queue.submit("mail", ["start", "x" * MAX_INLINE_BYTES])
 
     page = browser.open(f"/queue/tasks/{task.id}")
     assert "This value is large." in page.text

@@ -169,7 +169,7 @@ def test_a_process_that_leaves_the_sweep_to_another_reports_nothing_of_its_own()
 
 
 def test_the_first_failure_of_a_type_shows_as_a_rise_from_0() -> None:
-    metrics.expect(["never run"])
+    metrics.initialize_counters(["never run"])
 
     labels = {"task_type": "never run"}
     assert REGISTRY.get_sample_value("buquet_tasks_failed_total", labels) == 0

@@ -88,7 +88,7 @@ def test_a_slow_submit_is_found_beside_a_backlog_of_others(fleet):
     for _ in range(1200):
         fleet.submit(0, "other")
     task = fleet.submit(0)
-    (entry,) = fleet.bucket.list(keys.first_prefixes(task)[0])
+    (entry,) = fleet.bucket.list(keys.first_entry_prefixes(task)[0])
     body = fleet.bucket.get(entry.key).body
     fleet.bucket.delete([entry.key])
     fleet.start(sweep_interval=None)

@@ -225,7 +225,7 @@ FAULTS = [
     ),
     noticed(
         "no ring covers later entries",
-        "core.doorbell.LONGEST_COVER",
+        "core.doorbell.MAX_COVER_SECONDS",
         0,
         test_doorbell.test_rings_cost_a_busy_queue_next_to_nothing,
     ),
@@ -239,7 +239,7 @@ FAULTS = [
     ),
     noticed(
         "a denied ring is repeated",
-        "ledger.doorbell.REFUSED_PAUSE",
+        "ledger.doorbell.REFUSED_PAUSE_SECONDS",
         0,
         test_doorbell.test_steady_traffic_of_producers_that_do_not_ring_or_cannot_read,
         producer={"denied": ["get", "put"], "producers": 16},

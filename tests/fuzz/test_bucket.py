@@ -206,7 +206,7 @@ class Bucket(RuleBasedStateMachine):
     def spoil(self, batch_id: str, body: bytes) -> None:
         self.good = {each for each in self.good if keys.batch_id_of_task(each) != batch_id}
         self.spoilt.add(batch_id)
-        prefixes = keys.first_prefixes(batch_id)
+        prefixes = keys.first_entry_prefixes(batch_id)
         first = [each.key for prefix in prefixes for each in self.store.list(prefix)]
         key = keys.batch_key(batch_id)
         self.put(first[0] if first and self.store.get(key) is None else key, body)

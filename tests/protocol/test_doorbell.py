@@ -12,7 +12,7 @@ import pytest
 from buquet import Queue, RescheduleError, StoreUnavailable
 from buquet.core.keys import DOORBELL
 from buquet.errors import StoreAccessDenied
-from buquet.ledger.doorbell import REFUSED_PAUSE
+from buquet.ledger.doorbell import REFUSED_PAUSE_SECONDS
 from buquet.store import MemoryStore
 from buquet.store.patience import RetryTimer
 from tests.support.helpers import World
@@ -63,7 +63,9 @@ class Bucket(MemoryStore):
 
 @pytest.fixture
 def world(monkeypatch):
-    monkeypatch.setattr("buquet.ledger.doorbell.RING_WITHIN", 30)  # the machine may be busy
+    monkeypatch.setattr(
+        "buquet.ledger.doorbell.RING_TIMEOUT_SECONDS", 30
+    )  # the machine may be busy
     world = World()
     world.store = Bucket(world.clock)
     return world
@@ -245,7 +247,7 @@ def test_a_denied_ring_warns_once_and_is_not_repeated_for_ten_minutes(world, cap
 
     for _ in range(10):
         queue.submit("ok")
-        world.clock.advance(seconds=REFUSED_PAUSE / 10)
+        world.clock.advance(seconds=REFUSED_PAUSE_SECONDS / 10)
 
     assert len(world.ready()) == 10
     assert len(world.store.rings) == len(world.store.requests["get"]) == 1

@@ -89,7 +89,9 @@ def meter(moto: S3Server, clock: FakeClock) -> Iterator[Meter]:
 
 @pytest.fixture
 def ringing(moto: S3Server, clock: FakeClock, monkeypatch: pytest.MonkeyPatch) -> Iterator[Meter]:
-    monkeypatch.setattr("buquet.ledger.doorbell.RING_WITHIN", 30)  # the machine may be busy
+    monkeypatch.setattr(
+        "buquet.ledger.doorbell.RING_TIMEOUT_SECONDS", 30
+    )  # the machine may be busy
     meter = Meter(moto, clock, doorbell=True)
     yield meter
     meter.queue.close()
@@ -336,7 +338,7 @@ def test_others_need_a_list_to_read_a_task_that_has_not_begun(meter: Meter) -> N
 
 
 def test_of_first_entries_the_oldest_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reader, "FIRST_KEYS", 3)
+    monkeypatch.setattr(reader, "MAX_CACHED_FIRST_KEYS", 3)
     world = World()
     store = FaultyStore(world.store)
     queue = world.queue(store)

@@ -13,7 +13,7 @@ import pytest
 from attrs import define
 
 from buquet import DamagedObject, Queue, Sweeper, Task, TaskStatus
-from buquet.core.codec import DOCUMENT_DEPTH
+from buquet.core.codec import MAX_DOCUMENT_DEPTH
 from buquet.core.doorbell import decode
 from buquet.core.keys import DOORBELL, READY, batch_key, lock_key, new_batch_id, task_id, worker_key
 from buquet.dashboard import Dashboard
@@ -194,7 +194,7 @@ def test_a_batch_of_any_bytes_keeps_no_other_from_its_end(
 def test_what_is_nested_too_deep_is_refused_where_it_is_read(world: World, queue: Queue) -> None:
     task = queue.submit("ok")
     document = document_of(world, task)
-    document["tasks"][0]["input"] = nested(DOCUMENT_DEPTH)
+    document["tasks"][0]["input"] = nested(MAX_DOCUMENT_DEPTH)
     replace(world, task, document)
 
     with pytest.raises(DamagedObject, match="nested deeper than 120 levels"):

@@ -145,7 +145,9 @@ class DependencyRules(Rules):
         states = [self._outcomes[each][-1] for each in needs]
         times = [max(at for at, _ in states)] if all(outcome for _, outcome in states) else []
         # A large join that misses a failure finds it when the dependencies before it have ended.
-        is_small = len({*map(keys.batch_id_of_task, needs)}) <= dependencies.SAVED_AFTER
+        is_small = (
+            len({*map(keys.batch_id_of_task, needs)}) <= dependencies.SAVE_CURSOR_AFTER_BATCHES
+        )
         for at, outcome in states if _is_strict(task) else ():
             is_told = at > since and self._server.calm_since == START
             if outcome in FAILURES and (is_small or is_told):

@@ -70,16 +70,16 @@ def test_a_fault_reaches_imported_copies_of_a_function_until_it_is_removed():
 
 
 def test_a_module_that_is_imported_meanwhile_does_not_keep_a_fault(tmp_path, monkeypatch):
-    (tmp_path / "buquet_latecomer.py").write_text("from buquet.ledger.ledger import KEPT_WRITES")
+    (tmp_path / "buquet_latecomer.py").write_text("from buquet.ledger.ledger import KEPT_WRITE_IDS")
     monkeypatch.syspath_prepend(tmp_path)
-    before = ledger.KEPT_WRITES
+    before = ledger.KEPT_WRITE_IDS
 
     with FAULTS["one write id is kept"].planted():
         latecomer = import_module("buquet_latecomer")
-        assert latecomer.KEPT_WRITES == 1
+        assert latecomer.KEPT_WRITE_IDS == 1
     del sys.modules["buquet_latecomer"]
 
-    assert latecomer.KEPT_WRITES == ledger.KEPT_WRITES == before
+    assert latecomer.KEPT_WRITE_IDS == ledger.KEPT_WRITE_IDS == before
 
 
 def test_a_run_is_the_same_after_a_fault_as_before():

@@ -200,7 +200,7 @@ class Witness(MemoryStore):
         for key in gone:
             for batch_id in self.batches.keys() & set(re.split("[/_]", key)):
                 self._check_index(self.batches[batch_id])
-            if task_id := keys.payload_task(key):
+            if task_id := keys.task_id_of_payload(key):
                 self._check_payloads(keys.batch_id_of_task(task_id))
             if key.startswith(keys.LIMITS):
                 self._see_limit(key)
@@ -600,7 +600,7 @@ def _is_followed_up(old: Batch | None, new: Batch, left: list[Task]) -> bool:
 
 def _key_of(task: Task) -> str | None:
     """Return the key under which a task was submitted. A copy of it has none."""
-    key: str | None = task.input.get("key") if keys.is_named(task.id) else None
+    key: str | None = task.input.get("key") if keys.is_derived_id(task.id) else None
     return key
 
 

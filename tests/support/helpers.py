@@ -21,7 +21,7 @@ from buquet import Queue, Sweeper, TaskStatus, Worker
 from buquet.core import transitions
 from buquet.core.codec import decode_batch
 from buquet.core.index import entries
-from buquet.core.keys import BATCHES, DOORBELL, ENDED, READY, batch_key, first_prefixes
+from buquet.core.keys import BATCHES, DOORBELL, ENDED, READY, batch_key, first_entry_prefixes
 from buquet.core.model import Batch, Task
 from buquet.core.transitions import Facts
 from buquet.store import Listed, MemoryStore, Store, walk
@@ -154,7 +154,7 @@ def change_task(
 
 def place_of(store: Store, task: Task) -> str:
     """The key under which a task's batch is: that of its object, or of its first entry."""
-    first = [each for prefix in first_prefixes(task.batch_id) for each in store.list(prefix)]
+    first = [each for prefix in first_entry_prefixes(task.batch_id) for each in store.list(prefix)]
     key = batch_key(task.batch_id)
     return key if store.get(key) else first[0].key
 

@@ -138,7 +138,7 @@ def test_a_large_input_leaves_its_batch_small(tasks, monkeypatch):
     assert [it.model_fields_set for it in function.result(task)] == [
         it.model_fields_set for it in patches
     ]
-    monkeypatch.setattr(defaults, "NOTE_LIMIT", 50)
+    monkeypatch.setattr(defaults, "MAX_NOTE_CHARS", 50)
     with pytest.warns(LossyValueWarning, match="too many unset fields"):
         assert not function.submit(patches[:200]).input_defaults
 

@@ -309,7 +309,7 @@ def test_a_recursive_union_constructs_each_level_once(tasks):
 
 
 def test_a_value_is_refused_as_soon_as_it_is_too_large(tasks, monkeypatch):
-    monkeypatch.setattr(payload, "PAYLOAD_LIMIT", 1000)
+    monkeypatch.setattr(payload, "MAX_PAYLOAD_BYTES", 1000)
 
     with pytest.raises(PayloadTooLarge) as refusal:
         echo(tasks, list[Line]).submit([*(Line(PRICE) for _ in range(40)), object()])

@@ -32,7 +32,7 @@ from buquet import (
 from buquet.core.codec import encode_batch
 from buquet.core.index import entry_of, moved
 from buquet.core.keys import batch_key
-from buquet.core.payload import PAYLOAD_LIMIT
+from buquet.core.payload import MAX_PAYLOAD_BYTES
 from buquet.store import MemoryStore
 from buquet.testing import FaultyStore
 from tests.support.helpers import World
@@ -146,7 +146,7 @@ def test_a_reschedule_that_makes_no_sense_fails_the_task_and_says_why(
         (float("nan"), "output"),
         ({1: 2, "1": 3}, "output"),
         (object(), "output"),
-        ("x" * PAYLOAD_LIMIT, "output"),
+        ("x" * MAX_PAYLOAD_BYTES, "output"),
     ],
     ids=["bytes", "complex", "nan", "key", "object", "too large"],
 )

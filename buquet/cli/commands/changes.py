@@ -19,7 +19,7 @@ from buquet.client.change.update import CancelReport, ChangeReport
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.model import Task, TaskStatus
-from buquet.core.transitions import NOTE_LIMIT
+from buquet.core.transitions import MAX_REASON_CHARS
 from buquet.errors import BuquetError, InvalidOptions
 from buquet.process.exits import FAILED, INTERRUPTED
 from buquet.process.stopping import stop_on_signal
@@ -33,8 +33,10 @@ DryRun = Annotated[bool, flag("--dry-run", "Change nothing, and show what would 
 
 def _parse_reason(text: str) -> str:
     """Check that a reason fits in a task's history."""
-    if len(text) > NOTE_LIMIT:
-        raise typer.BadParameter(f"it has {len(text):,} characters; the limit is {NOTE_LIMIT:,}")
+    if len(text) > MAX_REASON_CHARS:
+        raise typer.BadParameter(
+            f"it has {len(text):,} characters; the limit is {MAX_REASON_CHARS:,}"
+        )
     return text
 
 

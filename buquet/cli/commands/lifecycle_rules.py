@@ -9,7 +9,7 @@ from typing import Any
 from attrs import frozen
 
 from buquet.core import keys
-from buquet.core.payload import PAYLOAD_LIMIT
+from buquet.core.payload import MAX_PAYLOAD_BYTES
 from buquet.store.s3.store import MISSING_KEY
 
 Rule = dict[str, Any]
@@ -24,7 +24,7 @@ PERMANENT_PREFIXES = (keys.SCHEDULES, keys.CONTROL, MISSING_KEY)
 DELETED_PREFIXES = (keys.READY, *FINISHED_PREFIXES)
 WRITTEN_PREFIXES = (*DELETED_PREFIXES, keys.WORKERS, keys.SCHEDULES, keys.LIMITS, "locks/")
 
-LARGEST_OBJECT_BYTES = PAYLOAD_LIMIT
+LARGEST_OBJECT_BYTES = MAX_PAYLOAD_BYTES
 """A rule that applies only to larger objects can't affect a queue."""
 
 ARCHIVE_CLASSES = ("GLACIER", "DEEP_ARCHIVE")

@@ -15,7 +15,7 @@ from buquet.cli.session import Session
 from buquet.client.query.stats import old_workers_warning
 from buquet.client.queue import Queue
 from buquet.core import texts
-from buquet.core.records import EVERYTHING, QUEUE, pauses_of, queue_of
+from buquet.core.records import EVERYTHING, QUEUE_PAUSE_PREFIX, pauses_of, queue_of
 from buquet.errors import InvalidOptions
 from buquet.store.sqlite.pool import is_missing
 
@@ -81,7 +81,7 @@ def resume(session: Session, *, task_type: TaskType = None, queue_name: QueueNam
     else:
         show.note("Nothing was paused." if ends_all else f"{', '.join(asked)} was not paused.")
     for key in left:
-        argument = key.replace(QUEUE, "--queue-name ")
+        argument = key.replace(QUEUE_PAUSE_PREFIX, "--queue-name ")
         show.warn(f"{key} is still paused. To end that, run: buquet resume {argument}")
 
 
@@ -89,17 +89,17 @@ def _still_paused(
     queue: Queue, paused: Collection[str], task_type: str | None, names: Sequence[str] | None
 ) -> list[str]:
     """Return the other pauses that still hold back the tasks that were resumed."""
-    if not (paused and (names or any(key.startswith(QUEUE) for key in paused))):
+    if not (paused and (names or any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused))):
         return []
     known = queue.inspector.queue_by_type()
     if task_type is None:
         return sorted(key for key in paused if queue_of(key, known) in (names or ()))
-    same_name = {QUEUE + task_type}.intersection(paused)
+    same_name = {QUEUE_PAUSE_PREFIX + task_type}.intersection(paused)
     return sorted(same_name.union(pauses_of(paused, task_type, task_type, known)))
 
 
 def _pause_keys(task_type: str | None, names: Sequence[str] | None) -> list[str]:
-    return [QUEUE + name for name in names] if names else [task_type or EVERYTHING]
+    return [QUEUE_PAUSE_PREFIX + name for name in names] if names else [task_type or EVERYTHING]
 
 
 def _print_result(session: Session, done: str, keys: Sequence[str]) -> None:

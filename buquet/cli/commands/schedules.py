@@ -20,7 +20,7 @@ from buquet.client.queue import Queue
 from buquet.client.schedule_sync import Declaration, sync_schedules
 from buquet.core import texts
 from buquet.core.model import Task
-from buquet.core.owners import FILE, Owner
+from buquet.core.owners import FILE_OWNER, Owner
 from buquet.core.schedule import CatchUp, Schedule
 from buquet.core.times import json_values, rfc3339
 from buquet.core.timing import last_active
@@ -189,7 +189,7 @@ def sync(
     file = settings_of(session.program)
     in_file: list[Declaration] = []
     if file.path is not None:
-        in_file.append((Owner(name=FILE, folder=str(file.path.parent)), file.schedules))
+        in_file.append((Owner(name=FILE_OWNER, folder=str(file.path.parent)), file.schedules))
     if in_file and (file.schedules or prune) and not (target or session.app):
         with session.queue(is_new=True) as queue:
             _save_all(session, queue, in_file, prune=prune)

@@ -21,7 +21,7 @@ from buquet.core import texts
 from buquet.core.backlog import Backlog
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import TaskStatus
-from buquet.core.records import EVERYTHING, QUEUE, WorkerRecord
+from buquet.core.records import EVERYTHING, QUEUE_PAUSE_PREFIX, WorkerRecord
 from buquet.core.times import json_values
 
 _ENDED_STATUSES = sorted(INDEXED_STATUSES)
@@ -136,7 +136,7 @@ def note_pauses(paused: Collection[str]) -> None:
     if paused:
         what = "everything" if EVERYTHING in paused else ", ".join(map(texts.clean, paused))
         only = "" if EVERYTHING in paused or len(paused) > 1 else f" {what}"
-        command = f"buquet resume{only.replace(QUEUE, '--queue-name ')}"
+        command = f"buquet resume{only.replace(QUEUE_PAUSE_PREFIX, '--queue-name ')}"
         show.note(f"Paused: {what}. Workers skip these tasks until you run `{command}`.")
 
 
@@ -220,7 +220,7 @@ def _grouped_by_queue(found: Stats) -> Iterator[Counts]:
         return
     for name in (*found.by_queue, None):
         if types := [each for each in found.by_name if found.queue_of(each.task_type) == name]:
-            yield total("(queue unknown)" if name is None else QUEUE + name, types)
+            yield total("(queue unknown)" if name is None else QUEUE_PAUSE_PREFIX + name, types)
             yield from (evolve(each, name=f"  {each.name}") for each in types)
 
 

@@ -20,7 +20,7 @@ from buquet.store.check import PREFIX, check_conditional_deletes, check_missing_
 from buquet.store.s3 import S3Store
 from buquet.store.s3.store import read_settings
 from buquet.store.sqlite import SqliteStore
-from buquet.store.sqlite.disk import NETWORK, filesystem_of
+from buquet.store.sqlite.disk import NETWORK_FILESYSTEMS, filesystem_of
 from buquet.store.sqlite.library import has_wal_reset_bug, require_version
 
 MAX_CLOCK_OFFSET = timedelta(seconds=5)
@@ -127,7 +127,7 @@ def _check_sqlite_file(store: SqliteStore) -> Iterator[Finding]:
     kind = filesystem_of(path)
     fault = f"The file is on {kind}, where locks are unreliable. Move it to a local disk."
     fine = f"The file is on a local disk ({kind or 'type unknown'})."
-    yield finding_for("disk", fault if kind in NETWORK else "", fine, Level.FAIL)
+    yield finding_for("disk", fault if kind in NETWORK_FILESYSTEMS else "", fine, Level.FAIL)
     fault = "Not enabled, so readers and writers block each other. Move the file to another disk."
     yield finding_for("write-ahead log", "" if has_log else fault, "Enabled.")
     yield _check_sqlite_version()

@@ -17,7 +17,7 @@ from buquet.cli.output import show
 from buquet.cli.selection import find_dependencies
 from buquet.cli.session import Call, Session
 from buquet.client.queue import Queue
-from buquet.client.submit.build import OPEN_BYTES
+from buquet.client.submit.build import MAX_BUFFERED_BYTES
 from buquet.core import payload, texts
 from buquet.core.model import Task
 from buquet.errors import InvalidOptions, shortened
@@ -154,7 +154,7 @@ class _TaskFile:
         for number, line in self._numbered_lines():
             lines[number] = line
             size += len(line)
-            if len(lines) == CHUNK_SIZE or size > OPEN_BYTES:
+            if len(lines) == CHUNK_SIZE or size > MAX_BUFFERED_BYTES:
                 yield self._parse_chunk(lines)
                 lines, size = {}, 0
         if lines:

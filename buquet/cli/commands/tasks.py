@@ -27,7 +27,7 @@ from buquet.core import keys, texts, timing
 from buquet.core.backlog import is_late
 from buquet.core.commit import task_in
 from buquet.core.model import Batch, Task, TaskStatus
-from buquet.core.records import QUEUE, WorkerRecord, pauses_of, queue_of
+from buquet.core.records import QUEUE_PAUSE_PREFIX, WorkerRecord, pauses_of, queue_of
 from buquet.core.times import json_values
 from buquet.errors import InvalidOptions, TaskNotFound, WaitTimeout
 from buquet.process import stdout
@@ -60,7 +60,7 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
             _show_status(queue, task, alive)
             if task.status is TaskStatus.PENDING:
                 queues = queue.inspector.queue_by_type(alive())
-                may_be_paused = any(key.startswith(QUEUE) for key in paused())
+                may_be_paused = any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused())
                 if may_be_paused and not queue_of(task.task_type, queues) and load_queue_names():
                     queues = queue.inspector.queue_by_type(alive())
                 note_pauses(pauses_of(paused(), task.task_type, task.name, queues))

@@ -16,7 +16,7 @@ from rich.text import Text
 from buquet.cli.output import show, tables
 from buquet.core import timing
 from buquet.core.backlog import is_retrying
-from buquet.core.model import Task, TaskStatus, changed, unread
+from buquet.core.model import Task, TaskStatus, changed, unread_payloads
 from buquet.core.texts import absolute, clean, payload, relative
 from buquet.core.times import format_duration, rfc3339
 
@@ -158,7 +158,7 @@ def _when_text(task: Task, now: datetime) -> str:
 def as_json(task: Task, names: Sequence[str] = ()) -> dict[str, Any]:
     """Return the named fields of a task as JSON values; by default all but the sensitive ones."""
     to_read = {*names, "needs"} if "depends_on" in names or not names else names
-    skipped = {name: None for name in unread(task) if name not in to_read}
+    skipped = {name: None for name in unread_payloads(task) if name not in to_read}
     document = changed(task, **skipped).to_dict()
     if not names:
         return {name: value for name, value in document.items() if name not in _SENSITIVE_FIELDS}

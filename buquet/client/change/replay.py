@@ -62,7 +62,7 @@ class Replay(BulkChange):
             new = self.transition(task, facts)
             if new.status.is_final or not task.status.is_final:
                 return new
-            if has_unfinished and keys.is_named(batch.id):
+            if has_unfinished and keys.is_derived_id(batch.id):
                 raise CannotReplay(task.id, task.status, "Another task with its key is unfinished.")
             if (
                 new.is_waiting
@@ -128,7 +128,7 @@ def replay_with_dependents(change: Replay, ids: Sequence[str]) -> ChangeReport:
 def _was_cancelled_by_dependency(task: Task) -> bool:
     is_cancelled = task.status is TaskStatus.CANCELLED
     return is_cancelled and any(
-        transitions.DEPENDENCY in each.details for each in task.history[-1:]
+        transitions.DEPENDENCY_DETAIL in each.details for each in task.history[-1:]
     )
 
 

@@ -128,7 +128,7 @@ def _withdraw_copy(copy: Task, facts: Facts) -> Task:
     Raises:
         CannotCancel: if it has started, or if its key leads to a task of somebody else.
     """
-    if copy.status is TaskStatus.RUNNING or keys.is_named(copy.batch_id):
+    if copy.status is TaskStatus.RUNNING or keys.is_derived_id(copy.batch_id):
         raise CannotCancel(copy.id, copy.status)
     return transitions.archive(transitions.cancel(copy, facts, reason="a second copy"), facts)
 

@@ -26,7 +26,7 @@ from buquet.errors import (
     TaskNotFound,
 )
 from buquet.ledger.ledger import Ledger
-from buquet.ledger.reader import OF_ONE_BATCH
+from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.store.patience import one_operation
 
 Results = dict[str, Task | BuquetError]
@@ -195,7 +195,7 @@ class BulkChange:
                 edit(self.ledger.settle(loaded.batch, facts), facts)
         except TaskNotFound:  # though it may have been there at the first try
             results.clear()
-        except (Contention, *OF_ONE_BATCH) as error:
+        except (Contention, *SINGLE_BATCH_ERRORS) as error:
             return dict.fromkeys(task_ids or (batch_id,), error)
         return {task_id: TaskNotFound(task_id) for task_id in task_ids} | results
 

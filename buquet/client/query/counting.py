@@ -29,9 +29,9 @@ from buquet.core.backlog import Backlog, is_late
 from buquet.core.index import INDEXED_STATUSES, PARKED_FOR, entry_of
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import TaskStatus, changed
-from buquet.core.records import EVERYTHING, QUEUE, WorkerRecord
+from buquet.core.records import EVERYTHING, QUEUE_PAUSE_PREFIX, WorkerRecord
 from buquet.ledger.ledger import Ledger
-from buquet.ledger.reader import OF_ONE_BATCH
+from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.store import PAGE
 from buquet.store.base import SqlStore
 
@@ -106,7 +106,12 @@ def count_tasks(
 def _restricted_to_queues(found: Stats, only: QueueFilter, alive: Iterable[WorkerRecord]) -> Stats:
     """Leave out the workers, limits and pauses of other queues."""
     names = {name for each in found.by_name for name in (each.task_type, each.name)}
-    keys = {EVERYTHING, *names, *found.queue_by_type, *(QUEUE + name for name in only.names)}
+    keys = {
+        EVERYTHING,
+        *names,
+        *found.queue_by_type,
+        *(QUEUE_PAUSE_PREFIX + name for name in only.names),
+    }
     return evolve(
         found,
         running=sum(each.running for each in found.unfinished.values()),
@@ -216,7 +221,9 @@ class _Census:
         started: dict[str, Counts] = {}  # by batch, which may have an old entry beside its own
         seen: set[tuple[str, int]] = set()
         for entry, late_tasks in self._with_late_counts(entries):
-            if keys.is_named(entry.batch_id):  # each planner that raced for a run left an entry
+            if keys.is_derived_id(
+                entry.batch_id
+            ):  # each planner that raced for a run left an entry
                 if (entry.batch_id, entry.generation) in seen:
                     continue
                 seen.add((entry.batch_id, entry.generation))
@@ -282,8 +289,8 @@ def _count_late_by_batch(
                 for task in batch.tasks
                 if is_late(task, now, leases)
             )
-        except OF_ONE_BATCH as error:  # a filter on the input may have to read it
-            ledger.pass_over(entry.batch_id, error)
+        except SINGLE_BATCH_ERRORS as error:  # a filter on the input may have to read it
+            ledger.log_skipped(entry.batch_id, error)
             return 0
 
     past = (each for each in entries if may_be_late(each, now) and wanted.may_match(each))

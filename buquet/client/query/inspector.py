@@ -172,12 +172,18 @@ class Inspector:
         times = [each.unrung_at.timestamp() for each in live if each.unrung_at]
         if reading and (ring := reading.ring):
             # A producer that can't read the doorbell may have overwritten a longer cover.
-            cover = doorbell.LONGEST_COVER if ring.cover == doorbell.BUSY_GAP else ring.cover
+            cover = (
+                doorbell.MAX_COVER_SECONDS
+                if ring.cover == doorbell.BUSY_GAP_SECONDS
+                else ring.cover
+            )
             silent_since = max(ring.at + cover, since)
             after = keys.ready_after(int(silent_since // 60) - 1)
             for each in ledger.store.list(keys.READY, after=after):
                 entry, written_at = keys.parse_entry(each.key), each.modified.timestamp()
-                is_in_silence = silent_since < written_at < now.timestamp() - doorbell.RUNG_WITHIN
+                is_in_silence = (
+                    silent_since < written_at < now.timestamp() - doorbell.MAX_RING_LAG_SECONDS
+                )
                 if is_in_silence and entry and _has_needed_ring(entry, written_at):
                     times.append(written_at)
         return max((each for each in times if each > since), default=0.0)
@@ -199,7 +205,7 @@ class Inspector:
         try:
             yield from self._ledger.dependencies.on([task_id])
         except DamagedObject as error:
-            self._ledger.pass_over(keys.batch_id_of_task(task_id), error)
+            self._ledger.log_skipped(keys.batch_id_of_task(task_id), error)
 
     def last_run(self, schedule: Schedule, now: datetime) -> Task | None:
         """Read a schedule's latest due run since its last change; None if that is not stored."""
@@ -265,7 +271,7 @@ class Inspector:
 
 def _has_needed_ring(entry: keys.Entry, written_at: float) -> bool:
     """Return whether an entry needed a ring. Only a first entry is sure to have pending tasks."""
-    is_soon = doorbell.is_rung_for(entry, written_at - doorbell.RUNG_WITHIN)
+    is_soon = doorbell.entry_needs_ring(entry, written_at - doorbell.MAX_RING_LAG_SECONDS)
     return entry.is_first and not entry.is_waiting and is_soon
 
 

@@ -26,7 +26,7 @@ from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.timing import ended_at
 from buquet.errors import StoreAccessDenied
 from buquet.ledger.ledger import Ledger
-from buquet.ledger.reader import OF_ONE_BATCH, Loaded
+from buquet.ledger.reader import SINGLE_BATCH_ERRORS, Loaded
 from buquet.store import Listed, Store, Stored, walk
 from buquet.store.base import PAGE, SqlStore
 
@@ -177,8 +177,8 @@ class Search:
             try:
                 if wanted.matches(task):
                     yield task
-            except OF_ONE_BATCH as error:  # a filter on the input may have to read it
-                self._ledger.pass_over(task.batch_id, error)
+            except SINGLE_BATCH_ERRORS as error:  # a filter on the input may have to read it
+                self._ledger.log_skipped(task.batch_id, error)
 
 
 class _SortBuffer:
@@ -215,8 +215,8 @@ def read_batch(ledger: Ledger, batch_id: str, entry: Entry | None = None) -> Bat
     try:
         found = ledger.read_entry(entry, EPOCH, tidy=False) if entry and entry.is_first else None
         loaded = found if isinstance(found, Loaded) else ledger.load(batch_id)
-    except OF_ONE_BATCH as error:
-        ledger.pass_over(batch_id, error)
+    except SINGLE_BATCH_ERRORS as error:
+        ledger.log_skipped(batch_id, error)
         return None
     return loaded.batch if loaded else None
 
@@ -253,8 +253,8 @@ class EndedIndex:
         """Return the tasks that an ended key refers to. If an old key has none, delete it."""
         try:
             tasks, read_at = self._read(key.batch_id)
-        except OF_ONE_BATCH as error:
-            self._ledger.pass_over(key.batch_id, error)
+        except SINGLE_BATCH_ERRORS as error:
+            self._ledger.log_skipped(key.batch_id, error)
             return []
         found = [
             task

@@ -15,7 +15,7 @@ from attrs import define, field, frozen
 from buquet.clock import EPOCH
 from buquet.core import texts
 from buquet.core.backlog import is_retrying
-from buquet.core.calls import DJANGO
+from buquet.core.calls import DJANGO_PREFIX
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import Task, TaskStatus
 from buquet.core.records import queue_names, queue_of
@@ -186,7 +186,7 @@ class Selection:
         if self.due_after and entry.count == 1 and entry.minute < minute_of(self.due_after):
             return False
         may_match_name = self.matches_name(entry.task_type, entry.name) or entry.name.startswith(
-            DJANGO
+            DJANGO_PREFIX
         )
         return may_match_name and self.matches_queue(entry.task_type)
 

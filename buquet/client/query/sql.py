@@ -28,8 +28,8 @@ from buquet.client.query.selection import Selection
 from buquet.client.query.stats import Tally, may_be_late
 from buquet.clock import EPOCH
 from buquet.core import keys
-from buquet.core.backlog import NEAR, Backlog
-from buquet.core.calls import DJANGO, function_of
+from buquet.core.backlog import NEAR_DEADLINE, Backlog
+from buquet.core.calls import DJANGO_PREFIX, function_of
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import EndedKey, Entry
 from buquet.core.model import DEPENDENCIES, FLAT_KEYS, TaskStatus
@@ -200,7 +200,9 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
         store, [key for entry, alike in groups if entry.count > 1 for key in alike]
     )
     for entry, alike in groups:
-        is_older = entry.micros is None or entry.name.startswith(DJANGO)  # such keys tell less
+        is_older = entry.micros is None or entry.name.startswith(
+            DJANGO_PREFIX
+        )  # such keys tell less
         if is_older or may_be_late(entry, now) != entry.has_expired_at(now):
             can_parse = entry.micros is not None
             unclear.update({key: unclear.get(key, can_parse) for key in alike})
@@ -264,7 +266,7 @@ def _count_pending(store: SqlStore, tally: Tally, now: datetime, batch_keys: lis
         """,
         chosen=json.dumps(batch_keys),
         now=rfc3339(now),
-        near=rfc3339(now + NEAR),
+        near=rfc3339(now + NEAR_DEADLINE),
     )
     for names, is_near, is_retry, is_waiting, labels, is_late, oldest, number in rows:
         try:

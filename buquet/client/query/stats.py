@@ -12,14 +12,14 @@ from attrs import define, field, frozen
 
 from buquet.core import texts
 from buquet.core.backlog import Backlog, backlog_of
-from buquet.core.calls import DJANGO
+from buquet.core.calls import DJANGO_PREFIX
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import TaskStatus
 from buquet.core.records import (
     DEFAULT_QUEUE,
     EVERYTHING,
-    QUEUE,
+    QUEUE_PAUSE_PREFIX,
     Ended,
     WorkerRecord,
     pauses_of,
@@ -71,7 +71,11 @@ class Stats:
     @property
     def by_queue(self) -> dict[str, Counts]:
         """The sums for each queue that is known or paused, without types of unknown queues."""
-        paused = (key.removeprefix(QUEUE) for key in self.paused if key.startswith(QUEUE))
+        paused = (
+            key.removeprefix(QUEUE_PAUSE_PREFIX)
+            for key in self.paused
+            if key.startswith(QUEUE_PAUSE_PREFIX)
+        )
         parts: dict[str, list[Counts]] = {
             key: [] for key in (*self.queue_by_type.values(), *paused)
         }
@@ -83,7 +87,10 @@ class Stats:
     @cached_property
     def has_named_queues(self) -> bool:
         """Whether views should group by queue."""
-        return bool(self.by_queue.keys() - {DEFAULT_QUEUE}) or QUEUE + DEFAULT_QUEUE in self.paused
+        return (
+            bool(self.by_queue.keys() - {DEFAULT_QUEUE})
+            or QUEUE_PAUSE_PREFIX + DEFAULT_QUEUE in self.paused
+        )
 
     def marked(self, number: int, status: TaskStatus) -> str:
         """Format a count of tasks: `1,200`, or `~1,200` if estimated, or `1,200+` if cut short."""
@@ -262,7 +269,7 @@ def possible_types(record: WorkerRecord, task_id: str, counted: Iterable[Counts]
     name = record.names.get(task_id)
     if name is None or name in record.task_types:
         return [name] if name else list(record.task_types)
-    served = [each for each in record.task_types if each.startswith(DJANGO)]
+    served = [each for each in record.task_types if each.startswith(DJANGO_PREFIX)]
     met = [each.task_type for each in counted if each.name == name and each.task_type in served]
     return met or served
 

@@ -32,7 +32,7 @@ class Marked:
 
     def require_fresh(self, facts: Facts) -> None:
         """Refuse to store a dependent whose marks may lapse before the write ends."""
-        if facts.now - self.at > dependencies.MARK_HOLDS_FOR / 2:
+        if facts.now - self.at > dependencies.MARK_LIFETIME / 2:
             raise StoreUnavailable(
                 "Recording the dependencies took over half an hour, so the task was not stored. "
                 "Submit it again. Dependencies from submit_many take a hundredth of the time."
@@ -57,12 +57,12 @@ def mark(
             marks.setdefault(batch_id, []).append(Mark(dependent, runs, done.at))
 
     def write(batch_id: str) -> None:
-        batch = _write(ledger, batch_id, marks[batch_id], guard)
-        if any(map(dependencies.has_failed, _tasks(batch, marks[batch_id]).values())):
+        batch = _write_marks(ledger, batch_id, marks[batch_id], guard)
+        if any(map(dependencies.has_failed, _marked_tasks(batch, marks[batch_id]).values())):
             done.failures.add(batch_id)
         own, *more = marks[batch_id]
         if not more and sum(each.tasks == own.tasks for each in batch.marks) > MANY_DEPENDENTS:
-            _warn_once(next(iter(id_runs.unpack(own.tasks))))
+            _warn_of_many_dependents(next(iter(id_runs.unpack(own.tasks))))
 
     for _ in act_on_each(write, marks, name="submit"):
         pass
@@ -70,7 +70,7 @@ def mark(
 
 
 @lru_cache(maxsize=1000)
-def _warn_once(task_id: str) -> None:
+def _warn_of_many_dependents(task_id: str) -> None:
     logger.warning(
         "Over %d separate submits depend on task %s, and each rewrites a note for all the earlier "
         "ones. Submit its dependents together with submit_many.",
@@ -79,9 +79,9 @@ def _warn_once(task_id: str) -> None:
     )
 
 
-def _write(ledger: Ledger, batch_id: str, marks: list[Mark], guard: Guard | None) -> Batch:
+def _write_marks(ledger: Ledger, batch_id: str, marks: list[Mark], guard: Guard | None) -> Batch:
     def edit(batch: Batch, _: Facts) -> Batch:
-        for task_id, task in _tasks(batch, marks).items():
+        for task_id, task in _marked_tasks(batch, marks).items():
             if task is None:
                 raise UnknownDependency(task_id)
         return dependencies.marked(batch, marks)
@@ -93,5 +93,5 @@ def _write(ledger: Ledger, batch_id: str, marks: list[Mark], guard: Guard | None
         raise StoreUnavailable(f"Could not record a dependency: {error}") from error
 
 
-def _tasks(batch: Batch, marks: list[Mark]) -> dict[str, Task | None]:
+def _marked_tasks(batch: Batch, marks: list[Mark]) -> dict[str, Task | None]:
     return dependencies.tasks_in(batch, " ".join(dict.fromkeys(each.tasks for each in marks)))

@@ -20,7 +20,7 @@ from django.dispatch import Signal
 
 from buquet.client.queue import Queue, connect
 from buquet.concurrency.fork import renew_lock_after_fork
-from buquet.core.calls import DJANGO
+from buquet.core.calls import DJANGO_PREFIX
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler
 from buquet.handlers.hooks import Hook, TaskHooks
@@ -33,7 +33,7 @@ DEFAULT_FILE = "queue.db"
 DEFAULT_ALIAS = "default"
 """The alias of the default backend in `TASKS`."""
 
-TYPE_PREFIX = DJANGO
+TYPE_PREFIX = DJANGO_PREFIX
 """The prefix of the task types of `django.tasks`. The queue name follows it."""
 
 queue_opened = Signal()

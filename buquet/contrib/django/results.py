@@ -18,7 +18,7 @@ from django.utils.module_loading import import_string
 from buquet.contrib.django.compat import TASK_CLASSES, Task, TaskError, TaskResult, TaskResultStatus
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.queues import TYPE_PREFIX
-from buquet.core.calls import is_call
+from buquet.core.calls import is_django_call
 from buquet.core.model import Task as StoredTask
 from buquet.core.model import TaskStatus
 from buquet.errors import (
@@ -80,7 +80,7 @@ def _import_task(path: str) -> Task:
 
 def is_django_task(stored: StoredTask) -> bool:
     """Return whether a task was enqueued through `django.tasks`. Its input must be loaded."""
-    return is_call(stored.task_type, stored.input)
+    return is_django_call(stored.task_type, stored.input)
 
 
 def task_of(stored: StoredTask) -> Task:

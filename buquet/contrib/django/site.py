@@ -22,7 +22,7 @@ from buquet.client.schedules import PeriodicOptions
 from buquet.contrib.django import queues
 from buquet.contrib.django.config import BACKEND_PATH, QueueConfig
 from buquet.contrib.django.queues import DEFAULT_ALIAS, TYPE_PREFIX, share_store
-from buquet.core.calls import is_call
+from buquet.core.calls import is_django_call
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import DEFAULT_QUEUE, Handler, HandlerOptions
 from buquet.handlers.options import SubmitOptions
@@ -144,7 +144,7 @@ def _with_site_defaults(queue: Queue, handler: Handler) -> Handler:
 
 def _add_defaults(*, queue: Queue, **_: Any) -> None:
     queue.intake.site_defaults = lambda task_type, input: _backend_defaults(
-        queue, str(input["backend"]) if is_call(task_type, input) else None
+        queue, str(input["backend"]) if is_django_call(task_type, input) else None
     )[0]
     queue.intake.on_site = partial(_with_site_defaults, queue)
 

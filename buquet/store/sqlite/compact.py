@@ -8,17 +8,19 @@ from pathlib import Path
 
 from buquet.errors import StoreNotFound, StoreUnavailable
 from buquet.store.sqlite.disk import tightest_disk
-from buquet.store.sqlite.errors import is_busy, is_full, translated
+from buquet.store.sqlite.errors import is_busy, is_full, translating_errors
 from buquet.store.sqlite.library import require_version
 from buquet.store.sqlite.pool import TABLE, is_missing
 
-_LAYOUT = "SELECT sql FROM sqlite_master WHERE name = 'buquet_objects'"
+_SELECT_SCHEMA = "SELECT sql FROM sqlite_master WHERE name = 'buquet_objects'"
 
-_SIZE = "SELECT total(2 * length(key) + length(etag) + length(body) + 20) FROM buquet_objects"
+_SELECT_SIZE = (
+    "SELECT total(2 * length(key) + length(etag) + length(body) + 20) FROM buquet_objects"
+)
 """The bytes of the table and its index, if no page had room to spare."""
 
 # The rows wait outside the file, so that the new table takes over the pages of the old one.
-_CONVERT = f"""
+_CONVERT_TABLE = f"""
 BEGIN;
 CREATE TEMP TABLE moved AS SELECT key, etag, modified, body FROM buquet_objects;
 DROP TABLE buquet_objects;
@@ -40,7 +42,7 @@ def compact(path: Path) -> None:
     require_version()
     if is_missing(path):
         raise StoreNotFound(f"{str(path)!r} does not exist. Check the URL.")
-    with translated(path), closing(sqlite3.connect(path, timeout=1)) as connection:
+    with translating_errors(path), closing(sqlite3.connect(path, timeout=1)) as connection:
         try:
             connection.executescript("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT")
         except sqlite3.Error as error:
@@ -50,10 +52,10 @@ def compact(path: Path) -> None:
                 f"{str(path)!r} is in use, so it was not compacted. Stop its workers, producers "
                 "and dashboards, and try again."
             ) from error
-        layouts = connection.execute(_LAYOUT).fetchall()
+        layouts = connection.execute(_SELECT_SCHEMA).fetchall()
         if not layouts:
             raise StoreNotFound(f"{str(path)!r} holds no queue. Check the URL.")
-        size, disk = int(connection.execute(_SIZE).fetchone()[0]), tightest_disk(path)
+        size, disk = int(connection.execute(_SELECT_SIZE).fetchone()[0]), tightest_disk(path)
         if disk.free < disk.copies * size:
             raise disk.shortage(path, size)
         try:
@@ -75,7 +77,7 @@ def _rewrite(connection: sqlite3.Connection, *, converts: bool) -> None:
     connection.execute("PRAGMA journal_mode = TRUNCATE")
     try:
         if converts:
-            connection.executescript(_CONVERT)
+            connection.executescript(_CONVERT_TABLE)
         connection.execute("VACUUM")
     finally:
         with suppress(sqlite3.Error):  # the next store to open the file does this too

@@ -13,15 +13,17 @@ from attrs import frozen
 
 from buquet.errors import StoreUnavailable
 
-LARGE_WRITE = 2**20
+LARGE_WRITE_BYTES = 2**20
 """The size in bytes from which a write first checks the free space."""
 
-_UNUSED = "SELECT freelist_count * page_size FROM pragma_freelist_count, pragma_page_size"
+_SELECT_UNUSED_BYTES = (
+    "SELECT freelist_count * page_size FROM pragma_freelist_count, pragma_page_size"
+)
 
 
 MOUNTS = Path("/proc/mounts")
 
-NETWORK = frozenset(
+NETWORK_FILESYSTEMS = frozenset(
     {
         *("nfs", "nfs3", "nfs4", "cifs", "smb", "smb2", "smb3", "smbfs", "ncpfs", "afs", "9p"),
         *("ceph", "glusterfs", "lustre", "gpfs", "beegfs", "ocfs2", "gfs", "gfs2", "davfs"),
@@ -38,9 +40,9 @@ def require_space(connection: sqlite3.Connection, path: Path, size: int) -> None
 
     SQLite would fill the disk with the log, and then have no room for the checkpoint that frees it.
     """
-    if size < LARGE_WRITE:
+    if size < LARGE_WRITE_BYTES:
         return
-    [(unused,)] = connection.execute(_UNUSED)
+    [(unused,)] = connection.execute(_SELECT_UNUSED_BYTES)
     needed, free = size + max(size - unused, 0), free_space(path)
     if free < needed:
         raise StoreUnavailable(

@@ -16,20 +16,20 @@ from buquet.errors import (
     StoreUnavailable,
     StoreUnsuitable,
 )
-from buquet.store.sqlite.library import ADVICE
+from buquet.store.sqlite.library import UPGRADE_ADVICE
 
-_BUSY = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL)
+_BUSY_CODES = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL)
 """The codes of a locked file. SQLITE_PROTOCOL comes when too many open a write-ahead log at
 once."""
 
-_LOCKED = (
+_LOCKED_MESSAGE = (
     "is locked by another transaction: {}. Try again later. If your own program holds the lock, "
     "give buquet its own file."
 )
 
-_TEXTS: dict[type[StoreError], dict[int, str]] = {
+_MESSAGES: dict[type[StoreError], dict[int, str]] = {
     StoreUnavailable: {
-        **dict.fromkeys(_BUSY, _LOCKED),
+        **dict.fromkeys(_BUSY_CODES, _LOCKED_MESSAGE),
         sqlite3.SQLITE_FULL: "can't grow: {}. Free some space on its disk, and try again.",
         sqlite3.SQLITE_IOERR: "can't be read or written: {}. Check its disk, and try again.",
     },
@@ -49,36 +49,36 @@ _TEXTS: dict[type[StoreError], dict[int, str]] = {
     },
 }
 
-_NOT_OURS = {
+_MISSING_FEATURES = {
     sqlite3.SQLITE_NOTADB: "the format of a SQLite database",
     sqlite3.SQLITE_ERROR: "an objects table compatible with this version of buquet",
 }
 
 
-def _code(error: BaseException | None) -> int:
+def _primary_code(error: BaseException | None) -> int:
     return getattr(error, "sqlite_errorcode", sqlite3.SQLITE_MISUSE) & 0xFF
 
 
 def is_busy(error: BaseException | None) -> bool:
     """Return whether an error means that another connection holds the lock."""
-    return _code(error) in _BUSY
+    return _primary_code(error) in _BUSY_CODES
 
 
 def is_full(error: Exception) -> bool:
     """Return whether the disk is full."""
-    return _code(error) == sqlite3.SQLITE_FULL
+    return _primary_code(error) == sqlite3.SQLITE_FULL
 
 
 @contextmanager
-def translated(path: Path) -> Iterator[None]:
+def translating_errors(path: Path) -> Iterator[None]:
     """Translate sqlite3's exceptions into buquet's errors, which name the file."""
     try:
         yield
     except sqlite3.Error as error:
-        raise explain(error, path) from error
+        raise to_store_error(error, path) from error
 
 
-def explain(error: sqlite3.Error, path: Path) -> StoreError:
+def to_store_error(error: sqlite3.Error, path: Path) -> StoreError:
     """Build the error for the caller from sqlite3's exception."""
     if _is_folder(path.parent) is False:
         return StoreNotFound(
@@ -86,15 +86,15 @@ def explain(error: sqlite3.Error, path: Path) -> StoreError:
         )
     if _is_folder(path):
         return StoreNotFound(f"{str(path)!r} is a directory. Specify a file in it.")
-    code = _code(error)
+    code = _primary_code(error)
     if code == sqlite3.SQLITE_ERROR and ": json_" in str(error):  # optional before 3.38
-        detail = f"Python's SQLite was built without them ({error}). {ADVICE}"
+        detail = f"Python's SQLite was built without them ({error}). {UPGRADE_ADVICE}"
         return StoreUnsuitable("SQLite's JSON functions", detail)
-    if code in _NOT_OURS:
+    if code in _MISSING_FEATURES:
         detail = f"SQLite can't use {str(path)!r}: {error}. Give buquet another file."
-        return StoreUnsuitable(_NOT_OURS[code], detail)
-    kind = next((kind for kind, texts in _TEXTS.items() if code in texts), StoreError)
-    text = _TEXTS[kind].get(code, "refused a request: {}.")
+        return StoreUnsuitable(_MISSING_FEATURES[code], detail)
+    kind = next((kind for kind, texts in _MESSAGES.items() if code in texts), StoreError)
+    text = _MESSAGES[kind].get(code, "refused a request: {}.")
     explained = kind(f"{str(path)!r} {text.format(error)}")
     explained.code = getattr(error, "sqlite_errorname", None)
     return explained

@@ -13,21 +13,25 @@ from contextlib import closing, suppress
 
 from buquet.errors import StoreUnsuitable
 
-LOWEST = (3, 24)
+MIN_VERSION = (3, 24)
 """The first version with `INSERT … ON CONFLICT`."""
 
-ADVICE = "Upgrade the system's SQLite, or use a Python that brings its own, as uv's and conda's do."
+UPGRADE_ADVICE = (
+    "Upgrade the system's SQLite, or use a Python that brings its own, as uv's and conda's do."
+)
 
 
-LOG_LIMIT = 4 * 2**20
+MAX_LOG_BYTES = 4 * 2**20
 """The size of the log, in bytes, above which a checkpoint is due: about SQLite's own default."""
 
 
 def require_version() -> None:
     """Raise `StoreUnsuitable` if the library is too old."""
-    if sqlite3.sqlite_version_info < LOWEST:
-        found, lowest = (".".join(map(str, each)) for each in (sqlite3.sqlite_version_info, LOWEST))
-        detail = f"Python uses SQLite {found}, and buquet needs {lowest} or newer. {ADVICE}"
+    if sqlite3.sqlite_version_info < MIN_VERSION:
+        found, lowest = (
+            ".".join(map(str, each)) for each in (sqlite3.sqlite_version_info, MIN_VERSION)
+        )
+        detail = f"Python uses SQLite {found}, and buquet needs {lowest} or newer. {UPGRADE_ADVICE}"
         raise StoreUnsuitable("a recent SQLite", detail)
 
 
@@ -42,7 +46,7 @@ def take_over_checkpoints(connection: sqlite3.Connection) -> None:
     """Limit the log, and turn off the automatic checkpoints of a connection if they are unsafe."""
     # The log shrinks when it starts over. So it gives back the space of a large write, and its size
     # tells when the next checkpoint is due.
-    connection.execute(f"PRAGMA journal_size_limit = {LOG_LIMIT}")
+    connection.execute(f"PRAGMA journal_size_limit = {MAX_LOG_BYTES}")
     if has_wal_reset_bug():
         connection.execute("PRAGMA wal_autocheckpoint = 0")
 
@@ -50,7 +54,7 @@ def take_over_checkpoints(connection: sqlite3.Connection) -> None:
 def checkpoint_if_due(connection: sqlite3.Connection, path: str, log: str) -> None:
     """Copy a full log into the file. Call it before a write, which then starts the log over."""
     try:
-        is_due = has_wal_reset_bug() and os.stat(log).st_size > LOG_LIMIT  # noqa: PTH116 -- quick
+        is_due = has_wal_reset_bug() and os.stat(log).st_size > MAX_LOG_BYTES  # noqa: PTH116 -- quick
     except OSError:  # there is no log
         return
     if not is_due:

@@ -13,7 +13,7 @@ from datetime import datetime
 
 from attrs import define, field
 
-from buquet.core.calls import DJANGO
+from buquet.core.calls import DJANGO_PREFIX
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.handlers.limit import LimitKey
 from buquet.worker.dispatcher import Dispatcher
@@ -48,7 +48,7 @@ class TaskChooser:
         tasks = [task for task in batch.active if task.is_available_at(now)]
         if self._drain_order:
             tasks.sort(key=self._drain_order.place_of)
-        if tasks and batch.task_type.startswith(DJANGO):
+        if tasks and batch.task_type.startswith(DJANGO_PREFIX):
             registry.find(tasks[0].kind)  # it may be an alias of a paused function
             with self._dispatcher.scheduling() as scheduler:
                 tasks = [task for task in tasks if not _is_paused(scheduler, task)]

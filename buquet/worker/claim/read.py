@@ -9,7 +9,7 @@ from buquet.core import index
 from buquet.core.model import Batch, TaskStatus
 from buquet.errors import BuquetError
 from buquet.ledger.compare_and_set import Lost
-from buquet.ledger.reader import OF_ONE_BATCH, Loaded
+from buquet.ledger.reader import SINGLE_BATCH_ERRORS, Loaded
 from buquet.store import COMMIT_TIME_LIMIT
 from buquet.worker.claim.chooser import TaskChooser
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch
@@ -46,7 +46,7 @@ def _open_batches(
     firsts, found, now = {}, [], context.ledger.now()
     if len(candidates) > 1 and is_alone:
         unread = ((each.entry, each.modified) for each in candidates if each.is_unread)
-        firsts = context.ledger.read_firsts(unread)
+        firsts = context.ledger.read_first_entries(unread)
     for candidate in candidates:
         try:
             if held := _open_batch(
@@ -78,11 +78,11 @@ def _claim_tasks(
 
 
 def _skip_after_error(context: ClaimContext, candidate: Candidate, error: BuquetError) -> None:
-    context.ledger.pass_over(candidate.entry.batch_id, error)
+    context.ledger.log_skipped(candidate.entry.batch_id, error)
     postpone(
         context,
         candidate,
-        DAMAGED_REREAD_SECONDS if isinstance(error, OF_ONE_BATCH) else REREAD_SECONDS,
+        DAMAGED_REREAD_SECONDS if isinstance(error, SINGLE_BATCH_ERRORS) else REREAD_SECONDS,
     )
 
 

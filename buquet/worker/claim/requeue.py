@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime
 
 from buquet.core import index
-from buquet.core.slots import BLOCK
+from buquet.core.slots import RESERVATION_SECONDS
 from buquet.errors import BuquetError
 from buquet.ledger.reader import Loaded
 from buquet.worker.claim.chooser import TaskChooser
@@ -86,14 +86,16 @@ def requeue(
     with context.dispatcher.scheduling() as scheduler:
         reasons = [scheduler.verdict(kind).reason for kind in {each.kind for each in batch.active}]
         served = [each not in (Reason.PAUSED, Reason.NO_HANDLER) for each in reasons]
-        moment = (index.next_event if all(served) else index.next_settling)(batch, leases)
+        moment = (index.next_event if all(served) else index.next_deadline_or_lease_end)(
+            batch, leases
+        )
         not_before = moment.timestamp() if moment else now.timestamp() + DAMAGED_REREAD_SECONDS
         if any(served) and not all(served):
             not_before = now.timestamp() + REREAD_SECONDS
         contended_until = 0.0 if candidate.is_taken else contended_until
         candidate = candidate._replace(not_before=not_before, contended_until=contended_until)
         candidate = chooser.refine_candidate(scheduler, candidate, batch)
-        kept_for = BLOCK if candidate.waits_for is Reason.SHARED_RATE else 0
+        kept_for = RESERVATION_SECONDS if candidate.waits_for is Reason.SHARED_RATE else 0
         if candidate.not_before <= now.timestamp() + kept_for:
             candidate = candidate._replace(loaded=loaded)
         offer(context, candidate)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from attrs import define, evolve, field
 
-from buquet.core.slots import BLOCK
+from buquet.core.slots import RESERVATION_SECONDS
 from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.limit_records import SavedLimit
@@ -62,7 +62,7 @@ class SharedLimits:
                     break
                 saved = None
             else:
-                pause = BLOCK * self._ledger.chance.random()
+                pause = RESERVATION_SECONDS * self._ledger.rng.random()
         except BuquetError as error:
             if request.limit:
                 raise
@@ -84,7 +84,7 @@ class SharedLimits:
             if is_short:
                 record = ledger.limits.without_lapsed(key, record, ledger.now())
         with self._dispatcher.scheduling() as scheduler:
-            write = scheduler.limit_read(request, record, ledger.chance.random())
+            write = scheduler.limit_read(request, record, ledger.rng.random())
             if write is None:
                 if not (request.tasks or scheduler.verdict(request.kind, key).is_lasting):
                     fresh_until = ledger.store.clock.monotonic() + CACHE_SECONDS

@@ -23,7 +23,7 @@ from buquet.core.model import Batch, Task, changed
 from buquet.core.transitions import Facts
 from buquet.errors import BuquetError, Contention, StoreRefused
 from buquet.ledger.compare_and_set import Lost
-from buquet.ledger.reader import OF_ONE_BATCH, Loaded
+from buquet.ledger.reader import SINGLE_BATCH_ERRORS, Loaded
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch, logger
 from buquet.worker.claim.requeue import requeue_unclaimed
 from buquet.worker.jobs import Claim, Lease, Outcome, released
@@ -189,7 +189,7 @@ def _draft(
     """Apply results to a batch, settle it, and find the tasks that could be claimed."""
     ledger, held, drain_order = context.ledger, write.held, context.drain_order
     if drain_order:  # jitter would give retries another order in each run
-        facts = evolve(facts, chance=0.0)
+        facts = evolve(facts, jitter=0.0)
     batch = with_outcomes(held.batch, write.outcomes, held.lease_ids(), facts)
     if write.checks_dependencies:
         batch = ledger.dependencies.check(batch, facts)
@@ -299,7 +299,7 @@ def _apply_answer(
     else:
         held.forget(draft.ending)
         if answer is not None:
-            for batch_id, failures in dependencies.woken(held.batch, draft.batch).items():
+            for batch_id, failures in dependencies.batches_to_wake(held.batch, draft.batch).items():
                 context.dispatcher.dependency_checks.add(batch_id, failures)
             held.see(answer)
             if draft.reserved.tasks:
@@ -342,7 +342,7 @@ def _handle_error(context: ClaimContext, write: Write) -> None:
         )
         write.error = None
     else:
-        if not isinstance(write.error, OF_ONE_BATCH):
+        if not isinstance(write.error, SINGLE_BATCH_ERRORS):
             if not backoff.failures:
                 claims_logger.warning(
                     "The store is not accepting claims; this worker is waiting: %s", write.error

@@ -26,7 +26,7 @@ from buquet.errors import (
     retry_delay,
 )
 from buquet.events.hooks import current_task, is_ctrl_c
-from buquet.events.reporter import NO_THREAD
+from buquet.events.reporter import NO_THREAD_REASON
 from buquet.handlers.handler import Handler, Output
 from buquet.handlers.hooks import TaskHooks
 from buquet.values.round_trip import warn
@@ -109,7 +109,9 @@ class Runner:
         if claim.cancel_requested:  # a release cancels it, and gives back the attempt
             return Outcome(claim, transitions.release)
         if task.is_expired_at(latest):
-            return Outcome(claim, partial(transitions.expire, reason=NO_THREAD, cause="backlog"))
+            return Outcome(
+                claim, partial(transitions.expire, reason=NO_THREAD_REASON, cause="backlog")
+            )
         if claim.lease_lost or self._lease.has_lapsed(latest) or self._is_paused(claim):
             return released(claim)
         if hooks := self._hooks.start + handler.hooks.start:
@@ -179,7 +181,7 @@ class Runner:
 
     def _outcome_of_error(self, error: BaseException, claim: Claim) -> Outcome:
         if isinstance(error, CancelledError):
-            return Outcome(claim, transitions.give_in)
+            return Outcome(claim, transitions.accept_cancel)
         if isinstance(error, HandlerOutdated):
             if self._defers:
                 return _deferred_outcome(claim, error)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from attrs import define, field
 
 from buquet.core import doorbell
-from buquet.core.doorbell import BUSY_GAP, RUNG_WITHIN, Ring
+from buquet.core.doorbell import BUSY_GAP_SECONDS, MAX_RING_LAG_SECONDS, Ring
 from buquet.core.keys import Entry
 from buquet.ledger.doorbell import Reading
 
@@ -27,7 +27,7 @@ class _Silence(NamedTuple):
     until: float = 0.0
 
     def proves_missing_ring(self, written_at: float) -> bool:
-        return self.since < written_at < self.until - RUNG_WITHIN
+        return self.since < written_at < self.until - MAX_RING_LAG_SECONDS
 
 
 @define(eq=False)
@@ -84,12 +84,12 @@ class Rings:
         )
 
     def _note_ring(self, ring: Ring, now: float, *, is_new: bool, is_unlisted: bool) -> None:
-        is_covered = ring.cover and now < ring.until + BUSY_GAP
+        is_covered = ring.cover and now < ring.until + BUSY_GAP_SECONDS
         self._busy_since = min(self._busy_since, ring.at) if is_covered else math.inf
         if (is_new or is_unlisted) and ring.until < self._busy_since + BUSY_AFTER_SECONDS:
             self.has_news = True
-        if ring.cover > BUSY_GAP:
-            self._next_cover_until = doorbell.next_ring(ring, ring.until).until + BUSY_GAP
+        if ring.cover > BUSY_GAP_SECONDS:
+            self._next_cover_until = doorbell.next_ring(ring, ring.until).until + BUSY_GAP_SECONDS
         if is_new:
             self.has_rung |= self._silence.since < math.inf
             self._last_silence, self._ring_awaited_since = self._silence, math.inf
@@ -117,7 +117,9 @@ class Rings:
             return
         written_at = modified.timestamp()
         may_be_covered = written_at <= self._next_cover_until
-        if may_be_covered or not doorbell.is_rung_for(entry, written_at - RUNG_WITHIN):
+        if may_be_covered or not doorbell.entry_needs_ring(
+            entry, written_at - MAX_RING_LAG_SECONDS
+        ):
             return
         if self._silence.proves_missing_ring(written_at) or self._last_silence.proves_missing_ring(
             written_at

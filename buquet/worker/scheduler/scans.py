@@ -15,7 +15,7 @@ from attrs import define, field
 from buquet.core import index, keys
 from buquet.core.keys import Entry, Position
 from buquet.ledger.reader import ListedEntry
-from buquet.ledger.watermark import LOOK_BACK_EVERY
+from buquet.ledger.watermark import FULL_WALK_INTERVAL
 from buquet.store import PAGE, Listed
 from buquet.worker.messages import Candidate, PageRequest, ScanKind
 from buquet.worker.scheduler.ready_queue import WAITING, LaneKey, ReadyQueue
@@ -133,7 +133,7 @@ class Scans:
         scan = self._under_way[kind] = _Scan(min([(watermark, ""), *fronts]), (now, "z"), now, PAGE)
         if kind is ScanKind.LOOK_BACK:
             scan.since, scan.unseen = (0, ""), set(table.limits_of_cut_entries)
-            self._look_back_at = now + LOOK_BACK_EVERY.total_seconds()
+            self._look_back_at = now + FULL_WALK_INTERVAL.total_seconds()
         elif kind is ScanKind.REFILL:
             lanes, scan.since, scan.until = table.begin_refill(now)
             scan.lanes, scan.is_whole = frozenset(lanes), False
@@ -168,7 +168,7 @@ class Scans:
                     break
                 continue
             scan.size += 1
-            if not keys.only_waits(listed.key) and (
+            if not keys.waits_without_deadline(listed.key) and (
                 entry := self._add_entry(scan, listed, polled_at, now)
             ):
                 found.append(ListedEntry(entry, listed.modified))

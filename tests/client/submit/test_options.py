@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from buquet import InvalidOptions, InvalidPayload, PayloadTooLarge, RetryPolicy, TaskStatus
 from buquet.client.intake import Intake
 from buquet.client.submit import build
-from buquet.client.submit.build import BATCH_BYTES, Item
+from buquet.client.submit.build import MAX_BATCH_BYTES, Item
 from buquet.core import index, keys
-from buquet.core.payload import PAYLOAD_LIMIT
+from buquet.core.payload import MAX_PAYLOAD_BYTES
 from buquet.handlers import resolve
 from buquet.handlers.options import SubmitOptions
 from buquet.testing.clock import START
@@ -249,7 +249,7 @@ def test_an_input_among_many_is_refused_with_its_number_and_path() -> None:
 
 def test_an_input_that_is_too_large_is_refused() -> None:
     with pytest.raises(PayloadTooLarge, match="input is at least 52,428,802 bytes"):
-        build.item(0, "email", "x" * PAYLOAD_LIMIT)
+        build.item(0, "email", "x" * MAX_PAYLOAD_BYTES)
 
 
 def test_an_item_does_not_show_its_input() -> None:
@@ -274,14 +274,14 @@ def test_a_group_is_of_one_type_and_limited_in_number() -> None:
 
 
 def test_a_group_has_a_limit_in_bytes_unless_a_single_task_has_more() -> None:
-    third = BATCH_BYTES // 3
+    third = MAX_BATCH_BYTES // 3
     assert numbers(build.groups(make_items(*"aaaa", size=third), 99)) == [[0, 1, 2], [3]]
-    assert numbers(build.groups(make_items(*"aa", size=BATCH_BYTES), 99)) == [[0], [1]]
-    assert numbers(build.groups(make_items(*"aa", size=BATCH_BYTES + 1), 99)) == [[0], [1]]
+    assert numbers(build.groups(make_items(*"aa", size=MAX_BATCH_BYTES), 99)) == [[0], [1]]
+    assert numbers(build.groups(make_items(*"aa", size=MAX_BATCH_BYTES + 1), 99)) == [[0], [1]]
 
 
 @given(
-    st.lists(st.tuples(st.sampled_from("abc"), st.integers(1, BATCH_BYTES * 2)), max_size=60),
+    st.lists(st.tuples(st.sampled_from("abc"), st.integers(1, MAX_BATCH_BYTES * 2)), max_size=60),
     st.integers(1, 7),
 )
 def test_every_item_is_in_one_group_in_order_and_no_group_is_too_large(
@@ -296,7 +296,7 @@ def test_every_item_is_in_one_group_in_order_and_no_group_is_too_large(
         assert 1 <= len(group) <= batch_size
         assert len({item.task_type for item in group}) == 1
         assert [item.number for item in group] == sorted(item.number for item in group)
-        assert len(group) == 1 or sum(item.size for item in group) <= BATCH_BYTES
+        assert len(group) == 1 or sum(item.size for item in group) <= MAX_BATCH_BYTES
     for name in "abc":
         mine = [item.number for group in groups for item in group if item.task_type == name]
         assert mine == sorted(mine)
@@ -305,21 +305,21 @@ def test_every_item_is_in_one_group_in_order_and_no_group_is_too_large(
 def test_many_types_that_fill_no_batch_do_not_fill_the_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(build, "OPEN_TASKS", 500)
+    monkeypatch.setattr(build, "MAX_BUFFERED_TASKS", 500)
     pulled = 0
 
     def source() -> Iterator[Item]:
         nonlocal pulled
-        for number in range(3 * build.OPEN_TASKS):
+        for number in range(3 * build.MAX_BUFFERED_TASKS):
             pulled = number + 1
             yield Item(number, f"type{number}", None, 1)
 
     given_out = 0
     for group in build.groups(source(), 100):
         given_out += len(group)
-        assert pulled - given_out < build.OPEN_TASKS
+        assert pulled - given_out < build.MAX_BUFFERED_TASKS
 
-    assert given_out == 3 * build.OPEN_TASKS
+    assert given_out == 3 * build.MAX_BUFFERED_TASKS
 
 
 def test_large_inputs_of_many_types_do_not_fill_the_memory() -> None:
@@ -328,15 +328,15 @@ def test_large_inputs_of_many_types_do_not_fill_the_memory() -> None:
     def source() -> Iterator[Item]:
         nonlocal held
         for number in range(2000):
-            held += BATCH_BYTES
-            yield Item(number, f"type{number}", None, BATCH_BYTES)
+            held += MAX_BATCH_BYTES
+            yield Item(number, f"type{number}", None, MAX_BATCH_BYTES)
 
     most = 0
     for group in build.groups(source(), 100):
         most = max(most, held - given_out)
         given_out += sum(item.size for item in group)
 
-    assert given_out == 2000 * BATCH_BYTES
+    assert given_out == 2000 * MAX_BATCH_BYTES
     assert most <= 64 * 1024 * 1024
 
 
@@ -375,7 +375,7 @@ def test_a_batch_is_made_of_its_items_in_order() -> None:
     }
     entry = index.entry_of(batch)
     assert (entry.minute, entry.count, entry.priority) == (keys.minute_of(START), 2, 5)
-    assert entry.expires == keys.epoch_seconds_up(START) + 60
+    assert entry.expires == keys.ceil_epoch_seconds(START) + 60
 
 
 def test_a_batch_for_later_is_due_later_and_one_for_earlier_is_due_now() -> None:
@@ -406,9 +406,9 @@ def test_the_options_of_a_resubmitted_task_are_its_own_without_times() -> None:
         max_reschedules=4,
     )
 
-    agreed = terms(**resolve.like(task, {}))
+    agreed = terms(**resolve.inherited_options(task, {}))
 
     assert (agreed.retry_policy, agreed.max_retries, agreed.priority) == (policy, 7, -3)
     assert (agreed.timeout_seconds, agreed.max_reschedules) == (2.5, 4)
     assert (agreed.available_at, agreed.expires_at) == (START, None)
-    assert terms(**resolve.like(make_task(), {})) == terms()
+    assert terms(**resolve.inherited_options(make_task(), {})) == terms()

@@ -24,7 +24,7 @@ from buquet import (
     TaskStatus,
 )
 from buquet.concurrency.fan_out import DEFAULT_THREADS
-from buquet.core.payload import PAYLOAD_LIMIT
+from buquet.core.payload import MAX_PAYLOAD_BYTES
 from buquet.store import Conflict, Store
 from buquet.testing import FaultyStore
 from tests.support.helpers import World
@@ -123,7 +123,7 @@ def test_a_single_task_has_the_id_of_its_batch(world: World) -> None:
 
 REFUSED: list[tuple[tuple[Any, ...], dict[str, Any], type[Exception]]] = [
     (("ok", {1, 2}), {}, InvalidPayload),
-    (("ok", "x" * PAYLOAD_LIMIT), {}, PayloadTooLarge),
+    (("ok", "x" * MAX_PAYLOAD_BYTES), {}, PayloadTooLarge),
     (("not a type", 1), {}, InvalidOptions),
     ((5, 1), {}, InvalidOptions),
     (("ok", 1), {"ttl_seconds": -5}, InvalidOptions),

@@ -24,7 +24,7 @@ from buquet import (
     Worker,
     connect,
 )
-from buquet.client.submit.unique import KEPT_TASKS
+from buquet.client.submit.unique import KEPT_TASKS_PER_KEY
 from buquet.core import transitions
 from buquet.core.keys import parse_entry
 from buquet.testing import Crash, FaultyStore
@@ -279,12 +279,14 @@ def test_the_latest_tasks_with_a_key_are_kept() -> None:
     world = World()
     queue = world.queue()
     tasks = []
-    for number in range(KEPT_TASKS + 3):
+    for number in range(KEPT_TASKS_PER_KEY + 3):
         tasks.append(queue.submit("ok", number, unique="key"))
         world.worker(queue).drain()
 
     assert len({task.id for task in tasks}) == len(tasks)
-    assert [queue.get(task.id).output for task in tasks[3:]] == list(range(3, KEPT_TASKS + 3))
+    assert [queue.get(task.id).output for task in tasks[3:]] == list(
+        range(3, KEPT_TASKS_PER_KEY + 3)
+    )
     with pytest.raises(TaskNotFound):
         queue.get(tasks[2].id)
 

@@ -30,7 +30,7 @@ BLOCKED = "sweeper.blocked.BlockedBatches"
 
 
 def _is_cut_short(old, new):
-    return new.cursor == (old.cursor or 0) + dependencies.MOST_READS
+    return new.cursor == (old.cursor or 0) + dependencies.MAX_READS_PER_CHECK
 
 
 # --- concurrency
@@ -169,7 +169,7 @@ def _(replay, *arguments, **options):
     return changed(replay(*arguments, **options), cursor=None)
 
 
-add("order", "a replay behind the cursor is missed", "core.dependencies._rounds", returns(1))
+add("order", "a replay behind the cursor is missed", "core.dependencies._pass_count", returns(1))
 
 
 # --- cascade
@@ -213,7 +213,7 @@ add(
 add(
     "needed",
     "a needed unique task is displaced",
-    "client.submit.unique._trimmed",
+    "client.submit.unique._drop_old_tasks",
     with_altered("dependencies.is_in_force", returns(False)),
 )
 add("needed", "a submit trusts marks of any age", "client.submit.marks.Marked.require_fresh", skip)
@@ -234,9 +234,9 @@ def _(add_check, dependency_checks, *rest, **options):
     add_check(altered(dependency_checks, "_paused_until", much_later), *rest, **options)
 
 
-@wrap("wake", "a check that is cut short is not continued", "core.dependencies.woken")
+@wrap("wake", "a check that is cut short is not continued", "core.dependencies.batches_to_wake")
 def _(woken, old, new):
-    with mock.patch.object(dependencies, "MOST_READS", math.inf):
+    with mock.patch.object(dependencies, "MAX_READS_PER_CHECK", math.inf):
         return woken(old, new)
 
 
@@ -256,7 +256,7 @@ add("wake", "an operator's change wakes nobody", f"{LEDGER}.commit", with_altere
 add(
     "wake",
     "a submit does not check what has ended before",
-    "client.submit.insert._store",
+    "client.submit.insert._store_group",
     with_altered("wake", skip),
 )
 

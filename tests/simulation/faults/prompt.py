@@ -39,7 +39,7 @@ for name, event in {
         _no_ring_after(event),
     )
 
-add("prompt|punctual", "no ring for a delayed task", "core.doorbell.HORIZON", 1.5)
+add("prompt|punctual", "no ring for a delayed task", "core.doorbell.RING_HORIZON_SECONDS", 1.5)
 
 
 @wrap("ring", "a failed ring fails the submit", "ledger.doorbell.Doorbell.ring")
@@ -47,7 +47,7 @@ def _(_ring, bell):
     bell._store.put(keys.DOORBELL, doorbell.encode(Ring(bell._now())))
 
 
-add("ring", "the writer waits for a hanging ring", "ledger.doorbell.RING_WITHIN", 60.0)
+add("ring", "the writer waits for a hanging ring", "ledger.doorbell.RING_TIMEOUT_SECONDS", 60.0)
 
 
 @wrap("prompt", "a writer relies on a cover that has ended", "core.doorbell.Ring.covers")
@@ -108,7 +108,7 @@ add(
 
 add("overdue", "no expiry thread", "worker.expiry.Expiry.run", skip)
 add("overdue", "only the first in line ever expires", f"{DEADLINES}.MAX_EXPIRING_WORKERS", 1)
-add("hook", "hooks wait for the pool", "worker.expiry.diverted", lambda *_: nullcontext())
+add("hook", "hooks wait for the pool", "worker.expiry.diverting_hooks", lambda *_: nullcontext())
 add(
     "overdue",
     "a batch's later deadlines are forgotten",

@@ -94,12 +94,16 @@ def _(_original, task_ids, error):
     return error
 
 
-@wrap("G2", "who has read a batch before its object may commit at any time", f"{LEDGER}._draft")
+@wrap(
+    "G2",
+    "who has read a batch before its object may commit at any time",
+    f"{LEDGER}._prepare_commit",
+)
 def _(draft, ledger, old, *rest):
     return draft(ledger, evolve(old, begun=math.inf), *rest)
 
 
-add("G4", "one write id is kept", "ledger.ledger.KEPT_WRITES", 1)
+add("G4", "one write id is kept", "ledger.ledger.KEPT_WRITE_IDS", 1)
 add(
     "G2",
     "a submit that was held up is not brought forward",
@@ -186,7 +190,7 @@ def _(load, reader, batch_id, **options):
     return load(once, batch_id, **options)
 
 
-@wrap("G2", "a first entry is looked for in one format", "core.keys.first_prefixes")
+@wrap("G2", "a first entry is looked for in one format", "core.keys.first_entry_prefixes")
 def _(first_prefixes, batch_id):
     return first_prefixes(batch_id)[:1]
 
@@ -392,20 +396,28 @@ add("G6", "a sweep looks into nothing", "sweeper.Sweeper._is_worth_a_visit", ret
 
 
 @wrap(
-    "G1", "what was stored before submit_many broke off is not told", "client.submit.insert._fail"
+    "G1",
+    "what was stored before submit_many broke off is not told",
+    "client.submit.insert._raise_with_progress",
 )
 def _(fail, error, writes, total):
     fail(error, [evolve(each, tasks=[]) for each in writes], total)
 
 
 @wrap(
-    "G1", "what may be stored when submit_many breaks off is not told", "client.submit.insert._fail"
+    "G1",
+    "what may be stored when submit_many breaks off is not told",
+    "client.submit.insert._raise_with_progress",
 )
 def _(fail, error, writes, total):
     fail(error, [evolve(each, unclear=()) for each in writes], total)
 
 
-@wrap("G8", "tasks come back in another order than they were given", "client.submit.insert._tasks")
+@wrap(
+    "G8",
+    "tasks come back in another order than they were given",
+    "client.submit.insert._stored_tasks",
+)
 def _(tasks, writes):
     return tasks(writes)[::-1]
 
@@ -418,7 +430,7 @@ def _(active, batch):
 @wrap(
     "unique",
     "a debounced input is dropped if there is a follow-up",
-    "client.submit.unique._store_under",
+    "client.submit.unique._store_under_key",
 )
 def _(store_under, ledger, key, *rest):
     loaded = ledger.load(key.batch_id)
@@ -436,7 +448,7 @@ def _(is_reserved, ended_at, seconds, now):
     return now < ended_at or is_reserved(ended_at, seconds, now)
 
 
-add("G2", "only the latest task with a key is kept", "client.submit.unique.KEPT_TASKS", 2)
+add("G2", "only the latest task with a key is kept", "client.submit.unique.KEPT_TASKS_PER_KEY", 2)
 add(
     "unique",
     "a unique task is stored whatever there is under its key",
@@ -458,7 +470,7 @@ def _(plan, planner, saved, now, until):
 
 @wrap("schedule", "each planner has its own id for a run", f"{PLANNER}._store_run")
 def _(store, planner, schedule, *rest):
-    own_id = keys.named_batch_id(planner._ledger.digits(8))
+    own_id = keys.derived_batch_id(planner._ledger.digits(8))
     return store(planner, altered(schedule, "batch_id", returns(own_id)), *rest)
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from buquet import StoreUnsuitable, connect
 from buquet.store.sqlite.compact import compact
-from buquet.store.sqlite.errors import explain
+from buquet.store.sqlite.errors import to_store_error
 from tests.docs.reading import ROOT
 
 ACTS = {
@@ -44,7 +44,7 @@ def test_a_library_without_json_functions_is_named(tmp_path, text):
     error = sqlite3.OperationalError(text)
     error.sqlite_errorcode = sqlite3.SQLITE_ERROR
 
-    said = str(explain(error, tmp_path / "queue.db"))
+    said = str(to_store_error(error, tmp_path / "queue.db"))
 
     assert "JSON functions" in said
     assert "another file" not in said

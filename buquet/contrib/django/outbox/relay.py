@@ -23,7 +23,7 @@ from buquet.client.submit.build import Item
 from buquet.contrib.django.outbox import table, threads
 from buquet.contrib.django.site import get_queue
 from buquet.core import id_runs, keys, texts
-from buquet.core.calls import is_call
+from buquet.core.calls import is_django_call
 from buquet.core.model import Batch, Task, changed
 from buquet.core.transitions import Facts
 from buquet.errors import (
@@ -105,7 +105,9 @@ class Relay:
                 return None
             if task:
                 self._supersede_earlier_rows(row, key)
-                if table.delete(self.database, row.pk) and is_call(item.task_type, item.input):
+                if table.delete(self.database, row.pk) and is_django_call(
+                    item.task_type, item.input
+                ):
                     send_task_enqueued(task)
             return task
 
