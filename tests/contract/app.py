@@ -196,7 +196,7 @@ class App:
         return self.queue.submit_many([self.prepare(arguments)], **options)[0].id
 
     def _submit_name(self, arguments, options):
-        if self.keeps("its name is its task type"):
+        if self.keeps("the task type names the function"):
             return self.queue.submit(self.name, arguments, **options).id
         input = {"task": self.name, "backend": "default", "args": [], "kwargs": arguments}
         return self.queue.submit(f"django:{self.function.queue_name}", input, **options).id

@@ -113,7 +113,7 @@ def test_a_rate_holds_tasks_back(app, limit, started):
 def test_a_task_waits_for_its_dependency_and_ends_with_it(app):
     app.deploy("return 6 // n + sum(each.output for each in context.dependencies)")
     good, bad = (app.submit({"n": n}, way="single", max_retries=0) for n in (2, 0))
-    if not app.keeps("it takes dependencies"):
+    if not app.keeps("a task can have dependencies"):
         with pytest.raises(TypeError, match="depends_on"):
             app.submit(depends_on=good.id)
         return

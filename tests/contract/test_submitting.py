@@ -303,7 +303,7 @@ def test_a_key_prevents_a_duplicate(app, caplog):
     app.deploy()
     first = app.submit({"n": 1}, way="single", unique="key")
 
-    if app.keeps("it takes a key"):
+    if app.keeps("a task can have a key"):
         assert app.submit({"n": 1}, unique="key").id == first.id
     if app.keeps("a conflict is raised"):
         with pytest.raises((BuquetError, TypeError), match=r"key|unique"):
