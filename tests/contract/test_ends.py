@@ -271,7 +271,7 @@ RUNNER, RUN, QUEUE = "worker.execute.runner", "worker.run", "client.hooks"
 
 
 class End(NamedTuple):
-    """A row of the manual's table, and the scripts that lead to it, with their transitions."""
+    """A way to end, its reports, and the scripts that lead to it, with their transitions."""
 
     status: str
     how: str
@@ -599,22 +599,24 @@ def test_the_table_has_a_script_for_each_way_to_end():
     assert ways.total() == 31, "Add a script for the new way to end, and count it here."
 
 
-def manual_table():
-    def row(end):
-        hooks = ", ".join(f"`{each}`" for each in end.hooks.split())
-        levels = ", ".join(each.split()[0] for each in end.lines)
-        signal = "yes" if end.has_signal else "no"
-        return (
-            f"| `{end.status}` | {end.how} | {hooks or 'none'} | {levels or 'none'} | {signal} |\n"
-        )
+def test_the_table_and_the_rules_of_the_manual_cover_each_end():
+    manual = (Path(__file__).parents[2] / "docs/workers.md").read_text()
+    section = manual.partition("### What each end reports")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\| `(\w+)` \| (?:`(\w+)`|none) \| (\w+) \|$", section, re.MULTILINE)
+    shown = {status: (hook.split(), level) for status, hook, level in rows}
+    *ends, archived = TABLE
 
-    return "".join(map(row, TABLE))
+    assert shown.keys() == {end.status for end in ends}
+    assert (archived.hooks, archived.lines, archived.has_signal) == ("", [], False)
+    for end in ends:
+        hooks, level = shown[end.status]
+        has_failed = bool(re.search("an exception|store refused|an attempt failed", end.how))
+        warning = ["WARNING"] if has_failed and end.status != "failed" else []
+        levels = [each.split()[0] for each in end.lines]
 
-
-def test_the_manual_shows_the_table():
-    assert (
-        f"---|\n{manual_table()}\n" in (Path(__file__).parents[2] / "docs/workers.md").read_text()
-    )
+        assert end.hooks.split() == ["on_error"] * has_failed + hooks
+        assert levels == [*warning, level] or (level, levels) == ("ERROR", ["ERROR", "INFO"])
+        assert end.has_signal == (not re.search("never ran|only attempt", end.how))
 
 
 @pytest.mark.parametrize("script", ["last submit lose"])
