@@ -16,10 +16,10 @@ class Forkable:
     """Whether it must also be reset after a fork that skips Python's hooks: see `notice_fork`."""
 
     def before_fork(self) -> None:
-        """Prepare, in the parent."""
+        """Run in the parent before the fork."""
 
     def after_fork_in_parent(self) -> None:
-        """Resume, in the parent."""
+        """Run in the parent after the fork."""
 
     def after_fork_in_child(self) -> None:
         """Reset the state that the child must not share."""
@@ -39,7 +39,7 @@ class Forks:
         self._pid = os.getpid()
 
     def watch(self, forkable: Forkable) -> None:
-        """Call the three methods of an object around each fork, for as long as it lives."""
+        """Call an object's fork methods around each fork, for as long as the object lives."""
         with self._gate:
             self._forkables.add(forkable)
 

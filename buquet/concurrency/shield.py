@@ -23,7 +23,7 @@ import threading
 
 
 class Shield:
-    """The shield of one thread. It is reentrant."""
+    """A reentrant context that postpones interruptions of one thread until it exits."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -52,7 +52,7 @@ class Shield:
             raise waiting
 
     def interrupt(self, error: type[BaseException]) -> None:
-        """Raise an exception in the thread: soon, or when it leaves the shield."""
+        """Raise an exception in the shield's thread, as soon as that is outside the shield."""
         with self._lock:
             if self._depth:
                 self._deferred = error
@@ -61,7 +61,7 @@ class Shield:
                 _raise_in(self._thread, self._tracking_arrival(error))
 
     def clear(self) -> None:
-        """Revoke a pending interruption. Call this unshielded, in the thread itself."""
+        """Cancel any pending interruption. Call this in the shield's thread, outside the shield."""
         try:
             self._lock.acquire()
             self._depth = 0

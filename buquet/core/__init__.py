@@ -1,1 +1,1 @@
-"""Values and the rules about them, pure: no I/O, no clock, no chance, no threads."""
+"""Tasks, batches and keys, and their rules as pure functions: no I/O, clock or randomness."""

@@ -13,7 +13,7 @@ from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.timing import is_due
 
 NEAR_DEADLINE = timedelta(minutes=5)
-"""A deadline is near when it is no further away than this."""
+"""A deadline within this time counts toward `Backlog.near_expiration`."""
 
 
 @define
@@ -79,11 +79,10 @@ class Backlog:
             self._update_oldest_due(other.oldest_due_at)
 
     def count(self, entry: Entry, now: datetime, *, not_pending: int = 0, late: int = 0) -> None:
-        """Add the tasks of one entry: an estimate.
+        """Add the tasks of an index entry, as an estimate.
 
-        An entry counts the tasks that were unfinished when it was written. Some may have ended
-        since, or be running; `not_pending` says of how many that is known. `late` says how many
-        are past their deadline.
+        An entry counts the tasks that were unfinished when it was written. `not_pending` of them
+        are known to have ended or started since, and `late` of them are past their deadline.
         """
         self.late += late
         is_near = entry.has_expired_at(now + NEAR_DEADLINE) and not entry.has_expired_at(now)
@@ -124,7 +123,7 @@ class Backlog:
 
 
 def is_late(task: Task, now: datetime, leases: Mapping[str, datetime]) -> bool:
-    """Return whether a sweep would expire a task: its deadline has passed, and no worker has it."""
+    """Return whether a task is past its deadline and held by no worker, so a sweep expires it."""
     is_lost = task.status is TaskStatus.RUNNING and held_until(task, leases) <= now
     return (is_lost or task.status is TaskStatus.PENDING) and task.is_expired_at(now)
 
@@ -135,7 +134,7 @@ def is_retrying(task: Task) -> bool:
 
 
 def is_likely_retry(entry: Entry) -> bool:
-    """Guess whether a future entry waits for a retry, the usual reason for an entry to move."""
+    """Guess whether a future entry belongs to a retry, the usual reason why an entry has moved."""
     first_generation = 1 if is_derived_id(entry.batch_id) else 0
     return entry.generation > first_generation and not entry.is_waiting
 

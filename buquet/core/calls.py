@@ -1,11 +1,11 @@
-"""Recognizes tasks that call a Django function. Layers below `contrib` know no more of Django."""
+"""Recognizes tasks that call a Django function: all that the lower layers know of Django."""
 
 from __future__ import annotations
 
 from typing import Any
 
 DJANGO_PREFIX = "django:"
-"""Starts the task types of `django.tasks`. All functions of a Django queue share one type."""
+"""The prefix of the task types of `django.tasks`. All functions of a Django queue share a type."""
 
 
 def function_of(task_type: str, input: Any) -> str:
@@ -22,6 +22,6 @@ def kind_of(task_type: str, function: str) -> str:
 
 
 def is_django_call(task_type: object, input: object) -> bool:
-    """Return whether a type and an input stand for a call of a function of `django.tasks`."""
+    """Return whether a task type and input have the form that `django.tasks` submits."""
     has_form = isinstance(input, dict) and input.keys() == {"task", "backend", "args", "kwargs"}
     return has_form and str(task_type).startswith(DJANGO_PREFIX)

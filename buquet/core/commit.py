@@ -24,8 +24,7 @@ class AttemptError:
     """The traceback for the log."""
     logger: str
     is_failure: bool = True
-    """False if the exception asks to run the task later. That fails only a task that has waited too
-    long."""
+    """False if the exception only asks to postpone the task."""
 
 
 Errors = Mapping[str, AttemptError]
@@ -34,7 +33,7 @@ Errors = Mapping[str, AttemptError]
 
 @frozen(slots=False)
 class Commit:
-    """A change of a batch, which has taken effect when observers see it."""
+    """One write to a batch. Observers see it only after it has taken effect."""
 
     old: Batch | None
     """The batch before the commit; None for a submit."""
@@ -43,7 +42,7 @@ class Commit:
     at: datetime
     """When the commit was prepared, by the store's clock."""
     revisions: tuple[tuple[Task, Revision], ...]
-    """Each new revision, with its task as the commit leaves it."""
+    """The history records that the commit adds, each with its task's state after the commit."""
     added: tuple[str, ...]
     """The index keys that are written before the batch."""
     dropped: tuple[str, ...]
@@ -61,7 +60,7 @@ class Commit:
 
     @property
     def is_claim(self) -> bool:
-        """Whether the commit only claims tasks. If it is lost, they are simply pending again."""
+        """Whether the commit only claims tasks. Losing such a commit just leaves them pending."""
         return {each.event for _, each in self.revisions} == {"claimed"}
 
 
@@ -75,7 +74,7 @@ def _new_revisions(old: Batch | None, new: Batch) -> tuple[tuple[Task, Revision]
 
 
 def task_in(batch: Batch | None, task_id: str) -> Task:
-    """Return a task from the batch that should hold it, or raise `TaskNotFound`."""
+    """Return the task with this id from a batch, or raise `TaskNotFound`."""
     task = batch.task(keys.check_task_id(task_id)) if batch else None
     if task is None:
         raise TaskNotFound(task_id)

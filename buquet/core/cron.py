@@ -1,4 +1,4 @@
-"""Reads cron lines and their time zones."""
+"""Parses and validates cron expressions and time zones."""
 
 from __future__ import annotations
 
@@ -30,11 +30,14 @@ _LINE_WITH_ZONE = re.compile(r"""\s*(?:CRON_)?TZ=["']?([^\s"']+)["']?\s+(.*)""",
 
 @frozen
 class _CronField:
+    """One of the five fields of a cron expression, with its valid numbers and names."""
+
     name: str
     values: range
     words: str = ""
 
     def number(self, word: str) -> int | None:
+        """Return the value of a number or a short name such as `jan`; None if it is invalid."""
         numbers = {text: each for each in self.values for text in (str(each), f"{each:02}")}
         names = (each[:3] for each in self.words.split())
         return (numbers | dict(zip(names, self.values, strict=False))).get(word.lower())
@@ -51,7 +54,7 @@ _FIELDS = (
 
 
 def normalized(line: Any, timezone: Any) -> tuple[Any, Any]:
-    """Translate a cron line and a zone from other dialects, so that older workers can read them.
+    """Convert a cron expression and time zone to the standard form, which older workers can read.
 
     Anything else is returned unchanged, for `parse_cron` and `zone` to check.
 
@@ -94,7 +97,7 @@ def _expand_wrapping_range(field: _CronField, term: str) -> str:
 
 
 def surprises(line: str, timezone: str) -> Iterator[str]:
-    """Describe the parts of a valid line and zone that do not mean what they seem to."""
+    """Yield warnings about a valid cron expression or time zone that is easy to misread."""
     for field, text in zip(_FIELDS, parse_cron(line).split(), strict=True):
         found = re.fullmatch(r"(?:\*|\d+|0-59|0-23)/(\d+)", text)
         if found and len(field.values) % int(found[1]):

@@ -1,7 +1,8 @@
-"""Remembers which members of a payload were left to their defaults.
+"""Records which fields of a payload were left to their defaults.
 
-The JSON has every field, whoever reads it. In a process, its objects carry flags for their members.
-In the store, the flags are a short note beside the payload: one byte a member, compressed.
+The JSON always contains every field. In memory, each JSON object carries flags for its members. In
+the store, the flags are a note: a short string beside the payload, with one compressed byte for
+each member.
 """
 
 from __future__ import annotations
@@ -16,16 +17,16 @@ from buquet.core import payload
 from buquet.core.model import Task
 
 UNSET = 1
-"""A pydantic model does not count the field as set."""
+"""Flag: the field is not in a pydantic model's `model_fields_set`."""
 OPTIONAL = 2
-"""Nobody chose the value, so a class without the field may ignore it."""
+"""Flag: the value is a default, so a class that lacks the field may ignore it."""
 IMPLIED = 4
-"""The value follows from the rest, so a unique key leaves it out."""
+"""Flag: the value can be derived from the other fields, so unique keys leave it out."""
 REFINED = 8
-"""An argument or result has instances of pydantic's URL and date types, not their strings."""
+"""Flag: the value held instances of pydantic's URL or date types, rather than plain strings."""
 
 MAX_NOTE_CHARS = 32 * 1024
-"""The most characters in a note, which is rewritten with each change of its batch."""
+"""The length limit of a note, since each write of the batch repeats it."""
 
 
 class Flagged(dict[str, Any]):
@@ -41,15 +42,15 @@ class Flagged(dict[str, Any]):
         return Flagged, (dict(self), self.flags)
 
     def __setitem__(self, key: str, value: Any) -> None:
-        """Count the member as passed: a caller may edit what `prepare` has returned."""
+        """Set a member and clear its flags, since a caller may edit the result of `prepare`."""
         super().__setitem__(key, value)
         self.flags = {**self.flags, key: 0}
 
-    update = MutableMapping.update  # which, unlike that of dict, calls the above
+    update = MutableMapping.update  # unlike `dict.update`, it calls `__setitem__`
 
 
 def members(value: Any, flag: int) -> set[str]:
-    """Return the members of a JSON value that have a flag."""
+    """Return the keys of a JSON object that have this flag."""
     flags = value.flags if type(value) is Flagged else {}
     return {key for key, each in flags.items() if each & flag}
 
@@ -63,7 +64,7 @@ def without(value: Any, flag: int) -> Any:
 
 
 def note_of(value: Any) -> str:
-    """Return the note for a payload; empty if it has no flagged object."""
+    """Encode a payload's flags as a note; empty if the payload has no `Flagged` object."""
     if payload.is_plain(value):
         return ""
     objects = list(_walk_objects(value))
@@ -78,7 +79,7 @@ def note_of(value: Any) -> str:
 
 
 def flagged(value: Any, note: str) -> Any:
-    """Return a copy of a payload with a note's flags, unless the note is for another payload."""
+    """Return a copy of a payload with the flags from a note. Ignore a note that doesn't match."""
     if not 0 < len(note) <= MAX_NOTE_CHARS or not note.startswith(f"{_digest(value)}:"):
         return payload.copy(value)
     try:
@@ -93,7 +94,7 @@ def input_of(task: Task) -> Any:
 
 
 def input_note(task: Task) -> str:
-    """Return the note on a task's input, unless the input has been replaced since."""
+    """Return the note with the flags of a task's input; empty if the note is out of date."""
     note = task.input_defaults
     # Version 0.2 keeps the note when it replaces the input, perhaps by equal JSON that means more.
     replaced = note and [each.version for each in task.history if each.event == "replaced"]

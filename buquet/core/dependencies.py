@@ -1,4 +1,4 @@
-"""The rules for tasks that wait for tasks. Only stored states decide, so nothing is counted."""
+"""Decides when a task that depends on other tasks may start, from their stored statuses alone."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ RECHECK_EVERY = timedelta(minutes=3)
 """How often a waiting task is checked, in case the process that should wake it has died."""
 
 MARK_LIFETIME = timedelta(hours=1)
-"""How long a mark keeps its tasks for a dependent that is not stored yet, or not yet replayed."""
+"""How long a mark protects tasks from pruning while their dependent is not yet stored or
+replayed."""
 
 SAVE_CURSOR_AFTER_BATCHES = 8
 """A check stores `Task.cursor` only after it has passed this many finished batches."""
@@ -34,7 +35,7 @@ ReadBatch = Callable[[str, Sequence[str]], Batch | None]
 
 
 def tasks_in(batch: Batch | None, runs: str) -> dict[str, Task | None]:
-    """Return some tasks of a batch by id, with None for a missing task."""
+    """Return the tasks with the packed ids `runs`, by id, with None for a missing task."""
     there = {task.id: task for task in batch.tasks} if batch else {}
     return {task_id: there.get(task_id) for task_id in id_runs.unpack(runs)}
 
@@ -49,8 +50,8 @@ def checked(
 ) -> Task:
     """Check a waiting task's dependencies, and return it unblocked, ended or still waiting.
 
-    `read` loads a batch, and is told which batches are likely to follow. The batches in `failures`
-    are read first, since a dependency has failed in them.
+    `read` loads a batch; its second argument lists batches worth prefetching. The batches in
+    `failures` are read first, since a dependency has failed in them.
     """
     runs, is_strict = id_runs.by_batch(needs), task.on_dependency_failure != "run"
     order, cursor = list(runs), task.cursor or 0
@@ -92,8 +93,8 @@ def _pass_count(is_strict: bool) -> int:
 
 
 def _batches_to_peek_at(order: Sequence[str], reached: int) -> Sequence[str]:
-    # Word of a failure can be lost, or come before the task is stored. A large join finds that
-    # failure in its turn, since reading all the rest each time would be quadratic.
+    # The wake-up after a failure can be lost, or come before the task is stored. A large join
+    # waits until its cursor gets there, since reading all the rest each time would be quadratic.
     return order[reached + 1 :] if len(order) - reached <= SAVE_CURSOR_AFTER_BATCHES else ()
 
 
@@ -108,7 +109,7 @@ def marked(batch: Batch, marks: Collection[Mark]) -> Batch:
 
 
 def batches_to_wake(old: Batch, new: Batch) -> Wakes:
-    """Return the batches to check after a commit."""
+    """Return the batches whose waiting tasks must be checked after `old` has changed to `new`."""
     wakes: Wakes = {}
     if new.marks:
         ended = {task.id for task in old.unfinished} - {task.id for task in new.unfinished}

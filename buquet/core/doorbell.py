@@ -1,6 +1,6 @@
-"""The content of a ring, and the entries that need one (docs/internals/protocol.md).
+"""Rules for the doorbell: the object that writers overwrite (ring) to wake idle workers.
 
-Times are the store's, in epoch seconds.
+Times are the store's, in epoch seconds. See docs/internals/protocol.md.
 """
 
 from __future__ import annotations
@@ -14,24 +14,25 @@ from buquet.core.keys import Entry
 from buquet.core.model import TaskStatus
 
 RING_HORIZON_SECONDS = 3700.0
-"""An entry due more than this many seconds ahead needs no ring: workers list at least hourly."""
+"""An entry that is due further ahead needs no ring, since workers list at least hourly."""
 
 BUSY_GAP_SECONDS = 1.0
-"""Rings less than this many seconds apart cost more than listings do."""
+"""The queue counts as busy if rings are closer than this: they then cost more than listings do."""
 
 MAX_COVER_SECONDS = 30.0
 
 MAX_RING_LAG_SECONDS = 3.0
-"""The most seconds between an entry's listed time and its ring. That time is rounded down, a ring
-takes up to a second, and clocks differ."""
+"""The longest time from an entry's modification time to its ring. The modification time is rounded
+down, a ring takes up to a second, and clocks differ."""
 
 
 class Ring(NamedTuple):
-    """The last ring of the doorbell."""
+    """One write of the doorbell."""
 
     at: float = 0.0
     cover: float = 0.0
-    """For how many seconds the ring covers later entries too. Workers keep listing meanwhile."""
+    """For how many seconds later entries need no ring of their own, because workers keep
+    listing."""
 
     @property
     def until(self) -> float:
@@ -44,9 +45,9 @@ class Ring(NamedTuple):
 
 
 def next_ring(last: Ring | None, now: float) -> Ring:
-    """Return the ring that follows another. The longer a queue stays busy, the longer its cover.
+    """Return the ring to write after `last`. Its cover grows while the queue stays busy.
 
-    Without the last ring, it covers a second: so each process rings once a second at most.
+    If `last` is unknown, the cover is one second, so a process rings at most once a second.
     """
     if last is None:
         return Ring(now, BUSY_GAP_SECONDS)
@@ -56,7 +57,7 @@ def next_ring(last: Ring | None, now: float) -> Ring:
 
 
 def needs_ring(commit: Commit) -> bool:
-    """Return whether a commit has written an entry that workers must be told of."""
+    """Return whether a commit has added an entry that idle workers must be woken for."""
     entry = index.entry_of(commit.new)
     has_pending = any(task.status is TaskStatus.PENDING for task in commit.new.unfinished)
     return (
@@ -65,18 +66,18 @@ def needs_ring(commit: Commit) -> bool:
 
 
 def entry_needs_ring(entry: Entry, written_at: float) -> bool:
-    """Return whether the tasks of an entry can soon start, or expire."""
+    """Return whether an entry's tasks may start or expire soon enough to need a ring."""
     is_idle = entry.is_waiting and entry.expires is None
     return not is_idle and entry.due < written_at + RING_HORIZON_SECONDS
 
 
 def encode(ring: Ring) -> bytes:
-    """Write a ring as JSON."""
+    """Encode a ring as JSON."""
     return json.dumps(ring._asdict()).encode()
 
 
 def decode(body: bytes, now: float) -> Ring:
-    """Read a ring. A damaged ring, or a ring from the future, covers nothing."""
+    """Decode a ring. Return an empty ring if it is damaged or lies in the future."""
     try:
         found = codec.loads(body)
         ring = Ring(float(found["at"]), float(found["cover"]))

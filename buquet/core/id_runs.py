@@ -1,4 +1,4 @@
-"""A list of task ids as one short string: `{id}+99` is that task and the next 99 of its batch."""
+"""Packs task ids into a string of runs: `{id}+99` is that task and the next 99 of its batch."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def unpack(runs: str) -> Iterator[str]:
 
 @lru_cache(maxsize=8)
 def by_batch(runs: str) -> dict[str, str]:
-    """Return the runs of each batch, in the order in which the batches first appear."""
+    """Split a packed string into one for each batch id, in order of first appearance."""
     found: dict[str, list[str]] = {}
     for run in runs.split():
         found.setdefault(f"{run[:32]}0000", []).append(run)
@@ -44,6 +44,6 @@ def by_batch(runs: str) -> dict[str, str]:
 
 
 def check(_: object, __: object, runs: Any) -> None:
-    """Validate a field of an attrs class."""
+    """Raise `ValueError` unless a value is a string of packed ids. This is an attrs validator."""
     if runs is not None and not _PACKED_IDS.fullmatch(runs):
         raise ValueError("its list of dependencies is not valid")

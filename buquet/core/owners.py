@@ -1,4 +1,4 @@
-"""The apps that declare schedules, and the schedules that they have dropped (orphans)."""
+"""Tracks which app declares each schedule, and which schedules it has dropped (orphans)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from buquet.core import keys, payload
 from buquet.core.schedule import Schedule
 
 FILE_OWNER = "configuration file"
-"""The name of an owner that is not code."""
+"""The `Owner.name` of schedules that come from a configuration file."""
 
 
 @frozen(kw_only=True)
@@ -28,10 +28,10 @@ class Owner:
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
     def succeeds(self, old: Owner, served: Collection[str]) -> bool:
-        """Return whether this is a later deploy of the same app.
+        """Return whether this owner is a later deploy of the app `old`.
 
-        The name alone does not tell, since many apps have a module `tasks`. Nor does the folder
-        while workers serve the other's types, since many containers have an `/app`.
+        Equal names are not enough, since many apps have a module `tasks`. An equal folder counts
+        only if no live worker serves the old task types, since many containers use `/app`.
         """
         if self.name == FILE_OWNER:  # it may schedule the tasks of any app, so types prove nothing
             is_related = self.folder == old.folder or self.declared.items() & old.declared.items()
@@ -41,7 +41,7 @@ class Owner:
         return self.name == old.name and (is_in_its_place or not types.isdisjoint(self.task_types))
 
     def has_dropped(self, schedule: Schedule) -> bool:
-        """Return whether a schedule is this owner's orphan, and nobody has saved it since."""
+        """Return whether this owner has dropped the schedule, and it is unchanged since."""
         return self.dropped.get(schedule.name) == fingerprint(schedule)
 
 

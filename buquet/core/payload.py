@@ -1,4 +1,4 @@
-"""Payloads: an input or output may be any JSON value that is not too large."""
+"""Validates, measures and serializes payloads: the inputs and outputs of tasks."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ _INTEGER_BOUND = 10**MAX_DIGITS
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 _SCALAR_TYPES = frozenset({str, int, float, bool, type(None)})
-"""Types that come out of the store as they went in. Subclasses of these, such as enums, do not."""
+"""The scalar types that survive a round trip through JSON. Their subclasses, such as enums,
+don't."""
 
 _KEY_TYPES = frozenset({str})
 
@@ -39,7 +40,7 @@ _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",",
 
 
 def dumps(value: Any) -> bytes:
-    """Write strict JSON, as short as possible."""
+    """Encode a value as compact, strict JSON."""
     try:
         text = orjson.dumps(value, option=orjson.OPT_PASSTHROUGH_DATETIME)
     except orjson.JSONEncodeError:  # it has no integers beyond 64 bits and no lone surrogates
@@ -70,7 +71,7 @@ def size(value: Any, path: str) -> int:
 
 
 def copy(value: Any) -> Any:
-    """Return a copy of a payload, as it would come out of the store."""
+    """Return a deep copy of a payload, with the types that a round trip through JSON gives."""
     if type(value) in _SCALAR_TYPES:
         return value
     if isinstance(value, (list, tuple)):
@@ -81,7 +82,7 @@ def copy(value: Any) -> Any:
 
 
 def is_plain(value: Any) -> bool:
-    """Return whether a value has only the types of JSON, and no subclass, which may hold more."""
+    """Return whether a value consists only of built-in JSON types, without any subclasses."""
     parts, seen = [value], set()
     while parts:
         part = parts.pop()

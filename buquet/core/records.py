@@ -1,4 +1,4 @@
-"""The records beside tasks: workers' heartbeats, and the queue's pauses and switches."""
+"""Stored records other than tasks: workers' heartbeats, and the queue's pauses and settings."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from buquet.core.times import aware, moment
 from buquet.errors import InvalidOptions
 
 EVERYTHING = "*"
-"""Stands for all task types."""
+"""The pause key that covers all task types."""
 
 QUEUE_PAUSE_PREFIX = "queue "
-"""Starts the key of a named queue's pause. No task type has a space, so older workers ignore it."""
+"""The prefix of a named queue's pause key. No task type has a space, so older workers ignore it."""
 
 DEFAULT_QUEUE = "default"
 
@@ -33,7 +33,7 @@ class Progress:
     at: datetime = field(validator=aware)
     """When the progress was reported."""
     data: Any = field(default=None, kw_only=True)
-    """JSON for programs, as the text is for people."""
+    """Any JSON value, for programs that read the progress."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
 
@@ -79,11 +79,11 @@ class WorkerRecord:
     limits: tuple[str, ...] = field(default=(), repr=False)
     """The keys of the shared limits whose slots this heartbeat renews."""
     held_back: tuple[str, ...] = field(default=(), repr=False)
-    """The kinds of tasks that a limit has lately kept from its free threads."""
+    """The kinds of tasks that recently waited for a limit although the worker had free threads."""
     queue_by_type: Mapping[str, str] = field(factory=dict, repr=False)
     """The queue name of each type that it knows, served or not. Workers of 0.3 report none."""
     unrung_at: datetime | None = field(default=None, validator=aware, repr=False)
-    """The write time of the last entry that it found without a ring, in epoch seconds; or 0."""
+    """When the last entry was written that the worker found without a doorbell ring."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
     @property
@@ -111,19 +111,20 @@ class Pause:
 
 @frozen
 class Control:
-    """The switches of a queue."""
+    """The queue-wide state in `control.json`: pauses, and settings for schedules."""
 
     paused: Mapping[str, Pause] = field(factory=dict)
     """The task types that are paused; `*` stands for all, and `queue mail` for a named queue."""
     has_schedules: bool = False
     """Whether there may be schedules. If not, sweepers skip the listing."""
     plan_ahead_seconds: float = 0.0
-    """How far a sweeper with a long interval plans. A new schedule must last until it sweeps."""
+    """How far ahead to plan a new schedule, so that its runs last until an infrequent sweeper's
+    next sweep."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
 
 def queue_names(given: Any) -> tuple[str, ...]:
-    """Return the names in the option `queue_name`, or raise `InvalidOptions`."""
+    """Validate the option `queue_name`, and return its one or more names."""
     are_many = isinstance(given, Iterable) and not isinstance(given, str)
     names = tuple(given) if are_many else (given,)
     for name in names or ("",):
@@ -135,13 +136,13 @@ def queue_names(given: Any) -> tuple[str, ...]:
 
 
 def reported_queues(workers: Iterable[WorkerRecord]) -> dict[str, str]:
-    """Return the queue name of each type. During a deploy, the worker that started last decides."""
+    """Return the queue name of each task type. If workers disagree, the newest one wins."""
     in_order = sorted(workers, key=attrgetter("started_at"))
     return {key: str(name) for each in in_order for key, name in each.queue_by_type.items()}
 
 
 def queue_of(task_type: str, queue_by_type: Mapping[str, str]) -> str | None:
-    """Return the queue name of a type, if it is known. A type of `django.tasks` contains it."""
+    """Return the queue name of a task type; None if it is unknown."""
     if task_type.startswith(DJANGO_PREFIX):
         return task_type.removeprefix(DJANGO_PREFIX)
     return queue_by_type.get(task_type)
@@ -150,7 +151,7 @@ def queue_of(task_type: str, queue_by_type: Mapping[str, str]) -> str | None:
 def pauses_of(
     paused: Collection[str], task_type: str, name: str, queue_by_type: Mapping[str, str]
 ) -> list[str]:
-    """Return the pauses that cover the tasks with a type and a name."""
+    """Return the keys in `paused` that apply to tasks with this type and name."""
     queue = queue_of(task_type, queue_by_type)
     keys = dict.fromkeys((EVERYTHING, task_type, name, queue and QUEUE_PAUSE_PREFIX + queue))
     return [key for key in keys if key and key in paused]

@@ -12,11 +12,11 @@ from attrs import Attribute, field, frozen
 from buquet.errors import ConfigurationError, in_seconds
 
 MAX_WAIT_SECONDS = 366 * 86400
-"""No retry policy waits longer, in seconds."""
+"""The longest wait that a retry policy may have: a year."""
 
 
 def _number_validator(is_allowed: Callable[[float], bool], allowed: str) -> Any:
-    """Make the validator of a field that takes only some numbers."""
+    """Return an attrs validator that accepts the numbers for which `is_allowed` is true."""
 
     def check(_: object, attribute: Attribute[float], value: Any) -> None:
         is_number = isinstance(value, int | float) and not isinstance(value, bool)

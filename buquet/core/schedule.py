@@ -1,7 +1,7 @@
 """Schedules: a recurring task, and the times at which it is due.
 
-A schedule is planned ahead: each time at which it is due becomes an ordinary task of its own. What
-is planned, and from when on, is decided here, from the schedule and the time alone.
+Schedules are planned ahead: each due time becomes an ordinary task. This module computes those
+times from the schedule and the current time alone.
 """
 
 from __future__ import annotations
@@ -26,14 +26,13 @@ from buquet.core.times import format_duration, rfc3339
 from buquet.errors import InvalidOptions
 
 MAX_CATCH_UP_RUNS = 100
-"""How many missed runs `CatchUp.ALL` makes up for at most: the latest ones."""
+"""The most missed runs that `CatchUp.ALL` submits. Older ones are skipped."""
 
 MIN_INTERVAL_SECONDS = 1.0
-"""The shortest interval, in seconds."""
 
 MAX_PLAN_AHEAD = timedelta(days=7)
-"""How far ahead a schedule can plausibly be planned; any further is blamed on a wrong clock. Even a
-worker that sweeps only once a day plans just three days ahead."""
+"""A schedule that is planned further ahead than this was planned with a wrong clock. Even a worker
+that sweeps only once a day plans just three days ahead."""
 
 _SCHEDULE_NAME = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 
@@ -107,7 +106,7 @@ class Schedule:
     planned_until: datetime
     """The runs up to here have been planned."""
     withdrawn: tuple[str, ...] = field(default=(), repr=False)
-    """The batches of runs that an older version had planned, until all of them are cancelled."""
+    """The batch ids of runs that were planned before the last change, and are not yet cancelled."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
     """Fields of a newer version, kept as they came."""
 
@@ -134,7 +133,7 @@ class Schedule:
             )
         try:
             self.deadline(next(self.after(self.starts_at), self.starts_at))
-        except OverflowError as error:  # else each sweep would come upon it
+        except OverflowError as error:  # refused here, or each sweep would raise it
             raise InvalidOptions(
                 f"The times of schedule {self.name!r} fall outside the years 1 to 9999. "
                 "Use a shorter interval or ttl, or another start."
@@ -171,11 +170,11 @@ class Schedule:
         return function_of(self.task_type, self.input) or self.task_type
 
     def next_run(self, now: datetime) -> datetime | None:
-        """Return when it runs next; None if it is disabled or over."""
+        """Return the time of the next run; None if the schedule is disabled or has ended."""
         return next(self.after(now), None) if self.is_enabled else None
 
     def after(self, moment: datetime) -> Iterator[datetime]:
-        """Return the times after a moment at which it is due, in order; there may be no end."""
+        """Iterate over the due times after `moment`, in order and possibly without end."""
         return takewhile(self._has_not_ended, self._due_times_after(moment))
 
     def _has_not_ended(self, due: datetime) -> bool:
@@ -193,7 +192,7 @@ class Schedule:
         yield from dropwhile(lambda due: due <= start, self._cron_times(start, reverse=False))
 
     def back_from(self, moment: datetime) -> Iterator[datetime]:
-        """Return the times up to a moment at which it was due, the latest first."""
+        """Iterate backward over the due times at or before `moment`."""
         if self.ends_at is not None:
             moment = min(moment, self.ends_at - timedelta(microseconds=1))
         if self.every_seconds is not None:
@@ -211,9 +210,9 @@ class Schedule:
         return (due.astimezone(UTC) for due in found)
 
     def _clock_shift(self, moment: datetime) -> timedelta:
-        """Return by how much clocks are set back, if the moment is in an hour that comes twice.
+        """Return the daylight saving shift if `moment` is in a repeated local hour; else zero.
 
-        Cron takes the second one for the first.
+        cronsim mistakes the second occurrence of that hour for the first.
         """
         local = moment.astimezone(self._zone)
         return local.replace(fold=1).astimezone(UTC) - local.replace(fold=0).astimezone(UTC)
@@ -227,7 +226,7 @@ class Schedule:
         return [*reversed(list(islice(missed, _CATCH_UP_RUNS[self.catch_up]))), *coming]
 
     def inherited(self, old: Schedule, now: datetime) -> list[datetime]:
-        """Return the missed runs of the previous version that this one makes up for."""
+        """Return the missed runs of the replaced schedule `old` that this one catches up."""
         most = _CATCH_UP_RUNS[self.catch_up]
         if not (self.is_enabled and most):
             return []
@@ -235,7 +234,7 @@ class Schedule:
         return [due for due in missed if next(self.back_from(due), None) == due][-most:]
 
     def is_misplanned(self, now: datetime, until: datetime) -> bool:
-        """Return whether a fast clock has planned the schedule far beyond `until`."""
+        """Return whether runs are planned far beyond `until`, which indicates a fast clock."""
         return self.planned_until > max(until, now + MAX_PLAN_AHEAD)
 
     def planned_last(self) -> Iterator[datetime]:

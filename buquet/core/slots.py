@@ -1,4 +1,4 @@
-"""The object of a shared limit: who holds its slots, and how far starts are reserved."""
+"""The stored state of a shared limit: its slot holders, and its reserved start times."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from buquet.core.records import WorkerRecord
 from buquet.core.times import moment
 
 RESERVATION_SECONDS = 1.0
-"""How many seconds' worth of starts one write reserves at most, and how far ahead they begin."""
+"""Under a shared rate, one write reserves start times for at most this long, beginning at most this
+far ahead."""
 
 
 @frozen
@@ -29,7 +30,7 @@ class Holder:
 
 @frozen(kw_only=True)
 class LimitRecord:
-    """The state of one limit, for one value of its `per`."""
+    """The stored state of a shared limit. A limit with `per` has a record for each value."""
 
     name: str = ""
     value: str = ""
@@ -38,7 +39,8 @@ class LimitRecord:
     """`name`, `value`, `concurrency` and `rate` are only for display. Workers follow their code."""
     holders: tuple[Holder, ...] = ()
     last_start: float = 0.0
-    """The latest reserved start, in epoch seconds. So a new rate applies at once."""
+    """The latest reserved start, in epoch seconds. The next start is computed from it, so a changed
+    rate applies at once."""
     write: str = ""
     """Random digits, so that no two writes have the same etag."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
@@ -51,14 +53,14 @@ class LimitRecord:
         return max(concurrency - held - ahead, 0)
 
     def with_holder(self, worker_id: str, slots: int | None, until: datetime) -> LimitRecord:
-        """Return the record with a worker's number of slots; with None, without the worker."""
+        """Return the record with the worker holding `slots` slots, or removed if that is None."""
         others = tuple(each for each in self.holders if each.worker_id != worker_id)
         own = () if slots is None else (Holder(worker_id, slots, until),)
         return evolve(self, holders=others + own)
 
 
 def is_renewed(key: str, record: WorkerRecord | None, now: datetime) -> bool:
-    """Return whether a worker's heartbeats keep its slots of a limit.
+    """Return whether a worker is alive, and its heartbeat renews its slots of the limit `key`.
 
     The worker's record must list `key`. Otherwise an unclear write that the worker has given up on
     would hold a slot for as long as the worker lives.

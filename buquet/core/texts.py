@@ -11,7 +11,6 @@ from typing import Any
 from buquet.core.times import format_duration
 
 _UNIT_SECONDS = (86400, 3600, 60, 1)
-"""A day, an hour, a minute and a second."""
 
 
 def clean(value: Any) -> str:
@@ -29,7 +28,7 @@ def clean(value: Any) -> str:
 
 
 def absolute(moment: datetime) -> str:
-    """Write a time to the second.
+    """Format a time in UTC, to the second.
 
     >>> absolute(datetime(2026, 12, 24, 17, tzinfo=UTC))
     '2026-12-24T17:00:00Z'
@@ -38,7 +37,7 @@ def absolute(moment: datetime) -> str:
 
 
 def relative(moment: datetime, now: datetime, *, units: int = 2) -> str:
-    """Write how far away a time is.
+    """Format a time as its distance from `now`.
 
     >>> noon = datetime(2026, 12, 24, 12, tzinfo=UTC)
     >>> relative(noon + timedelta(hours=2.5), noon), relative(noon, noon + timedelta(minutes=3))
@@ -54,7 +53,7 @@ def relative(moment: datetime, now: datetime, *, units: int = 2) -> str:
 
 
 def when(moment: datetime, now: datetime) -> str:
-    """Write a time as both absolute and relative.
+    """Format a time both in UTC and as its distance from `now`.
 
     >>> noon = datetime(2026, 12, 24, 12, tzinfo=UTC)
     >>> when(noon, noon - timedelta(days=1))
@@ -64,7 +63,7 @@ def when(moment: datetime, now: datetime) -> str:
 
 
 def payload(value: Any) -> str:
-    """Write an input or output as JSON, without escaping non-ASCII characters.
+    """Format an input or output as JSON, without escaping non-ASCII characters.
 
     >>> payload({"to": "Zoë"})
     '{"to": "Zoë"}'
@@ -73,7 +72,7 @@ def payload(value: Any) -> str:
 
 
 def count(number: int, noun: str, plural: str | None = None) -> str:
-    """Write a number of things.
+    """Format a number with its noun in the singular or plural.
 
     >>> count(1, "task"), count(2000, "task"), count(2, "batch", "batches")
     ('1 task', '2,000 tasks', '2 batches')
@@ -82,7 +81,7 @@ def count(number: int, noun: str, plural: str | None = None) -> str:
 
 
 def some(names: Sequence[str], width: int = 160) -> str:
-    """Write the first names that fit a width, and count the rest.
+    """Join as many names as fit in `width` characters, and count the rest.
 
     >>> some(["resize", "send", "sync"]), some(["resize", "send", "sync"], 10)
     ('resize, send, sync', 'resize and 2 more')
@@ -93,6 +92,6 @@ def some(names: Sequence[str], width: int = 160) -> str:
 
 
 def task_types(names: Sequence[str]) -> str:
-    """Write the types that a worker serves, or their number if they would fill the screen."""
+    """Join the names of task types, or return only their number if the list is too long."""
     every = ", ".join(names) or "nothing"
     return every if len(every) <= 200 else count(len(names), "task type")

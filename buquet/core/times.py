@@ -1,4 +1,4 @@
-"""Times and durations: parsed as people write them, checked, and formatted."""
+"""Parses, validates and formats times and durations."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LIKE_A_TIME = re.compile(
 """Digits that are more likely a date or a Unix timestamp than a number of seconds."""
 
 _MAX_DURATION_CHARS = 1000
-"""Matching a longer string would take much memory."""
+"""The longest text that is parsed as a duration, since matching more would take much memory."""
 
 
 # Stricter than `fromisoformat`, which takes any character for the T, even a digit or the sign of an
@@ -68,7 +68,7 @@ def parse_duration(text: str) -> timedelta:
 
 
 def seconds(given: Duration, *, what: str) -> timedelta:
-    """Return seconds or a timedelta as a timedelta. `InvalidOptions` calls a bad value `what`."""
+    """Convert seconds or a timedelta to a timedelta. `what` names the value in errors."""
     if isinstance(given, timedelta):
         return given
     number = in_seconds(given)
@@ -83,7 +83,7 @@ def seconds(given: Duration, *, what: str) -> timedelta:
 
 
 def count_seconds(number: float) -> str:
-    """Write a number of seconds for people.
+    """Format a number of seconds with its unit.
 
     >>> count_seconds(1), count_seconds(0.2)
     ('1 second', '0.2 seconds')
@@ -92,7 +92,7 @@ def count_seconds(number: float) -> str:
 
 
 def later(moment: datetime, span: timedelta, *, what: str) -> datetime:
-    """Return `moment + span`. Beyond the year 9999, raise `InvalidOptions` that names `what`."""
+    """Return `moment + span`, or raise `InvalidOptions` on overflow. `what` names the span."""
     try:
         return moment + span
     except OverflowError as error:
@@ -108,7 +108,7 @@ def earlier(moment: datetime, span: timedelta) -> datetime:
 
 
 def format_duration(span: timedelta) -> str:
-    """Write a duration for people, with its two largest units.
+    """Format a duration with its two largest units.
 
     >>> format_duration(timedelta(hours=2, minutes=30, seconds=59))
     '2h 30m'
@@ -126,7 +126,7 @@ def format_duration(span: timedelta) -> str:
 
 
 def aware(_: object, attribute: Attribute[Any], value: Any) -> None:
-    """Refuse a datetime without a zone, as a validator of attrs."""
+    """Raise `ValueError` for a naive datetime. This is an attrs validator."""
     if value is not None and value.tzinfo is None:
         raise ValueError(f"{attribute.name} must be an aware datetime, not {value!r}.")
 
@@ -160,7 +160,7 @@ def json_values(value: Any, *but: str) -> dict[str, Any]:
 
 @lru_cache(maxsize=2048)  # enough for the tasks that a worker has claimed
 def rfc3339(moment: datetime) -> str:
-    """Format a moment as in the store: in UTC, with microseconds."""
+    """Format a time as it is stored: in UTC, with microseconds."""
     # orjson is quicker, but leaves out a fraction of zero, and refuses subclasses.
     if moment.microsecond and moment.tzinfo is UTC and type(moment) is datetime:
         return orjson.dumps(moment, option=orjson.OPT_UTC_Z)[1:-1].decode()
@@ -183,7 +183,7 @@ def parse_time(text: str) -> datetime:
 
 
 def parse_past(text: str) -> datetime | timedelta:
-    """Parse a time, or how long ago it was. Raise `InvalidOptions` if it is neither, or both."""
+    """Parse a time, or a duration that means "ago". Raise `InvalidOptions` if it is unclear."""
     advice = "Write e.g. 2026-12-24T17:00:00Z, or 2h for two hours ago."
     if LIKE_A_TIME.fullmatch(text.strip()) or _TIMESTAMP.fullmatch(text.strip()):
         raise InvalidOptions(f"{text!r} is ambiguous: a time, or seconds ago? {advice}")

@@ -15,12 +15,12 @@ def as_of(task: Task, now: datetime) -> datetime:
 
 
 def is_due(task: Task, now: datetime) -> bool:
-    """Return whether a task is pending, and its time has come by this clock or its writer's."""
+    """Return whether a task is pending and due, by `now` or by its last writer's clock."""
     return task.status is TaskStatus.PENDING and task.available_at <= as_of(task, now)
 
 
 def waited(task: Task, now: datetime) -> timedelta | None:
-    """Return how long a task waited from due until its start, end or now; None if never due."""
+    """Return the time from when a task was due to its start, end or `now`; None if not yet due."""
     span = (_last_start(task) or task.ended_at or now) - max(task.available_at, task.created_at)
     if span >= timedelta(0):
         return span
@@ -47,7 +47,7 @@ def ended_at(task: Task) -> datetime:
 
 
 def last_active(run: Task) -> datetime:
-    """Return when a run last changed. If it has only been planned, return when it is due."""
+    """Return when a schedule's run last changed, or its due time if it is only planned."""
     return max(run.updated_at, run.available_at) if run.version == 1 else run.updated_at
 
 
@@ -57,7 +57,7 @@ def why_late(
     workers: Collection[WorkerRecord],
     declared: Mapping[str, str] | None = None,
 ) -> str:
-    """Return the likely cause, for `Task.expiry_reason`.
+    """Return the likely reason why a task missed its deadline, for `Task.expiry_reason`.
 
     `declared` has the queue names of the types whose functions this process knows.
     """
@@ -85,7 +85,10 @@ def is_paused(
     workers: Collection[WorkerRecord],
     at: datetime,
 ) -> bool:
-    """Return whether a pause covers some tasks, by the queues of the workers alive at a time."""
+    """Return whether tasks of this type and name are paused.
+
+    Their queue name comes from the workers that are alive at the time `at`.
+    """
     has_queues = any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused)
     alive = (each for each in workers if has_queues and at <= each.lease_expires_at)
     return bool(pauses_of(paused, task_type, name, reported_queues(alive)))

@@ -64,7 +64,7 @@ def diverting_hooks(call_queue: HookCallQueue) -> Iterator[None]:
 
 
 submit_scope: ContextVar[SubmitScope | None] = ContextVar("buquet_loop", default=None)
-"""The loop that will run the tasks submitted in this context."""
+"""The drain or immediate-mode loop that will run the tasks submitted in this context."""
 
 
 class HookRunner(Forkable):
@@ -90,12 +90,12 @@ class HookRunner(Forkable):
         self._wake_workers.clear()
 
     def collect(self, hooks: Sequence[Hook], *arguments: Any) -> None:
-        """Queue calls to these hooks."""
+        """Queue a call to each of these hooks with the same arguments."""
         if hooks:
             self.call_later([partial(self.guarded, hook, *arguments) for hook in tuple(hooks)])
 
     def call_later(self, calls: Sequence[Call]) -> None:
-        """Queue buquet's own calls, in order with the hook calls."""
+        """Queue calls, such as buquet's own log lines, in order with the hook calls."""
         if call_queue := _call_queue.get():
             call_queue.add(calls)
             return
@@ -119,7 +119,7 @@ class HookRunner(Forkable):
 
     @contextmanager
     def hosted(self, wake: Callable[[], None]) -> Iterator[None]:
-        """Within the block, call `wake` for each new hook call, and let a worker `run_pending`.
+        """Within the block, leave hook calls to a worker, and call `wake` when some are queued.
 
         `wake` is called under locks, so it must not block.
         """
@@ -140,7 +140,7 @@ class HookRunner(Forkable):
         _run_queued_calls(self._pending)
 
     def call(self, hook: Hook, *arguments: Any) -> None:
-        """Call a hook inside `contexts`, with copies of any tasks."""
+        """Call a hook inside the `contexts`. Task arguments are copied first."""
         with ExitStack() as stack:
             for context in tuple(self.contexts):
                 stack.enter_context(context())

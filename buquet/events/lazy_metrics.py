@@ -7,7 +7,7 @@ import sys
 from types import ModuleType
 
 MULTIPROCESS_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"
-"""The variable that tells prometheus_client to count in the files of a folder."""
+"""The environment variable that turns on prometheus_client's multiprocess mode."""
 
 is_command = False
 """Whether this process is the `buquet` command. If so, metrics are loaded only if they have a

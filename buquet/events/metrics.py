@@ -28,10 +28,9 @@ _DURATION_BUCKETS = (0.01, 0.05, 0.1, 0.5, 1, 5, 10, 30, 60, 300, 900, 3600)
 
 
 class _ForkGuard(Forkable):
-    """Keeps the process from forking while one of its threads counts or scrapes.
+    """Blocks forks while a thread updates or collects metrics.
 
-    prometheus_client has locks. A child that inherited one from a thread that it does not have
-    would wait for it forever.
+    prometheus_client uses locks, and a child that inherited a held lock would wait for ever.
     """
 
     def __init__(self) -> None:
@@ -130,7 +129,7 @@ _LAPSED_WORKERS = _sweep_gauge(
 
 
 def observe_commit(commit: Commit) -> None:
-    """Count the changes of a commit."""
+    """Update the metrics for each task change in a commit."""
     with _fork_guard.lock:
         for task, revision in commit.revisions:
             _count_revision(task, revision)
@@ -160,7 +159,7 @@ def _series_for_type(metric: _Metric, task_type: str) -> _Metric:
 
 @cache
 def _function_counters(task_type: str, function: str) -> Mapping[str, Counter]:
-    """Start all counters of a function at 0, so that its first failure shows as an increase."""
+    """Return a function's counters by event. All start at 0, so a first failure is an increase."""
     return {
         event: _FUNCTION_EVENTS.labels(task_type, function, event) for event in _COUNTERS_BY_EVENT
     }
@@ -189,7 +188,7 @@ def initialize_counters(task_types: Iterable[str]) -> None:
 def observe_sweep(
     backlog: Mapping[str, Backlog], lapsed: Iterable[WorkerRecord], now: datetime
 ) -> None:
-    """Set the gauges to a sweep's findings."""
+    """Set the gauges from the backlog and the lost workers that a sweep has found."""
     initialize_counters(backlog)
     found = backlog.items()
     _set_gauge(_READY, {name: each.ready for name, each in found})

@@ -1,6 +1,6 @@
 """Reports committed changes to tasks through log lines and hooks.
 
-Nothing else reports an outcome, so one that is not stored is not reported either.
+Outcomes are reported only here, so an outcome that was not stored is never reported.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _queue_log = logging.getLogger("buquet.client.hooks")
 _END_EVENTS = frozenset({"completed", "failed", "expired", "cancelled"})
 
 NO_THREAD_REASON = "its deadline passed while it waited for a thread"
-"""The expiry reason of a claimed task. Its last attempt is counted, but has not run."""
+"""The reason of a task that expired after its claim. Its last attempt counts, but never ran."""
 
 
 _NO_HOOKS = TaskHooks()
@@ -35,7 +35,7 @@ _NO_HOOKS = TaskHooks()
 
 @define(eq=False)
 class Reporter:
-    """Observes the commits of a queue. That happens under locks, so it only queues user code."""
+    """Queues log lines and hook calls for each commit. It runs under locks, so it calls neither."""
 
     _hooks: HookRunner
     _handlers: Mapping[str, Handler]
@@ -49,7 +49,7 @@ class Reporter:
     its last attempt or None."""
 
     def observe_commit(self, commit: Commit) -> None:
-        """Report each change once."""
+        """Queue the log lines and hook calls for each task change in a commit."""
         errors = dict(commit.errors)
         for task, revision in commit.revisions:
             if errors or revision.event in _END_EVENTS:
@@ -93,7 +93,7 @@ class Reporter:
         return handler.hooks if handler else _NO_HOOKS
 
     def _choose_reporter(self, task: Task, author: TaskHooks) -> TaskHooks:
-        """Choose the worker that reports a lost worker's task; among equals, the newest."""
+        """Choose whose `on_failed` hooks get a lost worker's task; the newest worker on a tie."""
         running = [each.worker for each in tuple(self.running.values())]
 
         def rank(hooks: TaskHooks) -> tuple[bool, ...]:
@@ -150,7 +150,7 @@ class Reporter:
 
 
 def _as_retried(task: Task, retry: Revision, error: AttemptError | None) -> Task:
-    """Return a task as its retry left it: without a delay, the same commit may claim it again."""
+    """Return a task's state just after its retry, although the commit may have claimed it again."""
     if task.version == retry.version or error is None:
         return task
     return changed(

@@ -18,7 +18,7 @@ from buquet.errors import InvalidOptions, UnknownDependency, in_seconds
 from buquet.handlers.options import CARRIED_OVER, Deadline, SubmitOptions
 
 MAX_HEADER_CHARS = 16 * 1024
-"""How many characters the headers of a task may have, names included."""
+"""The limit on the total length of a task's header names and values."""
 
 OPTION_HINTS = {
     "bind": "Give the function a parameter named context, or call current_context().",
@@ -59,7 +59,7 @@ _EXCLUSIVE_OPTIONS = (
     frozenset({"unique_for", "idempotency_ttl"}),
     KEY_OPTIONS,
 )
-"""Groups of options that exclude each other. A given option overrides its group's defaults."""
+"""Groups of mutually exclusive options. Passing one overrides the defaults of its whole group."""
 
 
 def check_batch_size(batch_size: int) -> int:
@@ -99,7 +99,7 @@ def deadline(options: Mapping[str, Any], start: datetime) -> datetime | None:
 
 
 def merged(defaults: SubmitOptions, given: SubmitOptions) -> SubmitOptions:
-    """Merge options with defaults. Given options win, even if they are None. Headers add up."""
+    """Merge options over defaults. A given option wins even if it is None; headers are combined."""
     if not defaults:
         return given
     if not given or defaults == given:
@@ -129,7 +129,7 @@ def headers(value: Any) -> dict[str, str]:
 
 
 class Needs(str):
-    """The option `depends_on`, checked and packed. All tasks of a submit share one."""
+    """The option `depends_on`, validated and packed by `id_runs`, so that it is done only once."""
 
     __slots__ = ()
 
@@ -184,7 +184,7 @@ def _check_dependency_options(given: Mapping[str, Any]) -> None:
 
 
 def inherited_options(task: Task | Schedule, options: SubmitOptions) -> SubmitOptions:
-    """Return the options for repeating a task or schedule: its own, except for its times."""
+    """Merge `options` over those that a copy inherits from a task or schedule: all but times."""
     own = {name: getattr(task, name) for name in CARRIED_OVER}
     if isinstance(task, Task) and task.needs:
         own["depends_on"] = Needs(task.needs)
@@ -193,7 +193,7 @@ def inherited_options(task: Task | Schedule, options: SubmitOptions) -> SubmitOp
 
 
 def check_option_names(options: Mapping[str, Any], kind: type) -> Mapping[str, Any]:
-    """Return the options. Raise `TypeError`, which lists the valid names, for an unknown option."""
+    """Return the options, or raise `TypeError` if the TypedDict `kind` lacks one of their names."""
     if unknown := options.keys() - kind.__annotations__.keys():
         names = ", ".join(sorted(kind.__annotations__))
         advice = f"{OPTION_HINTS.get(min(unknown), '')} Valid options: {names}.".lstrip()
@@ -202,7 +202,7 @@ def check_option_names(options: Mapping[str, Any], kind: type) -> Mapping[str, A
 
 
 def _require_key(given: Mapping[str, Any]) -> None:
-    """Refuse options that need a key if there is none. A call may remove a key with None."""
+    """Refuse options such as `unique_for` unless a key option is present, even as None."""
     if KEY_OPTIONS.isdisjoint(given):
         for name in _OPTIONS_NEEDING_KEY:
             if given.get(name) is not None:
@@ -210,7 +210,7 @@ def _require_key(given: Mapping[str, Any]) -> None:
 
 
 def _resolve_time(given: Mapping[str, Any], start: datetime, *names: str) -> datetime | None:
-    """Return the time that one of these options gives, directly or as a duration from `start`."""
+    """Return the time set by one of the options `names`: a datetime, or a span from `start`."""
     named = [name for name in names if given.get(name) is not None]
     if not named:
         return None

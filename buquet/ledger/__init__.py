@@ -1,1 +1,1 @@
-"""Joins tasks and the store: reads and writes batches, workers' records and locks."""
+"""Reads and writes batches, workers' records and locks in a store."""

@@ -1,4 +1,4 @@
-"""The queue's pauses and switches: one small object that workers and sweepers read regularly."""
+"""Reads and changes `control.json`, which holds the queue's pauses and schedule settings."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class ControlRecord:
         """The result of the latest `read`."""
 
     def read(self) -> Control:
-        """Read the pauses and switches."""
+        """Read the control object, and remember it in `last`."""
         self.last = control = self._read()[0]
         return control
 
@@ -67,7 +67,7 @@ class ControlRecord:
         self.change(lambda old: evolve(old, paused={**dict.fromkeys(names, pause), **old.paused}))
 
     def resume(self, names: Sequence[str]) -> None:
-        """End the pauses with these keys. Refuse if the pause of everything would remain."""
+        """Remove the pauses with these keys. Raise `InvalidOptions` if everything stays paused."""
 
         def edit(old: Control) -> Control:
             if EVERYTHING in old.paused and EVERYTHING not in names:
@@ -85,7 +85,7 @@ class ControlRecord:
         self.change(lambda old: evolve(old, paused={}))
 
     def expect_schedules(self) -> Control:
-        """Have sweepers look for schedules from now on."""
+        """Set `has_schedules`, so that sweepers look for schedules from now on."""
         return self.change(lambda control: evolve(control, has_schedules=True))
 
 

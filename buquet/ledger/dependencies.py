@@ -21,7 +21,7 @@ BatchesRead = dict[str, Batch | None]
 
 
 class Dependencies:
-    """Follows `depends_on` in both directions."""
+    """Reads the dependencies and the dependents of tasks."""
 
     def __init__(self, reader: BatchReader) -> None:
         self._reader = reader
@@ -50,9 +50,9 @@ class Dependencies:
         failures: Collection[str] = (),
         read: BatchesRead | None = None,
     ) -> Batch:
-        """Unblock or end the waiting tasks of a batch, in memory, by their dependencies.
+        """Return the batch with each waiting task unblocked or ended if its dependencies allow.
 
-        Pass an empty dict as `read` to receive the batches on which the result is based.
+        Nothing is written. Pass an empty dict as `read` to receive the batches that were read.
         """
         if not batch.waiting:
             return batch
@@ -73,7 +73,7 @@ class Dependencies:
             return batch
 
     def _read(self, found: BatchesRead, batch_id: str, ahead: Sequence[str]) -> Batch | None:
-        """Read a batch once. On a remote store, also read the batches likely to follow."""
+        """Read a batch through the cache `found`. On a remote store, prefetch `ahead` too."""
         if batch_id not in found and ahead and not self._reader.store.shares_commits:
             ids = [each for each in (batch_id, *ahead) if each not in found]
             with suppress(DamagedObject):  # it counts only when its turn comes

@@ -1,7 +1,7 @@
 """Tells workers that there are new entries to list.
 
-A store with a `revision` does that by itself. In any other, writers overwrite one small object.
-That is only a hint: if a ring is lost, workers find its tasks later.
+A store with a `revision` shows every write by itself. With any other store, writers overwrite
+(ring) one small object. A ring is only a hint: if it is lost, workers find the tasks later.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from buquet.store.patience import begin_operation, without_retries
 logger = logging.getLogger(__name__)
 
 RING_TIMEOUT_SECONDS = 0.75
-"""How many seconds a writer waits for its ring. It leaves room within one second for the next
-coalesced write, which lingers for a quarter of the time that this write took."""
+"""How long a writer waits for its ring. The rest of a second is left for the next coalesced write,
+which lingers for a quarter of the time that this write took."""
 
 QUIET_GAP_SECONDS = 10.0
 """A writer treats a queue as quiet if it finds no ring within this time."""
@@ -33,7 +33,7 @@ QUIET_PERIOD_SECONDS = 600.0
 """How long a writer then rings without reading first, unless it has just rung itself."""
 
 REFUSED_PAUSE_SECONDS = 600.0
-"""For how many seconds a request that the store has refused is not made again."""
+"""How long to stop reading or ringing after the store has refused that request."""
 
 FAILED_PAUSE_FACTOR = 10
 """After a failure that may be temporary, pause for this many times the request's duration."""
@@ -49,7 +49,7 @@ class Reading(NamedTuple):
 
 
 class Doorbell:
-    """The doorbell of a queue, as one process uses it. No method raises an error of the store."""
+    """Reads and rings a queue's doorbell. Store errors are logged, and never raised."""
 
     def __init__(self, store: Store) -> None:
         self.is_rung = True
@@ -100,7 +100,7 @@ class Doorbell:
             self._try_request("ring", lambda: self._write(self._last_ring()))
 
     def _last_ring(self) -> Ring | None:
-        """Return the last ring; None if unreadable. On a quiet queue, a cached ring will do."""
+        """Read the last ring, or reuse the cached one on a quiet queue; None if unreadable."""
         now = self._now()
         if self._last.until + QUIET_GAP_SECONDS < now < self._quiet_until:
             return self._last
@@ -125,7 +125,7 @@ class Doorbell:
             return False
 
     def _now(self) -> float:
-        """Return the store's latest possible time, so that no writer relies on an ended cover."""
+        """Return the upper bound of the store's time, so that an expired cover is never trusted."""
         return self._store.latest().timestamp()
 
     def _try_request(self, action: str, request: Callable[[], Reading | None]) -> Reading | None:
@@ -153,7 +153,7 @@ class Doorbell:
 
 
 def _run_with_timeout(seconds: float, action: Callable[[], None]) -> bool:
-    """Run `action` in another thread, and return whether it ends within `seconds`.
+    """Run `action` in another thread, and return whether it finished within `seconds`.
 
     A thread is needed because request timeouts don't cover every way to hang.
     """

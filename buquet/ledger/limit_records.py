@@ -1,4 +1,4 @@
-"""The objects of shared limits, which change by compare-and-set."""
+"""Reads and writes the records of shared limits."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ class SavedLimit:
 
 @frozen
 class LimitRecords:
-    """The limits in a store, by their keys."""
+    """Reads and writes the records of shared limits, by compare-and-set."""
 
     _store: Store
     _workers: WorkerRecords
     _tries: Tries
 
     def read(self, key: str) -> SavedLimit:
-        """Read a limit. An unused limit is empty."""
+        """Read a limit's record. Return an empty record if there is none."""
         with shielded():
             return _decoded(key, self._store.get(keys.limit_key(key)))
 

@@ -1,4 +1,4 @@
-"""Locks for chores, so that only one process at a time does them.
+"""Advisory locks, so that only one process at a time does a job such as sweeping.
 
 They save work and requests. Nothing breaks if two processes hold a lock at once.
 """

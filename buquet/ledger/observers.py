@@ -27,18 +27,18 @@ MAX_UNCLEAR_COMMITS = 256
 
 
 class UnclearCommits(Forkable):
-    """Commits that may or may not have taken effect, kept until a read of their batch decides."""
+    """Commits that may or may not have taken effect, kept until their batch is read again."""
 
     def __init__(self) -> None:
         self._by_write: dict[str, tuple[Commit, str | None]] = {}
         watch_forks(self)
 
     def after_fork_in_child(self) -> None:
-        """Leave the commits to the parent."""
+        """Forget the commits, which the parent will resolve."""
         self._by_write.clear()
 
     def add(self, commit: Commit, etag: str | None) -> None:
-        """Keep a commit, with the etag that it expected."""
+        """Remember an unclear commit, with the etag on which it was conditional."""
         self._by_write[commit.new.writes[-1]] = commit, etag
         for write in list(self._by_write)[:-MAX_UNCLEAR_COMMITS]:
             self._by_write.pop(write, None)
@@ -52,7 +52,7 @@ class UnclearCommits(Forkable):
                 self._by_write.pop(write, None)
 
     def resolve(self, batch: Batch, etag: str | None) -> Commit | None:
-        """Forget the commits that this read of `batch` decides. Return any that took effect."""
+        """Forget a batch's commits if its etag has changed, and return any that succeeded."""
         found = None
         for write, (commit, expected) in self._by_write.copy().items():
             is_decided = commit.new.id == batch.id and etag != expected

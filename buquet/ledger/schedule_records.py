@@ -34,7 +34,7 @@ class SavedSchedule:
 
 
 class ScheduleRecords:
-    """The schedules in a store."""
+    """Reads, caches and writes schedules, and the record of their owners."""
 
     def __init__(self, store: Store, tries: Tries) -> None:
         self._store = store

@@ -1,4 +1,4 @@
-"""Remembers where a walk of the index can start, so that it skips old, useless entries."""
+"""`Watermark`: lets a scan of the index skip old entries that it has no use for."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from buquet.core import index, keys
 from buquet.core.keys import minute_of
 
 FULL_WALK_INTERVAL = timedelta(hours=1)
-"""How often a walk begins at the very start: a process that hung may have written there."""
+"""How often a scan ignores the watermark, since a stalled process may have written below it."""
 
 
 @define(eq=False)
 class Watermark:
-    """A key below which no entry is of use, and no new entry will be written."""
+    """The key at which scans start: no useful entry is below it, and none will be written there."""
 
     _after: str = field(default=keys.ready_after(0), init=False)
     _looked_back_at: datetime = field(default=EPOCH, init=False)
 
     def start(self, now: datetime) -> str:
-        """Return the key to list after."""
+        """Return the `after` value for the next scan's first listing."""
         # Once the clock has been set back, all new entries lie below the watermark.
         was_set_back = self._after > recent_start_key(now)
         if was_set_back or now - self._looked_back_at >= FULL_WALK_INTERVAL:
@@ -39,5 +39,5 @@ class Watermark:
 
 
 def recent_start_key(now: datetime) -> str:
-    """Return the key after which all new entries are written."""
+    """Return the lowest key at which a new entry can still be written."""
     return keys.ready_after(minute_of(now) - index.WATERMARK_MINUTES)

@@ -1,4 +1,4 @@
-"""The records of workers: their names, their state and their leases."""
+"""Reads and writes workers' heartbeat records, and looks up their leases."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ from buquet.store import Listed, Store, walk
 logger = logging.getLogger(__name__)
 
 LAPSED_CACHE_TTL = timedelta(seconds=10)
-"""How long a worker counts as lapsed before its record is read again."""
+"""How long an expired lease is cached before the worker's record is read again."""
 
 ALIVE_WITHIN = timedelta(seconds=30)
 """A worker that wrote its record within this time is alive."""
 
 GONE_AFTER = timedelta(minutes=10)
-"""A worker that has been silent for this long is left off the roster, without a read."""
+"""A worker that has been silent for this long counts as gone, without a read of its record."""
 
 MAX_TRIES = 5
-"""How many races a worker may lose for its own record."""
+"""How many races a worker may lose when it writes its own record."""
 
 
 class WorkerRecords:
-    """The workers' records in a store."""
+    """Reads and writes workers' records, and caches their leases."""
 
     def __init__(self, store: Store, tries: Tries) -> None:
         self._store = store
@@ -47,7 +47,7 @@ class WorkerRecords:
         self._leases: dict[str, tuple[datetime, datetime]] = {}
         self._cache: dict[str, WorkerRecord | None] = {}
 
-    # --- of one worker
+    # --- one worker
 
     def read(self, worker_id: str) -> WorkerRecord | None:
         """Read a worker's record; None if there is none, or if it can't be read."""
@@ -81,7 +81,7 @@ class WorkerRecords:
         self._store.delete([keys.worker_key(worker_id)])
 
     def add_to_stopped(self, record: WorkerRecord, most: int) -> None:
-        """Add a stopping worker's recent batches to the record of stopped workers; keep `most`."""
+        """Add a stopping worker's recent batches to the shared record, which keeps `most`."""
         for _ in self._tries(2 * MAX_TRIES, within=2.0):
             earlier, etag = self._read_stopped()
             both = [each for one in (*earlier, record) for each in one.recent.items()]
@@ -95,7 +95,7 @@ class WorkerRecords:
                 return
 
     def stopped(self) -> list[WorkerRecord]:
-        """Read the record that stands for all stopped workers in lists, if there is one."""
+        """Read the shared record of stopped workers' recent batches, as a list of at most one."""
         return self._read_stopped()[0]
 
     def _read_stopped(self) -> tuple[list[WorkerRecord], str | None]:
@@ -116,7 +116,7 @@ class WorkerRecords:
         # The record may still be about an earlier attempt by the same worker.
         return found if found and found.at >= (task.started_at or found.at) else None
 
-    # --- of all
+    # --- all workers
 
     def all(
         self, *, silent_at: datetime | None = None, listing: Iterable[Listed] | None = None
@@ -150,7 +150,7 @@ class WorkerRecords:
     # --- leases
 
     def leases(self, batch: Batch, now: datetime) -> dict[str, datetime]:
-        """Return the leases of the workers whose claims in the batch look lapsed."""
+        """Return the current lease end of each worker whose claim in the batch seems expired."""
         lapsed: dict[str, datetime] = {}
         for task in batch.unfinished:
             if task.status is TaskStatus.RUNNING and task.is_lease_expired_at(now):
@@ -175,7 +175,7 @@ class WorkerRecords:
 
 
 def default_identity() -> str:
-    """Return user@host, as far as they are known."""
+    """Return `user@host`, the default author of changes."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError):  # a container may have no such user
@@ -184,5 +184,5 @@ def default_identity() -> str:
 
 
 def host_name() -> str:
-    """Return this machine's name, fit for a key."""
+    """Return this machine's name, reduced to the characters that are allowed in a key."""
     return re.sub(r"[^A-Za-z0-9_-]+", "-", socket.gethostname())[:60] or "host"

@@ -24,14 +24,14 @@ MANY_DEPENDENTS = 100
 
 @frozen
 class Marked:
-    """The marks of one submit."""
+    """The result of marking a submit's dependencies."""
 
     at: datetime
     failures: set[str]
     """The batches in which a dependency had already failed."""
 
     def require_fresh(self, facts: Facts) -> None:
-        """Refuse to store a dependent whose marks may lapse before the write ends."""
+        """Raise `StoreUnavailable` if the marks may expire before the dependent is stored."""
         if facts.now - self.at > dependencies.MARK_LIFETIME / 2:
             raise StoreUnavailable(
                 "Recording the dependencies took over half an hour, so the task was not stored. "
@@ -42,7 +42,7 @@ class Marked:
 def mark(
     ledger: Ledger, dependents: Iterable[tuple[str, str]], guard: Guard | None = None
 ) -> Marked:
-    """Mark dependencies, with one write for each of their batches.
+    """Record the dependents in their dependencies' batches, with one write for each batch.
 
     `dependents` has the id of each batch that will wait, with its packed dependencies.
 

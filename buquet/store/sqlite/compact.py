@@ -1,4 +1,4 @@
-"""Rewrites a file in the current layout, without its free pages."""
+"""Compacts a SQLite file: converts it to the current table layout, and removes its free pages."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _SELECT_SCHEMA = "SELECT sql FROM sqlite_master WHERE name = 'buquet_objects'"
 _SELECT_SIZE = (
     "SELECT total(2 * length(key) + length(etag) + length(body) + 20) FROM buquet_objects"
 )
-"""The bytes of the table and its index, if no page had room to spare."""
+"""Estimates the size in bytes of the table and its index, with every page full."""
 
 # The rows wait outside the file, so that the new table takes over the pages of the old one.
 _CONVERT_TABLE = f"""

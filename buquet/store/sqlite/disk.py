@@ -1,4 +1,4 @@
-"""The disk under a file: whether it is local, and whether a large write or a rewrite fits on it."""
+"""Checks the disk of a SQLite file: its file system type and its free space."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from attrs import frozen
 from buquet.errors import StoreUnavailable
 
 LARGE_WRITE_BYTES = 2**20
-"""The size in bytes from which a write first checks the free space."""
+"""A write of at least this size checks the free space first."""
 
 _SELECT_UNUSED_BYTES = (
     "SELECT freelist_count * page_size FROM pragma_freelist_count, pragma_page_size"
@@ -32,7 +32,7 @@ NETWORK_FILESYSTEMS = frozenset(
         *("fuse.smbnetfs", "fuse.juicefs", "fuse.seaweedfs", "fuse.curlftpfs", "fuse.vmhgfs-fuse"),
     }
 )
-"""Types on which SQLite's locks and shared memory are unreliable."""
+"""The file system types on which SQLite's locks and shared memory are unreliable."""
 
 
 def require_space(connection: sqlite3.Connection, path: Path, size: int) -> None:
@@ -53,7 +53,7 @@ def require_space(connection: sqlite3.Connection, path: Path, size: int) -> None
 
 @frozen
 class Disk:
-    """A disk that holds some copies of the data during a rewrite."""
+    """A disk on which compaction needs room for `copies` copies of the data."""
 
     name: str
     free: float
@@ -61,7 +61,7 @@ class Disk:
     advice: str = "Free some space"
 
     def shortage(self, path: Path, size: int) -> StoreUnavailable:
-        """Return the error for data that does not fit. Its pages may be up to half empty."""
+        """Return the error for a lack of space. It gives a range, since pages may be half empty."""
         least = max(self.copies * size, self.free)
         return StoreUnavailable(
             f"{str(path)!r} was not compacted: {self.name} has {_megabytes(self.free)} MB free, "
@@ -71,7 +71,7 @@ class Disk:
 
 
 def tightest_disk(path: Path) -> Disk:
-    """Return the disk that a rewrite fills first.
+    """Return the disk that compaction would fill first.
 
     The journal beside the file and the copy in the temporary directory each take the new size.
     """
@@ -111,7 +111,7 @@ def _megabytes(size: float) -> str:
 
 
 def filesystem_of(path: Path) -> str | None:
-    """Return the type of the file system that a path is on; None if the machine does not say."""
+    """Return the type of the file system that holds a path; None if it is unknown."""
     try:
         lines = MOUNTS.read_text(encoding="utf-8", errors="surrogateescape").splitlines()
     except OSError:
@@ -121,5 +121,5 @@ def filesystem_of(path: Path) -> str | None:
         _, point, kind, *_ = line.split(" ")
         point = re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), point)
         kinds[Path(point)] = kind  # what is mounted over another comes later
-    real = Path(os.path.realpath(path))  # unlike `resolve`, it bears links that go round
+    real = Path(os.path.realpath(path))  # unlike `resolve`, it tolerates symlink loops
     return next((kinds[each] for each in (real, *real.parents) if each in kinds), None)

@@ -19,8 +19,8 @@ from buquet.errors import (
 from buquet.store.sqlite.library import UPGRADE_ADVICE
 
 _BUSY_CODES = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL)
-"""The codes of a locked file. SQLITE_PROTOCOL comes when too many open a write-ahead log at
-once."""
+"""The error codes for a locked file. SQLITE_PROTOCOL occurs when too many connections open a
+write-ahead log at once."""
 
 _LOCKED_MESSAGE = (
     "is locked by another transaction: {}. Try again later. If your own program holds the lock, "
@@ -79,7 +79,7 @@ def translating_errors(path: Path) -> Iterator[None]:
 
 
 def to_store_error(error: sqlite3.Error, path: Path) -> StoreError:
-    """Build the error for the caller from sqlite3's exception."""
+    """Convert a sqlite3 exception to a `StoreError` with advice for the user."""
     if _is_folder(path.parent) is False:
         return StoreNotFound(
             f"There is no directory {str(path.parent)!r} for {path.name!r}. Create it."
@@ -101,7 +101,7 @@ def to_store_error(error: sqlite3.Error, path: Path) -> StoreError:
 
 
 def _is_folder(path: Path) -> bool | None:
-    """Return whether a path is a folder; None if this user has no right to know."""
+    """Return whether a path is a directory; None if permission to check is denied."""
     try:
         return stat.S_ISDIR(path.stat().st_mode)
     except PermissionError:

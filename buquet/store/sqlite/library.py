@@ -1,4 +1,4 @@
-"""The SQLite library that Python uses: its lowest version, and a way around its WAL-reset bug.
+"""Checks the version of the SQLite library, and works around its WAL-reset bug.
 
 The bug (https://sqlite.org/wal.html#walresetbug) can corrupt a file if one connection commits while
 another starts a checkpoint. Automatic checkpoints allow that, because they run after the write lock
@@ -22,7 +22,7 @@ UPGRADE_ADVICE = (
 
 
 MAX_LOG_BYTES = 4 * 2**20
-"""The size of the log, in bytes, above which a checkpoint is due: about SQLite's own default."""
+"""The size of the write-ahead log at which a checkpoint is due: about SQLite's default."""
 
 
 def require_version() -> None:
@@ -52,7 +52,7 @@ def take_over_checkpoints(connection: sqlite3.Connection) -> None:
 
 
 def checkpoint_if_due(connection: sqlite3.Connection, path: str, log: str) -> None:
-    """Copy a full log into the file. Call it before a write, which then starts the log over."""
+    """Checkpoint the write-ahead log if it is full. Call this before a write, which resets it."""
     try:
         is_due = has_wal_reset_bug() and os.stat(log).st_size > MAX_LOG_BYTES  # noqa: PTH116 -- quick
     except OSError:  # there is no log
