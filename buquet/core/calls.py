@@ -10,9 +10,8 @@ DJANGO_PREFIX = "django:"
 
 def function_of(task_type: str, input: Any) -> str:
     """Return the path of the Django function that an input calls; empty for other tasks."""
-    path = (
-        input.get("task") if task_type.startswith(DJANGO_PREFIX) and isinstance(input, dict) else ""
-    )
+    is_django = task_type.startswith(DJANGO_PREFIX) and isinstance(input, dict)
+    path = input.get("task") if is_django else ""
     return path if isinstance(path, str) and len(path) <= 500 and path.isprintable() else ""
 
 

@@ -68,19 +68,15 @@ def checked(
         return ended
     for place in range(cursor, min(end, cursor + MAX_READS_PER_CHECK)):
         reached = place % len(order)
-        batch_id, *ahead = order[
-            reached : reached + 1 + min((place - cursor) // 2, READ_AHEAD_BATCHES)
-        ]
+        prefetched = min((place - cursor) // 2, READ_AHEAD_BATCHES)
+        batch_id, *ahead = order[reached : reached + 1 + prefetched]
         batch = read(batch_id, ahead)
         if ended := failure(batch_id):
             return ended
         if not _have_ended(tasks_in(batch, runs[batch_id]).values()):
             rest = _batches_to_peek_at(order, reached)
-            waiting = (
-                task
-                if 0 <= reached - cursor < SAVE_CURSOR_AFTER_BATCHES
-                else changed(task, cursor=reached)
-            )
+            keeps_cursor = 0 <= reached - cursor < SAVE_CURSOR_AFTER_BATCHES
+            waiting = task if keeps_cursor else changed(task, cursor=reached)
             return next(filter(None, map(failure, rest)), waiting)
     if cursor + MAX_READS_PER_CHECK < end:
         return changed(task, cursor=cursor + MAX_READS_PER_CHECK)

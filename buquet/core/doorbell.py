@@ -60,9 +60,8 @@ def needs_ring(commit: Commit) -> bool:
     """Return whether a commit has added an entry that idle workers must be woken for."""
     entry = index.entry_of(commit.new)
     has_pending = any(task.status is TaskStatus.PENDING for task in commit.new.unfinished)
-    return (
-        has_pending and entry.key in commit.added and entry_needs_ring(entry, commit.at.timestamp())
-    )
+    is_new = has_pending and entry.key in commit.added
+    return is_new and entry_needs_ring(entry, commit.at.timestamp())
 
 
 def entry_needs_ring(entry: Entry, written_at: float) -> bool:

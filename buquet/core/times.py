@@ -61,9 +61,8 @@ def parse_duration(text: str) -> timedelta:
         return seconds(float(given), what="the duration")
     if len(given) > _MAX_DURATION_CHARS or not _DURATION.fullmatch(given):
         raise InvalidOptions(f"{text!r} is not a duration. Write e.g. 90s, 5m, 1h30m, 7d or 500ms.")
-    total = sum(
-        float(number) * _SECONDS_PER_UNIT[unit] for number, unit in _NUMBER_WITH_UNIT.findall(given)
-    )
+    parts = _NUMBER_WITH_UNIT.findall(given)
+    total = sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in parts)
     return seconds(total, what="the duration")
 
 

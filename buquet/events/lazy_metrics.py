@@ -16,9 +16,8 @@ reader: prometheus_client is already imported, or PROMETHEUS_MULTIPROC_DIR is se
 
 def load() -> ModuleType | None:
     """Import and return the module `metrics`; None if nothing could read the metrics."""
-    if is_command and not (
-        "prometheus_client" in sys.modules or MULTIPROCESS_VARIABLE in os.environ
-    ):
+    has_reader = "prometheus_client" in sys.modules or MULTIPROCESS_VARIABLE in os.environ
+    if is_command and not has_reader:
         return None
     from buquet.events import metrics  # noqa: PLC0415
 

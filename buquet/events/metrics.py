@@ -193,9 +193,8 @@ def observe_sweep(
     found = backlog.items()
     _set_gauge(_READY, {name: each.ready for name, each in found})
     _set_gauge(_NEAR_EXPIRATION, {name: each.near_expiration for name, each in found})
-    _set_gauge(
-        _OLDEST_READY_AGE, {name: _seconds_since(each.oldest_due_at, now) for name, each in found}
-    )
+    ages = {name: _seconds_since(each.oldest_due_at, now) for name, each in found}
+    _set_gauge(_OLDEST_READY_AGE, ages)
     _set_gauge(_LAPSED_WORKERS, Count(record.host for record in lapsed))
 
 

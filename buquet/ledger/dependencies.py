@@ -36,12 +36,10 @@ class Dependencies:
         """Return a task's dependencies, packed by `id_runs`."""
         if "needs" not in unread_payloads(task):
             return task.needs or ""
-        digest = task.apart["needs"]
-        if len(self._cached_lists) > MAX_CACHED_LISTS:
-            self._cached_lists.clear()
-        return self._cached_lists.get(digest) or self._cached_lists.setdefault(
-            digest, task.needs or ""
-        )
+        digest, cached = task.apart["needs"], self._cached_lists
+        if len(cached) > MAX_CACHED_LISTS:
+            cached.clear()
+        return cached.get(digest) or cached.setdefault(digest, task.needs or "")
 
     def check(
         self,

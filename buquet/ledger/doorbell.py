@@ -84,14 +84,12 @@ class Doorbell:
         if self.revision() or self._is_paused("ring") or self._is_covered():
             return
         clock, limit = self._store.clock, self._store.give_up_after or math.inf
-        longest = min(
-            RING_TIMEOUT_SECONDS, limit / 2
-        )  # writes that wait for this one need time too
+        # Writes that wait for this one need time too.
+        longest = min(RING_TIMEOUT_SECONDS, limit / 2)
         seconds = min(longest, begin_operation(clock) + limit - clock.monotonic())
         if not _run_with_timeout(seconds, self._ring) and seconds == longest:
-            self._pause_after_failure(
-                "ring", StoreUnavailable(f"no response in {seconds} s."), seconds
-            )
+            error = StoreUnavailable(f"no response in {seconds} s.")
+            self._pause_after_failure("ring", error, seconds)
 
     def _ring(self) -> None:
         with self._lock:  # the ring of one thread may cover the others
@@ -106,9 +104,8 @@ class Doorbell:
             return self._last
         reading = self._try_request("read", self._read)
         last = reading.ring if reading else None
-        self._quiet_until = (
-            now + QUIET_PERIOD_SECONDS if last and last.until + QUIET_GAP_SECONDS < now else 0.0
-        )
+        is_quiet = last and last.until + QUIET_GAP_SECONDS < now
+        self._quiet_until = now + QUIET_PERIOD_SECONDS if is_quiet else 0.0
         return last
 
     def _write(self, last: Ring | None) -> None:
@@ -141,9 +138,8 @@ class Doorbell:
     def _pause_after_failure(self, action: str, error: Exception, seconds: float) -> None:
         may_pass = isinstance(error, StoreUnavailable)
         pause = FAILED_PAUSE_FACTOR * seconds if may_pass else REFUSED_PAUSE_SECONDS
-        self._paused_until[action] = self._store.clock.monotonic() + min(
-            pause, REFUSED_PAUSE_SECONDS
-        )
+        pause = min(pause, REFUSED_PAUSE_SECONDS)
+        self._paused_until[action] = self._store.clock.monotonic() + pause
         # A producer needs no right to read it.
         level = logging.WARNING if action == "ring" and not may_pass else logging.DEBUG
         logger.log(level, "Could not %s the doorbell, so tasks may start later: %s", action, error)

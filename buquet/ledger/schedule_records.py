@@ -51,9 +51,9 @@ class ScheduleRecords:
         key = keys.schedule_key(name)
         with shielded():
             stored = self._store.get(key)
-        return (
-            SavedSchedule(codec.decode_schedule(stored.body, key), stored.etag) if stored else None
-        )
+        if stored is None:
+            return None
+        return SavedSchedule(codec.decode_schedule(stored.body, key), stored.etag)
 
     def all(self) -> Iterator[SavedSchedule]:
         """Read all schedules, in order of name. Unchanged schedules come from the cache."""

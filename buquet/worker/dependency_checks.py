@@ -70,9 +70,8 @@ class DependencyChecks:
         """Find batches to recheck in the index. Return within how many seconds to look back."""
         within, now = math.inf, self._ledger.now()
         for listed in page if self._does_rechecks else ():
-            entry = (
-                keys.parse_entry(listed.key) if listed.key.endswith(keys.WAITING_LABEL) else None
-            )
+            is_waiting = listed.key.endswith(keys.WAITING_LABEL)
+            entry = keys.parse_entry(listed.key) if is_waiting else None
             if entry and entry.due <= now.timestamp():
                 within = RECHECK_EVERY.total_seconds()
                 if is_look_back and now - listed.modified >= RECHECK_EVERY:

@@ -139,9 +139,8 @@ class Drain(Run):
 
     def wait(self) -> bool:
         """Wait for a rate, a task that is nearly due, or a retry. Return False if none is ahead."""
-        if (
-            seconds := self._rate_opens_in()
-        ) <= RESERVATION_SECONDS:  # it spaces even the first few
+        seconds = self._rate_opens_in()
+        if seconds <= RESERVATION_SECONDS:  # it spaces even the first few
             if seconds > -math.inf:
                 self._ledger.store.clock.sleep(seconds + 0.0001)
             return True

@@ -221,9 +221,8 @@ class _Census:
         started: dict[str, Counts] = {}  # by batch, which may have an old entry beside its own
         seen: set[tuple[str, int]] = set()
         for entry, late_tasks in self._with_late_counts(entries):
-            if keys.is_derived_id(
-                entry.batch_id
-            ):  # each planner that raced for a run left an entry
+            # Each planner that raced for a run left an entry.
+            if keys.is_derived_id(entry.batch_id):
                 if (entry.batch_id, entry.generation) in seen:
                     continue
                 seen.add((entry.batch_id, entry.generation))

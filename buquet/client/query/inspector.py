@@ -172,11 +172,8 @@ class Inspector:
         times = [each.unrung_at.timestamp() for each in live if each.unrung_at]
         if reading and (ring := reading.ring):
             # A producer that can't read the doorbell may have overwritten a longer cover.
-            cover = (
-                doorbell.MAX_COVER_SECONDS
-                if ring.cover == doorbell.BUSY_GAP_SECONDS
-                else ring.cover
-            )
+            is_minimal = ring.cover == doorbell.BUSY_GAP_SECONDS
+            cover = doorbell.MAX_COVER_SECONDS if is_minimal else ring.cover
             silent_since = max(ring.at + cover, since)
             after = keys.ready_after(int(silent_since // 60) - 1)
             for each in ledger.store.list(keys.READY, after=after):

@@ -200,9 +200,8 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
         store, [key for entry, alike in groups if entry.count > 1 for key in alike]
     )
     for entry, alike in groups:
-        is_older = entry.micros is None or entry.name.startswith(
-            DJANGO_PREFIX
-        )  # such keys tell less
+        # Such keys tell less.
+        is_older = entry.micros is None or entry.name.startswith(DJANGO_PREFIX)
         if is_older or may_be_late(entry, now) != entry.has_expired_at(now):
             can_parse = entry.micros is not None
             unclear.update({key: unclear.get(key, can_parse) for key in alike})

@@ -28,9 +28,8 @@ MAX_LOG_BYTES = 4 * 2**20
 def require_version() -> None:
     """Raise `StoreUnsuitable` if the library is too old."""
     if sqlite3.sqlite_version_info < MIN_VERSION:
-        found, lowest = (
-            ".".join(map(str, each)) for each in (sqlite3.sqlite_version_info, MIN_VERSION)
-        )
+        found = ".".join(map(str, sqlite3.sqlite_version_info))
+        lowest = ".".join(map(str, MIN_VERSION))
         detail = f"Python uses SQLite {found}, and buquet needs {lowest} or newer. {UPGRADE_ADVICE}"
         raise StoreUnsuitable("a recent SQLite", detail)
 

@@ -227,9 +227,8 @@ class Grants:
             return self._wait_for_slot(request, record, chance, now)
         grant.refused_at, next_start = math.inf, record.last_start + grant.spacing
         if grant.lacks_starts(now) and next_start > now + RESERVATION_SECONDS:
-            grant.starts_at = next_start - RESERVATION_SECONDS * (
-                1 - chance * 0.75
-            )  # spread, so few race
+            # Spread out, so that few workers race.
+            grant.starts_at = next_start - RESERVATION_SECONDS * (1 - chance * 0.75)
             if now < record.last_start + REREAD_SECONDS:  # that start may yet be given back
                 grant.starts_at = min(grant.starts_at, now + REREAD_SECONDS)
             self._close(request.key, Reason.SHARED_RATE, grant.starts_at, now)

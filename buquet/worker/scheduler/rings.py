@@ -117,9 +117,8 @@ class Rings:
             return
         written_at = modified.timestamp()
         may_be_covered = written_at <= self._next_cover_until
-        if may_be_covered or not doorbell.entry_needs_ring(
-            entry, written_at - MAX_RING_LAG_SECONDS
-        ):
+        earliest = written_at - MAX_RING_LAG_SECONDS
+        if may_be_covered or not doorbell.entry_needs_ring(entry, earliest):
             return
         if self._silence.proves_missing_ring(written_at) or self._last_silence.proves_missing_ring(
             written_at

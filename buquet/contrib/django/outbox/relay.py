@@ -105,9 +105,8 @@ class Relay:
                 return None
             if task:
                 self._supersede_earlier_rows(row, key)
-                if table.delete(self.database, row.pk) and is_django_call(
-                    item.task_type, item.input
-                ):
+                is_deleted = table.delete(self.database, row.pk)
+                if is_deleted and is_django_call(item.task_type, item.input):
                     send_task_enqueued(task)
             return task
 
