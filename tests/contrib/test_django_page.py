@@ -15,10 +15,12 @@ from django.core.management import call_command
 
 from buquet import TaskStatus, connect
 from tests.docs.reading import ROOT, blocks, shown
+from tests.support.s3_servers import S3Server
 
 PAGE = ROOT / "docs" / "django.md"
 
 REST = """
+python manage.py migrate --verbosity 0
 python steps.py
 python manage.py test --verbosity 0
 buquet worker mysite.worker:worker --burst
@@ -28,9 +30,11 @@ buquet worker mysite.worker:worker --burst
 
 @pytest.mark.long
 def test_the_site_of_the_page_does_what_the_page_says(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moto: S3Server
 ) -> None:
-    start, commands = blocks(PAGE, "sh")
+    start, first, deploy, commands = blocks(PAGE, "sh")
+    deploy = re.sub(r"s3://\S+", deployed := moto.url(), deploy)
+    deploy = deploy.replace("buquet worker", "buquet worker --burst")
     monkeypatch.chdir(tmp_path)
     for command in re.findall(r"(?:django-admin|manage\.py) (.*)", start):
         call_command(*shlex.split(command, comments=True))
@@ -44,23 +48,27 @@ def test_the_site_of_the_page_does_what_the_page_says(
             steps.append(code)
     (tmp_path / "steps.py").write_text("\n".join([*steps, "worker.drain()"]))
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    script = f"{first}{REST}{commands}python manage.py buquet worker --burst\n{deploy}"
 
     run = subprocess.run(
-        ["bash", "-euc", commands + REST],
+        ["bash", "-euc", script],
         cwd=tmp_path,
-        env=os.environ | {"PATH": path, "DJANGO_SETTINGS_MODULE": "mysite.settings"},
+        env=os.environ | moto.env | {"PATH": path, "DJANGO_SETTINGS_MODULE": "mysite.settings"},
         capture_output=True,
         text=True,
         check=False,
-        timeout=60,
+        timeout=120,
     )
 
-    assert run.returncode == 0, run.stderr
+    assert run.returncode == 0, run.stdout + run.stderr
     printed = run.stdout.splitlines()
-    assert [line for line in printed if line in shown("\n".join(steps))] == ["READY", "pending"]
+    assert [line for line in printed if line in shown("\n".join(steps))] == ["pending", "READY"]
     assert {"Hello Ann", "Hello Bob", "Hello Cleo"} <= set(printed)
     with connect(path=tmp_path / "queue.db") as queue:
         assert [task.status for task in queue.list()] == [TaskStatus.COMPLETED] * 4
+    with connect(deployed, endpoint_url=moto.endpoint) as queue:
+        schedules = {each.name for each in queue.schedules}
+        assert schedules == {"shop.tasks.clear_sessions", "shop.tasks.export"}
 
 
 def for_this_django(code: str) -> str:
