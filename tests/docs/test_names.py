@@ -213,7 +213,7 @@ def test_configuration_files_that_are_shown_can_be_used(
 def test_no_block_is_in_a_language_that_no_test_reads(path: Path) -> None:
     shown = {"", "sh", "text", "mermaid"}
     read = {"python", "ini", "json", "yaml", "toml", "dockerfile", "layers", "worker"}
-    is_played = path.name in ("tutorial.md", "troubleshooting.md") or path == README
+    is_played = path.name in ("tutorial.md", "troubleshooting.md", "cli.md") or path == README
     played = {"console"} if is_played else set()
 
     assert languages(path) <= shown | read | played
