@@ -417,7 +417,7 @@ TABLE = [
         [f"INFO {RUN}"],
         True,
         {
-            "submit drain:cancel,give_in": "give_in",
+            "submit drain:cancel,give_in": "accept_cancel",
             "submit drain:cancel,postpone": "reschedule",
         },
     ),

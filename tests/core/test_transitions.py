@@ -60,7 +60,7 @@ TRANSITIONS: dict[str, tuple[Transition, set[TaskStatus], type[InvalidTransition
         InvalidTransition,
     ),
     "recover": (transitions.recover, {R}, InvalidTransition),
-    "give in": (transitions.accept_cancel, {R}, InvalidTransition),
+    "accept cancel": (transitions.accept_cancel, {R}, InvalidTransition),
     "replace": (
         partial(transitions.replace, input=1, available_at=START),
         {P},

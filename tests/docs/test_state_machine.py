@@ -44,7 +44,7 @@ TRANSITIONS: dict[str, Callable[[Task, Facts], Task]] = {
         dependency=transitions.expire(make_task(), now) if task.expires_at else None,
     ),
     "recover": transitions.recover,
-    "give in": transitions.accept_cancel,
+    "accept cancel": transitions.accept_cancel,
     "replace": lambda task, now: transitions.replace(task, now, input=1, available_at=now.now),
     "expire": transitions.expire,
     "cancel": transitions.cancel,

@@ -21,7 +21,7 @@ import sqlite3, sys
 from buquet.store.sqlite import store as sqlite
 from buquet.store.base import Change
 
-TRANSACTION = {sqlite._transact.__code__, sqlite._commit.__code__}
+TRANSACTION = {sqlite.SqliteWrites._transact.__code__, sqlite._commit.__code__}
 
 class Interrupted(BaseException):
     pass

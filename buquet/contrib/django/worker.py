@@ -49,7 +49,7 @@ def make_worker(
 
     Args:
         alias: a backend in `TASKS`.
-        queue_names: serve only these queue names. The functions of `tasks` belong to `default`.
+        queue_names: serve only these queue names. A function without one belongs to `default`.
         **settings: see `Worker`.
 
     Raises:
