@@ -40,7 +40,6 @@ class DependencyChecks:
     """The checks of waiting batches that a worker has yet to make, one at a time for each batch.
 
     Args:
-        ledger: where the batches are.
         notify: called without a lock when `due_at` may have changed.
         rechecks: whether it checks all waiting batches regularly, since it has no sweeper.
     """
@@ -61,9 +60,8 @@ class DependencyChecks:
         with self._lock:
             due = now if failures or at_once else max(now, self._paused_until.get(batch_id, now))
             old = self._pending.get(batch_id) or DependencyCheck(batch_id, due)
-            self._pending[batch_id] = DependencyCheck(
-                batch_id, min(old.due, due), old.failures.union(failures)
-            )
+            all_failures = old.failures.union(failures)
+            self._pending[batch_id] = DependencyCheck(batch_id, min(old.due, due), all_failures)
         self._notify()
 
     def note_page(self, page: Sequence[Listed], *, is_look_back: bool) -> float:
@@ -137,12 +135,7 @@ class DependencyChecks:
     def do(
         self, check: DependencyCheck, check_and_claim: Callable[[Loaded], bool] | None = None
     ) -> None:
-        """Check a batch.
-
-        Args:
-            check: the check.
-            check_and_claim: unblocks tasks and claims them in one write, or returns False.
-        """
+        """Check a batch. `check_and_claim` may unblock and claim in one write, or return False."""
         try:
             if check.listed:
                 loaded: object = self._ledger.read_entry(check.listed.entry, check.listed.modified)

@@ -38,8 +38,6 @@ class Drain(Run):
         retries: whether to wait for tasks that this run postpones.
     """
 
-    has_pool = False
-
     def __init__(
         self,
         queue: Queue,
@@ -53,9 +51,7 @@ class Drain(Run):
         self._loop, self._retries = loop, retries
         self._is_exact = bool(queue.immediate) or not url_of(queue.store).startswith("s3:")
         self._task_places: dict[str, tuple[Task, Place]] = {}  # each write asks for a whole batch
-        self._batch_places: dict[
-            str, Place
-        ] = {}  # of the batches that have been read, by entry key
+        self._batch_places: dict[str, Place] = {}  # by entry key
         self._observed_batches: set[str] = set()  # ids of batches
         self._checked_submits = len(loop.batches)
         self._held_back: dict[str, Candidate] = {}
@@ -164,10 +160,9 @@ class Drain(Run):
 
     def place_of_batch(self, candidate: Candidate) -> Place:
         """Return the place of a batch's next task; for an unread batch, the earliest possible."""
-        known = self._batch_places.get(candidate.entry.key)
-        return known or self._loop.eager.best_place(
-            first_place(candidate.entry, candidate.modified)
-        )
+        if known := self._batch_places.get(candidate.entry.key):
+            return known
+        return self._loop.eager.best_place(first_place(candidate.entry, candidate.modified))
 
     def may_claim_next(self, batch: Batch, *, with_result: bool) -> bool:
         """Return whether the write of a batch may claim its next task."""
@@ -231,12 +226,11 @@ class Drain(Run):
     def _has_missed_a_submit(self) -> bool:
         """Return whether a task has submitted through another `Queue`, perhaps to this store."""
         batches = self._loop.batches
-        while (
-            self._checked_submits < len(batches)
-            and batches[self._checked_submits] in self._observed_batches
-        ):
+        while self._checked_submits < len(batches):
+            if batches[self._checked_submits] not in self._observed_batches:
+                return self._is_exact
             self._checked_submits += 1
-        return self._is_exact and self._checked_submits < len(batches)
+        return False
 
     def _has_hooks(self) -> bool:
         owners = (self._hooks, *(each.hooks for each in self._registry.handlers.values()))

@@ -83,10 +83,8 @@ class Expiry:
         """Refresh the cached worker records: the roster may be too old to show all types."""
         now = self._ledger.store.clock.monotonic()
         if now >= self._fleet_until:
-            self._fleet, self._fleet_until = (
-                tuple(self._ledger.workers.all()),
-                now + FLEET_CACHE_SECONDS,
-            )
+            self._fleet = tuple(self._ledger.workers.all())
+            self._fleet_until = now + FLEET_CACHE_SECONDS
 
     def _expire_when_hooks_allow(self, listed: ListedEntry) -> None:
         with (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, deque
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import Any
 
 from attrs import define, evolve, field
@@ -38,17 +38,17 @@ _COUNTED_STATUSES = (TaskStatus.COMPLETED, TaskStatus.FAILED, TaskStatus.EXPIRED
 
 @define(eq=False)
 class Heartbeat:
-    """Writes the worker's record every third of the lease, and sooner for new progress."""
+    """Writes the worker's record, and reads pauses and cancel requests, three times per lease.
+
+    New progress of a task brings the write forward.
+    """
 
     _ledger: Ledger
     _record: WorkerRecord
     """The record as last written."""
     _lease: Lease
-    """The worker's lease, which each beat renews."""
     _claims: Claims
-    """The worker's claims. They are checked for cancel requests every third of the lease."""
     _dispatcher: Dispatcher
-    """Leads to the scheduler, which is told of pauses every third of the lease."""
     control: Control = field(factory=Control, init=False)
     """The switches of the queue, as the last beat found them."""
     counters: Counter[str] = field(factory=Counter, init=False)
@@ -66,11 +66,6 @@ class Heartbeat:
 
     def __attrs_post_init__(self) -> None:
         self._woken = self._ledger.store.clock.event()
-
-    @property
-    def interval(self) -> timedelta:
-        """The time between two beats."""
-        return self._lease.span / BEATS_PER_LEASE
 
     def count_end(self, task: Task, revision: Revision) -> None:
         """Count a change of a task if it ends the task."""
@@ -158,7 +153,7 @@ class Heartbeat:
     def run(self) -> None:
         """Beat until `stop` is called. Progress brings writes forward; reads keep their pace."""
         store = self._ledger.store
-        clock, interval = store.clock, self.interval.total_seconds()
+        clock, interval = store.clock, (self._lease.span / BEATS_PER_LEASE).total_seconds()
         gap = LOCAL_PROGRESS_GAP_SECONDS if store.shares_commits else REMOTE_PROGRESS_GAP_SECONDS
         begun = clock.monotonic()
         write_at = read_at = begun + interval

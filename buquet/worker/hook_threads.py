@@ -59,10 +59,8 @@ class HookThreads:
 
     def _is_backlog_full(self, more: int) -> bool:
         waiting = self._expected_calls + len(self._calls)
-        return (
-            waiting > 0
-            and (waiting + more) * self._seconds_per_call > MAX_BACKLOG_SECONDS * THREAD_COUNT
-        )
+        seconds = (waiting + more) * self._seconds_per_call
+        return waiting > 0 and seconds > MAX_BACKLOG_SECONDS * THREAD_COUNT
 
     @contextmanager
     def reserve_room(self, calls: int) -> Iterator[None]:
@@ -85,9 +83,8 @@ class HookThreads:
                 call()
             finally:
                 after_each()
-            self._seconds_per_call += 0.2 * (
-                self._clock.monotonic() - begun - self._seconds_per_call
-            )
+            seconds = self._clock.monotonic() - begun
+            self._seconds_per_call += 0.2 * (seconds - self._seconds_per_call)
 
     def _next_call(self) -> Call | None:
         with self._has_calls:

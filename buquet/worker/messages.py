@@ -166,18 +166,6 @@ class PageResult(NamedTuple):
     next_deadline_in: float
 
 
-class WorkerState(NamedTuple):
-    """The time, and the state of a worker's lease and threads."""
-
-    now: float
-    monotonic: float
-    may_claim: bool
-    idle: int
-    """How many threads wait for a task, or soon will."""
-    unstarted: int
-    """How many claims wait for a thread."""
-
-
 class Backlog(NamedTuple):
     """The work that a worker knows of."""
 

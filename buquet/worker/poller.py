@@ -59,11 +59,8 @@ class Poller:
             plan = self.step(spawn)
             if burst and self._is_burst_done():
                 return
-            self._dispatcher.timer.wait(
-                max(plan.wake_at - self._ledger.now().timestamp(), 0.001),
-                plan.watch_every,
-                self._has_new_revision,
-            )
+            seconds = max(plan.wake_at - self._ledger.now().timestamp(), 0.001)
+            self._dispatcher.timer.wait(seconds, plan.watch_every, self._has_new_revision)
 
     def _has_new_revision(self) -> bool:
         return self._ledger.doorbell.revision() != self._doorbell_reading
@@ -94,9 +91,8 @@ class Poller:
 
     def _read_doorbell(self) -> None:
         doorbell, begun = self._ledger.doorbell, self._ledger.now().timestamp()
-        reading = self._doorbell_reading = (
-            doorbell.read() if self._reads_doorbell else doorbell.revision()
-        )
+        reading = doorbell.read() if self._reads_doorbell else doorbell.revision()
+        self._doorbell_reading = reading
         with self._dispatcher.scheduling() as scheduler:
             scheduler.doorbell_read(reading, begun)
         if reading and reading.ring and self._health_file and ScanKind.POLL not in self.problems:
@@ -168,9 +164,8 @@ class Poller:
         dispatcher = self._dispatcher
         page = self._ledger.store.list(keys.READY, after=request.after, limit=request.limit)
         self._just_submitted.note_page(page)
-        look_back_in = dispatcher.dependency_checks.note_page(
-            page, is_look_back=kind is ScanKind.LOOK_BACK
-        )
+        is_look_back = kind is ScanKind.LOOK_BACK
+        look_back_in = dispatcher.dependency_checks.note_page(page, is_look_back=is_look_back)
         with dispatcher.scheduling() as scheduler:
             result = scheduler.page_listed(kind, page, look_back_in)
         dispatcher.expiry_timer.wake(result.next_deadline_in)

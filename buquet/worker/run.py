@@ -21,7 +21,6 @@ from buquet.errors import BuquetError, StoreError, StoreUnavailable, TooManyLost
 from buquet.events import metrics
 from buquet.events.hooks import diverting_hooks
 from buquet.handlers.hooks import Hook, TaskHooks
-from buquet.ledger.ledger import Ledger
 from buquet.ledger.worker_records import host_name
 from buquet.sweeper import Sweeper
 from buquet.version import VERSION
@@ -73,16 +72,10 @@ class Run(Forkable):
     """One run of a worker, from its first heartbeat to its last.
 
     Args:
-        queue: the queue whose tasks it runs.
-        settings: the settings of the worker.
-        registry: its handlers.
-        hooks: its hooks.
-        burst: whether it ends when nothing is due.
+        burst: whether the run ends when nothing is due.
         children: the processes for isolated handlers. Without them, these run like any other.
-        drain_order: the order of a drain.
+        drain_order: the order of tasks in a drain, which has no pool.
     """
-
-    has_pool = True
 
     def __init__(
         self,
@@ -95,32 +88,39 @@ class Run(Forkable):
         children: ChildPool | None = None,
         drain_order: DrainOrder | None = None,
     ) -> None:
-        queue_by_type = {key: each.queue_name for key, each in registry.handlers.items()}
-        if settings.task_types is not None:
-            registry = registry.only(settings.task_types)
         self._queue = queue
+        self._ledger = queue.ledger
         self._settings = settings
         self._registry = registry
+        if settings.task_types is not None:
+            self._registry = registry.only(settings.task_types)
         self._hooks = hooks
         self._burst = burst
         self._children = children
+        self._has_pool = drain_order is None
         self._pid = os.getpid()
-        self._begun = count(1)
+        self._task_numbers = count(1)
         self._has_done_enough = False
         self.is_stoppable = False
         """Whether the run reacts to `stop`. It does not during startup and shutdown hooks."""
-        ledger = self._ledger = queue.ledger
-        clock = ledger.store.clock
+        self._set_up_claiming(registry, drain_order)
+        self._set_up_polling()
+        self._set_up_running()
+        self._set_up_services()
+
+    def _set_up_claiming(
+        self, full_registry: HandlerRegistry, drain_order: DrainOrder | None
+    ) -> None:
+        ledger, settings, registry = self._ledger, self._settings, self._registry
         # This lease has lapsed, so there are no claims before the first heartbeat.
         self.lease = Lease(settings.lease, ledger.now())
-        pool = settings if self.has_pool else evolve(settings, threads=1)
-        sweeps = self.has_pool and not burst and settings.sweep_interval is not None
+        pool = settings if self._has_pool else evolve(settings, threads=1)
+        sweeps = self._has_pool and not self._burst and settings.sweep_interval is not None
         self.dispatcher = Dispatcher(
             ledger, pool, registry, self.lease, drain_order=drain_order, sweeps=sweeps
         )
-        record = evolve(_first_record(settings, registry, ledger), queue_by_type=queue_by_type)
         self.timer = self.dispatcher.timer
-        context = self._context = ClaimContext(
+        self._context = ClaimContext(
             worker_id=settings.id,
             ledger=ledger,
             dispatcher=self.dispatcher,
@@ -128,39 +128,63 @@ class Run(Forkable):
             lease=self.lease,
             limits=SharedLimits(ledger, self.dispatcher),
             batches=ClaimedBatches(),
-            record=record,
-            delays_results=self.has_pool,
+            record=self._first_record(full_registry),
+            delays_results=self._has_pool,
             drain_order=drain_order,
-            ends_when_idle=burst or not self.has_pool,
+            ends_when_idle=self._burst or not self._has_pool,
         )
-        self.claims = Claims(context)
-        self._just_submitted = JustSubmitted(ledger, drain_order)
+        self.claims = Claims(self._context)
+
+    def _first_record(self, full_registry: HandlerRegistry) -> WorkerRecord:
+        now = self._ledger.now()
+        return WorkerRecord(
+            id=self._settings.id,
+            host=host_name(),
+            pid=self._pid,
+            threads=self._settings.threads,
+            task_types=tuple(sorted(self._registry.handlers)),
+            queue_by_type={key: each.queue_name for key, each in full_registry.handlers.items()},
+            started_at=now,
+            heartbeat_at=now,
+            lease_expires_at=now,
+            version=VERSION,
+        )
+
+    def _set_up_polling(self) -> None:
+        context, health_path = self._context, self._settings.health_file
+        self._just_submitted = JustSubmitted(self._ledger, context.drain_order)
         self.poller = Poller(
-            worker_id=settings.id,
-            ledger=ledger,
+            worker_id=self._settings.id,
+            ledger=self._ledger,
             dispatcher=self.dispatcher,
             claims=self.claims,
             just_submitted=self._just_submitted,
             reads_doorbell=not context.ends_when_idle,
-            known_types=set(queue_by_type),
-            health_file=HealthFile(settings.health_file) if settings.health_file else None,
+            known_types=set(context.record.queue_by_type),
+            health_file=HealthFile(health_path) if health_path else None,
         )
-        self.heartbeat = Heartbeat(ledger, record, self.lease, self.claims, self.dispatcher)
-        self.watchdog = Watchdog(clock, self._abandon)
+
+    def _set_up_running(self) -> None:
+        self.threads = Threads(self._ledger.store.clock, self.timer)
+        self.watchdog = Watchdog(self._ledger.store.clock, self._abandon)
         self._runner = Runner(
-            queue=queue,
-            registry=registry,
+            queue=self._queue,
+            registry=self._registry,
             dispatcher=self.dispatcher,
             lease=self.lease,
             watchdog=self.watchdog,
-            hooks=hooks,
-            defers=self.has_pool,
-            children=children,
+            hooks=self._hooks,
+            defers=self._has_pool,
+            children=self._children,
         )
-        self.threads = Threads(clock, self.timer)
-        self._counter = RunCounter(settings.id, queue, self.heartbeat, context.ends_when_idle)
+
+    def _set_up_services(self) -> None:
+        ledger, record = self._ledger, self._context.record
+        self.heartbeat = Heartbeat(ledger, record, self.lease, self.claims, self.dispatcher)
+        ends_when_idle = self._context.ends_when_idle
+        self._counter = RunCounter(record.id, self._queue, self.heartbeat, ends_when_idle)
         self._observers = [self.claims.observe, self._counter.observe]
-        self._hook_threads = HookThreads(clock)
+        self._hook_threads = HookThreads(ledger.store.clock)
         self._expiry = Expiry(ledger, self.dispatcher, self._hook_threads, record)
 
     def work(self, stop: Event) -> RunReport:
@@ -208,7 +232,7 @@ class Run(Forkable):
         return True
 
     def _run_task(self, claim: Claim) -> bool:
-        number, most = next(self._begun), self._settings.max_tasks
+        number, most = next(self._task_numbers), self._settings.max_tasks
         if number == most:
             self._has_done_enough = True
             self.timer.wake()
@@ -323,9 +347,9 @@ class Run(Forkable):
             self.claims.write_ready(at_once=True)
         unwritten = self.claims.count_unwritten()
         self.claims.forget()
-        if not unwritten:  # else the store is unavailable
+        if not unwritten:
             self.claims.chores.finish()
-        if unwritten:
+        else:  # the store is unavailable, so chores would fail too
             logger.error(
                 "Worker %s stopped with unsaved results; those tasks may run again after its "
                 "lease expires. Batches left: %d.",
@@ -337,7 +361,7 @@ class Run(Forkable):
         try:
             self._ledger.workers.forget(self._settings.id)
             self._ledger.store.flush()
-            if self.has_pool and not self._ledger.store.shares_commits:
+            if self._has_pool and not self._ledger.store.shares_commits:
                 self.heartbeat.add_to_stopped()
         except StoreError as error:
             logger.warning("Worker %s could not unregister: %s", self._settings.id, error)
@@ -433,18 +457,3 @@ def retry_until_available(act: Callable[[], None], clock: Clock, stop: Event) ->
         else:
             return True
     return False
-
-
-def _first_record(settings: Settings, registry: HandlerRegistry, ledger: Ledger) -> WorkerRecord:
-    now = ledger.now()
-    return WorkerRecord(
-        id=settings.id,
-        host=host_name(),
-        pid=os.getpid(),
-        threads=settings.threads,
-        task_types=tuple(sorted(registry.handlers)),
-        started_at=now,
-        heartbeat_at=now,
-        lease_expires_at=now,
-        version=VERSION,
-    )

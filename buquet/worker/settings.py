@@ -35,7 +35,7 @@ def _as_timedelta(given: Duration | None) -> Any:
 
 @frozen(kw_only=True)
 class Settings:
-    """The settings of a worker."""
+    """The settings of a worker. A value that is out of range raises `ConfigurationError`."""
 
     id: str
     threads: int
@@ -67,11 +67,6 @@ class Settings:
     positional, and either module-level variables or picklable."""
 
     def __attrs_post_init__(self) -> None:
-        """Check all ranges.
-
-        Raises:
-            ConfigurationError: if a setting is out of range.
-        """
         _check_count("threads", self.threads, 1000)
         if self.max_tasks is not None:
             _check_count("max_tasks", self.max_tasks, 10**9)

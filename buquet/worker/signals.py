@@ -19,11 +19,7 @@ def signal_handlers(numbers: Iterable[int], handler: Callable[[int, Any], None])
     """Handle signals within the block, unless they are ignored or a host program handles them.
 
     Only the main thread may do so. A handler may fork, and `multiprocessing` ends its processes by
-    SIGTERM. So a forked child answers signals as this process did before.
-
-    Args:
-        numbers: the signals.
-        handler: is called with each.
+    SIGTERM. So a forked child gets back the signal handlers that this process had before.
     """
     left_alone = (signal.SIG_IGN, None)  # None: not set by Python
     depth = len(_handlers.stack)

@@ -18,10 +18,6 @@ class Threads:
     """Starts and stops threads. If a thread dies, the run ends.
 
     All are daemons, so none of them keeps the process alive.
-
-    Args:
-        clock: the local clock.
-        timer: wakes the poll loop, which ends the run.
     """
 
     def __init__(self, clock: Clock, timer: Timer) -> None:
@@ -40,7 +36,7 @@ class Threads:
     def fail(self, error: BaseException) -> None:
         """End the run with an error."""
         self.error = self.error or error
-        self._timer.wake()
+        self._timer.wake()  # the poll loop ends the run
 
     def start_service(self, name: str, run: Callable[[], None], stop: Callable[[], None]) -> None:
         """Start a thread outside the pool. `run` must return soon after a call of `stop`."""
@@ -105,9 +101,9 @@ class Threads:
         """Wait for the pool to end. Return whether it did within the grace period."""
         left = grace.total_seconds()
         # In short waits: a signal that arrives at another thread is handled when this one wakes.
-        while (
-            self._pool and left > 0 and not self._pool_has_ended.wait(min(left, JOIN_STEP_SECONDS))
-        ):
+        while self._pool and left > 0:
+            if self._pool_has_ended.wait(min(left, JOIN_STEP_SECONDS)):
+                break
             left -= JOIN_STEP_SECONDS
         return not self._pool
 

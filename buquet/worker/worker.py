@@ -356,9 +356,8 @@ class Worker(HookDecorators):
         """Call the startup hooks once for all submits, and keep what they open until the end."""
         is_fallback = self._join not in immediate.workers
         for hook in self._hooks_for(self.task_types).startup:
-            if hook not in self._called_startup_hooks and not (
-                is_fallback and hook in immediate.started
-            ):
+            was_called_elsewhere = is_fallback and hook in immediate.started
+            if not (hook in self._called_startup_hooks or was_called_elsewhere):
                 immediate.started += [] if is_fallback else [hook]
                 self._called_startup_hooks.append(hook)  # first, since it may submit a task
                 immediate.on_close(self._shut_down)

@@ -18,7 +18,7 @@ from buquet.core.slots import Holder, LimitRecord
 from buquet.handlers.handler import Handler
 from buquet.store import Listed
 from buquet.worker.jobs import Claim
-from buquet.worker.messages import LimitRequest, Reason, ScanKind, WorkerState
+from buquet.worker.messages import LimitRequest, Reason, ScanKind
 from buquet.worker.scheduler import RunMode, Scheduler, Usage, table
 from buquet.worker.settings import Settings
 from tests.support.helpers import World
@@ -64,7 +64,7 @@ class Driver:
             getattr(self, name)(*arguments)
 
     def at(self, seconds, may_claim=True):
-        self.scheduler.update(WorkerState(NOW + seconds, seconds, may_claim, idle=2, unstarted=0))
+        self.scheduler.update(NOW + seconds, seconds, may_claim=may_claim, idle=2, unstarted=0)
 
     def pause(self, *names):
         self.scheduler.pauses_read(names)

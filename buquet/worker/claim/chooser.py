@@ -57,11 +57,9 @@ class TaskChooser:
         if handler is None or handler.limit is None:
             return tasks, None
         for task in batch.active:
-            if (
-                task.status is TaskStatus.PENDING
-                and (task.id, task.version) not in self._limit_keys
-            ):
-                self._limit_keys[task.id, task.version] = registry.limit_key(task, handler.limit)
+            version = task.id, task.version
+            if task.status is TaskStatus.PENDING and version not in self._limit_keys:
+                self._limit_keys[version] = registry.limit_key(task, handler.limit)
         by_key: dict[LimitKey, list[Task]] = {}
         for task in tasks:
             by_key.setdefault(self._limit_keys[task.id, task.version], []).append(task)

@@ -35,9 +35,8 @@ class Chores:
         if isinstance(chore, LimitRequest):
             self._context.limits.ask(chore)
         else:
-            self._context.dispatcher.dependency_checks.do(
-                chore, self._check_and_claim if may_claim else None
-            )
+            check_and_claim = self._check_and_claim if may_claim else None
+            self._context.dispatcher.dependency_checks.do(chore, check_and_claim)
 
     def _check_and_claim(self, loaded: Loaded) -> bool:
         """Unblock and claim a batch's tasks in one write. Return False if the batch is not next."""
@@ -60,10 +59,8 @@ class Chores:
 
     def do_overdue(self, now: float) -> None:
         """Do a chore that no pool thread has taken in time, and the deletes that are due."""
-        context = self._context
-        if context.delays_results and (
-            chore := context.dispatcher.take_chore(now - MAX_CHORE_WAIT_SECONDS)
-        ):
+        context, due_by = self._context, now - MAX_CHORE_WAIT_SECONDS
+        if context.delays_results and (chore := context.dispatcher.take_chore(due_by)):
             self.do(chore)
         if self.delete_at <= now:
             self.delete_at = math.inf

@@ -49,9 +49,8 @@ def _open_batches(
         firsts = context.ledger.read_first_entries(unread)
     for candidate in candidates:
         try:
-            if held := _open_batch(
-                context, candidate, firsts.get(candidate.entry.key), now, is_alone=is_alone
-            ):
+            first = firsts.get(candidate.entry.key)
+            if held := _open_batch(context, candidate, first, now, is_alone=is_alone):
                 found.append((candidate, held))
         except BuquetError as error:
             _skip_after_error(context, candidate, error)
@@ -79,11 +78,8 @@ def _claim_tasks(
 
 def _skip_after_error(context: ClaimContext, candidate: Candidate, error: BuquetError) -> None:
     context.ledger.log_skipped(candidate.entry.batch_id, error)
-    postpone(
-        context,
-        candidate,
-        DAMAGED_REREAD_SECONDS if isinstance(error, SINGLE_BATCH_ERRORS) else REREAD_SECONDS,
-    )
+    seconds = DAMAGED_REREAD_SECONDS if isinstance(error, SINGLE_BATCH_ERRORS) else REREAD_SECONDS
+    postpone(context, candidate, seconds)
 
 
 def _open_batch(

@@ -54,9 +54,8 @@ class SharedLimits:
         written = None
         try:
             for _ in self._ledger.tries(MAX_WRITE_TRIES):
-                is_done, written = self._try_request(
-                    request, saved or self._ledger.limits.read(request.key)
-                )
+                saved = saved or self._ledger.limits.read(request.key)
+                is_done, written = self._try_request(request, saved)
                 if is_done:
                     pause = 0
                     break

@@ -164,9 +164,8 @@ def _try_commit(context: ClaimContext, writes: Sequence[Write], *, may_claim: bo
     drafts: list[_Draft] = []
     for write in writes:
         try:
-            facts = context.ledger.facts(
-                context.worker_id, time_of=drafts[-1].facts if drafts else None
-            )
+            previous = drafts[-1].facts if drafts else None
+            facts = context.ledger.facts(context.worker_id, time_of=previous)
             drafts.append(_draft(context, write, facts, may_claim=may_claim and write.may_claim))
         except BuquetError as error:
             write.error = error
@@ -208,9 +207,8 @@ def _draft(
         if context.limits.ask(request):  # time has passed
             facts = ledger.facts(context.worker_id)
             return _draft(context, write, facts, may_claim=True, may_ask=False)
-    return _Draft(
-        write, facts, batch, ending, tasks[:1] if drain_order else tasks, limit.key if limit else ""
-    )
+    tasks = tasks[:1] if drain_order else tasks
+    return _Draft(write, facts, batch, ending, tasks, limit.key if limit else "")
 
 
 def with_outcomes(

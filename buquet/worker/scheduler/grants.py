@@ -83,9 +83,8 @@ class _Grant:
     def spare_slots(self, now: float, ending: int = 0) -> float:
         if self.concurrency is None:
             return math.inf if self.spacing else 0
-        return (
-            self.slots - self.used + ending if now < self.confirmed_at + SLOT_CONFIRM_SECONDS else 0
-        )
+        is_confirmed = now < self.confirmed_at + SLOT_CONFIRM_SECONDS
+        return self.slots - self.used + ending if is_confirmed else 0
 
     def lapsed(self, now: float) -> int:
         return bisect_right(self.starts, now - START_VALID_SECONDS)
@@ -322,10 +321,8 @@ class Grants:
         """Record the slots and starts that a write has gained."""
         grant = self._grants[request.key]
         grant.stored, grant.write = write.slots, write.record.write
-        grant.is_certain, grant.starts = (
-            write.lapses == self.lapses,
-            [*write.starts] or grant.starts,
-        )
+        grant.is_certain = write.lapses == self.lapses
+        grant.starts = [*write.starts] or grant.starts
         if grant.is_certain and request.tasks:
             grant.slots, grant.confirmed_at, grant.idle_since = write.slots or 0, now, now
         self._write_seconds += (min(now - write.begun, 10) - self._write_seconds) / 2

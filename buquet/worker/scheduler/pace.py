@@ -69,10 +69,8 @@ class Pace:
         scans, longest = self._scans, self._poll_max
         if not scans.polled_at:
             return PollTimes(math.inf)  # the look-back comes first
-        if scans.is_starting:
-            return PollTimes(
-                self._after_last_poll(longest / 2)
-            )  # only the whole backlog tells what is first
+        if scans.is_starting:  # only the whole backlog tells which task is first
+            return PollTimes(self._after_last_poll(longest / 2))
         if has_next:  # listing each shard of a long backlog takes time
             return PollTimes(self._after_last_poll(longest * (0.8 if scans.is_long else 1)))
         if not self._rings.is_revision:
@@ -81,12 +79,10 @@ class Pace:
         if not is_free:
             return PollTimes(self._after_last_poll(longest))
         if self._rings.has_news:
-            return PollTimes(
-                self._after_last_poll((known + scans.poll_size) / MAX_LISTED_KEYS_PER_SECOND)
-            )
-        return PollTimes(
-            self._after_last_poll(longest), watch_every=self._poll_min or REVISION_CHECK_SECONDS
-        )
+            pause = (known + scans.poll_size) / MAX_LISTED_KEYS_PER_SECOND
+            return PollTimes(self._after_last_poll(pause))
+        watch_every = self._poll_min or REVISION_CHECK_SECONDS
+        return PollTimes(self._after_last_poll(longest), watch_every=watch_every)
 
     def _idle_times(self) -> PollTimes:
         scans, rings = self._scans, self._rings
@@ -100,9 +96,8 @@ class Pace:
             poll_at = self._next_poll(self._poll_max)
         else:
             poll_at = polled_at + QUIET_POLL_FACTOR * self._poll_max
-        return PollTimes(
-            min(poll_at, max(without_doorbell, scans.needed_at)), self._next_doorbell_read()
-        )
+        poll_at = min(poll_at, max(without_doorbell, scans.needed_at))
+        return PollTimes(poll_at, self._next_doorbell_read())
 
     def _pause_since_claim(self, moment: float) -> float:
         """Return half the time from the last successful poll to `moment`, as a growing pause."""
@@ -138,8 +133,6 @@ class Pace:
         """Note that a read has led to a claim. Return whether the next poll may come sooner."""
         is_news = candidate.polled_at > self.claiming_poll_at
         if is_news:
-            self.claiming_poll_at, self._claimed_type = (
-                candidate.polled_at,
-                candidate.entry.task_type,
-            )
+            self.claiming_poll_at = candidate.polled_at
+            self._claimed_type = candidate.entry.task_type
         return is_news

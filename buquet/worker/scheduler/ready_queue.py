@@ -89,11 +89,8 @@ class ReadyQueue:
         oldest = _first_startable(self._by_age, may_start)
         if oldest is None:
             return None
-        urgent = (
-            _first_startable(self._at_risk, may_start)
-            if self._urgent_starts < MAX_URGENT_STARTS
-            else None
-        )
+        may_go_first = self._urgent_starts < MAX_URGENT_STARTS
+        urgent = _first_startable(self._at_risk, may_start) if may_go_first else None
         if urgent and urgent.negated_priority == oldest.negated_priority:
             return urgent.candidate
         return oldest.candidate
@@ -145,9 +142,8 @@ class ReadyQueue:
             for_pool += each.tasks * seconds.pool
             for_limit[limit] += each.tasks * seconds.limit
             if each.deadline < now + RISK_MARGIN_SECONDS + 2 * max(for_pool, for_limit[limit]):
-                self._latest_at_risk[priority] = max(
-                    self._latest_at_risk.get(priority, 0), each.deadline
-                )
+                latest = self._latest_at_risk.get(priority, 0)
+                self._latest_at_risk[priority] = max(latest, each.deadline)
 
     def push(self, candidate: Candidate, lane: LaneKey, now: float) -> None:
         """Put a candidate in its place."""
@@ -158,9 +154,8 @@ class ReadyQueue:
             # Several workers go for these, so each has an order of its own within a minute.
             chance = crc32(f"{entry.batch_id}{self._salt}".encode()) * (self._salt | 1) % 997 / 997
             age = age // 60 + chance
-            deadline += chance * RISK_MARGIN_SECONDS + (
-                0 if tier == OVERTAKEN else deadline - now + RISK_MARGIN_SECONDS
-            )
+            deferral = 0 if tier == OVERTAKEN else deadline - now + RISK_MARGIN_SECONDS
+            deadline += chance * RISK_MARGIN_SECONDS + deferral
         place = _HeapItem(-entry.priority, tier, age, entry.position, ticket, candidate)
         if self._order:
             place = place._replace(rank=OWN, age=self._order(candidate))

@@ -63,9 +63,8 @@ class Rings:
 
     def is_reliable_after(self, moment: float) -> bool:
         """Return whether a ring will announce each entry that is written after a moment."""
-        is_doubted = (
-            self._ring_awaited_since < math.inf or moment < self.unrung_at + DISTRUST_SECONDS
-        )
+        is_awaiting_ring = self._ring_awaited_since < math.inf
+        is_doubted = is_awaiting_ring or moment < self.unrung_at + DISTRUST_SECONDS
         may_be_covered = moment <= max(self.covered_until, self._next_cover_until)
         return self.is_readable and not (is_doubted or may_be_covered)
 
@@ -79,9 +78,8 @@ class Rings:
         if reading.ring is None:
             self.has_news |= is_new
             return
-        self._note_ring(
-            reading.ring, now, is_new=is_new, is_unlisted=polled_at < self.covered_until
-        )
+        is_unlisted = polled_at < self.covered_until
+        self._note_ring(reading.ring, now, is_new=is_new, is_unlisted=is_unlisted)
 
     def _note_ring(self, ring: Ring, now: float, *, is_new: bool, is_unlisted: bool) -> None:
         is_covered = ring.cover and now < ring.until + BUSY_GAP_SECONDS
@@ -95,10 +93,8 @@ class Rings:
             self._last_silence, self._ring_awaited_since = self._silence, math.inf
         self._ring, self._silence = ring, _Silence(ring.until, now)
         if self._silence.proves_missing_ring(self._ring_awaited_since):
-            self.unrung_at, self._ring_awaited_since = (
-                max(self.unrung_at, self._ring_awaited_since),
-                math.inf,
-            )
+            self.unrung_at = max(self.unrung_at, self._ring_awaited_since)
+            self._ring_awaited_since = math.inf
 
     def note_poll(self) -> None:
         """Note that a poll begins, which finds the entries of all rings so far."""
@@ -120,9 +116,8 @@ class Rings:
         earliest = written_at - MAX_RING_LAG_SECONDS
         if may_be_covered or not doorbell.entry_needs_ring(entry, earliest):
             return
-        if self._silence.proves_missing_ring(written_at) or self._last_silence.proves_missing_ring(
-            written_at
-        ):
+        silences = self._silence, self._last_silence
+        if any(each.proves_missing_ring(written_at) for each in silences):
             self.unrung_at = max(self.unrung_at, written_at)
         elif written_at > self._silence.since:
             self._ring_awaited_since = min(self._ring_awaited_since, written_at)

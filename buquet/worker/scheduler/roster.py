@@ -114,9 +114,8 @@ class Roster:
             ids = [each.id for each in peers if name in each.task_types and each.takes_turns]
             seats[name] = Seat(len(ids) + 1, sum(each < self._worker_id for each in ids))
         self.peers, self._seats = frozenset(each.id for each in peers), seats
-        self._workers_per_type = Counter(
-            name for each in self.records.values() for name in each.task_types
-        )
+        served = (name for each in self.records.values() for name in each.task_types)
+        self._workers_per_type = Counter(served)
         rank = sum(each < self._worker_id for each in self.records)
         self._seat_among_all = Seat(len(self.records) + 1, rank)
         return seats != before
@@ -129,9 +128,8 @@ class Roster:
         """
         if seat := self._seats.get(entry.task_type):
             return seat.expiry_rank(entry.batch_id)
-        return self._workers_per_type[entry.task_type] + self._seat_among_all.expiry_rank(
-            entry.batch_id
-        )
+        serving = self._workers_per_type[entry.task_type]
+        return serving + self._seat_among_all.expiry_rank(entry.batch_id)
 
     def owns(self, entry: Entry) -> bool:
         """Return whether an entry is in this worker's share."""

@@ -119,12 +119,10 @@ class Rules:
         if not self._mode.prefetches:
             return 0
         seconds = max(self._usage.durations.get(kind, math.inf), 1e-6)
-        is_large = (
-            self._mode.is_remote and left > 2 * self._threads and seconds <= SHARED_WRITE_SECONDS
-        )
-        return self._threads * max(
-            int(min(PREFETCH_SECONDS / seconds, MAX_PREFETCH_PER_THREAD)), is_large
-        )
+        is_large = self._mode.is_remote and left > 2 * self._threads
+        at_least = 1 if is_large and seconds <= SHARED_WRITE_SECONDS else 0
+        per_thread = int(min(PREFETCH_SECONDS / seconds, MAX_PREFETCH_PER_THREAD))
+        return self._threads * max(per_thread, at_least)
 
     def needs_free_thread(self, task: Task) -> bool:
         """Return whether a task must not be prefetched.
@@ -132,10 +130,9 @@ class Rules:
         That is so if the task may kill its worker, can't be retried, or could expire here while a
         peer is free.
         """
-        is_pressing = (
-            bool(self._roster.peers) and deadline_of(task) < self._now + RISK_MARGIN_SECONDS
-        )
-        return task.lost_count > 0 or task.max_retries == 0 or is_pressing
+        if task.lost_count > 0 or task.max_retries == 0:
+            return True
+        return bool(self._roster.peers) and deadline_of(task) < self._now + RISK_MARGIN_SECONDS
 
     def cost(self, candidate: Candidate) -> TaskCost:
         """Estimate for how long a task of a batch keeps the fleet, and its limit, busy."""

@@ -105,9 +105,8 @@ class Scans:
             return min((lane.refill_at for lane in lanes), default=math.inf)
         if not self.is_long:
             return math.inf
-        pause = (
-            self._whole_scan_size / PAGE * self._poll_max
-        )  # so that it costs no more than idle polls
+        # At this pace, reviews cost no more than idle polls.
+        pause = self._whole_scan_size / PAGE * self._poll_max
         stays_long = WAITING in self._table.lanes or any(lane.is_partial for lane in lanes)
         return self._reviewed_at + (pause if stays_long else min(pause, 60))
 
@@ -168,9 +167,8 @@ class Scans:
                     break
                 continue
             scan.size += 1
-            if not keys.waits_without_deadline(listed.key) and (
-                entry := self._add_entry(scan, listed, polled_at, now)
-            ):
+            is_wanted = not keys.waits_without_deadline(listed.key)
+            if is_wanted and (entry := self._add_entry(scan, listed, polled_at, now)):
                 found.append(ListedEntry(entry, listed.modified))
         if len(page) >= scan.limit and page[-1].key < end:  # it may skip entries that are not due
             self.ensure_poll_before(now)
@@ -231,16 +229,13 @@ class Scans:
         if kind is not ScanKind.REFILL:
             table.recount(scan.tasks, is_whole=scan.is_whole)
         table.end_refill(scan.lanes, is_whole=scan.is_whole)
-        self._note_end(kind, scan)
-        table.arrange(now)
-
-    def _note_end(self, kind: ScanKind, scan: _Scan) -> None:
         if scan.is_whole:
             self._whole_scan_size, self._reviewed_at = scan.size, max(self._reviewed_at, scan.begun)
         if scan.is_whole or scan.lanes:
             self._queue.note_listing()
         if kind is ScanKind.POLL:
             self._seen_until, self.poll_size = scan.begun, scan.size
+        table.arrange(now)
 
     def fail(self, kind: ScanKind, now: float) -> None:
         """Note that a scan has failed. Polls go on, even if older keys can't be listed."""

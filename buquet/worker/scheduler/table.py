@@ -84,9 +84,6 @@ class Table:
     """The candidates, by the keys of their entries. It keeps the ready queue in step with them.
 
     Args:
-        queue: the ready queue.
-        roster: the worker's peers.
-        rules: the verdicts, which decide the lane of a candidate.
         late_after: for how many seconds after its deadline a batch is left to the expiry threads.
     """
 
