@@ -17,31 +17,31 @@ from buquet.ledger.reader import ListedEntry, Loaded
 from buquet.store import Listed
 
 LARGE_JOIN_BATCHES = 8
-"""A join over more batches than this is large: a worker does not check it after each of them."""
+"""A join on more batches than this is large: it is not checked each time one of them ends."""
 
 JOIN_CHECK_SECONDS = 1.0
-"""The interval between checks of a large join. Where reads are free, it is a tenth of this."""
+"""The interval between checks of a large join. On a local store, it is a tenth of this."""
 
 
 @frozen
 class DependencyCheck:
-    """A check of one waiting batch."""
+    """A job that checks whether the tasks of one waiting batch can be unblocked."""
 
     batch_id: str
     due: float = 0.0
-    """In monotonic seconds."""
+    """When the check is due, in monotonic seconds."""
     failures: frozenset[str] = frozenset()
-    """The batches in which a dependency has failed."""
+    """The ids of the batches in which a dependency has failed."""
     listed: ListedEntry | None = None
     """The batch's entry, if this is a recheck."""
 
 
 class DependencyChecks:
-    """The checks of waiting batches that a worker has yet to make, one at a time for each batch.
+    """A worker's queue of dependency checks. Only one check of a batch runs at a time.
 
     Args:
         notify: called without a lock when `due_at` may have changed.
-        rechecks: whether it checks all waiting batches regularly, since it has no sweeper.
+        rechecks: whether to check all waiting batches regularly, as a worker without sweeps must.
     """
 
     def __init__(self, ledger: Ledger, notify: Callable[[], None], *, rechecks: bool) -> None:
@@ -55,7 +55,7 @@ class DependencyChecks:
         self._paused_until: dict[str, float] = {}
 
     def add(self, batch_id: str, failures: Collection[str] = (), *, at_once: bool = False) -> None:
-        """Have a batch checked: at once, unless it is a large join that was just checked."""
+        """Queue a check of a batch. It is due at once, unless this large join was just checked."""
         now = self._ledger.store.clock.monotonic()
         with self._lock:
             due = now if failures or at_once else max(now, self._paused_until.get(batch_id, now))
@@ -65,7 +65,7 @@ class DependencyChecks:
         self._notify()
 
     def note_page(self, page: Sequence[Listed], *, is_look_back: bool) -> float:
-        """Find batches to recheck in the index. Return within how many seconds to look back."""
+        """Queue rechecks for a page's waiting entries. Return the seconds until a look-back."""
         within, now = math.inf, self._ledger.now()
         for listed in page if self._does_rechecks else ():
             is_waiting = listed.key.endswith(keys.WAITING_LABEL)
@@ -88,7 +88,7 @@ class DependencyChecks:
             return check.due if (check := self._next_check()) else math.inf
 
     def has_rechecks(self) -> bool:
-        """Return whether rechecks wait. They are rarely of use, so they alternate with reads."""
+        """Return whether rechecks are queued. They rarely help, so they alternate with reads."""
         with self._lock:
             return self._next_recheck() is not None
 
@@ -120,7 +120,7 @@ class DependencyChecks:
         return next(free, None)
 
     def _throttle_large_join(self, batch: Batch) -> bool:
-        """Return whether `batch` is a large join, and if so, put off its next check."""
+        """Return whether `batch` is a large join, and if so, postpone its next check."""
         task, now = batch.waiting[0], self._ledger.store.clock.monotonic()
         parts = len(id_runs.by_batch(self._ledger.dependencies.needs(task)))
         if parts > LARGE_JOIN_BATCHES:

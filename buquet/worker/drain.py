@@ -23,12 +23,15 @@ from buquet.worker.report import RunReport
 from buquet.worker.run import STORE_RETRY_SECONDS, Run
 from buquet.worker.settings import Settings
 
-FIRST_PLACE, LAST_PLACE = Place(-(10**9), 0, 0, 0), Place(10**9, 0, 0, 0)
-"""The places of jobs that go before every task, and after every task."""
+FIRST_PLACE = Place(-(10**9), 0, 0, 0)
+"""The place of a job that goes before every task."""
+
+LAST_PLACE = Place(10**9, 0, 0, 0)
+"""A place after every task, which means that there is no job."""
 
 
 class Drain(Run):
-    """Follows the same plan as any run, in the calling thread and in an exact order.
+    """A run that does its jobs in the calling thread, one at a time and in an exact order.
 
     On S3, a drain gives up some exactness to save requests: it stays with a batch that it has
     begun, claims in the same write as a result, and checks a large join no more often than a worker
@@ -50,25 +53,27 @@ class Drain(Run):
     ) -> None:
         self._loop, self._retries = loop, retries
         self._is_exact = bool(queue.immediate) or not url_of(queue.store).startswith("s3:")
-        self._task_places: dict[str, tuple[Task, Place]] = {}  # each write asks for a whole batch
+        self._task_places: dict[str, tuple[Task, Place]] = {}  # a cache, by task id
         self._batch_places: dict[str, Place] = {}  # by entry key
-        self._observed_batches: set[str] = set()  # ids of batches
+        self._observed_batches: set[str] = set()
         self._checked_submits = len(loop.batches)
         self._held_back: dict[str, Candidate] = {}
-        self._due_times: dict[str, float] = {}  # when entries are due, if it waits for retries
+        self._due_times: dict[str, float] = {}  # by entry key; kept only with `retries`
         self._expected_place, self._rank = LAST_PLACE, 0
         self._rival_bid: Bid | None = None
         self._has_worked = False
         self.errors: dict[str, BaseException] = {}
         """The first exception of each task that this drain has run, by id."""
         self.failed: set[str] = set()
-        """The tasks that have failed for good."""
+        """The ids of the tasks that have failed for good."""
         super().__init__(queue, settings, registry, hooks, drain_order=self)
-        self._observers.insert(0, self._observe)  # the claims ask for places
+        self._observers.insert(0, self._observe)  # first, since the claims ask for places
 
     @contextmanager
     def started(self) -> Iterator[Drain]:
-        """Keep the drain started within the block. It enforces no timeouts and makes no long waits.
+        """Register the worker and poll, and release its claims when the block ends.
+
+        A drain enforces no timeouts and makes no long waits.
 
         Raises:
             StoreError: if the store can't be reached.
@@ -89,7 +94,7 @@ class Drain(Run):
     # --- for the loop
 
     def next_place(self) -> Place:
-        """Poll if needed, and return where this drain's next job stands in the order of tasks."""
+        """Poll if needed, and return the place of this drain's next job in the order of tasks."""
         if not self.lease.allows_claims(self._ledger.now()):
             self.heartbeat.beat()
         self._expected_place = LAST_PLACE
@@ -109,7 +114,7 @@ class Drain(Run):
         return self._expected_place
 
     def step(self, rank: int, rival: Bid | None) -> bool:
-        """Do one job without passing another drain's task. Return False if there is none."""
+        """Do one job, but start no task that comes after `rival`. Return False if there is none."""
         self._rank, self._rival_bid = rank, rival
         dispatcher = self.dispatcher
         is_chore_first = self._is_exact and not dispatcher.next_claim()
@@ -134,9 +139,9 @@ class Drain(Run):
         return True
 
     def wait(self) -> bool:
-        """Wait for a rate, a task that is nearly due, or a retry. Return False if none is ahead."""
+        """Wait for a rate, a nearly due task, or a retry. Return False if there is none."""
         seconds = self._rate_opens_in()
-        if seconds <= RESERVATION_SECONDS:  # it spaces even the first few
+        if seconds <= RESERVATION_SECONDS:  # a rate spaces even the first starts
             if seconds > -math.inf:
                 self._ledger.store.clock.sleep(seconds + 0.0001)
             return True
@@ -220,7 +225,7 @@ class Drain(Run):
         return is_theirs or self._loop.eager.is_early(place)
 
     def _has_dependency_checks(self) -> bool:
-        """Return whether dependents wait to be unblocked."""
+        """Return whether an exact drain has dependents to unblock before its next task."""
         return self._is_exact and self.dispatcher.dependency_checks.due_at() < math.inf
 
     def _has_missed_a_submit(self) -> bool:
@@ -255,7 +260,8 @@ class Drain(Run):
         if self.claims.problem():
             return math.inf
         with self.dispatcher.scheduling() as scheduler:
-            if scheduler.first() or (backlog := scheduler.backlog()).needs_refill:  # it just has
+            # A rate has just opened if a task may start, or its lane needs a refill.
+            if scheduler.first() or (backlog := scheduler.backlog()).needs_refill:
                 return -math.inf
             return backlog.next_start_in
 

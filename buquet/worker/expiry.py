@@ -31,10 +31,10 @@ LOCAL_THREADS = 4
 MAX_WRITE_TRIES = 10
 
 FLEET_CACHE_SECONDS = 5.0
-"""For how many seconds workers' records are cached to explain why tasks expired."""
+"""How long the workers' records are cached. They explain why tasks expired."""
 
 MAX_WAIT_SECONDS = 60.0
-"""The longest wait for the next deadline, in seconds, since the clock may be reset meanwhile."""
+"""The longest wait for the next deadline, since the clock may be reset meanwhile."""
 
 
 @define(eq=False)
@@ -45,7 +45,7 @@ class Expiry:
     _dispatcher: Dispatcher
     _hook_threads: HookThreads
     _record: WorkerRecord
-    """The worker's own record, as at its start."""
+    """The worker's record as it was when the run started."""
     _next_deadlines: dict[str, float] = field(factory=dict, init=False)
     """The next deadline in each batch that was just read, by the key of its entry."""
     _fleet: tuple[WorkerRecord, ...] = field(default=(), init=False)
@@ -67,7 +67,7 @@ class Expiry:
                 logger.warning("Could not expire late tasks; trying again: %s", error)
 
     def stop(self) -> None:
-        """Wake the thread, once the dispatcher is closed."""
+        """Wake the expiry thread, so that it notices that the dispatcher has closed."""
         self._dispatcher.expiry_timer.wake()
 
     def _expire_all(self, late: list[ListedEntry]) -> None:
@@ -121,7 +121,7 @@ class Expiry:
                 return batch
             result = ledger.commit(current, batch, facts)
             if isinstance(result, Loaded):
-                # Without hooks, only this call shows the threads that calls are quick.
+                # Without hooks, only this empty call lowers the estimate of a call's duration.
                 self._hook_threads.add([lambda: None])
                 return result.batch
             if result.current is None:

@@ -1,4 +1,4 @@
-"""The worker's handlers."""
+"""The handlers of a worker, by task type, alias and Django function."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ logger = logging.getLogger(__name__)
 
 @define(eq=False)
 class HandlerRegistry(Forkable):
-    """The handlers of a worker."""
+    """Finds a worker's handler for a task, and keeps the state that its runs share."""
 
     handlers: dict[str, Handler] = field(factory=dict)
     """The handlers by task type and by alias."""
     _aliases: set[str] = field(factory=set, init=False)
     _functions: dict[str, Handler] = field(factory=dict, init=False)
-    """The handlers of the Django functions that have come up, by kind."""
+    """The handlers of the Django functions that tasks have named so far, by kind."""
     usage: Usage = field(factory=Usage)
     usage_lock: threading.RLock = field(factory=threading.RLock)
-    """The lock of all the worker's schedulers: drains in several threads count against one
-    limit."""
+    """The lock that all the worker's schedulers share, since drains in several threads count
+    against the same limits."""
     version: object = field(factory=object, init=False)
-    """Replaced whenever `by_kind` changes."""
+    """A token that is replaced whenever the result of `by_kind` changes."""
 
     def __attrs_post_init__(self) -> None:
         watch_forks(self)
@@ -124,7 +124,7 @@ class HandlerRegistry(Forkable):
         return Handler(handler.task_type, refuse, hooks=handler.hooks)
 
     def by_kind(self) -> dict[str, Handler]:
-        """Return the handlers of all types, and of the Django functions that have come up."""
+        """Return the handlers of all types, and of the Django functions imported so far."""
         return self.handlers | self._functions
 
     def limit_key(self, task: Task, limit: Limit) -> LimitKey:

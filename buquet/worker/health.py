@@ -12,7 +12,7 @@ logger = logging.getLogger(__name__)
 
 
 class HealthFile:
-    """The file of one worker."""
+    """The file that a worker touches to show that it is alive."""
 
     def __init__(self, path: Path) -> None:
         self._path = path.absolute()  # a handler may change the working directory
@@ -31,7 +31,7 @@ class HealthFile:
 
 
 def process_health_file(path: Path, number: int) -> Path:
-    """Return the file of the n-th of several processes."""
+    """Return the health file of the process with this number, among a supervisor's processes."""
     return path.with_name(f"{path.name}.{number}")
 
 

@@ -23,15 +23,15 @@ from buquet.worker.jobs import Lease
 logger = logging.getLogger(__name__)
 
 ENDED_HISTORY_MINUTES = 60
-"""For how long the worker reports how many of its tasks have ended."""
+"""For how many past minutes the worker's record counts the tasks that ended."""
 
 BEATS_PER_LEASE = 3
-"""One or two missed heartbeats are harmless."""
+"""How often the lease is renewed within its span, so that two missed beats are harmless."""
 
 LOCAL_PROGRESS_GAP_SECONDS = 0.25
+"""The shortest pause between a beat and an extra beat that reports new progress."""
 REMOTE_PROGRESS_GAP_SECONDS = 2.0
-"""The fewest seconds between a beat and an extra beat for new progress. The gap is longer on a
-remote store, where writes cost money."""
+"""The same pause on a remote store, where writes cost money."""
 
 _COUNTED_STATUSES = (TaskStatus.COMPLETED, TaskStatus.FAILED, TaskStatus.EXPIRED)
 
@@ -50,7 +50,7 @@ class Heartbeat:
     _claims: Claims
     _dispatcher: Dispatcher
     control: Control = field(factory=Control, init=False)
-    """The switches of the queue, as the last beat found them."""
+    """The queue's pauses and schedule flag, as the last beat read them."""
     counters: Counter[str] = field(factory=Counter, init=False)
     """How many tasks the worker has completed, failed and so on. Each beat publishes the counts."""
     _ended: Counter[tuple[int, TaskStatus]] = field(factory=Counter, init=False)
@@ -68,7 +68,7 @@ class Heartbeat:
         self._woken = self._ledger.store.clock.event()
 
     def count_end(self, task: Task, revision: Revision) -> None:
-        """Count a change of a task if it ends the task."""
+        """Count a revision of a task, if it completes, fails or expires the task."""
         if revision.status in _COUNTED_STATUSES:
             # Unlike +=, this misses none if another thread counts at the same time.
             self._ended.update(((minute_of(revision.at), revision.status),))
@@ -127,7 +127,7 @@ class Heartbeat:
         return {batch_id_of_task(each): int(at.timestamp()) for each, at in self._recent.copy()}
 
     def add_to_stopped(self) -> None:
-        """Store the last finished tasks, so that lists find them once the record is gone."""
+        """Save the ids of recent batches, so that task lists find them after the worker stops."""
         if recent := self._recent_batches():
             self._ledger.workers.add_to_stopped(evolve(self._record, recent=recent), RECENT_TASKS)
 
@@ -142,16 +142,16 @@ class Heartbeat:
             )
 
     def wake(self) -> None:
-        """Have `run` look for new progress."""
+        """Wake the heartbeat thread, to report new progress."""
         self._woken.set()
 
     def stop(self) -> None:
-        """Have `run` return."""
+        """Make the heartbeat thread return from `run`."""
         self._is_stopped = True
         self._woken.set()
 
     def run(self) -> None:
-        """Beat until `stop` is called. Progress brings writes forward; reads keep their pace."""
+        """Beat until `stop` is called. New progress causes extra writes, but no extra reads."""
         store = self._ledger.store
         clock, interval = store.clock, (self._lease.span / BEATS_PER_LEASE).total_seconds()
         gap = LOCAL_PROGRESS_GAP_SECONDS if store.shares_commits else REMOTE_PROGRESS_GAP_SECONDS

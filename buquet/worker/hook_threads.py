@@ -19,10 +19,10 @@ THREAD_COUNT = 2
 slow hook does not hold up the rest."""
 
 MAX_BACKLOG_SECONDS = 2.0
-"""The most seconds of queued and expected hook calls. An empty backlog admits any one batch."""
+"""How long the queued and expected hook calls may take. An empty backlog admits any one batch."""
 
 HUNG_HOOK_SECONDS = 5.0
-"""A writer goes on if no call has begun for this many seconds: tasks must expire if hooks hang."""
+"""A writer stops waiting if no call has begun for this long: tasks must expire if hooks hang."""
 
 
 class HookThreads:
@@ -31,16 +31,16 @@ class HookThreads:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._calls: deque[Call] = deque()
-        self._expected_calls = 0  # calls of the writes in progress
-        self._calls_begun = 0  # calls
-        self._seconds_per_call = 0.1  # for a call, lately
+        self._expected_calls = 0  # from the writes in progress
+        self._calls_begun = 0
+        self._seconds_per_call = 0.1  # a moving average
         self._is_closed = False
         self._lock = threading.RLock()
         self._has_calls = threading.Condition(self._lock)
         self._has_room = threading.Condition(self._lock)
 
     def add(self, calls: Sequence[Call]) -> None:
-        """Queue calls."""
+        """Queue hook calls for the hook threads."""
         with self._has_calls:
             self._calls.extend(calls)
             self._has_calls.notify(len(calls))
@@ -76,7 +76,7 @@ class HookThreads:
                 self._has_room.notify_all()
 
     def serve(self, after_each: Callable[[], None]) -> None:
-        """Make calls until `close` has been called and none is left."""
+        """Make the queued hook calls, until `close` has been called and the queue is empty."""
         while call := self._next_call():
             begun = self._clock.monotonic()
             try:

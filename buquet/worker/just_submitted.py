@@ -32,7 +32,7 @@ class JustSubmitted:
 
     @contextmanager
     def polling(self) -> Iterator[None]:
-        """Surround a poll after which the run may end."""
+        """Collect the nearly due entries that a poll within the block lists."""
         self._polled_at, self._nearly_due = self._ledger.now().timestamp(), []
         try:
             yield
@@ -40,7 +40,7 @@ class JustSubmitted:
             self._polled_at = math.inf
 
     def note_page(self, page: Sequence[Listed]) -> None:
-        """Remember the entries that lie just ahead."""
+        """Remember the listed entries that are almost due, and tell a drain of all due times."""
         if self._drain_order:
             self._drain_order.note_due_times(each.key for each in page)
         for listed in page if self._polled_at < self._until else ():

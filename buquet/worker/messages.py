@@ -18,7 +18,7 @@ from buquet.handlers.limit import Limit
 from buquet.ledger.reader import Loaded
 
 REREAD_SECONDS = 5.0
-"""After how many seconds to read an object again if a read has come to nothing."""
+"""The pause before a batch or a limit is read again, after a read that failed or found nothing."""
 
 
 class Reason(Enum):
@@ -35,11 +35,11 @@ class Reason(Enum):
 
 
 class Verdict(NamedTuple):
-    """Whether a task may start. It may if there is no reason against it."""
+    """The answer to whether a task may start. It may if `reason` is None."""
 
     reason: Reason | None = None
     until: float = math.inf
-    """When the reason ends or is checked again. Infinite if that takes an event, not time."""
+    """When the reason ends or is checked again. Infinite if only an event can end it."""
     is_lasting: bool = False
     """Whether the wait is long enough to take the task out of the ready queue."""
     room: float = 0
@@ -47,7 +47,7 @@ class Verdict(NamedTuple):
 
 
 class Candidate(NamedTuple):
-    """What a worker knows of a batch that has something to do."""
+    """A batch that may have tasks to claim, as far as the worker knows it."""
 
     entry: Entry
     modified: datetime
@@ -62,15 +62,15 @@ class Candidate(NamedTuple):
     limit: str
     """The key of that task's shared limit, as far as is known."""
     polled_at: float = 0.0
-    """When the poll began that found the entry."""
+    """The start time of the poll that found the entry."""
     is_unread: bool = True
     loaded: Loaded | None = None
     is_own: bool = False
-    """Whether this process has submitted or read the batch. Then it is in this worker's share."""
+    """Whether this process has submitted or read the batch, which puts it in its own share."""
     is_taken: bool = False
     """Whether all tasks of the batch are claimed."""
     contended_until: float = 0.0
-    """Until when the batch is left to another worker that has claimed in it."""
+    """Until when a peer that has claimed tasks in the batch has precedence."""
     needs_free_thread: bool = False
     """Whether the tasks are claimed only for free threads, and never prefetched."""
     was_dropped: bool = False
@@ -81,14 +81,14 @@ class Candidate(NamedTuple):
 
     @classmethod
     def listed(cls, entry: Entry, modified: datetime, polled_at: float = 0.0) -> Candidate:
-        """Make a candidate of an entry alone."""
+        """Make a candidate from an index entry whose batch has not been read."""
         deadline, due = math.inf if entry.expires is None else entry.expires, entry.due
         kind, tasks = kind_of(entry.task_type, entry.function), max(entry.count, 1)
         return cls(entry, modified, due, deadline, tasks, due, kind, entry.limit, polled_at)
 
     @classmethod
     def of(cls, batch: Batch, now: datetime) -> Candidate:
-        """Make a candidate of the pending tasks of a batch."""
+        """Make a candidate from the pending tasks of a batch that has been read or written."""
         entry = index.entry_of(batch)
         pending = [task for task in batch.active if task.status is TaskStatus.PENDING]
         dues = [task.available_at for task in pending]
@@ -110,7 +110,7 @@ class Candidate(NamedTuple):
 
 
 class DrainOrder(Protocol):
-    """The exact order of a drain, which takes the place of the order of a worker."""
+    """The exact order in which a drain runs tasks, which replaces a worker's usual order."""
 
     def place_of(self, task: Task) -> Place:
         """Return the place of a pending task."""
@@ -122,7 +122,7 @@ class DrainOrder(Protocol):
         """Return whether the write of a batch may claim its next task."""
 
     def note_due_times(self, ready: Iterable[str]) -> None:
-        """Note when the entries are due whose keys a scan has listed in `ready`."""
+        """Record the due times of the entries whose keys are in `ready`."""
 
 
 class Reservation(NamedTuple):
@@ -141,16 +141,17 @@ class ScanKind(Enum):
     """The ways to list the index. One scan of each kind may be under way."""
 
     LOOK_BACK = auto()
-    """From the very start, where a suspended process may have written. It may be slow, or fail."""
+    """Lists the whole index, to find old entries that a suspended process wrote late."""
     REVIEW = auto()
-    """From the watermark, for entries whose write took longer than polls overlap."""
+    """Lists from the watermark on, to find entries whose slow write the polls have missed."""
     REFILL = auto()
-    """From where a lane was cut off."""
+    """Lists a lane from its cut, to get the entries that did not fit into memory."""
     POLL = auto()
+    """Lists the recent entries, to find new tasks."""
 
 
 class PageRequest(NamedTuple):
-    """The next page of a scan."""
+    """The arguments of the listing that fetches the next page of a scan."""
 
     after: str
     limit: int
@@ -160,26 +161,26 @@ class PageResult(NamedTuple):
     """The scheduler's response to one page of a scan."""
 
     next_page: PageRequest | None
-    """None at the end of the scan."""
+    """The request for the next page; None at the end of the scan."""
     unhandled_types: set[str]
-    """The types that are due in the page, and have no handler."""
+    """The task types that are due in the page, and have no handler."""
     next_deadline_in: float
 
 
-class Backlog(NamedTuple):
-    """The work that a worker knows of."""
+class BacklogSummary(NamedTuple):
+    """A summary of the due tasks that a worker knows of, which tells when a run may end."""
 
     due: int
     """About how many tasks are due that the worker could run, limits aside."""
     is_listing: bool
-    """Whether a scan under way may find more."""
+    """Whether a scan is under way, and may find more tasks."""
     needs_refill: bool
     next_start_in: float
     """In how many seconds a shared rate may let a due task start."""
 
 
 class SchedulerStatus(NamedTuple):
-    """The fields of a worker's record that its scheduler knows."""
+    """The fields of a worker's record that its scheduler supplies."""
 
     limits: tuple[str, ...]
     held_back: tuple[str, ...]
@@ -194,7 +195,7 @@ class PollPlan(NamedTuple):
     wake_at: float
     read_doorbell_at: float
     watch_every: float
-    """How often to read the store's revision until `wake_at`."""
+    """The seconds between two reads of the store's revision, until `wake_at`."""
 
 
 class LimitRequest(NamedTuple):
@@ -202,7 +203,7 @@ class LimitRequest(NamedTuple):
 
     key: str
     limit: Limit | None = None
-    """None to give back unused slots and starts."""
+    """The limit to check or take from; None to give back unused slots and starts."""
     kind: str = ""
     tasks: int = 0
     """How many tasks of a batch need room; 0 only checks whether the limit has room."""

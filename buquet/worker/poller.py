@@ -1,4 +1,4 @@
-"""The poll loop: asks the scheduler what is due, does it, and waits."""
+"""The poll loop: makes the listings and reads that the scheduler plans, and waits in between."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from buquet.worker.messages import PageRequest, PollPlan, ScanKind
 logger = logging.getLogger(__name__)
 
 Spawn = Callable[[Callable[[], None]], None]
-"""Runs a scan in the background."""
+"""A function that runs a scan in the background."""
 
 
 @define(eq=False, kw_only=True)
 class Poller:
-    """Fills the table of candidates, and makes sure that no result waits too long."""
+    """Lists the index for the scheduler, and writes the results that have waited too long."""
 
     _worker_id: str
     _ledger: Ledger
@@ -37,9 +37,9 @@ class Poller:
     """Touched after each poll that the store has answered, and each read of the doorbell."""
     _just_submitted: JustSubmitted
     _reads_doorbell: bool
-    """Whether the run waits for new tasks. If not, the doorbell is not worth a request."""
+    """Whether to read the doorbell. It is not worth a request in a burst or a drain."""
     problems: dict[ScanKind, BuquetError] = field(factory=dict, init=False)
-    """The error of the last scan of each kind that has failed."""
+    """The error of each kind of scan whose last try has failed."""
     _should_stop: Callable[[], bool] = field(default=bool, init=False)
     _doorbell_reading: Reading | None = field(default=None, init=False)
     _read_doorbell_at: float = field(default=0.0, init=False)
@@ -48,7 +48,7 @@ class Poller:
     that the worker was told to skip."""
 
     def run(self, should_stop: Callable[[], bool], spawn: Spawn, *, burst: bool = False) -> None:
-        """Follow the plan until told to stop or, in a burst, until nothing is left to do.
+        """Poll until `should_stop` returns True or, in a burst, until nothing is left to do.
 
         Raises:
             BuquetError: in a burst, if the index can't be read, or a write keeps failing.
@@ -66,7 +66,7 @@ class Poller:
         return self._ledger.doorbell.revision() != self._doorbell_reading
 
     def step(self, spawn: Spawn = lambda scan: scan()) -> PollPlan:
-        """Do what the scheduler says, and return its plan."""
+        """Write overdue results, make the scans that are due, and return the scheduler's plan."""
         self._dispatcher.release_idle_slots()
         flush_in = self._claims.flush_in()
         if self._ledger.now().timestamp() >= self._read_doorbell_at:
@@ -99,7 +99,7 @@ class Poller:
             self._health_file.touch()
 
     def poll_once(self) -> None:
-        """List all that is due, whatever the plan.
+        """List all due entries now, even if no poll is planned.
 
         Raises:
             StoreError: if the index can't be read.
@@ -115,7 +115,7 @@ class Poller:
             raise self.problems[ScanKind.POLL]
 
     def raise_problem(self) -> None:
-        """Raise the error of a scan that has failed: tasks may be due that were not found."""
+        """Raise the error of a failed scan, if any, since it may have missed due tasks."""
         for problem in tuple(self.problems.values()):
             raise problem
 
@@ -160,7 +160,7 @@ class Poller:
         self._dispatcher.timer.wake()
 
     def _list_page(self, kind: ScanKind, request: PageRequest) -> PageRequest | None:
-        """List a page of a scan, and return the next."""
+        """List one page of a scan, and return the request for the next page."""
         dispatcher = self._dispatcher
         page = self._ledger.store.list(keys.READY, after=request.after, limit=request.limit)
         self._just_submitted.note_page(page)

@@ -28,7 +28,7 @@ class RunReport:
 
 @define(eq=False)
 class RunCounter:
-    """Observes the commits of one run."""
+    """Counts the task changes of one run, by observing the commits of its process."""
 
     _worker_id: str
     _queue: Queue
@@ -39,7 +39,7 @@ class RunCounter:
     these: a long-running worker does not hear when peers finish the tasks."""
 
     def observe(self, commit: Commit) -> None:
-        """Count what this worker has written."""
+        """Count the task changes in a commit that this worker has made."""
         own = [each.event for _, each in commit.revisions if each.by == self._worker_id]
         # Unlike +=, this misses none if another thread counts at the same time.
         self._heartbeat.counters.update(own)

@@ -51,21 +51,20 @@ from buquet.worker.threads import Threads
 logger = logging.getLogger(__name__)
 
 STORE_WAIT_SECONDS = 30.0
-"""How many seconds to wait for the store at the start. A server restarts faster, and a mistyped
-endpoint is reported soon enough."""
+"""How long a starting worker waits for the store. A server restarts faster, and a mistyped endpoint
+is reported soon enough."""
 
 STORE_RETRY_SECONDS = 1.0
-"""Seconds between two tries to reach the store."""
+"""The pause between two tries to reach the store."""
 
 FINAL_WRITES_SECONDS = 5.0
-"""How many seconds a stopping worker tries to write its last results."""
+"""How long a stopping worker tries to write its last results."""
 
 FINAL_WRITE_RETRY_SECONDS = 0.25
-"""Seconds between these tries."""
+"""The pause between two tries to write the last results."""
 
 SERVICE_STOP_SECONDS = 2.0
-"""How many seconds a stopping worker waits for each service thread. Another sweeper finishes an
-abandoned sweep."""
+"""How long a stopping worker waits for each service thread. Others finish an abandoned sweep."""
 
 
 class Run(Forkable):
@@ -259,7 +258,7 @@ class Run(Forkable):
 
     @contextmanager
     def _registered(self, first_beat: Callable[[], object]) -> Iterator[None]:
-        """Start with a first heartbeat, and unregister at the end."""
+        """Call the startup hooks and register the worker; undo both when the block ends."""
         self._begin(first_beat)
         self._ledger.observers.extend(self._observers)
         self._queue.reporter.running[self._settings.id] = self._hooks
@@ -317,7 +316,7 @@ class Run(Forkable):
             sweeper.run(stop_sweeps, interval=interval)
 
     def _shut_down(self) -> None:
-        """Stop in order: new work, the pool, and last the heartbeat, which guards the claims."""
+        """Stop new work, then the pool, and last the heartbeat, which keeps the claims alive."""
         self._settings.on_ending()
         try:
             unstarted = self.dispatcher.close()

@@ -1,4 +1,4 @@
-"""The settings of a worker, checked."""
+"""The settings of a worker, and their validation."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ GRACE = timedelta(seconds=30)
 POLL_MAX = timedelta(seconds=5)
 
 MAX_DURATION = timedelta(days=1)
-"""The longest durations allowed."""
+"""The upper bound of each duration setting, except `prune_after`."""
 
 
 def _as_timedelta(given: Duration | None) -> Any:
-    """Convert seconds to a timedelta. Leave invalid values for `_check_duration` to report."""
+    """Convert seconds to a timedelta. `_check_duration` reports invalid values by name."""
     try:
         return given if given is None else seconds(given, what="")
     except InvalidOptions:
@@ -59,7 +59,7 @@ class Settings:
     """Whether a run on the main thread stops on SIGTERM and SIGINT. The CLI handles these
     itself."""
     on_starting: Callable[[], None] = lambda: None
-    """Called after the startup hooks. Unlike these, it is not called in child processes."""
+    """Called after the startup hooks, but unlike them, not in child processes."""
     on_ending: Callable[[], None] = lambda: None
     """Called when a run starts to stop, for whatever reason. It must neither block nor raise."""
     factory: partial[Any] | None = None

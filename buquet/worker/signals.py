@@ -1,4 +1,4 @@
-"""Installs signal handlers for this process, and keeps them from its forked children."""
+"""Installs signal handlers for this process, and removes them in its forked children."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 from buquet.concurrency.fork import Forkable, watch_forks
 
 NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
-"""A flag for `send`. The application may have given SIGPIPE its fatal default."""
+"""A flag for `send` that suppresses SIGPIPE, which the application may have made fatal."""
 
 
 @contextmanager
@@ -33,7 +33,7 @@ def signal_handlers(numbers: Iterable[int], handler: Callable[[int, Any], None])
 
 
 class _ReplacedHandlers(Forkable):
-    """The stack of replaced signal handlers: one per process, so a fork undoes them in order."""
+    """The process's stack of replaced signal handlers, which a forked child restores in order."""
 
     def __init__(self) -> None:
         self.stack: list[tuple[int, Any]] = []
@@ -46,7 +46,7 @@ class _ReplacedHandlers(Forkable):
             signal.signal(*self.stack.pop())
 
     def before_fork(self) -> None:
-        """Hold signals back: Python would forget one that reaches the child too early."""
+        """Block the signals, since Python would lose one that reaches the child too early."""
         self._blocked = signal.pthread_sigmask(signal.SIG_BLOCK, dict(self.stack))
 
     def after_fork_in_parent(self) -> None:

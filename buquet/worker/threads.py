@@ -12,6 +12,7 @@ from buquet.clock import Clock
 from buquet.worker.timer import Timer
 
 JOIN_STEP_SECONDS = 1.0
+"""The longest single wait for the pool, so that the main thread can handle signals in between."""
 
 
 class Threads:
@@ -24,7 +25,7 @@ class Threads:
         self.error: BaseException | None = None
         """Why the run must end: usually what the first dead thread raised."""
         self.lost = 0
-        """How many threads were abandoned, and have not come back."""
+        """How many threads were abandoned after a timeout, and are still running."""
         self._timer = timer
         self._lock = threading.Lock()
         self._numbers = count(1)
@@ -62,7 +63,7 @@ class Threads:
             thread.join(within)
 
     def start_in_pool(self, serve: Callable[[], None], name: str = "") -> None:
-        """Start a thread that runs users' code, and so gets the grace period to end.
+        """Start a pool thread. It may run user code, so it gets the grace period to end.
 
         Raises:
             RuntimeError: if the system has no more threads.
@@ -100,7 +101,6 @@ class Threads:
     def join_pool(self, grace: timedelta) -> bool:
         """Wait for the pool to end. Return whether it did within the grace period."""
         left = grace.total_seconds()
-        # In short waits: a signal that arrives at another thread is handled when this one wakes.
         while self._pool and left > 0:
             if self._pool_has_ended.wait(min(left, JOIN_STEP_SECONDS)):
                 break
@@ -108,7 +108,7 @@ class Threads:
         return not self._pool
 
     def skip_grace(self) -> None:
-        """End the wait of `join_pool`."""
+        """Make `join_pool` return without waiting for the rest of the grace period."""
         self._pool_has_ended.set()
 
     def _leave_pool(self, thread: threading.Thread) -> None:

@@ -113,7 +113,7 @@ class Worker(HookDecorators):
         self._task_hooks = TaskHooks(handlers=self._registry.handlers)
         self._adopted: set[Handler] = set()
         self._adopted_hooks = TaskHooks()
-        """The startup and shutdown hooks that it has from its registries."""
+        """The startup and shutdown hooks that come from the worker's registries."""
         self._lock = threading.RLock()  # in immediate mode, several threads may start it at once
         renew_lock_after_fork(self, threading.RLock)
         self._adopt_declarations()
@@ -196,7 +196,7 @@ class Worker(HookDecorators):
         return tuple(claim.task.id for claim in self._run.claims.all()) if self._run else ()
 
     def _adopt_declarations(self) -> None:
-        """Register the tasks and hooks that its registries have declared since the last call."""
+        """Register the tasks and hooks that the registries have declared since the last call."""
         for registry in with_included(self._registries):
             for event in _LIFECYCLE_EVENTS:
                 ours = getattr(self._task_hooks, event)
@@ -210,7 +210,7 @@ class Worker(HookDecorators):
                     self._adopted.add(handler)
 
     def _hooks_for(self, task_types: Collection[str] | None) -> TaskHooks:
-        """Return its hooks, without the startup and shutdown of registries that it leaves idle."""
+        """Return the hooks, except startup and shutdown of registries with none of `task_types`."""
         hooks = self._task_hooks
         if task_types is None:
             return hooks
@@ -334,7 +334,7 @@ class Worker(HookDecorators):
 
     @contextmanager
     def _join(self, loop: Loop, *, retries: bool = False) -> Iterator[Drain]:
-        """Take part in a loop within the block."""
+        """Start a drain of this worker for `loop`, and keep it running within the block."""
         self._require_handlers()
         self._check_store()
         hooks = self._hooks_for(self.task_types)
@@ -353,7 +353,7 @@ class Worker(HookDecorators):
                 yield run
 
     def _run_startup_hooks_once(self, immediate: Immediate) -> None:
-        """Call the startup hooks once for all submits, and keep what they open until the end."""
+        """In immediate mode, call each startup hook once, and defer the shutdown hooks."""
         is_fallback = self._join not in immediate.workers
         for hook in self._hooks_for(self.task_types).startup:
             was_called_elsewhere = is_fallback and hook in immediate.started
@@ -394,7 +394,7 @@ class Worker(HookDecorators):
 
     @contextmanager
     def _exclusive_run(self) -> Iterator[bool]:
-        """Tell whether no other run of this worker is under way: a handler may call `drain`."""
+        """Yield whether this is the worker's only run: a handler may call `drain` in a run."""
         if os.getpid() != self._pid:
             self.settings = evolve(self.settings, id=self._new_id())
             self._run_lock = threading.Lock()
@@ -441,12 +441,12 @@ class Worker(HookDecorators):
 
 
 def loop_joiner_of(worker: Worker) -> Join:
-    """Return the function that joins `worker` to a loop. Not a method, as it is not public."""
+    """Return the function that adds `worker` to a `Loop`. Not a method, as it is not public."""
     return worker._join  # noqa: SLF001
 
 
 def worker_parts_of(worker: Worker, task_types: Collection[str] | None = None) -> WorkerParts:
-    """Return the parts that attempts of `task_types` (None for all) need. Not a public method."""
+    """Return the parts of a worker that attempts of `task_types` (None for all) need."""
     registries, handlers = tuple(with_included(worker._registries)), worker._registry  # noqa: SLF001
     hooks = worker._hooks_for(task_types)  # noqa: SLF001
     return WorkerParts(

@@ -23,7 +23,7 @@ from buquet.worker.messages import Candidate, DrainOrder, Reason
 from buquet.worker.scheduler import Scheduler
 
 MIXED_BATCH_REREAD_SECONDS = 1.0
-"""After how many seconds to reread a batch with several limit keys, while one key is full."""
+"""How soon a batch with several limit keys is read again, while one of the keys is full."""
 
 
 @define(eq=False)
@@ -39,7 +39,7 @@ class TaskChooser:
     def claimable(
         self, batch: Batch, now: datetime, ending: Sequence[Claim]
     ) -> tuple[list[Task], LimitKey | None]:
-        """Return due tasks and their shared limit. This may run user code.
+        """Return the due tasks that can be claimed together, and their limit. May run user code.
 
         Raises:
             StoreError: if a key is in a large input, which can't be read.
@@ -74,7 +74,7 @@ class TaskChooser:
     def refine_candidate(
         self, scheduler: Scheduler, candidate: Candidate, batch: Batch
     ) -> Candidate:
-        """Add to a candidate the kind, limit key and wait of its pending tasks."""
+        """Return the candidate with the kind, limit key and next read time of its pending tasks."""
         now = candidate.modified
         pending = [task for task in batch.active if task.status is TaskStatus.PENDING]
         pending = [task for task in pending if not _is_paused(scheduler, task)]

@@ -1,4 +1,4 @@
-"""Does the small jobs that other tasks wait for: checks of dependents, give-backs and deletes."""
+"""Does the small jobs that other tasks wait for: dependency checks, slot returns and deletes."""
 
 from __future__ import annotations
 
@@ -14,24 +14,26 @@ from buquet.worker.claim.write import Write, write_group
 from buquet.worker.dispatcher import MAX_CHORE_WAIT_SECONDS, Chore
 from buquet.worker.messages import LimitRequest
 
-DELETE_DELAY_SECONDS, DELETE_DELAY_ALONE_SECONDS = 0.2, 1.0
-"""How many seconds the entries of finished batches wait for a bulk delete: in a worker with peers,
-which would read those entries, and in a worker that is alone."""
+DELETE_DELAY_SECONDS = 0.2
+"""How long the entries of finished batches wait for a bulk delete. Peers read them meanwhile."""
+
+DELETE_DELAY_ALONE_SECONDS = 1.0
+"""How long those entries wait if the worker has no peers."""
 
 FINAL_CHORES_SECONDS = 2.0
-"""For how many seconds a stopping worker starts chores. Sweeps and lease expiry cover the rest."""
+"""How long a stopping worker still starts chores. Sweeps and lease expiry cover the rest."""
 
 
 @define(eq=False)
 class Chores:
-    """The chores of a run."""
+    """Runs dependency checks, returns unused slots, and deletes dropped index entries."""
 
     _context: ClaimContext
     delete_at: float = field(default=math.inf, init=False)
     """When to delete the entries that commits have dropped, in monotonic seconds."""
 
     def do(self, chore: Chore, *, may_claim: bool = False) -> None:
-        """Do a chore. Only a pool thread may claim."""
+        """Do a chore. Only a pool thread may claim the tasks that the chore unblocks."""
         if isinstance(chore, LimitRequest):
             self._context.limits.ask(chore)
         else:

@@ -1,4 +1,4 @@
-"""Reads the batches that the scheduler names, and claims tasks in them."""
+"""Reads the batches that the scheduler chooses, and claims tasks in them."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from buquet.worker.claim.write import Write, with_outcomes, write_group
 from buquet.worker.messages import REREAD_SECONDS, Candidate, LimitRequest
 
 CONTENDED_SECONDS = 60.0
-"""For how many seconds other batches take precedence over a batch in which a peer has claimed."""
+"""How long other batches take precedence over a batch in which a peer has claimed tasks."""
 
 COMMIT_GRACE_SECONDS = 0.1
 """How long a commit may take from writing its entry to writing its batch."""
 
 
 def read_and_claim(context: ClaimContext, first: Candidate) -> None:
-    """Read a batch, and any that can share its commit. Claim as many tasks as there is room for."""
+    """Read a batch, and others that can share its commit, and claim as many tasks as can start."""
     dispatcher, candidates = context.dispatcher, [first]
     won: Sequence[Candidate] = ()
     try:
@@ -42,7 +42,7 @@ def read_and_claim(context: ClaimContext, first: Candidate) -> None:
 def _open_batches(
     context: ClaimContext, candidates: Sequence[Candidate], *, is_alone: bool
 ) -> list[tuple[Candidate, ClaimedBatch]]:
-    """Return the batches that are worth a write. The others are back in the scheduler's table."""
+    """Read and open the batches that may have tasks to claim. Requeue the other candidates."""
     firsts, found, now = {}, [], context.ledger.now()
     if len(candidates) > 1 and is_alone:
         unread = ((each.entry, each.modified) for each in candidates if each.is_unread)
@@ -60,7 +60,7 @@ def _open_batches(
 def _claim_tasks(
     context: ClaimContext, found: Sequence[tuple[Candidate, ClaimedBatch]]
 ) -> list[Candidate]:
-    """Write claims to batches. Return the candidates in whose batches this worker has won any."""
+    """Write claims to batches. Return the candidates in which this worker has claimed a task."""
     writes, won = [Write(held, is_next=True) for _, held in found], []
     write_group(context, writes)
     for (candidate, _), write in zip(found, writes, strict=True):
@@ -90,7 +90,7 @@ def _open_batch(
     *,
     is_alone: bool,
 ) -> ClaimedBatch | None:
-    """Read and open the batch of a candidate, unless its tasks have to wait or a peer is in it."""
+    """Read and open a candidate's batch, unless its limit is full or a peer has just claimed."""
     if candidate.limit and not _limit_has_room(context, candidate, now.timestamp()):
         offer(context, candidate._replace(not_before=candidate.due))
         return None
@@ -148,7 +148,7 @@ def _load_batch(
 
 
 def _note_peer_claims(context: ClaimContext, batch: Batch, now: datetime) -> float:
-    """Report live peers' claims to the scheduler. Return until when they have the batch, or 0."""
+    """Report peers' claims to the scheduler. Return until when peers have precedence, or 0."""
     if not batch.writes:  # nobody has claimed in it yet
         return 0.0
     leases = context.ledger.workers.leases(batch, now)

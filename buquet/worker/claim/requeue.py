@@ -15,11 +15,11 @@ from buquet.worker.messages import REREAD_SECONDS, Candidate, Reason
 from buquet.worker.scheduler import Scheduler
 
 DAMAGED_REREAD_SECONDS = 600.0
-"""After how many seconds to read a damaged batch again."""
+"""The pause before a damaged batch is read again."""
 
 
 def offer(context: ClaimContext, candidate: Candidate) -> None:
-    """Give a candidate to the scheduler, and have the poll loop wake for it."""
+    """Give a candidate to the scheduler, and wake the poll loop in time for its next read."""
     with context.dispatcher.scheduling() as scheduler:
         scheduler.batch_seen(candidate)
     if (seconds := candidate.not_before - context.ledger.now().timestamp()) > 0:
@@ -27,7 +27,7 @@ def offer(context: ClaimContext, candidate: Candidate) -> None:
 
 
 def postpone(context: ClaimContext, candidate: Candidate, seconds: float) -> None:
-    """Have a batch read again after a pause."""
+    """Schedule another read of a candidate's batch in `seconds`."""
     not_before = context.ledger.now().timestamp() + seconds
     offer(context, candidate._replace(not_before=not_before, loaded=None, is_taken=False))
 

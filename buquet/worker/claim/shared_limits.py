@@ -20,8 +20,8 @@ MAX_WRITE_TRIES = 5
 """How many races a write of a limit may lose in a row."""
 
 CACHE_SECONDS = 0.1
-"""For how many seconds a read of a limit is fresh enough to base a write on. It is short, since a
-refused write costs more than another read."""
+"""How long a limit that was read may serve as the base of a write. This is short, since a refused
+write costs more than another read."""
 
 
 class _CachedLimit(NamedTuple):
@@ -31,7 +31,7 @@ class _CachedLimit(NamedTuple):
 
 @define(eq=False)
 class SharedLimits:
-    """Makes the requests of one worker for slots and starts."""
+    """Takes and returns a worker's slots and starts of shared limits, in the store."""
 
     _ledger: Ledger
     _dispatcher: Dispatcher
@@ -42,7 +42,7 @@ class SharedLimits:
         """Check a limit, or take or give back slots and starts. Return whether the store was asked.
 
         Raises:
-            StoreError: if the limit can't be read or written, unless room is given back.
+            StoreError: if the limit can't be read or written, unless the request only gives back.
         """
         with self._dispatcher.scheduling() as scheduler:
             if not scheduler.begin_limit_request(request):

@@ -32,7 +32,7 @@ from buquet.worker.messages import LimitRequest, Reservation
 claims_logger = logging.getLogger("buquet.worker.claim.claims")  # users filter by this name
 
 MAX_WRITE_TRIES = 20
-"""How often a pool thread tries a write while others keep winning the race."""
+"""How often a pool thread tries a write that keeps losing races to other workers."""
 
 MAX_TRIES_OUTSIDE_POOL = 3
 """How often a thread outside the pool tries a write: less often, since it has other duties."""
@@ -43,31 +43,31 @@ NOTHING_RESERVED = Reservation()
 
 @define(eq=False)
 class Write:
-    """One batch of a group: what to write, and how that ended."""
+    """The write of one batch in a group: its options, its results, and its error if it fails."""
 
     held: ClaimedBatch
     """This worker's copy of the batch, with its claims and unwritten results."""
     may_claim: bool = True
     """Whether the write may claim tasks. Only a pool thread may, since it will soon be free."""
     is_next: bool = False
-    """Whether the thread has taken the batch from the ready queue, to claim tasks."""
+    """Whether the thread has taken the batch from the ready queue in order to claim tasks."""
     checks_dependencies: bool = False
     outcomes: Sequence[Outcome] = ()
     has_begun: bool = False
     """False if another thread was writing the batch."""
     error: BuquetError | None = None
-    """Why a write without results has failed. Results are kept for another try."""
+    """The error of a failed write that had no results. Failed results are kept for a retry."""
 
 
 @define(eq=False)
 class _Draft:
-    """One try of a write."""
+    """The new state of a batch that one try of a write is about to commit."""
 
     write: Write
     facts: Facts
     batch: Batch
     ending: Sequence[Claim]
-    """The claims whose results it stores."""
+    """The claims whose results the draft stores."""
     claimable: Sequence[Task] = ()
     limit: str = ""
     reserved: Reservation = NOTHING_RESERVED
@@ -80,7 +80,7 @@ class _Draft:
 
 
 def write_result(context: ClaimContext, outcome: Outcome) -> None:
-    """Add a result to its batch. Write it now, or leave it to share a write shortly."""
+    """Add a result to its batch. Write it now, or leave it to share a later write."""
     held = context.batches.get(outcome.claim.task.batch_id)
     if held is None:  # the claim is lost
         return
@@ -100,7 +100,7 @@ def write_waiting(context: ClaimContext) -> None:
 
 
 def write_group(context: ClaimContext, writes: Sequence[Write]) -> None:
-    """Write batches, then the results that have come meanwhile, and let go of each batch."""
+    """Write batches until no new results are ready, then requeue their unclaimed tasks."""
     while writes:
         begun: list[Write] = []
         try:
@@ -129,7 +129,7 @@ def _begin_write(context: ClaimContext, write: Write) -> bool:
 
 
 def _requeue_or_continue(context: ClaimContext, writes: Sequence[Write]) -> list[Write]:
-    """Return the writes for batches with new results, and let go of the other batches."""
+    """Return new writes for the batches that have more results, and requeue the others."""
     more, done = [], []
     for write in writes:
         if write.error:

@@ -18,11 +18,11 @@ MAX_TRACKED_ENTRIES = 2000
 expire the others."""
 
 MAX_LATE_BATCHES = 250
-"""How many late batches are handed out together."""
+"""The most late batches that one call of `take_late` returns."""
 
 READ_EARLY_SECONDS = 0.2
-"""How many seconds before the deadline in its key a batch is read. Keys round deadlines up to a
-second, and a task should expire within a second."""
+"""How long before the deadline in its key a batch is read. Keys round deadlines up to a second, and
+a task should expire within a second."""
 
 MAX_EXPIRING_WORKERS = 8
 """How many workers check a late batch, one after another within twice `poll_max`. All but the first
@@ -43,11 +43,11 @@ class Deadlines:
     _roster: Roster
     _poll_max: float
     next_at: float = math.inf
-    """No batch is worth a read before then."""
+    """The earliest time at which a batch may have tasks to expire."""
     _tracked: dict[str, _TrackedEntry] = field(factory=dict)
 
     def add(self, listed: ListedEntry, deadline: float) -> None:
-        """Keep an entry, unless it is known."""
+        """Track the deadline of an entry, unless it is tracked already."""
         if listed.entry.key in self._tracked:
             return
         self._tracked[listed.entry.key] = _TrackedEntry(listed, deadline - READ_EARLY_SECONDS)
@@ -58,7 +58,7 @@ class Deadlines:
             self._tracked = {each.listed.entry.key: each for each in kept}
 
     def remove(self, key: str) -> None:
-        """Forget an entry."""
+        """Stop tracking the entry with this key."""
         self._tracked.pop(key, None)
 
     def remove_unlisted(self, request: PageRequest, page: Sequence[Listed]) -> None:
@@ -71,7 +71,7 @@ class Deadlines:
                     del self._tracked[key]
 
     def take_late(self, now: float) -> list[ListedEntry]:
-        """Return the entries whose turn has come. Each comes up again unless `move` is called."""
+        """Return the entries to expire now. Each is returned again unless `move` is called."""
         if now < self.next_at:
             return []
         late = [each for each in self._tracked.values() if each.deadline <= now]

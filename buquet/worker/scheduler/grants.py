@@ -21,16 +21,17 @@ from buquet.worker.scheduler.roster import Roster
 from buquet.worker.settings import Settings
 
 START_VALID_SECONDS = 1.0
-"""How many seconds after its time a reserved start may still be used. This bounds a burst."""
+"""How long after its time a reserved start may still be used. This bounds a burst."""
 
 SLOT_CONFIRM_SECONDS = 10.0
-"""For how many seconds slots pass from task to task before the worker checks for waiting peers."""
+"""How long slots pass from task to task before the worker checks for waiting peers."""
 
-REMOTE_IDLE_SLOT_SECONDS, LOCAL_IDLE_SLOT_SECONDS = 1.0, 0.1
-"""For how many seconds an unused slot is kept for the next task, on S3 and on SQLite."""
+REMOTE_IDLE_SLOT_SECONDS = 1.0
+LOCAL_IDLE_SLOT_SECONDS = 0.1
+"""How long an unused slot is kept for the next task, on S3 and on SQLite."""
 
 MAX_LIMIT_READS_PER_POLL = 100
-"""The most limit keys that are read again in each `poll_max`, to see if they are still full."""
+"""The most full limit keys that are read again per `poll_max`, to see if they have room."""
 
 MAX_CLOSED_KEYS = 200_000
 """The most keys with a spent rate that a worker remembers, even if no task waits for them."""
@@ -60,25 +61,25 @@ class _Grant:
     """How many claims the worker has under the key, or is making."""
     stored: int | None = None
     """How many slots the stored limit gives this worker, or may give after an unclear write. 0
-    means a place in line."""
+    means that the worker is queued for a slot."""
     is_certain: bool = True
     """Whether `stored` is known to be right. False from a failed write or a lapsed lease to the
     next write."""
     starts: list[float] = field(factory=list)
     unused_start: float = 0.0
-    """The start of a slow rate that is being given back."""
+    """The reserved start that is being given back, if the rate is slow; otherwise 0."""
     write: str = ""
     """The id of this worker's last write."""
     confirmed_at: float = 0.0
     idle_since: float = 0.0
     """When all of the worker's slots were last in use."""
     is_busy: bool = False
-    """Whether a thread is reading or writing the object."""
+    """Whether a thread is reading or writing the stored limit."""
     refused_at: float = math.inf
     """Since when the worker has been refused slots."""
     slots_at: float = 0.0
     starts_at: float = 0.0
-    """When to ask again, after slots or starts were refused."""
+    """When to ask for starts again after a refusal. `slots_at` is the same for slots."""
 
     def spare_slots(self, now: float, ending: int = 0) -> float:
         if self.concurrency is None:
@@ -111,7 +112,7 @@ class Grants:
 
     def __init__(self, settings: Settings, roster: Roster, *, is_remote: bool) -> None:
         self.lapses = 0
-        """How often the lease was renewed too late."""
+        """How many times the worker's lease has lapsed before it was renewed."""
         self._worker_id, self._threads, self._lease = settings.id, settings.threads, settings.lease
         self._poll_max = settings.poll_max.total_seconds()
         self._roster = roster
@@ -120,18 +121,18 @@ class Grants:
         self._grants: dict[str, _Grant] = {}
         self._closed: dict[str, Verdict] = {}
         self._purge_at = 0.0
-        self._next_reads: list[float] = []  # at full keys, sorted
+        self._next_reads: list[float] = []  # the times to read full keys again, sorted
         self._write_seconds = 0.0
 
     def __contains__(self, key: str) -> bool:
         return key in self._grants
 
     def knows(self, key: str) -> bool:
-        """Return whether a key has lately been used, or found closed."""
+        """Return whether a limit key has recently been used, or found closed."""
         return key in self._grants or key in self._closed
 
     def verdict(self, key: str, now: float, ending: int = 0, reading: int = 0) -> Verdict:
-        """Return whether a key has room for a task, or a request may make some."""
+        """Return whether a limit key has room for a task, or a request could get room."""
         closed, grant = self._closed.get(key), self._grants.get(key)
         if closed and now < closed.until:
             return closed
@@ -155,7 +156,7 @@ class Grants:
     # --- claims
 
     def track(self, key: str, now: float) -> None:
-        """Start to use a key."""
+        """Start tracking the slots and starts of a limit key."""
         self._grants[key] = _Grant(now, idle_since=now)
 
     def take(self, key: str, count: int, now: float) -> list[float]:
@@ -175,7 +176,7 @@ class Grants:
             self._closed.pop(key, None)
 
     def spend(self, key: str, start: float, now: float) -> None:
-        """Note that `start` was used. If that spends a slow rate, close the key without a read."""
+        """Record the use of `start`. If that uses up a slow rate, close the key without a read."""
         grant = self._grants[key]
         if not (grant.starts or grant.is_busy) and len(self._closed) < MAX_CLOSED_KEYS:
             self._close(key, Reason.SHARED_RATE, start + grant.spacing - RESERVATION_SECONDS, now)
@@ -193,7 +194,7 @@ class Grants:
     # --- requests: `begin`, then `decide` after each read, `written` after a write, and `finish`
 
     def begin(self, request: LimitRequest, now: float) -> bool:
-        """Let one thread at a time ask for a key. Return False if a request is of no use now."""
+        """Mark a key as busy for a request. Return False if the request is pointless now."""
         grant = self._grants[request.key]
         if request.limit is None:
             if grant.starts and grant.spacing > RESERVATION_SECONDS:
@@ -216,7 +217,7 @@ class Grants:
     def decide(
         self, request: LimitRequest, record: LimitRecord, demand: Demand, chance: float, now: float
     ) -> LimitWrite | None:
-        """Return what to write to the object of a key, if anything."""
+        """Return the write that a request needs, given the stored limit; None if it needs none."""
         grant, limit = self._grants[request.key], request.limit
         if limit is None:
             return self._give_back(grant, record, now)
@@ -252,7 +253,7 @@ class Grants:
     def _wait_for_slot(
         self, request: LimitRequest, record: LimitRecord, chance: float, now: float
     ) -> LimitWrite | None:
-        """Decide when to look again. Get in line if the holder would never run this type itself."""
+        """Plan the next read of a full limit. Queue for a slot if its holder lacks this type."""
         grant, reads = self._grants[request.key], self._next_reads
         del reads[: bisect_right(reads, now)]
         grant.refused_at = min(grant.refused_at, now)
@@ -278,7 +279,7 @@ class Grants:
     def _starts_to_reserve(
         self, grant: _Grant, next_start: float, demand: Demand, slots: int, now: float
     ) -> list[float]:
-        """Return the starts to reserve: no more than the worker can use, since nobody else will."""
+        """Return the start times to reserve: only usable ones, since unused starts are wasted."""
         if not grant.lacks_starts(now):
             return []
         # On a slow store, a start must not lapse before the write returns.
@@ -328,7 +329,7 @@ class Grants:
         self._write_seconds += (min(now - write.begun, 10) - self._write_seconds) / 2
 
     def finish(self, request: LimitRequest, pause: float, now: float) -> None:
-        """End a request. After a failure, the next one waits for a pause."""
+        """End a request. After a failure, `pause` delays the next request for its key."""
         grant = self._grants[request.key]
         grant.is_busy, grant.seen_at = False, now
         if request.limit is None:
@@ -356,8 +357,8 @@ class Grants:
         return requests
 
     def idle_times(self, now: float) -> dict[str, float]:
-        """Return when to give back each key's surplus, or to forget a key that has no surplus."""
-        # Slots for which it has no thread would keep peers idle.
+        """Return when to give back each key's unused room, or to forget a key without any."""
+        # Slots for which this worker has no thread would keep peers idle.
         has_too_many = sum(each.slots for each in self._grants.values()) > self._threads
         kept_for = 0 if has_too_many and self._roster.peers else self._idle_slot_seconds
         times = {}

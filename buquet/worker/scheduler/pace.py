@@ -1,4 +1,4 @@
-"""When a worker reads the doorbell, and when it polls."""
+"""Decides when a worker reads the doorbell, and when it polls."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from buquet.worker.scheduler.scans import Scans
 from buquet.worker.settings import Settings
 
 REVISION_CHECK_SECONDS = 0.025
-"""Seconds between two reads of a store's revision, which are free."""
+"""The pause between two reads of a local store's revision, which cost no request."""
 
 MAX_LISTED_KEYS_PER_SECOND = 5000
 """How many keys per second polls may list on a store with a revision: a few percent of a core."""
@@ -24,10 +24,10 @@ DOORBELL_READS_PER_POLL = 10
 MIN_DOORBELL_PAUSE_SECONDS = 0.1
 
 QUIET_POLL_FACTOR = 6
-"""While the doorbell is silent and reliable, polls are this many times `poll_max` apart."""
+"""While the doorbell is silent and reliable, the pause between polls is this times `poll_max`."""
 
 DOORBELL_TRIAL_SECONDS = 600.0
-"""For how many seconds a new worker that has heard no ring polls once per `poll_max`."""
+"""How long a new worker that has heard no ring keeps polling once per `poll_max`."""
 
 
 class PollTimes(NamedTuple):
@@ -36,17 +36,17 @@ class PollTimes(NamedTuple):
     poll_at: float
     read_at: float = math.inf
     watch_every: float = math.inf
-    """How often to read a store's revision until the next plan."""
+    """The seconds between two reads of the store's revision, until the next plan."""
 
 
 class Pace:
-    """Times a worker's polls, by the doorbell and by when a poll last led to a claim."""
+    """Schedules a worker's polls, from the doorbell and the last poll that led to a claim."""
 
     def __init__(
         self, settings: Settings, scans: Scans, roster: Roster, rings: Rings, now: float
     ) -> None:
         self.claiming_poll_at = now
-        """When the last poll began that led to a claim."""
+        """The start time of the last poll that led to a claim."""
         self._claimed_type = ""
         self._poll_min = settings.poll_min.total_seconds() if settings.poll_min else None
         self._poll_max = settings.poll_max.total_seconds()
@@ -62,9 +62,9 @@ class Pace:
 
         Args:
             known: how many candidates the worker has.
-            has_next: whether one of them may start.
-            is_free: whether a thread is.
-            is_full: tells whether tasks wait, and no handler has room for one.
+            has_next: whether a candidate may start.
+            is_free: whether a thread is free.
+            is_full: returns whether tasks are queued, but no kind of task may start.
         """
         scans, longest = self._scans, self._poll_max
         if not scans.polled_at:
@@ -100,7 +100,7 @@ class Pace:
         return PollTimes(poll_at, self._next_doorbell_read())
 
     def _pause_since_claim(self, moment: float) -> float:
-        """Return half the time from the last successful poll to `moment`, as a growing pause."""
+        """Return a pause that grows: half the time from the last claiming poll to `moment`."""
         return (moment - self.claiming_poll_at) / 2
 
     def _next_poll(self, pause: float) -> float:
@@ -126,7 +126,7 @@ class Pace:
         return self._scans.polled_at + min(max(pause, shortest), self._poll_max)
 
     def reset_clock(self, now: float) -> None:
-        """Count from now, after the store's clock was set back."""
+        """Restart the growing pause, after the store's clock was set back."""
         self.claiming_poll_at = now
 
     def note_claim(self, candidate: Candidate) -> bool:

@@ -1,4 +1,4 @@
-"""Which batch is next: by priority, then tasks at risk by deadline, then the oldest."""
+"""Orders the due batches: by priority, then those at risk by deadline, then the oldest."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.roster import Roster
 
 RISK_MARGIN_SECONDS = 10.0
-"""A task is at risk if its deadline is nearer than this many seconds plus twice its wait."""
+"""A task is at risk if its deadline is nearer than this plus twice its expected wait."""
 
 MAX_URGENT_STARTS = 3
-"""How many tasks at risk may start for each older task of their priority."""
+"""How many tasks at risk may start ahead of each older task of their priority."""
 
 OVERTAKEN, OWN, OTHERS, CONTENDED = range(4)
 """The tiers that order batches ahead of their age when the worker has peers: batches that their
@@ -26,12 +26,12 @@ owner left behind, this worker's share, peers' shares, and batches in which a pe
 
 
 class LaneKey(NamedTuple):
-    """The traits that all candidates of a lane share. If the first may not start, none may."""
+    """The traits that a lane's candidates share. If its first candidate may not start, none may."""
 
     priority: float
     ttl_class: int = 0
     kind: str = ""
-    """Set if the kind has a limit of either sort."""
+    """The kind of the tasks, if it has a shared limit or a limit per process."""
     limit: str = ""
     """The key of a shared limit, while the worker is using it or asking for it."""
 
@@ -44,7 +44,7 @@ WAITING = LaneKey(-math.inf, kind="(waiting)")
 
 
 class TaskCost(NamedTuple):
-    """The seconds for which one task occupies the fleet's threads, and its limit."""
+    """The seconds for which one task occupies the fleet's threads, and occupies its limit."""
 
     pool: float
     limit: float
@@ -53,7 +53,7 @@ class TaskCost(NamedTuple):
 class _HeapItem(NamedTuple):
     negated_priority: int
     rank: float
-    """The tier; among tasks at risk, the deadline."""
+    """The candidate's tier; in the heaps of tasks at risk, its deadline."""
     age: float | Place
     position: Position
     ticket: int
@@ -73,19 +73,19 @@ class ReadyQueue:
         self._roster = roster
         self._salt = salt
         self._last_ticket = 0
-        self._tickets: dict[str, int] = {}  # a place with another ticket has been vacated
+        self._tickets: dict[str, int] = {}  # a heap item with another ticket is outdated
         self._by_age: _Heaps = {}
         self._at_risk: _Heaps = {}
-        self._latest_at_risk: dict[int, float] = {}  # the latest deadline at risk, by priority
+        self._latest_at_risk: dict[int, float] = {}  # deadlines, by priority
         self._urgent_starts = 0
-        # How far this worker had come in its share, by priority: now, one listing ago, and two.
+        # The due time reached in this worker's share, by priority: now, and 1 and 2 listings ago.
         self._reached: list[dict[int, float]] = [{}, {}, {}]
 
     def __contains__(self, key: str) -> bool:
         return key in self._tickets
 
     def first(self, may_start: MayStart) -> Candidate | None:
-        """Return the next candidate of those that may start."""
+        """Return the first candidate in order for which `may_start` is true."""
         oldest = _first_startable(self._by_age, may_start)
         if oldest is None:
             return None
@@ -108,7 +108,7 @@ class ReadyQueue:
         self._tickets, self._by_age, self._at_risk = {}, {}, {}
 
     def keep_unchanged(self, now: float) -> None:
-        """Remove the candidates whose place may have changed since they were pushed.
+        """Keep the candidates whose place in the order can't have changed, and remove the rest.
 
         A candidate stays if it has no limit, is not at risk, and is in the tier `OWN` or `OTHERS`.
         That keeps most of a long backlog, which would take too long to sort after each scan.
@@ -132,7 +132,7 @@ class ReadyQueue:
     def assess(
         self, backlog: Sequence[Candidate], cost: Callable[[Candidate], TaskCost], now: float
     ) -> None:
-        """Find the latest deadline at risk in each priority. Earlier deadlines count too."""
+        """Find the latest deadline at risk in each priority. Earlier deadlines are at risk too."""
         self._latest_at_risk, for_pool = {}, 0.0
         if all(each.deadline == math.inf for each in backlog):
             return
@@ -146,7 +146,7 @@ class ReadyQueue:
                 self._latest_at_risk[priority] = max(latest, each.deadline)
 
     def push(self, candidate: Candidate, lane: LaneKey, now: float) -> None:
-        """Put a candidate in its place."""
+        """Add a candidate to the heaps of its lane."""
         entry, tier = candidate.entry, self._tier(candidate, now)
         ticket = self._tickets[entry.key] = self._last_ticket = self._last_ticket + 1
         age, deadline = candidate.due, candidate.deadline
@@ -179,7 +179,7 @@ class ReadyQueue:
         return OWN if self._roster.owns(entry) else OTHERS
 
     def remove(self, key: str, lane: LaneKey) -> None:
-        """Remove a candidate. Its places stay in the heaps until they come to the top."""
+        """Remove a candidate. Its heap items are discarded when they reach the top."""
         if self._tickets.pop(key, None) is None:
             return
         for heaps, name in ((self._by_age, lane), (self._at_risk, lane), (self._by_age, LATE)):
@@ -190,7 +190,7 @@ class ReadyQueue:
                     del heaps[name]
 
     def note_start(self, candidate: Candidate, tasks: int, may_start: MayStart) -> None:
-        """Note that tasks of the first candidate are about to start."""
+        """Count the tasks that are about to start, to limit how many may pass the oldest."""
         oldest = _first_startable(self._by_age, may_start)
         if oldest and oldest.candidate is candidate:
             self._urgent_starts = max(self._urgent_starts - MAX_URGENT_STARTS * tasks, 0)
@@ -200,7 +200,7 @@ class ReadyQueue:
             self._urgent_starts += tasks
 
     def note_listing(self) -> None:
-        """Note a new listing of the oldest entries. Old entries that remain were left behind."""
+        """Record a new listing of the oldest entries, to detect those that peers left behind."""
         self._reached = [dict(self._reached[0]), *self._reached[:-1]]
 
 

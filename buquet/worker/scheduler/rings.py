@@ -1,4 +1,4 @@
-"""What a worker has heard of the doorbell, and whether silence means that there is nothing new."""
+"""Tracks the doorbell's rings, and whether its silence really means that no task is new."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from buquet.core.keys import Entry
 from buquet.ledger.doorbell import Reading
 
 DISTRUST_SECONDS = 86400.0
-"""For how many seconds a worker distrusts the doorbell after finding an entry without a ring."""
+"""How long a worker distrusts the doorbell after it finds an entry without a ring."""
 
 BUSY_AFTER_SECONDS = 4.0
-"""After this many seconds of unbroken cover, a ring no longer triggers an extra poll."""
+"""Once rings have covered this much time without a gap, a ring triggers no extra poll."""
 
 
 class _Silence(NamedTuple):
-    """A time in which nobody has rung, and which no ring covers."""
+    """A period in which nobody has rung the doorbell, and which no earlier ring covers."""
 
     since: float = math.inf
     until: float = 0.0
@@ -40,21 +40,21 @@ class Rings:
     """Whether the doorbell has rung since the worker began."""
     read_at: float = 0.0
     unrung_at: float = 0.0
-    """When the last entry was written for which nobody has rung."""
+    """The write time of the last entry for which nobody rang the doorbell."""
     is_readable: bool = False
     is_revision: bool = False
     _version: object = None
     _ring: Ring = field(factory=Ring)
     _busy_since: float = math.inf
-    """Since when each reading has found a cover."""
+    """Since when rings have covered new entries without a gap."""
     _next_cover_until: float = 0.0
     """When the cover that follows a long cover would end. A writer that rings without reading may
     overwrite that cover before this worker sees it."""
     _silence: _Silence = field(factory=_Silence)
     _last_silence: _Silence = field(factory=_Silence)
-    """The silence that the last ring has ended. The poll for that ring may find older entries."""
+    """The silence before the last ring. The poll after that ring may find entries from then."""
     _ring_awaited_since: float = math.inf
-    """When the first entry was written whose ring may still come."""
+    """The write time of the oldest entry whose ring may still come."""
 
     @property
     def covered_until(self) -> float:
@@ -97,11 +97,11 @@ class Rings:
             self._ring_awaited_since = math.inf
 
     def note_poll(self) -> None:
-        """Note that a poll begins, which finds the entries of all rings so far."""
+        """Record that a poll begins. It will find the entries of all rings so far."""
         self.has_news = False
 
     def reset_clock(self, now: float) -> None:
-        """Forget the times that lie ahead, after the store's clock was set back."""
+        """Forget the times that are now in the future, after the store's clock was set back."""
         self.read_at, self.unrung_at = now, min(self.unrung_at, now)
         self._ring, self._silence, self._last_silence = Ring(), _Silence(), _Silence()
         self._ring_awaited_since = self._busy_since = math.inf

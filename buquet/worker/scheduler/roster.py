@@ -16,18 +16,20 @@ from buquet.core.keys import Entry
 from buquet.core.records import WorkerRecord
 
 TURN_SECONDS = 0.5
-"""Seconds between two polls of the whole fleet, while there is work."""
+"""The pause between two polls of the whole fleet, while there is work."""
 
-ROSTER_REFRESH_SECONDS, STARTUP_SECONDS = 60.0, 10.0
-"""Seconds between two reads of the roster while there is work. A worker reads it more often in its
-first seconds, since a deploy starts others at the same time."""
+ROSTER_REFRESH_SECONDS = 60.0
+"""The pause between two reads of the roster while there is work."""
+
+STARTUP_SECONDS = 10.0
+"""How long a new worker reads the roster more often, since a deploy starts its peers with it."""
 
 IDLE_ROSTER_REFRESH_SECONDS = 3600.0
 
 
 @frozen(order=True)
 class Seat:
-    """A worker's place among those that serve a type."""
+    """A worker's rank among the workers that serve a task type, and their number."""
 
     size: int = 1
     rank: int = 0
@@ -71,7 +73,7 @@ class Roster:
     """The ids of the workers that have a task type in common with this worker."""
     _seats: Mapping[str, Seat] = field(factory=dict)
     _workers_per_type: Counter[str] = field(factory=Counter)
-    """How many others serve each type."""
+    """How many other workers serve each task type."""
     _seat_among_all: Seat = field(factory=Seat)
     read_at: float = 0.0
     is_needed: bool = False
@@ -80,7 +82,7 @@ class Roster:
     """Whether an unknown worker's claim has been seen since the last read."""
 
     def due_at(self, poll_max: float) -> float:
-        """Return when to read the roster."""
+        """Return when to read the other workers' records again."""
         uptime = self.read_at - self._started_at
         if 0 <= uptime < STARTUP_SECONDS:
             return self.read_at + max(3 * uptime, 1)
@@ -90,15 +92,15 @@ class Roster:
         return self.read_at + pause if self.read_at else math.inf
 
     def note_use(self) -> None:
-        """Have the roster read again within a minute."""
+        """Record that the roster is in use, so that it is read again within a minute."""
         self.is_needed = True
 
     def note_unknown_worker(self) -> None:
-        """Have the roster read again soon: a worker is at work that is not on it."""
+        """Record a claim by a worker that is not on the roster, so that it is read again soon."""
         self.is_stale = True
 
     def reset_clock(self, now: float) -> None:
-        """Count from now, after the store's clock was set back."""
+        """Restart the wait for the next read, after the store's clock was set back."""
         self.read_at = now
 
     def update(
@@ -136,5 +138,5 @@ class Roster:
         return self.seat(entry.task_type).owns(entry.batch_id)
 
     def seat(self, task_type: str) -> Seat:
-        """Return the seat for a type; for an unserved type, the seat with the fewest peers."""
+        """Return the worker's seat for a type; for an unserved type, the one with fewest peers."""
         return self._seats.get(task_type) or min(self._seats.values(), default=Seat())

@@ -1,4 +1,4 @@
-"""Whether a task may start, how many may be prefetched, and how long each keeps the fleet busy."""
+"""Decides whether a task may start and how many to prefetch, and estimates a task's cost."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from buquet.worker.scheduler.roster import Roster
 from buquet.worker.scheduler.usage import LocalLimit, Usage
 
 MAX_PREFETCH_PER_THREAD = 64
-"""How many tasks a worker prefetches for each thread at most. If it died, more would be held up."""
+"""The most tasks that a worker prefetches per thread, which a crash of the worker would delay."""
 
 _UNLIMITED = Verdict(room=math.inf)
 
 
 class RunMode(NamedTuple):
-    """What kind of run a scheduler serves."""
+    """The traits of a run that affect its scheduler."""
 
     is_remote: bool
     """Whether requests cost money and a round trip."""
     prefetches: bool = True
-    """False for a drain, which claims one task at a time."""
+    """Whether tasks may be claimed before a thread is free. False for a drain."""
     sweeps: bool = False
     """Whether a thread outside the pool expires tasks on time."""
 
@@ -40,7 +40,7 @@ class Rules:
         self, threads: int, mode: RunMode, usage: Usage, roster: Roster, grants: Grants
     ) -> None:
         self.handlers: Mapping[str, Handler] = {}
-        """The handlers by kind. Django functions are added as they come up."""
+        """The handlers by kind. A Django function is added when a task first names it."""
         self.paused: frozenset[str] = frozenset()
         self._threads, self._mode = threads, mode
         self._usage, self._roster, self._grants = usage, roster, grants
@@ -110,7 +110,7 @@ class Rules:
         return limit in self._grants
 
     def local_limit(self, kind: str) -> LocalLimit | None:
-        """Return the limit per process of a kind."""
+        """Return the per-process limit of a kind, if it has one."""
         limits = self._local_limits
         return limits.get(kind) or limits.get(kind.partition(" ")[0]) if limits else None
 
@@ -166,7 +166,7 @@ class Rules:
         self.paused = frozenset(paused)
 
     def take_room(self, first: Task, count: int) -> None:
-        """Count tasks of one kind against its limit per process. A negative count is a refund."""
+        """Count tasks of one kind against its per-process limit. A negative count is a refund."""
         if local := self.local_limit(first.kind):
             local.take(count, self._monotonic)
         if count > 0:

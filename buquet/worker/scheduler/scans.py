@@ -1,7 +1,7 @@
-"""Which part of the index to list, and what a listing changes in the table.
+"""Decides which part of the index to list, and merges the listings into the table.
 
 While the due entries fit into a page, each poll lists them all. Beside a longer backlog, a poll
-lists only the newest keys of each shard, and scans in the background see to the rest.
+lists only the newest keys of each shard, and background scans cover the rest.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from buquet.worker.scheduler.roster import Roster
 from buquet.worker.scheduler.table import Table
 
 POLL_OVERLAP_SECONDS = 5.0
-"""Seconds by which polls of the newest keys overlap: an entry is written after its due time."""
+"""How much polls of the newest keys overlap, since an entry is written after its due time."""
 
 CLOCK_ERROR_SECONDS = 0.5
-"""By how many seconds a process that has just connected may be ahead of the store's time."""
+"""How far a process that has just connected may be ahead of the store's time."""
 
 SHORT_PAGE_KEYS = 100
-"""How many keys to ask for where few are of use: parsing the others takes time."""
+"""The page size where few keys are of use, since parsing the others takes time."""
 
 
 @define(eq=False)
@@ -50,7 +50,7 @@ class _Scan:
     after: str | None = None
     """The key after which the next page begins; None at the end."""
     resume_at: float = math.inf
-    """When to go on after a failure."""
+    """When to resume the scan after a failure; infinite if it has not failed."""
     size: int = 0
     tasks: Counter[LaneKey] = field(factory=Counter)
 
@@ -76,11 +76,11 @@ class Scans:
     _seen_until: float = math.inf
     _arranged_at: float = math.inf
     _whole_scan_size: int = 0
-    """How many keys the last whole scan had to pass."""
+    """How many keys the last scan of all due entries has listed."""
 
     @property
     def is_long(self) -> bool:
-        """Whether more is due than fits into a page."""
+        """Whether the due entries fill more than one page of a listing."""
         return self._whole_scan_size >= PAGE
 
     @property
@@ -95,7 +95,7 @@ class Scans:
         return scan is not None and scan.begun == self.polled_at and scan.resume_at == math.inf
 
     def due_at(self, kind: ScanKind) -> float:
-        """Return when a scan in the background is next due."""
+        """Return when a background scan of this kind is next due."""
         lanes = self._table.lanes.values()
         if kind in self._under_way:
             return self._under_way[kind].resume_at
@@ -116,7 +116,7 @@ class Scans:
         return scan is not None and (scan.resume_at < math.inf or now > scan.begun + self._poll_max)
 
     def next_page(self, kind: ScanKind) -> PageRequest | None:
-        """Return what a scan lists next; None at its end."""
+        """Return the request for the next page of a scan; None at its end."""
         scan = self._under_way[kind]
         return None if scan.after is None else PageRequest(scan.after, scan.limit)
 
@@ -148,11 +148,11 @@ class Scans:
         scan.after = keys.seek("", scan.since, scan.until)
 
     def look_back_by(self, moment: float) -> None:
-        """Bring the next look-back forward."""
+        """Make the next look-back happen no later than `moment`."""
         self._look_back_at = min(self._look_back_at, moment)
 
     def reset_clock(self, now: float) -> None:
-        """Poll and look back at once, after the store's clock was set back."""
+        """Make a poll and a look-back due at once, after the store's clock was set back."""
         self.polled_at, self._look_back_at = now - self._poll_max, 0
 
     def merge(self, kind: ScanKind, page: Sequence[Listed], now: float) -> list[ListedEntry]:
@@ -172,7 +172,7 @@ class Scans:
                 found.append(ListedEntry(entry, listed.modified))
         if len(page) >= scan.limit and page[-1].key < end:  # it may skip entries that are not due
             self.ensure_poll_before(now)
-        if scan.is_whole:  # so far
+        if scan.is_whole:  # a lower bound, until the scan ends
             self._whole_scan_size = max(self._whole_scan_size, scan.size)
         if scan.is_whole or scan.lanes:
             table.raise_counts(scan.tasks)
@@ -183,7 +183,7 @@ class Scans:
         return found
 
     def ensure_poll_before(self, due: float) -> None:
-        """Have a poll come in time for an entry outside the table that falls due at `due`."""
+        """Plan a poll in time for an entry that is not in the table, and falls due at `due`."""
         self.needed_at = min(self.needed_at, due - self._poll_max)
 
     def _add_entry(self, scan: _Scan, listed: Listed, polled_at: float, now: float) -> Entry | None:
@@ -200,7 +200,7 @@ class Scans:
         return entry
 
     def _parse(self, listed: Listed, now: float) -> Entry | None:
-        """Return the entry of a key, unless a later poll is early enough for it."""
+        """Parse a listed key. Return None if it is invalid, or can wait for a later poll."""
         entry = keys.parse_entry(listed.key)
         if entry is None or entry.due <= now or _only_seems_delayed(entry, listed, now):
             return entry
@@ -211,7 +211,7 @@ class Scans:
         return entry
 
     def _advance(self, scan: _Scan, page: Sequence[Listed]) -> None:
-        if scan.lanes and WAITING not in scan.lanes:  # its front is anywhere in the index
+        if scan.lanes and WAITING not in scan.lanes:  # that lane spans the whole index
             cuts = (self._table.lanes[name].cut or scan.until for name in scan.lanes)
             scan.until = min(scan.until, max(cuts))
         if len(page) < scan.limit:
@@ -223,7 +223,7 @@ class Scans:
         scan.limit = SHORT_PAGE_KEYS if is_dense and scan.after != last else PAGE
 
     def finish(self, kind: ScanKind, now: float) -> None:
-        """Remove the candidates that are gone, and put the others in order."""
+        """End a scan: remove the candidates that it did not find, and put the others in order."""
         scan, table = self._under_way.pop(kind), self._table
         table.remove_unlisted(scan.unseen, scan.until)
         if kind is not ScanKind.REFILL:

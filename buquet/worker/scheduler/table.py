@@ -33,13 +33,13 @@ MAX_HINTS = 200
 """The most taken entries that a claim reports to other workers."""
 
 IGNORE_DROPPED_SECONDS = 60.0
-"""An entry that was to be deleted, and is still listed after this many seconds, is read again."""
+"""How long a dropped entry is ignored while it awaits its delete. After that, it is read again."""
 
 _position = attrgetter("candidate.entry.position")
 
 
 @define(eq=False)
-class Row:
+class TableRow:
     """A candidate, its lane, and when it joins the ready queue."""
 
     candidate: Candidate
@@ -50,7 +50,7 @@ class Row:
 
 @define
 class Lane:
-    """The extent of a lane, and when it needs a refill."""
+    """The range of the index that a lane's candidates cover, and when the lane needs a refill."""
 
     first: Position | None = None
     last: Position | None = None
@@ -71,11 +71,11 @@ class Lane:
 
     @property
     def refill_at(self) -> float:
-        """When to list the lane's front again."""
+        """When to list the lane's oldest entries again."""
         return 0 if self.reads_left <= 0 else self.needed_at
 
 
-class _Alarm(NamedTuple):
+class _ReadyTime(NamedTuple):
     at: float
     key: str
 
@@ -88,7 +88,7 @@ class Table:
     """
 
     def __init__(self, queue: ReadyQueue, roster: Roster, rules: Rules, late_after: float) -> None:
-        self.rows: dict[str, Row] = {}
+        self.rows: dict[str, TableRow] = {}
         self.lanes: defaultdict[LaneKey, Lane] = defaultdict(Lane)
         self.dropped: OrderedDict[str, float] = OrderedDict()
         self.limits_of_cut_entries: dict[str, str] = {}
@@ -97,12 +97,12 @@ class Table:
         self._roster = roster
         self._rules = rules
         self._late_after = late_after
-        self._by_limit: dict[str, dict[str, Row]] = {}
+        self._by_limit: dict[str, dict[str, TableRow]] = {}
         self._hints: dict[str, str] = {}  # the digests of taken entries, by their keys
-        self._alarms: list[_Alarm] = []  # a heap
+        self._alarms: list[_ReadyTime] = []  # a heap
         self._trim_at = MAX_CANDIDATES
 
-    def add(self, candidate: Candidate, now: float) -> Row | None:
+    def add(self, candidate: Candidate, now: float) -> TableRow | None:
         """Add or replace a candidate, unless it is beyond a cut. Return None if it is of no use."""
         entry = candidate.entry
         if candidate.is_unread and entry.key in self.limits_of_cut_entries:
@@ -126,36 +126,36 @@ class Table:
                 self._trim(now)
         return row
 
-    def _classify(self, candidate: Candidate, now: float) -> Row | None:
+    def _classify(self, candidate: Candidate, now: float) -> TableRow | None:
         """Give a candidate its lane. Return None if it is not worth keeping."""
         entry, kind, not_before = candidate.entry, candidate.kind, candidate.not_before
         verdict = self._rules.verdict(kind, candidate.limit, is_waiting=entry.is_waiting)
         if candidate.deadline <= now and (verdict.is_lasting or candidate.tasks == 1):
-            return Row(candidate, LATE, max(not_before, candidate.deadline + self._late_after))
+            return TableRow(candidate, LATE, max(not_before, candidate.deadline + self._late_after))
         if verdict.is_lasting and verdict.until < math.inf:
-            return Row(candidate, WAITING, max(not_before, verdict.until))
+            return TableRow(candidate, WAITING, max(not_before, verdict.until))
         if verdict.is_lasting:  # the row is kept only if that saves reading the batch again
             is_postponed = not_before > max(now, entry.due)
-            return Row(candidate, LATE, not_before) if is_postponed else None
+            return TableRow(candidate, LATE, not_before) if is_postponed else None
         if not (candidate.limit or self._rules.is_limited(kind)):
-            return Row(candidate, LaneKey(entry.priority, ttl_class(candidate)), not_before)
+            return TableRow(candidate, LaneKey(entry.priority, ttl_class(candidate)), not_before)
         name = LaneKey(entry.priority, ttl_class(candidate), kind, candidate.limit)
         lane = self.lanes.get(name)
         is_apart = self._rules.is_key_in_use(candidate.limit) or (lane and lane.is_partial)
-        return Row(candidate, name if is_apart else name._replace(limit=""), not_before)
+        return TableRow(candidate, name if is_apart else name._replace(limit=""), not_before)
 
-    def offer(self, candidate: Candidate, now: float) -> Row | None:
+    def offer(self, candidate: Candidate, now: float) -> TableRow | None:
         """Add or replace a candidate, and queue it without waiting for `arrange`."""
         row = self.add(candidate, now)
         if row and candidate.entry.key in self.rows:
             self._enqueue(row, now)
         return row
 
-    def _enqueue(self, row: Row, now: float) -> None:
+    def _enqueue(self, row: TableRow, now: float) -> None:
         if row.ready_at <= now:
             self._queue.push(row.candidate, row.lane, now)
         elif row.ready_at < math.inf:
-            heappush(self._alarms, _Alarm(row.ready_at, row.candidate.entry.key))
+            heappush(self._alarms, _ReadyTime(row.ready_at, row.candidate.entry.key))
 
     def take(self, key: str) -> LaneKey:
         """Take a candidate out of the ready queue while its batch is read. Return its lane."""
@@ -166,8 +166,8 @@ class Table:
             lane.reads_left -= 1
         return row.lane
 
-    def has(self, row: Row) -> bool:
-        """Return whether a row is still the latest of its entry."""
+    def has(self, row: TableRow) -> bool:
+        """Return whether a row is still in the table, and has not been replaced."""
         return self.rows.get(row.candidate.entry.key) is row
 
     def remove(self, key: str) -> bool:
@@ -189,7 +189,7 @@ class Table:
             self.remove(key)
 
     def drop(self, key: str, now: float) -> None:
-        """Remove a candidate, and ignore its entry: that is deleted later, in bulk."""
+        """Remove a candidate, and ignore its entry in listings until a bulk delete removes it."""
         self.remove(key)
         self.limits_of_cut_entries.pop(key, None)
         self.dropped[key] = now + IGNORE_DROPPED_SECONDS
@@ -197,7 +197,7 @@ class Table:
             self.dropped.popitem(last=False)
 
     def reclassify(self, limit: str, now: float) -> None:
-        """Move the candidates of a limit key to the lanes in which they belong now."""
+        """Move the candidates of a limit key to the lanes that match the key's new state."""
         for row in tuple(self._by_limit.get(limit, {}).values()):
             new = row if row.is_being_read else self.offer(row.candidate, now)
             if new and new.lane != row.lane and (lane := self.lanes.get(row.lane)) and lane.cut:
@@ -205,7 +205,7 @@ class Table:
 
     @property
     def wakes_at(self) -> float:
-        """When the next candidate is ready."""
+        """When the next postponed candidate becomes ready."""
         return self._alarms[0].at if self._alarms else math.inf
 
     def queue_ready(self, now: float) -> None:
@@ -234,7 +234,7 @@ class Table:
             self._reclassify_row(row, now)
         self.arrange(now)
 
-    def _reclassify_row(self, row: Row, now: float) -> None:
+    def _reclassify_row(self, row: TableRow, now: float) -> None:
         if new := row if row.is_being_read else self._classify(row.candidate, now):
             row.lane, row.ready_at = new.lane, new.ready_at
         else:
@@ -243,7 +243,7 @@ class Table:
     def arrange(self, now: float) -> None:
         """Put all due candidates in order, and work out when each lane must be listed again."""
         for row in tuple(self.rows.values()):
-            if row.lane.kind or row.candidate.deadline <= now:  # time moves no other
+            if row.lane.kind or row.candidate.deadline <= now:  # only these change lanes with time
                 self._reclassify_row(row, now)
         due, backlog = self._trim(now), []
         for name, lane in tuple(self.lanes.items()):
@@ -274,9 +274,9 @@ class Table:
         else:
             lane.reads_left = math.inf
 
-    def _trim(self, now: float) -> dict[LaneKey, list[Row]]:
-        """Cut off long lanes. Return the due candidates that are left, oldest first."""
-        due: defaultdict[LaneKey, list[Row]] = defaultdict(list)
+    def _trim(self, now: float) -> dict[LaneKey, list[TableRow]]:
+        """Cut long lanes to fit in memory. Return each lane's due candidates, oldest first."""
+        due: defaultdict[LaneKey, list[TableRow]] = defaultdict(list)
         for row in sorted(self.rows.values(), key=_position):
             if row.candidate.not_before <= now and not row.is_being_read:
                 due[row.lane].append(row)
@@ -294,13 +294,13 @@ class Table:
         self._trim_at = len(self.rows) + MAX_CANDIDATES
         return {**due, WAITING: waiting}
 
-    def _trim_waiting(self, rows: list[Row], now: float) -> list[Row]:
-        """Keep the candidates that can start or expire soonest, and note when the next can."""
+    def _trim_waiting(self, rows: list[TableRow], now: float) -> list[TableRow]:
+        """Cut the waiting lane to the candidates that can start or expire soonest."""
         lane, room = self.lanes[WAITING], math.ceil(MAX_CANDIDATES / 5)
         if len(rows) <= room:
             return rows
         lane.tasks = max(lane.tasks, len(rows))
-        needed_at: dict[Row, float] = {}
+        needed_at: dict[TableRow, float] = {}
         ahead: defaultdict[str, float] = defaultdict(float)
         for row in sorted(rows, key=lambda row: -row.candidate.entry.priority):
             each = row.candidate
@@ -322,7 +322,7 @@ class Table:
         if candidate.limit != entry.limit:
             self.limits_of_cut_entries[entry.key] = candidate.limit
 
-    # --- What scans change
+    # --- Changes made by scans
 
     def begin_refill(self, now: float) -> tuple[list[LaneKey], Position, Position]:
         """Lift the cuts of the lanes that need a refill. Return them, and the range to list.
@@ -353,7 +353,7 @@ class Table:
             lane.tasks = tasks.get(name, 0) + (0 if is_whole else lane.tasks)
 
     def end_refill(self, refilled: Collection[LaneKey], *, is_whole: bool) -> None:
-        """Note that a scan has listed the front of some lanes, or if `is_whole`, all entries."""
+        """Record that a scan has refilled some lanes or, if `is_whole`, listed all entries."""
         for name, lane in self.lanes.items():
             if name in refilled or (is_whole and not lane.is_partial):
                 lane.reads_left, lane.is_refilling = math.inf, False
@@ -369,7 +369,7 @@ class Table:
     # knows of, so that one read spares the next worker all the others.
 
     def note_claim(self, key: str, tasks: int) -> None:
-        """Note that some tasks of a batch are being claimed."""
+        """Record a claim of `tasks` tasks. If they are the whole batch, add it to the hints."""
         if (row := self.rows.get(key)) and tasks == row.candidate.entry.count:
             self._hints[key] = _digest(key)
 
@@ -387,7 +387,7 @@ class Table:
 
 
 def ttl_class(candidate: Candidate) -> int:
-    """Return a number that is the same for times to live within about a fifth of each other."""
+    """Return a number that groups candidates whose times to live differ by under a fifth."""
     entry = candidate.entry
     return 0 if entry.expires is None else int(4 * math.log2(max(entry.expires - entry.due, 4)))
 

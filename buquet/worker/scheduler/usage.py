@@ -32,7 +32,7 @@ class LocalLimit:
         return (1 - tokens) * self._spacing if tokens < 1 else math.inf
 
     def spacing(self, duration: float) -> float:
-        """Return how many seconds lie between two starts, for tasks of a duration."""
+        """Return the average seconds between two starts, if each task takes `duration`."""
         return max(duration / self._concurrency, self._spacing)
 
     def take(self, count: int, now: float) -> None:
@@ -41,7 +41,7 @@ class LocalLimit:
         self._tokens, self._counted_at = self._tokens_at(now) - count, now
 
     def end(self) -> None:
-        """Note that a claim has ended."""
+        """Record that a claim has ended, which frees its place under the concurrency limit."""
         self._claims -= 1
 
     def _tokens_at(self, now: float) -> float:
@@ -62,7 +62,7 @@ class Usage:
         self.durations[kind] = mean + 0.2 * (seconds - mean)
 
     def limit_of(self, handler: Handler) -> LocalLimit | None:
-        """Return the limit of a handler, which its aliases share."""
+        """Return a handler's per-process limit, if it has one. Its aliases share the limit."""
         if handler.concurrency is None and handler.rate is None:
             return None
         return self._limits.setdefault(handler, LocalLimit(handler.concurrency, handler.rate))

@@ -3,7 +3,7 @@
 from buquet.core.model import TaskStatus
 from buquet.errors import DamagedObject
 from buquet.worker.scheduler.ready_queue import LATE, WAITING, LaneKey
-from buquet.worker.scheduler.table import Row
+from buquet.worker.scheduler.table import TableRow
 from tests.simulation.faults.planting import Catalog, altered, skip, with_altered
 
 catalog = Catalog("progress")
@@ -20,7 +20,7 @@ SCHEDULER = "worker.scheduler.scheduler.Scheduler"
 def _(classify, table, candidate, now):
     row = classify(table, candidate, now)
     if row and row.lane is WAITING:
-        return Row(candidate, LaneKey(candidate.entry.priority), candidate.not_before)
+        return TableRow(candidate, LaneKey(candidate.entry.priority), candidate.not_before)
     return row
 
 
