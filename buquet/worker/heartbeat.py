@@ -53,9 +53,9 @@ class Heartbeat:
     """The queue's pauses and schedule flag, as the last beat read them."""
     counters: Counter[str] = field(factory=Counter, init=False)
     """How many tasks the worker has completed, failed and so on. Each beat publishes the counts."""
-    _ended: Counter[tuple[int, TaskStatus]] = field(factory=Counter, init=False)
+    _end_counts: Counter[tuple[int, TaskStatus]] = field(factory=Counter, init=False)
     """How many tasks have ended, by minute and status."""
-    _recent: deque[tuple[str, datetime]] = field(
+    _recent_ends: deque[tuple[str, datetime]] = field(
         factory=lambda: deque(maxlen=RECENT_TASKS), init=False
     )
     """The latest tasks to end. Task lists start from these, since completed tasks have no index."""
@@ -71,18 +71,18 @@ class Heartbeat:
         """Count a revision of a task, if it completes, fails or expires the task."""
         if revision.status in _COUNTED_STATUSES:
             # Unlike +=, this misses none if another thread counts at the same time.
-            self._ended.update(((minute_of(revision.at), revision.status),))
-            self._recent.append((task.id, revision.at))
+            self._end_counts.update(((minute_of(revision.at), revision.status),))
+            self._recent_ends.append((task.id, revision.at))
 
     def _ended_per_minute(self, now: datetime) -> tuple[Ended, ...]:
         """Return how many tasks ended in the last hour, by minute, and forget older ones."""
         earliest = minute_of(now) - ENDED_HISTORY_MINUTES
         found: dict[int, dict[str, Any]] = {}
-        for (minute, status), number in sorted(self._ended.copy().items()):
+        for (minute, status), number in sorted(self._end_counts.copy().items()):
             if minute > earliest:
                 found.setdefault(minute, {})[status] = number
             else:
-                del self._ended[minute, status]
+                del self._end_counts[minute, status]
         return tuple(Ended(minute, **numbers) for minute, numbers in found.items())
 
     def beat(self) -> None:
@@ -124,7 +124,9 @@ class Heartbeat:
         self._has_lapsed = False
 
     def _recent_batches(self) -> dict[str, int]:
-        return {batch_id_of_task(each): int(at.timestamp()) for each, at in self._recent.copy()}
+        return {
+            batch_id_of_task(each): int(at.timestamp()) for each, at in self._recent_ends.copy()
+        }
 
     def add_to_stopped(self) -> None:
         """Save the ids of recent batches, so that task lists find them after the worker stops."""

@@ -99,7 +99,7 @@ class Run(Forkable):
         self._has_pool = drain_order is None
         self._pid = os.getpid()
         self._task_numbers = count(1)
-        self._has_done_enough = False
+        self._is_at_max_tasks = False
         self.is_stoppable = False
         """Whether the run reacts to `stop`. It does not during startup and shutdown hooks."""
         self._set_up_claiming(registry, drain_order)
@@ -196,7 +196,7 @@ class Run(Forkable):
         """
 
         def should_stop() -> bool:
-            return stop.is_set() or self._has_done_enough or self.threads.error is not None
+            return stop.is_set() or self._is_at_max_tasks or self.threads.error is not None
 
         def first_beat() -> None:
             if self._children is not None:
@@ -218,7 +218,7 @@ class Run(Forkable):
     def _report(self, held_back: int = 0) -> RunReport:
         done = dict(self.heartbeat.counters)
         done.pop("lost_threads", None)
-        return RunReport(len(self._counter.postponed) + held_back, done, self._has_done_enough)
+        return RunReport(len(self._counter.postponed) + held_back, done, self._is_at_max_tasks)
 
     def do(self, job: Job) -> bool:
         """Do a job. Return False if this thread was abandoned meanwhile, and must end."""
@@ -233,7 +233,7 @@ class Run(Forkable):
     def _run_task(self, claim: Claim) -> bool:
         number, most = next(self._task_numbers), self._settings.max_tasks
         if number == most:
-            self._has_done_enough = True
+            self._is_at_max_tasks = True
             self.timer.wake()
         claim.on_new_progress = self.heartbeat.wake
         is_one_too_many = most is not None and number > most
@@ -259,7 +259,7 @@ class Run(Forkable):
     @contextmanager
     def _registered(self, first_beat: Callable[[], object]) -> Iterator[None]:
         """Call the startup hooks and register the worker; undo both when the block ends."""
-        self._begin(first_beat)
+        self._start_up(first_beat)
         self._ledger.observers.extend(self._observers)
         self._queue.reporter.running[self._settings.id] = self._hooks
         watch_forks(self)
@@ -284,7 +284,7 @@ class Run(Forkable):
         """Stop observing commits: our locks may be held by threads that the child does not have."""
         self._stop_observing()
 
-    def _begin(self, first_beat: Callable[[], object]) -> None:
+    def _start_up(self, first_beat: Callable[[], object]) -> None:
         try:
             self._call_hooks(self._queue.hooks.call, self._hooks.startup)
             self._settings.on_starting()

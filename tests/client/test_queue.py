@@ -565,7 +565,7 @@ def test_figures_take_a_lost_task_for_ready_and_a_late_one_for_neither(
     tasks = queue.submit_many([("ok", number) for number in range(3)])
     queue.submit("ok", ttl_seconds=30)
     run = world.worker(world.queue(seed=2), threads=3, lease=timedelta(seconds=60))._new_run()
-    run._begin(run.heartbeat.beat)
+    run._start_up(run.heartbeat.beat)
     run.poller.poll_once()
     run.do(run.dispatcher.next(block=False))
     assert queue.stats().running == 1
@@ -582,7 +582,7 @@ def test_figures_of_many_batches_are_an_estimate_that_reads_none(
     tasks = [queue.submit("ok", number) for number in range(150)]
     queue.submit("other", delay=timedelta(hours=1))
     run = world.worker(world.queue(seed=2), threads=3)._new_run()
-    run._begin(run.heartbeat.beat)
+    run._start_up(run.heartbeat.beat)
     run.poller.poll_once()
     for _ in range(6):
         job = run.dispatcher.next(block=False)

@@ -37,9 +37,9 @@ small_table = test_order.small_table
 RENAMED = {(test_waiting.__name__, "limited"): "limited_in_a_small_table"}
 
 
-def _without_hidden_tasks(assess, queue, backlog, *rest):
+def _without_hidden_tasks(assess_risk, queue, backlog, *rest):
     known = [each._replace(tasks=min(each.tasks, each.entry.count)) for each in backlog]
-    assess(queue, known, *rest)
+    assess_risk(queue, known, *rest)
 
 
 def _whatever_the_deadline(keep_unchanged, queue, now):
@@ -125,7 +125,7 @@ FAULTS = [
     ),
     noticed(
         "tasks beyond a cut put no deadline at risk",
-        f"{QUEUE}.ReadyQueue.assess",
+        f"{QUEUE}.ReadyQueue.assess_risk",
         _without_hidden_tasks,
         test_order.test_what_is_urgent_takes_the_next_free_thread,
     ),
@@ -163,7 +163,7 @@ FAULTS = [
     noticed(
         "a long backlog is never reviewed",
         f"{SCANS}.due_at",
-        with_altered("is_long", False),
+        with_altered("has_long_backlog", False),
         test_finding.test_a_slow_submit_is_found_beside_a_backlog_of_others,
     ),
     noticed(

@@ -79,7 +79,7 @@ def claimed(world: World, count: int) -> tuple[Run, list[Claim]]:
     worker = world.worker(world.queue(seed=2), threads=1)
     worker._registry.usage.note_duration("ok", 0.001)
     run = worker._new_run()
-    run._begin(run.heartbeat.beat)
+    run._start_up(run.heartbeat.beat)
     run.poller.poll_once()
     candidate = run.dispatcher.next(block=False)
     assert candidate is not None

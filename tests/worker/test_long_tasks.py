@@ -132,7 +132,7 @@ def hold(queue: Queue, tasks: int = 1, **settings: Any) -> Run:
     if tasks > 1:
         worker._registry.usage.note_duration("job", 0.001)  # so that it prefetches
     run = worker._new_run()
-    run._begin(run.heartbeat.beat)
+    run._start_up(run.heartbeat.beat)
     look_into_next(run)
     assert len(run.claims.all()) == tasks
     return run

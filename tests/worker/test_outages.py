@@ -81,7 +81,7 @@ def claim_all(worker: Worker) -> tuple[Run, dict[Any, Claim]]:
     """Have a worker claim what is due, without its threads: all begins, and nothing ends."""
     worker.task("job")(lambda input: input)
     run = worker._new_run()
-    run._begin(run.heartbeat.beat)
+    run._start_up(run.heartbeat.beat)
     look(run)
     return run, {each.task.input: each for each in run.claims.all()}
 

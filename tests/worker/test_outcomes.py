@@ -203,7 +203,7 @@ def test_no_handler_begins_under_a_lease_that_has_lapsed(world: World) -> None:
     worker = world.worker(world.queue(seed=2), lease=timedelta(seconds=30), threads=1)
     worker._registry.usage.note_duration("ok", 0.001)  # so that both are claimed at once
     run = worker._new_run()
-    run._begin(run.heartbeat.beat)
+    run._start_up(run.heartbeat.beat)
     run.poller.poll_once()
     for _ in range(2):
         job = run.dispatcher.next(block=False)

@@ -141,7 +141,7 @@ def test_a_new_attempt_does_not_show_the_progress_of_the_one_before(world: World
     worker = Worker(world.queue(seed=2), check=False)
     worker.task("job")(lambda input, context: handler(context, worker))
     run = worker._new_run()
-    run._begin(run.heartbeat.beat)
+    run._start_up(run.heartbeat.beat)
     for _ in range(4):
         run.poller.poll_once()
         while (job := run.dispatcher.next(block=False)) is not None:

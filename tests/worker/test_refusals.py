@@ -58,7 +58,7 @@ def test_a_worker_whose_claims_are_refused_says_so_once_and_waits(
         world.queue(seed=seed).submit("ok")
     worker = world.worker(world.queue(store, seed=99), threads=2, sweep_interval=None)
     run = worker._new_run()
-    run._begin(run.heartbeat.beat)
+    run._start_up(run.heartbeat.beat)
 
     for _ in range(60):
         run.poller.poll_once()
@@ -104,7 +104,7 @@ def test_a_result_waits_for_as_long_as_the_store_refuses_it(world: World, store:
         return "kept"
 
     run = worker._new_run()
-    run._begin(run.heartbeat.beat)
+    run._start_up(run.heartbeat.beat)
     run.poller.poll_once()
     while (job := run.dispatcher.next(block=False)) is not None:
         run.do(job)

@@ -181,13 +181,13 @@ def refresh(context: ClaimContext, held: ClaimedBatch) -> None:
     try:
         held.refreshed_at = ledger.now()
         if current := ledger.load(held.batch.id, unless=held.loaded):
-            held.see(current)
+            held.set_loaded(current)
         facts, lease_ids = ledger.facts(context.worker_id), held.lease_ids()
         batch = with_outcomes(held.batch, [], lease_ids, facts)
         if not held.outcomes and all(task.id in lease_ids for task in batch.active):
             batch = index.parked(batch, facts.now, facts.tail) or batch
         if batch is not held.batch:
             answer = ledger.commit(held.loaded, batch, facts)
-            held.see(answer.current if isinstance(answer, Lost) else answer)
+            held.set_loaded(answer.current if isinstance(answer, Lost) else answer)
     finally:
         held.end_write([])

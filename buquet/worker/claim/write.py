@@ -85,7 +85,7 @@ def write_result(context: ClaimContext, outcome: Outcome) -> None:
     if held is None:  # the claim is lost
         return
     held.add([outcome])
-    if not held.is_ready():  # the results that it waits for may take long after all
+    if not held.should_write():  # the results that it waits for may take long after all
         context.dispatcher.timer.wake(held.flush_in())
     elif context.groups_batches:
         write_waiting(context)
@@ -134,7 +134,7 @@ def _requeue_or_continue(context: ClaimContext, writes: Sequence[Write]) -> list
     for write in writes:
         if write.error:
             context.batches.close(write.held)
-        elif write.held.is_ready():
+        elif write.held.should_write():
             more.append(Write(write.held, may_claim=write.may_claim))
         else:
             done.append(write.held)
@@ -292,14 +292,14 @@ def _apply_answer(
     if isinstance(answer, BuquetError):
         draft.write.error = answer
     elif isinstance(answer, Lost):
-        held.see(answer.current)
+        held.set_loaded(answer.current)
         draft.has_lost_race = answer.current is not None
     else:
         held.forget(draft.ending)
         if answer is not None:
             for batch_id, failures in dependencies.batches_to_wake(held.batch, draft.batch).items():
                 context.dispatcher.dependency_checks.add(batch_id, failures)
-            held.see(answer)
+            held.set_loaded(answer)
             if draft.reserved.tasks:
                 draft.claims = held.add_claims(draft.lease_id, draft.reserved)
 
@@ -399,5 +399,5 @@ def _write_unchanged(context: ClaimContext, held: ClaimedBatch) -> BuquetError |
     [answer] = context.ledger.commit_many([(held.loaded, held.batch, facts, {})])
     if isinstance(answer, BuquetError):
         return answer
-    held.see(answer.current if isinstance(answer, Lost) else answer)
+    held.set_loaded(answer.current if isinstance(answer, Lost) else answer)
     return None

@@ -87,11 +87,11 @@ class _Grant:
         is_confirmed = now < self.confirmed_at + SLOT_CONFIRM_SECONDS
         return self.slots - self.used + ending if is_confirmed else 0
 
-    def lapsed(self, now: float) -> int:
+    def count_stale_starts(self, now: float) -> int:
         return bisect_right(self.starts, now - START_VALID_SECONDS)
 
     def lacks_starts(self, now: float) -> bool:
-        return bool(self.spacing) and self.lapsed(now) == len(self.starts)
+        return bool(self.spacing) and self.count_stale_starts(now) == len(self.starts)
 
     def may_ask(self, now: float) -> bool:
         if self.is_busy or now < self.starts_at:
@@ -139,7 +139,7 @@ class Grants:
         if grant is None:
             return Verdict()
         come = bisect_right(grant.starts, now)
-        starts = come - grant.lapsed(now) if grant.spacing else math.inf
+        starts = come - grant.count_stale_starts(now) if grant.spacing else math.inf
         room = max(min(grant.spare_slots(now, ending), starts), 0)
         if room + grant.may_ask(now) > reading:
             return Verdict(room=max(room - reading, 0))
@@ -162,7 +162,7 @@ class Grants:
     def take(self, key: str, count: int, now: float) -> list[float]:
         """Use the slots and starts of `key` for `count` claims. Return the start times."""
         grant = self._grants[key]
-        valid = grant.starts[grant.lapsed(now) :]
+        valid = grant.starts[grant.count_stale_starts(now) :]
         grant.used, grant.starts = grant.used + count, valid[count:]
         return valid[:count]
 

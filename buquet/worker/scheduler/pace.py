@@ -72,13 +72,14 @@ class Pace:
         if scans.is_starting:  # only the whole backlog tells which task is first
             return PollTimes(self._after_last_poll(longest / 2))
         if has_next:  # listing each shard of a long backlog takes time
-            return PollTimes(self._after_last_poll(longest * (0.8 if scans.is_long else 1)))
-        if not self._rings.is_revision:
+            pause = longest * (0.8 if scans.has_long_backlog else 1)
+            return PollTimes(self._after_last_poll(pause))
+        if not self._rings.uses_revision:
             is_idle = is_free and not is_full()
             return self._idle_times() if is_idle else PollTimes(self._next_poll(longest))
         if not is_free:
             return PollTimes(self._after_last_poll(longest))
-        if self._rings.has_news:
+        if self._rings.needs_poll:
             pause = (known + scans.poll_size) / MAX_LISTED_KEYS_PER_SECOND
             return PollTimes(self._after_last_poll(pause))
         watch_every = self._poll_min or REVISION_CHECK_SECONDS
@@ -87,10 +88,10 @@ class Pace:
     def _idle_times(self) -> PollTimes:
         scans, rings = self._scans, self._rings
         polled_at = scans.polled_at
-        if rings.has_news:
+        if rings.needs_poll:
             return PollTimes(polled_at + (self._poll_min or 0))
         without_doorbell = self._next_poll(self._pause_since_claim(polled_at))
-        if scans.is_long or not rings.is_reliable_after(polled_at):
+        if scans.has_long_backlog or not rings.is_reliable_after(polled_at):
             poll_at = without_doorbell
         elif polled_at < self._doorbell_trial_until and not rings.has_rung:
             poll_at = self._next_poll(self._poll_max)

@@ -129,7 +129,7 @@ class ReadyQueue:
         for heap in self._by_age.values():
             heapify(heap)
 
-    def assess(
+    def assess_risk(
         self, backlog: Sequence[Candidate], cost: Callable[[Candidate], TaskCost], now: float
     ) -> None:
         """Find the latest deadline at risk in each priority. Earlier deadlines are at risk too."""

@@ -34,7 +34,7 @@ class _Silence(NamedTuple):
 class Rings:
     """One worker's readings of the doorbell."""
 
-    has_news: bool = False
+    needs_poll: bool = False
     """Whether the doorbell has rung since the last poll began."""
     has_rung: bool = False
     """Whether the doorbell has rung since the worker began."""
@@ -42,7 +42,7 @@ class Rings:
     unrung_at: float = 0.0
     """The write time of the last entry for which nobody rang the doorbell."""
     is_readable: bool = False
-    is_revision: bool = False
+    uses_revision: bool = False
     _version: object = None
     _ring: Ring = field(factory=Ring)
     _busy_since: float = math.inf
@@ -71,12 +71,12 @@ class Rings:
     def note_reading(self, reading: Reading | None, now: float, polled_at: float) -> None:
         """Record a reading of the doorbell. `reading` is None if the doorbell could not be read."""
         self.read_at, self.is_readable = now, reading is not None
-        self.is_revision = reading is not None and reading.ring is None
+        self.uses_revision = reading is not None and reading.ring is None
         if reading is None:
             return
         is_new, self._version = reading.version != self._version, reading.version
         if reading.ring is None:
-            self.has_news |= is_new
+            self.needs_poll |= is_new
             return
         is_unlisted = polled_at < self.covered_until
         self._note_ring(reading.ring, now, is_new=is_new, is_unlisted=is_unlisted)
@@ -85,7 +85,7 @@ class Rings:
         is_covered = ring.cover and now < ring.until + BUSY_GAP_SECONDS
         self._busy_since = min(self._busy_since, ring.at) if is_covered else math.inf
         if (is_new or is_unlisted) and ring.until < self._busy_since + BUSY_AFTER_SECONDS:
-            self.has_news = True
+            self.needs_poll = True
         if ring.cover > BUSY_GAP_SECONDS:
             self._next_cover_until = doorbell.next_ring(ring, ring.until).until + BUSY_GAP_SECONDS
         if is_new:
@@ -98,7 +98,7 @@ class Rings:
 
     def note_poll(self) -> None:
         """Record that a poll begins. It will find the entries of all rings so far."""
-        self.has_news = False
+        self.needs_poll = False
 
     def reset_clock(self, now: float) -> None:
         """Forget the times that are now in the future, after the store's clock was set back."""
@@ -109,7 +109,7 @@ class Rings:
 
     def note_entry(self, entry: Entry, modified: datetime) -> None:
         """Check whether a listed entry got the ring that it needed. Delayed entries need none."""
-        if self.is_revision or not self.is_readable:
+        if self.uses_revision or not self.is_readable:
             return
         written_at = modified.timestamp()
         may_be_covered = written_at <= self._next_cover_until

@@ -71,39 +71,39 @@ class Scans:
     """When polls must resume even without a ring, to find entries that were seen but not kept."""
     poll_size: int = 0
     """How many keys the last poll has listed."""
-    _under_way: dict[ScanKind, _Scan] = field(factory=dict)
+    _active: dict[ScanKind, _Scan] = field(factory=dict)
     _reviewed_at: float = math.inf
-    _seen_until: float = math.inf
+    _polled_until: float = math.inf
     _arranged_at: float = math.inf
     _whole_scan_size: int = 0
     """How many keys the last scan of all due entries has listed."""
 
     @property
-    def is_long(self) -> bool:
+    def has_long_backlog(self) -> bool:
         """Whether the due entries fill more than one page of a listing."""
         return self._whole_scan_size >= PAGE
 
     @property
     def is_listing(self) -> bool:
         """Whether a scan is under way that has not failed."""
-        return any(scan.resume_at == math.inf for scan in self._under_way.values())
+        return any(scan.resume_at == math.inf for scan in self._active.values())
 
     @property
     def is_starting(self) -> bool:
         """Whether the first look-back is under way, and there has been no poll."""
-        scan = self._under_way.get(ScanKind.LOOK_BACK)
+        scan = self._active.get(ScanKind.LOOK_BACK)
         return scan is not None and scan.begun == self.polled_at and scan.resume_at == math.inf
 
     def due_at(self, kind: ScanKind) -> float:
         """Return when a background scan of this kind is next due."""
         lanes = self._table.lanes.values()
-        if kind in self._under_way:
-            return self._under_way[kind].resume_at
+        if kind in self._active:
+            return self._active[kind].resume_at
         if kind is ScanKind.LOOK_BACK:
             return self._look_back_at
         if kind is ScanKind.REFILL:
             return min((lane.refill_at for lane in lanes), default=math.inf)
-        if not self.is_long:
+        if not self.has_long_backlog:
             return math.inf
         # At this pace, reviews cost no more than idle polls.
         pause = self._whole_scan_size / PAGE * self._poll_max
@@ -112,32 +112,32 @@ class Scans:
 
     def is_refill_stuck(self, now: float) -> bool:
         """Return whether a refill has failed, or is too slow to wait for."""
-        scan = self._under_way.get(ScanKind.REFILL)
+        scan = self._active.get(ScanKind.REFILL)
         return scan is not None and (scan.resume_at < math.inf or now > scan.begun + self._poll_max)
 
     def next_page(self, kind: ScanKind) -> PageRequest | None:
         """Return the request for the next page of a scan; None at its end."""
-        scan = self._under_way[kind]
+        scan = self._active[kind]
         return None if scan.after is None else PageRequest(scan.after, scan.limit)
 
     def begin(self, kind: ScanKind, now: float, *, whole: bool) -> None:
         """Begin a scan, or resume a failed scan. With `whole`, a poll lists all due entries."""
-        if kind in self._under_way:
-            self._under_way[kind].resume_at = math.inf
+        if kind in self._active:
+            self._active[kind].resume_at = math.inf
             return
         self._reviewed_at = min(self._reviewed_at, now)
-        self._seen_until = min(self._seen_until, now)
+        self._polled_until = min(self._polled_until, now)
         table, watermark = self._table, (self._reviewed_at // 60 - index.WATERMARK_MINUTES) * 60
         fronts = (each for lane in table.lanes.values() for each in (lane.first, lane.cut) if each)
-        scan = self._under_way[kind] = _Scan(min([(watermark, ""), *fronts]), (now, "z"), now, PAGE)
+        scan = self._active[kind] = _Scan(min([(watermark, ""), *fronts]), (now, "z"), now, PAGE)
         if kind is ScanKind.LOOK_BACK:
             scan.since, scan.unseen = (0, ""), set(table.limits_of_cut_entries)
             self._look_back_at = now + FULL_WALK_INTERVAL.total_seconds()
         elif kind is ScanKind.REFILL:
             lanes, scan.since, scan.until = table.begin_refill(now)
             scan.lanes, scan.is_whole = frozenset(lanes), False
-        elif kind is ScanKind.POLL and self.is_long and not whole:
-            scan.since, scan.is_whole = (self._seen_until - POLL_OVERLAP_SECONDS, ""), False
+        elif kind is ScanKind.POLL and self.has_long_backlog and not whole:
+            scan.since, scan.is_whole = (self._polled_until - POLL_OVERLAP_SECONDS, ""), False
         elif kind is ScanKind.POLL:
             scan.limit = min(2 * self._whole_scan_size + SHORT_PAGE_KEYS, PAGE)
         if kind is ScanKind.POLL or not self.polled_at:
@@ -157,7 +157,7 @@ class Scans:
 
     def merge(self, kind: ScanKind, page: Sequence[Listed], now: float) -> list[ListedEntry]:
         """Add a page of keys to the candidates, and advance the scan. Return the due entries."""
-        scan, table, found = self._under_way[kind], self._table, []
+        scan, table, found = self._active[kind], self._table, []
         polled_at = scan.begun if kind is ScanKind.POLL else 0.0
         end = keys.ready_after(int(now + self._poll_max) // 60 + 1)
         for listed in page:
@@ -194,7 +194,7 @@ class Scans:
         if entry is None:
             return None
         row = row or self._table.add(Candidate.listed(entry, listed.modified, polled_at), now)
-        is_uncounted = scan.is_whole or not polled_at or entry.due > self._seen_until
+        is_uncounted = scan.is_whole or not polled_at or entry.due > self._polled_until
         if row and is_uncounted and entry.due <= scan.begun:
             scan.tasks[row.lane] += row.candidate.tasks
         return entry
@@ -224,7 +224,7 @@ class Scans:
 
     def finish(self, kind: ScanKind, now: float) -> None:
         """End a scan: remove the candidates that it did not find, and put the others in order."""
-        scan, table = self._under_way.pop(kind), self._table
+        scan, table = self._active.pop(kind), self._table
         table.remove_unlisted(scan.unseen, scan.until)
         if kind is not ScanKind.REFILL:
             table.recount(scan.tasks, is_whole=scan.is_whole)
@@ -234,14 +234,14 @@ class Scans:
         if scan.is_whole or scan.lanes:
             self._queue.note_listing()
         if kind is ScanKind.POLL:
-            self._seen_until, self.poll_size = scan.begun, scan.size
+            self._polled_until, self.poll_size = scan.begun, scan.size
         table.arrange(now)
 
     def fail(self, kind: ScanKind, now: float) -> None:
         """Note that a scan has failed. Polls go on, even if older keys can't be listed."""
-        self._under_way[kind].resume_at = now + self._poll_max
+        self._active[kind].resume_at = now + self._poll_max
         if kind is ScanKind.POLL:
-            del self._under_way[kind]
+            del self._active[kind]
             self._whole_scan_size = max(self._whole_scan_size, PAGE)
         self._table.arrange(now)
 

@@ -253,7 +253,7 @@ class Table:
                 hidden = max(lane.tasks - sum(each.tasks for each in kept), 0)
                 kept[-1] = kept[-1]._replace(tasks=kept[-1].tasks + hidden)
             backlog += [] if name is LATE else kept
-        self._queue.assess(backlog, self._rules.cost, now)
+        self._queue.assess_risk(backlog, self._rules.cost, now)
         self._queue.keep_unchanged(now)
         self._alarms = []
         for key, row in self.rows.items():

@@ -100,7 +100,7 @@ def _(write, grants, grant, record, slots, now, starts=()):
     return write(grants, grant, record, slots, now, starts)
 
 
-add("rate", "a start never lapses", "worker.scheduler.grants._Grant.lapsed", returns(0))
+add("rate", "a start never lapses", "worker.scheduler.grants._Grant.count_stale_starts", returns(0))
 
 
 # --- leak
