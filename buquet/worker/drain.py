@@ -41,6 +41,8 @@ class Drain(Run):
         retries: whether to wait for tasks that this run postpones.
     """
 
+    has_pool = False
+
     def __init__(
         self,
         queue: Queue,

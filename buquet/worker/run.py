@@ -73,8 +73,11 @@ class Run(Forkable):
     Args:
         burst: whether the run ends when nothing is due.
         children: the processes for isolated handlers. Without them, these run like any other.
-        drain_order: the order of tasks in a drain, which has no pool.
+        drain_order: the order of tasks in a drain.
     """
+
+    has_pool = True
+    """Whether pool threads do the jobs. In a drain, the calling thread does."""
 
     def __init__(
         self,
@@ -96,7 +99,6 @@ class Run(Forkable):
         self._hooks = hooks
         self._burst = burst
         self._children = children
-        self._has_pool = drain_order is None
         self._pid = os.getpid()
         self._task_numbers = count(1)
         self._is_at_max_tasks = False
@@ -113,8 +115,8 @@ class Run(Forkable):
         ledger, settings, registry = self._ledger, self._settings, self._registry
         # This lease has lapsed, so there are no claims before the first heartbeat.
         self.lease = Lease(settings.lease, ledger.now())
-        pool = settings if self._has_pool else evolve(settings, threads=1)
-        sweeps = self._has_pool and not self._burst and settings.sweep_interval is not None
+        pool = settings if self.has_pool else evolve(settings, threads=1)
+        sweeps = self.has_pool and not self._burst and settings.sweep_interval is not None
         self.dispatcher = Dispatcher(
             ledger, pool, registry, self.lease, drain_order=drain_order, sweeps=sweeps
         )
@@ -128,9 +130,9 @@ class Run(Forkable):
             limits=SharedLimits(ledger, self.dispatcher),
             batches=ClaimedBatches(),
             record=self._first_record(full_registry),
-            delays_results=self._has_pool,
+            delays_results=self.has_pool,
             drain_order=drain_order,
-            ends_when_idle=self._burst or not self._has_pool,
+            ends_when_idle=self._burst or not self.has_pool,
         )
         self.claims = Claims(self._context)
 
@@ -173,7 +175,7 @@ class Run(Forkable):
             lease=self.lease,
             watchdog=self.watchdog,
             hooks=self._hooks,
-            defers=self._has_pool,
+            defers=self.has_pool,
             children=self._children,
         )
 
@@ -360,7 +362,7 @@ class Run(Forkable):
         try:
             self._ledger.workers.forget(self._settings.id)
             self._ledger.store.flush()
-            if self._has_pool and not self._ledger.store.shares_commits:
+            if self.has_pool and not self._ledger.store.shares_commits:
                 self.heartbeat.add_to_stopped()
         except StoreError as error:
             logger.warning("Worker %s could not unregister: %s", self._settings.id, error)
