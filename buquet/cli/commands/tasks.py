@@ -138,7 +138,7 @@ def _with_renewed_lease(queue: Queue, task: Task) -> Task:
 
 
 def history(session: Session, *, task_id: TaskId) -> None:
-    """Show every change to a task.
+    """Show the first change to a task, and the last fifty.
 
     Example: buquet history 8f3a
     """
