@@ -137,7 +137,7 @@ class StoreClock:
     @property
     def is_synced(self) -> bool:
         """Whether the time is known, or the store's responses have no date."""
-        self._notice_jump()
+        self._detect_clock_jump()
         return self._is_known or self._undated_count >= MAX_UNDATED_RESPONSES
 
     def observe(self, date: datetime | None, sent: float, received: float) -> None:
@@ -153,7 +153,7 @@ class StoreClock:
         shown = (date - EPOCH).total_seconds()
         low, high = shown - received, shown + 1 - sent
         with self._lock:
-            self._notice_jump()
+            self._detect_clock_jump()
             if self.jumped_at is not None and sent < self.jumped_at:
                 return  # it may have been dated before the sleep
             if self._bounds is not None and self.jumped_at is None:
@@ -162,7 +162,7 @@ class StoreClock:
                 if both[0] <= both[1]:
                     low, high = both
             self._bounds, self._bounds_at = (low, high), self._local.monotonic()
-            self._wall_lead = self._read_wall_lead()
+            self._wall_lead = self._wall_minus_monotonic()
             self._is_known = self._is_known or high - low <= MAX_RESPONSE_SECONDS
             if self._is_known:
                 self.jumped_at = None
@@ -194,13 +194,13 @@ class StoreClock:
             upper = self._local.monotonic() + self._bounds[1] + self._drift()
         return max(EPOCH + timedelta(seconds=upper), self.now())
 
-    def _read_wall_lead(self) -> float:
+    def _wall_minus_monotonic(self) -> float:
         """Return by how much the wall clock is ahead of the monotonic one."""
         return self._local.now().timestamp() - self._local.monotonic()
 
-    def _notice_jump(self) -> None:
+    def _detect_clock_jump(self) -> None:
         with self._lock:
-            lead = self._read_wall_lead()
+            lead = self._wall_minus_monotonic()
             if self._bounds is not None and abs(lead - self._wall_lead) > JUMP_THRESHOLD_SECONDS:
                 self._wall_lead, self.jumped_at = lead, self._local.monotonic()
                 self._is_known, self._undated_count = False, 0

@@ -30,7 +30,7 @@ def _parse_past(text: str) -> datetime | timedelta:
     """Parse a time, or a duration such as `2h`, which means two hours ago."""
     if re.fullmatch(r"20\d\d(0[1-9]|1[0-2])?", text):
         show.warn(f"Reading {text} as {text} seconds ago. For a date, write e.g. {text[:4]}-01-01.")
-    return times.parse_past(text)
+    return times.parse_time_or_age(text)
 
 
 def _time_filter(when: str) -> Any:

@@ -70,7 +70,7 @@ class Planner:
         new = self._with_new_version(new, old, now)
         if old is not None:
             new = self._store_missed_runs(new, old, now)
-        seconds = self._ledger.control.expect_schedules().plan_ahead_seconds
+        seconds = self._ledger.control.set_has_schedules().plan_ahead_seconds
         written = self._records.write(new, saved.etag if saved else None)
         if written is not None:
             written = self.withdraw(written)

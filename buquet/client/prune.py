@@ -222,7 +222,7 @@ class Pruner:
     def _delete_if_idle(self, now: datetime, key: str) -> None:
         digest = key.removeprefix(keys.LIMITS).removesuffix(".json")
         saved = self._ledger.limits.read(digest)
-        record = self._ledger.limits.without_lapsed(digest, saved.record, now)
+        record = self._ledger.limits.without_expired_holders(digest, saved.record, now)
         is_idle = not record.holders and record.last_start < (now - MIN_PRUNE_AGE).timestamp()
         if saved.etag and record.write and is_idle:
             self._ledger.store.delete_if(key, saved.etag)

@@ -43,7 +43,7 @@ from buquet.ledger.control import pause_keys
 from buquet.ledger.ledger import Ledger
 from buquet.store import Store, open_store
 from buquet.store.base import with_defaults
-from buquet.store.patience import new_operation, one_operation
+from buquet.store.patience import new_operation, with_shared_deadline
 
 logger = logging.getLogger(__name__)
 
@@ -237,7 +237,7 @@ class Queue:
         """Return the store's time, by which deadlines are judged."""
         return self.ledger.now()
 
-    @one_operation
+    @with_shared_deadline
     def get(self, task_id: str) -> Task:
         """Read a task.
 
@@ -246,7 +246,7 @@ class Queue:
         """
         return self.ledger.fill(self._read(task_id))
 
-    @one_operation
+    @with_shared_deadline
     def history(self, task_id: str) -> tuple[Revision, ...]:
         """Read the history of a task: its first change and the last fifty.
 
@@ -255,7 +255,7 @@ class Queue:
         """
         return self._read(task_id).history
 
-    @one_operation
+    @with_shared_deadline
     def progress(self, task_id: str) -> Progress | None:
         """Read a running task's progress, as of its worker's last heartbeat.
 
@@ -336,7 +336,7 @@ class Queue:
             TaskNotFound: if no task has this id.
             WaitTimeout: if the time is up; it says which tasks have not ended.
         """
-        found = waiting.wait_for(self.ledger, tuple(keys.each_id(task_ids)), timeout)
+        found = waiting.wait_for(self.ledger, tuple(keys.as_id_iterable(task_ids)), timeout)
         return found[0] if isinstance(task_ids, str) else found
 
     def cancel(self, task_id: str, *, reason: str = "", by: str | None = None) -> Task:
@@ -624,7 +624,7 @@ class Queue:
                 return replay_with_dependents(cast(Replay, change), ids)
             return change.apply_and_report(ids)
 
-    @one_operation
+    @with_shared_deadline
     def pause(
         self,
         task_type: str | None = None,
@@ -644,7 +644,7 @@ class Queue:
         names = pause_keys(task_type, queue_name)
         self.ledger.control.pause(names, Pause(self.now(), by or self.ledger.by))
 
-    @one_operation
+    @with_shared_deadline
     def resume(
         self, task_type: str | None = None, *, queue_name: str | Iterable[str] | None = None
     ) -> None:

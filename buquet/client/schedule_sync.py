@@ -12,7 +12,7 @@ from buquet.client.queue import Queue
 from buquet.client.schedules import MAX_TRIES, Periodic
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys
-from buquet.core.owners import FILE_OWNER, Owner, fingerprint
+from buquet.core.owners import CONFIG_FILE_OWNER, Owner, fingerprint
 from buquet.core.schedule import Schedule
 from buquet.errors import DamagedObject, ScheduleNotFound, StoreError, StoreUnavailable
 from buquet.ledger.schedule_records import ScheduleRecords
@@ -35,7 +35,7 @@ def sync_schedules(queue: Queue, given: Sequence[Declaration], *, prune: bool) -
     saved: list[Schedule] = []
     owners: list[Owner] = []
     for owner, schedules in given:
-        is_code = owner.name != FILE_OWNER
+        is_code = owner.name != CONFIG_FILE_OWNER
         own = _save_all(queue, schedules, is_code=is_code)
         marks = {each.name: fingerprint(each) for each in own if each.is_declared == is_code}
         owners.append(evolve(owner, declared=marks))

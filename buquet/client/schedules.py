@@ -303,6 +303,6 @@ class Schedules:
 
 
 def _log_cron_warnings(schedule: Schedule) -> Schedule:
-    for warning in cron.surprises(schedule.cron, schedule.timezone) if schedule.cron else ():
+    for warning in cron.pitfall_warnings(schedule.cron, schedule.timezone) if schedule.cron else ():
         logger.warning("Schedule %s: %s", schedule.name, warning)
     return schedule

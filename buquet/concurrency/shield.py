@@ -58,7 +58,7 @@ class Shield:
                 self._deferred = error
             else:
                 self._in_flight = error
-                _raise_in(self._thread, self._tracking_arrival(error))
+                _raise_in(self._thread, self._make_tracked_error_class(error))
 
     def clear(self) -> None:
         """Cancel any pending interruption. Call this in the shield's thread, outside the shield."""
@@ -76,7 +76,7 @@ class Shield:
         _raise_in(self._thread, None)
         self._in_flight = None
 
-    def _tracking_arrival(self, error: type[BaseException]) -> type[BaseException]:
+    def _make_tracked_error_class(self, error: type[BaseException]) -> type[BaseException]:
         """Return a subclass of the error that records when it is raised."""
 
         def arrive(_: BaseException, *__: object) -> None:

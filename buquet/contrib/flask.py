@@ -238,7 +238,7 @@ def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
     from buquet.cli.session import Site, within  # noqa: PLC0415
 
     queue = current_app.extensions["buquet"].queue
-    click.get_current_context().with_resource(sandbox.confined_to(queue))
+    click.get_current_context().with_resource(sandbox.children_confined_to(queue))
     if path := _import_path(script):  # for processes that are started from here
         os.environ["FLASK_APP"] = path
     os.environ["BUQUET_URL"] = url_of(queue.store)

@@ -69,7 +69,7 @@ def normalized(line: Any, timezone: Any) -> tuple[Any, Any]:
             raise InvalidOptions(f"Got two time zones, {found[1]!r} and {timezone!r}. Remove one.")
         timezone, line = _zone_name(found[1]), found[2]
     given = line.split()
-    plain = list(map(_standard_field, _FIELDS, given)) if len(given) == len(_FIELDS) else given
+    plain = list(map(_normalize_field, _FIELDS, given)) if len(given) == len(_FIELDS) else given
     return (line if plain == given else " ".join(plain)), timezone
 
 
@@ -78,7 +78,7 @@ def _zone_name(given: Any) -> Any:
     return "UTC" if name in ("utc", "Z") else name
 
 
-def _standard_field(field: _CronField, text: str) -> str:
+def _normalize_field(field: _CronField, text: str) -> str:
     if text == "?" and field.name.startswith("day"):
         return "*"
     for word in field.words.split():
@@ -96,7 +96,7 @@ def _expand_wrapping_range(field: _CronField, term: str) -> str:
     return term
 
 
-def surprises(line: str, timezone: str) -> Iterator[str]:
+def pitfall_warnings(line: str, timezone: str) -> Iterator[str]:
     """Yield warnings about a valid cron expression or time zone that is easy to misread."""
     for field, text in zip(_FIELDS, parse_cron(line).split(), strict=True):
         found = re.fullmatch(r"(?:\*|\d+|0-59|0-23)/(\d+)", text)

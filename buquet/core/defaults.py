@@ -20,16 +20,16 @@ UNSET = 1
 """Flag: the field is not in a pydantic model's `model_fields_set`."""
 OPTIONAL = 2
 """Flag: the value is a default, so a class that lacks the field may ignore it."""
-IMPLIED = 4
+DERIVABLE = 4
 """Flag: the value can be derived from the other fields, so unique keys leave it out."""
-REFINED = 8
+HAD_PYDANTIC_TYPES = 8
 """Flag: the value held instances of pydantic's URL or date types, rather than plain strings."""
 
 MAX_NOTE_CHARS = 32 * 1024
 """The length limit of a note, since each write of the batch repeats it."""
 
 
-class Flagged(dict[str, Any]):
+class FlaggedDict(dict[str, Any]):
     """A JSON object with flags for some of its members."""
 
     __slots__ = ("flags",)
@@ -39,7 +39,7 @@ class Flagged(dict[str, Any]):
         self.flags = flags or {}
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Flagged, (dict(self), self.flags)
+        return FlaggedDict, (dict(self), self.flags)
 
     def __setitem__(self, key: str, value: Any) -> None:
         """Set a member and clear its flags, since a caller may edit the result of `prepare`."""
@@ -51,7 +51,7 @@ class Flagged(dict[str, Any]):
 
 def members(value: Any, flag: int) -> set[str]:
     """Return the keys of a JSON object that have this flag."""
-    flags = value.flags if type(value) is Flagged else {}
+    flags = value.flags if type(value) is FlaggedDict else {}
     return {key for key, each in flags.items() if each & flag}
 
 
@@ -64,14 +64,14 @@ def without(value: Any, flag: int) -> Any:
 
 
 def note_of(value: Any) -> str:
-    """Encode a payload's flags as a note; empty if the payload has no `Flagged` object."""
+    """Encode a payload's flags as a note; empty if the payload has no `FlaggedDict` object."""
     if payload.is_plain(value):
         return ""
     objects = list(_walk_objects(value))
-    if Flagged not in map(type, objects):
+    if FlaggedDict not in map(type, objects):
         return ""
     flags = bytes(
-        each.flags.get(key, 0) if type(each) is Flagged else 0
+        each.flags.get(key, 0) if type(each) is FlaggedDict else 0
         for each in objects
         for key in sorted(each)
     )
@@ -88,7 +88,7 @@ def flagged(value: Any, note: str) -> Any:
         return payload.copy(value)
 
 
-def input_of(task: Task) -> Any:
+def input_with_flags(task: Task) -> Any:
     """Return a copy of a task's input with its flags."""
     return flagged(task.input, input_note(task))
 
@@ -119,5 +119,7 @@ def _walk_objects(value: Any) -> Iterator[dict[str, Any]]:
 def _with_flags(value: Any, flags: Iterator[int]) -> Any:
     if isinstance(value, dict):
         own = dict(zip(sorted(value), flags, strict=False))
-        return Flagged(value | {key: _with_flags(value[key], flags) for key in sorted(value)}, own)
+        return FlaggedDict(
+            value | {key: _with_flags(value[key], flags) for key in sorted(value)}, own
+        )
     return [_with_flags(each, flags) for each in value] if isinstance(value, list) else value

@@ -28,7 +28,7 @@ MAX_READS_PER_CHECK = 200
 READ_AHEAD_BATCHES = 15
 """The most batches that a check prefetches in parallel: one for every two that it has passed."""
 
-Wakes = dict[str, set[str]]
+BatchesToWake = dict[str, set[str]]
 """The ids of the batches to check, each with the batches in which a dependency has failed."""
 
 ReadBatch = Callable[[str, Sequence[str]], Batch | None]
@@ -55,7 +55,7 @@ def checked(
     """
     runs, is_strict = id_runs.by_batch(needs), task.on_dependency_failure != "run"
     order, cursor = list(runs), task.cursor or 0
-    end = len(order) * _pass_count(is_strict)
+    end = len(order) * _passes_over_dependencies(is_strict)
 
     def failure(batch_id: str) -> Task | None:
         awaited = tasks_in(read(batch_id, ()), runs[batch_id]) if is_strict else {}
@@ -74,7 +74,7 @@ def checked(
         if ended := failure(batch_id):
             return ended
         if not _have_ended(tasks_in(batch, runs[batch_id]).values()):
-            rest = _batches_to_peek_at(order, reached)
+            rest = _later_batches_to_check(order, reached)
             keeps_cursor = 0 <= reached - cursor < SAVE_CURSOR_AFTER_BATCHES
             waiting = task if keeps_cursor else changed(task, cursor=reached)
             return next(filter(None, map(failure, rest)), waiting)
@@ -83,12 +83,12 @@ def checked(
     return transitions.unblock(task, facts)
 
 
-def _pass_count(is_strict: bool) -> int:
+def _passes_over_dependencies(is_strict: bool) -> int:
     # A failed task may be replayed after the cursor has passed it, so that takes a second round.
     return 1 if is_strict else 2
 
 
-def _batches_to_peek_at(order: Sequence[str], reached: int) -> Sequence[str]:
+def _later_batches_to_check(order: Sequence[str], reached: int) -> Sequence[str]:
     # The wake-up after a failure can be lost, or come before the task is stored. A large join
     # waits until its cursor gets there, since reading all the rest each time would be quadratic.
     return order[reached + 1 :] if len(order) - reached <= SAVE_CURSOR_AFTER_BATCHES else ()
@@ -104,9 +104,9 @@ def marked(batch: Batch, marks: Collection[Mark]) -> Batch:
     return changed(batch, marks=tuple(new.values()))
 
 
-def batches_to_wake(old: Batch, new: Batch) -> Wakes:
+def batches_to_wake(old: Batch, new: Batch) -> BatchesToWake:
     """Return the batches whose waiting tasks must be checked after `old` has changed to `new`."""
-    wakes: Wakes = {}
+    wakes: BatchesToWake = {}
     if new.marks:
         ended = {task.id for task in old.unfinished} - {task.id for task in new.unfinished}
         for mark in new.marks if ended else ():

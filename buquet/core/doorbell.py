@@ -13,10 +13,10 @@ from buquet.core.commit import Commit
 from buquet.core.keys import Entry
 from buquet.core.model import TaskStatus
 
-RING_HORIZON_SECONDS = 3700.0
+RING_IF_DUE_WITHIN_SECONDS = 3700.0
 """An entry that is due further ahead needs no ring, since workers list at least hourly."""
 
-BUSY_GAP_SECONDS = 1.0
+BUSY_RING_GAP_SECONDS = 1.0
 """The queue counts as busy if rings are closer than this: they then cost more than listings do."""
 
 MAX_COVER_SECONDS = 30.0
@@ -50,9 +50,13 @@ def next_ring(last: Ring | None, now: float) -> Ring:
     If `last` is unknown, the cover is one second, so a process rings at most once a second.
     """
     if last is None:
-        return Ring(now, BUSY_GAP_SECONDS)
+        return Ring(now, BUSY_RING_GAP_SECONDS)
     gap = now - last.until
-    cover = 2 * last.cover + BUSY_GAP_SECONDS if gap < BUSY_GAP_SECONDS else last.cover / 2 - gap
+    cover = (
+        2 * last.cover + BUSY_RING_GAP_SECONDS
+        if gap < BUSY_RING_GAP_SECONDS
+        else last.cover / 2 - gap
+    )
     return Ring(now, min(max(cover, 0), MAX_COVER_SECONDS))
 
 
@@ -67,7 +71,7 @@ def needs_ring(commit: Commit) -> bool:
 def entry_needs_ring(entry: Entry, written_at: float) -> bool:
     """Return whether an entry's tasks may start or expire soon enough to need a ring."""
     is_idle = entry.is_waiting and entry.expires is None
-    return not is_idle and entry.due < written_at + RING_HORIZON_SECONDS
+    return not is_idle and entry.due < written_at + RING_IF_DUE_WITHIN_SECONDS
 
 
 def encode(ring: Ring) -> bytes:

@@ -10,7 +10,7 @@ from attrs import evolve, field, frozen
 from buquet.core import keys, payload
 from buquet.core.schedule import Schedule
 
-FILE_OWNER = "configuration file"
+CONFIG_FILE_OWNER = "configuration file"
 """The `Owner.name` of schedules that come from a configuration file."""
 
 
@@ -27,15 +27,17 @@ class Owner:
     """The fingerprints of the schedules that it no longer declares, by name."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
-    def succeeds(self, old: Owner, served: Collection[str]) -> bool:
+    def is_later_deploy_of(self, old: Owner, served: Collection[str]) -> bool:
         """Return whether this owner is a later deploy of the app `old`.
 
         Equal names are not enough, since many apps have a module `tasks`. An equal folder counts
         only if no live worker serves the old task types, since many containers use `/app`.
         """
-        if self.name == FILE_OWNER:  # it may schedule the tasks of any app, so types prove nothing
+        if (
+            self.name == CONFIG_FILE_OWNER
+        ):  # it may schedule the tasks of any app, so types prove nothing
             is_related = self.folder == old.folder or self.declared.items() & old.declared.items()
-            return old.name == FILE_OWNER and bool(is_related)
+            return old.name == CONFIG_FILE_OWNER and bool(is_related)
         types = set(old.task_types)
         is_in_its_place = self.folder == old.folder and types.isdisjoint(served)
         return self.name == old.name and (is_in_its_place or not types.isdisjoint(self.task_types))
@@ -60,7 +62,7 @@ class Owners:
         The app takes its schedules over from any earlier owner. `others` are the stored schedules
         that it does not declare, and `served` the task types of live workers.
         """
-        mine = [each for each in self.owners if new.succeeds(each, served)]
+        mine = [each for each in self.owners if new.is_later_deploy_of(each, served)]
         before, owned = _fingerprints_by_name(mine), _fingerprints_by_name(self.owners)
         dropped = {
             each.name: fingerprint(each)

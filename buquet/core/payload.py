@@ -122,7 +122,7 @@ def _measure(value: Any, path: str, depth: int, known: _SizeCache) -> tuple[int,
         return scalar_size(value, path), 0
     size, height = known.get(id(value), (0, 0))
     if depth + height > MAX_DEPTH:
-        raise too_deep(path)
+        raise too_deep_error(path)
     if size:
         return size, height
     if isinstance(value, (dict, list, tuple)):
@@ -165,15 +165,15 @@ def scalar_size(value: Any, path: str) -> int:
             if not math.isfinite(value):
                 raise InvalidPayload(path, f"is {value!r}, which JSON does not support")
             return 3
-    raise unsupported(value, path)
+    raise unsupported_type_error(value, path)
 
 
-def too_deep(path: str) -> InvalidPayload:
+def too_deep_error(path: str) -> InvalidPayload:
     """Return the error for a value beyond `MAX_DEPTH`."""
     return InvalidPayload(path, f"is nested deeper than {MAX_DEPTH} levels")
 
 
-def unsupported(value: Any, path: str) -> InvalidPayload:
+def unsupported_type_error(value: Any, path: str) -> InvalidPayload:
     """Return the error for a value of a type that can't be stored."""
     kind = value.__class__  # which, unlike type(), sees through Django's lazy `request.user`
     bases = {each.__name__ for each in kind.__mro__ if each.__module__.startswith("django.db.")}

@@ -14,7 +14,7 @@ from buquet.core.calls import DJANGO_PREFIX
 from buquet.core.times import aware, moment
 from buquet.errors import InvalidOptions
 
-EVERYTHING = "*"
+ALL_TASK_TYPES = "*"
 """The pause key that covers all task types."""
 
 QUEUE_PAUSE_PREFIX = "queue "
@@ -153,5 +153,5 @@ def pauses_of(
 ) -> list[str]:
     """Return the keys in `paused` that apply to tasks with this type and name."""
     queue = queue_of(task_type, queue_by_type)
-    keys = dict.fromkeys((EVERYTHING, task_type, name, queue and QUEUE_PAUSE_PREFIX + queue))
+    keys = dict.fromkeys((ALL_TASK_TYPES, task_type, name, queue and QUEUE_PAUSE_PREFIX + queue))
     return [key for key in keys if key and key in paused]

@@ -12,7 +12,7 @@ from attrs import evolve, field, frozen
 from buquet.core.records import WorkerRecord
 from buquet.core.times import moment
 
-RESERVATION_SECONDS = 1.0
+RATE_RESERVATION_SECONDS = 1.0
 """Under a shared rate, one write reserves start times for at most this long, beginning at most this
 far ahead."""
 

@@ -22,10 +22,10 @@ _NUMBER = re.compile(r"\d+(?:\.\d+)?", re.ASCII)
 _NUMBER_WITH_UNIT = re.compile(rf"({_NUMBER.pattern})\s*(ms|[smhdw])", re.ASCII)
 _DURATION = re.compile(rf"(?:{_NUMBER_WITH_UNIT.pattern}\s*)+", re.ASCII)
 
-LIKE_A_TIMESTAMP = re.compile(r"1[5-9]\d{8}(?:\d{3})?")
-LIKE_A_TIME = re.compile(
+TIMESTAMP_DIGITS = re.compile(r"1[5-9]\d{8}(?:\d{3})?")
+DATE_OR_TIMESTAMP_DIGITS = re.compile(
     r"(?:19|20)\d\d(?:0[1-9]|1[0-2])(?:0[1-9]|[12]\d|3[01])(?:\d\d){0,3}|"
-    + LIKE_A_TIMESTAMP.pattern
+    + TIMESTAMP_DIGITS.pattern
 )
 """Digits that are more likely a date or a Unix timestamp than a number of seconds."""
 
@@ -52,7 +52,7 @@ def parse_duration(text: str) -> timedelta:
     datetime.timedelta(seconds=5400)
     """
     given = text.strip()
-    if LIKE_A_TIME.fullmatch(given):
+    if DATE_OR_TIMESTAMP_DIGITS.fullmatch(given):
         raise InvalidOptions(
             f"{text!r} is ambiguous: it looks like a time, but a duration is needed. "
             f"Write e.g. 7d, or {given}s for seconds."
@@ -81,10 +81,10 @@ def seconds(given: Duration, *, what: str) -> timedelta:
         raise InvalidOptions(f"{what} is too long: at most {timedelta.max.days:,} days.") from error
 
 
-def count_seconds(number: float) -> str:
+def format_seconds(number: float) -> str:
     """Format a number of seconds with its unit.
 
-    >>> count_seconds(1), count_seconds(0.2)
+    >>> format_seconds(1), format_seconds(0.2)
     ('1 second', '0.2 seconds')
     """
     return f"{number:g} second{'' if number == 1 else 's'}"
@@ -181,10 +181,10 @@ def parse_time(text: str) -> datetime:
     )
 
 
-def parse_past(text: str) -> datetime | timedelta:
+def parse_time_or_age(text: str) -> datetime | timedelta:
     """Parse a time, or a duration that means "ago". Raise `InvalidOptions` if it is unclear."""
     advice = "Write e.g. 2026-12-24T17:00:00Z, or 2h for two hours ago."
-    if LIKE_A_TIME.fullmatch(text.strip()) or _TIMESTAMP.fullmatch(text.strip()):
+    if DATE_OR_TIMESTAMP_DIGITS.fullmatch(text.strip()) or _TIMESTAMP.fullmatch(text.strip()):
         raise InvalidOptions(f"{text!r} is ambiguous: a time, or seconds ago? {advice}")
     for parse in (parse_duration, parse_time):
         with suppress(InvalidOptions):

@@ -46,7 +46,7 @@ def ended_at(task: Task) -> datetime:
     return task.ended_at or task.updated_at
 
 
-def last_active(run: Task) -> datetime:
+def last_activity_at(run: Task) -> datetime:
     """Return when a schedule's run last changed, or its due time if it is only planned."""
     return max(run.updated_at, run.available_at) if run.version == 1 else run.updated_at
 

@@ -10,7 +10,7 @@ from attrs import fields_dict, frozen
 
 from buquet.client.query.selection import Filters, Selection
 from buquet.core.model import Task, TaskStatus
-from buquet.core.times import earlier, parse_past
+from buquet.core.times import earlier, parse_time_or_age
 from buquet.dashboard.page import Parameters, own_name
 from buquet.dashboard.widgets import View
 from buquet.errors import InvalidOptions
@@ -81,5 +81,5 @@ def parse_time(text: str | None, now: datetime) -> datetime | None:
     """Parse a time, or a duration before `now`; None for an empty text."""
     if not text:
         return None
-    past = parse_past(text)
+    past = parse_time_or_age(text)
     return past if isinstance(past, datetime) else earlier(now, past)

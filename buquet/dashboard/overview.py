@@ -9,7 +9,7 @@ from buquet.client.query.stats import Counts, Stats, old_workers_warning, total_
 from buquet.core import texts
 from buquet.core.backlog import Backlog
 from buquet.core.model import TaskStatus
-from buquet.core.records import EVERYTHING, QUEUE_PAUSE_PREFIX, WorkerRecord
+from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, WorkerRecord
 from buquet.dashboard import filters, widgets
 from buquet.dashboard.chart import CHARTED_STATUSES, chart
 from buquet.dashboard.markup import Markup, markup, tag
@@ -59,7 +59,7 @@ def overview(view: View) -> Page:
     after = filters.parse_time(first_value(view.request.query, "after"), view.queue.now())
     found = view.snapshots.snapshot(after=after)
     stats = found.stats
-    is_paused = EVERYTHING in stats.paused
+    is_paused = ALL_TASK_TYPES in stats.paused
     return Page(
         title="Overview",
         body=markup(
@@ -127,7 +127,7 @@ def _queue_table(view: View, found: QueueSnapshot) -> Markup:
 def _type_table(view: View, found: QueueSnapshot) -> Markup:
     counted = found.stats.by_name
     # A pause needs a row to be resumed from, even if no task has its name.
-    others = set(found.stats.paused) - {EVERYTHING, *(each.name for each in counted)}
+    others = set(found.stats.paused) - {ALL_TASK_TYPES, *(each.name for each in counted)}
     unused = (
         Counts(key, key, Backlog(key)) for key in others if not key.startswith(QUEUE_PAUSE_PREFIX)
     )

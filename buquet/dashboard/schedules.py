@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from buquet.core.schedule import Schedule
-from buquet.core.timing import last_active
+from buquet.core.timing import last_activity_at
 from buquet.dashboard.markup import Markup
 from buquet.dashboard.page import Page, Parameters, Redirect, first_value
 from buquet.dashboard.widgets import View, ago, badge, button, hidden, table, wrappable
@@ -35,7 +35,7 @@ def _last_run_link(view: View, schedule: Schedule, now: datetime) -> Markup | No
     run = view.queue.inspector.last_run(schedule, now)
     if run is None:
         return None
-    return view.link_to_task(run.id, badge(run.status), " ", ago(last_active(run), now))
+    return view.link_to_task(run.id, badge(run.status), " ", ago(last_activity_at(run), now))
 
 
 def _schedule_form(view: View, name: str, *, is_enabled: bool) -> Markup | None:

@@ -11,8 +11,8 @@ from buquet.client.change.actions import ACTIONS
 from buquet.client.query.tree import Node
 from buquet.core import keys, texts, timing
 from buquet.core.commit import task_in
-from buquet.core.model import Revision, Task, TaskStatus, without_unread
-from buquet.core.times import count_seconds, format_duration
+from buquet.core.model import Revision, Task, TaskStatus, without_unread_payloads
+from buquet.core.times import format_duration, format_seconds
 from buquet.dashboard import widgets
 from buquet.dashboard.changes import deadline_field, dependents_field
 from buquet.dashboard.markup import Markup, escape_lines, markup, tag
@@ -38,7 +38,7 @@ def task(view: View, task_id: str) -> Page:
     stored = task_in(batch, task_id)
     now = timing.as_of(stored, view.queue.now())
     # Large payloads are stored apart, and read only on request.
-    found = view.queue.get(task_id) if is_whole else without_unread(stored)
+    found = view.queue.get(task_id) if is_whole else without_unread_payloads(stored)
     needed_by = _dependents_section(view, stored) if batch and batch.marks else None
     is_completed = found.status is TaskStatus.COMPLETED
     has_output = is_completed or found.output is not None or "output" in found.apart
@@ -76,7 +76,7 @@ def _labelled_fields(view: View, found: Task, now: datetime) -> dict[str, object
         "Due": when(found.available_at),
         "Deadline": when(found.expires_at) if found.expires_at else "none",
         "Attempt": f"{found.attempt} of {found.max_retries + 1}",
-        "Timeout": count_seconds(found.timeout_seconds) if found.timeout_seconds else None,
+        "Timeout": format_seconds(found.timeout_seconds) if found.timeout_seconds else None,
         "Priority": found.priority or None,
         "Worker": view.link_to_list(worker, worker=worker) if worker else None,
         "Cancelled by": found.cancelled_by,

@@ -15,7 +15,7 @@ from buquet.client.query.inspector import expand_to_first_task
 from buquet.client.query.listing import HEARTBEAT_LAG_NOTICE, PAGE_REQUESTS
 from buquet.client.query.selection import Selection
 from buquet.core import texts, timing
-from buquet.core.model import Task, TaskStatus, without_unread
+from buquet.core.model import Task, TaskStatus, without_unread_payloads
 from buquet.core.times import format_duration
 from buquet.dashboard import filters, widgets
 from buquet.dashboard.markup import Markup, markup, tag
@@ -231,7 +231,7 @@ def _checkbox(task: Task, name: str) -> Markup:
 def _details_cell(task: Task, now: datetime) -> Markup:
     """Return the last cell of a row: the input, and any due time, reason or error."""
     is_early = task.status is TaskStatus.PENDING and not timing.is_due(task, now)
-    given = without_unread(task).input
+    given = without_unread_payloads(task).input
     if task.name != task.task_type and isinstance(given, dict):  # the function has its own column
         given = {name: given[name] for name in ("args", "kwargs") if given.get(name)} or None
     reason, error = task.cancel_reason, task.last_error

@@ -15,7 +15,7 @@ from attrs import field, frozen
 
 from buquet.clock import EPOCH
 from buquet.core import keys, payload
-from buquet.core.defaults import input_of
+from buquet.core.defaults import input_with_flags
 from buquet.core.model import Task
 from buquet.errors import InvalidOptions, PermanentError, RetryableError, in_seconds
 from buquet.handlers import resolve
@@ -199,7 +199,7 @@ class Handler:
     def input_of(self, task: Task) -> Any:
         """Return a copy of a task's input. For a typed function, its defaults are flagged."""
         has_flags = task.input_defaults and self.parameters.are_typed
-        return input_of(task) if has_flags else payload.copy(task.input)
+        return input_with_flags(task) if has_flags else payload.copy(task.input)
 
     def __call__(self, input: Any, context: Any) -> Any:
         """Run the function."""

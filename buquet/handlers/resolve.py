@@ -236,7 +236,7 @@ def span(value: Any, name: str) -> timedelta:
 def _to_timedelta(value: Any, name: str) -> timedelta:
     length = times.seconds(value, what=name)
     has_unit = isinstance(value, timedelta) or name.endswith("_seconds")
-    if not has_unit and times.LIKE_A_TIMESTAMP.fullmatch(f"{length.total_seconds():.0f}"):
+    if not has_unit and times.TIMESTAMP_DIGITS.fullmatch(f"{length.total_seconds():.0f}"):
         raise InvalidOptions(
             f"{name} must be a duration, but {value!r} looks like a time. Subtract time.time(), "
             "or pass a timedelta."

@@ -9,7 +9,7 @@ from attrs import evolve
 
 from buquet.concurrency.shield import shielded
 from buquet.core import codec, keys
-from buquet.core.records import EVERYTHING, QUEUE_PAUSE_PREFIX, Control, Pause, queue_names
+from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, Control, Pause, queue_names
 from buquet.errors import DamagedObject, InvalidOptions, StoreUnavailable
 from buquet.ledger.compare_and_set import Lost, Tries, put_if_unchanged
 from buquet.store import Store
@@ -70,7 +70,7 @@ class ControlRecord:
         """Remove the pauses with these keys. Raise `InvalidOptions` if everything stays paused."""
 
         def edit(old: Control) -> Control:
-            if EVERYTHING in old.paused and EVERYTHING not in names:
+            if ALL_TASK_TYPES in old.paused and ALL_TASK_TYPES not in names:
                 raise InvalidOptions(
                     f"Everything is paused, {names[0]} included. Resume without a type to clear "
                     "all pauses."
@@ -84,7 +84,7 @@ class ControlRecord:
         """End all pauses."""
         self.change(lambda old: evolve(old, paused={}))
 
-    def expect_schedules(self) -> Control:
+    def set_has_schedules(self) -> Control:
         """Set `has_schedules`, so that sweepers look for schedules from now on."""
         return self.change(lambda control: evolve(control, has_schedules=True))
 
@@ -97,4 +97,6 @@ def pause_keys(task_type: str | None, queue_name: str | Iterable[str] | None) ->
         queue_name = task_type.removeprefix(QUEUE_PAUSE_PREFIX)
     if queue_name is not None:
         return [QUEUE_PAUSE_PREFIX + name for name in queue_names(queue_name)]
-    return [EVERYTHING if task_type in (None, EVERYTHING) else keys.check_task_type(task_type)]
+    return [
+        ALL_TASK_TYPES if task_type in (None, ALL_TASK_TYPES) else keys.check_task_type(task_type)
+    ]

@@ -14,7 +14,7 @@ from buquet.core.transitions import Facts
 from buquet.errors import DamagedObject
 from buquet.ledger.reader import BatchReader
 
-MAX_CACHED_LISTS = 8
+MAX_CACHED_DEPENDENCY_LISTS = 8
 """How many long lists of dependencies a process caches, since a join is checked many times."""
 
 BatchesRead = dict[str, Batch | None]
@@ -37,7 +37,7 @@ class Dependencies:
         if "needs" not in unread_payloads(task):
             return task.needs or ""
         digest, cached = task.apart["needs"], self._cached_lists
-        if len(cached) > MAX_CACHED_LISTS:
+        if len(cached) > MAX_CACHED_DEPENDENCY_LISTS:
             cached.clear()
         return cached.get(digest) or cached.setdefault(digest, task.needs or "")
 

@@ -26,20 +26,20 @@ RING_TIMEOUT_SECONDS = 0.75
 """How long a writer waits for its ring. The rest of a second is left for the next coalesced write,
 which lingers for a quarter of the time that this write took."""
 
-QUIET_GAP_SECONDS = 10.0
+QUIET_AFTER_SECONDS = 10.0
 """A writer treats a queue as quiet if it finds no ring within this time."""
 
-QUIET_PERIOD_SECONDS = 600.0
+ASSUME_QUIET_FOR_SECONDS = 600.0
 """How long a writer then rings without reading first, unless it has just rung itself."""
 
-REFUSED_PAUSE_SECONDS = 600.0
+PAUSE_AFTER_REFUSAL_SECONDS = 600.0
 """How long to stop reading or ringing after the store has refused that request."""
 
-FAILED_PAUSE_FACTOR = 10
+PAUSE_AFTER_FAILURE_FACTOR = 10
 """After a failure that may be temporary, pause for this many times the request's duration."""
 
 
-class Reading(NamedTuple):
+class DoorbellReading(NamedTuple):
     """The result of reading the doorbell."""
 
     version: object
@@ -61,23 +61,23 @@ class Doorbell:
         self._lock = threading.Lock()
         renew_lock_after_fork(self)
 
-    def revision(self) -> Reading | None:
+    def revision(self) -> DoorbellReading | None:
         """Return the store's revision; None if it has none."""
         revision = self._store.revision()
         self.is_rung &= revision is None
-        return None if revision is None else Reading(revision)
+        return None if revision is None else DoorbellReading(revision)
 
-    def read(self) -> Reading | None:
+    def read(self) -> DoorbellReading | None:
         """Read the doorbell; None if it is off, or can't be read."""
         if (revision := self.revision()) or not self.is_rung:
             return revision
         return self._try_request("read", self._read)
 
-    def _read(self) -> Reading:
+    def _read(self) -> DoorbellReading:
         stored = self._store.get(keys.DOORBELL)
         if stored is None:
-            return Reading(None, Ring())
-        return Reading(stored.etag, doorbell.decode(stored.body, self._now()))
+            return DoorbellReading(None, Ring())
+        return DoorbellReading(stored.etag, doorbell.decode(stored.body, self._now()))
 
     def ring(self) -> None:
         """Ring for an entry that has just been written, unless the last ring covers it."""
@@ -100,12 +100,12 @@ class Doorbell:
     def _last_ring(self) -> Ring | None:
         """Read the last ring, or reuse the cached one on a quiet queue; None if unreadable."""
         now = self._now()
-        if self._last.until + QUIET_GAP_SECONDS < now < self._quiet_until:
+        if self._last.until + QUIET_AFTER_SECONDS < now < self._quiet_until:
             return self._last
         reading = self._try_request("read", self._read)
         last = reading.ring if reading else None
-        is_quiet = last and last.until + QUIET_GAP_SECONDS < now
-        self._quiet_until = now + QUIET_PERIOD_SECONDS if is_quiet else 0.0
+        is_quiet = last and last.until + QUIET_AFTER_SECONDS < now
+        self._quiet_until = now + ASSUME_QUIET_FOR_SECONDS if is_quiet else 0.0
         return last
 
     def _write(self, last: Ring | None) -> None:
@@ -125,7 +125,9 @@ class Doorbell:
         """Return the upper bound of the store's time, so that an expired cover is never trusted."""
         return self._store.latest().timestamp()
 
-    def _try_request(self, action: str, request: Callable[[], Reading | None]) -> Reading | None:
+    def _try_request(
+        self, action: str, request: Callable[[], DoorbellReading | None]
+    ) -> DoorbellReading | None:
         if self._is_paused(action):
             return None
         begun = self._store.clock.monotonic()
@@ -137,8 +139,8 @@ class Doorbell:
 
     def _pause_after_failure(self, action: str, error: Exception, seconds: float) -> None:
         may_pass = isinstance(error, StoreUnavailable)
-        pause = FAILED_PAUSE_FACTOR * seconds if may_pass else REFUSED_PAUSE_SECONDS
-        pause = min(pause, REFUSED_PAUSE_SECONDS)
+        pause = PAUSE_AFTER_FAILURE_FACTOR * seconds if may_pass else PAUSE_AFTER_REFUSAL_SECONDS
+        pause = min(pause, PAUSE_AFTER_REFUSAL_SECONDS)
         self._paused_until[action] = self._store.clock.monotonic() + pause
         # A producer needs no right to read it.
         level = logging.WARNING if action == "ring" and not may_pass else logging.DEBUG

@@ -48,7 +48,7 @@ class LimitRecords:
             return _decoded(key, result.current)
         return SavedLimit(new, result)
 
-    def without_lapsed(self, key: str, record: LimitRecord, now: datetime) -> LimitRecord:
+    def without_expired_holders(self, key: str, record: LimitRecord, now: datetime) -> LimitRecord:
         """Return a limit without the holders whose leases had expired at `now`."""
         valid = (
             each

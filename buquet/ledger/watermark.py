@@ -18,16 +18,16 @@ FULL_WALK_INTERVAL = timedelta(hours=1)
 class Watermark:
     """The key at which scans start: no useful entry is below it, and none will be written there."""
 
-    _after: str = field(default=keys.ready_after(0), init=False)
-    _looked_back_at: datetime = field(default=EPOCH, init=False)
+    _after: str = field(default=keys.ready_minute_prefix(0), init=False)
+    _last_full_scan_at: datetime = field(default=EPOCH, init=False)
 
     def start(self, now: datetime) -> str:
         """Return the `after` value for the next scan's first listing."""
         # Once the clock has been set back, all new entries lie below the watermark.
-        was_set_back = self._after > recent_start_key(now)
-        if was_set_back or now - self._looked_back_at >= FULL_WALK_INTERVAL:
-            self._looked_back_at = now
-            self._after = keys.ready_after(0)
+        was_set_back = self._after > lowest_new_entry_key(now)
+        if was_set_back or now - self._last_full_scan_at >= FULL_WALK_INTERVAL:
+            self._last_full_scan_at = now
+            self._after = keys.ready_minute_prefix(0)
         return self._after
 
     def advance(self, now: datetime, after: str | None) -> None:
@@ -35,9 +35,11 @@ class Watermark:
 
         The walk found no useful entry up to the key `after`, or none at all if `after` is None.
         """
-        self._after = min(recent_start_key(now), max(self._after, after or recent_start_key(now)))
+        self._after = min(
+            lowest_new_entry_key(now), max(self._after, after or lowest_new_entry_key(now))
+        )
 
 
-def recent_start_key(now: datetime) -> str:
+def lowest_new_entry_key(now: datetime) -> str:
     """Return the lowest key at which a new entry can still be written."""
-    return keys.ready_after(minute_of(now) - index.WATERMARK_MINUTES)
+    return keys.ready_minute_prefix(minute_of(now) - index.MAX_ENTRY_BACKDATE_MINUTES)

@@ -25,7 +25,7 @@ from buquet.store import Listed, Store, walk
 
 logger = logging.getLogger(__name__)
 
-LAPSED_CACHE_TTL = timedelta(seconds=10)
+EXPIRED_LEASE_CACHE_TTL = timedelta(seconds=10)
 """How long an expired lease is cached before the worker's record is read again."""
 
 ALIVE_WITHIN = timedelta(seconds=30)
@@ -80,7 +80,7 @@ class WorkerRecords:
         """Delete a worker's record."""
         self._store.delete([keys.worker_key(worker_id)])
 
-    def add_to_stopped(self, record: WorkerRecord, most: int) -> None:
+    def add_to_stopped_workers(self, record: WorkerRecord, most: int) -> None:
         """Add a stopping worker's recent batches to the shared record, which keeps `most`."""
         for _ in self._tries(2 * MAX_TRIES, within=2.0):
             earlier, etag = self._read_stopped()
@@ -157,14 +157,16 @@ class WorkerRecords:
                 worker, until = task.worker_id or "", task.lease_expires_at or now
                 lapsed[worker] = max(lapsed.get(worker, until), until)
         return {
-            worker: self._lease(worker, until, now) for worker, until in lapsed.items() if worker
+            worker: self._lease_end(worker, until, now)
+            for worker, until in lapsed.items()
+            if worker
         }
 
-    def _lease(self, worker_id: str, claimed_until: datetime, now: datetime) -> datetime:
+    def _lease_end(self, worker_id: str, claimed_until: datetime, now: datetime) -> datetime:
         until, seen_at = self._leases.get(worker_id, (EPOCH, EPOCH))
         # A lease that was seen before it ran out may have been renewed since.
         was_lapsed = max(until, claimed_until) <= seen_at
-        is_cached = was_lapsed and now - seen_at < LAPSED_CACHE_TTL
+        is_cached = was_lapsed and now - seen_at < EXPIRED_LEASE_CACHE_TTL
         if until <= now and not is_cached:
             record = self.read(worker_id)
             until = record.lease_expires_at if record else EPOCH

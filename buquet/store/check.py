@@ -23,7 +23,7 @@ TRIES = 5
 """How often a check runs, each time on a new key, if the network may have caused its failure."""
 
 
-class _FalseRefusal(Exception):
+class _UnexpectedRefusal(Exception):
     """Raised with a feature and a problem if a request is refused although its condition held."""
 
 
@@ -48,7 +48,7 @@ def check_deleting(store: Store) -> None:
         StoreError: if the store can't be used at all.
     """
     check_conditional_deletes(store)
-    check_missing_objects(store)
+    check_update_needs_object(store)
 
 
 def check_conditional_deletes(store: Store) -> None:
@@ -56,7 +56,7 @@ def check_conditional_deletes(store: Store) -> None:
     _run_with_retries(store, _check_delete)
 
 
-def check_missing_objects(store: Store) -> None:
+def check_update_needs_object(store: Store) -> None:
     """Raise `StoreUnsuitable` if a late update could bring back an object that was deleted."""
     _run_with_retries(store, _check_update_of_missing)
 
@@ -67,7 +67,9 @@ def _check_delete(store: Store, key: str) -> None:
     _require(not is_gone, DELETE_FEATURE, "deleted an object with an etag that it never had")
     # If an answer is lost, the delete is sent again, and finds nothing.
     if not (store.delete_if(key, str(etag)) or store.get(key) is None):
-        raise _FalseRefusal(DELETE_FEATURE, "did not delete an object although its etag matched")
+        raise _UnexpectedRefusal(
+            DELETE_FEATURE, "did not delete an object although its etag matched"
+        )
 
 
 def _check_update_of_missing(store: Store, key: str) -> None:
@@ -79,13 +81,15 @@ def _check_writes_and_reads(store: Store, key: str) -> None:
     store.list(key)  # primes any cache in between, so that stale answers show below
     first = _put(store, key, b"1", if_match=None)
     if first is None:
-        raise _FalseRefusal(CREATE_FEATURE, "refused to create a new object")
+        raise _UnexpectedRefusal(CREATE_FEATURE, "refused to create a new object")
     # The read after this refusal also replaces the connection, which MinIO closes without notice.
     over = _put(store, key, b"2", if_match=None)
     _require(over is None, CREATE_FEATURE, "overwrote an existing object on a create-only write")
     second = _put(store, key, b"3", if_match=first)
     if second is None:
-        raise _FalseRefusal(UPDATE_FEATURE, "refused to update an object although its etag matched")
+        raise _UnexpectedRefusal(
+            UPDATE_FEATURE, "refused to update an object although its etag matched"
+        )
     late = store.put(key, b"4", if_match=first)
     _require(late == Conflict(), UPDATE_FEATURE, "accepted an outdated etag")
     is_read = store.get(key) == Stored(b"3", second)
@@ -108,12 +112,12 @@ def _put(store: Store, key: str, body: bytes, *, if_match: str | None) -> str | 
 def _run_with_retries(store: Store, check: Callable[[Store, str], None]) -> None:
     """Run a check, and repeat it if it was inconclusive. An ignored condition is conclusive."""
     for _ in range(TRIES - 1):
-        with suppress(_FalseRefusal, StoreUnclear):
+        with suppress(_UnexpectedRefusal, StoreUnclear):
             _run_once(store, check)
             return
     try:
         _run_once(store, check)
-    except _FalseRefusal as refused:
+    except _UnexpectedRefusal as refused:
         raise _unsuitable(*refused.args) from None
 
 

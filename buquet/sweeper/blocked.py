@@ -121,7 +121,9 @@ class BlockedBatches:
 
     def _ended_since(self, since: datetime) -> set[str]:
         """Return the batches in which a task may have failed, expired or been cancelled."""
-        minute = keys.minute_of(since) - index.WATERMARK_MINUTES  # a key precedes its commit
+        minute = (
+            keys.minute_of(since) - index.MAX_ENTRY_BACKDATE_MINUTES
+        )  # a key precedes its commit
         found: set[str] = set()
         for status in index.INDEXED_STATUSES:
             listed = (each.key for each in walk(self._ledger.store, keys.ended_prefix(status)))

@@ -21,7 +21,7 @@ from buquet.core import index, keys, timing
 from buquet.core.backlog import Backlog, backlog_of
 from buquet.core.commit import Commit
 from buquet.core.dependencies import RECHECK_EVERY
-from buquet.core.index import Standing
+from buquet.core.index import EntryState
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import WorkerRecord, pauses_of
@@ -32,7 +32,7 @@ from buquet.ledger.dependencies import BatchesRead
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.lock import Lock
 from buquet.ledger.reader import ListedEntry, Loaded
-from buquet.ledger.watermark import Watermark, recent_start_key
+from buquet.ledger.watermark import Watermark, lowest_new_entry_key
 from buquet.store import Listed, walk
 from buquet.store.check import PREFIX as CHECK_PREFIX
 from buquet.store.patience import without_retries
@@ -147,7 +147,7 @@ class Sweeper:
         with self._hooks.called_after():
             self._plan(report, ahead)
             self._sweep(report, ahead, full=full)
-            self._ledger.recheck_unclear()
+            self._ledger.recheck_unclear_commits()
         return report
 
     def _plan(self, report: SweepReport, ahead: timedelta) -> None:
@@ -245,13 +245,13 @@ class Sweeper:
                 yield found
         except StoreError as error:
             # Listing old minutes can time out among delete markers. Recent ones must not wait.
-            if last >= recent_start_key(now):
+            if last >= lowest_new_entry_key(now):
                 raise
             logger.warning("Could not list older entries; the next sweep will retry: %s", error)
             report.errors += 1
-            yield from self._entries_until(now, after=recent_start_key(now))
+            yield from self._entries_until(now, after=lowest_new_entry_key(now))
         else:
-            self._watermark.advance(now, keys.ready_after(first.minute) if first else None)
+            self._watermark.advance(now, keys.ready_minute_prefix(first.minute) if first else None)
 
     def _entries_until(self, now: datetime, *, after: str) -> Iterator[ListedEntry]:
         minute = minute_of(now)
@@ -298,7 +298,7 @@ class Sweeper:
         The remaining tasks are an entry and its number of pending tasks, or None if all have ended.
         """
 
-        def read() -> Loaded | Standing:
+        def read() -> Loaded | EntryState:
             # Late tasks are expired by a commit, which is lost if there is an object after all.
             is_late = found.entry.has_expired_at(self._ledger.now())
             optimistic = is_late and not self._has_lost_a_race
@@ -318,7 +318,7 @@ class Sweeper:
         return self._read_and_settle(batch_id, lambda: self._ledger.load(batch_id))[1]
 
     def _read_and_settle(
-        self, batch_id: str, read: Callable[[], Loaded | Standing | None]
+        self, batch_id: str, read: Callable[[], Loaded | EntryState | None]
     ) -> tuple[Batch | None, Counter[str]]:
         """Read a batch and settle it. Return it, and counts by the field names of `SweepReport`.
 
@@ -330,7 +330,7 @@ class Sweeper:
         except (StoreError, DamagedObject) as error:
             self._ledger.log_skipped(batch_id, error)
             return None, Counter(visited=1, errors=1)
-        return batch, Counter(events) + Counter(visited=1, tidied=int(found is Standing.STALE))
+        return batch, Counter(events) + Counter(visited=1, tidied=int(found is EntryState.STALE))
 
     def _settle(self, current: Loaded) -> tuple[Batch, list[str]]:
         """Expire, recover and unblock tasks, and commit. Return the batch and its new events."""
@@ -422,7 +422,7 @@ class Sweeper:
         missing = [key for key in unseen if not self._ledger.store.list(key)]
         for key in missing:
             if key == index.ready_key(loaded.batch):
-                self._ledger.bring_forward(loaded)
+                self._ledger.move_entry_to_now(loaded)
             else:
                 self._ledger.store.put(key, b"")
         return len(missing)

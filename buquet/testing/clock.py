@@ -10,7 +10,7 @@ from buquet.clock import EPOCH
 
 START = datetime(2026, 1, 1, 12, 0, tzinfo=UTC)
 
-STUCK_SECONDS = 30.0
+MAX_REAL_WAIT_SECONDS = 30.0
 """Real seconds after which a test that waits for an unmoving clock counts as stuck."""
 
 
@@ -132,8 +132,13 @@ class FakeEvent:
     def _wait_until(self, end: float) -> None:
         is_test = threading.current_thread() is threading.main_thread()
         while not self._is_set and (now := self._clock.monotonic()) < end:
-            if not self._moved.wait(STUCK_SECONDS) and is_test and now == self._clock.monotonic():
+            if (
+                not self._moved.wait(MAX_REAL_WAIT_SECONDS)
+                and is_test
+                and now == self._clock.monotonic()
+            ):
                 raise TimeoutError(
-                    f"Waiting on a fake clock that has not moved for {STUCK_SECONDS:.0f} seconds. "
+                    f"Waiting on a fake clock that has not moved for "
+                    f"{MAX_REAL_WAIT_SECONDS:.0f} seconds. "
                     "Move it with advance(), or run the tasks first, with worker.drain()."
                 )

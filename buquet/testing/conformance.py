@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 THREADS = 4  # some servers make contenders for one key wait for seconds
 
-ODD_KEYS = [
+KEYS_WITH_SPECIAL_CHARACTERS = [
     "a b",
     "a%2Fb",
     "a+b",
@@ -75,7 +75,7 @@ class StoreConformance:
         self, store: Store
     ) -> None:
         key = new_key()
-        first = written(store.put(key, b"1"))
+        first = assert_written(store.put(key, b"1"))
 
         assert store.get(key, unless=first) is None
 
@@ -104,16 +104,16 @@ class StoreConformance:
 
     def test_updating_takes_the_etag_that_is_current(self, store: Store) -> None:
         key = new_key()
-        first = written(store.put(key, b"1"))
+        first = assert_written(store.put(key, b"1"))
 
-        second = written(store.put(key, b"2", if_match=first))
+        second = assert_written(store.put(key, b"2", if_match=first))
 
         assert second != first
         assert body_of(store, key) == b"2"
 
     def test_updating_refuses_a_stale_etag(self, store: Store) -> None:
         key = new_key()
-        first = written(store.put(key, b"1"))
+        first = assert_written(store.put(key, b"1"))
         store.put(key, b"2", if_match=first)
 
         outcome = store.put(key, b"3", if_match=first)
@@ -123,7 +123,7 @@ class StoreConformance:
 
     def test_updating_what_is_gone_is_a_lost_race(self, store: Store) -> None:
         key = new_key()
-        etag = written(store.put(key, b"1"))
+        etag = assert_written(store.put(key, b"1"))
         store.delete([key])
 
         outcome = store.put(key, b"2", if_match=etag)
@@ -150,7 +150,7 @@ class StoreConformance:
 
     def test_of_many_who_update_one_wins(self, store: Store) -> None:
         key = new_key()
-        etag = written(store.put(key, b"start"))
+        etag = assert_written(store.put(key, b"start"))
 
         outcomes = at_once(lambda n: store.put(key, str(n).encode(), if_match=etag))
 
@@ -177,8 +177,8 @@ class StoreConformance:
 
     def test_deleting_on_a_condition_leaves_what_has_changed(self, store: Store) -> None:
         key = new_key()
-        first = written(store.put(key, b"1"))
-        second = written(store.put(key, b"2"))
+        first = assert_written(store.put(key, b"1"))
+        second = assert_written(store.put(key, b"2"))
 
         assert not store.delete_if(key, first)
         assert body_of(store, key) == b"2"
@@ -245,7 +245,7 @@ class StoreConformance:
 
     def test_keys_may_have_odd_characters(self, store: Store) -> None:
         prefix = new_key()
-        keys = sorted((f"{prefix}/{odd}" for odd in ODD_KEYS), key=str.encode)
+        keys = sorted((f"{prefix}/{odd}" for odd in KEYS_WITH_SPECIAL_CHARACTERS), key=str.encode)
         for key in keys:
             store.put(key, key.encode())
 
@@ -276,7 +276,7 @@ class StoreConformance:
 
     def test_a_commit_updates_what_is_unchanged(self, store: Store) -> None:
         key = new_key()
-        first = written(store.commit(new_change(store, key, body=b"1")))
+        first = assert_written(store.commit(new_change(store, key, body=b"1")))
 
         second = store.commit(new_change(store, key, body=b"2", if_match=first))
 
@@ -381,10 +381,12 @@ def new_change(
 def commit_all(store: Store, changes: list[Change]) -> list[str | Conflict]:
     """Commit several changes, and raise any store error among their outcomes."""
     pairs = zip(changes, store.commit_many(changes), strict=True)
-    return [_confirm(store, change, outcome) for change, outcome in pairs]
+    return [_resend_if_unclear(store, change, outcome) for change, outcome in pairs]
 
 
-def _confirm(store: Store, change: Change, outcome: str | Conflict | StoreError) -> str | Conflict:
+def _resend_if_unclear(
+    store: Store, change: Change, outcome: str | Conflict | StoreError
+) -> str | Conflict:
     """Send an unclear change again, as a queue does: MinIO may hang up after a conflict."""
     if isinstance(outcome, StoreUnclear):
         outcome, stored = store.commit(change), store.get(change.key)
@@ -394,7 +396,7 @@ def _confirm(store: Store, change: Change, outcome: str | Conflict | StoreError)
     return outcome
 
 
-def written(outcome: str | Conflict) -> str:
+def assert_written(outcome: str | Conflict) -> str:
     """Assert that a write succeeded, and return its etag."""
     assert isinstance(outcome, str), "The write was refused."
     return outcome

@@ -104,7 +104,7 @@ def is_importing() -> bool:
 
 
 @contextmanager
-def confined_to(queue: Queue) -> Iterator[None]:
+def children_confined_to(queue: Queue) -> Iterator[None]:
     """In a test, tell the processes that a command starts which store they may serve."""
     if not is_test_run():
         yield
@@ -155,13 +155,13 @@ def in_memory(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def copy_hooks(source: Queue, target: Queue) -> None:
     """Give a queue the hooks and middleware of the one that it replaces."""
-    add_missing(source.hooks.expired, target.hooks.expired)
-    add_missing(source.intake.middleware, target.intake.middleware)
+    prepend_missing_hooks(source.hooks.expired, target.hooks.expired)
+    prepend_missing_hooks(source.intake.middleware, target.intake.middleware)
     standby = target.reporter.standby
     standby += [each for each in source.reporter.standby if each not in standby]
 
 
-def add_missing(hooks: Iterable[Hook], target: list[Any]) -> None:
+def prepend_missing_hooks(hooks: Iterable[Hook], target: list[Any]) -> None:
     """Prepend the hooks that `target` lacks. Its own hooks were registered later."""
     known = list(map(inspect.unwrap, target))  # middleware is wrapped anew for each queue
     target[:0] = [each for each in hooks if inspect.unwrap(each) not in known]

@@ -14,7 +14,7 @@ from itertools import permutations
 from typing import Any, Literal, get_args, get_origin
 
 from buquet.core import payload
-from buquet.core.defaults import IMPLIED, OPTIONAL, UNSET, Flagged
+from buquet.core.defaults import DERIVABLE, OPTIONAL, UNSET, FlaggedDict
 from buquet.errors import InvalidPayload, PayloadTooLarge
 from buquet.values import hints, models, scalars
 from buquet.values.hints import Form
@@ -60,7 +60,7 @@ class Encoder:
             self._add_size(payload.scalar_size(value, path))
             return payload.copy(value)
         if depth > payload.MAX_DEPTH:
-            raise payload.too_deep(path)
+            raise payload.too_deep_error(path)
         if id(value) in self._large_parts:
             _, document, size = self._large_parts[id(value)]
             self._add_size(size)
@@ -79,7 +79,7 @@ class Encoder:
     def _convert(self, value: Any, path: str, depth: int) -> Any:
         if isinstance(value, dict):
             document = self._write_object(value, path, depth + 1)
-            return Flagged(document, value.flags) if type(value) is Flagged else document
+            return FlaggedDict(document, value.flags) if type(value) is FlaggedDict else document
         if isinstance(value, (list, tuple, deque, set, frozenset)):
             return self._write_list(value, path, depth + 1)
         form = hints.form_of(type(value))
@@ -87,14 +87,14 @@ class Encoder:
             document = self._write_object(hints.field_values(value), path, depth + 1)
             flags = _field_flags(value, self._hint)
             flags = self._flags.setdefault(tuple(flags.items()), flags)
-            return Flagged(document, flags) if flags else document
+            return FlaggedDict(document, flags) if flags else document
         if form is Form.MODEL:
             return self._write_model(value, path)
         if form is Form.ENUM:
             return self.write(value.value, path, depth)
         if form in (Form.SCALAR, Form.REFINED) or scalars.is_lazy_text(value):
             return self.write(scalars.write(value), path, depth)
-        raise payload.unsupported(value, path)
+        raise payload.unsupported_type_error(value, path)
 
     def _write_model(self, model: Any, path: str) -> Any:
         try:
@@ -140,7 +140,7 @@ def _flag_model(value: Any, stored: Any, hint: Any) -> Any:
             stored.pop(key, None)  # so that readers without flags tell "not given" from None
         elif key in stored:
             flags[key] = flag
-    return Flagged(stored, flags)
+    return FlaggedDict(stored, flags)
 
 
 def _field_flags(instance: Any, hint: Any) -> dict[str, int]:
@@ -157,7 +157,7 @@ def _field_flags(instance: Any, hint: Any) -> dict[str, int]:
         value = getattr(instance, name, dataclasses.MISSING)
         if _is_default(value, default):
             is_implied = (kind, name) not in _discriminating_fields(hint)
-            flags[name] = OPTIONAL | (IMPLIED if is_implied else 0) | (UNSET if is_model else 0)
+            flags[name] = OPTIONAL | (DERIVABLE if is_implied else 0) | (UNSET if is_model else 0)
         elif is_model:  # from a factory, such as an id, or changed in place
             flags[name] = UNSET | (OPTIONAL if isinstance(value, Hashable) else 0)
     return flags
@@ -166,7 +166,7 @@ def _field_flags(instance: Any, hint: Any) -> dict[str, int]:
 def _is_default(value: Any, default: Any) -> bool:
     if default is type(value) and hints.has_fields(value):  # its class is the factory
         flags = _field_flags(value, Any)
-        return all(flags.get(name, 0) & IMPLIED for name in hints.field_values(value))
+        return all(flags.get(name, 0) & DERIVABLE for name in hints.field_values(value))
     is_alike = type(value) is type(default) and hints.are_equal(value, default)
     return value is default or (is_alike and repr(value) == repr(default))
 

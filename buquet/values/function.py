@@ -10,7 +10,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, get_args, get_origin, get_type_hints
 
-from buquet.core.defaults import REFINED, Flagged, flagged, members
+from buquet.core.defaults import HAD_PYDANTIC_TYPES, FlaggedDict, flagged, members
 from buquet.errors import HandlerOutdated, InvalidPayload
 from buquet.values import hints, round_trip
 from buquet.values.decode import decode_as_sent
@@ -112,7 +112,7 @@ class Annotations:
                     f"is not JSON, and its annotation can't be resolved: {self._unresolved[name]}. "
                     "Define or import the type at the top level of the module",
                 ) from error
-        return Flagged(document, flags) if any(flags.values()) else document
+        return FlaggedDict(document, flags) if any(flags.values()) else document
 
     def lost_classes(self, arguments: Mapping[str, Any], path: str) -> Iterator[str]:
         """Yield a warning for each container subclass that would arrive as a dict or list."""
@@ -138,7 +138,7 @@ class Annotations:
 
     def arguments(self, input: Mapping[str, Any]) -> dict[str, Any]:
         """Convert a stored input to the function's arguments, or raise `Misfit`."""
-        arguments, errors, refined = {}, [], members(input, REFINED)
+        arguments, errors, refined = {}, [], members(input, HAD_PYDANTIC_TYPES)
         for name, value in input.items():
             try:
                 arguments[name] = decode_as_sent(
@@ -153,7 +153,7 @@ class Annotations:
     def result(self, output: Any, note: str) -> Any:
         """Convert a stored output to the function's return type, or raise `InvalidPayload`."""
         whole, hint = flagged({"output": output}, note), self._hints[_RETURN_KEY]
-        was_refined = bool(members(whole, REFINED))
+        was_refined = bool(members(whole, HAD_PYDANTIC_TYPES))
         try:
             return decode_as_sent(whole["output"], hint, "output", was_refined=was_refined)
         except Misfit as error:

@@ -70,19 +70,19 @@ def encode_result(value: Any, hint: Any, losses: list[str]) -> tuple[Any, str]:
     losses += (_describe_loss(each, hint, "output") for each in differences)
     whole = {"output": document}
     if flag := refined_flag(value, document, hint):
-        whole = defaults.Flagged(whole, {"output": flag})
+        whole = defaults.FlaggedDict(whole, {"output": flag})
     return document, defaults_note(whole, "output", losses)
 
 
 def refined_flag(value: Any, document: Any, hint: Any) -> int:
-    """Return `REFINED` if decoding must convert to pydantic's URL and date types, or else 0."""
+    """Return `HAD_PYDANTIC_TYPES` if decoding must restore pydantic's URLs and dates; else 0."""
     if hints.Form.REFINED not in map(hints.form_of, hints.nested_hints(hint)):
         return 0
     with suppress(Exception):  # the user's constructors run
         received = decode_as_sent(document, hint, "", was_refined=False)
         if all(isinstance(each, _Loss) for each in _differences(value, received, "")):
             return 0
-    return defaults.REFINED
+    return defaults.HAD_PYDANTIC_TYPES
 
 
 def evaluate_lazy_strings(value: Any, path: str, losses: list[str]) -> Any:
@@ -106,7 +106,11 @@ def evaluate_lazy_strings(value: Any, path: str, losses: list[str]) -> Any:
             scalars.evaluate_lazy_text(key): visit(each, f"{place}.{key}", depth)
             for key, each in part.items()
         }
-        return defaults.Flagged(found, part.flags) if isinstance(part, defaults.Flagged) else found
+        return (
+            defaults.FlaggedDict(found, part.flags)
+            if isinstance(part, defaults.FlaggedDict)
+            else found
+        )
 
     return visit(value, path, 0)
 
@@ -141,10 +145,10 @@ def normalized(stored: Any, hint: Any) -> Any:
         is_exact = found == stored or found == encode_argument(
             decode(stored, hint), hint, "", losses
         )
-        shortest = defaults.without(found, defaults.IMPLIED)
+        shortest = defaults.without(found, defaults.DERIVABLE)
         if is_exact and not losses and not _adds_parts(shortest, stored):
             return shortest
-    return defaults.without(stored, defaults.IMPLIED)
+    return defaults.without(stored, defaults.DERIVABLE)
 
 
 def _adds_parts(found: Any, stored: Any) -> bool:

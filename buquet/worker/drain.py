@@ -14,7 +14,7 @@ from buquet.clock import EPOCH
 from buquet.core import index, keys
 from buquet.core.commit import Commit
 from buquet.core.model import Batch, Task, TaskStatus
-from buquet.core.slots import RESERVATION_SECONDS
+from buquet.core.slots import RATE_RESERVATION_SECONDS
 from buquet.handlers.hooks import TaskHooks
 from buquet.store.location import url_of
 from buquet.worker.handlers import HandlerRegistry
@@ -135,7 +135,7 @@ class Drain(Run):
         for each in free:
             with self.dispatcher.scheduling() as scheduler:
                 scheduler.batch_seen(self._held_back.pop(each.entry.key))
-        if free or not self._has_worked or self._rate_opens_in() <= RESERVATION_SECONDS:
+        if free or not self._has_worked or self._rate_opens_in() <= RATE_RESERVATION_SECONDS:
             return bool(free)
         self._poll()
         return True
@@ -143,7 +143,7 @@ class Drain(Run):
     def wait(self) -> bool:
         """Wait for a rate, a nearly due task, or a retry. Return False if there is none."""
         seconds = self._rate_opens_in()
-        if seconds <= RESERVATION_SECONDS:  # a rate spaces even the first starts
+        if seconds <= RATE_RESERVATION_SECONDS:  # a rate spaces even the first starts
             if seconds > -math.inf:
                 self._ledger.store.clock.sleep(seconds + 0.0001)
             return True

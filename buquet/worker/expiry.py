@@ -11,7 +11,7 @@ from attrs import define, field
 
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, timing
-from buquet.core.index import Standing
+from buquet.core.index import EntryState
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import WorkerRecord
 from buquet.errors import BuquetError
@@ -104,7 +104,7 @@ class Expiry:
             if not isinstance(error, SINGLE_BATCH_ERRORS):
                 return
         else:
-            if found is Standing.EARLY:
+            if found is EntryState.EARLY:
                 return
             deadline = _next_deadline(batch, self._ledger.now()) if batch else math.inf
         self._next_deadlines[entry.key] = deadline

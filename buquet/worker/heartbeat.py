@@ -128,10 +128,12 @@ class Heartbeat:
             batch_id_of_task(each): int(at.timestamp()) for each, at in self._recent_ends.copy()
         }
 
-    def add_to_stopped(self) -> None:
+    def add_to_stopped_workers(self) -> None:
         """Save the ids of recent batches, so that task lists find them after the worker stops."""
         if recent := self._recent_batches():
-            self._ledger.workers.add_to_stopped(evolve(self._record, recent=recent), RECENT_TASKS)
+            self._ledger.workers.add_to_stopped_workers(
+                evolve(self._record, recent=recent), RECENT_TASKS
+            )
 
     def _read_control(self) -> None:
         try:

@@ -11,7 +11,7 @@ from attrs import define, field
 
 from buquet.core import keys
 from buquet.errors import BuquetError
-from buquet.ledger.doorbell import Reading
+from buquet.ledger.doorbell import DoorbellReading
 from buquet.ledger.ledger import Ledger
 from buquet.worker.claim.claims import Claims
 from buquet.worker.dispatcher import Dispatcher
@@ -41,7 +41,7 @@ class Poller:
     problems: dict[ScanKind, BuquetError] = field(factory=dict, init=False)
     """The error of each kind of scan whose last try has failed."""
     _should_stop: Callable[[], bool] = field(default=bool, init=False)
-    _doorbell_reading: Reading | None = field(default=None, init=False)
+    _doorbell_reading: DoorbellReading | None = field(default=None, init=False)
     _read_doorbell_at: float = field(default=0.0, init=False)
     _known_types: set[str] = field(factory=set)
     """The task types that need no warning of a missing handler: those already warned of, and those

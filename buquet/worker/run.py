@@ -363,7 +363,7 @@ class Run(Forkable):
             self._ledger.workers.forget(self._settings.id)
             self._ledger.store.flush()
             if self.has_pool and not self._ledger.store.shares_commits:
-                self.heartbeat.add_to_stopped()
+                self.heartbeat.add_to_stopped_workers()
         except StoreError as error:
             logger.warning("Worker %s could not unregister: %s", self._settings.id, error)
         self._call_hooks(self._queue.hooks.guarded, self._hooks.shutdown)

@@ -20,10 +20,10 @@ from typing import TypeVar
 from attrs import asdict, define, field
 
 from buquet import BuquetError, Queue, StoreUnclear, StoreUnsuitable, Worker, connect
-from buquet.core.doorbell import BUSY_GAP_SECONDS
+from buquet.core.doorbell import BUSY_RING_GAP_SECONDS
 from buquet.core.keys import DOORBELL
 from buquet.store import Store, check_store, open_store
-from buquet.store.check import check_conditional_deletes, check_missing_objects
+from buquet.store.check import check_conditional_deletes, check_update_needs_object
 from buquet.testing.conformance import THREADS, StoreConformance, written
 from scripts.soak import Settings, soak
 from scripts.try_bucket.result import Result, say
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 GAPS = {
     "test_deleting_on_a_condition_leaves_what_has_changed": check_conditional_deletes,
-    "test_updating_what_is_gone_is_a_lost_race": check_missing_objects,
+    "test_updating_what_is_gone_is_a_lost_race": check_update_needs_object,
 }
 """The tests of what only pruning needs, and the checks with which buquet notices its lack."""
 
@@ -199,7 +199,7 @@ class Trial:
 
 def _wait_after_ring(writer: Store, reader: Store, starts: SimpleQueue[float]) -> float:
     """Submit a task to a quiet queue; return the milliseconds until it starts."""
-    reader.clock.sleep(1.5 * BUSY_GAP_SECONDS)
+    reader.clock.sleep(1.5 * BUSY_RING_GAP_SECONDS)
     last = reader.get(DOORBELL)
     Queue(writer).submit("note")  # a new queue rings even if the last ring was slow
     submitted = perf_counter()

@@ -12,7 +12,7 @@ from attrs import evolve
 from prometheus_client import REGISTRY
 
 from buquet import InvalidOptions, Queue, RetryPolicy, Worker, connect
-from buquet.core.timing import last_active
+from buquet.core.timing import last_activity_at
 from buquet.errors import CannotRunNow
 from buquet.testing import FakeClock
 
@@ -98,4 +98,4 @@ def test_a_waiting_run_dates_from_when_it_was_due() -> None:
     run = queue.inspector.last_run(queue.schedules.get("tick"), queue.now())
 
     assert run is not None
-    assert queue.now() - last_active(run) == timedelta(seconds=5)
+    assert queue.now() - last_activity_at(run) == timedelta(seconds=5)

@@ -7,7 +7,7 @@ from itertools import accumulate
 import pytest
 
 from buquet.core.doorbell import (
-    BUSY_GAP_SECONDS,
+    BUSY_RING_GAP_SECONDS,
     MAX_COVER_SECONDS,
     MAX_RING_LAG_SECONDS,
     Ring,
@@ -48,7 +48,7 @@ def test_each_write_is_rung_for_or_covered_and_rings_are_few(seed, can_read):
     assert all(decode(encode(ring), ring.at) == ring for ring in rings)
     # The second of two quick rings has a cover.
     later = rings[2:] if can_read else rings[1:]
-    assert all(b.at - a.at >= BUSY_GAP_SECONDS for a, b in zip(rings, later, strict=False))
+    assert all(b.at - a.at >= BUSY_RING_GAP_SECONDS for a, b in zip(rings, later, strict=False))
 
 
 def test_the_cover_grows_while_the_queue_is_busy_and_shrinks_after():

@@ -7,7 +7,7 @@ from attrs import evolve
 
 from buquet import TaskStatus
 from buquet.core import index, keys, transitions
-from buquet.core.index import Standing
+from buquet.core.index import EntryState
 from buquet.core.model import Batch, Task
 from buquet.testing.clock import START
 from tests.core.making import MINUTE, claimed, facts, make_any, make_batch, make_running, make_task
@@ -226,28 +226,28 @@ def test_an_entry_beside_its_batch_is_wanted_stale_or_early() -> None:
     batch = index.moved(make_batch(make_task()), keys.start_of(MINUTE + 1), "ab")
     entry = wanted(batch)
 
-    assert index.standing(entry, batch) is Standing.WANTED
-    assert index.standing(entry, None) is Standing.EARLY
+    assert index.entry_state(entry, batch) is EntryState.CURRENT
+    assert index.entry_state(entry, None) is EntryState.EARLY
     newer = evolve(entry, generation=entry.generation + 1)
-    assert index.standing(newer, batch) is Standing.EARLY
+    assert index.entry_state(newer, batch) is EntryState.EARLY
     older = evolve(entry, generation=entry.generation - 1)
-    assert index.standing(older, batch) is Standing.STALE
+    assert index.entry_state(older, batch) is EntryState.STALE
     for other in (
         evolve(entry, tail="ac"),
         evolve(entry, minute=MINUTE),
         evolve(entry, count=2),
         evolve(entry, task_type="other"),
     ):
-        assert index.standing(other, batch) is Standing.STALE
+        assert index.entry_state(other, batch) is EntryState.STALE
 
 
 def test_an_entry_of_a_finished_batch_is_stale_unless_somebody_is_bringing_it_back() -> None:
     old = make_batch(make_running())
     done = put(old, transitions.fail(old.tasks[0], facts(1), error="no"))
 
-    assert index.standing(wanted(old), done) is Standing.STALE
+    assert index.entry_state(wanted(old), done) is EntryState.STALE
     replayed = put(done, transitions.replay(done.tasks[0], facts(2), expires_at=None))
-    assert index.standing(wanted(replayed), done) is Standing.EARLY
+    assert index.entry_state(wanted(replayed), done) is EntryState.EARLY
 
 
 def test_a_claim_holds_as_long_as_it_says_or_its_worker_later_says() -> None:

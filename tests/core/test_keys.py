@@ -90,12 +90,12 @@ def test_what_ended_last_sorts_first(found: list[EndedKey]) -> None:
 def test_a_listing_after_a_minute_finds_that_minute_and_later_ones(
     entry: Entry, minute: int
 ) -> None:
-    assert (entry.key > keys.ready_after(minute)) == (entry.minute >= minute)
+    assert (entry.key > keys.ready_minute_prefix(minute)) == (entry.minute >= minute)
 
 
 def test_a_listing_can_begin_within_a_minute() -> None:
-    assert keys.ready_after(29454000) == "ready/0029454000/"
-    assert keys.ready_after(-3) == "ready/0000000000/"
+    assert keys.ready_minute_prefix(29454000) == "ready/0029454000/"
+    assert keys.ready_minute_prefix(-3) == "ready/0000000000/"
 
 
 FLAT = evolve(ONE, micros=5).key

@@ -44,7 +44,7 @@ def test_turns_close_up_after_a_deploy(fleet):
 
 
 def old_minutes_take(fleet, seconds):
-    recent = keys.ready_after(keys.minute_of(fleet.engine.now()) - 7)
+    recent = keys.ready_minute_prefix(keys.minute_of(fleet.engine.now()) - 7)
 
     def on_request(store, operation, key, *_, after="", **__):
         if operation == "list" and key == keys.READY and after < recent:

@@ -239,7 +239,7 @@ FAULTS = [
     ),
     noticed(
         "a denied ring is repeated",
-        "ledger.doorbell.REFUSED_PAUSE_SECONDS",
+        "ledger.doorbell.PAUSE_AFTER_REFUSAL_SECONDS",
         0,
         test_doorbell.test_steady_traffic_of_producers_that_do_not_ring_or_cannot_read,
         producer={"denied": ["get", "put"], "producers": 16},

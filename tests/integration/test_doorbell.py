@@ -10,7 +10,7 @@ from time import monotonic
 import pytest
 
 from buquet import Queue
-from buquet.core.doorbell import BUSY_GAP_SECONDS
+from buquet.core.doorbell import BUSY_RING_GAP_SECONDS
 from buquet.core.keys import DOORBELL
 from tests.integration.processes import await_true, worker_process
 from tests.support import fault_proxy
@@ -52,7 +52,7 @@ def test_an_idle_worker_lists_when_a_producer_has_rung_and_hardly_ever_else(
 
     def run_task():
         """Return the worker's requests from the end of a submit to the claim."""
-        threading.Event().wait(1.5 * BUSY_GAP_SECONDS)
+        threading.Event().wait(1.5 * BUSY_RING_GAP_SECONDS)
         print(file=producer.stdin, flush=True)
         task_id, begun = producer.stdout.readline().strip(), len(of_worker)
         batch_id = queue.wait(task_id, timeout=60).batch_id

@@ -193,7 +193,7 @@ def test_a_sweep_that_finds_a_damaged_batch_does_the_rest_and_says_so(
 
 
 def test_a_full_sweep_finds_tasks_that_are_not_in_the_index(cli: Cli, queue: Queue) -> None:
-    queue.ledger.bring_forward(queue.ledger.load(queue.submit("a").batch_id))
+    queue.ledger.move_entry_to_now(queue.ledger.load(queue.submit("a").batch_id))
     queue.store.delete([each.key for each in queue.store.list("ready/")])
 
     assert "tidied: 1\n" in cli("sweep", "--full").stdout

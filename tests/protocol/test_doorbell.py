@@ -12,7 +12,7 @@ import pytest
 from buquet import Queue, RescheduleError, StoreUnavailable
 from buquet.core.keys import DOORBELL
 from buquet.errors import StoreAccessDenied
-from buquet.ledger.doorbell import REFUSED_PAUSE_SECONDS
+from buquet.ledger.doorbell import PAUSE_AFTER_REFUSAL_SECONDS
 from buquet.store import MemoryStore
 from buquet.store.patience import RetryTimer
 from tests.support.helpers import World
@@ -247,7 +247,7 @@ def test_a_denied_ring_warns_once_and_is_not_repeated_for_ten_minutes(world, cap
 
     for _ in range(10):
         queue.submit("ok")
-        world.clock.advance(seconds=REFUSED_PAUSE_SECONDS / 10)
+        world.clock.advance(seconds=PAUSE_AFTER_REFUSAL_SECONDS / 10)
 
     assert len(world.ready()) == 10
     assert len(world.store.rings) == len(world.store.requests["get"]) == 1

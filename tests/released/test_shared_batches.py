@@ -42,7 +42,7 @@ def test_the_first_release_gets_a_large_payload_or_an_error(queue, old, monkeypa
     worker.drain()
     assert old("0edb16a", lengths) == "70000 70000"
 
-    monkeypatch.setattr("buquet.ledger.payloads.MAX_FORMAT_1_BYTES", 100_000)
+    monkeypatch.setattr("buquet.ledger.payloads.MAX_FORMAT_1_INLINE_BYTES", 100_000)
     queue.archive(task_id)
     assert "needs buquet 0.2" in old("0edb16a", lengths)
     assert queue.get(task_id).apart.keys() == {"input", "output"}

@@ -55,18 +55,18 @@ def test_a_fault_whose_target_is_gone_is_reported(target):
 
 def test_an_attribute_that_is_gone_cannot_be_altered():
     with pytest.raises(AttributeError, match="gone"):
-        altered(index, "Standing.gone", None)
+        altered(index, "EntryState.gone", None)
 
 
 def test_a_fault_reaches_imported_copies_of_a_function_until_it_is_removed():
-    assert index.first_minute is keys.first_minute
+    assert index.first_entry_minute is keys.first_entry_minute
     batch_id = keys.new_batch_id(1, 600)
-    minute = keys.first_minute(batch_id)
+    minute = keys.first_entry_minute(batch_id)
 
-    with Fault("", "core.keys.first_minute", lambda real, each: real(each) + 1).planted():
-        assert index.first_minute(batch_id) == minute + 1
+    with Fault("", "core.keys.first_entry_minute", lambda real, each: real(each) + 1).planted():
+        assert index.first_entry_minute(batch_id) == minute + 1
 
-    assert index.first_minute(batch_id) == minute
+    assert index.first_entry_minute(batch_id) == minute
 
 
 def test_a_module_that_is_imported_meanwhile_does_not_keep_a_fault(tmp_path, monkeypatch):

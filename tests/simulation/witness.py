@@ -18,7 +18,7 @@ from buquet.core.codec import decode_batch, decode_schedule, decode_worker
 from buquet.core.commit import Commit
 from buquet.core.keys import Entry
 from buquet.core.model import Batch, Revision, Task, TaskStatus
-from buquet.core.records import EVERYTHING, WorkerRecord
+from buquet.core.records import ALL_TASK_TYPES, WorkerRecord
 from buquet.core.schedule import CatchUp, Schedule
 from buquet.core.transitions import ALLOWED
 from buquet.ledger import control
@@ -230,7 +230,7 @@ class Witness(MemoryStore):
     def paused_since(self, task_type: str | None = None) -> datetime | None:
         """Return since when a type is paused, or anything; None if it is not."""
         paused = self.switches()["paused"].keys()
-        is_paused = paused & {task_type, EVERYTHING} if task_type else paused
+        is_paused = paused & {task_type, ALL_TASK_TYPES} if task_type else paused
         return self.switched_at if is_paused else None
 
     def tasks(self) -> list[Task]:

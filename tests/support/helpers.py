@@ -101,7 +101,7 @@ class World:
         ledger = self.queue(seed=0).ledger
         loaded = ledger.load(task.batch_id)
         assert loaded is not None
-        ledger.bring_forward(loaded)
+        ledger.move_entry_to_now(loaded)
 
     def place_of(self, task: Task) -> str:
         """The key under which a task's batch is: that of its object, or of its first entry."""

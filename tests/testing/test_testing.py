@@ -45,7 +45,7 @@ def test_the_plugin_gives_an_empty_queue_whose_clock_the_test_moves(
 def test_a_test_that_waits_for_a_task_which_nobody_runs_fails_and_says_what_to_do(
     buquet_queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("buquet.testing.clock.STUCK_SECONDS", 0.01)
+    monkeypatch.setattr("buquet.testing.clock.MAX_REAL_WAIT_SECONDS", 0.01)
     task = buquet_queue.submit("greet")
 
     with pytest.raises(TimeoutError, match="run the tasks first"):

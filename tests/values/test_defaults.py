@@ -113,7 +113,7 @@ def test_a_note_that_an_older_version_has_left_behind_is_ignored(tasks):
     other = changed(task, input={"value": task.input["value"] | {"active": False}})
 
     def unset(each):
-        input = defaults.input_of(changed(each, input_defaults=task.input_defaults))
+        input = defaults.input_with_flags(changed(each, input_defaults=task.input_defaults))
         return defaults.members(input["value"], defaults.UNSET)
 
     assert [*map(unset, (task, replaced, other))] == [{"active", "tags"}, set(), set()]

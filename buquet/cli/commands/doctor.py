@@ -20,7 +20,7 @@ from buquet.client.queue import Queue
 from buquet.client.schedule_sync import describe_orphans, orphans
 from buquet.core import texts
 from buquet.core.keys import DOORBELL
-from buquet.core.records import EVERYTHING
+from buquet.core.records import ALL_TASK_TYPES
 from buquet.errors import BuquetError
 from buquet.process.exits import FAILED
 from buquet.version import VERSION
@@ -156,7 +156,7 @@ def _check_index(queue: Queue) -> Iterator[Finding]:
 
 def _check_pauses(queue: Queue) -> Iterator[Finding]:
     paused = queue.paused()
-    what = "everything" if EVERYTHING in paused else ", ".join(paused)
+    what = "everything" if ALL_TASK_TYPES in paused else ", ".join(paused)
     fault = f"Paused: {what}. Workers skip these tasks until you run buquet resume."
     yield finding_for("pauses", fault if paused else "", "Nothing is paused.")
 

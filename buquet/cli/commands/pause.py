@@ -15,7 +15,7 @@ from buquet.cli.session import Session
 from buquet.client.query.stats import old_workers_warning
 from buquet.client.queue import Queue
 from buquet.core import texts
-from buquet.core.records import EVERYTHING, QUEUE_PAUSE_PREFIX, pauses_of, queue_of
+from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, pauses_of, queue_of
 from buquet.errors import InvalidOptions
 from buquet.store.sqlite.pool import is_missing
 
@@ -38,7 +38,7 @@ def pause(session: Session, *, task_type: TaskType = None, queue_name: QueueName
         alive = [each for each in workers if not each.is_lapsed_at(now)]
         served = {name for each in alive for name in each.task_types}
         queues = queue.inspector.queue_by_type(alive)
-        is_unknown = {task_type, *(names or ())} - {None, EVERYTHING, *served, *queues.values()}
+        is_unknown = {task_type, *(names or ())} - {None, ALL_TASK_TYPES, *served, *queues.values()}
         if is_unknown and load_queue_names(session, queue):
             queues = queue.inspector.queue_by_type(alive)
         found = queue.inspector.stats(workers)
@@ -53,7 +53,7 @@ def pause(session: Session, *, task_type: TaskType = None, queue_name: QueueName
     if is_created:
         show.warn(f"Created the file {str(path)!r} to store the pause.")
     _print_result(session, "paused", _pause_keys(task_type, names))
-    if task_type not in {None, EVERYTHING, *served, *queues, *waiting}:
+    if task_type not in {None, ALL_TASK_TYPES, *served, *queues, *waiting}:
         show.note("Check the spelling. No task with this name is waiting.")
         show.note(f"If it is a queue, run: buquet pause --queue-name {task_type}")
     if unknown := [name for name in names or () if name not in known]:
@@ -99,7 +99,7 @@ def _still_paused(
 
 
 def _pause_keys(task_type: str | None, names: Sequence[str] | None) -> list[str]:
-    return [QUEUE_PAUSE_PREFIX + name for name in names] if names else [task_type or EVERYTHING]
+    return [QUEUE_PAUSE_PREFIX + name for name in names] if names else [task_type or ALL_TASK_TYPES]
 
 
 def _print_result(session: Session, done: str, keys: Sequence[str]) -> None:
@@ -107,6 +107,6 @@ def _print_result(session: Session, done: str, keys: Sequence[str]) -> None:
     if session.as_json:
         show.say_json({done: what})
     else:
-        subject = "Everything" if what == EVERYTHING else texts.clean(what)
+        subject = "Everything" if what == ALL_TASK_TYPES else texts.clean(what)
         verb = "is" if len(keys) == 1 else "are"
         show.note(f"{subject} {verb} {done}. Workers notice at their next heartbeat.")

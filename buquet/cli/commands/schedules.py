@@ -20,10 +20,10 @@ from buquet.client.queue import Queue
 from buquet.client.schedule_sync import Declaration, sync_schedules
 from buquet.core import texts
 from buquet.core.model import Task
-from buquet.core.owners import FILE_OWNER, Owner
+from buquet.core.owners import CONFIG_FILE_OWNER, Owner
 from buquet.core.schedule import CatchUp, Schedule
 from buquet.core.times import json_values, rfc3339
-from buquet.core.timing import last_active
+from buquet.core.timing import last_activity_at
 from buquet.process import stdout
 from buquet.process.loading import load_worker
 
@@ -189,7 +189,9 @@ def sync(
     file = settings_of(session.program)
     in_file: list[Declaration] = []
     if file.path is not None:
-        in_file.append((Owner(name=FILE_OWNER, folder=str(file.path.parent)), file.schedules))
+        in_file.append(
+            (Owner(name=CONFIG_FILE_OWNER, folder=str(file.path.parent)), file.schedules)
+        )
     if in_file and (file.schedules or prune) and not (target or session.app):
         with session.queue(is_new=True) as queue:
             _save_all(session, queue, in_file, prune=prune)
@@ -244,4 +246,4 @@ def _last_run_as_json(run: Task | None) -> dict[str, Any]:
 
 
 def _last_run_text(run: Task | None, now: datetime) -> str:
-    return f"{run.status} {texts.relative(last_active(run), now, units=1)}" if run else "-"
+    return f"{run.status} {texts.relative(last_activity_at(run), now, units=1)}" if run else "-"

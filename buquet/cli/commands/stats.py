@@ -21,7 +21,7 @@ from buquet.core import texts
 from buquet.core.backlog import Backlog
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import TaskStatus
-from buquet.core.records import EVERYTHING, QUEUE_PAUSE_PREFIX, WorkerRecord
+from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, WorkerRecord
 from buquet.core.times import json_values
 
 _ENDED_STATUSES = sorted(INDEXED_STATUSES)
@@ -134,8 +134,8 @@ def unserved_notice(found: Stats, width: int = 200) -> str:
 def note_pauses(paused: Collection[str]) -> None:
     """Note any pauses on stderr, since they explain why tasks wait."""
     if paused:
-        what = "everything" if EVERYTHING in paused else ", ".join(map(texts.clean, paused))
-        only = "" if EVERYTHING in paused or len(paused) > 1 else f" {what}"
+        what = "everything" if ALL_TASK_TYPES in paused else ", ".join(map(texts.clean, paused))
+        only = "" if ALL_TASK_TYPES in paused or len(paused) > 1 else f" {what}"
         command = f"buquet resume{only.replace(QUEUE_PAUSE_PREFIX, '--queue-name ')}"
         show.note(f"Paused: {what}. Workers skip these tasks until you run `{command}`.")
 

@@ -16,7 +16,12 @@ from rich.filesize import decimal
 from buquet.cli.commands.lifecycle_rules import LifecycleRules
 from buquet.errors import StoreError, StoreUnsuitable
 from buquet.store import Store
-from buquet.store.check import PREFIX, check_conditional_deletes, check_missing_objects, check_store
+from buquet.store.check import (
+    PREFIX,
+    check_conditional_deletes,
+    check_store,
+    check_update_needs_object,
+)
 from buquet.store.s3 import S3Store
 from buquet.store.s3.store import read_settings
 from buquet.store.sqlite import SqliteStore
@@ -87,7 +92,7 @@ def _check_conditional_deletes(store: Store) -> Iterator[Finding]:
     revived = "A late write could bring back a pruned task or a deleted schedule"
     for name, check, risk in (
         ("conditional deletes", check_conditional_deletes, lost),
-        ("conditions on missing objects", check_missing_objects, revived),
+        ("conditions on missing objects", check_update_needs_object, revived),
     ):
         try:
             check(store)

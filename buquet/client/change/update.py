@@ -27,7 +27,7 @@ from buquet.errors import (
 )
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS
-from buquet.store.patience import one_operation
+from buquet.store.patience import with_shared_deadline
 
 Results = dict[str, Task | BuquetError]
 """The changed task by id, or why it was not changed."""
@@ -102,7 +102,7 @@ class BulkChange:
     results: Results = field(factory=dict, init=False)
     """The results so far, which outlast an error. So an instance serves one call."""
 
-    @one_operation
+    @with_shared_deadline
     def apply_to_one(self, task_id: str) -> Task:
         """Change one task, or raise `TaskNotFound`, `InvalidTransition` or `Contention`."""
         task_id = keys.check_task_id(task_id)
@@ -209,7 +209,7 @@ def normalize_ids(task_ids: Iterable[str]) -> list[str]:
     return list(
         dict.fromkeys(
             each.strip().lower() if isinstance(each, str) else keys.check_task_id(each)
-            for each in keys.each_id(task_ids)
+            for each in keys.as_id_iterable(task_ids)
         )
     )
 

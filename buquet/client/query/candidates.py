@@ -82,7 +82,7 @@ class ListedCandidates:
     def _scheduled_batches(self) -> Iterator[CandidateBatch]:
         """Find most scheduled or retrying tasks. The rest share a batch with due tasks."""
         now = self._store.now()
-        listed = self._walk(keys.READY, after=keys.ready_after(keys.minute_of(now)))
+        listed = self._walk(keys.READY, after=keys.ready_minute_prefix(keys.minute_of(now)))
         for each in _newest_first(listed):
             if each.entry is None or each.entry.due <= now.timestamp():
                 continue
@@ -112,13 +112,15 @@ class ListedCandidates:
         if len(first) < PAGE:
             return list(candidates_of(first, self._wanted)), EPOCH
         low, high = keys.shard_of(first[0].key) // 16, keys.minute_of(self._store.now()) + 1
-        later = keys.ready_after(high)
+        later = keys.ready_minute_prefix(high)
         while high - low > 1:
             middle = (low + high) // 2
-            page = self._store.list(keys.READY, after=keys.ready_after(middle), limit=RECENT_TASKS)
+            page = self._store.list(
+                keys.READY, after=keys.ready_minute_prefix(middle), limit=RECENT_TASKS
+            )
             has_enough = len(page) == RECENT_TASKS and page[-1].key < later
             low, high = (middle, high) if has_enough else (low, middle)
-        start = keys.ready_after(low)
+        start = keys.ready_minute_prefix(low)
         if start < first[0].key:
             return self._walk(keys.READY, first), EPOCH
         return self._walk(keys.READY, after=start), keys.start_of(low)

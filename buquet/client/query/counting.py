@@ -29,7 +29,7 @@ from buquet.core.backlog import Backlog, is_late
 from buquet.core.index import INDEXED_STATUSES, PARKED_FOR, entry_of
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import TaskStatus, changed
-from buquet.core.records import EVERYTHING, QUEUE_PAUSE_PREFIX, WorkerRecord
+from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, WorkerRecord
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.store import PAGE
@@ -107,7 +107,7 @@ def _restricted_to_queues(found: Stats, only: QueueFilter, alive: Iterable[Worke
     """Leave out the workers, limits and pauses of other queues."""
     names = {name for each in found.by_name for name in (each.task_type, each.name)}
     keys = {
-        EVERYTHING,
+        ALL_TASK_TYPES,
         *names,
         *found.queue_by_type,
         *(QUEUE_PAUSE_PREFIX + name for name in only.names),
@@ -193,7 +193,7 @@ class _Census:
         found = list(islice(entries, QUICK_DUE_KEYS))
         if len(found) == QUICK_DUE_KEYS:
             self.cut.append(TaskStatus.PENDING)
-            after = max(found[-1].key, keys.ready_after(minute_of(self.now)))
+            after = max(found[-1].key, keys.ready_minute_prefix(minute_of(self.now)))
             later = (each.entry for each in self.ledger.entries(after=after))
             found += islice(later, QUICK_LATER_KEYS)
         self.listed_keys += len(found)

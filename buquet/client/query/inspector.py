@@ -17,7 +17,7 @@ from buquet.client.query.selection import Filters, QueueFilter, Selection
 from buquet.client.query.stats import Late, LimitUse, Stats
 from buquet.client.query.tree import Node, TreeReader
 from buquet.core import doorbell, index, keys
-from buquet.core.index import Standing
+from buquet.core.index import EntryState
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import Progress, WorkerRecord, reported_queues
 from buquet.core.schedule import Schedule
@@ -154,7 +154,8 @@ class Inspector:
         """Count how many of the first `limit` index entries are stale."""
         entries = (each.entry for each in islice(self._ledger.entries(), limit))
         return sum(
-            index.standing(each, self.batch(each.batch_id)) is Standing.STALE for each in entries
+            index.entry_state(each, self.batch(each.batch_id)) is EntryState.STALE
+            for each in entries
         )
 
     def last_missed_ring_at(self, since: float) -> float | None:
@@ -172,10 +173,10 @@ class Inspector:
         times = [each.unrung_at.timestamp() for each in live if each.unrung_at]
         if reading and (ring := reading.ring):
             # A producer that can't read the doorbell may have overwritten a longer cover.
-            is_minimal = ring.cover == doorbell.BUSY_GAP_SECONDS
+            is_minimal = ring.cover == doorbell.BUSY_RING_GAP_SECONDS
             cover = doorbell.MAX_COVER_SECONDS if is_minimal else ring.cover
             silent_since = max(ring.at + cover, since)
-            after = keys.ready_after(int(silent_since // 60) - 1)
+            after = keys.ready_minute_prefix(int(silent_since // 60) - 1)
             for each in ledger.store.list(keys.READY, after=after):
                 entry, written_at = keys.parse_entry(each.key), each.modified.timestamp()
                 is_in_silence = (

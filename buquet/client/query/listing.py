@@ -20,7 +20,7 @@ from buquet.client.query.candidates import CandidateBatch, ListedCandidates
 from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
 from buquet.core import keys
-from buquet.core.index import INDEXED_STATUSES, STRAY_AGE
+from buquet.core.index import ABANDONED_ENTRY_AGE, INDEXED_STATUSES
 from buquet.core.keys import EndedKey, Entry, minute_of
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.timing import ended_at
@@ -261,7 +261,7 @@ class EndedIndex:
             for task in tasks
             if task.status is key.status and minute_of(ended_at(task)) == key.minute
         ]
-        if not found and read_at - modified > STRAY_AGE:
+        if not found and read_at - modified > ABANDONED_ENTRY_AGE:
             try:
                 self._ledger.store.delete([key.key])
             except StoreAccessDenied as error:  # without the right to delete it is left to others

@@ -100,7 +100,7 @@ def _row_conditions(store: SqlStore, wanted: Selection) -> Iterator[str]:
     if TaskStatus.PENDING in statuses and not wanted.has_only_started_tasks:
         first = f"{_ENTRIES} AND length(body)"
         if wanted.due_after:  # only a scheduled task is due later than its entry
-            later = keys.ready_after(keys.minute_of(wanted.due_after))
+            later = keys.ready_minute_prefix(keys.minute_of(wanted.due_after))
             first += f" AND (key > '{later}' OR {_contains('schedule_at')})"
         yield first
     if TaskStatus.COMPLETED in statuses:
@@ -229,7 +229,7 @@ def _group_first_entries(
     Only one key per group is parsed: parsing each would take ten times as long.
     """
     minute, micros = keys.split_minute(now)
-    present = f"{keys.ready_after(minute)}{micros:08d}"
+    present = f"{keys.ready_minute_prefix(minute)}{micros:08d}"
     groups: dict[tuple[str, bool], list[str]] = defaultdict(list)
     query = f"SELECT key FROM buquet_objects WHERE {_ENTRIES} AND length(body) ORDER BY key"
     for (key,) in store.select(query):

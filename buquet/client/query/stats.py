@@ -17,8 +17,8 @@ from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import TaskStatus
 from buquet.core.records import (
+    ALL_TASK_TYPES,
     DEFAULT_QUEUE,
-    EVERYTHING,
     QUEUE_PAUSE_PREFIX,
     Ended,
     WorkerRecord,
@@ -66,7 +66,7 @@ class Stats:
     def is_paused(self, counts: Counts) -> bool:
         """Return whether the tasks in `counts` are paused by their type, name or queue."""
         covering = pauses_of(self.paused, counts.task_type, counts.name, self.queue_by_type)
-        return bool({*covering} - {EVERYTHING})
+        return bool({*covering} - {ALL_TASK_TYPES})
 
     @property
     def by_queue(self) -> dict[str, Counts]:

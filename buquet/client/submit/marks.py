@@ -14,7 +14,7 @@ from buquet.core import dependencies, id_runs, index
 from buquet.core.model import Batch, Mark, Task
 from buquet.core.transitions import Facts
 from buquet.errors import StoreUnavailable, StoreUnclear, UnknownDependency
-from buquet.ledger.ledger import Guard, Ledger
+from buquet.ledger.ledger import EditWrapper, Ledger
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ class Marked:
 
 
 def mark(
-    ledger: Ledger, dependents: Iterable[tuple[str, str]], guard: Guard | None = None
+    ledger: Ledger, dependents: Iterable[tuple[str, str]], guard: EditWrapper | None = None
 ) -> Marked:
     """Record the dependents in their dependencies' batches, with one write for each batch.
 
@@ -79,7 +79,9 @@ def _warn_of_many_dependents(task_id: str) -> None:
     )
 
 
-def _write_marks(ledger: Ledger, batch_id: str, marks: list[Mark], guard: Guard | None) -> Batch:
+def _write_marks(
+    ledger: Ledger, batch_id: str, marks: list[Mark], guard: EditWrapper | None
+) -> Batch:
     def edit(batch: Batch, _: Facts) -> Batch:
         for task_id, task in _marked_tasks(batch, marks).items():
             if task is None:

@@ -103,8 +103,8 @@ def open_queue(options: Mapping[str, Any], alias: str = DEFAULT_ALIAS) -> Queue:
         _aliases[queue].add(alias)
         if is_test_run:
             inherited = _site_wide_hooks[alias]
-            sandbox.add_missing(inherited["expired"], queue.hooks.expired)
-            sandbox.add_missing(inherited["middleware"], queue.intake.middleware)
+            sandbox.prepend_missing_hooks(inherited["expired"], queue.hooks.expired)
+            sandbox.prepend_missing_hooks(inherited["middleware"], queue.intake.middleware)
         if is_new:
             queue_opened.send(None, queue=queue)
     return queue

@@ -60,8 +60,8 @@ class S3Client:
     _session: Any = field(default=None, init=False)
     _clients: dict[float | None, Any] = field(factory=dict, init=False)
     """The boto3 clients, by the cap on their timeouts."""
-    _is_handed_out: bool = field(default=False, init=False)
-    _was_last_slow: bool = field(default=False, init=False)
+    _is_exposed_to_user: bool = field(default=False, init=False)
+    _was_last_request_slow: bool = field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
         has_user_client = self._user_client is not None
@@ -86,7 +86,7 @@ class S3Client:
         # On some stores, conditional writes wait for each other.
         kind = f"{operation}_if" if params.keys() & {"IfMatch", "IfNoneMatch"} else operation
         # By thread, or the quick responses of others could cut every try of a slow request short.
-        was_slow = self._was_last_slow or getattr(self._local, kind, False)
+        was_slow = self._was_last_request_slow or getattr(self._local, kind, False)
         is_large = len(params.get("Body", b"")) > SMALL_REQUEST_BYTES or kind == "delete_objects"
         expects_quick = can_resend and not is_large and not was_slow
         with self.hooks.enabled():
@@ -96,22 +96,22 @@ class S3Client:
                 response = getattr(client, operation)(**params)
             finally:
                 is_slow = self._clock.monotonic() - begun > QUICK_RESPONSE_SECONDS
-                self._was_last_slow = is_slow
+                self._was_last_request_slow = is_slow
                 setattr(self._local, kind, is_slow)
             if "Body" in response:
                 response["Body"] = response["Body"].read()
             return response
 
-    def hand_out(self) -> Any:
+    def client_for_user(self) -> Any:
         """Return the full-timeout client for the user, and prefer it so that their hooks apply."""
-        self._is_handed_out = True
+        self._is_exposed_to_user = True
         return self.get()
 
     def get(self, timeout: float | None = None, *, expects_quick: bool = False) -> Any:
         """Return a boto3 client. Unless the user gave it, it waits at most `timeout` seconds."""
         timeout = timeout or self._give_up_after
         has_time_to_retry = timeout is None or timeout >= 2 * STALL_SECONDS
-        if expects_quick and has_time_to_retry and not self._is_handed_out:
+        if expects_quick and has_time_to_retry and not self._is_exposed_to_user:
             timeout = STALL_SECONDS
         if self._user_client or (timeout and timeout >= self._longest_timeout()):
             timeout = None
@@ -154,7 +154,7 @@ class S3Client:
                 read_timeout=min(merged.read_timeout or timeout, timeout),
             )
             merged = merged.merge(capped)
-        _refuse_password(self._endpoint_url)
+        _refuse_endpoint_password(self._endpoint_url)
         try:
             client = self._session.client(
                 "s3",
@@ -163,9 +163,9 @@ class S3Client:
                 config=merged,
             )
         except ValueError as error:  # perhaps about an endpoint that is not a URL
-            _refuse_password(str(error))
+            _refuse_endpoint_password(str(error))
             raise
-        _refuse_password(client.meta.endpoint_url)  # it may come from the environment
+        _refuse_endpoint_password(client.meta.endpoint_url)  # it may come from the environment
         return client
 
     def renew_credentials(self) -> None:
@@ -276,7 +276,7 @@ class RequestHooks:
                 raise error
 
 
-def _refuse_password(endpoint: str | None) -> None:
+def _refuse_endpoint_password(endpoint: str | None) -> None:
     """Refuse an endpoint with a password: it has no effect, and errors and logs would show it."""
     if endpoint is not None and "@" in endpoint:
         raise StoreMisconfigured(

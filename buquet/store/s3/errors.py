@@ -37,7 +37,7 @@ class BadResponse(Exception):
 
 
 @frozen(eq=False)
-class Handling:
+class ErrorHandling:
     """How one kind of error is recognized, reported and retried."""
 
     codes: str
@@ -53,20 +53,20 @@ class Handling:
 class ErrorKind(Enum):
     """The meaning of an exception from boto3."""
 
-    NO_SUCH_KEY = Handling("NoSuchKey")
-    NOT_MODIFIED = Handling("304")
-    PRECONDITION_FAILED = Handling("412")
-    NOT_IMPLEMENTED = Handling("405 501 NotImplemented")
-    REFUSED = Handling("InvalidObjectState")
+    NO_SUCH_KEY = ErrorHandling("NoSuchKey")
+    NOT_MODIFIED = ErrorHandling("304")
+    PRECONDITION_FAILED = ErrorHandling("412")
+    NOT_IMPLEMENTED = ErrorHandling("405 501 NotImplemented")
+    REFUSED = ErrorHandling("InvalidObjectState")
     """The object is archived, or the request was refused for a reason that is not listed here."""
-    CONCURRENT_WRITE = Handling(
+    CONCURRENT_WRITE = ErrorHandling(
         "ConditionalRequestConflict OperationAborted",
         StoreUnavailable,
         "is busy with other writes to the same object: {}. Try again later.",
         tries=7,
     )
     """Nothing was written, and the winner is not known yet."""
-    BUSY = Handling(
+    BUSY = ErrorHandling(
         "408 423 425 429 SlowDown SlowDownRead SlowDownWrite ServiceUnavailable RequestTimeout"
         " Throttling ThrottlingException ThrottledException RequestThrottled"
         " RequestThrottledException TooManyRequests TooManyRequestsException RequestLimitExceeded"
@@ -78,20 +78,20 @@ class ErrorKind(Enum):
     """The request was rejected before anything was done."""
     OVERLOADED = evolve(BUSY, codes="")
     """Like `BUSY`, but reported as a server error, so the request may have taken effect."""
-    CORRUPTED = Handling(
+    CORRUPTED = ErrorHandling(
         "BadDigest IncompleteBody XAmzContentSHA256Mismatch",
         StoreUnavailable,
         "received a corrupted request, and did nothing: {}. Try again later. "
         "If this persists, look for a proxy that changes requests.",
         tries=7,
     )
-    UNREACHABLE = Handling(
+    UNREACHABLE = ErrorHandling(
         "EndpointConnectionError ConnectTimeoutError ProxyConnectionError",
         StoreUnavailable,
         "can't be reached: {}. Check endpoint and network, or try again later.",
         tries=4,
     )
-    BROKEN = Handling(
+    BROKEN = ErrorHandling(
         "HTTPClientError HTTPError SSLError IncompleteReadError ResponseParserError ChecksumError"
         " FlexibleChecksumError BadResponse",
         StoreUnavailable,
@@ -99,15 +99,17 @@ class ErrorKind(Enum):
         tries=7,
     )
     """The request may or may not have taken effect, so a conditional write is not sent again."""
-    FULL = Handling("507", StoreUnavailable, "is full: {}. Free some space, or raise its quota.")
-    STALE_CREDENTIALS = Handling(
+    FULL = ErrorHandling(
+        "507", StoreUnavailable, "is full: {}. Free some space, or raise its quota."
+    )
+    STALE_CREDENTIALS = ErrorHandling(
         "ExpiredToken ExpiredTokenException TokenRefreshRequired InvalidToken InvalidAccessKeyId"
         " SignatureDoesNotMatch",
         StoreAccessDenied,
         "can't be used with these credentials: {}. Check those that boto3 finds (AWS_PROFILE, "
         "AWS_ACCESS_KEY_ID or a role): they are wrong, have expired or have been replaced.",
     )
-    NO_CREDENTIALS = Handling(
+    NO_CREDENTIALS = ErrorHandling(
         "NoCredentialsError PartialCredentialsError LoginError CredentialRetrievalError"
         " MetadataRetrievalError TokenRetrievalError NoAuthTokenError"
         " RefreshWithMFAUnsupportedError SSOError",
@@ -115,30 +117,30 @@ class ErrorKind(Enum):
         "needs credentials, and boto3 could not get any: {}. Set AWS_PROFILE, or "
         "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give this machine a role.",
     )
-    CLOCK_SKEW = Handling(
+    CLOCK_SKEW = ErrorHandling(
         "RequestTimeTooSkewed",
         StoreAccessDenied,
         "refuses requests because this machine's clock is wrong: {}. Set the clock.",
     )
-    DENIED = Handling(
+    DENIED = ErrorHandling(
         "401 403 AccessDenied",
         StoreAccessDenied,
         "denied access: {}. Check the credentials that boto3 finds (AWS_PROFILE, "
         "AWS_ACCESS_KEY_ID or a role) and that they allow s3:GetObject, s3:PutObject, "
         "s3:DeleteObject and s3:ListBucket; with SSE-KMS also kms:GenerateDataKey and kms:Decrypt.",
     )
-    NO_BUCKET = Handling(
+    NO_BUCKET = ErrorHandling(
         "404",  # a missing object has the code NoSuchKey
         StoreNotFound,
         "does not exist. Create it, or correct its name, region or endpoint.",
     )
-    WRONG_REGION = Handling(
+    WRONG_REGION = ErrorHandling(
         "300 301 302 303 307 308 AuthorizationHeaderMalformed IllegalLocationConstraintException",
         StoreMisconfigured,
         "is in another region or behind another endpoint: {}. Set its region ("
         "AWS_DEFAULT_REGION or region_name) and endpoint (BUQUET_ENDPOINT_URL or endpoint_url).",
     )
-    BAD_SETTINGS = Handling(
+    BAD_SETTINGS = ErrorHandling(
         "InvalidBucketName",
         StoreMisconfigured,
         "can't be used with these boto3 settings: {}. Correct them. An endpoint is a URL "

@@ -144,7 +144,7 @@ class S3Store(Store, Forkable):
     def client(self) -> Any:
         """The boto3 client of this process; made on first use."""
         notice_fork()
-        return self._client.hand_out()
+        return self._client.client_for_user()
 
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
         """Read an object; None if there is none, or if its etag is `unless`."""
@@ -197,7 +197,7 @@ class S3Store(Store, Forkable):
         for begin in range(0, len(objects), MAX_KEYS_PER_DELETE):
             bulk = {"Objects": objects[begin : begin + MAX_KEYS_PER_DELETE], "Quiet": True}
             response = self._request("delete_objects", {"Delete": bulk})
-            self._check_deleted(response.get("Errors", []))
+            self._raise_for_undeleted(response.get("Errors", []))
 
     def delete_if(self, key: str, etag: str) -> bool:
         """Delete an object if it has this etag; return whether that was so."""
@@ -388,7 +388,7 @@ class S3Store(Store, Forkable):
                     place = self._describe()
                     raise to_store_error(error, kind, place, feature, unclear=unclear) from error
 
-    def _check_deleted(self, undeleted: Sequence[Any]) -> None:
+    def _raise_for_undeleted(self, undeleted: Sequence[Any]) -> None:
         """Raise the error of the first key that a bulk delete has not deleted."""
         from botocore.exceptions import ClientError
 

@@ -7,10 +7,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from buquet.errors import StoreNotFound, StoreUnavailable
-from buquet.store.sqlite.disk import tightest_disk
+from buquet.store.sqlite.disk import disk_that_fills_first
 from buquet.store.sqlite.errors import is_busy, is_full, translating_errors
 from buquet.store.sqlite.library import require_version
-from buquet.store.sqlite.pool import TABLE, is_missing
+from buquet.store.sqlite.pool import CREATE_TABLE, is_missing
 
 _SELECT_SCHEMA = "SELECT sql FROM sqlite_master WHERE name = 'buquet_objects'"
 
@@ -20,11 +20,11 @@ _SELECT_SIZE = (
 """Estimates the size in bytes of the table and its index, with every page full."""
 
 # The rows wait outside the file, so that the new table takes over the pages of the old one.
-_CONVERT_TABLE = f"""
+_CONVERT_TABLE_SQL = f"""
 BEGIN;
 CREATE TEMP TABLE moved AS SELECT key, etag, modified, body FROM buquet_objects;
 DROP TABLE buquet_objects;
-{TABLE};
+{CREATE_TABLE};
 INSERT INTO buquet_objects SELECT * FROM temp.moved;
 COMMIT;
 PRAGMA temp_store = DEFAULT; -- changing it deletes the temporary file
@@ -55,15 +55,18 @@ def compact(path: Path) -> None:
         layouts = connection.execute(_SELECT_SCHEMA).fetchall()
         if not layouts:
             raise StoreNotFound(f"{str(path)!r} holds no queue. Check the URL.")
-        size, disk = int(connection.execute(_SELECT_SIZE).fetchone()[0]), tightest_disk(path)
+        size, disk = (
+            int(connection.execute(_SELECT_SIZE).fetchone()[0]),
+            disk_that_fills_first(path),
+        )
         if disk.free < disk.copies * size:
-            raise disk.shortage(path, size)
+            raise disk.no_space_error(path, size)
         try:
             _rewrite(connection, converts="WITHOUT ROWID" in layouts[0][0])
         except sqlite3.Error as error:
             if not is_full(error):
                 raise
-            raise disk.shortage(path, size) from error
+            raise disk.no_space_error(path, size) from error
 
 
 def _rewrite(connection: sqlite3.Connection, *, converts: bool) -> None:
@@ -77,7 +80,7 @@ def _rewrite(connection: sqlite3.Connection, *, converts: bool) -> None:
     connection.execute("PRAGMA journal_mode = TRUNCATE")
     try:
         if converts:
-            connection.executescript(_CONVERT_TABLE)
+            connection.executescript(_CONVERT_TABLE_SQL)
         connection.execute("VACUUM")
     finally:
         with suppress(sqlite3.Error):  # the next store to open the file does this too

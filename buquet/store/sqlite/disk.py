@@ -60,7 +60,7 @@ class Disk:
     copies: int
     advice: str = "Free some space"
 
-    def shortage(self, path: Path, size: int) -> StoreUnavailable:
+    def no_space_error(self, path: Path, size: int) -> StoreUnavailable:
         """Return the error for a lack of space. It gives a range, since pages may be half empty."""
         least = max(self.copies * size, self.free)
         return StoreUnavailable(
@@ -70,7 +70,7 @@ class Disk:
         )
 
 
-def tightest_disk(path: Path) -> Disk:
+def disk_that_fills_first(path: Path) -> Disk:
     """Return the disk that compaction would fill first.
 
     The journal beside the file and the copy in the temporary directory each take the new size.
@@ -79,7 +79,7 @@ def tightest_disk(path: Path) -> Disk:
     free, temporary_free = free_space(folder), free_space(temporary)
     name = f"the temporary directory {str(temporary)!r}"
     advice = "Free some space or set SQLITE_TMPDIR to a directory on another disk"
-    if share_disk(folder, temporary):
+    if are_on_same_disk(folder, temporary):
         return Disk(f"its disk, which also holds {name},", free, 2, advice)
     if temporary_free < free:
         return Disk(name, temporary_free, 1, advice)
@@ -92,7 +92,7 @@ def free_space(path: Path) -> float:
     return usage.free if usage.total else math.inf
 
 
-def share_disk(one: Path, other: Path) -> bool:
+def are_on_same_disk(one: Path, other: Path) -> bool:
     """Return whether two directories are on the same file system."""
     return one.stat().st_dev == other.stat().st_dev
 

@@ -139,7 +139,7 @@ def _load_batch(
     )
     if isinstance(found, Loaded):
         return found
-    if found is index.Standing.STALE:
+    if found is index.EntryState.STALE:
         with context.dispatcher.scheduling() as scheduler:
             scheduler.entry_dropped(candidate.entry.key)
     else:  # for as long again as the entry has existed: its commit is slow, or was abandoned

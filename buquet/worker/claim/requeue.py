@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime
 
 from buquet.core import index
-from buquet.core.slots import RESERVATION_SECONDS
+from buquet.core.slots import RATE_RESERVATION_SECONDS
 from buquet.errors import BuquetError
 from buquet.ledger.reader import Loaded
 from buquet.worker.claim.chooser import TaskChooser
@@ -94,7 +94,7 @@ def requeue(
         contended_until = 0.0 if candidate.is_taken else contended_until
         candidate = candidate._replace(not_before=not_before, contended_until=contended_until)
         candidate = chooser.refine_candidate(scheduler, candidate, batch)
-        kept_for = RESERVATION_SECONDS if candidate.waits_for is Reason.SHARED_RATE else 0
+        kept_for = RATE_RESERVATION_SECONDS if candidate.waits_for is Reason.SHARED_RATE else 0
         if candidate.not_before <= now.timestamp() + kept_for:
             candidate = candidate._replace(loaded=loaded)
         offer(context, candidate)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from attrs import define, evolve, field
 
-from buquet.core.slots import RESERVATION_SECONDS
+from buquet.core.slots import RATE_RESERVATION_SECONDS
 from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.limit_records import SavedLimit
@@ -61,7 +61,7 @@ class SharedLimits:
                     break
                 saved = None
             else:
-                pause = RESERVATION_SECONDS * self._ledger.rng.random()
+                pause = RATE_RESERVATION_SECONDS * self._ledger.rng.random()
         except BuquetError as error:
             if request.limit:
                 raise
@@ -81,7 +81,7 @@ class SharedLimits:
             with self._dispatcher.scheduling() as scheduler:
                 is_short = scheduler.is_short_of_slots(request, record)
             if is_short:
-                record = ledger.limits.without_lapsed(key, record, ledger.now())
+                record = ledger.limits.without_expired_holders(key, record, ledger.now())
         with self._dispatcher.scheduling() as scheduler:
             write = scheduler.limit_read(request, record, ledger.rng.random())
             if write is None:

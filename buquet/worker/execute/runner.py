@@ -175,7 +175,7 @@ class Runner:
     def timed_out(self, claim: Claim) -> Outcome:
         """Return the outcome for a task whose attempt ran too long."""
         handler = self._registry.handler_of(claim.task)
-        limit = times.count_seconds(_timeout_of(claim.task, handler))
+        limit = times.format_seconds(_timeout_of(claim.task, handler))
         error = TimeoutError(f"it ran for longer than {limit}")
         return _failed_outcome(claim, handler, error, text=f"timeout: {error}.")
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from attrs import define, evolve, field
 
-from buquet.core.slots import RESERVATION_SECONDS, LimitRecord
+from buquet.core.slots import RATE_RESERVATION_SECONDS, LimitRecord
 from buquet.worker.messages import REREAD_SECONDS, LimitRequest, LimitWrite, Reason, Verdict
 from buquet.worker.scheduler.roster import Roster
 from buquet.worker.settings import Settings
@@ -104,7 +104,7 @@ class _Grant:
     @property
     def has_surplus(self) -> bool:
         has_slots = self.stored == 0 or (self.stored or 0) > self.used
-        return has_slots or (bool(self.starts) and self.spacing > RESERVATION_SECONDS)
+        return has_slots or (bool(self.starts) and self.spacing > RATE_RESERVATION_SECONDS)
 
 
 class Grants:
@@ -179,10 +179,12 @@ class Grants:
         """Record the use of `start`. If that uses up a slow rate, close the key without a read."""
         grant = self._grants[key]
         if not (grant.starts or grant.is_busy) and len(self._closed) < MAX_CLOSED_KEYS:
-            self._close(key, Reason.SHARED_RATE, start + grant.spacing - RESERVATION_SECONDS, now)
+            self._close(
+                key, Reason.SHARED_RATE, start + grant.spacing - RATE_RESERVATION_SECONDS, now
+            )
 
     def _close(self, key: str, reason: Reason, until: float, now: float) -> None:
-        if until > now + RESERVATION_SECONDS:
+        if until > now + RATE_RESERVATION_SECONDS:
             self._closed[key] = Verdict(reason, until, is_lasting=True)
 
     def lapse(self) -> None:
@@ -197,7 +199,7 @@ class Grants:
         """Mark a key as busy for a request. Return False if the request is pointless now."""
         grant = self._grants[request.key]
         if request.limit is None:
-            if grant.starts and grant.spacing > RESERVATION_SECONDS:
+            if grant.starts and grant.spacing > RATE_RESERVATION_SECONDS:
                 grant.unused_start = grant.starts[-1]
             grant.is_busy = grant.has_surplus  # claims may have used it while the request waited
             grant.slots, grant.starts = min(grant.slots, grant.used), []
@@ -226,9 +228,9 @@ class Grants:
         if grant.concurrency and free <= grant.used:
             return self._wait_for_slot(request, record, chance, now)
         grant.refused_at, next_start = math.inf, record.last_start + grant.spacing
-        if grant.lacks_starts(now) and next_start > now + RESERVATION_SECONDS:
+        if grant.lacks_starts(now) and next_start > now + RATE_RESERVATION_SECONDS:
             # Spread out, so that few workers race.
-            grant.starts_at = next_start - RESERVATION_SECONDS * (1 - chance * 0.75)
+            grant.starts_at = next_start - RATE_RESERVATION_SECONDS * (1 - chance * 0.75)
             if now < record.last_start + REREAD_SECONDS:  # that start may yet be given back
                 grant.starts_at = min(grant.starts_at, now + REREAD_SECONDS)
             self._close(request.key, Reason.SHARED_RATE, grant.starts_at, now)
@@ -290,7 +292,9 @@ class Grants:
         # Each round of its threads falls this much further behind the reserved times.
         behind = demand.seconds + 4 * self._write_seconds - threads * grant.spacing
         usable = math.inf if behind <= 0 else free + threads * (START_VALID_SECONDS / 2 // behind)
-        count = max(int(min(demand.tasks, usable, RESERVATION_SECONDS / grant.spacing, 1000)), 1)
+        count = max(
+            int(min(demand.tasks, usable, RATE_RESERVATION_SECONDS / grant.spacing, 1000)), 1
+        )
         return [max(next_start, soonest) + number * grant.spacing for number in range(count)]
 
     def _give_back(self, grant: _Grant, record: LimitRecord, now: float) -> LimitWrite | None:
@@ -375,5 +379,7 @@ class Grants:
                 times[key] = now
             else:
                 last_need = max(grant.seen_at, grant.slots_at, grant.starts_at, *grant.starts[-1:])
-                times[key] = last_need + (self._poll_max if grant.slots_at else RESERVATION_SECONDS)
+                times[key] = last_need + (
+                    self._poll_max if grant.slots_at else RATE_RESERVATION_SECONDS
+                )
         return times

@@ -9,9 +9,9 @@ from typing import NamedTuple
 from attrs import define, field
 
 from buquet.core import doorbell
-from buquet.core.doorbell import BUSY_GAP_SECONDS, MAX_RING_LAG_SECONDS, Ring
+from buquet.core.doorbell import BUSY_RING_GAP_SECONDS, MAX_RING_LAG_SECONDS, Ring
 from buquet.core.keys import Entry
-from buquet.ledger.doorbell import Reading
+from buquet.ledger.doorbell import DoorbellReading
 
 DISTRUST_SECONDS = 86400.0
 """How long a worker distrusts the doorbell after it finds an entry without a ring."""
@@ -68,7 +68,7 @@ class Rings:
         may_be_covered = moment <= max(self.covered_until, self._next_cover_until)
         return self.is_readable and not (is_doubted or may_be_covered)
 
-    def note_reading(self, reading: Reading | None, now: float, polled_at: float) -> None:
+    def note_reading(self, reading: DoorbellReading | None, now: float, polled_at: float) -> None:
         """Record a reading of the doorbell. `reading` is None if the doorbell could not be read."""
         self.read_at, self.is_readable = now, reading is not None
         self.uses_revision = reading is not None and reading.ring is None
@@ -82,12 +82,14 @@ class Rings:
         self._note_ring(reading.ring, now, is_new=is_new, is_unlisted=is_unlisted)
 
     def _note_ring(self, ring: Ring, now: float, *, is_new: bool, is_unlisted: bool) -> None:
-        is_covered = ring.cover and now < ring.until + BUSY_GAP_SECONDS
+        is_covered = ring.cover and now < ring.until + BUSY_RING_GAP_SECONDS
         self._busy_since = min(self._busy_since, ring.at) if is_covered else math.inf
         if (is_new or is_unlisted) and ring.until < self._busy_since + BUSY_AFTER_SECONDS:
             self.needs_poll = True
-        if ring.cover > BUSY_GAP_SECONDS:
-            self._next_cover_until = doorbell.next_ring(ring, ring.until).until + BUSY_GAP_SECONDS
+        if ring.cover > BUSY_RING_GAP_SECONDS:
+            self._next_cover_until = (
+                doorbell.next_ring(ring, ring.until).until + BUSY_RING_GAP_SECONDS
+            )
         if is_new:
             self.has_rung |= self._silence.since < math.inf
             self._last_silence, self._ring_awaited_since = self._silence, math.inf

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from buquet.core.model import Task
-from buquet.core.records import EVERYTHING, QUEUE_PAUSE_PREFIX
+from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX
 from buquet.handlers.handler import Handler
 from buquet.worker.jobs import PREFETCH_SECONDS, SHARED_WRITE_SECONDS, Claim, must_run_alone
 from buquet.worker.messages import Candidate, Reason, Verdict
@@ -96,7 +96,7 @@ class Rules:
         """Return whether a type or a Django function is paused: by any name, or by its queue."""
         names = kind.split(" ")
         handler, of_type = self.handlers.get(kind), self.handlers.get(names[0])
-        pauses = [*names, handler.task_type if handler else kind, EVERYTHING]
+        pauses = [*names, handler.task_type if handler else kind, ALL_TASK_TYPES]
         if of_type:  # a task of a Django function stays in the queue to which it was submitted
             pauses.append(QUEUE_PAUSE_PREFIX + of_type.queue_name)
         return not self.paused.isdisjoint(pauses)

@@ -127,7 +127,10 @@ class Scans:
             return
         self._reviewed_at = min(self._reviewed_at, now)
         self._polled_until = min(self._polled_until, now)
-        table, watermark = self._table, (self._reviewed_at // 60 - index.WATERMARK_MINUTES) * 60
+        table, watermark = (
+            self._table,
+            (self._reviewed_at // 60 - index.MAX_ENTRY_BACKDATE_MINUTES) * 60,
+        )
         fronts = (each for lane in table.lanes.values() for each in (lane.first, lane.cut) if each)
         scan = self._active[kind] = _Scan(min([(watermark, ""), *fronts]), (now, "z"), now, PAGE)
         if kind is ScanKind.LOOK_BACK:
@@ -159,7 +162,7 @@ class Scans:
         """Add a page of keys to the candidates, and advance the scan. Return the due entries."""
         scan, table, found = self._active[kind], self._table, []
         polled_at = scan.begun if kind is ScanKind.POLL else 0.0
-        end = keys.ready_after(int(now + self._poll_max) // 60 + 1)
+        end = keys.ready_minute_prefix(int(now + self._poll_max) // 60 + 1)
         for listed in page:
             if listed.key >= end:
                 if later := keys.parse_entry(listed.key):

@@ -48,11 +48,13 @@ def _(write, limits, key, old, new):
 
 
 @wrap(
-    "concurrency", "a new slot is evicted before a heartbeat names it", f"{LIMITS}.without_lapsed"
+    "concurrency",
+    "a new slot is evicted before a heartbeat names it",
+    f"{LIMITS}.without_expired_holders",
 )
-def _(without_lapsed, limits, key, record, now):
+def _(without_expired_holders, limits, key, record, now):
     lapsed = evolve(record, holders=tuple(evolve(each, until=EPOCH) for each in record.holders))
-    kept = {each.worker_id for each in without_lapsed(limits, key, lapsed, now).holders}
+    kept = {each.worker_id for each in without_expired_holders(limits, key, lapsed, now).holders}
     return evolve(record, holders=tuple(each for each in record.holders if each.worker_id in kept))
 
 
@@ -169,7 +171,12 @@ def _(replay, *arguments, **options):
     return changed(replay(*arguments, **options), cursor=None)
 
 
-add("order", "a replay behind the cursor is missed", "core.dependencies._pass_count", returns(1))
+add(
+    "order",
+    "a replay behind the cursor is missed",
+    "core.dependencies._passes_over_dependencies",
+    returns(1),
+)
 
 
 # --- cascade
@@ -243,7 +250,7 @@ def _(woken, old, new):
 add(
     "wake",
     "a small join misses a failure during its submit",
-    "core.dependencies._batches_to_peek_at",
+    "core.dependencies._later_batches_to_check",
     returns(()),
 )
 add(

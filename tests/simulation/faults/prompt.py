@@ -39,7 +39,9 @@ for name, event in {
         _no_ring_after(event),
     )
 
-add("prompt|punctual", "no ring for a delayed task", "core.doorbell.RING_HORIZON_SECONDS", 1.5)
+add(
+    "prompt|punctual", "no ring for a delayed task", "core.doorbell.RING_IF_DUE_WITHIN_SECONDS", 1.5
+)
 
 
 @wrap("ring", "a failed ring fails the submit", "ledger.doorbell.Doorbell.ring")

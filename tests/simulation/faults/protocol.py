@@ -8,11 +8,11 @@ from attrs import evolve
 from buquet.client.planner import PLAN_AHEAD
 from buquet.clock import EPOCH
 from buquet.core import index, keys
-from buquet.core.index import Standing
+from buquet.core.index import EntryState
 from buquet.core.model import FLAT_KEYS, FOLLOW_UP, TaskStatus, changed
 from buquet.errors import StoreError, StoreUnclear
 from buquet.ledger.compare_and_set import Lost
-from buquet.ledger.worker_records import LAPSED_CACHE_TTL
+from buquet.ledger.worker_records import EXPIRED_LEASE_CACHE_TTL
 from buquet.worker.scheduler.ready_queue import LATE, OWN
 from tests.simulation.faults.planting import (
     Catalog,
@@ -89,7 +89,7 @@ def _(compare_and_set, *arguments, **options):
     return compare_and_set(*arguments, **options | {"is_mine": returns(False)})
 
 
-@wrap("G1", "an unclear submit is called a failed one", "ledger.ledger.unclear_submit")
+@wrap("G1", "an unclear submit is called a failed one", "ledger.ledger.unclear_submit_error")
 def _(_original, task_ids, error):
     return error
 
@@ -107,7 +107,7 @@ add("G4", "one write id is kept", "ledger.ledger.KEPT_WRITE_IDS", 1)
 add(
     "G2",
     "a submit that was held up is not brought forward",
-    f"{LEDGER}._try_to_bring_forward",
+    f"{LEDGER}._try_to_move_entry_to_now",
     skip,
 )
 add(
@@ -166,15 +166,15 @@ def _(placed, batch, due):
     return placed(batch, due.replace(second=59, microsecond=999_999) if batch.due else due)
 
 
-@wrap("index", "an early entry is deleted at once", "core.index.standing")
-def _(standing, *arguments):
-    found = standing(*arguments)
-    return Standing.STALE if found is Standing.EARLY else found
+@wrap("index", "an early entry is deleted at once", "core.index.entry_state")
+def _(entry_state, *arguments):
+    found = entry_state(*arguments)
+    return EntryState.STALE if found is EntryState.EARLY else found
 
 
 @wrap("index", "a first entry is tidied for want of an object", f"{READER}.read_entry")
 def _(read_entry, reader, entry, modified, **options):
-    if reader.now() - modified > index.STRAY_AGE:
+    if reader.now() - modified > index.ABANDONED_ENTRY_AGE:
         entry = altered(entry, "is_first", False)
     return read_entry(altered(reader, "load", reader._load_object), entry, modified, **options)
 
@@ -195,7 +195,12 @@ def _(first_prefixes, batch_id):
     return first_prefixes(batch_id)[:1]
 
 
-add("G2", "entries are looked for from the present minute on", "core.index.WATERMARK_MINUTES", 0)
+add(
+    "G2",
+    "entries are looked for from the present minute on",
+    "core.index.MAX_ENTRY_BACKDATE_MINUTES",
+    0,
+)
 add(
     "index",
     "what has expired is not listed",
@@ -211,7 +216,7 @@ add(
 add(
     "index",
     "who lists deletes what is being written",
-    "client.query.listing.STRAY_AGE",
+    "client.query.listing.ABANDONED_ENTRY_AGE",
     timedelta.min,
 )
 
@@ -229,10 +234,10 @@ def _(_original, reader):
     return reader.now()
 
 
-@wrap("G3", "a worker that was seen alive is not looked at again", f"{RECORDS}._lease")
+@wrap("G3", "a worker that was seen alive is not looked at again", f"{RECORDS}._lease_end")
 def _(lease, records, worker_id, claimed_until, now):
     until, seen_at = records._leases.get(worker_id, (EPOCH, EPOCH))
-    is_recent = now - seen_at < LAPSED_CACHE_TTL
+    is_recent = now - seen_at < EXPIRED_LEASE_CACHE_TTL
     return until if is_recent else lease(records, worker_id, claimed_until, now)
 
 
@@ -250,7 +255,7 @@ add("G5", "clocks are taken not to drift", "clock.MAX_DRIFT_RATE", 0.0)
 add(
     "G3",
     "a lapsed claim is taken back without a look at its worker",
-    f"{RECORDS}._lease",
+    f"{RECORDS}._lease_end",
     returns(EPOCH),
 )
 

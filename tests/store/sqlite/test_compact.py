@@ -14,7 +14,7 @@ from buquet import Worker, connect
 from buquet.cli.app import app
 from buquet.errors import StoreNotFound
 from buquet.store.sqlite.compact import compact
-from buquet.store.sqlite.pool import TABLE
+from buquet.store.sqlite.pool import CREATE_TABLE
 from tests.released import RELEASES
 from tests.released.code import released_package
 
@@ -76,7 +76,7 @@ def python(*arguments, **options):
 
 @pytest.fixture
 def old(tmp_path):
-    query(tmp_path / "queue.db", f"{TABLE} WITHOUT ROWID")
+    query(tmp_path / "queue.db", f"{CREATE_TABLE} WITHOUT ROWID")
     return fill(tmp_path / "queue.db")
 
 

@@ -11,7 +11,7 @@ import pytest
 from buquet.errors import StoreUnavailable
 from buquet.store.sqlite import disk
 from buquet.store.sqlite.compact import compact
-from buquet.store.sqlite.pool import TABLE
+from buquet.store.sqlite.pool import CREATE_TABLE
 
 MB = 10**6
 
@@ -20,7 +20,7 @@ def old_file(folder, *, count, key_size=10, body_size=0):
     path = folder / "queue.db"
     with closing(sqlite3.connect(path)) as file, file:
         file.execute("PRAGMA journal_mode = WAL")
-        file.execute(f"{TABLE} WITHOUT ROWID")
+        file.execute(f"{CREATE_TABLE} WITHOUT ROWID")
         rows = ((f"{number:0{key_size}}", bytes(body_size)) for number in range(count))
         file.executemany("INSERT INTO buquet_objects VALUES (?, 'etag', 0, ?)", rows)
     return path
@@ -103,7 +103,7 @@ def test_compact_first_says_which_disk_lacks_how_much(
 ):
     disks.own, disks.temporary = own * MB, temporary * MB
     if not is_shared:
-        monkeypatch.setattr(disk, "share_disk", lambda *_: False)
+        monkeypatch.setattr(disk, "are_on_same_disk", lambda *_: False)
     before = state(large_old_file)
 
     with pytest.raises(StoreUnavailable, match=expected):
@@ -124,7 +124,7 @@ def test_a_temporary_directory_that_fills_up_is_named(large_old_file, disks, mon
 
     disks.temporary = 1.1 * MB
     before = state(large_old_file)
-    monkeypatch.setattr(disk, "share_disk", lambda *_: False)
+    monkeypatch.setattr(disk, "are_on_same_disk", lambda *_: False)
     monkeypatch.setattr(sqlite3, "connect", connect)
 
     with pytest.raises(StoreUnavailable, match=r"temporary' has 1\.1 MB free, and needs 1\.1 to"):

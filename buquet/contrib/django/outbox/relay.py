@@ -35,7 +35,7 @@ from buquet.errors import (
     UnknownDependency,
 )
 from buquet.ledger.ledger import Edit, Ledger
-from buquet.store.patience import one_operation
+from buquet.store.patience import with_shared_deadline
 
 logger = logging.getLogger(__name__)
 
@@ -192,7 +192,7 @@ class Delivery:
         self._dependencies = id_runs.by_batch(item.needs)
         self._newest_seen = ""
 
-    @one_operation
+    @with_shared_deadline
     def submit(self) -> Task | None:
         """Store the task unless it is stored, and return it. None means: retry if the row exists.
 

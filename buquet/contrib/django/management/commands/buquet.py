@@ -21,7 +21,7 @@ from buquet.contrib.django.outbox.backlog import Backlog, doctor_checks
 from buquet.contrib.django.queues import share_store
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue
 from buquet.errors import InvalidOptions
-from buquet.testing.sandbox import confined_to
+from buquet.testing.sandbox import children_confined_to
 
 _DJANGO_OPTIONS = ("--backend", "--queue-name", "--settings", "--pythonpath")
 _DJANGO_FLAGS = ("--traceback", "--skip-checks", "--no-color")
@@ -84,7 +84,7 @@ class Command(base.QueueCommand):
             # A file of tasks repeats their types, and a failed import is slow.
             stored_call=partial(_stored_call, given["backend"], cache(_function_at)),
         )
-        with within(site), confined_to(queue):
+        with within(site), children_confined_to(queue):
             if self._called_from_command_line:
                 main(["--debug", *arguments] if given["traceback"] else arguments)
             with (

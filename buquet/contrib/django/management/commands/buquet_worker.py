@@ -21,7 +21,7 @@ from buquet.core import texts
 from buquet.process import exporter
 from buquet.process.exits import run_and_exit
 from buquet.store.location import url_of
-from buquet.testing.sandbox import confined_to, is_test_run
+from buquet.testing.sandbox import children_confined_to, is_test_run
 
 _DEFAULTS = {each.name: each.default for each in fields(WorkerOptions) if each.name != "target"}
 """The options of `buquet worker`, with their defaults."""
@@ -64,7 +64,11 @@ class Command(base.QueueCommand):
         if self._called_from_command_line or options.is_supervised:
             flags = ["--debug"] if given["traceback"] else []
             flags += [] if given["verbosity"] else ["--quiet"]
-            with confined_to(get_queue(given["backend"])) if is_test_run() else nullcontext():
+            with (
+                children_confined_to(get_queue(given["backend"]))
+                if is_test_run()
+                else nullcontext()
+            ):
                 base.export_worker(given)
                 run_and_exit(partial(_run_buquet_worker, flags, chosen))
 
