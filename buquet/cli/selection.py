@@ -114,7 +114,7 @@ class Selector:
         if not self.has_filters:
             raise InvalidOptions("Specify the tasks: pass their ids, or filters such as --status.")
         filters = self.filters(queue.now(), action.default_statuses) | {"limit": self.limit}
-        filters["due_after"] = queue.now() if action.is_for_later else None
+        filters["due_after"] = queue.now() if action.selects_only_not_yet_due else None
         wanted = select(session, queue, filters)
         show.note_late(queue.inspector.count_late(evolve(wanted, limit=None)))
         ids = list(action.ids_in_order(queue.inspector.tasks(wanted)))
@@ -128,7 +128,7 @@ class Selector:
 def select(session: Session, queue: Queue, filters: Filters) -> Selection:
     """Validate filters, and resolve their queue names to task types."""
     wanted = queue.inspector.select(filters)
-    if wanted.queues and wanted.queues.unknown and load_queue_names(session, queue):
+    if wanted.queues and wanted.queues.unknown_names and load_queue_names(session, queue):
         return queue.inspector.select(filters)
     return wanted
 

@@ -12,7 +12,7 @@ from uuid import uuid4
 
 from attrs import evolve, frozen
 
-from buquet.client.intake import NewTask, Prepared, Submission
+from buquet.client.intake import NewTask, PreparedOptions, Submission
 from buquet.client.queue import Queue
 from buquet.client.submit import build, unique
 from buquet.client.submit.build import Item
@@ -40,7 +40,7 @@ class Captured:
 def prepare(queue: Queue | None, call: Call) -> Call:
     """Return a copy of a call, with the headers that the queue's middleware gives it now."""
     task_type, input, given = call
-    input, options = copy_of_input(input), Prepared(_copy_of_options(given))
+    input, options = copy_of_input(input), PreparedOptions(_copy_of_options(given))
     if (own := getattr(given, "own", None)) is not None:
         options.own = _copy_of_options(own)
     copy = task_type, input, cast(SubmitOptions, options)
@@ -53,7 +53,7 @@ def prepare(queue: Queue | None, call: Call) -> Call:
             options["headers"] = headers
         if added and options.own is not None:
             options.own = resolve.merged(options.own, {"headers": added})
-        options.seen_by = {id(queue): key} if key else {}
+        options.unique_key_by_queue = {id(queue): key} if key else {}
     return copy
 
 
@@ -67,7 +67,7 @@ def capture(queue: Queue, task: NewTask) -> Captured:
     task_type, input, *rest = task
     options = rest[0] if rest else SubmitOptions()
     # Popped, so that submitting the same call again makes another task.
-    key = getattr(options, "seen_by", {}).pop(id(queue), None)
+    key = getattr(options, "unique_key_by_queue", {}).pop(id(queue), None)
     return _capture(queue, (task_type, input, options), key or uuid4().hex, is_seen=bool(key))[0]
 
 
@@ -86,24 +86,24 @@ def _capture(
         if item.is_unique and _sets_unique_key(queue, task_type, input, own):
             unique.key_of(item)
         elif key:
-            item = _with_key(item, key)
+            item = _with_unique_key(item, key)
             task_id = keys.task_id(unique.key_of(item).batch_id, 0)
         if intake.middleware:
             facts = Facts(now=now, by=queue.ledger.by)
             submission.tasks = [build.task(task_id or "", item, terms, facts)]
         headers = dict(submission.headers)
     if "depends_on" in item.options:
-        item.options["depends_on"] = resolve.Needs(item.needs)
+        item.options["depends_on"] = resolve.PackedDependencies(item.needs)
     return Captured(item, task_id), headers
 
 
 def _sets_unique_key(queue: Queue, task_type: str, input: Any, own: SubmitOptions) -> bool:
     """Return whether the call or its function sets a unique key. Site defaults don't count."""
     handler = queue.intake.handler(task_type, input)
-    return bool(resolve.KEY_OPTIONS & {*own, *(handler.defaults if handler else ())})
+    return bool(resolve.UNIQUE_KEY_OPTIONS & {*own, *(handler.defaults if handler else ())})
 
 
-def _with_key(item: Item, key: str) -> Item:
+def _with_unique_key(item: Item, key: str) -> Item:
     """Give an item the unique key that fixes its id, and drop the options of any other key."""
     meant_for_others = ("unique_for", "idempotency_ttl", "on_conflict")
     kept: Any = {name: it for name, it in item.options.items() if name not in meant_for_others}

@@ -125,11 +125,11 @@ class Eager:
             return place
         return place._replace(due=self._due.get(task.id, min(place.due, self._now)))
 
-    def best_place(self, place: Place) -> Place:
+    def earliest_possible_place(self, place: Place) -> Place:
         """Return the earliest place by eager time for a task with this place by store time."""
         return place._replace(due=0) if self._now else place
 
-    def is_early(self, place: Place) -> bool:
+    def is_not_yet_due(self, place: Place) -> bool:
         """Return whether a place is not yet due by eager time, so that its task must wait."""
         return 0 < self._now < place.due
 

@@ -21,7 +21,7 @@ from buquet.errors import ConfigurationError
 from buquet.events.hooks import current_task, submit_scope
 from buquet.events.reporter import Reporter
 
-Bid = tuple[Place, int]
+RankedPlace = tuple[Place, int]
 """The place of a worker's next task, and the worker's rank, which breaks ties."""
 
 
@@ -31,7 +31,7 @@ class LoopWorker(Protocol):
     def next_place(self) -> Place:
         """Return where this worker's next job stands in the order of tasks."""
 
-    def step(self, rank: int, rival: Bid | None) -> bool:
+    def step(self, rank: int, rival: RankedPlace | None) -> bool:
         """Do one job, unless the `rival` worker's task comes first. Return whether it did."""
 
     def poll_again(self) -> bool:
@@ -41,7 +41,7 @@ class LoopWorker(Protocol):
         """Wait for a task that is nearly due. Return whether there may be new work."""
 
 
-Join = Callable[["Loop"], AbstractContextManager[LoopWorker]]
+WorkerStarter = Callable[["Loop"], AbstractContextManager[LoopWorker]]
 """A function by which a worker joins a loop: it starts the worker, and stops it afterwards."""
 
 
@@ -57,7 +57,7 @@ class Loop:
         self._outer = current_loop()
         self._queues: dict[Immediate, None] = {}
         self._has_new_work = False
-        self._members: dict[Join, LoopWorker] = {}
+        self._members: dict[WorkerStarter, LoopWorker] = {}
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
@@ -80,7 +80,7 @@ class Loop:
     @property
     def has_one_worker(self) -> bool:
         """Whether the loop has only one worker."""
-        return len({*self._members, *self._joins()}) == 1
+        return len({*self._members, *self._worker_starters()}) == 1
 
     def belongs_to_other_loop(self, batch_id: str) -> bool:
         """Return whether a batch belongs to a loop that is under way in another thread."""
@@ -89,7 +89,7 @@ class Loop:
             loop = loop._outer
         return owner is not None and owner is not loop
 
-    def drain(self, join: Join, member: LoopWorker) -> None:
+    def drain(self, join: WorkerStarter, member: LoopWorker) -> None:
         """Run a started worker's due tasks, and the tasks that they lead to."""
         self.eager.is_running_outer_submit = False
         self._members, self._has_new_work = {join: member}, True
@@ -109,11 +109,11 @@ class Loop:
                     pass
         self.eager.raise_error()
 
-    def _joins(self) -> list[Join]:
+    def _worker_starters(self) -> list[WorkerStarter]:
         return [join for each in tuple(self._queues) for join in (*each.workers, *each.fallbacks)]
 
     def _start_workers(self, stack: ExitStack) -> Sequence[LoopWorker]:
-        for join in self._joins():
+        for join in self._worker_starters():
             if join not in self._members:
                 self._members[join] = stack.enter_context(join(self))
         return list(self._members.values())
@@ -155,9 +155,9 @@ class Immediate:
     """
 
     def __init__(self, queue: QueueMethods, reporter: Reporter, *, is_eager: bool) -> None:
-        self.workers: list[Join] = []
+        self.workers: list[WorkerStarter] = []
         """For each worker of this process, the function that starts it for a loop."""
-        self.fallbacks: list[Join] = []
+        self.fallbacks: list[WorkerStarter] = []
         """The same for Django's and Flask's default workers, which run the remaining tasks."""
         self.started: list[Callable[..., object]] = []
         """The startup hooks that `workers` have called. A fallback does not call them again."""

@@ -25,7 +25,7 @@ MAX_REMEMBERED_BATCHES = 5000
 """For how many batches the order is remembered: as many as a worker keeps in its table."""
 
 
-_serials = count(1)
+_submit_serial_numbers = count(1)
 
 
 class Place(NamedTuple):
@@ -40,7 +40,7 @@ class Place(NamedTuple):
     """The task's position in its submit; if that is unknown, when it was stored."""
 
 
-class _Item(Protocol):
+class _NumberedItem(Protocol):
     @property
     def number(self) -> int: ...
     @property
@@ -51,20 +51,22 @@ class _Item(Protocol):
 class Submit:
     """One call that stores tasks. It is created in the caller's context."""
 
-    serial: int = field(factory=_serials.__next__)
+    serial: int = field(factory=_submit_serial_numbers.__next__)
     owner: SubmitScope | None = field(factory=submit_scope.get)
-    is_timed: bool = False
+    is_ordered_by_clock: bool = False
     """Whether the call stores one task by the real clock, so that its time shows its order."""
-    _began: datetime | None = None
-    _latest: ClassVar[datetime] = EPOCH
+    _first_batch_at: datetime | None = None
+    _last_created_at: ClassVar[datetime] = EPOCH
     """When the last timed task was created. Tests can freeze the machine's clock, too."""
 
-    def lag(self, created_at: datetime) -> int:
+    def lag_micros(self, created_at: datetime) -> int:
         """Return how many microseconds after the call's first batch another was made."""
-        self._began = self._began or created_at
-        return epoch_micros(created_at) - epoch_micros(self._began)
+        self._first_batch_at = self._first_batch_at or created_at
+        return epoch_micros(created_at) - epoch_micros(self._first_batch_at)
 
-    def note(self, batch_id: str, items: Sequence[_Item], created_at: datetime | None) -> None:
+    def remember_batch(
+        self, batch_id: str, items: Sequence[_NumberedItem], created_at: datetime | None
+    ) -> None:
         """Remember a batch of this call. `created_at` is None if it may be a duplicate."""
         if self.owner and created_at:
             self.owner.batches.append(batch_id)
@@ -72,13 +74,21 @@ class Submit:
             if owner_of(batch_id) is None:
                 _submitted_batches[batch_id] = known._replace(owner=self.owner)
             return
-        fixed = tuple(n for n, each in enumerate(items) if each.options.get("schedule_at"))
-        if self.is_timed and not (self.owner or fixed) and self._has_clock_moved(created_at):
+        schedule_at_positions = tuple(
+            n for n, each in enumerate(items) if each.options.get("schedule_at")
+        )
+        if (
+            self.is_ordered_by_clock
+            and not (self.owner or schedule_at_positions)
+            and self._has_clock_moved(created_at)
+        ):
             _submitted_batches.pop(batch_id, None)
             return
         numbers = array("I", [each.number for each in items])
-        lag = self.lag(created_at) if created_at else 0
-        _submitted_batches[batch_id] = _SubmittedBatch(self, self.owner, numbers, fixed, lag)
+        lag_micros = self.lag_micros(created_at) if created_at else 0
+        _submitted_batches[batch_id] = _SubmittedBatch(
+            self, self.owner, numbers, schedule_at_positions, lag_micros
+        )
         if len(_submitted_batches) > MAX_REMEMBERED_BATCHES:
             _submitted_batches.popitem(last=False)  # atomic, where an iterator would not be
 
@@ -86,7 +96,10 @@ class Submit:
     def _has_clock_moved(cls, created_at: datetime | None) -> bool:
         if created_at is None:
             return True
-        has_moved, cls._latest = created_at != cls._latest, created_at  # threads pass each other
+        has_moved, cls._last_created_at = (
+            created_at != cls._last_created_at,
+            created_at,
+        )  # threads pass each other
         return has_moved
 
 
@@ -94,9 +107,9 @@ class _SubmittedBatch(NamedTuple):
     submit: Submit
     owner: SubmitScope | None
     numbers: Sequence[int]
-    fixed: tuple[int, ...]
+    schedule_at_positions: tuple[int, ...]
     """The positions of the tasks with `schedule_at`."""
-    lag: int
+    lag_micros: int
 
     def position(self, task: Task) -> int:
         """Return a task's position in its batch. For a unique key, only the last is known."""
@@ -113,31 +126,35 @@ def place_of(task: Task) -> Place:
     if known is None:
         return Place(-task.priority, due, 0, epoch_micros(task.created_at))
     if task.version == 1 and not has_fixed_time(task):
-        due -= known.submit.lag(task.created_at)
+        due -= known.submit.lag_micros(task.created_at)
     return Place(-task.priority, due, known.submit.serial, known.numbers[known.position(task)])
 
 
 def submit_order_key(task: Task) -> tuple[int, int, int]:
     """Return a key that sorts tasks in the order of their submits."""
     known = _submitted_batches.get(task.batch_id)
-    lag = known.submit.lag(task.created_at) if known else 0
-    return epoch_micros(task.created_at) - lag, *place_of(task)[2:]
+    lag_micros = known.submit.lag_micros(task.created_at) if known else 0
+    return epoch_micros(task.created_at) - lag_micros, *place_of(task)[2:]
 
 
-def first_place(entry: keys.Entry, modified: datetime) -> Place:
+def earliest_place_in_batch(entry: keys.Entry, modified: datetime) -> Place:
     """Return the earliest place that a task of an unread batch may have."""
     due, known = round(entry.due * 1e6), _submitted_batches.get(entry.batch_id)
     if known is None:
         return Place(-entry.priority, due, 0, epoch_micros(modified))
-    lag = max(known.lag, 0) if known.fixed or not entry.is_first else known.lag
-    return Place(-entry.priority, due - lag, known.submit.serial, known.numbers[0])
+    lag_micros = (
+        max(known.lag_micros, 0)
+        if known.schedule_at_positions or not entry.is_first
+        else known.lag_micros
+    )
+    return Place(-entry.priority, due - lag_micros, known.submit.serial, known.numbers[0])
 
 
 def has_fixed_time(task: Task) -> bool:
     """Return whether a task waits for the `schedule_at` of its submit, and not for a delay."""
     known = _submitted_batches.get(task.batch_id)
     is_waiting = task.available_at > task.created_at and not task.attempt + task.reschedule_count
-    return is_waiting and known is not None and known.position(task) in known.fixed
+    return is_waiting and known is not None and known.position(task) in known.schedule_at_positions
 
 
 def owner_of(batch_id: str) -> SubmitScope | None:

@@ -24,7 +24,7 @@ from buquet.core.schedule import MAX_PLAN_AHEAD, Schedule
 from buquet.core.transitions import Facts
 from buquet.errors import DamagedObject, StoreUnavailable
 from buquet.events.hooks import HookRunner
-from buquet.handlers.options import CARRIED_OVER
+from buquet.handlers.options import INHERITED_OPTIONS
 from buquet.handlers.resolve import Terms
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import Loaded
@@ -67,7 +67,7 @@ class Planner:
     ) -> SavedSchedule | None:
         """Write and plan a new version of a schedule; None if another write came first."""
         old = saved.schedule if saved else None
-        new = self._with_new_version(new, old, now)
+        new = self._as_unplanned_version(new, old, now)
         if old is not None:
             new = self._store_missed_runs(new, old, now)
         seconds = self._ledger.control.set_has_schedules().plan_ahead_seconds
@@ -87,7 +87,7 @@ class Planner:
         kept = set(map(old.batch_id, missed))
         return evolve(new, withdrawn=tuple(each for each in new.withdrawn if each not in kept))
 
-    def _with_new_version(self, new: Schedule, old: Schedule | None, now: datetime) -> Schedule:
+    def _as_unplanned_version(self, new: Schedule, old: Schedule | None, now: datetime) -> Schedule:
         """Return `new` with nothing planned yet, and the planned runs of `old` to withdraw."""
         # A run planned by an older version must not pass for a run of the new one.
         changed_at = max(now, old.changed_at + timedelta.resolution) if old else now
@@ -99,7 +99,7 @@ class Planner:
     ) -> SavedSchedule:
         """Withdraw the runs that an older version or a fast clock had planned."""
         if saved.schedule.is_misplanned(now, until):
-            begun = self._with_new_version(saved.schedule, saved.schedule, now)
+            begun = self._as_unplanned_version(saved.schedule, saved.schedule, now)
             saved = self._records.write(begun, saved.etag) or saved
         return self.withdraw(saved)
 
@@ -111,10 +111,10 @@ class Planner:
         stored = [self._store_run(schedule, each, now) for each in due]
         # Stored first, recorded afterwards: a sweeper that dies in between loses nothing.
         if self._records.write(evolve(schedule, planned_until=due[-1]), saved.etag) is None:
-            self._cancel_if_changed(schedule)
+            self._cancel_runs_if_schedule_changed(schedule)
         return sum(stored)
 
-    def _cancel_if_changed(self, schedule: Schedule) -> None:
+    def _cancel_runs_if_schedule_changed(self, schedule: Schedule) -> None:
         """Cancel the runs just planned, if the schedule has changed in the meantime."""
         saved = self._records.read(schedule.name)
         now = self._ledger.now()
@@ -153,12 +153,12 @@ class Planner:
         """Store one run, unless another planner has. Return whether it was new."""
         facts = self._ledger.facts(f"schedule {schedule.name}")
         if facts.now - read_at > MIN_PRUNE_AGE / 2:  # it may have been stored, run and pruned since
-            raise _suspension_error(schedule)
+            raise _process_suspended_error(schedule)
         item = build.item(0, schedule.task_type, schedule.input, note=schedule.input_defaults)
         terms = Terms(
             available_at=due,
             expires_at=schedule.deadline(due),
-            **{name: getattr(schedule, name) for name in CARRIED_OVER},
+            **{name: getattr(schedule, name) for name in INHERITED_OPTIONS},
         )
         absent = _empty_batch(schedule, schedule.batch_id(due))
         task = build.task(keys.task_id(absent.id, 0), item, terms, facts)
@@ -173,7 +173,7 @@ class Planner:
             return True
         current = result.current
         if current is None or current.etag is None:
-            raise _suspension_error(schedule)
+            raise _process_suspended_error(schedule)
         if any(facts.now - task.updated_at > MIN_PRUNE_AGE / 2 for task in current.batch.tasks):
             # Once it is recorded, it could be pruned while another planner is about to store it. A
             # write keeps it for another day.
@@ -217,7 +217,7 @@ def _empty_batch(schedule: Schedule, batch_id: str) -> Batch:
     return index.new_batch(batch_id, schedule.task_type, schedule.priority)
 
 
-def _suspension_error(schedule: Schedule) -> StoreUnavailable:
+def _process_suspended_error(schedule: Schedule) -> StoreUnavailable:
     return StoreUnavailable(
         f"This process was suspended while it planned schedule {schedule.name!r}."
     )

@@ -161,7 +161,7 @@ class Pruner:
         limits = [key for key in old if key.startswith(keys.LIMITS)]
         if limits and not self._is_dry:
             self._check_store()
-            list(act_on_each(partial(self._delete_if_idle, now), limits, name="prune"))
+            list(act_on_each(partial(self._delete_limit_if_idle, now), limits, name="prune"))
         keys_of_batches = list(filter(keys.batch_id_of, old))
         batches = list(act_on_each(partial(self._read, now), keys_of_batches, name="prune"))
         for each in batches:
@@ -219,7 +219,7 @@ class Pruner:
         report.batches += len(batches)
         report.tasks += sum(batch.tasks for batch in batches)
 
-    def _delete_if_idle(self, now: datetime, key: str) -> None:
+    def _delete_limit_if_idle(self, now: datetime, key: str) -> None:
         digest = key.removeprefix(keys.LIMITS).removesuffix(".json")
         saved = self._ledger.limits.read(digest)
         record = self._ledger.limits.without_expired_holders(digest, saved.record, now)

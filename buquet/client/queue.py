@@ -230,8 +230,8 @@ class Queue:
         with self.intake.submission(options):  # it ends before the first task is stored
             items = self.intake.items(tasks, options, now)
         if self.immediate is not None:
-            return self._run_each(items)
-        return self._calling_hooks(insert.store_stream(self.ledger, items, batch_size))
+            return self._store_and_run_each(items)
+        return self._iterate_and_run_hooks(insert.store_stream(self.ledger, items, batch_size))
 
     def now(self) -> datetime:
         """Return the store's time, by which deadlines are judged."""
@@ -303,7 +303,7 @@ class Queue:
         """
         wanted = self.inspector.select({"queue_name": queue_name})
         found = self.inspector.stats(self.workers(), wanted.queues, is_quick=False)
-        self._log_notice(wanted)
+        self._log_unknown_queue_warning(wanted)
         return found
 
     def workers(self) -> tuple[WorkerRecord, ...]:
@@ -504,7 +504,7 @@ class Queue:
         """
         task = self.ledger.fill(self._change(task_id, "resubmit", None))
         copy = self.intake.copy_of(task, options)
-        return self.submit(task.task_type, copy.flagged, **copy.options)
+        return self.submit(task.task_type, copy.input_with_default_flags, **copy.options)
 
     def resubmit_many(
         self,
@@ -699,7 +699,7 @@ class Queue:
         report = pruner.prune()
         if selection.queues and not report.tasks:
             selection.queues.require_known()
-        self._log_notice(selection)
+        self._log_unknown_queue_warning(selection)
         return report
 
     def _store_one(self, task_type: str, input: Any, options: SubmitOptions) -> Sequence[Task]:
@@ -727,7 +727,7 @@ class Queue:
         """Return new tasks; in immediate mode, with their results."""
         return self.immediate.with_results(tasks) if self.immediate else tasks
 
-    def _run_each(self, items: Iterable[Item]) -> Iterator[Task]:
+    def _store_and_run_each(self, items: Iterable[Item]) -> Iterator[Task]:
         """Store and run one task at a time: a task stored ahead would run early, as a leftover."""
         for item in items:
             with self._deferring_runs():
@@ -736,7 +736,7 @@ class Queue:
                 self._run_immediately(tasks)
             yield from self._with_results(tasks)
 
-    def _calling_hooks(self, tasks: Iterator[Task]) -> Iterator[Task]:
+    def _iterate_and_run_hooks(self, tasks: Iterator[Task]) -> Iterator[Task]:
         while True:
             with self.hooks.called_after():
                 task = next(tasks, None)
@@ -750,9 +750,9 @@ class Queue:
 
     def _matching_tasks(self, wanted: Selection) -> Iterator[Task]:
         yield from self.inspector.tasks(wanted)
-        self._log_notice(wanted)
+        self._log_unknown_queue_warning(wanted)
 
-    def _log_notice(self, wanted: Selection) -> None:
+    def _log_unknown_queue_warning(self, wanted: Selection) -> None:
         if wanted.notice:
             logger.warning("%s", wanted.notice)
 

@@ -25,7 +25,7 @@ from buquet.errors import ConfigurationError, InvalidOptions, InvalidPayload
 from buquet.handlers import naming, resolve
 from buquet.handlers.handler import Handler, HandlerOptions
 from buquet.handlers.hooks import HookDecorators, TaskHooks
-from buquet.handlers.options import CARRIED_OVER, SubmitOptions
+from buquet.handlers.options import INHERITED_OPTIONS, SubmitOptions
 from buquet.handlers.parameters import Parameters
 
 P = ParamSpec("P")
@@ -138,13 +138,13 @@ class Registry(HookDecorators):
         Raises:
             ConfigurationError: if there is none yet.
         """
-        return self._root()._own_queue()  # noqa: SLF001
+        return self._queue_provider()._own_queue()  # noqa: SLF001
 
-    def _root(self) -> Registry:
+    def _queue_provider(self) -> Registry:
         """Return the registry that provides the queue: the last bound includer, or itself."""
         if not self._includers:
             return self
-        roots = [each._root() for each in reversed(self._includers)]  # noqa: SLF001
+        roots = [each._queue_provider() for each in reversed(self._includers)]  # noqa: SLF001
         return next((each for each in (*roots, self) if each._has_queue()), roots[0])  # noqa: SLF001
 
     def _has_queue(self) -> bool:
@@ -179,7 +179,7 @@ class Registry(HookDecorators):
             queue: the queue.
             unless_bound: if the registry already has a queue, keep it.
         """
-        root = self._root()
+        root = self._queue_provider()
         if root is self:
             self._bind(queue, unless_bound=unless_bound)
             if self._includers and not unless_bound:  # none of them has a queue yet
@@ -259,7 +259,7 @@ class Registry(HookDecorators):
         resolve.check_option_names(settled, ScheduleOptions)
 
         def declare(function: Callable[P, R]) -> TaskFunction[P, R]:
-            task, handler, call_of = self._to_schedule(function)
+            task, handler, call_of = self._as_schedulable_task(function)
             parameters = cast(Parameters, handler.parameters)
             parameters.require_object(arguments or {})
             _require_schedulable_options(handler)
@@ -286,7 +286,7 @@ class Registry(HookDecorators):
 
         return declare
 
-    def _to_schedule(
+    def _as_schedulable_task(
         self, function: Callable[P, R]
     ) -> tuple[TaskFunction[P, R], Handler, Callable[..., Any]]:
         """Return a function as a task, its handler, and a function that builds its calls."""
@@ -444,7 +444,7 @@ def _reachable(
 def _require_schedulable_options(handler: Handler) -> None:
     """Refuse options that runs of a schedule would ignore."""
     for name, value in handler.defaults.items():
-        if value and name not in (*CARRIED_OVER, "ttl", "ttl_seconds"):
+        if value and name not in (*INHERITED_OPTIONS, "ttl", "ttl_seconds"):
             raise ConfigurationError(
                 f"Runs of a schedule can't have {name!r}, which task {handler.task_type!r} "
                 "declares. Let the schedule run a task of another type, which submits this one."

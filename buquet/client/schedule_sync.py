@@ -52,17 +52,17 @@ def sync_schedules(queue: Queue, given: Sequence[Declaration], *, prune: bool) -
             with suppress(ScheduleNotFound):
                 queue.schedules.delete(name)
     elif found:
-        logger.warning("%s", describe_orphans(found))
+        logger.warning("%s", describe_undeclared(found))
     return SyncReport(saved, found if prune else [])
 
 
-def orphans(queue: Queue, schedules: Iterable[Schedule]) -> list[str]:
+def undeclared_schedules(queue: Queue, schedules: Iterable[Schedule]) -> list[str]:
     """Return the names of the schedules that their apps no longer declared at the last sync."""
     owners = _records(queue).read_owners()[0].owners
     return [each.name for each in schedules if any(owner.has_dropped(each) for owner in owners)]
 
 
-def describe_orphans(names: Iterable[str]) -> str:
+def describe_undeclared(names: Iterable[str]) -> str:
     """Return a message that names the orphans, and says how to delete them."""
     return (
         f"These schedules are still stored, but no longer declared: {', '.join(names)}. "

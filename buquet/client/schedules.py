@@ -29,7 +29,7 @@ from buquet.errors import (
 )
 from buquet.events.hooks import HookRunner
 from buquet.handlers import resolve
-from buquet.handlers.options import CARRIED_OVER, SubmitOptions
+from buquet.handlers.options import INHERITED_OPTIONS, SubmitOptions
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.payloads import MAX_INLINE_BYTES
 from buquet.ledger.schedule_records import ScheduleRecords
@@ -87,7 +87,7 @@ class Periodic:
 def with_defaults(given: ScheduleOptions, submit_options: Mapping[str, Any]) -> ScheduleOptions:
     """Fill in a schedule's options from its task's submit options, where runs support them."""
     defaults: Any = {
-        name: submit_options[name] for name in (*CARRIED_OVER, "ttl") if name in submit_options
+        name: submit_options[name] for name in (*INHERITED_OPTIONS, "ttl") if name in submit_options
     }
     if "ttl_seconds" in submit_options and defaults.get("ttl") is None:
         seconds = submit_options["ttl_seconds"]
@@ -123,7 +123,7 @@ def make_schedule(
         starts_at = min(old.starts_at, max(now, old.changed_at)) if old else now
         if ends_at is not None:  # an ended schedule may still be in the code, and is accepted
             starts_at = min(starts_at, ends_at - timedelta.resolution)
-    terms = resolve.terms({key: given.pop(key) for key in CARRIED_OVER if key in given}, now)
+    terms = resolve.terms({key: given.pop(key) for key in INHERITED_OPTIONS if key in given}, now)
     return Schedule(
         name=name,
         task_type=keys.check_task_type(task_type),
@@ -137,7 +137,7 @@ def make_schedule(
         is_enabled=old.is_enabled if old else True,
         changed_at=now,
         planned_until=now,
-        **{key: getattr(terms, key) for key in CARRIED_OVER},
+        **{key: getattr(terms, key) for key in INHERITED_OPTIONS},
         **given,
     )
 
@@ -215,7 +215,7 @@ class Schedules:
         item = self._intake.item(task_type, input, {})
         if item.size > MAX_INLINE_BYTES:  # the record is rewritten for each occurrence
             raise PayloadTooLarge("input", item.size, MAX_INLINE_BYTES)
-        return item.flagged
+        return item.input_with_default_flags
 
     def enable(self, name: str) -> Schedule:
         """Enable a schedule again, from now on.

@@ -72,7 +72,7 @@ class ChangeRequest:
     def _build_selection(self, now: datetime) -> Selection:
         view, action = self._view, self._action
         selection = filters.selection(view, self._filters, self._asked_at, action.default_statuses)
-        if action.is_for_later:
+        if action.selects_only_not_yet_due:
             selection = evolve(selection, due_after=now)
         # Leave out tasks that have changed since the confirmation page was shown.
         latest = min(self._asked_at, now) + CLOCK_TOLERANCE
@@ -89,7 +89,7 @@ class ChangeRequest:
         label = f"{verb} {number} {adverb}".strip()
         form = self._view.form(
             self._hidden_fields(self._ids),
-            deadline_field() if self._action.has_deadline else None,
+            deadline_field() if self._action.accepts_new_deadline else None,
             dependents_field() if "dependents" in self._action.options else None,
             button(label, name="do", value=self._name, class_="sure"),
             back,
@@ -103,7 +103,7 @@ class ChangeRequest:
         """Return the number of matching tasks as text, or a lower bound if there are many."""
         search = self._view.queue.inspector.tasks(self._selection, MAX_REQUESTS_FOR_COUNT)
         number = sum(1 for _ in islice(search, MAX_TASKS_COUNTED))
-        is_all = number < MAX_TASKS_COUNTED and not search.is_cut
+        is_all = number < MAX_TASKS_COUNTED and not search.is_truncated
         return texts.count(number, "task") if is_all else f"{number:,} tasks or more"
 
     def _describe_tasks(self) -> Markup:

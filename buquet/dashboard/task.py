@@ -109,7 +109,7 @@ def _action_form(view: View, found: Task, now: datetime, *, has_dependents: bool
     return view.form(
         hidden("id", found.id),
         map(widgets.action_button, possible),
-        deadline_field() if any(each.has_deadline for each in possible.values()) else None,
+        deadline_field() if any(each.accepts_new_deadline for each in possible.values()) else None,
         dependents_field() if has_dependents and "replay" in possible else None,
         to="change",
     )
@@ -178,7 +178,7 @@ def _tree_list(view: View, node: Node) -> Markup | None:
         )
         for each in node.children
     ]
-    more = tag.li(f"{node.hidden:,} more", class_="note") if node.hidden else None
+    more = tag.li(f"{node.omitted_count:,} more", class_="note") if node.omitted_count else None
     return tag.ul(items, more, class_="tree") if node.total else None
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from buquet.client.change.actions import ACTIONS
 from buquet.client.query.inspector import expand_to_first_task
-from buquet.client.query.listing import HEARTBEAT_LAG_NOTICE, PAGE_REQUESTS
+from buquet.client.query.listing import HEARTBEAT_LAG_NOTICE, MAX_FIRST_PAGE_REQUESTS
 from buquet.client.query.selection import Selection
 from buquet.core import texts, timing
 from buquet.core.model import Task, TaskStatus, without_unread_payloads
@@ -113,7 +113,7 @@ def _search(
     """Return the tasks of a page and the first of the next, and a note if some may be missing."""
     further = _clamped_parameter(view, "further", 0, MAX_SEARCH_STEPS)
     is_plain = chosen.keys() <= {"status", "only"} and order.chosen == order.default
-    requests = PAGE_REQUESTS if is_plain and page == 1 else MAX_REQUESTS
+    requests = MAX_FIRST_PAGE_REQUESTS if is_plain and page == 1 else MAX_REQUESTS
     search = view.queue.inspector.tasks(wanted, requests * SEARCH_FACTOR**further)
     start = (page - 1) * TASKS_PER_PAGE
     end = start + TASKS_PER_PAGE + 1
@@ -123,7 +123,7 @@ def _search(
     else:
         found = order.first(islice(tasks, MAX_TASKS_SORTED), end)[start:]
         note = warning(SORT_LIMIT_NOTE) if next(tasks, None) else None
-    if search.is_cut:
+    if search.is_truncated:
         note = _partial_search_note(view, search.examined, further, has_found=bool(found))
     elif search.is_from_heartbeats and found and not note:
         note = widgets.note(HEARTBEAT_LAG_NOTICE)

@@ -11,7 +11,7 @@ from typing import Any
 from attrs import frozen
 
 from buquet.client.change.actions import ACTIONS
-from buquet.client.query.stats import Late
+from buquet.client.query.stats import LateCount
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.backlog import is_retrying
@@ -75,7 +75,7 @@ def short_id(task_id: str) -> str:
     return f"{task_id[:8]}…{task_id[-4:]}"  # the start of its batch's id, and its number
 
 
-def late_warning(late: Late) -> Markup | None:
+def late_warning(late: LateCount) -> Markup | None:
     """Return a warning about late tasks that wait for a sweep, if any."""
     advice = late.advice("the command buquet sweep")
     return warning(late.notice and f"{late.notice} {advice}")

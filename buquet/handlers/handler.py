@@ -22,7 +22,7 @@ from buquet.handlers import resolve
 from buquet.handlers.hooks import TaskHooks
 from buquet.handlers.limit import Limit, LimitKey, Rate, check_limit, key_for, parse_rate
 from buquet.handlers.options import SubmitOptions
-from buquet.handlers.parameters import Parameters, WholeInput
+from buquet.handlers.parameters import Parameters, WholeInputParameters
 from buquet.values import schemas
 from buquet.values.schemas import Validator
 
@@ -62,7 +62,7 @@ class HandlerOptions(SubmitOptions, total=False):
     """The schema of an output."""
 
 
-HANDLER_ONLY = HandlerOptions.__annotations__.keys() - SubmitOptions.__annotations__.keys()
+HANDLER_ONLY_OPTIONS = HandlerOptions.__annotations__.keys() - SubmitOptions.__annotations__.keys()
 """The options that can't be set per call, since workers read them from their own code."""
 
 
@@ -98,14 +98,16 @@ class Handler:
     """Looks up a handler by `Task.name`, if several functions share the task type."""
     hooks: TaskHooks = field(factory=TaskHooks, repr=False, kw_only=True)
     """The hooks of the handler's registry."""
-    parameters: WholeInput = field(repr=False, kw_only=True)
+    parameters: WholeInputParameters = field(repr=False, kw_only=True)
     defaults: SubmitOptions = field(repr=False, kw_only=True)
     """The options with which its tasks are submitted by default."""
 
     @parameters.default
-    def _parameters(self) -> WholeInput:
+    def _parameters(self) -> WholeInputParameters:
         keys.check_task_type(self.task_type)
-        return (Parameters if self.takes_arguments else WholeInput)(self.function, self.name)
+        return (Parameters if self.takes_arguments else WholeInputParameters)(
+            self.function, self.name
+        )
 
     @defaults.default
     def _defaults(self) -> SubmitOptions:
@@ -233,7 +235,9 @@ class Handler:
 
 def submit_options(options: Mapping[str, Any]) -> SubmitOptions:
     """Return a function's options without the handler-only options."""
-    return cast(SubmitOptions, {key: it for key, it in options.items() if key not in HANDLER_ONLY})
+    return cast(
+        SubmitOptions, {key: it for key, it in options.items() if key not in HANDLER_ONLY_OPTIONS}
+    )
 
 
 def _require_exception_classes(given: Any, name: str) -> None:

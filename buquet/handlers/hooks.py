@@ -99,7 +99,7 @@ def hooks_of(owner: HookDecorators) -> TaskHooks:
 
 def register(hook: Function, hooks: list[Hook], *names: str) -> Function:
     """Add a hook to a list. Raise `ConfigurationError` unless it accepts these parameters."""
-    require_plain(hook)
+    require_plain_function(hook)
     try:
         signature_of(hook).bind(*names)
     except TypeError:
@@ -115,12 +115,12 @@ def register(hook: Function, hooks: list[Hook], *names: str) -> Function:
 def register_middleware(surround: Function, middleware: list[Any]) -> Function:
     """Add middleware to a list. A generator function is wrapped as a context manager."""
     manager = contextmanager(surround) if inspect.isgeneratorfunction(surround) else surround
-    require_plain(manager)
+    require_plain_function(manager)
     middleware.append(manager)
     return surround
 
 
-def require_plain(function: Callable[..., object]) -> None:
+def require_plain_function(function: Callable[..., object]) -> None:
     """Raise `ConfigurationError` unless calling `function` runs its body immediately."""
     if not callable(function):
         raise ConfigurationError(f"{function!r} is not a function, and can't be called.")

@@ -84,7 +84,7 @@ class OnConflict(StrEnum):
     """Replace a pending task, or queue one follow-up behind a running one."""
 
 
-CARRIED_OVER = (
+INHERITED_OPTIONS = (
     "timeout_seconds",
     "max_retries",
     "retry_policy",

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from buquet.core import payload
 from buquet.errors import ConfigurationError, HandlerOutdated, InvalidPayload, PermanentError
-from buquet.handlers.hooks import require_plain
+from buquet.handlers.hooks import require_plain_function
 from buquet.handlers.options import SubmitOptions
 from buquet.values import hints, round_trip
 from buquet.values.function import Annotations, resolve_annotation, signature_of
@@ -25,7 +25,7 @@ CONTEXT = "context"
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 
 
-class WholeInput:
+class WholeInputParameters:
     """The parameters of a handler that takes `(input)` or `(input, context)`.
 
     Raises:
@@ -33,7 +33,7 @@ class WholeInput:
     """
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
-        require_plain(function)
+        require_plain_function(function)
         self._function, self._name = function, name
         self._wants_context = _takes_context(function, name)
 
@@ -50,7 +50,7 @@ class WholeInput:
         """Return the function's arguments, with defaults. A bad input raises, as in `call`."""
         return input
 
-    def spellings(self, input: Any, name: str) -> list[Any]:  # noqa: ARG002 -- for subclasses
+    def equivalent_inputs(self, input: Any, name: str) -> list[Any]:  # noqa: ARG002 -- for subclasses
         """Return the equivalent forms of an input, for finding a task's unique key.
 
         The first form is canonical: equal calls share it. The others are the forms from which an
@@ -87,7 +87,7 @@ class WholeInput:
         return self._function(input, context) if self._wants_context else self._function(input)
 
 
-class Parameters(WholeInput):
+class Parameters(WholeInputParameters):
     """The parameters of a function whose input is an object with its arguments by name.
 
     Raises:
@@ -99,7 +99,7 @@ class Parameters(WholeInput):
     """Whether `context` is required. Version 0.1 never stored it, even as an ordinary argument."""
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
-        require_plain(function)
+        require_plain_function(function)
         signature = signature_of(function)
         _require_named_parameters(signature, name)
         context = signature.parameters.get(CONTEXT)
@@ -121,7 +121,7 @@ class Parameters(WholeInput):
     @property
     def types(self) -> Annotations:
         """The parameters' annotations, resolved late since they may name later definitions."""
-        if self._types is None or self._types.are_stale:
+        if self._types is None or self._types.may_resolve_now:
             self._types = Annotations(self._function, self._signature)
         return self._types
 
@@ -149,7 +149,7 @@ class Parameters(WholeInput):
         """Return the arguments by name, converted and with their defaults."""
         return {**self.defaults, **self.read(input)}
 
-    def spellings(self, input: Any, name: str) -> list[Any]:  # noqa: ARG002 -- it is not in the input
+    def equivalent_inputs(self, input: Any, name: str) -> list[Any]:  # noqa: ARG002 -- it is not in the input
         """Return the arguments without their defaults, as passed, and with all defaults."""
         given, defaults = {} if input is None else input, self.stored_defaults
         if not isinstance(given, dict):

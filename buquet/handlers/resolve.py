@@ -15,7 +15,7 @@ from buquet.core.retry import RetryPolicy
 from buquet.core.schedule import Schedule
 from buquet.core.times import moment, rfc3339
 from buquet.errors import InvalidOptions, UnknownDependency, in_seconds
-from buquet.handlers.options import CARRIED_OVER, Deadline, SubmitOptions
+from buquet.handlers.options import INHERITED_OPTIONS, Deadline, SubmitOptions
 
 MAX_HEADER_CHARS = 16 * 1024
 """The limit on the total length of a task's header names and values."""
@@ -50,14 +50,14 @@ class Terms:
     headers: Mapping[str, str] = field(factory=dict)
 
 
-KEY_OPTIONS = frozenset({"unique", "idempotency_key"})
-_OPTIONS_NEEDING_KEY = ("unique_for", "on_conflict", "idempotency_ttl", "idempotency_scope")
+UNIQUE_KEY_OPTIONS = frozenset({"unique", "idempotency_key"})
+_OPTIONS_NEEDING_UNIQUE_KEY = ("unique_for", "on_conflict", "idempotency_ttl", "idempotency_scope")
 
 _EXCLUSIVE_OPTIONS = (
     Deadline.__annotations__.keys(),
     frozenset({"schedule_at", "delay"}),
     frozenset({"unique_for", "idempotency_ttl"}),
-    KEY_OPTIONS,
+    UNIQUE_KEY_OPTIONS,
 )
 """Groups of mutually exclusive options. Passing one overrides the defaults of its whole group."""
 
@@ -77,7 +77,7 @@ def terms(options: Mapping[str, Any], now: datetime) -> Terms:
     if not options:
         return Terms(available_at=now)
     given = check_option_names(options, SubmitOptions)
-    _require_key(given)
+    _require_unique_key_option(given)
     _check_dependency_options(given)
     available_at = _resolve_time(given, now, "schedule_at", "delay") or now
     expires_at = _resolve_time(given, available_at, *Deadline.__annotations__)
@@ -128,21 +128,21 @@ def headers(value: Any) -> dict[str, str]:
     return dict(value)
 
 
-class Needs(str):
+class PackedDependencies(str):
     """The option `depends_on`, validated and packed by `id_runs`, so that it is done only once."""
 
     __slots__ = ()
 
 
-def needs(given: Any) -> Needs:
+def needs(given: Any) -> PackedDependencies:
     """Pack the option `depends_on`.
 
     Raises:
         InvalidOptions: if it is not a task, an id or a list of them, or names too many.
         UnknownDependency: if a string is not a task id.
     """
-    if given is None or isinstance(given, Needs):
-        return given or _NO_NEEDS
+    if given is None or isinstance(given, PackedDependencies):
+        return given or _NO_DEPENDENCIES
     if isinstance(given, tuple) and given and isinstance(given[-1], Mapping):
         raise InvalidOptions(
             "depends_on takes submitted tasks, not prepared ones. Submit it first."
@@ -153,10 +153,10 @@ def needs(given: Any) -> Needs:
             f"depends_on has {len(given):,} tasks; the limit is "
             f"{dependencies.MAX_DEPENDENCIES:,}. Join them in groups, and depend on those joins."
         )
-    return Needs(id_runs.pack(map(_dependency_id, given if is_list else [given])))
+    return PackedDependencies(id_runs.pack(map(_dependency_id, given if is_list else [given])))
 
 
-_NO_NEEDS = Needs()
+_NO_DEPENDENCIES = PackedDependencies()
 
 
 def _dependency_id(given: Any) -> str:
@@ -176,7 +176,7 @@ def _check_dependency_options(given: Mapping[str, Any]) -> None:
         raise InvalidOptions(f"on_dependency_failure must be 'cancel' or 'run', not {policy!r}.")
     # New dependencies for a task that exists could close a cycle.
     replaces = given.get("depends_on") and given.get("on_conflict") in ("replace", "debounce")
-    if replaces and any(given.get(name) for name in KEY_OPTIONS):
+    if replaces and any(given.get(name) for name in UNIQUE_KEY_OPTIONS):
         raise InvalidOptions(
             f"depends_on can't be combined with on_conflict='{given['on_conflict']}': a stored "
             "task keeps its dependencies. Pass on_conflict='return', or unique=None."
@@ -185,9 +185,9 @@ def _check_dependency_options(given: Mapping[str, Any]) -> None:
 
 def inherited_options(task: Task | Schedule, options: SubmitOptions) -> SubmitOptions:
     """Merge `options` over those that a copy inherits from a task or schedule: all but times."""
-    own = {name: getattr(task, name) for name in CARRIED_OVER}
+    own = {name: getattr(task, name) for name in INHERITED_OPTIONS}
     if isinstance(task, Task) and task.needs:
-        own["depends_on"] = Needs(task.needs)
+        own["depends_on"] = PackedDependencies(task.needs)
         own["on_dependency_failure"] = task.on_dependency_failure
     return merged(cast(SubmitOptions, own), options)
 
@@ -201,10 +201,10 @@ def check_option_names(options: Mapping[str, Any], kind: type) -> Mapping[str, A
     return options
 
 
-def _require_key(given: Mapping[str, Any]) -> None:
+def _require_unique_key_option(given: Mapping[str, Any]) -> None:
     """Refuse options such as `unique_for` unless a key option is present, even as None."""
-    if KEY_OPTIONS.isdisjoint(given):
-        for name in _OPTIONS_NEEDING_KEY:
+    if UNIQUE_KEY_OPTIONS.isdisjoint(given):
+        for name in _OPTIONS_NEEDING_UNIQUE_KEY:
             if given.get(name) is not None:
                 raise InvalidOptions(f"{name} needs a key: pass unique or idempotency_key, too.")
 

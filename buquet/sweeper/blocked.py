@@ -144,14 +144,18 @@ class BlockedBatches:
             return _Snapshot.of(loaded.batch, now) if loaded else None
 
         there = self._find_in_index(
-            sorted(each.entry.key for each in awaited if self._is_tracked_by_entry(each, now))
+            sorted(
+                each.entry.key
+                for each in awaited
+                if self._would_entry_move_on_completion(each, now)
+            )
         )
         same = [each for each in awaited if each.entry.key in there]
         others = [each for each in awaited if each.entry.key not in there]
         fresh = act_on_each(read, others, threads=self._threads, name="sweep")
         return {each.entry.batch_id: each for each in (*same, *fresh) if each}
 
-    def _is_tracked_by_entry(self, seen: _Snapshot, now: datetime) -> bool:
+    def _would_entry_move_on_completion(self, seen: _Snapshot, now: datetime) -> bool:
         """Return whether a batch would lose its entry if one of its tasks completed."""
         entry = seen.entry
         must_move = entry.is_waiting or entry.due > now.timestamp()

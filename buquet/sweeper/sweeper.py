@@ -160,7 +160,7 @@ class Sweeper:
         self._worker_listing = list(walk(self._ledger.store, keys.WORKERS))
         silent = self._ledger.workers.all(silent_at=now, listing=self._worker_listing)
         lapsed = [each for each in silent if each.is_lapsed_at(now)]
-        self._recover_lost(lapsed, report)
+        self._recover_from_dead_workers(lapsed, report)
         try:
             self._blocked.forget_changed(now)
         except StoreError as error:
@@ -274,13 +274,13 @@ class Sweeper:
 
     # --- visits
 
-    def _recover_lost(self, lapsed: list[WorkerRecord], report: SweepReport) -> None:
+    def _recover_from_dead_workers(self, lapsed: list[WorkerRecord], report: SweepReport) -> None:
         """Visit the batches of dead workers, since a parked batch's entry is not due."""
         dead = [each for each in lapsed if self._recovered.get(each.id) != each.lease_expires_at]
         if dead:  # they may have claimed or ended tasks since their last heartbeat
             self._blocked.forget()
         lost = {keys.batch_id_of_task(task_id) for record in dead for task_id in record.running}
-        for done in self._visit_each(self._visit_lost, sorted(lost)):
+        for done in self._visit_each(self._settle_dead_workers_batch, sorted(lost)):
             report.add(done)
         if not report.errors:
             self._recovered = {record.id: record.lease_expires_at for record in lapsed}
@@ -314,7 +314,7 @@ class Sweeper:
         left = evolve(entry, count=len(batch.unfinished)), pending
         return left if batch.unfinished else None, done
 
-    def _visit_lost(self, batch_id: str) -> Counter[str]:
+    def _settle_dead_workers_batch(self, batch_id: str) -> Counter[str]:
         return self._read_and_settle(batch_id, lambda: self._ledger.load(batch_id))[1]
 
     def _read_and_settle(

@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from attrs import define, evolve, field
 
-from buquet.client.loop import Immediate, Join
+from buquet.client.loop import Immediate, WorkerStarter
 from buquet.client.queue import Queue
 from buquet.errors import ConfigurationError
 from buquet.handlers.hooks import Hook
@@ -126,11 +126,11 @@ def require_store_of_test(queue: Queue, advice: str) -> None:
         )
 
 
-def add_worker_per_test(immediate: Immediate, make: Callable[[], Join]) -> None:
+def add_worker_per_test(immediate: Immediate, make: Callable[[], WorkerStarter]) -> None:
     """Give immediate mode a site's worker. Each test gets a new one, with unused rates."""
 
     @lru_cache(maxsize=1)
-    def worker_of(_: Sandbox | None) -> Join:
+    def worker_of(_: Sandbox | None) -> WorkerStarter:
         join = make()
         immediate.workers.remove(join)  # where it would outlast the test
         return join

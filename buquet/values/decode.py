@@ -22,21 +22,21 @@ Reader = Callable[[Any, Any], Any]
 _union_results: ContextVar[dict[Any, Any]] = ContextVar("tried")
 """The results of nested unions, cached because each member of the outer union needs them."""
 
-_converts_refined = ContextVar("refines", default=True)
+_converts_pydantic_scalars = ContextVar("refines", default=True)
 """Whether strings are converted to pydantic's URL and date types."""
 
 
-def decode_as_sent(value: Any, hint: Any, path: str, *, was_refined: bool) -> Any:
-    """Like `decode`, but convert to pydantic's URL and date types only if `was_refined`.
+def decode_as_sent(value: Any, hint: Any, path: str, *, has_pydantic_scalars: bool) -> Any:
+    """Like `decode`, but convert to pydantic's URL and date types only if `has_pydantic_scalars`.
 
     That flag says that the sender passed such instances. Version 0.2 accepted only strings for
     these types, so a function that was sent a string relies on getting one.
     """
-    token = _converts_refined.set(was_refined)
+    token = _converts_pydantic_scalars.set(has_pydantic_scalars)
     try:
         return decode(value, hint, path)
     finally:
-        _converts_refined.reset(token)
+        _converts_pydantic_scalars.reset(token)
 
 
 def decode(value: Any, hint: Any, path: str = "") -> Any:
@@ -58,7 +58,7 @@ def decode(value: Any, hint: Any, path: str = "") -> Any:
 
 @lru_cache(maxsize=1024)
 def _reader_for(hint: Any) -> tuple[Reader | None, Any]:
-    hint = hints.bare(hint)
+    hint = hints.strip_wrappers(hint)
     return None if hints.is_plain(hint) else _READERS[hints.form_of(hint)], hint
 
 
@@ -73,9 +73,9 @@ def _read_enum(value: Any, kind: Any) -> Any:
     raise hints.invalid_value(kind)
 
 
-def _read_refined(value: Any, kind: Any) -> Any:
+def _read_pydantic_scalar(value: Any, kind: Any) -> Any:
     with suppress(Misfit):
-        return scalars.read(value, kind) if _converts_refined.get() else value
+        return scalars.read(value, kind) if _converts_pydantic_scalars.get() else value
     return value
 
 
@@ -88,7 +88,7 @@ def _read_literal(value: Any, hint: Any) -> Any:
 
 def _keep_unconverted(value: Any, hint: Any) -> Any:
     """Return a value of the wrong shape as it is, or raise `Misfit` if it needs conversion."""
-    forms = (Form.COLLECTION, Form.MAPPING, Form.REFINED, Form.OTHER)
+    forms = (Form.COLLECTION, Form.MAPPING, Form.PYDANTIC_SCALAR, Form.OTHER)
     if all(
         hints.form_of(each) in forms and all(map(hints.is_plain, get_args(each)))
         for each in hints.union_members(hint)
@@ -111,13 +111,15 @@ def _read_mapping(value: Any, hint: Any) -> Any:
     if not isinstance(value, dict):
         return _keep_unconverted(value, hint)
     keys, items, *_ = (*get_args(hint), Any, Any)
-    found = {_read_key(key, keys): decode(each, items, f".{key}") for key, each in value.items()}
+    found = {
+        _read_dict_key(key, keys): decode(each, items, f".{key}") for key, each in value.items()
+    }
     if len(found) < len(value):
         raise Misfit("", f"has two keys that stand for the same {hints.type_name(keys)}")
     return hints.MAPPINGS[hints.class_of(hint)](found)
 
 
-def _read_key(text: str, hint: Any) -> Any:
+def _read_dict_key(text: str, hint: Any) -> Any:
     """Decode a dict key. A key that is a number or a list is stored as its JSON text."""
     if hints.accepts_unconverted(hint, text):
         return text
@@ -199,7 +201,9 @@ def _read_union(value: Any, hint: Any) -> Any:
     if hints.accepts_unconverted(hint, value):
         return value
     members = [
-        it for it in members if not hints.refined_class(it) or _read_refined(value, it) is not value
+        it
+        for it in members
+        if not hints.pydantic_scalar_class(it) or _read_pydantic_scalar(value, it) is not value
     ]
     tried = _union_results.get({})
     token, key = _union_results.set(tried), (id(value), hint)
@@ -232,9 +236,9 @@ def _read_best_member(value: Any, hint: Any, members: list[Any]) -> Any:
         except Misfit as error:
             errors.append(error)
     if found:
-        return _best_candidate(value, found)
+        return _best_decoded_value(value, found)
     if errors:  # a class that has all the fields is the one meant, so its error counts
-        raise min(errors, key=_error_rank)
+        raise min(errors, key=_error_sort_key)
     if isinstance(value, dict) and Form.RECORD in map(hints.form_of, members):
         raise UnknownMember("", f"has a tag that fits none of {hint}")
     return _keep_unconverted(value, hint)
@@ -246,12 +250,12 @@ def _field_mismatch(value: dict[str, Any], hint: Any) -> tuple[int, bool]:
     return len(_unknown_keys(value, hint)), any(each.name not in value for each in fields)
 
 
-def _error_rank(error: Misfit) -> tuple[bool, bool]:
+def _error_sort_key(error: Misfit) -> tuple[bool, bool]:
     is_unknown = isinstance(error, UnknownMember)
     return not error.path and not is_unknown, is_unknown and error.path.count(".") == 1
 
 
-def _best_candidate(value: Any, found: list[Any]) -> Any:
+def _best_decoded_value(value: Any, found: list[Any]) -> Any:
     """Choose among decoded values, preferring any that encodes back to the same JSON."""
     if len(found) > 1:  # a date is also a valid datetime
         found = [each for each in found if matches(value, each)] or found
@@ -264,7 +268,7 @@ def _best_candidate(value: Any, found: list[Any]) -> Any:
 
 _READERS: dict[Form, Reader] = {
     Form.SCALAR: scalars.read,
-    Form.REFINED: _read_refined,
+    Form.PYDANTIC_SCALAR: _read_pydantic_scalar,
     Form.ENUM: _read_enum,
     Form.MODEL: models.read,
     Form.RECORD: _read_record,

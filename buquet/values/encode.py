@@ -85,14 +85,14 @@ class Encoder:
         form = hints.form_of(type(value))
         if form is Form.RECORD:
             document = self._write_object(hints.field_values(value), path, depth + 1)
-            flags = _field_flags(value, self._hint)
+            flags = _flags_of_defaulted_fields(value, self._hint)
             flags = self._flags.setdefault(tuple(flags.items()), flags)
             return FlaggedDict(document, flags) if flags else document
         if form is Form.MODEL:
             return self._write_model(value, path)
         if form is Form.ENUM:
             return self.write(value.value, path, depth)
-        if form in (Form.SCALAR, Form.REFINED) or scalars.is_lazy_text(value):
+        if form in (Form.SCALAR, Form.PYDANTIC_SCALAR) or scalars.is_lazy_text(value):
             return self.write(scalars.write(value), path, depth)
         raise payload.unsupported_type_error(value, path)
 
@@ -102,7 +102,7 @@ class Encoder:
         except (ValueError, TypeError) as error:
             raise InvalidPayload(path, f"can't be written as JSON: {error}") from error
         self._add_size(payload.size(document, path))
-        return _flag_model(model, document, self._hint)
+        return _flag_model_defaults(model, document, self._hint)
 
     def _write_list(self, value: Any, path: str, depth: int) -> list[Any]:
         self._add_size(1 + len(value))
@@ -124,17 +124,17 @@ class Encoder:
         return document
 
 
-def _flag_model(value: Any, stored: Any, hint: Any) -> Any:
+def _flag_model_defaults(value: Any, stored: Any, hint: Any) -> Any:
     """Flag the defaults in the JSON of a model or one of its parts, and sort its sets."""
     value = models.unwrap_root(value)
     for part, key in models.nested_parts(value, stored):
-        stored[key] = _flag_model(part, stored[key], hint)
+        stored[key] = _flag_model_defaults(part, stored[key], hint)
     if isinstance(value, set | frozenset) and isinstance(stored, list):
         stored.sort(key=payload.order)
     if not isinstance(stored, dict) or not hints.has_fields(value):
         return stored
     fields, flags = getattr(type(value), "model_fields", {}), {}
-    for name, flag in _field_flags(value, hint).items():
+    for name, flag in _flags_of_defaulted_fields(value, hint).items():
         key = (fields and fields[name].serialization_alias) or name
         if fields and fields[name].default is None and stored.get(key) is None:
             stored.pop(key, None)  # so that readers without flags tell "not given" from None
@@ -143,7 +143,7 @@ def _flag_model(value: Any, stored: Any, hint: Any) -> Any:
     return FlaggedDict(stored, flags)
 
 
-def _field_flags(instance: Any, hint: Any) -> dict[str, int]:
+def _flags_of_defaulted_fields(instance: Any, hint: Any) -> dict[str, int]:
     """Return the flags of the fields that were left to their defaults, by name.
 
     Only a pydantic model records which fields were passed. In other classes, a field counts as
@@ -165,7 +165,7 @@ def _field_flags(instance: Any, hint: Any) -> dict[str, int]:
 
 def _is_default(value: Any, default: Any) -> bool:
     if default is type(value) and hints.has_fields(value):  # its class is the factory
-        flags = _field_flags(value, Any)
+        flags = _flags_of_defaulted_fields(value, Any)
         return all(flags.get(name, 0) & DERIVABLE for name in hints.field_values(value))
     is_alike = type(value) is type(default) and hints.are_equal(value, default)
     return value is default or (is_alike and repr(value) == repr(default))

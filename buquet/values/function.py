@@ -37,7 +37,7 @@ class NewerResult(InvalidPayload, HandlerOutdated):
 def resolve_annotation(annotation: Any, function: Callable[..., Any]) -> Any:
     """Evaluate a single annotation of a function, whose others may be unresolvable."""
     alone = SimpleNamespace(__annotations__={"it": annotation})
-    return hints.bare(get_type_hints(alone, _globals_of(function))["it"])
+    return hints.strip_wrappers(get_type_hints(alone, _globals_of(function))["it"])
 
 
 def _globals_of(function: Callable[..., Any]) -> dict[str, Any]:
@@ -79,7 +79,7 @@ class Annotations:
             self._hints[name], self._unresolved[name] = Any, str(error)
 
     @property
-    def are_stale(self) -> bool:
+    def may_resolve_now(self) -> bool:
         """Whether an unresolved annotation may resolve now, since its module has gained names."""
         return bool(self._unresolved) and len(self._globals) != self._globals_count
 
@@ -102,7 +102,7 @@ class Annotations:
                     hint = hints.field_hints(schema).get(name, Any)
             try:
                 document[name] = round_trip.encode_argument(value, hint, place, losses)
-                flags[name] = round_trip.refined_flag(value, document[name], hint)
+                flags[name] = round_trip.pydantic_scalars_flag(value, document[name], hint)
             except InvalidPayload as error:
                 if name not in self._unresolved:
                     raise
@@ -138,11 +138,14 @@ class Annotations:
 
     def arguments(self, input: Mapping[str, Any]) -> dict[str, Any]:
         """Convert a stored input to the function's arguments, or raise `Misfit`."""
-        arguments, errors, refined = {}, [], members(input, HAD_PYDANTIC_TYPES)
+        arguments, errors, with_scalars = {}, [], members(input, HAD_PYDANTIC_TYPES)
         for name, value in input.items():
             try:
                 arguments[name] = decode_as_sent(
-                    value, self._hint(name), f"input.{name}", was_refined=name in refined
+                    value,
+                    self._hint(name),
+                    f"input.{name}",
+                    has_pydantic_scalars=name in with_scalars,
                 )
             except Misfit as error:
                 errors.append(error)
@@ -153,9 +156,11 @@ class Annotations:
     def result(self, output: Any, note: str) -> Any:
         """Convert a stored output to the function's return type, or raise `InvalidPayload`."""
         whole, hint = flagged({"output": output}, note), self._hints[_RETURN_KEY]
-        was_refined = bool(members(whole, HAD_PYDANTIC_TYPES))
+        has_pydantic_scalars = bool(members(whole, HAD_PYDANTIC_TYPES))
         try:
-            return decode_as_sent(whole["output"], hint, "output", was_refined=was_refined)
+            return decode_as_sent(
+                whole["output"], hint, "output", has_pydantic_scalars=has_pydantic_scalars
+            )
         except Misfit as error:
             kind = NewerResult if isinstance(error, UnknownMember) else InvalidPayload
             raise kind(error.path, error.reason) from error.__cause__

@@ -51,7 +51,7 @@ class Form(Enum):
     """The kinds of annotation."""
 
     SCALAR = auto()
-    REFINED = auto()
+    PYDANTIC_SCALAR = auto()
     """A URL or date type of pydantic. JSON that is not valid for it arrives unchanged."""
     ENUM = auto()
     MODEL = auto()
@@ -76,15 +76,15 @@ _FORM_BY_ORIGIN: dict[Any, Form] = {
 }
 
 
-def bare(hint: Any) -> Any:
+def strip_wrappers(hint: Any) -> Any:
     """Return the type behind `Annotated`, `Final`, `NewType` and `type` statements."""
     if get_origin(hint) in (Annotated, Final):
-        return bare(get_args(hint)[0])
+        return strip_wrappers(get_args(hint)[0])
     if isinstance(hint, NewType):
-        return bare(hint.__supertype__)
+        return strip_wrappers(hint.__supertype__)
     if type(class_of(hint)).__name__ == "TypeAliasType":  # of typing, or typing_extensions
         try:
-            return bare(_substitute_type_variables(class_of(hint).__value__, hint))
+            return strip_wrappers(_substitute_type_variables(class_of(hint).__value__, hint))
         except NameError:
             return Any
     return hint if isinstance(hint, abc.Hashable) else Any
@@ -96,7 +96,7 @@ def class_of(hint: Any) -> Any:
 
 
 def form_of(hint: Any) -> Form:
-    """Return the `Form` of an annotation whose wrappers `bare` has removed."""
+    """Return the `Form` of an annotation whose wrappers `strip_wrappers` has removed."""
     kind = hint if isinstance(hint, type) else class_of(hint)
     if kind in _FORM_BY_ORIGIN or not isinstance(kind, type):
         return _FORM_BY_ORIGIN.get(kind, Form.OTHER)
@@ -109,7 +109,7 @@ def _form_of_class(kind: type) -> Form:
         Form.ENUM: issubclass(kind, Enum) and bool(kind.__members__),
         Form.SCALAR: issubclass(kind, SCALARS),
         Form.MODEL: is_model(kind),
-        Form.REFINED: bool(refined_class(kind)),
+        Form.PYDANTIC_SCALAR: bool(pydantic_scalar_class(kind)),
         Form.RECORD: dataclasses.is_dataclass(kind) or attrs.has(kind),
         Form.NAMED_TUPLE: issubclass(kind, tuple) and hasattr(kind, "_fields"),
         Form.TYPED_DICT: issubclass(kind, dict) and hasattr(kind, "__total__"),
@@ -118,7 +118,7 @@ def _form_of_class(kind: type) -> Form:
 
 
 @lru_cache(maxsize=1024)
-def refined_class(kind: Any) -> Any:
+def pydantic_scalar_class(kind: Any) -> Any:
     """Return the runtime class of a pydantic URL or date type; None for any other type."""
     if not any(each.__module__.startswith("pydantic") for each in getattr(kind, "__mro__", ())):
         return None
@@ -191,14 +191,14 @@ def field_types(hint: Any) -> dict[str, Any]:
     """Return a class's field annotations without their wrappers; empty if one is unresolved."""
     with suppress(NameError):
         if form_of(hint) in (Form.RECORD, Form.MODEL, Form.NAMED_TUPLE, Form.TYPED_DICT):
-            return {name: bare(each) for name, each in field_hints(hint).items()}
+            return {name: strip_wrappers(each) for name, each in field_hints(hint).items()}
     return {}
 
 
 def item_hints(hint: Any) -> abc.Iterator[Any]:
     """Return an endless iterator over the annotations of a list's or tuple's items."""
     parts = [*field_types(hint).values()] or [
-        bare(each) for each in get_args(hint) if each is not ...
+        strip_wrappers(each) for each in get_args(hint) if each is not ...
     ]
     return repeat(parts[0]) if len(parts) == 1 else chain(parts, repeat(Any))
 
@@ -206,9 +206,9 @@ def item_hints(hint: Any) -> abc.Iterator[Any]:
 @lru_cache(maxsize=1024)
 def nested_hints(hint: Any) -> list[Any]:
     """Return an annotation and all annotations nested in it, without their wrappers."""
-    found = [bare(hint)]
+    found = [strip_wrappers(hint)]
     for each in found:
-        parts = () if form_of(each) is Form.LITERAL else map(bare, get_args(each))
+        parts = () if form_of(each) is Form.LITERAL else map(strip_wrappers, get_args(each))
         found.extend({*parts, *field_types(each).values()}.difference(found))
     return found
 
@@ -228,7 +228,7 @@ def union_members(hint: Any) -> tuple[Any, ...]:
 
     They are sorted, since `A | B` equals `B | A` in every cache, Python's own included.
     """
-    hint = bare(hint)
+    hint = strip_wrappers(hint)
     if form_of(hint) is not Form.UNION:
         return (hint,)
     return tuple(sorted((each for part in get_args(hint) for each in union_members(part)), key=str))
@@ -241,7 +241,7 @@ def is_plain(hint: Any) -> bool:
 
 
 def _is_plain(hint: Any, seen: set[Any]) -> bool:
-    hint = bare(hint)
+    hint = strip_wrappers(hint)
     form, kind, parts = form_of(hint), class_of(hint), get_args(hint)
     if form is Form.OTHER or hint in seen:
         return True
@@ -272,7 +272,7 @@ def matches_shape(value: Any, hint: Any) -> bool:
         case Form.MAPPING:
             return isinstance(value, dict)
         case Form.RECORD | Form.TYPED_DICT:
-            return isinstance(value, dict) and matches_tags(value, hint)
+            return isinstance(value, dict) and matches_literal_fields(value, hint)
         case Form.LITERAL:
             return value in [getattr(each, "value", each) for each in get_args(hint)]
         case Form.OTHER:
@@ -281,7 +281,7 @@ def matches_shape(value: Any, hint: Any) -> bool:
     return True
 
 
-def matches_tags(value: Any, hint: Any) -> bool:
+def matches_literal_fields(value: Any, hint: Any) -> bool:
     """Return whether a JSON object agrees with all `Literal` fields of a class."""
     return not isinstance(value, dict) or all(
         matches_shape(value[name], each)

@@ -15,13 +15,13 @@ from buquet.values import hints
 from buquet.values.hints import Form, Misfit, UnknownMember, error_to_report, unknown_field
 
 
-def validate(document: Any, kind: Any) -> Any:
+def to_model(document: Any, kind: Any) -> Any:
     """Return JSON as a model, by the model's own rules, or raise `Misfit`."""
     return _validate(_to_validation_aliases(document, kind), kind)
 
 
 def read(document: Any, kind: Any) -> Any:
-    """Like `validate`, but keep unset fields unset, and refuse keys that the model would drop."""
+    """Like `to_model`, but keep unset fields unset, and refuse keys that the model would drop."""
     readable = _to_validation_aliases(document, kind)
     lean = _to_validation_aliases(document, kind, OPTIONAL)
     try:
@@ -104,7 +104,7 @@ def _to_validation_aliases(value: Any, hint: Any, ignored: int = 0) -> Any:
         items = hints.item_hints(hint)
         return [_to_validation_aliases(each, next(items), ignored) for each in value]
     names = _field_names_by_key(hint)
-    rest = hints.bare((Any, *get_args(hint))[-1]) if form is Form.MAPPING else Any
+    rest = hints.strip_wrappers((Any, *get_args(hint))[-1]) if form is Form.MAPPING else Any
     gone = defaults.members(value, ignored) - names.keys() if names else ()
     found = {
         key: _to_validation_aliases(each, kinds.get(names.get(key, ""), rest), ignored)
@@ -133,7 +133,7 @@ def _set_at_path(value: Any, steps: list[Any], into: Any) -> Any:
 def _union_member_rank(value: Any, hint: Any) -> tuple[bool, int, int]:
     """Return a sort key for a union's member: the better the JSON fits it, the lower."""
     is_container = hints.form_of(hint) in (Form.COLLECTION, Form.MAPPING) or hints.field_types(hint)
-    if not is_container or not hints.matches_tags(value, hint):
+    if not is_container or not hints.matches_literal_fields(value, hint):
         return True, 0, 0
     is_list = hints.form_of(hint) in (Form.COLLECTION, Form.NAMED_TUPLE)
     if isinstance(value, list) or is_list or _is_root_model(hint):

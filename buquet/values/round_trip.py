@@ -43,8 +43,8 @@ def encode_argument(value: Any, hint: Any, path: str, losses: list[str]) -> Any:
     """
     document = _encode_checked(value, hint, path)
     try:
-        was_refined = bool(refined_flag(value, document, hint))
-        received = decode_as_sent(document, hint, path, was_refined=was_refined)
+        has_pydantic_scalars = bool(pydantic_scalars_flag(value, document, hint))
+        received = decode_as_sent(document, hint, path, has_pydantic_scalars=has_pydantic_scalars)
     except Misfit as error:
         raise InvalidPayload(error.path, error.reason) from error.__cause__
     for difference in _differences(value, received, path):
@@ -64,22 +64,22 @@ def encode_result(value: Any, hint: Any, losses: list[str]) -> tuple[Any, str]:
     """
     document = _encode_checked(value, hint, "output")
     if hint is Any:
-        differences = _omissions(value, document, "output")
+        differences = _losses_from_omitted_parts(value, document, "output")
     else:
         differences = _round_trip_differences(value, document, hint, "output")
     losses += (_describe_loss(each, hint, "output") for each in differences)
     whole = {"output": document}
-    if flag := refined_flag(value, document, hint):
+    if flag := pydantic_scalars_flag(value, document, hint):
         whole = defaults.FlaggedDict(whole, {"output": flag})
     return document, defaults_note(whole, "output", losses)
 
 
-def refined_flag(value: Any, document: Any, hint: Any) -> int:
+def pydantic_scalars_flag(value: Any, document: Any, hint: Any) -> int:
     """Return `HAD_PYDANTIC_TYPES` if decoding must restore pydantic's URLs and dates; else 0."""
-    if hints.Form.REFINED not in map(hints.form_of, hints.nested_hints(hint)):
+    if hints.Form.PYDANTIC_SCALAR not in map(hints.form_of, hints.nested_hints(hint)):
         return 0
     with suppress(Exception):  # the user's constructors run
-        received = decode_as_sent(document, hint, "", was_refined=False)
+        received = decode_as_sent(document, hint, "", has_pydantic_scalars=False)
         if all(isinstance(each, _Loss) for each in _differences(value, received, "")):
             return 0
     return defaults.HAD_PYDANTIC_TYPES
@@ -146,18 +146,19 @@ def normalized(stored: Any, hint: Any) -> Any:
             decode(stored, hint), hint, "", losses
         )
         shortest = defaults.without(found, defaults.DERIVABLE)
-        if is_exact and not losses and not _adds_parts(shortest, stored):
+        if is_exact and not losses and not _has_parts_missing_from_stored(shortest, stored):
             return shortest
     return defaults.without(stored, defaults.DERIVABLE)
 
 
-def _adds_parts(found: Any, stored: Any) -> bool:
+def _has_parts_missing_from_stored(found: Any, stored: Any) -> bool:
     if isinstance(found, dict) and isinstance(stored, dict):
         return any(
-            key not in stored or _adds_parts(each, stored[key]) for key, each in found.items()
+            key not in stored or _has_parts_missing_from_stored(each, stored[key])
+            for key, each in found.items()
         )
     if isinstance(found, list) and isinstance(stored, list):
-        return any(map(_adds_parts, found, stored))
+        return any(map(_has_parts_missing_from_stored, found, stored))
     return stored is None and found is not None
 
 
@@ -224,7 +225,7 @@ def _round_trip_differences(
         yield _Loss(place, "can't be read back as its annotated type")
 
 
-def _omissions(value: Any, document: Any, path: str) -> Iterator[InvalidPayload]:
+def _losses_from_omitted_parts(value: Any, document: Any, path: str) -> Iterator[InvalidPayload]:
     """Yield a loss for each part of a value that its JSON omits or masks."""
     if hints.is_model(type(value)):
         yield from _round_trip_differences(value, document, type(value), path)
@@ -235,11 +236,11 @@ def _omissions(value: Any, document: Any, path: str) -> Iterator[InvalidPayload]
                 yield from _lost_attributes(value, decode(document, type(value)), path)
         parts = value if isinstance(value, dict) else field_values(value)
         for (_, each), key in zip(parts.items(), document, strict=False):
-            yield from _omissions(each, document[key], f"{path}.{key}")
+            yield from _losses_from_omitted_parts(each, document[key], f"{path}.{key}")
     elif isinstance(value, (*_SEQUENCES, *_SETS)):
         for each, stored in zip(value, document, strict=False):
             own = encode(each, path) if isinstance(value, _SETS) else stored
-            yield from _omissions(each, own, f"{path}[*]")
+            yield from _losses_from_omitted_parts(each, own, f"{path}[*]")
 
 
 def _differences(

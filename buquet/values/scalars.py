@@ -40,7 +40,7 @@ def write(value: Any) -> str | float:
 
 def read(value: Any, kind: Any) -> Any:
     """Return JSON as one of the `hints.SCALARS`, or raise `Misfit`."""
-    kind = hints.refined_class(kind) or kind
+    kind = hints.pydantic_scalar_class(kind) or kind
     try:
         if issubclass(kind, timedelta):
             seconds = Decimal(str(value), _DECIMAL_CONTEXT).quantize(

@@ -134,9 +134,9 @@ def _strict_converter() -> Converter:
     for scalar in (*hints.SCALARS, datetime, Path):
         converter.register_structure_hook(scalar, scalars.read)
     converter.register_structure_hook(Enum, _decode_hook)
-    converter.register_structure_hook_func(hints.is_model, models.validate)
+    converter.register_structure_hook_func(hints.is_model, models.to_model)
     converter.register_structure_hook_func(
-        lambda kind: hints.form_of(kind) is Form.REFINED, scalars.read
+        lambda kind: hints.form_of(kind) is Form.PYDANTIC_SCALAR, scalars.read
     )
     converter.register_structure_hook_func(_is_typed_union, _decode_hook)
     converter.register_structure_hook_factory(_has_number_keys, _number_keys_hook)

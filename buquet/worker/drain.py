@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from operator import itemgetter
 
-from buquet.client.loop import Bid, Loop
-from buquet.client.order import Place, first_place
+from buquet.client.loop import Loop, RankedPlace
+from buquet.client.order import Place, earliest_place_in_batch
 from buquet.client.queue import Queue
 from buquet.clock import EPOCH
 from buquet.core import index, keys
@@ -62,7 +62,7 @@ class Drain(Run):
         self._held_back: dict[str, Candidate] = {}
         self._due_times: dict[str, float] = {}  # by entry key; kept only with `retries`
         self._expected_place, self._rank = LAST_PLACE, 0
-        self._rival_bid: Bid | None = None
+        self._rival_bid: RankedPlace | None = None
         self._has_worked = False
         self.errors: dict[str, BaseException] = {}
         """The first exception of each task that this drain has run, by id."""
@@ -115,7 +115,7 @@ class Drain(Run):
         self._expected_place = self.place_of_batch(first) if first else LAST_PLACE
         return self._expected_place
 
-    def step(self, rank: int, rival: Bid | None) -> bool:
+    def step(self, rank: int, rival: RankedPlace | None) -> bool:
         """Do one job, but start no task that comes after `rival`. Return False if there is none."""
         self._rank, self._rival_bid = rank, rival
         dispatcher = self.dispatcher
@@ -169,7 +169,9 @@ class Drain(Run):
         """Return the place of a batch's next task; for an unread batch, the earliest possible."""
         if known := self._batch_places.get(candidate.entry.key):
             return known
-        return self._loop.eager.best_place(first_place(candidate.entry, candidate.modified))
+        return self._loop.eager.earliest_possible_place(
+            earliest_place_in_batch(candidate.entry, candidate.modified)
+        )
 
     def may_claim_next(self, batch: Batch, *, with_result: bool) -> bool:
         """Return whether the write of a batch may claim its next task."""
@@ -215,7 +217,7 @@ class Drain(Run):
         place = min(map(self.place_of, pending), default=LAST_PLACE)
         entry = index.entry_of(batch)
         if not self._is_exact and place.serial:
-            place = place._replace(number=first_place(entry, EPOCH).number)
+            place = place._replace(number=earliest_place_in_batch(entry, EPOCH).number)
         self._batch_places[entry.key] = place
         return place
 
@@ -224,7 +226,7 @@ class Drain(Run):
 
     def _is_held_back(self, batch_id: str, place: Place) -> bool:
         is_theirs = self._queue.immediate and self._loop.belongs_to_other_loop(batch_id)
-        return is_theirs or self._loop.eager.is_early(place)
+        return is_theirs or self._loop.eager.is_not_yet_due(place)
 
     def _has_dependency_checks(self) -> bool:
         """Return whether an exact drain has dependents to unblock before its next task."""

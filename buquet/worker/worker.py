@@ -15,7 +15,7 @@ from typing import Any, TypeVar, Unpack
 
 from attrs import evolve
 
-from buquet.client.loop import Immediate, Join, Loop
+from buquet.client.loop import Immediate, Loop, WorkerStarter
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry, with_included
 from buquet.client.schedule_sync import Declaration, sync_schedules
@@ -440,7 +440,7 @@ class Worker(HookDecorators):
             yield
 
 
-def loop_joiner_of(worker: Worker) -> Join:
+def loop_joiner_of(worker: Worker) -> WorkerStarter:
     """Return the function that adds `worker` to a `Loop`. Not a method, as it is not public."""
     return worker._join  # noqa: SLF001
 

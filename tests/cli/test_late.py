@@ -11,14 +11,14 @@ from buquet import Limit, Queue, Sweeper, Worker, connect
 from buquet.cli.commands.live import _screen_lines
 from buquet.client.query import counting, stats
 from buquet.client.query.selection import Selection
-from buquet.client.query.stats import Late
+from buquet.client.query.stats import LateCount
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import claim
 from tests.dashboard.test_large_queues import look
 
 
-def late(queue: Queue, **filters: Any) -> Late:
+def late(queue: Queue, **filters: Any) -> LateCount:
     return queue.inspector.count_late(Selection.of({"status": "expired", **filters}))
 
 
@@ -70,10 +70,10 @@ def test_the_count_is_what_a_sweep_expires(
 
         assert {name for name in found if found[name].late == 1} == set(names)
         assert (found["mixed"].ready, found["waiting"].waiting) == (2, 0)
-        assert late(queue) == late(queue, since=clock.now() - timedelta(seconds=5)) == Late(7)
-        assert late(queue, task_type="shop.*") == late(queue, worker="web-1") == Late(1)
+        assert late(queue) == late(queue, since=clock.now() - timedelta(seconds=5)) == LateCount(7)
+        assert late(queue, task_type="shop.*") == late(queue, worker="web-1") == LateCount(1)
         assert Sweeper(queue).sweep_once().expired == 7
-        assert late(queue) == stats.total_late(queue.stats()) == Late()
+        assert late(queue) == stats.total_late(queue.stats()) == LateCount()
 
 
 def test_a_large_queue_is_sampled_without_writes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -89,6 +89,6 @@ def test_a_large_queue_is_sampled_without_writes(monkeypatch: pytest.MonkeyPatch
     mixed = queue.stats().unfinished["mixed"]
     assert (mixed.late, mixed.ready) == (300, 600)
     assert "a sample had none" in late(queue, input="rare").notice
-    monkeypatch.setattr(counting, "QUICK_DUE_KEYS", 200)
+    monkeypatch.setattr(counting, "QUICK_COUNT_DUE_KEYS", 200)
     assert late(queue).notice.startswith("At least 200 tasks")
     assert {call.op for call in store.calls} == {"get", "list"}

@@ -14,7 +14,7 @@ from django.db import transaction
 from buquet import BuquetError, OnConflict, RetryPolicy, UnknownDependency
 from buquet.contrib.django import submit_on_commit
 from buquet.core import keys
-from buquet.handlers.options import CARRIED_OVER, SubmitOptions
+from buquet.handlers.options import INHERITED_OPTIONS, SubmitOptions
 from buquet.testing import assert_submitted
 from tests.contract.ways import DECLARE, DIFFERENCES, over
 
@@ -208,7 +208,7 @@ def test_every_option_of_a_submit_works_on_commit(app):
     def described(task):
         times = (task.available_at, task.expires_at or task.created_at)
         minutes = [round((each - task.created_at) / HOUR, 1) for each in times]
-        names = (*CARRIED_OVER, "depends_on", "on_dependency_failure", "remembered_seconds")
+        names = (*INHERITED_OPTIONS, "depends_on", "on_dependency_failure", "remembered_seconds")
         return minutes, [getattr(task, name) for name in names]
 
     for number, options in enumerate(cases):

@@ -63,7 +63,7 @@ def list_of(kind: str) -> str:
 def test_first_pages_on_sqlite(
     large: LargeQueue, file: Queue, kind: str, cost: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sql, "LOOKUP_COST", cost)
+    monkeypatch.setattr(sql, "SCANNED_ROWS_PER_LOOKUP", cost)
 
     assert ids_on(look(file, list_of(kind))) == large.ids[kind][:50]
 
@@ -160,7 +160,7 @@ def test_the_overview_of_a_bucket_marks_estimates(
     assert "Ready ~3,100 " in page
     assert "Failed ~1" in page
     assert "Expired 60 " in page
-    monkeypatch.setattr(counting, "QUICK_DUE_KEYS", 1000)
+    monkeypatch.setattr(counting, "QUICK_COUNT_DUE_KEYS", 1000)
     assert "+ oldest" in look(bucket, "").text
     assert bucket.stats().unfinished["django:default"].ready == 3100
 

@@ -17,7 +17,7 @@ from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.client.query.stats import total_late
 from buquet.client.queue import Queue
-from buquet.client.schedule_sync import describe_orphans, orphans
+from buquet.client.schedule_sync import describe_undeclared, undeclared_schedules
 from buquet.core import texts
 from buquet.core.keys import DOORBELL
 from buquet.core.records import ALL_TASK_TYPES
@@ -166,8 +166,8 @@ def _check_schedules(queue: Queue) -> Iterator[Finding]:
     if not schedules:
         return
     faults, served = [], _served_types(queue)
-    if dropped := orphans(queue, schedules):
-        faults.append(describe_orphans(dropped))
+    if dropped := undeclared_schedules(queue, schedules):
+        faults.append(describe_undeclared(dropped))
     unserved = [
         each.name for each in schedules if each.next_run(now) and each.task_type not in served
     ]

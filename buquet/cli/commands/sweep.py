@@ -91,7 +91,7 @@ def sweeper(
     ):
         log_to_stderr(debug=session.debug, level=level, log_format=log_format)
         exporter.serve(metrics_port, metrics_host)
-        events = queue.inspector.count_events()
+        events = queue.inspector.start_counting_events()
         sweeping = Sweeper(queue)
         logger.info("Sweeping every %s.", format_duration(span))
         site = session.site

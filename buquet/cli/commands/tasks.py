@@ -20,8 +20,12 @@ from buquet.cli.output.lists import Layout, parse_fields
 from buquet.cli.selection import Selector, find_ids
 from buquet.cli.session import Session
 from buquet.client.query.inspector import expand_to_first_task
-from buquet.client.query.listing import CACHED_BATCHES, HEARTBEAT_LAG_NOTICE, PAGE_REQUESTS
-from buquet.client.query.stats import Late
+from buquet.client.query.listing import (
+    CACHED_BATCHES,
+    HEARTBEAT_LAG_NOTICE,
+    MAX_FIRST_PAGE_REQUESTS,
+)
+from buquet.client.query.stats import LateCount
 from buquet.client.queue import Queue
 from buquet.core import keys, texts, timing
 from buquet.core.backlog import is_late
@@ -93,7 +97,7 @@ def _show_status(queue: Queue, task: Task, alive: LiveWorkers) -> None:
     tables.show_task(task, now, progress, _blocking_limit(queue, task, alive))
     tables.show_tree(queue.inspector.tree(task))
     if is_late(task, now, {}):
-        show.note_late(Late(1, has_workers=bool(alive())))
+        show.note_late(LateCount(1, has_workers=bool(alive())))
     elif task.is_lease_expired_at(now):
         show.note("Its worker's lease expired. Another worker will take over the task.")
 
@@ -247,14 +251,14 @@ def list_tasks(
         # Running tasks seldom fill a page, and to rule out others takes a walk over all keys.
         only_running = Selector(statuses=[TaskStatus.RUNNING], queue_name=selector.queue_name)
         is_quick = not everything and selector == only_running
-        search = queue.inspector.tasks(wanted, PAGE_REQUESTS if is_quick else math.inf)
+        search = queue.inspector.tasks(wanted, MAX_FIRST_PAGE_REQUESTS if is_quick else math.inf)
         found = iter(search)
         number = lists.show_list(islice(found, most), queue.now(), layout, names)
         if search.is_from_heartbeats and number == most:
             show.note(HEARTBEAT_LAG_NOTICE)
         if selector.limit is None and number == most and next(found, None) is not None:
             show.note(f"Showing only the first {number}. Use --limit N or --all to see more.")
-        elif search.is_cut:
+        elif search.is_truncated:
             show.note("Tasks that have just started may be missing. Use --all to search them all.")
         elif number == 0 and most != 0:
             show.note("No tasks match." if selector.has_filters else "There are no tasks.")

@@ -242,8 +242,8 @@ def show_tree(node: Node, indent: str = "") -> None:
         details = (show.status(task.status), f"  {clean(task.name)}") if task else ("gone",)
         show.say(Text.assemble(f"{indent}- {clean(each.id)}  ", *details))
         show_tree(each, f"{indent}  ")
-    if node.children and node.hidden:
-        show.say(f"{indent}- and {node.hidden:,} more")
+    if node.children and node.omitted_count:
+        show.say(f"{indent}- and {node.omitted_count:,} more")
 
 
 def tree_as_json(node: Node) -> dict[str, Any] | None:

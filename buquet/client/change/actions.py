@@ -38,17 +38,17 @@ class Action:
     """The statuses of the tasks that the action can change."""
     default_statuses: Collection[TaskStatus] = Factory(lambda self: self.statuses, takes_self=True)
     """The statuses that filters select unless they name a status."""
-    is_for_later: bool = False
+    selects_only_not_yet_due: bool = False
     """Whether filters select only the tasks that are not due yet."""
-    wakes: bool = False
+    wakes_workers: bool = False
     """Whether workers must look at the tasks at once."""
-    runs_again: bool = False
+    reruns_tasks: bool = False
     """Whether ended tasks run again, so that their dependencies must be changed first."""
     makes_copies: bool = False
     """Whether the action submits new tasks. Then its transition only checks the originals."""
 
     @property
-    def has_deadline(self) -> bool:
+    def accepts_new_deadline(self) -> bool:
         """Whether the tasks can be given a new deadline."""
         return "ttl" in self.options
 
@@ -56,7 +56,7 @@ class Action:
         """Yield the ids of tasks, in an order in which they can be changed a few at a time."""
         needs: dict[str, str] = {}
         for task in tasks:
-            if self.runs_again and task.has_dependencies:
+            if self.reruns_tasks and task.has_dependencies:
                 needs[task.id] = packed_dependencies(task)
             else:
                 yield task.id
@@ -67,7 +67,7 @@ def _replay(task: Task, facts: Facts, **deadline: Unpack[Deadline]) -> Task:
     return transitions.replay(task, facts, expires_at=resolve.deadline(deadline, facts.now))
 
 
-_ENDED = transitions.ALLOWED["archive"]
+_FINAL_STATUSES = transitions.ALLOWED["archive"]
 
 ACTIONS: Mapping[str, Action] = {
     "cancel": Action(
@@ -88,8 +88,8 @@ ACTIONS: Mapping[str, Action] = {
         meaning="Tasks that are scheduled or wait for a retry become due now.",
         transition=transitions.run_now,
         statuses=(TaskStatus.PENDING,),
-        is_for_later=True,
-        wakes=True,
+        selects_only_not_yet_due=True,
+        wakes_workers=True,
     ),
     "replay": Action(
         done="replayed",
@@ -97,24 +97,24 @@ ACTIONS: Mapping[str, Action] = {
         transition=_replay,
         options=(*Deadline.__annotations__, "dependents"),
         statuses=transitions.ALLOWED["replay"],
-        runs_again=True,
-        wakes=True,
+        reruns_tasks=True,
+        wakes_workers=True,
     ),
     "resubmit": Action(
         done="resubmitted",
         meaning="Copies run, as new tasks.",
         transition=require_ended,
         options=(*SubmitOptions.__annotations__, "archive"),
-        statuses=_ENDED,
+        statuses=_FINAL_STATUSES,
         default_statuses=INDEXED_STATUSES,
-        runs_again=True,
+        reruns_tasks=True,
         makes_copies=True,
     ),
     "archive": Action(
         done="archived",
         meaning="Tasks are removed from the failed, cancelled and expired lists.",
         transition=transitions.archive,
-        statuses=_ENDED - {TaskStatus.ARCHIVED},
+        statuses=_FINAL_STATUSES - {TaskStatus.ARCHIVED},
         default_statuses=INDEXED_STATUSES,
     ),
 }
@@ -137,4 +137,6 @@ def bulk_change(
     """Prepare the change that an action makes with these options."""
     action = action_named(name, options)
     change_class = Replay if name == "replay" else BulkChange
-    return change_class(ledger, partial(action.transition, **options), by, action.wakes, is_dry)
+    return change_class(
+        ledger, partial(action.transition, **options), by, action.wakes_workers, is_dry
+    )

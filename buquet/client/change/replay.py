@@ -25,7 +25,7 @@ from buquet.ledger.ledger import Ledger
 class Replay(BulkChange):
     """A bulk change that makes ended tasks pending, if their keys and dependencies allow it."""
 
-    revived: Container[str] = ()
+    already_replayed: Container[str] = ()
     """For a dry run, the tasks that would have been replayed by now."""
 
     def apply_and_report(self, ids: Sequence[str]) -> ChangeReport:
@@ -44,16 +44,16 @@ class Replay(BulkChange):
             for key in ids
             if key in needs and isinstance(results[key], CannotReplay)
         }
-        revived: set[str] = set()
+        already_replayed: set[str] = set()
         for level in dependency_levels(refused):
-            revived.update(key for key, each in last.items() if isinstance(each, Task))
-            if not revived or any(isinstance(each, StoreError) for each in last.values()):
+            already_replayed.update(key for key, each in last.items() if isinstance(each, Task))
+            if not already_replayed or any(isinstance(each, StoreError) for each in last.values()):
                 break
-            last = evolve(self, revived=revived).try_apply(level)
+            last = evolve(self, already_replayed=already_replayed).try_apply(level)
             results |= last
         return ChangeReport.of(ids, results)
 
-    def _transition_within(self, batch: Batch, /) -> Transition:
+    def _make_batch_transition(self, batch: Batch, /) -> Transition:
         secured: set[object] = set()  # the tasks of a batch usually share their dependencies
         has_unfinished = bool(batch.unfinished)
 
@@ -68,7 +68,9 @@ class Replay(BulkChange):
                 new.is_waiting
                 and (terms := (task.needs, task.on_dependency_failure)) not in secured
             ):
-                mark_dependencies_again(self.ledger, task, is_dry=self.is_dry, revived=self.revived)
+                mark_dependencies_again(
+                    self.ledger, task, is_dry=self.is_dry, already_replayed=self.already_replayed
+                )
                 secured.add(terms)
             has_unfinished = True
             return new
@@ -83,7 +85,7 @@ def replay_with_dependents(change: Replay, ids: Sequence[str]) -> ChangeReport:
     errors include dependents that stay cancelled.
     """
     first = change.apply_and_report(ids)
-    revived = {task.id: task for task in first.changed}
+    already_replayed = {task.id: task for task in first.changed}
     errors: dict[str, BuquetError] = dict(first.errors)
 
     def revive(task: Task, facts: Facts) -> Task:
@@ -100,7 +102,9 @@ def replay_with_dependents(change: Replay, ids: Sequence[str]) -> ChangeReport:
             for key, task in found.items()
             if task.is_waiting or _was_cancelled_by_dependency(task)
         ]
-        results = evolve(change, transition=revive, revived=revived).try_apply(chosen)
+        results = evolve(change, transition=revive, already_replayed=already_replayed).try_apply(
+            chosen
+        )
         report = ChangeReport.of(chosen, results)
         new = {
             task.id: task
@@ -108,21 +112,21 @@ def replay_with_dependents(change: Replay, ids: Sequence[str]) -> ChangeReport:
             if task.history[-1].event == "replayed" and task.version > found[task.id].version
         }
         # A cascade that is still spreading may cancel a task again, so its last result counts.
-        again = new.keys() - (revived.keys() if change.is_dry else ())
+        again = new.keys() - (already_replayed.keys() if change.is_dry else ())
         level = [key for key in found if key not in passed or key in again]
         passed |= found.keys()
-        revived |= new
+        already_replayed |= new
         for key in report.errors:
-            revived.pop(key, None)
+            already_replayed.pop(key, None)
         errors |= report.errors
     resumed = {
         key
         for key, error in first.errors.items()
         if isinstance(error, CannotReplay) and error.status in ("pending", "running", "completed")
     }
-    done = revived.keys() | (resumed if len(revived) > len(first.changed) else ())
+    done = already_replayed.keys() | (resumed if len(already_replayed) > len(first.changed) else ())
     left = {key: error for key, error in errors.items() if key not in done}
-    return ChangeReport(changed=tuple(revived.values()), errors=left)
+    return ChangeReport(changed=tuple(already_replayed.values()), errors=left)
 
 
 def _was_cancelled_by_dependency(task: Task) -> bool:
@@ -133,11 +137,11 @@ def _was_cancelled_by_dependency(task: Task) -> bool:
 
 
 def mark_dependencies_again(
-    ledger: Ledger, task: Task, *, is_dry: bool, revived: Container[str]
+    ledger: Ledger, task: Task, *, is_dry: bool, already_replayed: Container[str]
 ) -> None:
     """Check an ended task's dependencies, and mark them again so that prune keeps them.
 
-    A dry run only checks them, and counts the `revived` ones as pending.
+    A dry run only checks them, and counts the `already_replayed` ones as pending.
 
     Raises:
         CannotReplay: if a dependency is gone, or would end the task again at once.
@@ -150,7 +154,7 @@ def mark_dependencies_again(
         for task_id, each in tasks_in(batch if is_same else None, own).items():
             if each is None:
                 raise _deleted_dependency_error(task, task_id)
-            is_failed = has_failed(each) and not (is_dry and task_id in revived)
+            is_failed = has_failed(each) and not (is_dry and task_id in already_replayed)
             if is_failed and task.on_dependency_failure != "run":
                 can_replay = each.status in ("failed", "cancelled")
                 advice = "Replay that one with its dependents." if can_replay else "Resubmit both."

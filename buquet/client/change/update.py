@@ -173,7 +173,7 @@ class BulkChange:
                 task.id for task in batch.unfinished if task_type in (task.task_type, task.name)
             )
             chosen = set(task_ids or of_type)
-            transition = self._transition_within(batch)
+            transition = self._make_batch_transition(batch)
 
             def change(task: Task) -> Task:
                 if task.id not in chosen:
@@ -199,7 +199,7 @@ class BulkChange:
             return dict.fromkeys(task_ids or (batch_id,), error)
         return {task_id: TaskNotFound(task_id) for task_id in task_ids} | results
 
-    def _transition_within(self, _batch: Batch, /) -> Transition:
+    def _make_batch_transition(self, _batch: Batch, /) -> Transition:
         """Return the transition for one edit of a batch. `Replay` adds its checks here."""
         return self.transition
 

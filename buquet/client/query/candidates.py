@@ -93,7 +93,7 @@ class ListedCandidates:
         are_final = [each.is_final for each in self._wanted.statuses]
         # Entries first: a batch that finishes in between has an object by then.
         entries, entries_since = ([], EPOCH) if all(are_final) else self._recent_entries()
-        objects, objects_since = self._recent_objects() if any(are_final) else ([], EPOCH)
+        objects, objects_since = self._recent_batches() if any(are_final) else ([], EPOCH)
         since = max(entries_since, objects_since)
         yield from _newest_first(each for each in entries + objects if each.modified >= since)
         if entries_since > EPOCH:
@@ -125,7 +125,7 @@ class ListedCandidates:
             return self._walk(keys.READY, first), EPOCH
         return self._walk(keys.READY, after=start), keys.start_of(low)
 
-    def _recent_objects(self) -> tuple[list[CandidateBatch], datetime]:
+    def _recent_batches(self) -> tuple[list[CandidateBatch], datetime]:
         """Return the newest batches, and the time from which workers have reported no others."""
         first = self._store.list(keys.BATCHES)
         # Ids start with random digits, so the first page is a sample, and tells the total.

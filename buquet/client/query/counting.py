@@ -16,7 +16,7 @@ from buquet.client.query.listing import EndedIndex
 from buquet.client.query.selection import QueueFilter, Selection
 from buquet.client.query.stats import (
     Counts,
-    Late,
+    LateCount,
     LimitUse,
     Stats,
     Tally,
@@ -41,13 +41,13 @@ MAX_EXACT_BATCHES = 100
 LATE_SAMPLE_BATCHES = 20
 """How many batches with a past deadline are sampled if there are too many to read."""
 
-QUICK_DUE_KEYS = 52 * PAGE
+QUICK_COUNT_DUE_KEYS = 52 * PAGE
 """How many of the oldest index keys a quick count lists."""
 
-QUICK_LATER_KEYS = 10 * PAGE
+QUICK_COUNT_FUTURE_KEYS = 10 * PAGE
 """How many keys of future minutes it lists in addition."""
 
-QUICK_ENDED_KEYS = 3 * PAGE
+QUICK_COUNT_ENDED_KEYS = 3 * PAGE
 """How many keys it lists for each final status."""
 
 MAX_LIMITS = 20
@@ -71,7 +71,7 @@ def count_tasks(
     requests, for a view that refreshes constantly.
     """
     is_quick = is_quick and not isinstance(ledger.store, SqlStore)
-    census = _Census(ledger, ledger.now(), workers, is_quick)
+    census = _TaskCounter(ledger, ledger.now(), workers, is_quick)
     alive = [record for record in workers if not record.is_lapsed_at(census.now)]
     if only:
         census.tally = Tally(only.matches)
@@ -81,7 +81,7 @@ def count_tasks(
     limits, other_limits = read_busiest_limits(
         ledger, census.tally.ready_by_limit, census.tally.name_by_limit, alive, census.now
     )
-    census.count_ended(listing.PAGE_REQUESTS - len(limits) - census.late_reads)
+    census.count_ended(listing.MAX_FIRST_PAGE_REQUESTS - len(limits) - census.late_sample_requests)
     running = sum(backlog.running for backlog in unfinished.values())
     pending_types = {name for name, each in unfinished.items() if each.pending}
     served_types = {task_type for record in alive for task_type in record.task_types}
@@ -123,14 +123,14 @@ def _restricted_to_queues(found: Stats, only: QueueFilter, alive: Iterable[Worke
     )
 
 
-def count_late(ledger: Ledger, wanted: Selection) -> Late:
+def count_late(ledger: Ledger, wanted: Selection) -> LateCount:
     """Count the tasks that will match a selection once a sweep has expired them."""
     if TaskStatus.EXPIRED not in wanted.statuses or TaskStatus.PENDING in wanted.statuses:
-        return Late()
+        return LateCount()
     now, is_sql = ledger.now(), isinstance(ledger.store, SqlStore)
     by_name = Selection(statuses=wanted.statuses, task_type=wanted.task_type, queues=wanted.queues)
     if is_sql and wanted == by_name:
-        census = _Census(ledger, now, tuple(ledger.workers.all()), is_quick=True)
+        census = _TaskCounter(ledger, now, tuple(ledger.workers.all()), is_quick=True)
         census.count_unfinished()
         number = sum(
             each.unfinished.late
@@ -139,18 +139,20 @@ def count_late(ledger: Ledger, wanted: Selection) -> Late:
             and wanted.matches_name(each.task_type, each.name)
             and wanted.matches_queue(each.task_type)
         )
-        return Late(number, has_workers=not all(each.is_lapsed_at(now) for each in census.workers))
+        return LateCount(
+            number, has_workers=not all(each.is_lapsed_at(now) for each in census.workers)
+        )
     last = minute_of(now + PARKED_FOR)
     due = takewhile(lambda each: each.entry.minute <= last, ledger.entries())
-    entries = [each.entry for each in islice(due, QUICK_DUE_KEYS)]
+    entries = [each.entry for each in islice(due, QUICK_COUNT_DUE_KEYS)]
     reads = MAX_EXACT_BATCHES if len(entries) <= MAX_EXACT_BATCHES else LATE_SAMPLE_BATCHES
     reads = PAGE if is_sql else reads
     found = _count_late_by_batch(ledger, now, entries, wanted, reads)
-    return Late(found.total(), len(found) > reads, len(entries) == QUICK_DUE_KEYS)
+    return LateCount(found.total(), len(found) > reads, len(entries) == QUICK_COUNT_DUE_KEYS)
 
 
 @define
-class _Census:
+class _TaskCounter:
     """The state of one count: the numbers so far, and how exact they are."""
 
     ledger: Ledger
@@ -165,7 +167,7 @@ class _Census:
     """Running tasks that are known only from heartbeats, which do not tell their type."""
     listed_keys: int = 0
     """How many keys a quick count has listed."""
-    late_reads: int = 0
+    late_sample_requests: int = 0
     """An upper bound for the requests spent on sampling late batches."""
 
     def count_unfinished(self) -> None:
@@ -190,12 +192,12 @@ class _Census:
 
     def _sample_entries(self, entries: Iterator[Entry]) -> list[Entry]:
         """Return the oldest entries, plus the next ones to come due. Skip those in between."""
-        found = list(islice(entries, QUICK_DUE_KEYS))
-        if len(found) == QUICK_DUE_KEYS:
+        found = list(islice(entries, QUICK_COUNT_DUE_KEYS))
+        if len(found) == QUICK_COUNT_DUE_KEYS:
             self.cut.append(TaskStatus.PENDING)
             after = max(found[-1].key, keys.ready_minute_prefix(minute_of(self.now)))
             later = (each.entry for each in self.ledger.entries(after=after))
-            found += islice(later, QUICK_LATER_KEYS)
+            found += islice(later, QUICK_COUNT_FUTURE_KEYS)
         self.listed_keys += len(found)
         return found
 
@@ -209,7 +211,7 @@ class _Census:
                 yield entry, 0
         everything = Selection.of({})
         found = _count_late_by_batch(self.ledger, self.now, past, everything, LATE_SAMPLE_BATCHES)
-        self.late_reads = 2 * min(len(found), LATE_SAMPLE_BATCHES)
+        self.late_sample_requests = 2 * min(len(found), LATE_SAMPLE_BATCHES)
         yield from ((entry, found.pop(entry.batch_id, 0)) for entry in past)
 
     def _estimate_from_index(self, entries: Iterable[Entry]) -> None:
@@ -251,10 +253,12 @@ class _Census:
         store, index = self.ledger.store, EndedIndex(self.ledger)
         since, found = minute_of(self.now - ENDED_WINDOW), {}
         for status in INDEXED_STATUSES:
-            if isinstance(store, SqlStore) and sql.has_more_ended(store, status, MAX_EXACT_BATCHES):
+            if isinstance(store, SqlStore) and sql.has_more_ended_keys_than(
+                store, status, MAX_EXACT_BATCHES
+            ):
                 sql.count_ended(store, self.tally, status, since)
             else:
-                most = QUICK_ENDED_KEYS if self.is_quick else None
+                most = QUICK_COUNT_ENDED_KEYS if self.is_quick else None
                 found[status] = list(islice(index.walk(status, since), most))
                 self.cut += [status] if len(found[status]) == most else []
         reads = requests - (self.listed_keys + sum(map(len, found.values()))) // PAGE

@@ -14,7 +14,7 @@ from attrs import evolve
 
 from buquet.client.query import counting, listing
 from buquet.client.query.selection import Filters, QueueFilter, Selection
-from buquet.client.query.stats import Late, LimitUse, Stats
+from buquet.client.query.stats import LateCount, LimitUse, Stats
 from buquet.client.query.tree import Node, TreeReader
 from buquet.core import doorbell, index, keys
 from buquet.core.index import EntryState
@@ -182,7 +182,7 @@ class Inspector:
                 is_in_silence = (
                     silent_since < written_at < now.timestamp() - doorbell.MAX_RING_LAG_SECONDS
                 )
-                if is_in_silence and entry and _has_needed_ring(entry, written_at):
+                if is_in_silence and entry and _entry_needed_ring(entry, written_at):
                     times.append(written_at)
         return max((each for each in times if each > since), default=0.0)
 
@@ -190,7 +190,7 @@ class Inspector:
         """Search for the selected tasks, last changed first."""
         return listing.Search(self._ledger, wanted, most_requests)
 
-    def count_late(self, wanted: Selection) -> Late:
+    def count_late(self, wanted: Selection) -> LateCount:
         """Count the late tasks that will match a selection once a sweep has expired them."""
         return counting.count_late(self._ledger, wanted)
 
@@ -258,7 +258,7 @@ class Inspector:
             only.require_known()
         return found
 
-    def count_events(self) -> Counter[str]:
+    def start_counting_events(self) -> Counter[str]:
         """Return a counter that from now on counts the history events that this queue writes."""
         events: Counter[str] = Counter()
         self._ledger.observers.append(
@@ -267,7 +267,7 @@ class Inspector:
         return events
 
 
-def _has_needed_ring(entry: keys.Entry, written_at: float) -> bool:
+def _entry_needed_ring(entry: keys.Entry, written_at: float) -> bool:
     """Return whether an entry needed a ring. Only a first entry is sure to have pending tasks."""
     is_soon = doorbell.entry_needs_ring(entry, written_at - doorbell.MAX_RING_LAG_SECONDS)
     return entry.is_first and not entry.is_waiting and is_soon

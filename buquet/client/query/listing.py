@@ -38,7 +38,7 @@ MAX_SORTED_BATCHES = 50
 CACHED_BATCHES = 64
 """How many batches are remembered while walking the index, since several keys may lead to one."""
 
-PAGE_REQUESTS = 140
+MAX_FIRST_PAGE_REQUESTS = 140
 """How many requests the first page of a view may make, besides reading workers' records."""
 
 READ_SHARE_OF_BUDGET = 0.38
@@ -68,15 +68,15 @@ class MeteredStore:
 
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
         """Read an object, as `Store.get` does."""
-        self._spend()
+        self._count_request()
         return self._store.get(key, unless=unless)
 
     def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
         """List keys, as `Store.list` does."""
-        self._spend()
+        self._count_request()
         return self._store.list(prefix, after=after, limit=limit)
 
-    def _spend(self) -> None:
+    def _count_request(self) -> None:
         with self._lock:
             if self.spent >= self._most:
                 raise BudgetExhausted
@@ -101,7 +101,7 @@ class Search:
         """How many tasks have been read so far."""
 
     @property
-    def is_cut(self) -> bool:
+    def is_truncated(self) -> bool:
         """Whether tasks may be missing because the request budget ran out."""
         return self._is_exhausted or (self._listed is not None and self._listed.is_partial)
 
@@ -116,11 +116,11 @@ class Search:
         Raises:
             InvalidOptions: at the end, if the types of a wanted queue are not known.
         """
-        return islice(self._tasks_then_check_queues(), self._wanted.limit)
+        return islice(self._iterate_then_require_known_queues(), self._wanted.limit)
 
-    def _tasks_then_check_queues(self) -> Iterator[Task]:
+    def _iterate_then_require_known_queues(self) -> Iterator[Task]:
         yield from self._tasks()
-        if self._wanted.queues and not self.is_cut:
+        if self._wanted.queues and not self.is_truncated:
             self._wanted.queues.require_known()
 
     def _tasks(self) -> Iterator[Task]:
@@ -128,10 +128,10 @@ class Search:
         unfinished = [each for each in wanted.statuses if not each.is_final]
         indexed = sorted(each for each in wanted.statuses if each in INDEXED_STATUSES)
         if len(unfinished) + len(indexed) < len(wanted.statuses):
-            yield from self._from_batches(wanted)
+            yield from self._tasks_from_batches(wanted)
             return
         if unfinished:
-            yield from self._from_batches(evolve(wanted, statuses=unfinished))
+            yield from self._tasks_from_batches(evolve(wanted, statuses=unfinished))
         try:
             yield from heapq.merge(*map(self._ended_tasks, indexed), key=ended_at, reverse=True)
         except BudgetExhausted:
@@ -139,13 +139,15 @@ class Search:
 
     def _ended_tasks(self, status: TaskStatus) -> Iterator[Task]:
         wanted, store = evolve(self._wanted, statuses=[status]), self._ledger.store
-        if isinstance(store, SqlStore) and sql.has_more_ended(store, status, MAX_SORTED_BATCHES):
-            return self._from_batches(wanted)
+        if isinstance(store, SqlStore) and sql.has_more_ended_keys_than(
+            store, status, MAX_SORTED_BATCHES
+        ):
+            return self._tasks_from_batches(wanted)
         since = minute_of(wanted.since) if wanted.since else 0
         until = minute_of(wanted.until) if wanted.until else None
         return self._matching(EndedIndex(self._ledger).tasks(status, since, until), wanted)
 
-    def _from_batches(self, wanted: Selection) -> Iterator[Task]:
+    def _tasks_from_batches(self, wanted: Selection) -> Iterator[Task]:
         """Read batches, newest first, and yield a task once no later batch can have a newer one."""
         store, held, seen = self._ledger.store, _SortBuffer(), set()
         found: Iterable[CandidateBatch]

@@ -51,14 +51,14 @@ class QueueFilter:
         return name in self.names
 
     @property
-    def unknown(self) -> list[str]:
+    def unknown_names(self) -> list[str]:
         """The wanted queue names that match no known function, and no Django task seen so far."""
         return sorted(set(self.names) - self._seen_queues - set(self.queue_by_type.values()))
 
     @property
     def notice(self) -> str:
         """A warning that tasks were left out because their queue is unknown; empty if none were."""
-        if unknown := self.unknown:
+        if unknown := self.unknown_names:
             known = sorted({*self.queue_by_type.values(), *self._seen_queues})
             others = f" Known queues: {', '.join(known)}." if known else ""
             return (
@@ -74,7 +74,7 @@ class QueueFilter:
 
     def require_known(self) -> None:
         """Raise `InvalidOptions` for an unknown queue name, so that it does not look empty."""
-        if self.unknown:
+        if self.unknown_names:
             raise InvalidOptions(self.notice)
 
 

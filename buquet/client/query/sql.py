@@ -37,33 +37,36 @@ from buquet.core.times import rfc3339
 from buquet.store import Listed
 from buquet.store.base import SqlStore
 
-LOOKUP_COST = 20
+SCANNED_ROWS_PER_LOOKUP = 20
 """About how many rows a scan passes in the time of one lookup by key."""
 
 MAX_LOOKUPS = 20_000
 
 # The parts of an entry's key.
-_MINUTE = slice(17)
-_MICROS = slice(19, 27)
-_ID = slice(28, 64)
-_SUFFIX = slice(64, None)
+_KEY_MINUTE = slice(17)
+_KEY_MICROS = slice(19, 27)
+_KEY_BATCH_ID = slice(28, 64)
+_KEY_SUFFIX = slice(64, None)
 
 _BODY = "CAST(body AS TEXT)"
-_ENTRIES = "key > 'ready/' AND key < 'ready0'"
+_IS_ENTRY_ROW = "key > 'ready/' AND key < 'ready0'"
 # A `+` keeps SQLite from using a term on the index, where it would read each row's body.
-_OBJECTS = "key > 'tasks/' AND +key < 'tasks0'"
-_IS_FLAT = "substr(key, 19, 1) = '/'"
-_BATCH_OF_ENTRY = f"substr(key, CASE WHEN {_IS_FLAT} THEN 29 ELSE 18 END, 36)"
+_IS_BATCH_ROW = "key > 'tasks/' AND +key < 'tasks0'"
+_IS_CURRENT_KEY_FORMAT = "substr(key, 19, 1) = '/'"
+_BATCH_OF_ENTRY = f"substr(key, CASE WHEN {_IS_CURRENT_KEY_FORMAT} THEN 29 ELSE 18 END, 36)"
 _IS_CHOSEN_KEY = "key IN (SELECT value FROM json_each(:chosen))"
-_NO_FEATURES = f"""{_BODY} LIKE '%"requires":["{FLAT_KEYS}"]%'"""
-_ONLY_DEPENDENCIES = f"""{_BODY} LIKE '%"requires":["{FLAT_KEYS}","{DEPENDENCIES}"]%'"""
-_IS_PLAIN = f"({_NO_FEATURES} OR {_ONLY_DEPENDENCIES}) AND {_BODY} NOT LIKE '%lease_id%'"
-_DOCUMENT = f"CASE WHEN json_valid({_BODY}) THEN {_BODY} ELSE '{{}}' END"
-_EACH_TASK = f"json_each({_DOCUMENT}, '$.tasks')"
+_REQUIRES_NO_EXTRA_FEATURES = f"""{_BODY} LIKE '%"requires":["{FLAT_KEYS}"]%'"""
+_REQUIRES_ONLY_DEPENDENCIES = f"""{_BODY} LIKE '%"requires":["{FLAT_KEYS}","{DEPENDENCIES}"]%'"""
+_IS_COUNTABLE_IN_SQL = (
+    f"({_REQUIRES_NO_EXTRA_FEATURES} OR {_REQUIRES_ONLY_DEPENDENCIES})"
+    f" AND {_BODY} NOT LIKE '%lease_id%'"
+)
+_BODY_JSON = f"CASE WHEN json_valid({_BODY}) THEN {_BODY} ELSE '{{}}' END"
+_EACH_TASK = f"json_each({_BODY_JSON}, '$.tasks')"
 _NAME_FIELDS = "json_extract(value, '$.task_type', '$.function', '$.input.task')"
 
 
-def has_more_ended(store: SqlStore, status: TaskStatus, number: int) -> bool:
+def has_more_ended_keys_than(store: SqlStore, status: TaskStatus, number: int) -> bool:
     """Return whether a final status has more than `number` keys in the index."""
     return _has_more_keys(store, number, keys.ended_prefix(status))
 
@@ -98,22 +101,22 @@ def _row_conditions(store: SqlStore, wanted: Selection) -> Iterator[str]:
     """Yield conditions for the rows that may hold tasks of the wanted statuses."""
     statuses = set(wanted.statuses)
     if TaskStatus.PENDING in statuses and not wanted.has_only_started_tasks:
-        first = f"{_ENTRIES} AND length(body)"
+        first = f"{_IS_ENTRY_ROW} AND length(body)"
         if wanted.due_after:  # only a scheduled task is due later than its entry
             later = keys.ready_minute_prefix(keys.minute_of(wanted.due_after))
-            first += f" AND (key > '{later}' OR {_contains('schedule_at')})"
+            first += f" AND (key > '{later}' OR {_body_contains('schedule_at')})"
         yield first
     if TaskStatus.COMPLETED in statuses:
-        yield _OBJECTS
+        yield _IS_BATCH_ROW
         return
     if TaskStatus.PENDING in statuses:
-        yield _unfinished_objects(store)
+        yield _unfinished_batches_condition(store)
     elif TaskStatus.RUNNING in statuses:
-        yield f"{_unfinished_objects(store)} AND {_contains('lease_id')}"
+        yield f"{_unfinished_batches_condition(store)} AND {_body_contains('lease_id')}"
     for status in statuses.intersection(INDEXED_STATUSES):
-        yield _ended_objects(store, status, 0)
+        yield _ended_batches_condition(store, status, 0)
     if TaskStatus.ARCHIVED in statuses:
-        yield f"{_OBJECTS} AND {_contains('archived')}"
+        yield f"{_IS_BATCH_ROW} AND {_body_contains('archived')}"
 
 
 def _filter_conditions(wanted: Selection) -> Iterator[str]:
@@ -127,15 +130,15 @@ def _filter_conditions(wanted: Selection) -> Iterator[str]:
             f" AND json_extract(value, '$.updated_at') < '{rfc3339(wanted.until)}'))"
         )
     if wanted.waiting:
-        yield _contains("cursor")
+        yield _body_contains("cursor")
     if wanted.retrying:
-        yield _contains("retry_count")
+        yield _body_contains("retry_count")
     for text in ((wanted.task_type or "").partition("[")[0], wanted.worker, wanted.error):
-        yield from map(_contains, _search_words(text or ""))
+        yield from map(_body_contains, _search_words(text or ""))
     if wanted.input and "\\" not in wanted.input:
         for word in _search_words(wanted.input):
             if word.lower() not in "null":  # an input that is null is left out
-                yield f"({_contains(word)} OR {_contains('apart')})"
+                yield f"({_body_contains(word)} OR {_body_contains('apart')})"
 
 
 def _search_words(text: str) -> list[str]:
@@ -143,27 +146,29 @@ def _search_words(text: str) -> list[str]:
     return sorted(re.findall(r"[A-Za-z0-9_]{3,100}", text), key=len, reverse=True)[:3]
 
 
-def _contains(word: str) -> str:
+def _body_contains(word: str) -> str:
     return f"{_BODY} LIKE '%{word}%'"
 
 
-def _unfinished_objects(store: SqlStore) -> str:
+def _unfinished_batches_condition(store: SqlStore) -> str:
     """Return a condition for the objects of unfinished batches."""
-    return _objects_of(store, _BATCH_OF_ENTRY, _ENTRIES)
+    return _batches_condition(store, _BATCH_OF_ENTRY, _IS_ENTRY_ROW)
 
 
-def _ended_objects(store: SqlStore, status: TaskStatus, since: int) -> str:
+def _ended_batches_condition(store: SqlStore, status: TaskStatus, since: int) -> str:
     """Return a condition for the batches with tasks that ended in a status since a minute."""
     prefix, last = keys.ended_prefix(status), EndedKey(status, since, "~").key
-    return _objects_of(store, "substr(key, -36)", f"key > '{prefix}' AND key < '{last}'")
+    return _batches_condition(store, "substr(key, -36)", f"key > '{prefix}' AND key < '{last}'")
 
 
-def _objects_of(store: SqlStore, batch_id: str, where: str) -> str:
+def _batches_condition(store: SqlStore, batch_id: str, where: str) -> str:
     """Return a condition for the batches that some keys name. It uses lookups if they are few."""
     chosen = f"key IN (SELECT 'tasks/' || {batch_id} || '.json' FROM buquet_objects WHERE {where})"
     number = len(store.select(f"SELECT 1 FROM buquet_objects WHERE {where} LIMIT {MAX_LOOKUPS}"))
-    are_few = number < MAX_LOOKUPS and _has_more_keys(store, number * LOOKUP_COST, keys.BATCHES)
-    return chosen if are_few else f"{_OBJECTS} AND +{chosen}"
+    are_few = number < MAX_LOOKUPS and _has_more_keys(
+        store, number * SCANNED_ROWS_PER_LOOKUP, keys.BATCHES
+    )
+    return chosen if are_few else f"{_IS_BATCH_ROW} AND +{chosen}"
 
 
 # --- counts
@@ -172,7 +177,8 @@ def _objects_of(store: SqlStore, batch_id: str, where: str) -> str:
 def count_ended(store: SqlStore, tally: Tally, status: TaskStatus, since: int) -> None:
     """Count the tasks that ended in a status since a minute."""
     rows = store.select(
-        f"SELECT {_NAME_FIELDS}, count(*) FROM {_task_rows(_ended_objects(store, status, since))}"
+        f"SELECT {_NAME_FIELDS}, count(*)"
+        f" FROM {_task_rows_clause(_ended_batches_condition(store, status, since))}"
         " AND json_extract(value, '$.status') = :status"
         " AND json_extract(value, '$.updated_at') >= :since GROUP BY 1",
         status=str(status),
@@ -190,13 +196,14 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
     """
     is_plain = dict(
         store.select(
-            f"SELECT key, {_IS_PLAIN} FROM buquet_objects WHERE {_unfinished_objects(store)}"
+            f"SELECT key, {_IS_COUNTABLE_IN_SQL} FROM buquet_objects"
+            f" WHERE {_unfinished_batches_condition(store)}"
         )
     )
     started = set(map(keys.batch_id_of, is_plain))
     groups = list(_group_first_entries(store, now, but=started))
     # The key tells the times of a single task. In a batch, they may differ.
-    unclear = _mixed_batches(
+    unclear = _entries_with_mixed_times(
         store, [key for entry, alike in groups if entry.count > 1 for key in alike]
     )
     for entry, alike in groups:
@@ -209,8 +216,8 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
     for entry, alike in groups:
         clear = [key for key in alike if key not in unclear]
         if clear:
-            same_minute = takewhile(methodcaller("startswith", clear[0][_MINUTE]), clear)
-            oldest = keys.parse_entry(min(same_minute, key=itemgetter(_MICROS))) or entry
+            same_minute = takewhile(methodcaller("startswith", clear[0][_KEY_MINUTE]), clear)
+            oldest = keys.parse_entry(min(same_minute, key=itemgetter(_KEY_MICROS))) or entry
             backlog = Backlog(entry.task_type)
             number = entry.count * len(clear)
             late = number if entry.has_expired_at(now) else 0
@@ -231,22 +238,24 @@ def _group_first_entries(
     minute, micros = keys.split_minute(now)
     present = f"{keys.ready_minute_prefix(minute)}{micros:08d}"
     groups: dict[tuple[str, bool], list[str]] = defaultdict(list)
-    query = f"SELECT key FROM buquet_objects WHERE {_ENTRIES} AND length(body) ORDER BY key"
+    query = f"SELECT key FROM buquet_objects WHERE {_IS_ENTRY_ROW} AND length(body) ORDER BY key"
     for (key,) in store.select(query):
-        if key[_ID] not in but:
-            groups[key[_SUFFIX], key[_MINUTE] + key[_MICROS] > present].append(key)
+        if key[_KEY_BATCH_ID] not in but:
+            groups[key[_KEY_SUFFIX], key[_KEY_MINUTE] + key[_KEY_MICROS] > present].append(key)
     for alike in groups.values():
         if entry := next(filter(None, map(keys.parse_entry, alike)), None):
             yield entry, alike
 
 
-def _mixed_batches(store: SqlStore, entry_keys: list[str]) -> dict[str, bool]:
+def _entries_with_mixed_times(store: SqlStore, entry_keys: list[str]) -> dict[str, bool]:
     """Map each first entry whose tasks may have different times to whether it is plain."""
     if not entry_keys:
         return {}
     rows = store.select(
-        f"SELECT key, {_IS_PLAIN} FROM buquet_objects WHERE {_ENTRIES} AND +{_IS_CHOSEN_KEY}"
-        f" AND ({_contains('schedule_at')} OR {_contains('expires_at')} OR NOT {_NO_FEATURES})",
+        f"SELECT key, {_IS_COUNTABLE_IN_SQL} FROM buquet_objects"
+        f" WHERE {_IS_ENTRY_ROW} AND +{_IS_CHOSEN_KEY}"
+        f" AND ({_body_contains('schedule_at')} OR {_body_contains('expires_at')}"
+        f" OR NOT {_REQUIRES_NO_EXTRA_FEATURES})",
         chosen=json.dumps(entry_keys),
     )
     return dict(rows)
@@ -259,7 +268,7 @@ def _count_pending(store: SqlStore, tally: Tally, now: datetime, batch_keys: lis
         SELECT {_NAME_FIELDS}, {deadline} <= :near, json_extract(value, '$.retry_count') > 0,
             json_extract(value, '$.cursor') NOT NULL, labels, {deadline} <= :now,
             min({due}), count(*)
-        FROM {_task_rows(_IS_CHOSEN_KEY)}
+        FROM {_task_rows_clause(_IS_CHOSEN_KEY)}
         AND json_extract(value, '$.status') IS NULL
         GROUP BY 1, 2, 3, 4, 5, 6, {due} > :now
         """,
@@ -283,11 +292,11 @@ def _count_pending(store: SqlStore, tally: Tally, now: datetime, batch_keys: lis
         tally.add(backlog, name, keys.limit_in(str(labels)))
 
 
-def _task_rows(where: str) -> str:
+def _task_rows_clause(where: str) -> str:
     """Return FROM and WHERE clauses with one row, `value`, per task of the matching batches."""
     # The LIMIT keeps SQLite from merging the two, and parsing the batch again for each task.
     return (
-        f"(SELECT body, json_extract({_DOCUMENT}, '$.labels') AS labels FROM buquet_objects"
+        f"(SELECT body, json_extract({_BODY_JSON}, '$.labels') AS labels FROM buquet_objects"
         f" WHERE {where} LIMIT -1) CROSS JOIN {_EACH_TASK} WHERE type = 'object'"
     )
 

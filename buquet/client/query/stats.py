@@ -92,7 +92,7 @@ class Stats:
             or QUEUE_PAUSE_PREFIX + DEFAULT_QUEUE in self.paused
         )
 
-    def marked(self, number: int, status: TaskStatus) -> str:
+    def format_count(self, number: int, status: TaskStatus) -> str:
         """Format a count of tasks: `1,200`, or `~1,200` if estimated, or `1,200+` if cut short."""
         if status in self.cut:
             return f"{number:,}+"
@@ -148,12 +148,12 @@ class LimitUse:
 
 
 @frozen
-class Late:
+class LateCount:
     """The number of tasks that the next sweep will expire."""
 
     number: int = 0
     is_estimate: bool = False
-    is_cut: bool = False
+    is_truncated: bool = False
     has_workers: bool | None = field(default=None, eq=False)
     """Whether any worker is alive; None if their records were not read."""
 
@@ -169,7 +169,7 @@ class Late:
         if not self.number:
             unsure = "Some tasks may be waiting for a sweep, though a sample had none."
             return unsure if self.is_estimate else ""
-        about = "At least " if self.is_cut else "About " if self.is_estimate else ""
+        about = "At least " if self.is_truncated else "About " if self.is_estimate else ""
         tasks = texts.count(
             self.number,
             "task is past its deadline and waits",
@@ -235,11 +235,15 @@ def total(name: str, parts: Iterable[Counts]) -> Counts:
     return found
 
 
-def total_late(found: Stats) -> Late:
+def total_late(found: Stats) -> LateCount:
     """Return the number of late tasks of all types."""
     number = sum(each.late for each in found.unfinished.values())
-    is_cut = TaskStatus.PENDING in found.cut
-    return Late(number, found.is_estimate, is_cut, bool(found.workers)) if number else Late()
+    is_truncated = TaskStatus.PENDING in found.cut
+    return (
+        LateCount(number, found.is_estimate, is_truncated, bool(found.workers))
+        if number
+        else LateCount()
+    )
 
 
 def may_be_late(entry: Entry, now: datetime) -> bool:

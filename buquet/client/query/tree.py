@@ -38,7 +38,7 @@ class Node:
     children: tuple[Node, ...] = ()
 
     @property
-    def hidden(self) -> int:
+    def omitted_count(self) -> int:
         """How many dependencies are not among the children."""
         return self.total - len(self.children)
 
@@ -70,10 +70,12 @@ class TreeReader:
         found: dict[str, Task | None] = {}
         for batch_id, own in runs[start : start + reads]:
             found |= tasks_in(self._read(batch_id), own)
-        order = sorted(found, key=lambda each: (not has_failed(found[each]), _is_done(found[each])))
+        order = sorted(
+            found, key=lambda each: (not has_failed(found[each]), _has_completed(found[each]))
+        )
         shown = list(islice(order, min(MAX_BRANCHES, self._nodes_left)))
         self._nodes_left -= len(shown)
-        completed = sum(sizes[:start]) + sum(map(_is_done, found.values()))
+        completed = sum(sizes[:start]) + sum(map(_has_completed, found.values()))
         return Node(
             task.id,
             task,
@@ -84,8 +86,10 @@ class TreeReader:
         )
 
     def _child(self, task_id: str, task: Task | None, depth: int) -> Node:
-        return Node(task_id, task) if task is None or _is_done(task) else self.node(task, depth)
+        return (
+            Node(task_id, task) if task is None or _has_completed(task) else self.node(task, depth)
+        )
 
 
-def _is_done(task: Task | None) -> bool:
+def _has_completed(task: Task | None) -> bool:
     return task is not None and task.outcome is TaskStatus.COMPLETED

@@ -36,7 +36,7 @@ def wait_for(
     unfinished = list(dict.fromkeys(ids))
     loaded: dict[str, Loaded | None] = {}
     pause = FIRST_PAUSE_SECONDS
-    with _change_event(
+    with _watch_for_commits(
         ledger, {keys.batch_id_of_task(task_id) for task_id in ids}
     ) as changed_event:
         while unfinished := _read_unfinished(ledger, unfinished, loaded):
@@ -60,7 +60,7 @@ def _is_seconds(seconds: float) -> bool:
 
 
 @contextmanager
-def _change_event(ledger: Ledger, batch_ids: set[str]) -> Iterator[Event]:
+def _watch_for_commits(ledger: Ledger, batch_ids: set[str]) -> Iterator[Event]:
     """Provide an event that is set whenever this ledger commits to one of these batches."""
     changed_event = ledger.store.clock.event()
 

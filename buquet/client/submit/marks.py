@@ -18,12 +18,12 @@ from buquet.ledger.ledger import EditWrapper, Ledger
 
 logger = logging.getLogger(__name__)
 
-MANY_DEPENDENTS = 100
+DEPENDENTS_WARNING_THRESHOLD = 100
 """How many single submits may depend on the same task without a warning."""
 
 
 @frozen
-class Marked:
+class MarkingResult:
     """The result of marking a submit's dependencies."""
 
     at: datetime
@@ -41,7 +41,7 @@ class Marked:
 
 def mark(
     ledger: Ledger, dependents: Iterable[tuple[str, str]], guard: EditWrapper | None = None
-) -> Marked:
+) -> MarkingResult:
     """Record the dependents in their dependencies' batches, with one write for each batch.
 
     `dependents` has the id of each batch that will wait, with its packed dependencies.
@@ -50,7 +50,7 @@ def mark(
         UnknownDependency: if one does not exist.
         StoreError: if one could not be marked.
     """
-    done = Marked(ledger.now(), set())
+    done = MarkingResult(ledger.now(), set())
     marks: dict[str, list[Mark]] = {}
     for dependent, needs in dependents:
         for batch_id, runs in id_runs.by_batch(needs).items():
@@ -61,7 +61,10 @@ def mark(
         if any(map(dependencies.has_failed, _marked_tasks(batch, marks[batch_id]).values())):
             done.failures.add(batch_id)
         own, *more = marks[batch_id]
-        if not more and sum(each.tasks == own.tasks for each in batch.marks) > MANY_DEPENDENTS:
+        if (
+            not more
+            and sum(each.tasks == own.tasks for each in batch.marks) > DEPENDENTS_WARNING_THRESHOLD
+        ):
             _warn_of_many_dependents(next(iter(id_runs.unpack(own.tasks))))
 
     for _ in act_on_each(write, marks, name="submit"):
@@ -74,7 +77,7 @@ def _warn_of_many_dependents(task_id: str) -> None:
     logger.warning(
         "Over %d separate submits depend on task %s, and each rewrites a note for all the earlier "
         "ones. Submit its dependents together with submit_many.",
-        MANY_DEPENDENTS,
+        DEPENDENTS_WARNING_THRESHOLD,
         task_id,
     )
 

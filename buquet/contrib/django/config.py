@@ -16,7 +16,7 @@ from buquet.contrib.django.queues import TYPE_PREFIX, open_queue
 from buquet.core import keys
 from buquet.errors import BuquetError, ConfigurationError, InvalidOptions
 from buquet.handlers import resolve
-from buquet.handlers.handler import DEFAULT_QUEUE, HANDLER_ONLY
+from buquet.handlers.handler import DEFAULT_QUEUE, HANDLER_ONLY_OPTIONS
 from buquet.handlers.options import SubmitOptions
 from buquet.store import location
 
@@ -26,7 +26,7 @@ STORE_OPTIONS = signature(connect).parameters.keys() - {"options"} | set(locatio
 """The options of `connect`."""
 
 _SUBMIT_OPTIONS = SubmitOptions.__annotations__.keys()
-_KNOWN_OPTIONS = STORE_OPTIONS | _SUBMIT_OPTIONS | HANDLER_ONLY
+_KNOWN_OPTIONS = STORE_OPTIONS | _SUBMIT_OPTIONS | HANDLER_ONLY_OPTIONS
 
 
 class QueueConfig:
@@ -74,7 +74,7 @@ class QueueConfig:
     @property
     def handler_defaults(self) -> dict[str, Any]:
         """The default handler options, such as `retry_on`, which a function may override."""
-        return self._select_options(HANDLER_ONLY - {"aliases"})  # which `check` refuses
+        return self._select_options(HANDLER_ONLY_OPTIONS - {"aliases"})  # which `check` refuses
 
     def check(self, **_: Any) -> Iterator[checks.CheckMessage]:
         """Check the settings, without contacting the store."""
@@ -82,7 +82,7 @@ class QueueConfig:
             text = f"{self._setting_name(name)} has no effect. Put buquet's options in OPTIONS."
             yield checks.Warning(text, id="buquet.W001")
         try:
-            Registry(**self._select_options(_SUBMIT_OPTIONS | HANDLER_ONLY))
+            Registry(**self._select_options(_SUBMIT_OPTIONS | HANDLER_ONLY_OPTIONS))
             _queue = self.queue
         except BuquetError as error:
             yield checks.Error(f"{self._setting_name('OPTIONS')}: {error}", id="buquet.E001")

@@ -154,7 +154,7 @@ class DjangoParameters(Parameters):
         """Return the arguments by name, with `*args` even if there are none."""
         return dict.fromkeys(self._star_args, ()) | self.passed(input)
 
-    def spellings(self, input: Any, name: str) -> list[Any]:
+    def equivalent_inputs(self, input: Any, name: str) -> list[Any]:
         """Return equivalent forms of a call. The first passes required arguments by position."""
         as_made, names = {**input, "task": name}, self._positional[: len(input["args"])]
         declared = as_made | {"backend": self._backend}  # backends may share a store
@@ -166,7 +166,7 @@ class DjangoParameters(Parameters):
             args = [kwargs.pop(each) for each in takewhile(arguments.__contains__, by_position)]
             return declared | {"args": args, "kwargs": kwargs}
 
-        shortest, _, longest, *_ = super().spellings(self.passed(input), name)
+        shortest, _, longest, *_ = super().equivalent_inputs(self.passed(input), name)
         required = [each for each in self._positional if each not in self.defaults]
         usual = [(shortest, self._positional), (shortest, ()), (longest, required)]
         return [spelled(shortest, required), as_made, *starmap(spelled, usual)]

@@ -231,9 +231,9 @@ class SiteRegistry(Registry):
         declare = super().periodic(cron, name=name, arguments=arguments, **options)
         return cast(_PeriodicDecorator, declare)
 
-    def _to_schedule(self, function: Any) -> tuple[Any, Handler, Callable[..., Any]]:
+    def _as_schedulable_task(self, function: Any) -> tuple[Any, Handler, Callable[..., Any]]:
         if not _is_django_task(function):
-            return super()._to_schedule(function)
+            return super()._as_schedulable_task(function)
         from buquet.contrib.django import handlers, task  # noqa: PLC0415 -- they need django.tasks
 
         self._periodic_functions.add(function.func)

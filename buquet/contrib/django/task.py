@@ -9,7 +9,7 @@ from difflib import get_close_matches
 from typing import Any, cast
 
 from buquet.client import capture
-from buquet.client.intake import Prepared
+from buquet.client.intake import PreparedOptions
 from buquet.client.registry import missing_attribute_error
 from buquet.contrib.django import compat
 from buquet.contrib.django.compat import InvalidTask, Task, TaskResult, TaskResultMismatch
@@ -19,7 +19,7 @@ from buquet.contrib.django.results import add_aliases
 from buquet.core import payload
 from buquet.errors import ConfigurationError, InvalidOptions
 from buquet.handlers import resolve
-from buquet.handlers.handler import HANDLER_ONLY
+from buquet.handlers.handler import HANDLER_ONLY_OPTIONS
 from buquet.handlers.options import SubmitOptions
 from buquet.values import round_trip
 from buquet.values.round_trip import warn_of_losses
@@ -30,7 +30,7 @@ TASK_OPTIONS = SubmitOptions.__annotations__.keys() - {"priority", "schedule_at"
 DJANGO_OPTIONS = {each.name for each in fields(Task)}
 """The fields of Django's own `Task`."""
 
-FUNCTION_OPTIONS = HANDLER_ONLY - DJANGO_OPTIONS
+FUNCTION_OPTIONS = HANDLER_ONLY_OPTIONS - DJANGO_OPTIONS
 
 _OPTION_HINTS = resolve.OPTION_HINTS | {
     "bind": "Write takes_context=True, or call current_context().",
@@ -141,7 +141,7 @@ def call_of(
     when: SubmitOptions = {} if task.run_after is None else {"schedule_at": task.run_after}
     # With their defaults, so that they mean the same to a queue that does not know the site.
     merged = resolve.merged(getattr(backend, "defaults", SubmitOptions()), declared)
-    options = Prepared(resolve.merged(merged, when))
+    options = PreparedOptions(resolve.merged(merged, when))
     options.own = own = resolve.merged(getattr(task, "call_options", SubmitOptions()), when)
     # Django gives 0 to a function without a priority, and that must not override the site's.
     if task.priority or "priority" in own or "priority" not in options:

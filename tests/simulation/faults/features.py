@@ -198,8 +198,8 @@ def _(checked, task, *rest):
 
 
 @wrap("needed", "a replay does not mark again", "client.change.replay.mark_dependencies_again")
-def _(secure, ledger, task, *, is_dry, revived):
-    secure(ledger, task, is_dry=True, revived=revived if is_dry else ())
+def _(secure, ledger, task, *, is_dry, already_replayed):
+    secure(ledger, task, is_dry=True, already_replayed=already_replayed if is_dry else ())
 
 
 @wrap(
@@ -223,7 +223,12 @@ add(
     "client.submit.unique._drop_old_tasks",
     with_altered("dependencies.is_in_force", returns(False)),
 )
-add("needed", "a submit trusts marks of any age", "client.submit.marks.Marked.require_fresh", skip)
+add(
+    "needed",
+    "a submit trusts marks of any age",
+    "client.submit.marks.MarkingResult.require_fresh",
+    skip,
+)
 
 
 # --- wake
@@ -300,7 +305,7 @@ add("recheck", "a sweep overlooks ended keys", f"{BLOCKED}._ended_since", return
 add(
     "recheck",
     "a sweep trusts the index after a crash",
-    "sweeper.Sweeper._recover_lost",
+    "sweeper.Sweeper._recover_from_dead_workers",
     with_altered("_blocked.forget", skip),
 )
 

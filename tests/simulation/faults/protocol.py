@@ -510,7 +510,11 @@ def _(inherit, planner, new, *rest):
     return evolve(inherit(planner, new, *rest), withdrawn=new.withdrawn)
 
 
-@wrap("schedule", "an overtaken planner cancels missed runs", f"{PLANNER}._cancel_if_changed")
+@wrap(
+    "schedule",
+    "an overtaken planner cancels missed runs",
+    f"{PLANNER}._cancel_runs_if_schedule_changed",
+)
 def _(retract, planner, schedule):
     saved = planner._records.read(schedule.name)
     disabled = saved and altered(saved, "schedule.is_enabled", False)

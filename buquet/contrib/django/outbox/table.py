@@ -42,7 +42,7 @@ _CONVERTERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     "unique_for": _TIMEDELTA_CONVERTERS,
     "idempotency_ttl": _TIMEDELTA_CONVERTERS,
     "retry_policy": (asdict, lambda fields: RetryPolicy(**fields)),
-    "depends_on": (str, resolve.Needs),
+    "depends_on": (str, resolve.PackedDependencies),
     "headers": (dict, dict),
 }
 """The encoder and decoder of each option that is not JSON."""
