@@ -14,14 +14,14 @@ from attrs import frozen
 from buquet.core import times
 from buquet.core.model import TaskStatus
 from buquet.errors import InvalidOptions
-from buquet.process.loading import EXAMPLE
+from buquet.process.loading import EXAMPLE_WORKER_PATH
 from buquet.process.logs import LogFormat
 
 _Choice = TypeVar("_Choice", bound=StrEnum)
 _Value = TypeVar("_Value")
 
 
-def for_typer(parse: Callable[[str], _Value]) -> Callable[[str], _Value]:
+def as_typer_parser(parse: Callable[[str], _Value]) -> Callable[[str], _Value]:
     """Wrap a parser to raise `BadParameter`, to which typer adds the option's name."""
 
     def parse_text(text: str) -> _Value:
@@ -33,11 +33,11 @@ def for_typer(parse: Callable[[str], _Value]) -> Callable[[str], _Value]:
     return parse_text
 
 
-parse_moment = for_typer(times.parse_time)
-parse_span = for_typer(times.parse_duration)
+parse_time_option = as_typer_parser(times.parse_time)
+parse_duration_option = as_typer_parser(times.parse_duration)
 
 
-def _parse_names(text: str) -> str:
+def _require_nonempty_names(text: str) -> str:
     """Reject an empty list of names, which usually comes from an unset shell variable."""
     if not text.replace(",", "").strip():
         raise typer.BadParameter("it needs at least one name")
@@ -46,7 +46,7 @@ def _parse_names(text: str) -> str:
 
 def parse_seconds(text: str) -> float:
     """Parse a duration into seconds."""
-    return parse_span(text).total_seconds()
+    return parse_duration_option(text).total_seconds()
 
 
 def integer(low: int, high: int) -> Callable[[str | int], int]:
@@ -97,12 +97,12 @@ def choice(choices: type[StrEnum], metavar: str, description: str, *names: str) 
 
 def duration(description: str) -> Any:
     """Declare an option that takes a duration."""
-    return option("DURATION", description, parser=parse_span)
+    return option("DURATION", description, parser=parse_duration_option)
 
 
 def time(description: str) -> Any:
     """Declare an option that takes a time."""
-    return option("TIME", description, parser=parse_moment)
+    return option("TIME", description, parser=parse_time_option)
 
 
 def split_names(given: str | Iterable[str] | None) -> tuple[str, ...] | None:
@@ -123,14 +123,14 @@ WorkerTarget = Annotated[
     str | None,
     typer.Argument(
         metavar="[MODULE:ATTR]",
-        help=f"The module and the variable that holds the Worker, e.g. {EXAMPLE}. "
+        help=f"The module and the variable that holds the Worker, e.g. {EXAMPLE_WORKER_PATH}. "
         " [default: app in the configuration file]",
     ),
 ]
 TaskIds = Annotated[list[str], typer.Argument(metavar="ID...", help=_IDS_HELP)]
 ExpiresAt = Annotated[datetime | None, time("The deadline as a time: start before it, or never.")]
-AnyTaskIds = Annotated[list[str] | None, typer.Argument(metavar="[ID...]", help=_IDS_HELP)]
-NewType = Annotated[
+OptionalTaskIds = Annotated[list[str] | None, typer.Argument(metavar="[ID...]", help=_IDS_HELP)]
+TaskTypeOption = Annotated[
     str, option("TYPE", "The task type, which selects the handler.", "--type", "-t")
 ]
 Input = Annotated[str, option("JSON", "The input: JSON, - for stdin, or @file.", "--input", "-i")]
@@ -138,7 +138,7 @@ DependsOn = Annotated[
     list[str] | None, option("ID", "Wait for this task. Repeatable; - reads ids from stdin.")
 ]
 QueueNames = Annotated[
-    list[str] | None, option("NAME,...", "Only these named queues.", parser=_parse_names)
+    list[str] | None, option("NAME,...", "Only these named queues.", parser=_require_nonempty_names)
 ]
 Statuses = Annotated[
     list[TaskStatus] | None,

@@ -13,7 +13,7 @@ from typing import Annotated, Any
 from attrs import evolve, frozen
 
 from buquet.cli import options, reading
-from buquet.cli.options import flag, for_typer, number, option, split_names
+from buquet.cli.options import as_typer_parser, flag, number, option, split_names
 from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.client.change.actions import Action
@@ -25,23 +25,23 @@ from buquet.errors import BuquetError, InvalidOptions, StoreError
 from buquet.process.loading import load_worker
 
 
-@for_typer
-def _parse_past(text: str) -> datetime | timedelta:
+@as_typer_parser
+def _parse_time_or_age(text: str) -> datetime | timedelta:
     """Parse a time, or a duration such as `2h`, which means two hours ago."""
     if re.fullmatch(r"20\d\d(0[1-9]|1[0-2])?", text):
         show.warn(f"Reading {text} as {text} seconds ago. For a date, write e.g. {text[:4]}-01-01.")
     return times.parse_time_or_age(text)
 
 
-def _time_filter(when: str) -> Any:
-    return option("TIME|DURATION", f"Only tasks last changed {when}.", parser=_parse_past)
+def _time_filter_option(when: str) -> Any:
+    return option("TIME|DURATION", f"Only tasks last changed {when}.", parser=_parse_time_or_age)
 
 
 @frozen(kw_only=True)
 class Selector:
     """The options that select tasks. A task must match all filters that are given."""
 
-    task_ids: options.AnyTaskIds = None
+    task_ids: options.OptionalTaskIds = None
     statuses: options.Statuses = None
     task_type: Annotated[
         str | None,
@@ -53,8 +53,8 @@ class Selector:
         ),
     ] = None
     queue_name: options.QueueNames = None
-    since: Annotated[Any, _time_filter("since this time; 2h means 2 hours ago")] = None
-    until: Annotated[Any, _time_filter("before this time")] = None
+    since: Annotated[Any, _time_filter_option("since this time; 2h means 2 hours ago")] = None
+    until: Annotated[Any, _time_filter_option("before this time")] = None
     worker: Annotated[str | None, option("ID", "Only tasks that this worker ran last.")] = None
     error: Annotated[
         str | None, option("TEXT", "Only tasks whose last error contains this string.")
@@ -82,7 +82,7 @@ class Selector:
         return any(others) or any(each is not None for each in given)
 
     @property
-    def only_type(self) -> str | None:
+    def sole_type_filter(self) -> str | None:
         """The task type if it is the only filter and has no wildcards; otherwise None."""
         is_plain = self.task_type is not None and not set("*?[") & set(self.task_type)
         return self.task_type if is_plain and self == Selector(task_type=self.task_type) else None
@@ -116,7 +116,7 @@ class Selector:
         filters = self.filters(queue.now(), action.default_statuses) | {"limit": self.limit}
         filters["due_after"] = queue.now() if action.selects_only_not_yet_due else None
         wanted = select(session, queue, filters)
-        show.note_late(queue.inspector.count_late(evolve(wanted, limit=None)))
+        show.print_late_tasks_notice(queue.inspector.count_late(evolve(wanted, limit=None)))
         ids = list(action.ids_in_order(queue.inspector.tasks(wanted)))
         warn_about_unknown_queues(wanted)
         return ids

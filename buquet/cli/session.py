@@ -23,7 +23,7 @@ from buquet.core import keys
 from buquet.errors import ConfigurationError, StoreAccessDenied
 from buquet.handlers.options import SubmitOptions
 from buquet.process import starting
-from buquet.process.loading import EXAMPLE, load_worker, require_current_folder
+from buquet.process.loading import EXAMPLE_WORKER_PATH, load_worker, require_current_folder
 from buquet.store import Store
 from buquet.store.location import url_of
 from buquet.store.sqlite.pool import is_missing
@@ -102,7 +102,7 @@ class Session:
     @contextmanager
     def queue(self, *, is_new: bool = False, **options: Any) -> Iterator[Queue]:
         """Open the selected queue. Warn if it does not exist yet, unless `is_new` is set."""
-        _set_variable("BUQUET_ENDPOINT_URL", self.endpoint_url)
+        _set_environment_variable("BUQUET_ENDPOINT_URL", self.endpoint_url)
         with self._open_queue(options) as queue:
             if not is_new:
                 warn_if_missing(queue.store)
@@ -174,22 +174,24 @@ class Session:
             self.site.export()
             return
         check_url(self.url)
-        _set_variable("BUQUET_URL", self.url)
-        _set_variable("BUQUET_ENDPOINT_URL", self.endpoint_url)
+        _set_environment_variable("BUQUET_URL", self.url)
+        _set_environment_variable("BUQUET_ENDPOINT_URL", self.endpoint_url)
 
     def worker(self, target: str | None) -> str:
         """Return the import path of the selected worker, such as `app.tasks:worker`."""
         found = target or self.app
         if found is None:
-            _raise_if_django_project("No worker specified.", f"name one, as in {EXAMPLE}")
+            _raise_if_django_project(
+                "No worker specified.", f"name one, as in {EXAMPLE_WORKER_PATH}"
+            )
             raise ConfigurationError(
-                f"No worker specified. Pass its module and variable, as in {EXAMPLE}, or set app "
-                "in the configuration file."
+                f"No worker specified. Pass its module and variable, as in {EXAMPLE_WORKER_PATH}, "
+                "or set app in the configuration file."
             )
         return found
 
 
-def _set_variable(name: str, value: str | None) -> None:
+def _set_environment_variable(name: str, value: str | None) -> None:
     if value is not None:
         os.environ[name] = value
 
@@ -235,7 +237,7 @@ def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable
         session.as_json = session.as_json or as_json
         session.debug = session.debug or debug
         session.quiet = session.quiet or quiet
-        show.be_quiet(session.quiet)
+        show.set_quiet(session.quiet)
         for warning in override_warnings(context):
             show.warn(warning)
         session.omitted = [name for name in given if source_of(context, name) == "DEFAULT"]

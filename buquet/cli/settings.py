@@ -24,10 +24,10 @@ from buquet.cli import reading
 from buquet.client.schedules import Periodic
 from buquet.errors import BuquetError
 
-OWN_FILE = "buquet.toml"
+CONFIG_FILE_NAME = "buquet.toml"
 PYPROJECT = "pyproject.toml"
-PROFILES = "profiles"
-SCHEDULES = "schedules"
+PROFILES_SECTION = "profiles"
+SCHEDULES_SECTION = "schedules"
 
 _SQLITE_SCHEME = "sqlite:///"
 
@@ -88,8 +88,8 @@ def set_envvar_names(context: typer.Context) -> None:
         vars(option)["show_envvar"] = False  # else --help would be twice as long
 
 
-def settings_of(context: Any) -> ConfigFile:
-    """Return the configuration file that `use_file` has read; empty before that."""
+def config_file_of(context: Any) -> ConfigFile:
+    """Return the configuration file that `apply_config_file` has read; empty before that."""
     found: ConfigFile = context.meta.get(__name__, ConfigFile())
     return found
 
@@ -98,8 +98,10 @@ def override_warnings(context: Any) -> Iterator[str]:
     """Yield a warning for each profile setting that an environment variable overrides."""
     for each in (context.find_root(), context):
         for option in options_of(each.command).values():
-            setting = settings_of(each).options.get((*each.command_path.split()[1:], option.name))
-            if setting is None or not setting.place.startswith(f"{PROFILES}."):
+            setting = config_file_of(each).options.get(
+                (*each.command_path.split()[1:], option.name)
+            )
+            if setting is None or not setting.place.startswith(f"{PROFILES_SECTION}."):
                 continue
             is_typed_later = source_of(context, option.name) == "COMMANDLINE"
             if source_of(each, option.name) != "ENVIRONMENT" or is_typed_later:
@@ -125,7 +127,7 @@ def source_of(context: Any, name: str) -> str | None:
     return getattr(context.get_parameter_source(name), "name", None)
 
 
-def use_file(context: typer.Context, profile: str | None) -> None:
+def apply_config_file(context: typer.Context, profile: str | None) -> None:
     """Take the defaults of all commands from the configuration file."""
     settings = context.meta[__name__] = _ConfigReader(context).load(profile)
     context.default_map = settings.default_map()
@@ -143,24 +145,26 @@ class _ConfigReader:
 
     def load(self, profile: str | None) -> ConfigFile:
         """Read the file for the current folder, with a profile's settings on top."""
-        table, program = self._find_table(), self.context.command
+        table, program = self._find_nearest_settings(), self.context.command
         if self.faults:
             return ConfigFile(self.path, faults=self.faults)
-        profiles, schedules = table.pop(PROFILES, {}), table.pop(SCHEDULES, {})
+        profiles, schedules = table.pop(PROFILES_SECTION, {}), table.pop(SCHEDULES_SECTION, {})
         found = self._read_options(program, table)
         by_profile = {
-            name: self._read_options(program, each, at=f"{PROFILES}.{name}")
+            name: self._read_options(program, each, at=f"{PROFILES_SECTION}.{name}")
             for name, each in (profiles.items() if isinstance(profiles, Mapping) else ())
         }
         if profile is not None and profile not in by_profile:
             names = ", ".join(by_profile)
             hint = f"Available profiles: {names}" if by_profile else "No profiles are configured"
-            self.add_fault(PROFILES, f"Unknown profile {profile!r}. {hint}")
+            self.add_fault(PROFILES_SECTION, f"Unknown profile {profile!r}. {hint}")
         found |= by_profile.get(profile or "", {})
-        declared = starmap(self._read_schedule, self._as_table(schedules, SCHEDULES).items())
+        declared = starmap(
+            self._read_schedule, self._as_toml_table(schedules, SCHEDULES_SECTION).items()
+        )
         return ConfigFile(self.path, found, [each for each in declared if each], self.faults)
 
-    def _find_table(self) -> dict[str, Any]:
+    def _find_nearest_settings(self) -> dict[str, Any]:
         """Return the settings of the nearest file that has any."""
         for self.path in _config_files_nearest_first():
             try:
@@ -172,11 +176,11 @@ class _ConfigReader:
                 self.faults.append(f"{self.path} can't be read: {str(error).rstrip('.')}.")
                 return {}
             if table is not None:
-                return self._as_table(table, "tool.buquet")
+                return self._as_toml_table(table, "tool.buquet")
         self.path = None
         return {}
 
-    def _as_table(self, value: Any, place: str) -> dict[str, Any]:
+    def _as_toml_table(self, value: Any, place: str) -> dict[str, Any]:
         """Return a copy of a table. For any other value, record a fault and return an empty one."""
         if isinstance(value, Mapping):
             return dict(value)
@@ -190,7 +194,7 @@ class _ConfigReader:
         options = options_of(command)
         below = {name.replace("-", "_"): name for name in getattr(command, "commands", ())}
         found: Defaults = {}
-        for key, value in self._as_table(table, at).items():
+        for key, value in self._as_toml_table(table, at).items():
             place = f"{at}.{key}".lstrip(".")
             name = key.replace("-", "_")
             if name in below:
@@ -206,8 +210,8 @@ class _ConfigReader:
 
     def _read_schedule(self, name: str, table: Any) -> Periodic | None:
         """Read a schedule, which has the options of `buquet schedule add`; None if invalid."""
-        place, faults = f"{SCHEDULES}.{name}", len(self.faults)
-        given = self._as_table(table, place)
+        place, faults = f"{SCHEDULES_SECTION}.{name}", len(self.faults)
+        given = self._as_toml_table(table, place)
         if len(self.faults) > faults:
             return None
         program: Any = self.context.command
@@ -272,13 +276,16 @@ def _read_toml(path: Path) -> dict[str, Any]:
 def _suggest_correction(command: Any, name: str) -> str:
     """Return advice for an unknown setting."""
     if name in ("tool", "buquet"):
-        return f"In {OWN_FILE}, leave out 'tool.buquet': write url = … at the top, and [worker]"
+        return (
+            f"In {CONFIG_FILE_NAME}, leave out 'tool.buquet': "
+            "write url = … at the top, and [worker]"
+        )
     below = getattr(command, "commands", {})
     if owners := [repr(key) for key, each in below.items() if name in options_of(each)]:
         return f"Move it to the table {' or '.join(owners)}"
     known = [*options_of(command), *(key.replace("-", "_") for key in below)]
     if "config" in below:
-        known += sorted({PROFILES, SCHEDULES} - {name})
+        known += sorted({PROFILES_SECTION, SCHEDULES_SECTION} - {name})
     close = get_close_matches(name.lower().removeprefix("buquet_"), known, n=1)
     return f"Did you mean {close[0]!r}?" if close else "Remove it"
 
@@ -289,4 +296,6 @@ def _config_files_nearest_first() -> Iterator[Path]:
     except OSError:  # it has been removed
         return
     for each in (folder, *folder.parents):
-        yield from (each / name for name in (OWN_FILE, PYPROJECT) if (each / name).is_file())
+        yield from (
+            each / name for name in (CONFIG_FILE_NAME, PYPROJECT) if (each / name).is_file()
+        )

@@ -60,7 +60,7 @@ class _AppQueue:
 
     def queue(self, app: Flask) -> Queue:
         """Return the queue, which is a new one if the configuration has changed."""
-        options, initial = _options_of(app), self._initial_options
+        options, initial = _connect_options_of(app), self._initial_options
         is_real = not self._was_testing and all(
             options.get(name) == initial.get(name) for name in sandbox.LOCATION_OPTIONS
         )
@@ -76,7 +76,7 @@ class _AppQueue:
         return self._queue
 
 
-def _options_of(app: Flask) -> dict[str, Any]:
+def _connect_options_of(app: Flask) -> dict[str, Any]:
     keys = {name: CONFIG_PREFIX + name.upper() for name in (*OPTIONS, *QUEUE_OPTIONS)}
     return {name: app.config[key] for name, key in keys.items() if key in app.config}
 
@@ -157,7 +157,8 @@ class Buquet(Registry):
                 super()._bind(queue, unless_bound=False)
                 if queue.immediate is not None:
                     sandbox.add_worker_per_test(
-                        queue.immediate, lambda: loop_joiner_of(self._worker_on(queue, app))
+                        queue.immediate,
+                        lambda: loop_joiner_of(self._make_worker_for_queue(queue, app)),
                     )
         return queue
 
@@ -171,12 +172,12 @@ class Buquet(Registry):
         Raises:
             ConfigurationError: if the app has no queue, or a setting is out of range.
         """
-        return self._worker_on(self._queue_of(app), app, **settings)
+        return self._make_worker_for_queue(self._queue_of(app), app, **settings)
 
-    def _worker_on(self, queue: Queue, app: Flask, **settings: Any) -> Worker:
+    def _make_worker_for_queue(self, queue: Queue, app: Flask, **settings: Any) -> Worker:
         worker = Worker(queue, self, **settings)
         worker.middleware(lambda _: app.app_context())
-        worker.settings = evolve(worker.settings, factory=partial(_worker_of, app))
+        worker.settings = evolve(worker.settings, factory=partial(_make_app_worker, app))
         return worker
 
 
@@ -185,8 +186,8 @@ def __getattr__(name: str) -> Worker:
     if name != "worker":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}", name=name)
     if has_app_context():  # not so in the processes that a supervisor starts
-        return _worker_of(_current_app())
-    worker = _worker_of(ScriptInfo(os.environ.get("FLASK_APP")).load_app())
+        return _make_app_worker(_current_app())
+    worker = _make_app_worker(ScriptInfo(os.environ.get("FLASK_APP")).load_app())
     sandbox.require_store_of_test(worker.queue, "set FLASK_APP to an app with the test's store")
     url, meant = url_of(worker.queue.store), os.environ.get("BUQUET_URL")
     if os.environ.get("BUQUET_APP") == WORKER_TARGET and meant not in (None, url):
@@ -208,7 +209,7 @@ def _import_path(script: ScriptInfo) -> str | None:
     return f"{module.__spec__.name if module.__spec__ else module.__file__}:{name}"
 
 
-def _worker_of(app: Flask) -> Worker:
+def _make_app_worker(app: Flask) -> Worker:
     made: Worker = app.extensions["buquet"].worker(app)
     return made
 
@@ -242,7 +243,7 @@ def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
     if path := _import_path(script):  # for processes that are started from here
         os.environ["FLASK_APP"] = path
     os.environ["BUQUET_URL"] = url_of(queue.store)
-    options = _options_of(current_app)
+    options = _connect_options_of(current_app)
     for name, variable in (
         ("endpoint_url", "BUQUET_ENDPOINT_URL"),
         ("region_name", "AWS_DEFAULT_REGION"),

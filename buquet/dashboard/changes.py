@@ -80,7 +80,7 @@ class ChangeRequest:
 
     def confirmation(self) -> Page:
         """Return the page that asks to confirm the change."""
-        number = texts.count(len(self._ids), "task") if self._ids else self._count_text()
+        number = texts.count(len(self._ids), "task") if self._ids else self._task_count_text()
         back = self._view.link_to_list("Back", **self._filters)
         if number == texts.count(0, "task"):
             title = f"No tasks to {action_label(self._name).lower()}"
@@ -99,7 +99,7 @@ class ChangeRequest:
         body = markup(tag.p(self._action.meaning), archive_note, self._describe_tasks(), form)
         return Page(title=f"{label}?", body=body)
 
-    def _count_text(self) -> str:
+    def _task_count_text(self) -> str:
         """Return the number of matching tasks as text, or a lower bound if there are many."""
         search = self._view.queue.inspector.tasks(self._selection, MAX_REQUESTS_FOR_COUNT)
         number = sum(1 for _ in islice(search, MAX_TASKS_COUNTED))

@@ -11,7 +11,7 @@ from buquet.dashboard.markup import Markup, tag
 
 CHARTED_STATUSES = ("completed", "failed", "expired")
 
-COVERAGE_NOTE = (
+INCOMPLETE_DATA_NOTICE = (
     "Covers only the heartbeats of live workers and of those that this dashboard has seen. "
     "Tasks that other stopped workers, sweeps or commands ended are missing."
 )
@@ -30,7 +30,7 @@ def chart(minutes: Sequence[Ended]) -> Markup:
     most = max(sum(_counts_by_status(each)) for each in minutes)
     if not most:
         text = f"Workers report no tasks that ended in the last {len(minutes)} minutes."
-        return tag.p(f"{text} {COVERAGE_NOTE}", class_="empty")
+        return tag.p(f"{text} {INCOMPLETE_DATA_NOTICE}", class_="empty")
     bars = [
         tag.g(tag.title(_tooltip(each)), _stacked_bar(each, index * MINUTE_WIDTH, most))
         for index, each in enumerate(minutes)
@@ -56,7 +56,7 @@ def chart(minutes: Sequence[Ended]) -> Markup:
             tag.span(_time_label(minutes[-1])),
             class_="note",
         ),
-        tag.p(COVERAGE_NOTE, class_="note"),
+        tag.p(INCOMPLETE_DATA_NOTICE, class_="note"),
     )
 
 

@@ -11,14 +11,14 @@ from attrs import fields_dict, frozen
 from buquet.client.query.selection import Filters, Selection
 from buquet.core.model import Task, TaskStatus
 from buquet.core.times import earlier, parse_time_or_age
-from buquet.dashboard.page import Parameters, own_name
+from buquet.dashboard.page import Parameters, default_display_name
 from buquet.dashboard.widgets import View
 from buquet.errors import InvalidOptions
 
 FILTER_NAMES = ("status", "queue", "type", "input", "error", "worker", "since", "until", "only")
 """The query parameters that filter tasks."""
 
-PENDING_KINDS = ("scheduled", "retrying", "waiting")
+PENDING_SUBSTATUSES = ("scheduled", "retrying", "waiting")
 """The kinds of pending tasks that have a list of their own."""
 
 
@@ -51,9 +51,9 @@ def selection(
     Durations count back from `now`. `default` gives the statuses if none is chosen.
     """
     name, only = chosen.get("type"), chosen.get("only")
-    if only not in (None, *PENDING_KINDS):
+    if only not in (None, *PENDING_SUBSTATUSES):
         raise InvalidOptions(
-            f"The filter 'only' must be {' or '.join(PENDING_KINDS)}, not {only!r}."
+            f"The filter 'only' must be {' or '.join(PENDING_SUBSTATUSES)}, not {only!r}."
         )
     filters: Filters = {
         "status": chosen.get("status"),
@@ -69,7 +69,7 @@ def selection(
         "until": parse_time(chosen.get("until"), now),
     }
     found = view.queue.inspector.select(filters, default)
-    if name is None or view.request.name_of is own_name:
+    if name is None or view.request.name_of is default_display_name:
         return found
     # The index knows only types, so it can't leave out those with other names.
     given = {each: getattr(found, each) for each in fields_dict(Selection)}

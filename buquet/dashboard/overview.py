@@ -22,7 +22,7 @@ MAX_TASKS_SHOWN = 20
 """How many running tasks are listed per worker."""
 
 ESTIMATE_NOTE = "~ marks estimates: there are too many tasks to read them all."
-PARTIAL_NOTE = (
+PARTIAL_COUNT_NOTE = (
     "+ means that there may be more, also of other types. The command buquet stats counts all."
 )
 
@@ -69,7 +69,7 @@ def overview(view: View) -> Page:
             _queue_table(view, found) if stats.has_named_queues else None,
             _type_table(view, found),
             note(ESTIMATE_NOTE) if stats.is_estimate or stats.sampled else None,
-            note(PARTIAL_NOTE) if stats.cut else None,
+            note(PARTIAL_COUNT_NOTE) if stats.cut else None,
             None if is_paused else _bulk_pause_form(view, found),
             _limit_table(view, stats) if stats.limits else None,
             tag.h2("Workers"),
@@ -106,7 +106,7 @@ def _queue_table(view: View, found: QueueSnapshot) -> Markup:
 
     def row(name: str, counts: Counts) -> tuple[object, ...]:
         is_paused = QUEUE_PAUSE_PREFIX + name in stats.paused
-        link = view.link_to_list(widgets.wrappable(name), queue=name)
+        link = view.link_to_list(widgets.with_wrap_points(name), queue=name)
         label = tag.div(link, badge("paused") if is_paused else None)
         numbers = _count_cells(view, found, counts, queue=name)
         return label, *numbers, _pause_form(view, "queue", name, is_paused=is_paused)
@@ -162,7 +162,7 @@ def _type_row(view: View, found: QueueSnapshot, counts: Counts) -> Iterator[obje
     if caption is None and stats.has_named_queues:
         caption = QUEUE_PAUSE_PREFIX + (stats.queue_of(counts.task_type) or "not known")
     yield tag.div(
-        view.link_to_list(widgets.wrappable(name), type=name),
+        view.link_to_list(widgets.with_wrap_points(name), type=name),
         badge("paused") if stats.is_paused(counts) else None,
         tag.span("no worker", class_="badge paused") if is_unserved else None,
         tag.div(caption, class_="note") if caption else None,
@@ -203,7 +203,7 @@ def _pause_form(view: View, field: str, name: str, *, is_paused: bool) -> Markup
 def _limit_table(view: View, stats: Stats) -> Markup:
     rows = [
         (
-            widgets.wrappable(each.label),
+            widgets.with_wrap_points(each.label),
             each.terms,
             stats.format_count(each.ready, TaskStatus.PENDING),
             tag.ul(
@@ -271,8 +271,8 @@ def _summary_tiles(view: View, found: QueueSnapshot) -> Markup:
     since = markup("oldest: ", ago(oldest, found.now)) if oldest else None
     by = f"on {texts.count(stats.workers, 'worker')}"
     return markup(
-        _worker_warning(stats),
-        widgets.late_warning(total_late(stats)),
+        _no_worker_for_tasks_warning(stats),
+        widgets.late_tasks_warning(total_late(stats)),
         tag.dl(
             tile("Ready", total.ready, since, TaskStatus.PENDING),
             tile("Deadline near", near, "within 5 minutes", TaskStatus.PENDING, sort="Deadline"),
@@ -291,7 +291,7 @@ def _total_backlog(stats: Stats) -> Backlog:
     return total
 
 
-def _worker_warning(stats: Stats) -> Markup | None:
+def _no_worker_for_tasks_warning(stats: Stats) -> Markup | None:
     if not stats.workers and any(each.ready for each in stats.unfinished.values()):
         return warning(NO_WORKERS_WARNING)
     text = f"No running worker has a handler for {texts.some(stats.unserved, 400)}."

@@ -39,7 +39,7 @@ class Viewer:
     """Whether the user may make changes."""
 
 
-def own_name(task: Task) -> str:
+def default_display_name(task: Task) -> str:
     """Return `task.name`, which is the default display name."""
     return task.name
 
@@ -55,9 +55,9 @@ class Request:
     """The query parameters, by name."""
     form: Parameters | None = None
     """The fields of a posted form, else None. The host has already checked it against CSRF."""
-    form_fields: Markup = Markup("")
+    host_form_fields: Markup = Markup("")
     """HTML that the host adds to each form that makes a change, such as a CSRF token."""
-    name_of: Callable[[Task], str] = own_name
+    name_of: Callable[[Task], str] = default_display_name
     """Returns the display name of a task."""
 
     def link(self, *parts: str, **query: str | None) -> str:

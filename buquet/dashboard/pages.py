@@ -20,7 +20,7 @@ from buquet.dashboard.schedules import change_schedule, schedules
 from buquet.dashboard.snapshot import REFRESH_SECONDS, SnapshotCache
 from buquet.dashboard.task import task
 from buquet.dashboard.tasks import tasks
-from buquet.dashboard.widgets import View, wrappable
+from buquet.dashboard.widgets import View, with_wrap_points
 from buquet.errors import BuquetError, ConfigurationError
 
 logger = logging.getLogger(__name__)
@@ -112,7 +112,7 @@ class Pages:
 def _with_heading(page: Page, request: Request, navigation: Markup | None = None) -> Page:
     """Add the navigation, the heading and the refresh links to a page."""
     heading = tag.header(
-        tag.h1(wrappable(page.title), id="page"), _refresh_rate_links(page, request)
+        tag.h1(with_wrap_points(page.title), id="page"), _refresh_rate_links(page, request)
     )
     return evolve(page, body=markup(navigation, heading, page.body))
 

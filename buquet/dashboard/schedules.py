@@ -8,7 +8,7 @@ from buquet.core.schedule import Schedule
 from buquet.core.timing import last_activity_at
 from buquet.dashboard.markup import Markup
 from buquet.dashboard.page import Page, Parameters, Redirect, first_value
-from buquet.dashboard.widgets import View, ago, badge, button, hidden, table, wrappable
+from buquet.dashboard.widgets import View, ago, badge, button, hidden, table, with_wrap_points
 from buquet.errors import InvalidOptions
 
 
@@ -17,11 +17,11 @@ def schedules(view: View) -> Page:
     now = view.queue.now()
     rows = [
         (
-            wrappable(each.name),
+            with_wrap_points(each.name),
             each.zoned_rhythm,
             ago(each.next_run(now), now) or ("over" if each.is_enabled else "disabled"),
             _last_run_link(view, each, now),
-            view.link_to_list(wrappable(each.task_name), type=each.task_name),
+            view.link_to_list(with_wrap_points(each.task_name), type=each.task_name),
             _schedule_form(view, each.name, is_enabled=each.is_enabled),
         )
         for each in view.queue.schedules

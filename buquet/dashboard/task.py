@@ -18,7 +18,15 @@ from buquet.dashboard.changes import deadline_field, dependents_field
 from buquet.dashboard.markup import Markup, escape_lines, markup, tag
 from buquet.dashboard.page import Page
 from buquet.dashboard.snapshot import REFRESH_SECONDS
-from buquet.dashboard.widgets import View, badge, definition_list, hidden, note, short_id, wrappable
+from buquet.dashboard.widgets import (
+    View,
+    badge,
+    definition_list,
+    hidden,
+    note,
+    short_id,
+    with_wrap_points,
+)
 
 MAX_TEXT_CHARACTERS = 20_000
 """How many characters of an input, an output or an error the page shows."""
@@ -183,7 +191,7 @@ def _tree_list(view: View, node: Node) -> Markup | None:
 
 
 def _status_and_link(view: View, task: Task) -> Markup:
-    name = wrappable(view.request.name_of(task))
+    name = with_wrap_points(view.request.name_of(task))
     return markup(
         widgets.status_badge(task), " ", view.link_to_task(task.id, name, " ", short_id(task.id))
     )

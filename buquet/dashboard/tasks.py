@@ -28,9 +28,9 @@ TASKS_PER_PAGE = 50
 MAX_REQUESTS = 500
 """The request budget for one page of a filtered or sorted list."""
 
-SEARCH_FACTOR = 10
-MAX_SEARCH_STEPS = 2
-"""How often "Search further" can multiply the request budget by `SEARCH_FACTOR`."""
+SEARCH_BUDGET_MULTIPLIER = 10
+MAX_SEARCH_FURTHER_CLICKS = 2
+"""How often "Search further" can multiply the request budget by `SEARCH_BUDGET_MULTIPLIER`."""
 
 MAX_TASKS_SORTED = 10_000
 """Sorting by a column covers only this many of the most recently changed tasks."""
@@ -78,7 +78,7 @@ def tasks(view: View) -> Page | Redirect:
         body=markup(
             _status_links(view, chosen),
             _filter_form(view, chosen, shown),
-            widgets.late_warning(view.queue.inspector.count_late(wanted)),
+            widgets.late_tasks_warning(view.queue.inspector.count_late(wanted)),
             warning(wanted.notice),
             note,
             _task_table(view, shown, chosen, order) if shown or not note else None,
@@ -111,10 +111,10 @@ def _search(
     view: View, wanted: Selection, chosen: Mapping[str, str], order: SortOrder, page: int
 ) -> tuple[list[Task], Markup | None]:
     """Return the tasks of a page and the first of the next, and a note if some may be missing."""
-    further = _clamped_parameter(view, "further", 0, MAX_SEARCH_STEPS)
+    further = _clamped_parameter(view, "further", 0, MAX_SEARCH_FURTHER_CLICKS)
     is_plain = chosen.keys() <= {"status", "only"} and order.chosen == order.default
     requests = MAX_FIRST_PAGE_REQUESTS if is_plain and page == 1 else MAX_REQUESTS
-    search = view.queue.inspector.tasks(wanted, requests * SEARCH_FACTOR**further)
+    search = view.queue.inspector.tasks(wanted, requests * SEARCH_BUDGET_MULTIPLIER**further)
     start = (page - 1) * TASKS_PER_PAGE
     end = start + TASKS_PER_PAGE + 1
     tasks, note = iter(search), None
@@ -136,7 +136,7 @@ def _partial_search_note(view: View, examined: int, further: int, *, has_found: 
         if has_found
         else f"Nothing yet in the first {texts.count(examined, 'task')}. ",
         tag.a("Search further", href=view.request.again(further=str(further + 1)))
-        if further < MAX_SEARCH_STEPS
+        if further < MAX_SEARCH_FURTHER_CLICKS
         else "Narrow the filters, or search everything with the command buquet list --all.",
         class_="warning",
     )
@@ -152,7 +152,7 @@ def _status_links(view: View, chosen: Mapping[str, str]) -> Markup:
         return tag.a(label, href=href, aria_current="true" if label == current else None)
 
     pending, *others = map(link, TaskStatus)
-    kinds = [link(TaskStatus.PENDING, each) for each in filters.PENDING_KINDS]
+    kinds = [link(TaskStatus.PENDING, each) for each in filters.PENDING_SUBSTATUSES]
     return tag.nav(link(None), pending, kinds, others, aria_label="Status")
 
 
@@ -197,7 +197,7 @@ def _task_table(
         (
             *([_checkbox(task, view.request.name_of(task))] if may_change else []),
             widgets.status_badge(task),
-            view.link_to_task(task.id, widgets.wrappable(view.request.name_of(task))),
+            view.link_to_task(task.id, widgets.with_wrap_points(view.request.name_of(task))),
             tag.code(short_id(task.id)),
             ago(task.updated_at, timing.as_of(task, now)),
             _duration_text(timing.waited(task, now)),

@@ -52,7 +52,11 @@ class View:
         if not self.request.viewer.may_change:
             return None
         return tag.form(
-            self.request.form_fields, content, method="post", action=self.link(to), class_="change"
+            self.request.host_form_fields,
+            content,
+            method="post",
+            action=self.link(to),
+            class_="change",
         )
 
 
@@ -75,7 +79,7 @@ def short_id(task_id: str) -> str:
     return f"{task_id[:8]}…{task_id[-4:]}"  # the start of its batch's id, and its number
 
 
-def late_warning(late: LateCount) -> Markup | None:
+def late_tasks_warning(late: LateCount) -> Markup | None:
     """Return a warning about late tasks that wait for a sweep, if any."""
     advice = late.advice("the command buquet sweep")
     return warning(late.notice and f"{late.notice} {advice}")
@@ -117,10 +121,10 @@ def progress_bar(progress: Progress) -> Markup:
     return markup(bar, f" {done:.0%} {progress.text}")
 
 
-def wrappable(name: str) -> Markup:
+def with_wrap_points(name: str) -> Markup:
     """Return a name that wraps between its words, rather than within one.
 
-    >>> wrappable("shop.tasks.send_confirmation")
+    >>> with_wrap_points("shop.tasks.send_confirmation")
     'shop.<wbr>tasks.<wbr>send_<wbr>confirmation'
     """
     is_long = len(name) > MAX_UNWRAPPED_CHARACTERS

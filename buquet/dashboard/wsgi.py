@@ -28,7 +28,7 @@ _FOLDER = files("buquet.dashboard")
 SCRIPT = (_FOLDER / "script.js").read_text("utf-8")
 """The script that refreshes pages. The policy in `HEADERS` allows no other script."""
 
-FILES = {
+STATIC_FILES = {
     "style.css": ("text/css; charset=utf-8", (_FOLDER / "style.css").read_bytes()),
     "icon.svg": ("image/svg+xml", (_FOLDER / "icon.svg").read_bytes()),
 }
@@ -112,8 +112,8 @@ class Dashboard:
                 "localhost."
             )
             return _error_response(HTTPStatus.MISDIRECTED_REQUEST, text, path)
-        if path[1:] in FILES:
-            kind, content = FILES[path[1:]]
+        if path[1:] in STATIC_FILES:
+            kind, content = STATIC_FILES[path[1:]]
             return HTTPStatus.OK, {"Content-Type": kind}, content
         query = parse_qs(environ.get("QUERY_STRING", ""), errors="replace")
         if "token" in query and self._token:
@@ -153,7 +153,7 @@ class Dashboard:
 
     def _log_in(self, token: str, path: str, mounted_at: str, scheme: str) -> _Response:
         """Store the token in a cookie, and redirect to a URL without it."""
-        if not self._is_token(token):
+        if not self._is_valid_token(token):
             text = "Invalid token. Open the link that was printed when the dashboard started."
             return _error_response(HTTPStatus.FORBIDDEN, text, path)
         cookie = f"{self._cookie_name}={quote(token, safe='')}; Path={mounted_at or '/'}"
@@ -165,9 +165,9 @@ class Dashboard:
         # http.cookies would stop at a malformed cookie, which another local app may have set.
         given = (each.strip().partition("=") for each in environ.get("HTTP_COOKIE", "").split(";"))
         tokens = [unquote(value) for name, _, value in given if name == self._cookie_name]
-        return Viewer() if any(map(self._is_token, tokens)) else None
+        return Viewer() if any(map(self._is_valid_token, tokens)) else None
 
-    def _is_token(self, given: str) -> bool:
+    def _is_valid_token(self, given: str) -> bool:
         return hmac.compare_digest(given.encode("utf-8", "replace"), self._token.encode())
 
 

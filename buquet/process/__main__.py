@@ -8,9 +8,9 @@ from buquet.process import serve, starting
 if __name__ == "__main__":
     starting.begin()
     from buquet.process.exits import run_and_exit
-    from buquet.process.service import PATH_VARIABLE, Service
+    from buquet.process.service import SYS_PATH_VARIABLE, Service
 
-    if path := os.environ.pop(PATH_VARIABLE, None):
+    if path := os.environ.pop(SYS_PATH_VARIABLE, None):
         sys.path[:] = path.split(os.pathsep)
     service = Service.from_json(sys.argv[1])
     run_and_exit(lambda: serve(service), debug=service.debug)

@@ -29,14 +29,14 @@ from buquet.testing.sandbox import is_test_run
 
 DONE = 0
 FAILED = 1
-USAGE = 2
+USAGE_ERROR = 2
 NOT_FOUND = 3
 NOT_ALLOWED = 4
-NO_STORE = 5
-STUCK = 6
-LEFT = 7
+STORE_UNUSABLE = 5
+TOO_MANY_STUCK_THREADS = 6
+TASKS_LEFT = 7
 """The exit code of a burst that leaves tasks which are due later."""
-REPLACE = 79
+RESTART_REQUESTED = 79
 """Asks the supervisor for an immediate replacement, after a source change or `--max-tasks`."""
 
 INTERRUPTED = 130
@@ -50,15 +50,15 @@ def code_of(error: BuquetError) -> int:
     """Return the exit code for an error."""
     match error:
         case errors.ConfigurationError() | errors.InvalidOptions() | errors.InvalidPayload():
-            return USAGE
+            return USAGE_ERROR
         case errors.TaskNotFound() | errors.ScheduleNotFound():
             return NOT_FOUND
         case errors.UniqueConflict() | errors.InvalidTransition():
             return NOT_ALLOWED
         case errors.StoreError() | SubmitUnclear() if not isinstance(error, errors.Contention):
-            return NO_STORE
+            return STORE_UNUSABLE
         case errors.TooManyLostThreads():
-            return STUCK
+            return TOO_MANY_STUCK_THREADS
     return FAILED
 
 
@@ -110,23 +110,23 @@ def run_and_exit(main: Callable[[], object], *, debug: bool = False) -> NoReturn
     except Exception as error:  # noqa: BLE001 -- nothing above this would explain it
         status = report_error(error, debug=debug)
     code = status if isinstance(status, int) else FAILED
-    exit_deadline.exit_within(EXIT_SECONDS, code)
-    lifeline.tell_supervisor(lifeline.EXIT, code)  # or the exit would count as a crash
+    exit_deadline.exit_within(EXIT_TIMEOUT_SECONDS, code)
+    lifeline.tell_supervisor(lifeline.EXIT_CODE_MESSAGE, code)  # or the exit would count as a crash
     sys.exit(status)
 
 
 # --- the deadline
 
-EXIT_SECONDS = 5.0
+EXIT_TIMEOUT_SECONDS = 5.0
 """How long exit handlers and leftover threads may take once a command is done."""
 
 CLEANUP_SECONDS = 10.0
 """How long a worker has after its grace period, for its last writes, its hooks and its exit."""
 
-AT_ONCE_SECONDS = 5.0
+SECOND_STOP_TIMEOUT_SECONDS = 5.0
 """How long a worker has to exit after a second stop request, which ends the grace period."""
 
-REPORT_SECONDS = 0.5
+EXIT_MESSAGE_TIMEOUT_SECONDS = 0.5
 """How long the message about a missed deadline may take to write."""
 
 
@@ -162,10 +162,12 @@ class ExitDeadline:
             left = None if self._deadline is None else self._deadline - self._clock.monotonic()
             self._changed.wait(left)
             self._changed.clear()
-        reporter = threading.Thread(target=_report_blockers, name="buquet-report", daemon=True)
+        reporter = threading.Thread(
+            target=_report_what_blocks_exit, name="buquet-report", daemon=True
+        )
         with suppress(RuntimeError):  # too many threads, or the interpreter is nearly gone
             reporter.start()
-            reporter.join(REPORT_SECONDS)
+            reporter.join(EXIT_MESSAGE_TIMEOUT_SECONDS)
         os._exit(self._exit_code)
 
 
@@ -173,7 +175,7 @@ exit_deadline = ExitDeadline()
 """This process's deadline. `run_and_exit` starts it, except within a test."""
 
 
-def _report_blockers() -> None:
+def _report_what_blocks_exit() -> None:
     waited_for = ", ".join(_blocking_threads()) or "an exit handler or a child process"
     with suppress(OSError):
         os.write(

@@ -20,7 +20,7 @@ from buquet.events.lazy_metrics import MULTIPROCESS_VARIABLE
 
 logger = logging.getLogger(__name__)
 
-NUMBER_VARIABLE = "BUQUET_METRICS_NUMBER"
+PROCESS_NUMBER_VARIABLE = "BUQUET_METRICS_NUMBER"
 """The environment variable that gives a supervised process its number."""
 
 
@@ -43,7 +43,9 @@ def serve(port: int | None, host: str, registry: CollectorRegistry = REGISTRY) -
 
 
 @contextmanager
-def serving_totals(port: int | None, host: str) -> Iterator[Callable[[int], dict[str, str]]]:
+def serving_summed_metrics(
+    port: int | None, host: str
+) -> Iterator[Callable[[int], dict[str, str]]]:
     """Serve the sums of several processes, if a port is given.
 
     Yields:
@@ -56,12 +58,12 @@ def serving_totals(port: int | None, host: str) -> Iterator[Callable[[int], dict
         registry = CollectorRegistry()
         multiprocess.MultiProcessCollector(registry, folder)
         serve(port, host, registry)
-        yield lambda number: {MULTIPROCESS_VARIABLE: folder, NUMBER_VARIABLE: str(number)}
+        yield lambda number: {MULTIPROCESS_VARIABLE: folder, PROCESS_NUMBER_VARIABLE: str(number)}
 
 
-def use_shared_files() -> None:
+def keep_metrics_in_shared_files() -> None:
     """Keep metrics in the files for this process's number, if the supervisor has assigned one."""
-    number, pid = os.environ.pop(NUMBER_VARIABLE, None), os.getpid()
+    number, pid = os.environ.pop(PROCESS_NUMBER_VARIABLE, None), os.getpid()
     if number is None:
         return
     multiprocess.mark_process_dead(number)  # the previous process's gauges are stale
@@ -72,6 +74,6 @@ def use_shared_files() -> None:
     values.ValueClass = values.MultiProcessValue(name)
 
 
-def use_memory() -> None:
+def keep_metrics_in_memory() -> None:
     """Keep metrics in memory, or each isolated child would leave files in the shared folder."""
     values.ValueClass = values.MutexValue

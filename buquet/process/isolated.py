@@ -73,7 +73,7 @@ def main() -> None:
         idle_group, blueprint = greeting
         os.setpgid(0, idle_group)
         try:
-            parts = _rebuild(blueprint)
+            parts = _rebuild_worker(blueprint)
             for logger in blueprint.loggers:
                 logger.apply(channel)
             for hook in parts.startup:
@@ -182,7 +182,7 @@ def _group_has_processes(group: int) -> bool:
 # --- rebuilding the worker
 
 
-def _rebuild(blueprint: Blueprint) -> WorkerParts:
+def _rebuild_worker(blueprint: Blueprint) -> WorkerParts:
     """Rebuild the worker, and return its parts.
 
     Raises:

@@ -196,13 +196,13 @@ def _make_handler(log_format: LogFormat | None, *, with_pid: bool) -> logging.Ha
     if log_format is LogFormat.JSON:
         handler.setFormatter(JsonFormatter())
     else:
-        handler.addFilter(lambda record: not _is_on_console(record))
+        handler.addFilter(lambda record: not _was_written_to_console(record))
         in_colour = sys.stderr is not None and sys.stderr.isatty()
         handler.setFormatter(TextFormatter(in_colour=in_colour, with_pid=with_pid))
     return handler
 
 
-def _is_on_console(record: logging.LogRecord) -> bool:
+def _was_written_to_console(record: logging.LogRecord) -> bool:
     """Return whether a handler below the root has written a record to stdout or stderr already."""
     streams = [each for each in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__) if each]
     logger = logging.getLogger(record.name)

@@ -15,7 +15,7 @@ from buquet.worker.health import process_health_file
 
 LOOPBACK = "127.0.0.1"
 
-PATH_VARIABLE = "BUQUET_SUPERVISOR_PATH"
+SYS_PATH_VARIABLE = "BUQUET_SUPERVISOR_PATH"
 """The environment variable with the supervisor's `sys.path`, which `manage.py` may extend."""
 
 _converter = make_converter(omit_if_default=True)

@@ -11,12 +11,12 @@ import gc
 STARTUP_GC_THRESHOLD = 500_000
 """Exceeds the objects that startup creates. Without `end`, a process still collects, if rarely."""
 
-_usual_thresholds: list[tuple[int, int, int]] = []
+_saved_gc_thresholds: list[tuple[int, int, int]] = []
 
 
 def begin() -> None:
     """Postpone collections. Call this first in an entry point."""
-    _usual_thresholds.append(gc.get_threshold())
+    _saved_gc_thresholds.append(gc.get_threshold())
     gc.set_threshold(STARTUP_GC_THRESHOLD)
 
 
@@ -25,6 +25,6 @@ def end() -> None:
 
     Call this before the application is imported, or its files would not be closed at exit.
     """
-    if _usual_thresholds:
+    if _saved_gc_thresholds:
         gc.freeze()
-        gc.set_threshold(*_usual_thresholds.pop())
+        gc.set_threshold(*_saved_gc_thresholds.pop())

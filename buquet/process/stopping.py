@@ -28,13 +28,13 @@ from buquet.worker.signals import signal_handlers
 
 logger = logging.getLogger(__name__)
 
-SAME_REQUEST_SECONDS = 0.5
+DUPLICATE_SIGNAL_SECONDS = 0.5
 """The same signal again within this time counts as one request."""
 
 SECOND_STOP_HINT = " Press Ctrl-C or send SIGTERM again to release running tasks at once."
 
-GRACEFULLY = 1
-AT_ONCE = 2
+FIRST_STOP_REQUEST = 1
+SECOND_STOP_REQUEST = 2
 """The first stop request grants the grace period, and the second ends it."""
 
 _SIGNAL_NAMES = ("SIGTERM", "SIGINT", "SIGHUP")
@@ -61,26 +61,28 @@ class StopRequests:
     def on_signal(self, number: int) -> None:
         """Count a signal."""
         now = self._clock.monotonic()
-        if now - self._last_signal_at.get(number, -math.inf) < SAME_REQUEST_SECONDS:
+        if now - self._last_signal_at.get(number, -math.inf) < DUPLICATE_SIGNAL_SECONDS:
             return
         self._last_signal_at[number] = now
         self._signal_count += 1
-        self._raise_count_to(self._signal_count)
+        self._increase_count_to(self._signal_count)
 
     def follow(self, supervisor: Lifeline) -> None:
         """Count the supervisor's stop requests in a thread. If it dies, stop gracefully."""
 
         def listen() -> None:
             for word, *_ in supervisor.listen():
-                self._raise_count_to(AT_ONCE if word == STOP_AT_ONCE else GRACEFULLY)
+                self._increase_count_to(
+                    SECOND_STOP_REQUEST if word == STOP_AT_ONCE else FIRST_STOP_REQUEST
+                )
             was_told = self.count > 0
-            self._raise_count_to(GRACEFULLY)
+            self._increase_count_to(FIRST_STOP_REQUEST)
             if not was_told:
                 logger.warning("The supervisor is gone: this process is stopping.")
 
         start_thread("buquet-lifeline", listen)
 
-    def _raise_count_to(self, count: int) -> None:
+    def _increase_count_to(self, count: int) -> None:
         with self._lock:
             if count <= self.count:
                 return
@@ -131,7 +133,7 @@ def stop_on_signal(clock: Clock, code: int) -> Iterator[Event]:
     stop = clock.event()
 
     def on_request(count: int) -> None:
-        exit_deadline.exit_within(CLEANUP_SECONDS if count == GRACEFULLY else 0, code)
+        exit_deadline.exit_within(CLEANUP_SECONDS if count == FIRST_STOP_REQUEST else 0, code)
         stop.set()
 
     with handling_signals(StopRequests(on_request)):

@@ -28,20 +28,25 @@ from attrs import define
 from buquet.clock import Clock, SystemClock
 from buquet.concurrency.backoff import backoff_seconds
 from buquet.process import exits, exporter, lifeline, starting, stdout, stopping
-from buquet.process.exits import DONE, LEFT, REPLACE
+from buquet.process.exits import DONE, RESTART_REQUESTED, TASKS_LEFT
 from buquet.process.lifeline import Lifeline
-from buquet.process.service import PATH_VARIABLE, Service
-from buquet.process.stopping import AT_ONCE, GRACEFULLY, SECOND_STOP_HINT, StopRequests
+from buquet.process.service import SYS_PATH_VARIABLE, Service
+from buquet.process.stopping import (
+    FIRST_STOP_REQUEST,
+    SECOND_STOP_HINT,
+    SECOND_STOP_REQUEST,
+    StopRequests,
+)
 from buquet.worker import health
 from buquet.worker.execute.processes import describe_exit, python_command
 
 logger = logging.getLogger(__name__)
 
-FIRST_DELAY_SECONDS = 0.5
-MAX_DELAY_SECONDS = 30.0
+FIRST_RESTART_DELAY_SECONDS = 0.5
+MAX_RESTART_DELAY_SECONDS = 30.0
 """The first and the longest delay before a dead process is replaced."""
 
-STABLE_SECONDS = 60.0
+STABLE_UPTIME_SECONDS = 60.0
 """The lifetime after which a process's death resets the restart delay."""
 
 KILL_MARGIN_SECONDS = 2.0
@@ -62,7 +67,7 @@ def supervise(service: Service) -> None:
     service.set_up_logging(with_pid=True)
     starting.end()
     with (
-        exporter.serving_totals(service.metrics_port, service.metrics_host) as environment,
+        exporter.serving_summed_metrics(service.metrics_port, service.metrics_host) as environment,
         stdout.reserved_for_json(service.as_json),
     ):
         supervisor = Supervisor(service, environment)
@@ -84,7 +89,7 @@ class ProcessSlot:
     """The grace period that the process has reported."""
     kill_at: float = math.inf
     """When to kill the process, if it is still running."""
-    announced_code: int | None = None
+    announced_exit_code: int | None = None
     """The exit code that the process has announced."""
     silent_polls: int = 0
     """The number of checks in a row without a message from the process."""
@@ -101,9 +106,11 @@ class ProcessSlot:
 
     def schedule_restart(self, now: float) -> float:
         """Set `start_at`, and return the delay until then, which grows with each failure."""
-        if now - self.spawned_at >= STABLE_SECONDS:
+        if now - self.spawned_at >= STABLE_UPTIME_SECONDS:
             self.failures = 0
-        delay = backoff_seconds(self.failures, first=FIRST_DELAY_SECONDS, longest=MAX_DELAY_SECONDS)
+        delay = backoff_seconds(
+            self.failures, first=FIRST_RESTART_DELAY_SECONDS, longest=MAX_RESTART_DELAY_SECONDS
+        )
         self.failures += 1
         self.start_at = now + delay
         return delay
@@ -141,7 +148,7 @@ class Supervisor:
         requests = StopRequests(lambda count: self._events.put(partial(self._on_stop, count)))
         with stopping.handling_signals(requests), self._watching_orphans():
             while not all(slot.is_finished for slot in self._slots):
-                self._start_due_slots()
+                self._start_due_processes()
                 self._handle_events()
                 for slot in self._slots:
                     self._read_messages(slot)
@@ -149,7 +156,7 @@ class Supervisor:
                 self._reap_orphans()
                 self._touch_health_file()
         logger.info("All processes have exited.")
-        if self._exit_code == LEFT and self.counters["died"]:
+        if self._exit_code == TASKS_LEFT and self.counters["died"]:
             logger.warning(
                 "Some processes died and may have left tasks unfinished. Run it again in a minute."
             )
@@ -157,14 +164,14 @@ class Supervisor:
 
     # --- actions
 
-    def _start_due_slots(self) -> None:
+    def _start_due_processes(self) -> None:
         for slot in self._slots:
             if slot.start_at is not None and slot.start_at <= self.clock.monotonic():
                 self._start(slot)
 
     def _start(self, slot: ProcessSlot) -> None:
         slot.start_at, slot.spawned_at = None, self.clock.monotonic()
-        slot.kill_at, slot.announced_code, slot.silent_polls = math.inf, None, 0
+        slot.kill_at, slot.announced_exit_code, slot.silent_polls = math.inf, None, 0
         try:
             slot.process, slot.lifeline = self._spawn(slot.number)
         except OSError as error:  # no memory, or no more processes: that may pass
@@ -180,7 +187,7 @@ class Supervisor:
         ours, theirs = socket.socketpair()
         variables = dict(self._environment(number))
         variables[lifeline.DESCRIPTOR_VARIABLE] = str(theirs.fileno())
-        variables[PATH_VARIABLE] = os.pathsep.join(map(str, sys.path))
+        variables[SYS_PATH_VARIABLE] = os.pathsep.join(map(str, sys.path))
         argument = self.service.for_process(number).to_json()
         with theirs:
             process = subprocess.Popen(  # noqa: S603 -- this very program, with the options that it was given
@@ -235,7 +242,7 @@ class Supervisor:
     def _on_stop(self, count: int) -> None:
         """Stop all processes: gracefully, then at once, then by force."""
         self._is_stopping = True
-        if count == GRACEFULLY:
+        if count == FIRST_STOP_REQUEST:
             logger.info(
                 "Stopping: waiting for the processes to finish their tasks.%s", SECOND_STOP_HINT
             )
@@ -243,11 +250,11 @@ class Supervisor:
             slot.start_at = None
             if slot.process is None or slot.lifeline is None:
                 continue
-            if count == GRACEFULLY:
+            if count == FIRST_STOP_REQUEST:
                 self._kill_after(slot, slot.grace_seconds + exits.CLEANUP_SECONDS)
                 slot.lifeline.send(lifeline.STOP)
-            elif count == AT_ONCE:
-                self._kill_after(slot, exits.AT_ONCE_SECONDS)
+            elif count == SECOND_STOP_REQUEST:
+                self._kill_after(slot, exits.SECOND_STOP_TIMEOUT_SECONDS)
                 slot.lifeline.send(lifeline.STOP_AT_ONCE)
             else:
                 slot.kill_at = self.clock.monotonic()
@@ -256,16 +263,16 @@ class Supervisor:
         slot.silent_polls += 1
         for word, *more in slot.lifeline.poll() if slot.lifeline else ():
             slot.silent_polls = 0
-            if word == lifeline.GRACE:
+            if word == lifeline.GRACE_PERIOD_MESSAGE:
                 slot.grace_seconds = float(more[0])
                 if self._is_stopping:  # it was told to stop before it could say this
                     slot.kill_at = math.inf
                     self._kill_after(slot, slot.grace_seconds + exits.CLEANUP_SECONDS)
-            elif word == lifeline.ENDING:
+            elif word == lifeline.SHUTDOWN_STARTED_MESSAGE:
                 self._kill_after(slot, slot.grace_seconds + exits.CLEANUP_SECONDS)
-            elif word == lifeline.EXIT:
-                slot.announced_code = int(more[0])
-                self._kill_after(slot, exits.EXIT_SECONDS)
+            elif word == lifeline.EXIT_CODE_MESSAGE:
+                slot.announced_exit_code = int(more[0])
+                self._kill_after(slot, exits.EXIT_TIMEOUT_SECONDS)
 
     def _on_exit(self, slot: ProcessSlot, code: int) -> None:
         self._read_messages(slot)
@@ -273,25 +280,25 @@ class Supervisor:
             slot.lifeline.close()
         slot.process = slot.lifeline = None
         if self._is_stopping:
-            self._note_exit_during_stop(slot, code)
-        elif slot.announced_code != code:
+            self._record_exit_during_stop(slot, code)
+        elif slot.announced_exit_code != code:
             if self.service.burst:  # its tasks can be claimed once its lease has run out
-                self._exit_code = max(self._exit_code, LEFT)
+                self._exit_code = max(self._exit_code, TASKS_LEFT)
             self._restart_later(slot, code)
-        elif code == REPLACE:
+        elif code == RESTART_REQUESTED:
             slot.start_at = self.clock.monotonic()
-        elif code in (DONE, LEFT) and self.service.burst:
+        elif code in (DONE, TASKS_LEFT) and self.service.burst:
             self._exit_code = max(self._exit_code, code)
             logger.info("Process %d exited: nothing is due.", slot.number)
         elif self._is_fatal(code):
             self._exit_code = code
-            self._on_stop(GRACEFULLY)
+            self._on_stop(FIRST_STOP_REQUEST)
         else:
             self._restart_later(slot, code)
 
-    def _note_exit_during_stop(self, slot: ProcessSlot, code: int) -> None:
+    def _record_exit_during_stop(self, slot: ProcessSlot, code: int) -> None:
         # A process that has not installed its signal handlers yet dies of the signal, with no task.
-        is_normal = code in (DONE, LEFT, REPLACE, exits.INTERRUPTED)
+        is_normal = code in (DONE, TASKS_LEFT, RESTART_REQUESTED, exits.INTERRUPTED)
         if not is_normal and -code not in stopping.STOP_SIGNALS:
             logger.warning("Process %d %s.", slot.number, describe_exit(code))
             self.counters["died"] += 1
@@ -299,9 +306,9 @@ class Supervisor:
 
     def _is_fatal(self, code: int) -> bool:
         """Return whether a replacement would only fail in the same way."""
-        if code == exits.USAGE:
+        if code == exits.USAGE_ERROR:
             return not self.service.reload  # a change of the source may fix it
-        return code == exits.NO_STORE and self.service.burst
+        return code == exits.STORE_UNUSABLE and self.service.burst
 
     def _restart_later(self, slot: ProcessSlot, code: int) -> None:
         delay = slot.schedule_restart(self.clock.monotonic())
@@ -315,7 +322,7 @@ class Supervisor:
     @contextmanager
     def _watching_orphans(self) -> Iterator[None]:
         """If the pid is 1, queue an event whenever an orphaned process ends."""
-        if not _is_process_1():
+        if not _is_init_process():
             yield
             return
         before = signal.signal(signal.SIGCHLD, lambda *_: self._events.put(self._reap_orphans))
@@ -326,7 +333,7 @@ class Supervisor:
 
     def _reap_orphans(self) -> None:
         """If the pid is 1, reap the orphaned processes that have ended."""
-        if not _is_process_1():
+        if not _is_init_process():
             return
         ours = {slot.process.pid for slot in self._slots if slot.process}
         with suppress(ChildProcessError):
@@ -337,5 +344,5 @@ class Supervisor:
                 os.waitpid(found.si_pid, os.WNOHANG)
 
 
-def _is_process_1() -> bool:
+def _is_init_process() -> bool:
     return os.getpid() == 1

@@ -16,12 +16,25 @@ from buquet.core import texts
 from buquet.core.times import format_duration
 from buquet.errors import BuquetError, ConfigurationError
 from buquet.process import exits, exporter, lifeline, stderr, stdout, stopping
-from buquet.process.exits import DONE, FAILED, LEFT, REPLACE, ExitProcess, exit_deadline, one_line
+from buquet.process.exits import (
+    DONE,
+    FAILED,
+    RESTART_REQUESTED,
+    TASKS_LEFT,
+    ExitProcess,
+    exit_deadline,
+    one_line,
+)
 from buquet.process.lifeline import Lifeline
 from buquet.process.loading import load_worker
 from buquet.process.reload import SourceWatcher, files_in_traceback
 from buquet.process.service import Service
-from buquet.process.stopping import AT_ONCE, GRACEFULLY, SECOND_STOP_HINT, StopRequests
+from buquet.process.stopping import (
+    FIRST_STOP_REQUEST,
+    SECOND_STOP_HINT,
+    SECOND_STOP_REQUEST,
+    StopRequests,
+)
 from buquet.store.location import open_store, url_of
 from buquet.worker import RunReport, Worker
 from buquet.worker.execute.processes import current_folder
@@ -48,7 +61,7 @@ class WorkerProcess:
 
     def run(self) -> None:
         """Load the worker, and run it until it is done or told to stop."""
-        exporter.use_shared_files()
+        exporter.keep_metrics_in_shared_files()
         requests = StopRequests(self._on_stop_request)
         with (
             stopping.handling_signals(requests, on_main=self._exit_if_requested),
@@ -58,15 +71,17 @@ class WorkerProcess:
                 requests.follow(self.supervisor)
                 stopping.start_thread("buquet-alive", _send_keepalives)
             worker = self._load()
-            lifeline.tell_supervisor(lifeline.GRACE, worker.settings.grace.total_seconds())
+            lifeline.tell_supervisor(
+                lifeline.GRACE_PERIOD_MESSAGE, worker.settings.grace.total_seconds()
+            )
             with worker.queue:
-                run = self._run_until_changed if self.service.reload else self._run
+                run = self._run_until_source_changes if self.service.reload else self._run
                 report = run(worker)
         self._report_totals(worker, report)
         if report.has_done_enough and self.supervisor is not None:
-            raise ExitProcess(REPLACE)
+            raise ExitProcess(RESTART_REQUESTED)
         if self.service.burst and report.left:
-            raise ExitProcess(LEFT)
+            raise ExitProcess(TASKS_LEFT)
 
     # --- loading and running
 
@@ -82,7 +97,7 @@ class WorkerProcess:
             with SourceWatcher(lambda: None, extra_files=files_in_traceback(error)) as watcher:
                 stderr.error(one_line(str(error)))
                 watcher.wait()
-            raise ExitProcess(REPLACE) from error
+            raise ExitProcess(RESTART_REQUESTED) from error
         # After the import, since the module may set up logging itself.
         self.service.set_up_logging(with_pid=self.supervisor is not None)
         if self.supervisor is None:
@@ -91,7 +106,7 @@ class WorkerProcess:
             worker.settings,
             **self.service.settings,
             handles_signals=False,
-            on_ending=partial(_on_ending, worker),
+            on_ending=partial(_on_shutdown_start, worker),
             on_starting=partial(self._log_startup, worker),
             factory=partial(_load_in_child, self.service, folder, self.supervisor is not None),
         )
@@ -101,9 +116,9 @@ class WorkerProcess:
         self._running_worker = worker
         return worker.run(burst=self.service.burst)
 
-    def _run_until_changed(self, worker: Worker) -> RunReport:
+    def _run_until_source_changes(self, worker: Worker) -> RunReport:
         def on_change() -> None:
-            _exit_after_grace(worker, REPLACE)
+            _set_exit_deadline_after_grace(worker, RESTART_REQUESTED)
             worker.stop()
 
         report = RunReport(left=0)
@@ -115,8 +130,8 @@ class WorkerProcess:
                 stderr.error(one_line(str(error)))
                 watcher.wait()
         if watcher.changed is not None:
-            exit_deadline.exit_within(RELOAD_EXIT_SECONDS, REPLACE)
-            raise ExitProcess(REPLACE)
+            exit_deadline.exit_within(RELOAD_EXIT_SECONDS, RESTART_REQUESTED)
+            raise ExitProcess(RESTART_REQUESTED)
         return report
 
     def _log_startup(self, worker: Worker) -> None:
@@ -151,15 +166,17 @@ class WorkerProcess:
     def _on_stop_request(self, count: int) -> None:
         """Act on a request to stop. Set the deadline first, since the rest may hang."""
         if (worker := self._running_worker) is None:
-            exit_deadline.exit_within(exits.EXIT_SECONDS if count == GRACEFULLY else 0, DONE)
+            exit_deadline.exit_within(
+                exits.EXIT_TIMEOUT_SECONDS if count == FIRST_STOP_REQUEST else 0, DONE
+            )
             self._must_exit = True
             signal.pthread_kill(threading.main_thread().ident or 0, stopping.WAKE_SIGNAL)
-        elif count == GRACEFULLY:
-            _exit_after_grace(worker, FAILED)
+        elif count == FIRST_STOP_REQUEST:
+            _set_exit_deadline_after_grace(worker, FAILED)
             worker.stop()
             logger.info("%s", self._stopping_message(worker))
-        elif count == AT_ONCE:
-            exit_deadline.exit_within(exits.AT_ONCE_SECONDS, FAILED)
+        elif count == SECOND_STOP_REQUEST:
+            exit_deadline.exit_within(exits.SECOND_STOP_TIMEOUT_SECONDS, FAILED)
             worker.stop(at_once=True)
             logger.info("Stopping at once: releasing running tasks.")
         else:
@@ -181,18 +198,18 @@ class WorkerProcess:
             raise ExitProcess(DONE)
 
 
-def _exit_after_grace(worker: Worker, code: int) -> None:
+def _set_exit_deadline_after_grace(worker: Worker, code: int) -> None:
     exit_deadline.exit_within(worker.settings.grace.total_seconds() + exits.CLEANUP_SECONDS, code)
 
 
-def _on_ending(worker: Worker) -> None:
-    _exit_after_grace(worker, FAILED)
-    lifeline.tell_supervisor(lifeline.ENDING)
+def _on_shutdown_start(worker: Worker) -> None:
+    _set_exit_deadline_after_grace(worker, FAILED)
+    lifeline.tell_supervisor(lifeline.SHUTDOWN_STARTED_MESSAGE)
 
 
 def _send_keepalives() -> None:
     while True:
-        lifeline.tell_supervisor(lifeline.ALIVE)
+        lifeline.tell_supervisor(lifeline.KEEPALIVE_MESSAGE)
         SystemClock().sleep(KEEPALIVE_SECONDS)
 
 
@@ -202,7 +219,7 @@ def _load_in_child(service: Service, folder: str, is_supervised: bool) -> Worker
         os.chdir(folder)
     stdout.escape_unencodable()
     if is_supervised:
-        exporter.use_memory()
+        exporter.keep_metrics_in_memory()
     worker = load_worker(service.target)
     service.set_up_logging(with_pid=is_supervised)
     return worker

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import cast
 
 from buquet import BuquetError, ConfigurationError
-from buquet.process.exits import DONE, FAILED, NO_STORE, USAGE
+from buquet.process.exits import DONE, FAILED, STORE_UNUSABLE, USAGE_ERROR
 from buquet.store.location import open_store, parse_url, url_of
 from buquet.store.s3 import S3Store
 from scripts.bench.s3_site import dollars
@@ -110,7 +110,7 @@ def main(url: str) -> int:
         store.list("", limit=1)
     except BuquetError as error:
         print(f"error: {error}", file=sys.stderr)
-        return USAGE if isinstance(error, ConfigurationError) else NO_STORE
+        return USAGE_ERROR if isinstance(error, ConfigurationError) else STORE_UNUSABLE
     except KeyboardInterrupt:
         return 128 + signal.SIGINT
     supervisor = Supervisor()

@@ -97,7 +97,7 @@ class Site:
 
 @pytest.fixture
 def site(database, tmp_path, monkeypatch):
-    monkeypatch.setattr(on_commit, "WAIT_SECONDS", 60)  # a busy machine is no outage
+    monkeypatch.setattr(on_commit, "MAX_SUBMIT_WAIT_SECONDS", 60)  # a busy machine is no outage
     site = Site(database, tmp_path)
     with (
         outbox_installed(["default", "other", database]),
@@ -182,7 +182,7 @@ def test_a_database_without_the_table_submits_directly(site, caplog):
     command("makemigrations", "buquet_outbox", "--check", "--dry-run")
     command("migrate", "buquet_outbox", "zero", f"--database={site.database}")
     on_commit._warn_once_of_no_outbox.cache_clear()
-    table._migrated.clear()
+    table._databases_with_table.clear()
     try:
         site.submit(1)
         site.submit(2)
@@ -273,7 +273,7 @@ def test_inside_a_tenant_the_row_is_written(site, monkeypatch, caplog):
     connection = connections[site.database]
     with override_settings(DATABASE_ROUTERS=[TenantRouter()]):
         with monkeypatch.context() as inside, store_down():
-            inside.setattr(table, "_migrated", set())
+            inside.setattr(table, "_databases_with_table", set())
             inside.setattr(connection, "tenant", "acme", raising=False)
             inside.setattr(connection.introspection, "table_names", list)  # only the tenant's
             site.submit(1)
@@ -357,7 +357,7 @@ def test_a_transaction_waits_once_for_a_store_that_is_down(site, hangs, monkeypa
         endpoint = f"http://127.0.0.1:{server.getsockname()[1]}"
         with (
             backends(default={"url": "s3://bucket", "endpoint_url": endpoint, "give_up_after": 1}),
-            patch.object(on_commit, "WAIT_SECONDS", 0.1),
+            patch.object(on_commit, "MAX_SUBMIT_WAIT_SECONDS", 0.1),
             patch.object(on_commit, "_transactions", {}),  # a rollback leaves its allowance
             patch.object(on_commit, "wait", wraps=on_commit.wait) as wait,
         ):
@@ -445,7 +445,7 @@ def test_commands_relay_the_rows_of_their_queue(site, relay):
 
 def test_a_running_worker_relays(site, monkeypatch):
     monkeypatch.setattr(backlog, "POLL_SECONDS", 0.02)
-    monkeypatch.setattr(on_commit, "WAIT_SECONDS", 0)
+    monkeypatch.setattr(on_commit, "MAX_SUBMIT_WAIT_SECONDS", 0)
     worker = make_worker()
     thread = threading.Thread(target=worker.run)
     thread.start()
@@ -504,7 +504,7 @@ def test_a_database_that_hangs_holds_up_no_other(site, monkeypatch, caplog):
         wait_until(lambda: sweep() or inputs() == [1, 2])
         assert "database 'hangs': It did not answer" in caplog.text
         assert "Could not read database 'hangs'" in command("buquet", "doctor")
-        monkeypatch.setattr(on_commit, "WAIT_SECONDS", 0)
+        monkeypatch.setattr(on_commit, "MAX_SUBMIT_WAIT_SECONDS", 0)
         with backlog.Backlog(get_queue()).relaying():
             site.submit(3)
             wait_until(lambda: inputs() == [1, 2, 3])
@@ -557,12 +557,12 @@ def test_a_relay_takes_over_the_claims_of_a_dead_one(site, clock, monkeypatch):
     sweep()
 
     assert (site.rows.count(), inputs()) == (0, [2, 3])
-    assert waited == [0, backlog.CLAIM_SECONDS, backlog.CLAIM_SECONDS]
+    assert waited == [0, backlog.CLAIM_TAKEOVER_SECONDS, backlog.CLAIM_TAKEOVER_SECONDS]
 
 
 @pytest.mark.parametrize("database", ON_SERVERS, indirect=True)
 def test_four_relays_share_the_rows(site, moto, monkeypatch):
-    monkeypatch.setattr(backlog, "CLAIM_SECONDS", 60)  # a busy machine kills no relay
+    monkeypatch.setattr(backlog, "CLAIM_TAKEOVER_SECONDS", 60)  # a busy machine kills no relay
     for name, value in moto.env.items():
         monkeypatch.setenv(name, value)
     with backends(default={"url": moto.url()}):
@@ -624,7 +624,7 @@ from django.db import connection, transaction
 from buquet.contrib.django import submit_on_commit
 from buquet.contrib.django.outbox import backlog
 
-backlog.CLAIM_SECONDS = 0
+backlog.CLAIM_TAKEOVER_SECONDS = 0
 
 def at(step):
     if step == STEP:
@@ -656,7 +656,7 @@ with connection.execute_wrapper(watch):
     ],
 )
 def test_a_kill_neither_loses_nor_repeats_a_task(site, steps, stored, monkeypatch):
-    monkeypatch.setattr(backlog, "CLAIM_SECONDS", 0)
+    monkeypatch.setattr(backlog, "CLAIM_TAKEOVER_SECONDS", 0)
     for step in steps:  # the first strikes the caller, and the others a relay
         assert site.start(f"STEP = {step!r}{KILLED}").wait(120) == -signal.SIGKILL
         finish_tasks()

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from buquet import Queue
-from buquet.dashboard.wsgi import FILES
+from buquet.dashboard.wsgi import STATIC_FILES
 from tests.dashboard.browser import Browser
 from tests.dashboard.test_lists import fail
 
@@ -29,7 +29,7 @@ def contrast(one: str, other: str) -> float:
 
 @pytest.mark.parametrize("scheme", [0, 1], ids=["light", "dark"])
 def test_all_words_stand_out_from_what_is_behind_them(scheme: int) -> None:
-    style = FILES["style.css"][1].decode()
+    style = STATIC_FILES["style.css"][1].decode()
     found = re.findall(r"--(\w+): light-dark\((#\w{6}), (#\w{6})\);", style)
     colours = {name: pair[scheme] for name, *pair in found}
 

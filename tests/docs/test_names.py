@@ -35,9 +35,9 @@ from buquet.client.query.selection import Filters
 from buquet.client.schedules import ScheduleOptions
 from buquet.handlers.handler import HandlerOptions
 from buquet.handlers.options import Deadline, SubmitOptions
-from buquet.process.exporter import NUMBER_VARIABLE as METRICS
+from buquet.process.exporter import PROCESS_NUMBER_VARIABLE as METRICS
 from buquet.process.lifeline import DESCRIPTOR_VARIABLE as LIFELINE
-from buquet.process.service import PATH_VARIABLE
+from buquet.process.service import SYS_PATH_VARIABLE
 from buquet.store.location import open_store
 from buquet.store.memory import MemoryStore
 from buquet.store.s3 import S3Store
@@ -243,6 +243,6 @@ def test_environment_variables_that_are_named_are_read() -> None:
     assert set(VARIABLE.findall(text)) - read - of_boto3 - of_flask == {
         LIFELINE,
         METRICS,
-        PATH_VARIABLE,
+        SYS_PATH_VARIABLE,
         TEST_STORE_VARIABLE,
     }

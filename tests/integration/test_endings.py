@@ -27,7 +27,7 @@ executor = ThreadPoolExecutor(1)
 
 if os.environ["LIMITS"] == "short":
     from buquet.process import exits, stderr
-    exits.EXIT_SECONDS = stderr.TIMEOUT_SECONDS = 0.3
+    exits.EXIT_TIMEOUT_SECONDS = stderr.TIMEOUT_SECONDS = 0.3
     exits.CLEANUP_SECONDS = 1
 
 def hang():

@@ -37,7 +37,7 @@ def hang():
 
 if "HURRY" in os.environ:
     from buquet.process import exits
-    exits.AT_ONCE_SECONDS = 0.5
+    exits.SECOND_STOP_TIMEOUT_SECONDS = 0.5
 
 for name in os.environ.get("HANG", "").split():
     getattr(worker, name)(hang)

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from buquet.process.exits import LEFT, REPLACE
-from buquet.process.lifeline import ALIVE, Lifeline
+from buquet.process.exits import RESTART_REQUESTED, TASKS_LEFT
+from buquet.process.lifeline import KEEPALIVE_MESSAGE, Lifeline
 from buquet.process.service import Service
 from buquet.process.supervisor import (
     MAX_SILENT_POLLS,
-    STABLE_SECONDS,
+    STABLE_UPTIME_SECONDS,
     ProcessSlot,
     Supervisor,
     describe_exit,
@@ -45,7 +45,7 @@ def test_the_delay_grows_to_a_limit_and_starts_over_after_a_long_life() -> None:
     slot.spawned_at = now
 
     assert delays == [0.5, 1, 2, 4, 8, 16, 30, 30, 30]
-    assert slot.schedule_restart(now + STABLE_SECONDS) == 0.5
+    assert slot.schedule_restart(now + STABLE_UPTIME_SECONDS) == 0.5
 
 
 @pytest.mark.parametrize(
@@ -55,15 +55,15 @@ def test_the_delay_grows_to_a_limit_and_starts_over_after_a_long_life() -> None:
         ({}, -signal.SIGSEGV, 0.5),
         ({}, 0, 0.5),
         ({}, 5, 0.5),
-        ({}, REPLACE, 0),
-        ({"burst": True}, REPLACE, 0),
+        ({}, RESTART_REQUESTED, 0),
+        ({"burst": True}, RESTART_REQUESTED, 0),
         ({"burst": True}, 1, 0.5),
         ({"reload": True}, 2, 0.5),
     ],
 )
 def test_a_process_that_ended_is_replaced(given: dict[str, bool], code: int, delay: float) -> None:
     made, slot = supervisor(**given)
-    slot.announced_code = code
+    slot.announced_exit_code = code
 
     made._on_exit(slot, code)
 
@@ -78,7 +78,7 @@ def test_a_process_that_has_done_its_part_or_never_will_is_not_replaced(
     given: dict[str, bool], code: int, exit_code: int
 ) -> None:
     made, slot = supervisor(**given)
-    slot.announced_code = code
+    slot.announced_exit_code = code
 
     made._on_exit(slot, code)
 
@@ -87,7 +87,7 @@ def test_a_process_that_has_done_its_part_or_never_will_is_not_replaced(
 
 
 @pytest.mark.parametrize(
-    ("code", "exit_code"), [(0, 0), (-15, 0), (130, 0), (REPLACE, 0), (1, 1), (-9, 1)]
+    ("code", "exit_code"), [(0, 0), (-15, 0), (130, 0), (RESTART_REQUESTED, 0), (1, 1), (-9, 1)]
 )
 def test_the_exit_code_tells_whether_all_left_in_order(code: int, exit_code: int) -> None:
     made, slot = supervisor()
@@ -98,7 +98,7 @@ def test_the_exit_code_tells_whether_all_left_in_order(code: int, exit_code: int
     assert made.run() == exit_code
 
 
-@pytest.mark.parametrize("code", [0, 2, 5, REPLACE])
+@pytest.mark.parametrize("code", [0, 2, 5, RESTART_REQUESTED])
 @pytest.mark.parametrize("given", [{}, {"burst": True}], ids=str)
 def test_an_exit_code_that_the_process_has_not_said_is_that_of_a_crash(
     given: dict[str, bool], code: int
@@ -113,11 +113,11 @@ def test_an_exit_code_that_the_process_has_not_said_is_that_of_a_crash(
 def test_a_burst_in_which_a_process_died_says_that_tasks_may_be_left() -> None:
     made, slot = supervisor(burst=True)
     made._on_exit(slot, -signal.SIGKILL)
-    slot.start_at, slot.announced_code = None, 0  # its successor has been started
+    slot.start_at, slot.announced_exit_code = None, 0  # its successor has been started
 
     made._on_exit(slot, 0)
 
-    assert made.run() == LEFT
+    assert made.run() == TASKS_LEFT
 
 
 @contextmanager
@@ -177,7 +177,7 @@ def test_a_process_that_shows_no_sign_of_life_is_killed() -> None:
         made.clock.advance(days=1)  # type: ignore[attr-defined]
         for _ in range(MAX_SILENT_POLLS - 1):
             made._read_messages(slot)
-        theirs.send(ALIVE)
+        theirs.send(KEEPALIVE_MESSAGE)
         for _ in range(MAX_SILENT_POLLS):
             made._read_messages(slot)
             made._kill_if_late(slot)
@@ -193,7 +193,7 @@ def test_a_process_that_shows_no_sign_of_life_is_killed() -> None:
 def test_process_1_leaves_the_exit_code_of_its_own_process_unreaped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("buquet.process.supervisor._is_process_1", lambda: True)
+    monkeypatch.setattr("buquet.process.supervisor._is_init_process", lambda: True)
     made, slot = supervisor()
     slot.process = subprocess.Popen(["sh", "-c", "exit 3"])
     os.waitid(os.P_PID, slot.process.pid, os.WEXITED | os.WNOWAIT)

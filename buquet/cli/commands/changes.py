@@ -66,11 +66,11 @@ def cancel(
     Example: buquet cancel --type 'shop.*' --dry-run
     """
     change = _BulkCommand(session, "cancel", dry_run, {"reason": reason})
-    if selector.only_type is None:
+    if selector.sole_type_filter is None:
         change.run(selector)
         return
     with session.queue() as queue:  # the batches of a type are found without reading any
-        report = queue.cancel_by_type(selector.only_type, dry_run=dry_run, reason=reason)
+        report = queue.cancel_by_type(selector.sole_type_filter, dry_run=dry_run, reason=reason)
     change.print_summary(asdict(report))
     for batch_id, text in report.errors.items():
         show.error(f"batch {batch_id}: {texts.clean(text)}")
@@ -146,7 +146,7 @@ def resubmit(
     _BulkCommand(session, "resubmit", dry_run, options).run(selector)
 
 
-_Outcome = dict[str, Any]
+_JsonReport = dict[str, Any]
 """The JSON report of a bulk change: task ids by what happened to them, and errors by id."""
 
 
@@ -179,7 +179,7 @@ class _BulkCommand:
         report = queue.change_many(self.action, ids, dry_run=self.is_dry_run, **self.options)
         errors += report.errors.values()
         code = show.report_errors(errors, has_no_success=not report.changed)
-        with self._ids_to_stderr_on_failure(self._outcome(report)):
+        with self._ids_to_stderr_if_stdout_fails(self._json_report(report)):
             self._show_tasks(queue, report.changed)
         if self.is_dry_run and report.changed:
             show.note("Nothing was changed. This is a preview.")
@@ -187,7 +187,7 @@ class _BulkCommand:
 
     def _change_in_chunks(self, queue: Queue, ids: Sequence[str]) -> int:
         """Change the tasks that filters found, and print their number. Return the exit code."""
-        outcome = self._outcome(ChangeReport())
+        outcome = self._json_report(ChangeReport())
         errors: list[BuquetError] = []
         left = len(ids)
         # A dry run stores nothing, so a chunk would not see the replays of earlier chunks.
@@ -201,7 +201,7 @@ class _BulkCommand:
                 report = queue.change_many(
                     self.action, chunk, dry_run=self.is_dry_run, **self.options
                 )
-                for name, more in self._outcome(report).items():
+                for name, more in self._json_report(report).items():
                     if name == "errors":
                         outcome[name] |= more
                     else:
@@ -218,7 +218,7 @@ class _BulkCommand:
             show.note(f"{others} left. Run the same command again to continue.")
         return INTERRUPTED if left and stop.is_set() else code
 
-    def _outcome(self, report: ChangeReport) -> _Outcome:
+    def _json_report(self, report: ChangeReport) -> _JsonReport:
         if self.action == "cancel":  # running tasks are only asked to stop, and listed separately
             changed = {task.id: task for task in report.changed}
             return asdict(CancelReport.of(changed | dict(report.errors)))
@@ -238,16 +238,18 @@ class _BulkCommand:
                     show.note(f"{task.id} is running: its handler was asked to stop.")
         lists.show_list(tasks, queue.now(), lists.Layout.JSON if as_json else None)
 
-    def print_summary(self, outcome: _Outcome) -> None:
+    def print_summary(self, outcome: _JsonReport) -> None:
         """Print the number of changed tasks, or the whole outcome as JSON."""
         done, would_be = ACTIONS[self.action].done, "would be " if self.is_dry_run else ""
         summary = f"{texts.count(len(outcome[done]), 'task')} {would_be}{done}"
         if self.action == "cancel":
             summary += f"; {len(outcome['requested']):,} running {would_be}asked to stop"
-        with self._ids_to_stderr_on_failure(outcome):
+        with self._ids_to_stderr_if_stdout_fails(outcome):
             self.session.print_result({"dry_run": self.is_dry_run} | outcome, f"{summary}.")
 
-    def _ids_to_stderr_on_failure(self, outcome: _Outcome) -> AbstractContextManager[None]:
+    def _ids_to_stderr_if_stdout_fails(self, outcome: _JsonReport) -> AbstractContextManager[None]:
         action = ACTIONS[self.action]
         ids = [] if self.is_dry_run else [*outcome[action.done], *outcome.get("requested", ())]
-        return show.ids_to_stderr_on_failure(ids, "stored" if action.makes_copies else "changed")
+        return show.ids_to_stderr_if_stdout_fails(
+            ids, "stored" if action.makes_copies else "changed"
+        )

@@ -10,7 +10,7 @@ import typer
 from buquet.cli.output import show
 from buquet.cli.output.tables import show_columns
 from buquet.cli.session import Session
-from buquet.cli.settings import options_of, settings_of, source_of
+from buquet.cli.settings import config_file_of, options_of, source_of
 from buquet.core import texts
 from buquet.process.exits import FAILED
 
@@ -37,7 +37,7 @@ def show_path(session: Session) -> None:
 
     Example: buquet config path
     """
-    path = settings_of(session.program).path
+    path = config_file_of(session.program).path
     if path is None:
         session.print_result({"path": None})
         show.note(
@@ -56,7 +56,7 @@ def _configured_options(
     context: Any, names: tuple[str, ...] = ()
 ) -> Iterator[tuple[str, Any, str]]:
     """Yield the name, value and source of each option that is set, subcommands included."""
-    settings = settings_of(context)
+    settings = config_file_of(context)
     for name, option in options_of(context.command).items():
         key = ".".join([*names, name])
         match source_of(context, option.name):

@@ -29,7 +29,7 @@ from buquet.process.exits import DONE
 from buquet.process.stopping import stop_on_signal
 from buquet.store.location import url_of
 
-TIMEOUT_SECONDS = 5.0
+STORE_TIMEOUT_SECONDS = 5.0
 """How long a page waits for the store."""
 
 
@@ -104,7 +104,9 @@ def _open_queues(session: Session, urls: Sequence[str | None]) -> Iterator[dict[
     with ExitStack() as stack:
         queues: dict[str, Queue] = {}
         for url in urls or [session.url]:
-            opener = evolve(session, url=url).queue(is_new=True, give_up_after=TIMEOUT_SECONDS)
+            opener = evolve(session, url=url).queue(
+                is_new=True, give_up_after=STORE_TIMEOUT_SECONDS
+            )
             queue = stack.enter_context(opener)
             with suppress(StoreError):  # its pages report a store that is down
                 warn_if_missing(queue.store)

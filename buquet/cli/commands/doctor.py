@@ -12,7 +12,13 @@ from attrs import asdict
 from rich.text import Text
 
 from buquet.cli.commands.stats import live_workers
-from buquet.cli.commands.store_checks import Finding, Level, examine_store, finding_for, in_stages
+from buquet.cli.commands.store_checks import (
+    Finding,
+    Level,
+    chain_unless_failed,
+    examine_store,
+    ok_or_problem,
+)
 from buquet.cli.output import show
 from buquet.cli.session import Session
 from buquet.client.query.stats import total_late
@@ -28,7 +34,7 @@ from buquet.version import VERSION
 OVERDUE_AFTER = timedelta(minutes=5)
 """`doctor` warns about tasks that have been due for longer than this."""
 
-ENTRIES_CHECKED = 50
+MAX_ENTRIES_CHECKED = 50
 """How many index entries are compared with their batches, oldest first."""
 
 MISSED_RING_WINDOW = timedelta(days=1)
@@ -49,7 +55,7 @@ def doctor(session: Session) -> None:
     with session.queue(is_new=True) as queue:
         site = session.site
         site_findings = site.checks() if site and site.queue is queue else ()
-        for finding in chain(examine(queue), starmap(finding_for, site_findings)):
+        for finding in chain(examine(queue), starmap(ok_or_problem, site_findings)):
             found.append(finding)
             if not session.as_json:
                 _show_finding(finding)
@@ -78,11 +84,15 @@ def examine(queue: Queue) -> Iterator[Finding]:
         "pauses": _check_pauses,
         "schedules": _check_schedules,
     }
-    contents = chain(*(_catch_errors(name, check(queue)) for name, check in checks.items()))
-    return in_stages(_catch_errors("store", examine_store(queue.store)), contents)
+    contents = chain(
+        *(_with_error_as_finding(name, check(queue)) for name, check in checks.items())
+    )
+    return chain_unless_failed(
+        _with_error_as_finding("store", examine_store(queue.store)), contents
+    )
 
 
-def _catch_errors(name: str, findings: Iterator[Finding]) -> Iterator[Finding]:
+def _with_error_as_finding(name: str, findings: Iterator[Finding]) -> Iterator[Finding]:
     """Yield the findings of a check, and a failure if it raises an error."""
     try:
         yield from findings
@@ -94,14 +104,14 @@ def _check_workers(queue: Queue) -> Iterator[Finding]:
     versions = Counter(each.version for each in live_workers(queue))
     alive = versions.total()
     fault = "No workers are running, so no tasks will run. Start one: buquet worker MODULE:ATTR."
-    yield finding_for("workers", "" if alive else fault, f"{texts.count(alive, 'worker')} alive.")
+    yield ok_or_problem("workers", "" if alive else fault, f"{texts.count(alive, 'worker')} alive.")
     if versions.keys() - {VERSION}:
         fleet = ", ".join(f"{number} on {name}" for name, number in sorted(versions.items()))
         fault = (
             f"Mixed versions: this is buquet {VERSION}, and the workers are {fleet}. Older workers "
             "may skip tasks that a newer version submits. Upgrade workers first, then producers."
         )
-        yield finding_for("versions", fault, "")
+        yield ok_or_problem("versions", fault, "")
 
 
 def _served_types(queue: Queue) -> set[str]:
@@ -113,7 +123,7 @@ def _check_unserved_types(queue: Queue) -> Iterator[Finding]:
         unserved = ", ".join(sorted(queue.stats().unfinished.keys() - served))
         fault = f"No running worker handles {unserved}. Start one that does."
         fine = "Every waiting task has a handler."
-        yield finding_for("handlers", fault if unserved else "", fine)
+        yield ok_or_problem("handlers", fault if unserved else "", fine)
 
 
 def _check_overdue_tasks(queue: Queue) -> Iterator[Finding]:
@@ -127,9 +137,9 @@ def _check_overdue_tasks(queue: Queue) -> Iterator[Finding]:
         "Start more workers that handle it."
     )
     is_late = now - oldest > OVERDUE_AFTER
-    yield finding_for("due tasks", fault if is_late else "", "No task is long overdue.")
+    yield ok_or_problem("due tasks", fault if is_late else "", "No task is long overdue.")
     if (late := total_late(found)).notice:
-        yield finding_for("deadlines", f"{late.notice} {late.advice('buquet sweep')}", "")
+        yield ok_or_problem("deadlines", f"{late.notice} {late.advice('buquet sweep')}", "")
 
 
 def _check_doorbell(queue: Queue) -> Iterator[Finding]:
@@ -145,20 +155,22 @@ def _check_doorbell(queue: Queue) -> Iterator[Finding]:
         f"on {DOORBELL}."
     )
     fine = "No task was found without a ring. Workers with doorbell=False don't look for any."
-    yield finding_for("doorbell", fault if unrung_at else "", fine)
+    yield ok_or_problem("doorbell", fault if unrung_at else "", fine)
 
 
 def _check_index(queue: Queue) -> Iterator[Finding]:
-    stale = queue.inspector.count_stale_entries(ENTRIES_CHECKED)
-    fault = f"{stale} of the first {ENTRIES_CHECKED} entries are stale. buquet sweep removes them."
-    yield finding_for("index", fault if stale else "", "No stale entries.")
+    stale = queue.inspector.count_stale_entries(MAX_ENTRIES_CHECKED)
+    fault = (
+        f"{stale} of the first {MAX_ENTRIES_CHECKED} entries are stale. buquet sweep removes them."
+    )
+    yield ok_or_problem("index", fault if stale else "", "No stale entries.")
 
 
 def _check_pauses(queue: Queue) -> Iterator[Finding]:
     paused = queue.paused()
     what = "everything" if ALL_TASK_TYPES in paused else ", ".join(paused)
     fault = f"Paused: {what}. Workers skip these tasks until you run buquet resume."
-    yield finding_for("pauses", fault if paused else "", "Nothing is paused.")
+    yield ok_or_problem("pauses", fault if paused else "", "Nothing is paused.")
 
 
 def _check_schedules(queue: Queue) -> Iterator[Finding]:
@@ -181,4 +193,4 @@ def _check_schedules(queue: Queue) -> Iterator[Finding]:
         advice = "Let the workers sweep, or start" if served else "Start a worker, or"
         faults.append(f"Runs of {', '.join(late)} are overdue. {advice} `buquet sweeper`.")
     for fault in faults or [""]:
-        yield finding_for("schedules", fault, "No orphaned or overdue schedules.")
+        yield ok_or_problem("schedules", fault, "No orphaned or overdue schedules.")

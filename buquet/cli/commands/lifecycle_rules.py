@@ -13,16 +13,16 @@ from buquet.core.payload import MAX_PAYLOAD_BYTES
 from buquet.store.s3.store import MISSING_KEY
 
 Rule = dict[str, Any]
-RuleTest = Callable[[Rule], object]
+RulePredicate = Callable[[Rule], object]
 
-FINISHED_PREFIXES = (keys.BATCHES, keys.PAYLOADS, keys.ENDED)
+FINISHED_TASK_PREFIXES = (keys.BATCHES, keys.PAYLOADS, keys.ENDED)
 """The prefixes of finished tasks. If rules expire them, it must be at the same age."""
 
 PERMANENT_PREFIXES = (keys.SCHEDULES, keys.CONTROL, MISSING_KEY)
 """The keys that must never expire."""
 
-DELETED_PREFIXES = (keys.READY, *FINISHED_PREFIXES)
-WRITTEN_PREFIXES = (*DELETED_PREFIXES, keys.WORKERS, keys.SCHEDULES, keys.LIMITS, "locks/")
+PREFIXES_WITH_DELETES = (keys.READY, *FINISHED_TASK_PREFIXES)
+PREFIXES_WITH_WRITES = (*PREFIXES_WITH_DELETES, keys.WORKERS, keys.SCHEDULES, keys.LIMITS, "locks/")
 
 LARGEST_OBJECT_BYTES = MAX_PAYLOAD_BYTES
 """A rule that applies only to larger objects can't affect a queue."""
@@ -46,13 +46,15 @@ class LifecycleRules:
 
     def warnings(self) -> Iterator[str]:
         """Yield a message for each rule that can harm the queue's other objects."""
-        yield from self._archiving_warnings([*WRITTEN_PREFIXES, *PERMANENT_PREFIXES])
+        yield from self._archiving_warnings([*PREFIXES_WITH_WRITES, *PERMANENT_PREFIXES])
         for place in PERMANENT_PREFIXES:
             if names := _rule_names(self._rules_affecting([place], _expires_objects)):
                 yield f"A rule deletes {place}, which must stay: {names}. Limit it to other keys."
-        ages = {place: self._expiry_days(place) for place in FINISHED_PREFIXES}
+        ages = {place: self._expiry_days(place) for place in FINISHED_TASK_PREFIXES}
         first = min(ages, key=ages.__getitem__)
-        if longer := ", ".join(place for place in FINISHED_PREFIXES if ages[place] > ages[first]):
+        if longer := ", ".join(
+            place for place in FINISHED_TASK_PREFIXES if ages[place] > ages[first]
+        ):
             yield (
                 f"A rule deletes objects under {first} and leaves those under {longer}, which "
                 "belong to the same tasks. Put the same rule on all three, or use buquet prune."
@@ -60,13 +62,13 @@ class LifecycleRules:
 
     def versioning_warnings(self, versioning: str) -> Iterator[str]:
         """Yield a message if no rule removes old versions, and another for delete markers."""
-        folders = self._uncovered_prefixes(WRITTEN_PREFIXES, _removes_versions)
+        folders = self._prefixes_without_rule(PREFIXES_WITH_WRITES, _removes_versions)
         if versioning == "Enabled" and folders:
             yield (
                 f"The bucket keeps old versions forever under {folders}. Add a lifecycle rule with "
                 "NoncurrentVersionExpiration."
             )
-        if folders := self._uncovered_prefixes(DELETED_PREFIXES, _removes_markers):
+        if folders := self._prefixes_without_rule(PREFIXES_WITH_DELETES, _removes_delete_markers):
             yield (
                 f"The bucket keeps delete markers forever under {folders}, and they slow down "
                 "listings. Add a lifecycle rule with ExpiredObjectDeleteMarker."
@@ -84,7 +86,7 @@ class LifecycleRules:
                 f"be read: {_rule_names([rule])}. Limit it to other keys."
             )
 
-    def _rules_affecting(self, places: Iterable[str], has_action: RuleTest) -> list[Rule]:
+    def _rules_affecting(self, places: Iterable[str], has_action: RulePredicate) -> list[Rule]:
         """Return the rules whose action applies to any object under these prefixes."""
         starts = [self.prefix + place for place in places]
         return [
@@ -96,7 +98,7 @@ class LifecycleRules:
             and any(start.startswith(own) or own.startswith(start) for start in starts)
         ]
 
-    def _uncovered_prefixes(self, places: Iterable[str], has_action: RuleTest) -> str:
+    def _prefixes_without_rule(self, places: Iterable[str], has_action: RulePredicate) -> str:
         """List the prefixes under which no rule applies an action to every object."""
         whole = [rule for rule in self.rules if has_action(rule) and not _filters_by_size(rule)]
         covered = tuple(own for own in map(_rule_prefix, whole) if own is not None)
@@ -141,6 +143,6 @@ def _removes_versions(rule: Rule) -> bool:
     return bool(action and not action.get("NewerNoncurrentVersions"))
 
 
-def _removes_markers(rule: Rule) -> bool:
+def _removes_delete_markers(rule: Rule) -> bool:
     """Return whether a rule removes delete markers. Rules that expire objects by age do too."""
     return any(map(rule.get("Expiration", {}).get, ("ExpiredObjectDeleteMarker", "Days")))

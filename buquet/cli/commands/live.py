@@ -19,7 +19,7 @@ from rich.live import Live
 from rich.text import Text
 
 from buquet.cli.commands import stats
-from buquet.cli.commands.workers import append_if_room, running_line
+from buquet.cli.commands.workers import append_if_room, running_task_line
 from buquet.cli.options import QueueNames, split_names
 from buquet.cli.output import show
 from buquet.cli.output.tables import status_cell, truncate, truncate_middle
@@ -47,7 +47,7 @@ REQUESTS_PER_MINUTE = 120
 MAX_REMEMBERED_TASKS = 100_000
 """How many changed tasks are remembered. Older ones may be reported twice."""
 
-BATCHES_PER_SORT = 20
+BATCHES_READ_BEFORE_SHOWING = 20
 """How many changed batches are read before their changes are sorted and shown."""
 
 POLL_OVERLAP = timedelta(seconds=2)
@@ -98,7 +98,7 @@ class ChangeFeed:
         while True:
             begun = self.queue.now()
             batch_ids = iter(self._changed_batches(earliest - POLL_OVERLAP))
-            while some := list(islice(batch_ids, BATCHES_PER_SORT)):
+            while some := list(islice(batch_ids, BATCHES_READ_BEFORE_SHOWING)):
                 tasks = (task for batch_id in some for task in self._read_tasks(batch_id))
                 new = [(task, each) for task in tasks for each in self._new_revisions(task)]
                 yield from sorted(new, key=lambda change: change[1].at)
@@ -191,7 +191,7 @@ def _change_row(task: Task, revision: Revision, width: int) -> Text:
 # --- top
 
 
-WINDOW_MINUTES = 5
+ENDED_TASKS_WINDOW_MINUTES = 5
 """How far back `top` counts ended tasks."""
 
 _COUNTED_STATUSES = ("completed", "failed", "expired")
@@ -211,7 +211,7 @@ def top(session: Session, *, queue_name: QueueNames = None) -> None:
         with session.queue(on_request=budget.spend) as queue:
             console = show.terminal()
             if session.as_json or console is None or console.is_dumb_terminal:
-                stats.count_and_show(session, queue, queue_name)
+                stats.count_tasks_and_show(session, queue, queue_name)
             else:
                 names = split_names(queue_name)
                 select(session, queue, {"queue_name": names})  # it may import the app
@@ -234,13 +234,13 @@ def _screen_lines(queue: Queue, width: int, names: tuple[str, ...] | None = None
     workers, now = queue.inspector.with_task_names(queue.workers()), queue.now()
     only = QueueFilter(names, queue.inspector.queue_by_type(workers)) if names else None
     found = queue.inspector.stats(workers, only)
-    lately = ended_per_minute(workers, now, minutes=WINDOW_MINUTES)
+    lately = ended_per_minute(workers, now, minutes=ENDED_TASKS_WINDOW_MINUTES)
     sums = {name: sum(getattr(each, name) for each in lately) for name in _COUNTED_STATUSES}
     ended = ", ".join(f"{number:,} {name}" for name, number in sums.items())
     head = [
         (f"{url_of(queue.store)}  {texts.absolute(now)}  q: quit", "dim"),
         (stats.headline(found), ""),
-        (f"last {WINDOW_MINUTES} minutes: {ended}", ""),
+        (f"last {ENDED_TASKS_WINDOW_MINUTES} minutes: {ended}", ""),
         (f"  as live workers report{' for all queues' if names else ''}", "dim"),
     ]
     if found.paused:
@@ -248,7 +248,7 @@ def _screen_lines(queue: Queue, width: int, names: tuple[str, ...] | None = None
     if only and only.notice:
         head += [(line, "yellow") for line in textwrap.wrap(only.notice, width)]
     if found.unserved:
-        head.append((stats.unserved_notice(found, width), "yellow"))
+        head.append((stats.no_handler_notice(found, width), "yellow"))
     if notice := total_late(found).notice:
         head.append((notice, "yellow"))
     running = [
@@ -271,7 +271,9 @@ def _screen_lines(queue: Queue, width: int, names: tuple[str, ...] | None = None
 def _running_lines(tasks: Iterable[tuple[str, WorkerRecord]], width: int) -> Iterator[Text]:
     """Yield a line for each running task and its worker. Tasks that report progress come first."""
     for task_id, record in sorted(tasks, key=lambda each: each[0] not in each[1].progress):
-        line = append_if_room(running_line(record, task_id, width), texts.clean(record.id), width)
+        line = append_if_room(
+            running_task_line(record, task_id, width), texts.clean(record.id), width
+        )
         yield Text(truncate(line, width), "cyan")
 
 

@@ -52,7 +52,7 @@ def pause(session: Session, *, task_type: TaskType = None, queue_name: QueueName
         queue.pause(task_type, queue_name=names)
     if is_created:
         show.warn(f"Created the file {str(path)!r} to store the pause.")
-    _print_result(session, "paused", _pause_keys(task_type, names))
+    _print_result(session, "paused", _names_of_pauses(task_type, names))
     if task_type not in {None, ALL_TASK_TYPES, *served, *queues, *waiting}:
         show.note("Check the spelling. No task with this name is waiting.")
         show.note(f"If it is a queue, run: buquet pause --queue-name {task_type}")
@@ -68,12 +68,12 @@ def resume(session: Session, *, task_type: TaskType = None, queue_name: QueueNam
     Example: buquet resume send_reminder
     """
     names = split_names(queue_name)
-    asked = _pause_keys(task_type, names)
+    asked = _names_of_pauses(task_type, names)
     with session.queue() as queue:
         paused = queue.paused()
         queue.resume(task_type, queue_name=names)
         ends_all = task_type is None and names is None
-        left = [] if ends_all else _still_paused(queue, paused.keys() - asked, task_type, names)
+        left = [] if ends_all else _remaining_pauses(queue, paused.keys() - asked, task_type, names)
     if ended := asked if ends_all and paused else [key for key in asked if key in paused]:
         _print_result(session, "resumed", ended)
     elif session.as_json:
@@ -85,7 +85,7 @@ def resume(session: Session, *, task_type: TaskType = None, queue_name: QueueNam
         show.warn(f"{key} is still paused. To end that, run: buquet resume {argument}")
 
 
-def _still_paused(
+def _remaining_pauses(
     queue: Queue, paused: Collection[str], task_type: str | None, names: Sequence[str] | None
 ) -> list[str]:
     """Return the other pauses that still hold back the tasks that were resumed."""
@@ -98,7 +98,7 @@ def _still_paused(
     return sorted(same_name.union(pauses_of(paused, task_type, task_type, known)))
 
 
-def _pause_keys(task_type: str | None, names: Sequence[str] | None) -> list[str]:
+def _names_of_pauses(task_type: str | None, names: Sequence[str] | None) -> list[str]:
     return [QUEUE_PAUSE_PREFIX + name for name in names] if names else [task_type or ALL_TASK_TYPES]
 
 

@@ -15,7 +15,7 @@ from buquet.cli.output import lists, show
 from buquet.cli.output.tables import format_value, show_columns
 from buquet.cli.reading import read_input
 from buquet.cli.session import Session
-from buquet.cli.settings import settings_of
+from buquet.cli.settings import config_file_of
 from buquet.client.queue import Queue
 from buquet.client.schedule_sync import Declaration, sync_schedules
 from buquet.core import texts
@@ -33,7 +33,7 @@ ScheduleName = Annotated[str, typer.Argument(metavar="NAME", help="The schedule'
 
 
 def _parse_ttl(text: str) -> timedelta | str:
-    return text if text == "next" else options.parse_span(text)
+    return text if text == "next" else options.parse_duration_option(text)
 
 
 def list_schedules(session: Session) -> None:
@@ -85,7 +85,7 @@ def add(  # noqa: PLR0913 -- each is an option of the command
     session: Session,
     *,
     name: Annotated[str, typer.Argument(metavar="NAME", help="A name for the schedule.")],
-    task_type: options.NewType,
+    task_type: options.TaskTypeOption,
     given_input: options.Input = "null",
     cron: Annotated[
         str | None, options.option("LINE", "When to run: five fields as in cron, or @daily.")
@@ -158,7 +158,7 @@ def trigger(session: Session, *, name: ScheduleName) -> None:
     """
     with session.queue() as queue:
         task = queue.schedules.trigger(name)
-    with show.ids_to_stderr_on_failure([task.id], "stored"):
+    with show.ids_to_stderr_if_stdout_fails([task.id], "stored"):
         session.print_result(task.to_dict(), task.id)
 
 
@@ -186,7 +186,7 @@ def sync(
 
     Example: buquet schedule sync app.tasks:worker
     """
-    file = settings_of(session.program)
+    file = config_file_of(session.program)
     in_file: list[Declaration] = []
     if file.path is not None:
         in_file.append(
@@ -222,11 +222,15 @@ def _as_json(schedule: Schedule, now: datetime) -> dict[str, Any]:
 
 def _print_next_run(session: Session, schedule: Schedule, now: datetime) -> None:
     following = schedule.next_run(now)
-    state = f"runs next at {texts.when(following, now)}" if following else _idle_state(schedule)
+    state = (
+        f"runs next at {texts.when(following, now)}"
+        if following
+        else _reason_for_no_next_run(schedule)
+    )
     session.print_result(_as_json(schedule, now), f"{schedule.name}: {state}")
 
 
-def _idle_state(schedule: Schedule) -> str:
+def _reason_for_no_next_run(schedule: Schedule) -> str:
     return "over" if schedule.is_enabled else "disabled"
 
 
@@ -238,7 +242,12 @@ def _list_row(schedule: Schedule, now: datetime) -> tuple[str, ...]:
     else:
         rhythm, task = schedule.rhythm, schedule.task_type
         next_run = following and texts.absolute(following)
-    return schedule.name, texts.clean(rhythm), next_run or _idle_state(schedule), texts.clean(task)
+    return (
+        schedule.name,
+        texts.clean(rhythm),
+        next_run or _reason_for_no_next_run(schedule),
+        texts.clean(task),
+    )
 
 
 def _last_run_as_json(run: Task | None) -> dict[str, Any]:

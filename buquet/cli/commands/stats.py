@@ -43,10 +43,10 @@ def stats(session: Session, *, queue_name: QueueNames = None) -> None:
     Example: buquet stats --json
     """
     with session.queue() as queue:
-        count_and_show(session, queue, queue_name)
+        count_tasks_and_show(session, queue, queue_name)
 
 
-def count_and_show(session: Session, queue: Queue, queue_name: list[str] | None) -> None:
+def count_tasks_and_show(session: Session, queue: Queue, queue_name: list[str] | None) -> None:
     """Count all tasks, or those of some named queues, and print the counts."""
     wanted = select(session, queue, {"queue_name": split_names(queue_name)})
     found = queue.inspector.stats(queue.workers(), wanted.queues, is_quick=False)
@@ -100,18 +100,18 @@ def show_stats(found: Stats, now: datetime) -> None:
             show.say_fields(*row)
         if found.is_estimate:
             show.note("The counts of unfinished tasks are estimates.")
-        show.note_late(total_late(found))
+        show.print_late_tasks_notice(total_late(found))
         return
     console.print(headline(found))
-    note_pauses(found.paused)
+    print_pause_notice(found.paused)
     if lines := list(table_lines(found, now, console.width)):
         console.print(*lines, sep="\n")
         console.print(Text(_LEGEND, "dim"))
         for line in limit_lines(found, console.width):
             console.print(line)
         if found.unserved:
-            show.note(unserved_notice(found))
-        show.note_late(total_late(found))
+            show.note(no_handler_notice(found))
+        show.print_late_tasks_notice(total_late(found))
     else:
         show.note(
             "No unfinished tasks, and none that failed, expired or were cancelled in the last day."
@@ -125,13 +125,13 @@ def headline(found: Stats) -> str:
     return f"{workers} alive, {about}{tasks} running"
 
 
-def unserved_notice(found: Stats, width: int = 200) -> str:
+def no_handler_notice(found: Stats, width: int = 200) -> str:
     """Return a sentence that names the task types for which no worker has a handler."""
     types = texts.some(found.unserved, width - 50)  # the rest is for the sentence
     return texts.clean(f"No running worker has a handler for {types}.")
 
 
-def note_pauses(paused: Collection[str]) -> None:
+def print_pause_notice(paused: Collection[str]) -> None:
     """Note any pauses on stderr, since they explain why tasks wait."""
     if paused:
         what = "everything" if ALL_TASK_TYPES in paused else ", ".join(map(texts.clean, paused))

@@ -34,7 +34,7 @@ MAX_CLOCK_OFFSET = timedelta(seconds=5)
 LARGE_FILE_BYTES = 10 * 2**30
 """`doctor` warns about a SQLite file that holds more bytes than this."""
 
-_WAL_FORMAT = 2
+_SQLITE_HEADER_WAL_VERSION = 2
 """The value of the 19th byte of a SQLite file that uses a write-ahead log."""
 
 
@@ -55,12 +55,12 @@ class Finding:
     text: str
 
 
-def finding_for(check: str, fault: str, fine: str, level: Level = Level.WARN) -> Finding:
+def ok_or_problem(check: str, fault: str, fine: str, level: Level = Level.WARN) -> Finding:
     """Return a finding of `level` with the text `fault`, or if that is empty, "ok" with `fine`."""
     return Finding(level, check, fault) if fault else Finding(Level.OK, check, fine)
 
 
-def in_stages(first: Iterable[Finding], second: Iterable[Finding]) -> Iterator[Finding]:
+def chain_unless_failed(first: Iterable[Finding], second: Iterable[Finding]) -> Iterator[Finding]:
     """Yield the findings of `first` and then, if none is a failure, those of `second`."""
     levels = set()
     for finding in first:
@@ -77,7 +77,7 @@ def examine_store(store: Store) -> Iterator[Finding]:
         setup = _check_sqlite_file(store)
     elif isinstance(store, S3Store):
         setup = chain(_check_clock(store), _check_permissions(store), _check_bucket_settings(store))
-    return in_stages(setup, _check_features(store))
+    return chain_unless_failed(setup, _check_features(store))
 
 
 def _check_features(store: Store) -> Iterator[Finding]:
@@ -118,23 +118,23 @@ def _check_sqlite_file(store: SqliteStore) -> Iterator[Finding]:
         )
         return
     text = f"{str(path)!r} is {decimal(size)}."
-    has_log = header[18:19] == bytes([_WAL_FORMAT])
+    has_log = header[18:19] == bytes([_SQLITE_HEADER_WAL_VERSION])
     # Pruning does not shrink the file, but SQLite reuses the free pages that its header counts.
     free = int.from_bytes(header[16:18]) * int.from_bytes(header[36:40])
     fault = f"{text} Delete old tasks, so that their space is reused: buquet prune --older-than 30d"
-    yield finding_for("file", fault if size - free > LARGE_FILE_BYTES else "", text)
+    yield ok_or_problem("file", fault if size - free > LARGE_FILE_BYTES else "", text)
     may_write = os.access(path.parent, os.W_OK | os.X_OK) and os.access(path, os.W_OK)
     fault = (
         f"This user needs write permission for both the file and {str(path.parent)!r}. Grant it."
     )
     fine = "This user can write to the file and its directory."
-    yield finding_for("rights", "" if may_write else fault, fine, Level.FAIL)
+    yield ok_or_problem("rights", "" if may_write else fault, fine, Level.FAIL)
     kind = filesystem_of(path)
     fault = f"The file is on {kind}, where locks are unreliable. Move it to a local disk."
     fine = f"The file is on a local disk ({kind or 'type unknown'})."
-    yield finding_for("disk", fault if kind in NETWORK_FILESYSTEMS else "", fine, Level.FAIL)
+    yield ok_or_problem("disk", fault if kind in NETWORK_FILESYSTEMS else "", fine, Level.FAIL)
     fault = "Not enabled, so readers and writers block each other. Move the file to another disk."
-    yield finding_for("write-ahead log", "" if has_log else fault, "Enabled.")
+    yield ok_or_problem("write-ahead log", "" if has_log else fault, "Enabled.")
     yield _check_sqlite_version()
 
 
@@ -158,7 +158,7 @@ def _check_clock(store: S3Store) -> Iterator[Finding]:
     yield Finding(Level.OK, "credentials", f"The bucket {store.bucket!r} accepts the credentials.")
     text = f"This machine's clock is {offset.total_seconds():.1f} s off the store's."
     fault = f"{text} buquet uses the store's time, but you should fix this clock."
-    yield finding_for("clock", fault if offset > MAX_CLOCK_OFFSET else "", text)
+    yield ok_or_problem("clock", fault if offset > MAX_CLOCK_OFFSET else "", text)
 
 
 def _check_permissions(store: S3Store) -> Iterator[Finding]:
@@ -186,16 +186,16 @@ def _check_bucket_settings(store: S3Store) -> Iterator[Finding]:
         yield Finding(Level.WARN, "bucket settings", text)
     rules = None if found.rules is None else LifecycleRules(found.rules, store.prefix)
     if found.versioning is not None:
-        fault = _version_warning(found.versioning, rules)
-        yield finding_for("versions", fault, "No old versions or delete markers pile up.")
+        fault = _bucket_versioning_warning(found.versioning, rules)
+        yield ok_or_problem("versions", fault, "No old versions or delete markers pile up.")
     if rules is not None:
         failures = " ".join(rules.failures())
         fault = failures or " ".join(rules.warnings())
         level = Level.FAIL if failures else Level.WARN
-        yield finding_for("lifecycle", fault, "No rule harms this queue.", level)
+        yield ok_or_problem("lifecycle", fault, "No rule harms this queue.", level)
 
 
-def _version_warning(versioning: str, rules: LifecycleRules | None) -> str:
+def _bucket_versioning_warning(versioning: str, rules: LifecycleRules | None) -> str:
     if versioning not in ("Enabled", "Suspended"):
         return ""
     if rules is None:

@@ -32,7 +32,7 @@ CHUNK_SIZE = 1000
 def submit(
     session: Session,
     *,
-    task_type: options.NewType,
+    task_type: options.TaskTypeOption,
     given_input: options.Input = "null",
     timing: options.TimingOptions,
     execution: options.ExecutionOptions,
@@ -64,7 +64,7 @@ def submit(
         if task.is_duplicate:
             key = f"the key {unique!r} and is unfinished" if unique else "the function's key"
             show.note(f"Nothing was stored: this task has {key}.")
-        with show.ids_to_stderr_on_failure([task.id], "stored"):
+        with show.ids_to_stderr_if_stdout_fails([task.id], "stored"):
             if session.as_json:
                 show.say_json(task.to_dict())
             show.report_new_tasks([task], queue.now(), as_json=session.as_json)
@@ -100,7 +100,7 @@ def submit_many(
                     file.submit(tasks)
                     advance(len(tasks))
         finally:  # the stored tasks are reported after an error too
-            with show.ids_to_stderr_on_failure(file.stored_ids, "stored"):
+            with show.ids_to_stderr_if_stdout_fails(file.stored_ids, "stored"):
                 if session.as_json or show.terminal():
                     summary = f"{texts.count(len(file.stored_ids), 'task')} submitted."
                     session.print_result(file.stored_ids, summary)
@@ -112,10 +112,10 @@ MAX_ERRORS_SHOWN = 10
 
 _OPTIONAL_FIELDS: dict[str, tuple[str, Callable[[str], Any]]] = {
     "key": ("idempotency_key", str),
-    "ttl": ("ttl", options.parse_span),
-    "expires_at": ("expires_at", options.parse_moment),
-    "delay": ("delay", options.parse_span),
-    "schedule_at": ("schedule_at", options.parse_moment),
+    "ttl": ("ttl", options.parse_duration_option),
+    "expires_at": ("expires_at", options.parse_time_option),
+    "delay": ("delay", options.parse_duration_option),
+    "schedule_at": ("schedule_at", options.parse_time_option),
     "priority": ("priority", options.integer(-100, 100)),
     "max_retries": ("max_retries", options.integer(0, 1_000_000)),
     "timeout": ("timeout_seconds", options.parse_seconds),
@@ -125,10 +125,10 @@ _OPTIONAL_FIELDS: dict[str, tuple[str, Callable[[str], Any]]] = {
 
 _ALL_FIELDS = ("type", "input", "depends_on", *_OPTIONAL_FIELDS)
 
-_ERROR_PREFIX = re.compile(r"^tasks\[0\](\.|: )")
+_TASK_INDEX_IN_ERROR = re.compile(r"^tasks\[0\](\.|: )")
 """Matches the `tasks[0]` with which `Queue.submit_many` starts an error message."""
 
-Chunk = dict[int, Call]
+TasksByLine = dict[int, Call]
 """Tasks by line or item number."""
 
 
@@ -147,7 +147,7 @@ class _TaskFile:
         """For each type and key, its first line and the hash of that line's input."""
         self._whole_id = cache(queue.inspector.resolve_id)  # many lines may share a dependency
 
-    def chunks(self) -> Iterator[Chunk]:
+    def chunks(self) -> Iterator[TasksByLine]:
         """Yield validated tasks, a chunk at a time. Raise for a chunk with invalid lines."""
         lines: dict[int, bytes] = {}
         size = 0
@@ -173,8 +173,8 @@ class _TaskFile:
         items = reading.parse_json(reading.joined(chunks, "The array"), "The array")
         return enumerate(map(payload.dumps, items), 1)
 
-    def _parse_chunk(self, lines: dict[int, bytes]) -> Chunk:
-        tasks: Chunk = {}
+    def _parse_chunk(self, lines: dict[int, bytes]) -> TasksByLine:
+        tasks: TasksByLine = {}
         faults: list[str] = []
         now = self.queue.now()
         for number, line in lines.items():
@@ -182,11 +182,11 @@ class _TaskFile:
                 task = _parse_task(reading.parse_json(line, "it"), self._whole_id)
                 tasks[number] = self.session.stored_call(task)
                 next(self.queue.intake.items([tasks[number]], {}, now))
-                self._check_key(number, task)
+                self._check_repeated_idempotency_key(number, task)
             except errors.StoreError:
                 raise
             except (errors.BuquetError, typer.BadParameter) as error:
-                text = _ERROR_PREFIX.sub("", shortened(str(error))).rstrip(".")
+                text = _TASK_INDEX_IN_ERROR.sub("", shortened(str(error))).rstrip(".")
                 faults.append(f"{self.unit} {number:,}: {text}")
         if faults:
             hidden = len(faults) - MAX_ERRORS_SHOWN
@@ -197,7 +197,7 @@ class _TaskFile:
             )
         return tasks
 
-    def _check_key(self, number: int, task: Call) -> None:
+    def _check_repeated_idempotency_key(self, number: int, task: Call) -> None:
         task_type, input, given = task
         if (key := given.get("idempotency_key")) is not None:
             digest = hash(payload.canonical(input))
@@ -207,7 +207,7 @@ class _TaskFile:
                     f"{self.unit} {first:,} has the key {key!r} with a different input"
                 )
 
-    def submit(self, tasks: Chunk) -> None:
+    def submit(self, tasks: TasksByLine) -> None:
         """Submit a chunk, and exit if a key is taken or the process has been told to stop."""
         first, last = min(tasks), max(tasks)
         with stop_on_signal(self.queue.store.clock, INTERRUPTED) as stop:
@@ -231,11 +231,11 @@ class _TaskFile:
         ids = [task.id for task in tasks]
         self.stored_ids += ids
         if not self.session.as_json and show.terminal() is None:
-            with show.ids_to_stderr_on_failure(ids, "stored"):
+            with show.ids_to_stderr_if_stdout_fails(ids, "stored"):
                 for task_id in ids:
                     show.say(task_id)
 
-    def _describe_conflict(self, error: errors.UniqueConflict, tasks: Chunk) -> str:
+    def _describe_conflict(self, error: errors.UniqueConflict, tasks: TasksByLine) -> str:
         numbers = [
             f"{number:,}"
             for number, (_, _, given) in tasks.items()

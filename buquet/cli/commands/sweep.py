@@ -25,7 +25,7 @@ from buquet.sweeper import Sweeper
 
 logger = logging.getLogger(__name__)
 
-HookSource = Annotated[
+WorkerForHooksArgument = Annotated[
     str | None,
     typer.Argument(
         metavar="[MODULE:ATTR]",
@@ -37,7 +37,7 @@ HookSource = Annotated[
 def sweep(
     session: Session,
     *,
-    target: HookSource = None,
+    target: WorkerForHooksArgument = None,
     full: Annotated[
         bool, flag("--full", "Read every batch in the queue, and repair the index.")
     ] = False,
@@ -64,7 +64,7 @@ def sweep(
 def sweeper(
     session: Session,
     *,
-    target: HookSource = None,
+    target: WorkerForHooksArgument = None,
     interval: Annotated[
         timedelta | None, duration("Time from one sweep to the next: 60s, 5m.  [default: 60s]")
     ] = None,

@@ -13,7 +13,7 @@ import typer
 from attrs import evolve
 
 from buquet.cli import selection
-from buquet.cli.commands.stats import live_workers, note_pauses
+from buquet.cli.commands.stats import live_workers, print_pause_notice
 from buquet.cli.options import TaskIds, choice, duration, flag, option
 from buquet.cli.output import lists, show, tables
 from buquet.cli.output.lists import Layout, parse_fields
@@ -67,21 +67,21 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
                 may_be_paused = any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused())
                 if may_be_paused and not queue_of(task.task_type, queues) and load_queue_names():
                     queues = queue.inspector.queue_by_type(alive())
-                note_pauses(pauses_of(paused(), task.task_type, task.name, queues))
+                print_pause_notice(pauses_of(paused(), task.task_type, task.name, queues))
                 if not any(task.task_type in each.task_types for each in alive()):
                     show.note(f"No running worker has a handler for {texts.clean(task.task_type)}.")
     if code:
         raise typer.Exit(code)
 
 
-LiveWorkers = Callable[[], Sequence[WorkerRecord]]
+GetLiveWorkers = Callable[[], Sequence[WorkerRecord]]
 """A function that returns the records of live workers, and reads them only once."""
 
 
-def _status_as_json(queue: Queue, task: Task, alive: LiveWorkers) -> dict[str, object]:
+def _status_as_json(queue: Queue, task: Task, alive: GetLiveWorkers) -> dict[str, object]:
     progress = queue.inspector.progress(task)
     first: dict[str, object] = {"id": task.id, "status": task.status}  # above a long input
-    if limit := _blocking_limit(queue, task, alive):
+    if limit := _describe_blocking_limit(queue, task, alive):
         first["waits_for"] = limit
     return {
         **first,
@@ -91,18 +91,18 @@ def _status_as_json(queue: Queue, task: Task, alive: LiveWorkers) -> dict[str, o
     }
 
 
-def _show_status(queue: Queue, task: Task, alive: LiveWorkers) -> None:
+def _show_status(queue: Queue, task: Task, alive: GetLiveWorkers) -> None:
     now, progress = timing.as_of(task, queue.now()), queue.inspector.progress(task)
     task = _with_renewed_lease(queue, task)
-    tables.show_task(task, now, progress, _blocking_limit(queue, task, alive))
+    tables.show_task(task, now, progress, _describe_blocking_limit(queue, task, alive))
     tables.show_tree(queue.inspector.tree(task))
     if is_late(task, now, {}):
-        show.note_late(LateCount(1, has_workers=bool(alive())))
+        show.print_late_tasks_notice(LateCount(1, has_workers=bool(alive())))
     elif task.is_lease_expired_at(now):
         show.note("Its worker's lease expired. Another worker will take over the task.")
 
 
-def _blocking_limit(queue: Queue, task: Task, alive: LiveWorkers) -> str:
+def _describe_blocking_limit(queue: Queue, task: Task, alive: GetLiveWorkers) -> str:
     """Describe the limit that holds back a due task; empty if none is known."""
     now = timing.as_of(task, queue.now())
     is_due = task.status is TaskStatus.PENDING and timing.is_due(task, now)
@@ -263,5 +263,5 @@ def list_tasks(
         elif number == 0 and most != 0:
             show.note("No tasks match." if selector.has_filters else "There are no tasks.")
         if not session.quiet:
-            show.note_late(queue.inspector.count_late(wanted))
+            show.print_late_tasks_notice(queue.inspector.count_late(wanted))
         selection.warn_about_unknown_queues(wanted)

@@ -13,7 +13,7 @@ from buquet import process
 from buquet.cli import options
 from buquet.cli.options import duration, flag, number, option, split_names
 from buquet.cli.session import Session
-from buquet.cli.settings import settings_of
+from buquet.cli.settings import config_file_of
 from buquet.core.times import format_duration
 from buquet.process.loading import require_current_folder
 from buquet.process.service import LOOPBACK, Overrides, Service
@@ -115,7 +115,7 @@ class WorkerOptions:
         target, settings = session.worker(self.target), self.settings()
         if self.health_file is not None:
             settings["health_file"] = _checked_health_file(self.health_file)
-        file = settings_of(session.program).path if session.program else None
+        file = config_file_of(session.program).path if session.program else None
         return Service(
             target=target,
             folder=file.parent if file else None,

@@ -9,7 +9,7 @@ from attrs import evolve
 from rich.cells import cell_len, set_cell_size
 from rich.text import Text
 
-from buquet.cli.commands.stats import note_pauses
+from buquet.cli.commands.stats import print_pause_notice
 from buquet.cli.output import show
 from buquet.cli.output.tables import percent, truncate, truncate_middle
 from buquet.cli.session import Session
@@ -32,12 +32,12 @@ def workers(session: Session) -> None:
         if session.as_json or show.terminal():
             found = list(queue.inspector.with_task_names(found))
         now, paused = queue.now(), queue.paused()
-    note_pauses(paused)
+    print_pause_notice(paused)
     if session.as_json:
         show.say_json([_as_json(record, now) for record in found])
     elif (console := show.terminal()) is None:
         for record in found:
-            _show_fields(record, now)
+            _print_tab_separated_row(record, now)
     elif found:
         _show_table(found, now, console.width)
     else:
@@ -59,7 +59,7 @@ def _health(record: WorkerRecord, now: datetime) -> str:
     return "lapsed" if record.is_lapsed_at(now) else "healthy"
 
 
-def _show_fields(record: WorkerRecord, now: datetime) -> None:
+def _print_tab_separated_row(record: WorkerRecord, now: datetime) -> None:
     tasks = []
     for task_id in () if record.is_lapsed_at(now) else record.running:
         progress = record.progress.get(task_id)
@@ -107,12 +107,12 @@ def _show_details(record: WorkerRecord, width: int) -> None:
         threads = texts.count(lost, "thread")
         show.say(Text(f"  stuck in handlers past their timeouts: {threads}", "yellow"))
     for task_id in record.running[:_MAX_TASKS_SHOWN]:
-        show.say(Text(truncate(f"  {running_line(record, task_id, width - 2)}", width), "dim"))
+        show.say(Text(truncate(f"  {running_task_line(record, task_id, width - 2)}", width), "dim"))
     if len(record.running) > _MAX_TASKS_SHOWN:
         show.say(Text(f"  and {len(record.running) - _MAX_TASKS_SHOWN:,} more", "dim"))
 
 
-def running_line(record: WorkerRecord, task_id: str, width: int) -> str:
+def running_task_line(record: WorkerRecord, task_id: str, width: int) -> str:
     """Return the id, name and progress of a running task, shortened to fit a width."""
     progress = record.progress.get(task_id)
     done = "" if progress is None else f"  {percent(progress):>3}%"

@@ -46,7 +46,7 @@ FIELDS = (
 )
 """The valid names for `--fields`."""
 
-_WHEN_WIDTH = 14
+_WHEN_COLUMN_WIDTH = 14
 _TIME_WIDTH = 20
 _DURATION_WIDTH = 6
 _MIN_WIDTH_FOR_TYPES = 100
@@ -109,7 +109,7 @@ def _header(width: int) -> str:
     first = "ID" if width >= _MIN_WIDTH_FOR_TYPES else "ID / TYPE"
     cells = [first.ljust(tables.ID_WIDTH), "STATUS".ljust(tables.STATUS_WIDTH)]
     cells += [
-        "WHEN".ljust(_WHEN_WIDTH),
+        "WHEN".ljust(_WHEN_COLUMN_WIDTH),
         "WAITED".rjust(_DURATION_WIDTH),
         "RAN".rjust(_DURATION_WIDTH),
     ]
@@ -122,7 +122,7 @@ def _task_lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
     """Yield a task's row, then its name if that did not fit, and then its error."""
     row, name = Text(f"{clean(task.id)}  "), clean(task.name)
     row.append(tables.status_cell(task.status))
-    row.append(f"  {set_cell_size(_when_text(task, now), _WHEN_WIDTH)}  ")
+    row.append(f"  {set_cell_size(_when_column_text(task, now), _WHEN_COLUMN_WIDTH)}  ")
     for span in (timing.waited(task, now), timing.ran(task, now)):
         largest_unit = "" if span is None else format_duration(span).split()[0]
         row.append(f"{largest_unit:>{_DURATION_WIDTH}}  ")
@@ -138,7 +138,7 @@ def _task_lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
         yield Text(tables.truncate(f"  {clean(problem[:width])}", width), "red")
 
 
-def _when_text(task: Task, now: datetime) -> str:
+def _when_column_text(task: Task, now: datetime) -> str:
     """Return the WHEN cell: a task's most relevant time, relative to now."""
     if task.ended_at is not None:
         return relative(task.ended_at, now, units=1)

@@ -20,7 +20,7 @@ from buquet.contrib.django.models import Task
 from buquet.contrib.django.site import get_queues
 from buquet.dashboard import Pages, Redirect, Request, Viewer
 from buquet.dashboard.markup import tag
-from buquet.dashboard.wsgi import FILES, SCRIPT
+from buquet.dashboard.wsgi import SCRIPT, STATIC_FILES
 
 
 @admin.register(Task)
@@ -57,7 +57,7 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
                 query=dict(request.GET.lists()),
                 form=dict(request.POST.lists()) if request.method == "POST" else None,
                 viewer=Viewer(request.user.get_username(), self.has_change_permission(request)),
-                form_fields=token,
+                host_form_fields=token,
             )
         )
         if isinstance(answer, Redirect):
@@ -85,7 +85,7 @@ def _dashboard_pages(*queues: tuple[str, Queue]) -> Pages:
 
 
 def _style_view(request: HttpRequest) -> HttpResponse:  # noqa: ARG001 -- as Django calls it
-    kind, content = FILES["style.css"]
+    kind, content = STATIC_FILES["style.css"]
     return HttpResponse(content, content_type=kind)
 
 

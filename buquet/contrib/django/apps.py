@@ -13,7 +13,7 @@ from django.core.exceptions import ImproperlyConfigured
 from buquet.contrib.django.config import QueueConfig
 from buquet.contrib.django.loading import import_tasks, import_urls
 from buquet.contrib.django.queues import queue_opened, real_store_locations
-from buquet.contrib.django.site import HAS_DJANGO_TASKS, backend_entries, backend_of, tasks
+from buquet.contrib.django.site import HAS_DJANGO_TASKS, backend_of, backend_settings, tasks
 from buquet.contrib.django.worker import prepare_queue
 
 
@@ -41,7 +41,7 @@ _UTC_NAMES = ("UTC", "GMT", "UCT", "Universal", "Zulu")
 def check_backends(**_: Any) -> list[checks.CheckMessage]:
     """Check `TASKS` on a site without `django.tasks`, which would otherwise do so."""
     found: list[checks.CheckMessage] = []
-    for alias, entry in backend_entries().items():
+    for alias, entry in backend_settings().items():
         try:
             backend = backend_of(alias)
         except ImproperlyConfigured as error:

@@ -9,11 +9,11 @@ from typing import Any
 from buquet.clock import EPOCH
 from buquet.contrib.django import compat
 from buquet.contrib.django.compat import InvalidTask, Task, TaskResult, TaskResultDoesNotExist
-from buquet.contrib.django.config import QueueConfig, describe_bad_name
+from buquet.contrib.django.config import QueueConfig, describe_bad_queue_name
 from buquet.contrib.django.handlers import handler_of_queue
 from buquet.contrib.django.queues import TYPE_PREFIX
 from buquet.contrib.django.results import find_task, is_django_task, result_of, task_of
-from buquet.contrib.django.task import BuquetTask, call_of, split_options, with_options
+from buquet.contrib.django.task import BuquetTask, build_stored_call, split_options, with_options
 from buquet.errors import InvalidOptions, TaskNotFound
 from buquet.handlers import resolve
 from buquet.handlers.options import SubmitOptions
@@ -41,12 +41,12 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
 
     def validate_task(self, task: Task) -> None:
         """Raise `InvalidTask` if a task can't be enqueued."""
-        with compat.raised_as(InvalidTask):
+        with compat.reraising_as(InvalidTask):
             super().validate_task(task)
         try:
             handler_of_queue(task.queue_name)
         except InvalidOptions as error:
-            raise InvalidTask(describe_bad_name(task.queue_name)) from error
+            raise InvalidTask(describe_bad_queue_name(task.queue_name)) from error
         if own := split_options(getattr(task, "options", {}))[0]:
             try:
                 resolve.terms(resolve.merged(self.defaults, own), EPOCH)
@@ -62,7 +62,7 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
             BuquetError: as `Queue.submit` does.
         """
         self.validate_task(task)
-        task_type, input, options = call_of(task, self, args, kwargs)
+        task_type, input, options = build_stored_call(task, self, args, kwargs)
         queue = self.queue
         # Receivers expect task_enqueued before task_started.
         with queue.immediate.deferring_runs() if queue.immediate else nullcontext():

@@ -34,7 +34,7 @@ else:
 _PACKAGES = [name for name in ("django.tasks", "django_tasks") if find_spec(name)]
 
 
-def _from_each_package(module: str, *names: str) -> tuple[Any, ...]:
+def _import_from_each_package(module: str, *names: str) -> tuple[Any, ...]:
     """Return the objects of these names from both packages. Names differ between versions."""
     modules = (f"{package}.{module}" for package in _PACKAGES)
     found = (vars(import_module(each)) for each in modules if find_spec(each))
@@ -42,17 +42,17 @@ def _from_each_package(module: str, *names: str) -> tuple[Any, ...]:
 
 
 def _combined_error_class(*names: str) -> Any:
-    kinds = _from_each_package("exceptions", *names)
+    kinds = _import_from_each_package("exceptions", *names)
     return kinds[0] if len(kinds) == 1 else type(names[0], kinds, {"__module__": __name__})
 
 
-TASK_CLASSES = _from_each_package("base", "Task")
+TASK_CLASSES = _import_from_each_package("base", "Task")
 InvalidTask = _combined_error_class("InvalidTask", "InvalidTaskError")
 TaskResultDoesNotExist = _combined_error_class("TaskResultDoesNotExist")
 TaskResultMismatch = _combined_error_class("TaskResultMismatch")
 
 _SIGNALS = {
-    name: _from_each_package("signals", name)
+    name: _import_from_each_package("signals", name)
     for name in ("task_enqueued", "task_started", "task_finished")
 }
 
@@ -64,7 +64,7 @@ def send_signal(name: str, result: TaskResult, sender: type | None = None) -> No
 
 
 @contextmanager
-def raised_as(kind: type[Exception]) -> Iterator[None]:
+def reraising_as(kind: type[Exception]) -> Iterator[None]:
     """Re-raise one package's error as `kind`, which the users of both packages can catch."""
     try:
         yield

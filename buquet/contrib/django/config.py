@@ -90,7 +90,7 @@ class QueueConfig:
             try:
                 keys.check_task_type(TYPE_PREFIX + name)
             except InvalidOptions:
-                text = f"{self._setting_name('QUEUES')}: {describe_bad_name(name)}"
+                text = f"{self._setting_name('QUEUES')}: {describe_bad_queue_name(name)}"
                 yield checks.Error(text, id="buquet.E002")
 
     def _select_options(self, names: Collection[str]) -> dict[str, Any]:
@@ -100,7 +100,7 @@ class QueueConfig:
         return f"TASKS[{self.alias!r}][{name!r}]"
 
 
-def describe_bad_name(name: str) -> str:
+def describe_bad_queue_name(name: str) -> str:
     """Return the error message for an invalid queue name."""
     return (
         f"{name!r} is not a valid queue name. Use up to 100 letters, digits, '.', '_', ':' or '-'."

@@ -42,7 +42,7 @@ def usable_connections() -> Iterator[None]:
         for each in _initialized_connections():
             if each.alias not in in_use:
                 _close_if_broken(each)
-                _thread_connections()[each.alias] = each
+                _connections_to_close()[each.alias] = each
 
 
 @contextmanager
@@ -124,7 +124,7 @@ def _close_if_broken(connection: Any) -> None:
         connection.close_if_unusable_or_obsolete()
 
 
-def _thread_connections() -> dict[str, Any]:
+def _connections_to_close() -> dict[str, Any]:
     """Return the connections to close when this thread ends, by alias."""
     if not hasattr(_local, "kept"):
         _local.kept, _local.sentinel = {}, _ThreadSentinel()

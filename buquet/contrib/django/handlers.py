@@ -44,7 +44,7 @@ _coroutine_cancellers: ContextVar[set[Callable[[], object]]] = ContextVar("cance
 """Thread-safe callbacks that cancel the current worker's running coroutines."""
 
 _function_handlers: dict[str, tuple[Task, Handler]] = {}
-_limited_functions: dict[str, str] = {}
+_backend_by_limited_function: dict[str, str] = {}
 """The backends of the functions that have a shared limit, by path."""
 
 # The handlers hold the site's defaults.
@@ -101,7 +101,7 @@ def make_handler(task: Task) -> Handler:
     defaults: Any = {**getattr(backend, "defaults", {}), **getattr(backend, "handler_defaults", {})}
     options = {**resolve.merged(defaults, own), "queue_name": None}  # Django's own is in the type
     if options.get("limit"):
-        _limited_functions[task.module_path] = task.backend
+        _backend_by_limited_function[task.module_path] = task.backend
     # Django gives 0 to a function without a priority, and that must not override the site's.
     priority: Any = {"priority": int(task.priority)} if task.priority else {}
     return Handler(
@@ -115,9 +115,11 @@ def make_handler(task: Task) -> Handler:
     )
 
 
-def limited_handlers(backends: Collection[str]) -> list[Handler]:
+def handlers_with_shared_limit(backends: Collection[str]) -> list[Handler]:
     """Return the handlers with a shared limit, among the imported functions of these backends."""
-    paths = [path for path, backend in _limited_functions.copy().items() if backend in backends]
+    paths = [
+        path for path, backend in _backend_by_limited_function.copy().items() if backend in backends
+    ]
     imported = [path for path in paths if path.rpartition(".")[0] in sys.modules]
     return list(filter(None, map(function_handler, imported)))
 
@@ -263,7 +265,7 @@ def cancel_coroutines_on_shutdown(worker: Worker) -> None:
                 cancel()
 
 
-def send_task_finished(queue: Queue) -> None:
+def enable_task_finished_signal(queue: Queue) -> None:
     """Make a queue send Django's `task_finished` whenever it ends a task that has run."""
     queue.reporter.finished[TYPE_PREFIX] = partial(_send_finished, queue)
 

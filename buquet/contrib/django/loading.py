@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 has_run_checks = threading.Event()
 """Set once Django's system checks have started in this process."""
 
-_first_error: list[Exception] = []
+_first_import_error: list[Exception] = []
 
 
 def load_site() -> None:
@@ -57,13 +57,13 @@ def import_tasks() -> None:
     try:
         autodiscover_modules("tasks")
     except Exception as error:
-        if not _first_error:
-            _first_error.append(error)
+        if not _first_import_error:
+            _first_import_error.append(error)
             raise
     else:
-        _first_error.clear()
-    if _first_error:
-        raise _first_error[0]
+        _first_import_error.clear()
+    if _first_import_error:
+        raise _first_import_error[0]
 
 
 def import_urls() -> None:

@@ -50,11 +50,11 @@ redirect = sandbox.Redirect()
 _queues_by_options: list[tuple[dict[str, Any], Queue]] = []
 _in_memory_queues: dict[Queue, Queue] = {}
 """The in-memory queue that replaces each real queue in tests."""
-_aliases: WeakKeyDictionary[Queue, set[str]] = WeakKeyDictionary()
-"""The aliases under which each queue was opened, as `_first_alias` returns them."""
+_backend_aliases_by_queue: WeakKeyDictionary[Queue, set[str]] = WeakKeyDictionary()
+"""The aliases under which each queue was opened, as `_first_backend_on_same_store` returns them."""
 _site_wide_hooks: dict[str, dict[str, list[Hook]]] = defaultdict(lambda: defaultdict(list))
 """The hooks registered outside tests, by backend and kind. Queues in tests inherit them."""
-_active_overrides = 0
+_settings_override_count = 0
 """How many test overrides of `TASKS` or `BASE_DIR` are in force."""
 _lock = threading.RLock()
 renew_lock_after_fork(sys.modules[__name__], threading.RLock)
@@ -70,7 +70,7 @@ class _HookList(list[Any]):
     def append(self, hook: Hook) -> None:
         super().append(hook)
         if sandbox.is_importing() or not (
-            sandbox.after_test(partial(self._discard, hook)) or _active_overrides
+            sandbox.after_test(partial(self._discard, hook)) or _settings_override_count
         ):
             for alias in tuple(self._aliases):
                 _site_wide_hooks[alias][self._kind].append(hook)
@@ -94,13 +94,13 @@ def open_queue(options: Mapping[str, Any], alias: str = DEFAULT_ALIAS) -> Queue:
         if is_test_run and _is_forbidden_in_tests(queue, options):
             queue = _in_memory_queue_for(queue, options)
         queue = redirect.queue_to_use(queue)
-        if is_new := queue not in _aliases:
-            aliases = _aliases[queue] = set()
+        if is_new := queue not in _backend_aliases_by_queue:
+            aliases = _backend_aliases_by_queue[queue] = set()
             queue.hooks.expired = _HookList(queue.hooks.expired, "expired", aliases)
             queue.intake.middleware = _HookList(queue.intake.middleware, "middleware", aliases)
             queue.intake.handlers.maps.append(queue_handlers)
-        alias = _first_alias(alias)
-        _aliases[queue].add(alias)
+        alias = _first_backend_on_same_store(alias)
+        _backend_aliases_by_queue[queue].add(alias)
         if is_test_run:
             inherited = _site_wide_hooks[alias]
             sandbox.prepend_missing_hooks(inherited["expired"], queue.hooks.expired)
@@ -110,9 +110,9 @@ def open_queue(options: Mapping[str, Any], alias: str = DEFAULT_ALIAS) -> Queue:
     return queue
 
 
-def _first_alias(alias: str) -> str:
+def _first_backend_on_same_store(alias: str) -> str:
     """Return the first backend in the site's real settings that shares this alias's store."""
-    places = _real_backends()
+    places = _real_locations_by_backend()
     if alias not in places:
         return next(iter(places), alias) if alias == DEFAULT_ALIAS else alias
     return next(other for other, place in places.items() if place == places[alias])
@@ -120,14 +120,14 @@ def _first_alias(alias: str) -> str:
 
 def is_site_queue(queue: Queue) -> bool:
     """Return whether a queue came from `open_queue`."""
-    return queue in _aliases
+    return queue in _backend_aliases_by_queue
 
 
 def _connect_once(options: Mapping[str, Any]) -> Queue:
     for known, queue in _queues_by_options:
         if known == options:
             return queue
-    queue = connect(**{**_default_store(options), **options})
+    queue = connect(**{**_default_store_options(options), **options})
     _queues_by_options.append((dict(options), queue))
     return queue
 
@@ -142,12 +142,15 @@ def configured_backends() -> dict[str, Mapping[str, Any]]:
 @cache
 def real_store_locations() -> list[dict[str, Any]]:
     """Return the locations of the site's stores. Call it before a test changes the settings."""
-    places = [{}, *_real_backends().values()]
-    return [_default_store(each) | each or {"url": os.environ.get("BUQUET_URL")} for each in places]
+    places = [{}, *_real_locations_by_backend().values()]
+    return [
+        _default_store_options(each) | each or {"url": os.environ.get("BUQUET_URL")}
+        for each in places
+    ]
 
 
 @cache
-def _real_backends() -> dict[str, dict[str, Any]]:
+def _real_locations_by_backend() -> dict[str, dict[str, Any]]:
     return {
         alias: {name: options[name] for name in sandbox.LOCATION_OPTIONS if name in options}
         for alias, each in configured_backends().items()
@@ -156,7 +159,7 @@ def _real_backends() -> dict[str, dict[str, Any]]:
 
 
 @cache
-def _real_urls() -> set[str]:
+def _real_store_urls() -> set[str]:
     urls = set()
     for place in real_store_locations():
         with suppress(ConfigurationError):  # then nobody can write to it
@@ -173,14 +176,14 @@ def _is_forbidden_in_tests(queue: Queue, options: Mapping[str, Any]) -> bool:
     names_store = options.keys() & sandbox.LOCATION_OPTIONS and not options.get("immediate")
     by_default = names_store and not has_test_database
     is_allowed = getattr(settings, "BUQUET_REAL_QUEUE_IN_TESTS", by_default)
-    return not is_allowed and url_of(queue.store) in _real_urls()
+    return not is_allowed and url_of(queue.store) in _real_store_urls()
 
 
 def _in_memory_queue_for(real: Queue, options: Mapping[str, Any]) -> Queue:
     if real not in _in_memory_queues:
         queue = connect(**sandbox.in_memory(options))
         for other, known in _in_memory_queues.items():
-            if share_store(real, other):
+            if have_same_store(real, other):
                 queue = Queue(
                     known.store, by=real.ledger.by, immediate=options.get("immediate", False)
                 )
@@ -189,13 +192,13 @@ def _in_memory_queue_for(real: Queue, options: Mapping[str, Any]) -> Queue:
     return _in_memory_queues[real]
 
 
-def share_store(one: Queue, other: Queue) -> bool:
+def have_same_store(one: Queue, other: Queue) -> bool:
     """Return whether two queues use the same store, whatever their other options."""
     place = url_of(one.store)
     return one.store is other.store or (place != "memory:" and place == url_of(other.store))
 
 
-def _default_store(options: Mapping[str, Any]) -> dict[str, Path]:
+def _default_store_options(options: Mapping[str, Any]) -> dict[str, Path]:
     is_named = {"url", "bucket", "path"} & options.keys() or os.environ.get("BUQUET_URL")
     base = getattr(settings, "BASE_DIR", None)
     return {} if is_named or base is None else {"path": Path(base) / DEFAULT_FILE}
@@ -203,10 +206,10 @@ def _default_store(options: Mapping[str, Any]) -> dict[str, Path]:
 
 def _reset_queues(*, setting: str, enter: bool = False, **_: Any) -> None:
     """Close and forget all queues when a test changes the settings."""
-    global _active_overrides  # noqa: PLW0603 -- as the settings are
+    global _settings_override_count  # noqa: PLW0603 -- as the settings are
     if setting in ("TASKS", "BASE_DIR"):
         with _lock:
-            _active_overrides = max(0, _active_overrides + (1 if enter else -1))
+            _settings_override_count = max(0, _settings_override_count + (1 if enter else -1))
             for _options, queue in _queues_by_options:
                 queue.close()
             for queue in _in_memory_queues.values():

@@ -30,7 +30,9 @@ from buquet.errors import (
 )
 
 RETURN_VALUE_LABEL = "The return value"
-_BAD_RETURN_VALUE = re.compile(f"(PermanentError|InvalidPayload): {RETURN_VALUE_LABEL} is not JSON")
+_NON_JSON_RESULT_ERROR = re.compile(
+    f"(PermanentError|InvalidPayload): {RETURN_VALUE_LABEL} is not JSON"
+)
 """Matches the error for a result that is not JSON. Workers up to 0.3 store `InvalidPayload`."""
 
 _ERROR_LOCATION = re.compile(r" \([^()]+\)\Z")
@@ -142,7 +144,7 @@ def _task_errors(stored: StoredTask, problem: TaskNotCompleted | None) -> Iterat
     if stored.last_error is not None:
         frames, _, name = (stored.last_traceback or "").rstrip().rpartition("\n")
         path = name if "." in name else f"builtins.{name}" if name else _class_path(TaskFailed)
-        if _BAD_RETURN_VALUE.match(stored.last_error):
+        if _NON_JSON_RESULT_ERROR.match(stored.last_error):
             path = _class_path(TypeError)  # as Django's own backends report it
         head = f"Traceback (most recent call last):\n{frames}\n" if frames else ""
         text = _ERROR_LOCATION.sub("", stored.last_error)

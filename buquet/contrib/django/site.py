@@ -21,7 +21,7 @@ from buquet.client.schedule_sync import Declaration
 from buquet.client.schedules import PeriodicOptions
 from buquet.contrib.django import queues
 from buquet.contrib.django.config import BACKEND_PATH, QueueConfig
-from buquet.contrib.django.queues import DEFAULT_ALIAS, TYPE_PREFIX, share_store
+from buquet.contrib.django.queues import DEFAULT_ALIAS, TYPE_PREFIX, have_same_store
 from buquet.core.calls import is_django_call
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import DEFAULT_QUEUE, Handler, HandlerOptions
@@ -61,7 +61,7 @@ def get_queues() -> dict[str, Queue]:
     """Return the distinct queues in `TASKS` by alias, or else the default queue."""
     found: dict[str, Queue] = {}
     for alias, backend in usable_backends().items():
-        if not any(share_store(backend.queue, queue) for queue in found.values()):
+        if not any(have_same_store(backend.queue, queue) for queue in found.values()):
             found[alias] = backend.queue
     return found or {DEFAULT_ALIAS: get_queue()}
 
@@ -79,7 +79,7 @@ def usable_backends() -> dict[str, QueueConfig]:
 def _backends(required: str | None = None) -> dict[str, QueueConfig]:
     """Return buquet's backends in `TASKS`. Skip invalid ones, but raise if `required` is one."""
     found = {}
-    for alias in backend_entries():
+    for alias in backend_settings():
         try:
             found[alias] = backend_of(alias)
         except ImproperlyConfigured:
@@ -88,7 +88,7 @@ def _backends(required: str | None = None) -> dict[str, QueueConfig]:
     return {alias: each for alias, each in found.items() if isinstance(each, QueueConfig)}
 
 
-def backend_entries() -> Mapping[str, Any]:
+def backend_settings() -> Mapping[str, Any]:
     """Return the entries of `TASKS` that configure a backend, by alias."""
     if HAS_DJANGO_TASKS:
         from buquet.contrib.django.compat import task_backends  # noqa: PLC0415 -- it needs django.tasks
@@ -107,7 +107,7 @@ def backend_of(alias: str) -> object:
         from buquet.contrib.django.compat import task_backends  # noqa: PLC0415 -- it needs django.tasks
 
         return task_backends[alias]
-    entry = backend_entries()[alias]
+    entry = backend_settings()[alias]
     if (path := entry["BACKEND"]) == BACKEND_PATH:
         return QueueConfig(alias, entry)
     if str(path).startswith("buquet."):
@@ -121,7 +121,7 @@ def backend_of(alias: str) -> object:
 def _backend_defaults(queue: Queue, alias: str | None) -> tuple[SubmitOptions, dict[str, Any]]:
     """Return the submit and handler defaults of a backend, or else of the queue's own backend."""
     backends = usable_backends()
-    ours = [key for key, each in backends.items() if share_store(each.queue, queue)]
+    ours = [key for key, each in backends.items() if have_same_store(each.queue, queue)]
     if alias is None:
         alias = DEFAULT_ALIAS if DEFAULT_ALIAS in ours else next(iter(ours), "")
     elif alias in backends and alias not in ours:
@@ -149,13 +149,13 @@ def _add_defaults(*, queue: Queue, **_: Any) -> None:
     queue.intake.on_site = partial(_with_site_defaults, queue)
 
 
-def _forget_defaults(**_: Any) -> None:
+def _clear_cached_defaults(**_: Any) -> None:
     _backend_defaults.cache_clear()
     _with_site_defaults.cache_clear()
 
 
 queues.queue_opened.connect(_add_defaults)
-setting_changed.connect(_forget_defaults)
+setting_changed.connect(_clear_cached_defaults)
 
 
 def _is_django_task(function: object) -> bool:
@@ -237,8 +237,8 @@ class SiteRegistry(Registry):
         from buquet.contrib.django import handlers, task  # noqa: PLC0415 -- they need django.tasks
 
         self._periodic_functions.add(function.func)
-        call_of = partial(task.call_of, function, function.get_backend())
-        return function, handlers.make_handler(function), call_of
+        build_stored_call = partial(task.build_stored_call, function, function.get_backend())
+        return function, handlers.make_handler(function), build_stored_call
 
     def _declare(
         self, task_type: str | None, function: Callable[P, R], options: Mapping[str, Any]

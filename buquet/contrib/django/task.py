@@ -24,13 +24,13 @@ from buquet.handlers.options import SubmitOptions
 from buquet.values import round_trip
 from buquet.values.round_trip import warn_of_losses
 
-TASK_OPTIONS = SubmitOptions.__annotations__.keys() - {"priority", "schedule_at"}
+EXTRA_SUBMIT_OPTIONS = SubmitOptions.__annotations__.keys() - {"priority", "schedule_at"}
 """The submit options, except the two that Django has under its own names."""
 
 DJANGO_OPTIONS = {each.name for each in fields(Task)}
 """The fields of Django's own `Task`."""
 
-FUNCTION_OPTIONS = HANDLER_ONLY_OPTIONS - DJANGO_OPTIONS
+EXTRA_HANDLER_OPTIONS = HANDLER_ONLY_OPTIONS - DJANGO_OPTIONS
 
 _OPTION_HINTS = resolve.OPTION_HINTS | {
     "bind": "Write takes_context=True, or call current_context().",
@@ -55,12 +55,12 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
         **given: Any,
     ) -> None:
         object.__setattr__(self, "call_options", call_options or {})
-        require_known_options(given, DJANGO_OPTIONS | FUNCTION_OPTIONS)
-        own, others = split_options(given, TASK_OPTIONS | FUNCTION_OPTIONS)
+        require_known_options(given, DJANGO_OPTIONS | EXTRA_HANDLER_OPTIONS)
+        own, others = split_options(given, EXTRA_SUBMIT_OPTIONS | EXTRA_HANDLER_OPTIONS)
         object.__setattr__(self, "options", resolve.merged(options or SubmitOptions(), own))
         # Not super(), which fails in a dataclass with slots: the decorator replaces the class.
         Task.__init__(self, **others)
-        if FUNCTION_OPTIONS & own.keys():
+        if EXTRA_HANDLER_OPTIONS & own.keys():
             try:
                 add_aliases(self.module_path, make_handler(self).aliases)
             except InvalidOptions as error:
@@ -78,7 +78,7 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
             TypeError: if there is no such option.
             InvalidTask: if an option is out of range.
         """
-        if misplaced := FUNCTION_OPTIONS & options.keys():
+        if misplaced := EXTRA_HANDLER_OPTIONS & options.keys():
             raise TypeError(
                 f"{min(misplaced)} applies to all calls of {self.name}. "
                 f"Write @tasks.options({min(misplaced)}=…) above its @task."
@@ -101,16 +101,16 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
         backend, queue = self.get_backend(), None
         with suppress(ConfigurationError):  # the submit reports it
             queue = getattr(backend, "queue", None)
-        return capture.prepare(queue, call_of(self, backend, args, kwargs))
+        return capture.prepare(queue, build_stored_call(self, backend, args, kwargs))
 
     def get_result(self, result_id: str) -> TaskResult:
         """Return the current result of a call of this task."""
-        with compat.raised_as(TaskResultMismatch):
+        with compat.reraising_as(TaskResultMismatch):
             return Task.get_result(self, result_id)
 
     async def aget_result(self, result_id: str) -> TaskResult:
         """Return the current result of a call of this task."""
-        with compat.raised_as(TaskResultMismatch):
+        with compat.reraising_as(TaskResultMismatch):
             return await Task.aget_result(self, result_id)
 
 
@@ -120,7 +120,7 @@ def with_options(task: Task, options: Mapping[str, Any]) -> BuquetTask:
     return BuquetTask(options=getattr(task, "options", None), **{**given, **options})
 
 
-def call_of(
+def build_stored_call(
     task: Task, backend: Any, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[str, Any, SubmitOptions]:
     """Return the task type, input and options to store for a call.
@@ -152,7 +152,7 @@ def call_of(
 
 
 def split_options(
-    options: Mapping[str, Any], names: Collection[str] = TASK_OPTIONS
+    options: Mapping[str, Any], names: Collection[str] = EXTRA_SUBMIT_OPTIONS
 ) -> tuple[SubmitOptions, dict[str, Any]]:
     """Split options into those in `names` and the rest."""
     own = {name: each for name, each in options.items() if name in names}
@@ -163,9 +163,9 @@ def split_options(
 def require_known_options(given: Iterable[str], others: Collection[str]) -> None:
     """Raise `TypeError` for an option that is neither a submit option nor in `others`."""
     for name in given:
-        if name in TASK_OPTIONS or name in others:
+        if name in EXTRA_SUBMIT_OPTIONS or name in others:
             continue
-        known = sorted(TASK_OPTIONS | set(others))
+        known = sorted(EXTRA_SUBMIT_OPTIONS | set(others))
         meant = "run_after" if name == "schedule_at" else name.lower()
         close = get_close_matches(meant, known, n=1)
         hint = f"Did you mean {close[0]!r}?" if close else f"Valid options: {', '.join(known)}."

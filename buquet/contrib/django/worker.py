@@ -27,7 +27,7 @@ from buquet.contrib.django import queues
 from buquet.contrib.django.connections import usable_connections, warn_of_small_pools
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.outbox.backlog import Backlog
-from buquet.contrib.django.queues import DEFAULT_ALIAS, TYPE_PREFIX, share_store
+from buquet.contrib.django.queues import DEFAULT_ALIAS, TYPE_PREFIX, have_same_store
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue, tasks, usable_backends
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler
@@ -62,7 +62,7 @@ def make_worker(
     require_store_of_test(
         queue, "name a store in a settings module for tests, with BUQUET_REAL_QUEUE_IN_TESTS = True"
     )
-    worker = _worker_of(queue, queue_names, **settings)
+    worker = _make_site_worker(queue, queue_names, **settings)
     worker.settings = evolve(worker.settings, factory=partial(make_worker, alias, queue_names))
     return worker
 
@@ -79,14 +79,16 @@ def prepare_queue(*, queue: Queue, **_: Any) -> None:
     if HAS_DJANGO_TASKS:
         from buquet.contrib.django import handlers  # noqa: PLC0415 -- it needs django.tasks
 
-        handlers.send_task_finished(queue)
+        handlers.enable_task_finished_signal(queue)
     if queue.immediate is not None:
-        add_worker_per_test(queue.immediate, lambda: loop_joiner_of(_worker_of(queue)))
+        add_worker_per_test(queue.immediate, lambda: loop_joiner_of(_make_site_worker(queue)))
 
 
-def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **settings: Any) -> Worker:
+def _make_site_worker(
+    queue: Queue, queue_names: Collection[str] | None = None, **settings: Any
+) -> Worker:
     load_site()
-    served = _ServedRegistry(queue, queue_names)
+    served = _WorkerRegistry(queue, queue_names)
     worker = SiteWorker(queue, served, queue_names=queue_names, **settings)
     worker.middleware(_run_like_a_request)
     if usable_connections not in queue.hooks.contexts:
@@ -95,9 +97,9 @@ def _worker_of(queue: Queue, queue_names: Collection[str] | None = None, **setti
         from buquet.contrib.django import handlers  # noqa: PLC0415 -- it needs django.tasks
 
         own = worker_parts_of(worker).handlers.handlers.values()
-        require_same_limits([*own, *handlers.limited_handlers(served.backends)])
+        require_same_limits([*own, *handlers.handlers_with_shared_limit(served.backends)])
         handlers.cancel_coroutines_on_shutdown(worker)
-        handlers.send_task_finished(queue)  # the app may not be installed
+        handlers.enable_task_finished_signal(queue)  # the app may not be installed
     if not worker.task_types:
         raise ConfigurationError(
             "This site has no tasks. Declare functions with @tasks.task in an app's `tasks` "
@@ -133,7 +135,7 @@ class SiteWorker(Worker):
         super().stop(at_once=at_once)
 
 
-class _ServedRegistry(Registry):
+class _WorkerRegistry(Registry):
     """The site's handlers and schedules that belong to one worker's store and queue names."""
 
     def __init__(self, queue: Queue, names: Collection[str] | None) -> None:
@@ -143,7 +145,7 @@ class _ServedRegistry(Registry):
         self.backends = {
             alias: each
             for alias, each in usable_backends().items()
-            if share_store(each.queue, queue)
+            if have_same_store(each.queue, queue)
         }
         serves_all = queue.immediate and names is None
         parts = [queues.queue_handlers if serves_all else self._handlers_of_queues(names)]
@@ -185,7 +187,7 @@ class _ServedRegistry(Registry):
 
 def _is_default_store(queue: Queue) -> bool:
     try:
-        return share_store(queue, get_queue())
+        return have_same_store(queue, get_queue())
     except (ConfigurationError, ImproperlyConfigured):  # no reason to stop another backend
         return False
 
@@ -204,7 +206,7 @@ def _run_like_a_request(context: TaskContext) -> Iterator[None]:  # noqa: ARG001
 
 
 def __getattr__(name: str) -> Worker:
-    """Create `worker` from the environment variables that `export_worker` sets."""
+    """Create `worker` from the environment variables that `set_worker_environment` sets."""
     if name != "worker":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}", name=name)
     try:

@@ -62,7 +62,7 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
             self.say(f"{name}: {number}")
 
 
-def export_worker(given: Mapping[str, Any]) -> None:
+def set_worker_environment(given: Mapping[str, Any]) -> None:
     """Set the environment variables from which worker processes build the site's worker."""
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
     with suppress(ConfigurationError):  # where each backend has a store of its own
@@ -80,14 +80,14 @@ def worker_for_hooks(backend: str) -> Worker | None:
     return None
 
 
-def relay_before_prune(queue: Queue) -> None:
+def submit_outbox_before_prune(queue: Queue) -> None:
     """Submit the outbox's rows, since one that outlived its pruned task would be stored again."""
     if table.databases():
         load_site()
         Backlog(queue).relay()
 
 
-def for_argparse(parse: Callable[[str], Any]) -> Callable[[str], Any]:
+def as_argparse_type(parse: Callable[[str], Any]) -> Callable[[str], Any]:
     """Return a parser that raises the errors that argparse expects."""
 
     def parse_text(text: str) -> Any:

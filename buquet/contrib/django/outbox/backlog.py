@@ -26,7 +26,7 @@ from buquet.clock import SystemClock
 from buquet.contrib.django.connections import usable_connections
 from buquet.contrib.django.outbox import table, threads
 from buquet.contrib.django.outbox.relay import Relay, describe_refusal
-from buquet.contrib.django.queues import DEFAULT_ALIAS, share_store
+from buquet.contrib.django.queues import DEFAULT_ALIAS, have_same_store
 from buquet.contrib.django.site import get_queue, usable_backends
 from buquet.core import texts
 from buquet.errors import ConfigurationError
@@ -43,8 +43,8 @@ ROWS_PER_ROUND = 16
 ROWS_PER_PAGE = 500
 """How many ids are read at a time. Rows are read one by one, since an input may be large."""
 
-PAUSE_SECONDS = 0.125
-CLAIM_SECONDS = 3.0
+CLAIM_RECHECK_SECONDS = 0.125
+CLAIM_TAKEOVER_SECONDS = 3.0
 """How long an idle relay waits for another relay's claim, before it takes the row over."""
 
 _clock = SystemClock()
@@ -86,7 +86,7 @@ class Backlog:
         with self._logging_errors(database):
             if table.exists(database):
                 rows = table.rows(database).filter(wanted)
-                rows = rows.exclude(backend__in=self._other_backends())
+                rows = rows.exclude(backend__in=self._backends_on_other_stores())
                 for count in self._submit_in_rounds(database, rows):
                     submitted += count
             self._failing_databases.discard(database)
@@ -100,7 +100,7 @@ class Backlog:
         last, size = 0, 1  # the first round shows whether the store is up
         while ids := list(rows.filter(pk__gt=last).values_list("pk", flat=True)[:ROWS_PER_PAGE]):
             page, last = _RowPage(rows.filter(pk__range=(ids[0], ids[-1]))), ids[-1]
-            while left := page.untried():
+            while left := page.untried_rows():
                 if self.stopping.is_set():
                     return
                 if not (claimed := page.claim(left, size)):
@@ -128,11 +128,11 @@ class Backlog:
                 )
             self._failing_databases.add(database)
 
-    def _other_backends(self) -> list[str]:
+    def _backends_on_other_stores(self) -> list[str]:
         others = []
         for alias in {DEFAULT_ALIAS, *usable_backends()}:
             with suppress(ConfigurationError, ImproperlyConfigured):  # its rows get this error
-                if not share_store(get_queue(alias), self._queue):
+                if not have_same_store(get_queue(alias), self._queue):
                     others.append(alias)
         return others
 
@@ -171,7 +171,7 @@ class _RowPage:
         self._claims_seen_at: dict[tuple[int, datetime], float] = {}
         """When each claim was first seen, in `_waited_seconds`. Other hosts' clocks may differ."""
 
-    def untried(self) -> list[tuple[int, str, datetime | None]]:
+    def untried_rows(self) -> list[tuple[int, str, datetime | None]]:
         """Return the id, batch id and claim time of each row that this relay has not tried."""
         found = self._rows.values_list("pk", "batch_id", "retry_at")
         refused = set(self._rows.exclude(error="").values_list("pk", flat=True))
@@ -202,7 +202,7 @@ class _RowPage:
         if claim is None:
             return True
         seen_at = self._claims_seen_at.setdefault((pk, claim), self._waited_seconds)
-        return self._waited_seconds - seen_at >= CLAIM_SECONDS
+        return self._waited_seconds - seen_at >= CLAIM_TAKEOVER_SECONDS
 
     def _write_claim(self, pk: int, claim: datetime | None) -> bool:
         unchanged = self._row_without_error(pk).filter(retry_at=claim)
@@ -218,8 +218,8 @@ class _RowPage:
 
     def pause(self) -> None:
         """Wait a moment for other relays."""
-        _clock.sleep(PAUSE_SECONDS)
-        self._waited_seconds += PAUSE_SECONDS
+        _clock.sleep(CLAIM_RECHECK_SECONDS)
+        self._waited_seconds += CLAIM_RECHECK_SECONDS
 
 
 def _due_rows_filter(*, retry_now: bool = False) -> Q:
@@ -238,14 +238,16 @@ def doctor_checks() -> Iterator[tuple[str, str, str]]:
     for database in table.databases():
         faults: list[str]
         try:
-            faults = threads.start_query(database, partial(list, _find_faults(database)))()
+            faults = threads.start_query(
+                database, partial(list, _describe_outbox_problems(database))
+            )()
         except DatabaseError as error:
             faults = [f"Could not read database {database!r}: {error}"]
         for fault in faults or [""]:
             yield "outbox", fault, f"No refused or overdue rows in database {database!r}."
 
 
-def _find_faults(database: str) -> Iterator[str]:
+def _describe_outbox_problems(database: str) -> Iterator[str]:
     if not table.exists(database):
         yield table.missing_table_warning(database)
         return

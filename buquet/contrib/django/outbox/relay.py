@@ -89,19 +89,19 @@ class Relay:
         try:
             queue = get_queue(row.backend)
             item, receipt = table.read(row, queue.intake)
-            key, delivery = unique.key_of(item), Delivery(queue.ledger, item, receipt)
+            key, delivery = unique.key_of(item), AtMostOnceSubmit(queue.ledger, item, receipt)
         except Exception as error:  # noqa: BLE001 -- an import or a schema may raise anything
-            return partial(self._refuse, row, error, raises=raises)
+            return partial(self._record_or_raise_error, row, error, raises=raises)
         first = self.start(delivery.submit)
 
         def finish() -> Task | None:
             try:
                 with queue.hooks.called_after():
-                    task = self._deliver(row, first, delivery)
+                    task = self._finish_submit(row, first, delivery)
             except Exception as error:  # noqa: BLE001 -- kept with the row, or raised
                 # A retry after the idempotency key has lapsed would create the duplicate.
                 is_final = isinstance(error, UniqueConflict) and bool(key.remembered_for)
-                self._refuse(row, error, raises=raises, is_final=is_final)
+                self._record_or_raise_error(row, error, raises=raises, is_final=is_final)
                 return None
             if task:
                 self._supersede_earlier_rows(row, key)
@@ -112,7 +112,7 @@ class Relay:
 
         return finish
 
-    def _deliver(self, row: Any, submit: Submit, delivery: Delivery) -> Task | None:
+    def _finish_submit(self, row: Any, submit: Submit, delivery: AtMostOnceSubmit) -> Task | None:
         """Return the stored task; None if its row is gone, or must wait for a dependency's row."""
         this, missed = table.rows(self.database).filter(pk=row.pk), set()
         while True:
@@ -162,7 +162,9 @@ class Relay:
             else:
                 rows.filter(pk=pk).update(retry_at=None)
 
-    def _refuse(self, row: Any, error: Exception, *, raises: bool, is_final: bool = False) -> None:
+    def _record_or_raise_error(
+        self, row: Any, error: Exception, *, raises: bool, is_final: bool = False
+    ) -> None:
         if is_outage(error):
             raise error
         if raises:
@@ -180,11 +182,11 @@ class _AlreadyStored(Exception):
     """Raised with the batch if it already has the row's receipt."""
 
 
-class _MayBeStored(Exception):
+class _ReceiptMayBeDropped(Exception):
     """Raised if the batch holds so many receipts that it may have dropped this row's."""
 
 
-class Delivery:
+class AtMostOnceSubmit:
     """Stores one row's task at most once, by checking its receipt in the same write."""
 
     def __init__(self, ledger: Ledger, item: Item, receipt: str) -> None:
@@ -203,7 +205,7 @@ class Delivery:
             return insert.store(self._ledger, [self._item], guard=self._with_receipt)[0]
         except _AlreadyStored as found:
             return self._ledger.payloads.fill(found.args[0].tasks[-1])
-        except _MayBeStored:
+        except _ReceiptMayBeDropped:
             return None
 
     def _with_receipt(self, edit: Edit) -> Edit:
@@ -218,7 +220,7 @@ class Delivery:
                 return new
             if len(receipts) >= MAX_RECEIPTS and self._newest_seen not in receipts:
                 self._newest_seen = receipts[-1]
-                raise _MayBeStored
+                raise _ReceiptMayBeDropped
             return changed(
                 new, extra={**new.extra, "receipts": [*receipts, self._receipt][-MAX_RECEIPTS:]}
             )

@@ -47,7 +47,7 @@ _CONVERTERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
 }
 """The encoder and decoder of each option that is not JSON."""
 
-_migrated: set[tuple[str, str]] = set()
+_databases_with_table: set[tuple[str, str]] = set()
 
 
 def is_installed() -> bool:
@@ -57,10 +57,10 @@ def is_installed() -> bool:
 
 def databases() -> list[str]:
     """Return the databases that should have the outbox table; none if the app is not installed."""
-    return list(filter(is_relayed, connections.settings)) if is_installed() else []
+    return list(filter(should_have_outbox, connections.settings)) if is_installed() else []
 
 
-def is_relayed(database: str) -> bool:
+def should_have_outbox(database: str) -> bool:
     """Return whether relays look for outbox rows in a database.
 
     A router may refuse the app only for now: that of django-tenants does so inside a tenant.
@@ -84,18 +84,18 @@ def exists(database: str) -> bool:
     """Return whether a database has the outbox table. A positive answer is cached."""
     connection = connections[database]
     place = (database, connection.settings_dict["NAME"])
-    if place not in _migrated:
+    if place not in _databases_with_table:
         if connection.vendor == "sqlite" and connection.in_atomic_block:
             # A transaction that reads before it writes can't wait for SQLite's write lock.
             with suppress(OperationalError), transaction.atomic(database):
                 rows(database).filter(pk=0).update(error="")
         if NAME in connection.introspection.table_names():
-            _migrated.add(place)
+            _databases_with_table.add(place)
         elif not _router_allows(database):  # a tenant can use shared tables, but does not list them
             with suppress(DatabaseError), transaction.atomic(database):
                 rows(database).exists()
-                _migrated.add(place)
-    return place in _migrated
+                _databases_with_table.add(place)
+    return place in _databases_with_table
 
 
 def missing_table_warning(database: str) -> str:

@@ -18,7 +18,7 @@ from buquet.cli.session import Call, Site, within
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.management import base
 from buquet.contrib.django.outbox.backlog import Backlog, doctor_checks
-from buquet.contrib.django.queues import share_store
+from buquet.contrib.django.queues import have_same_store
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue
 from buquet.errors import InvalidOptions
 from buquet.testing.sandbox import children_confined_to
@@ -71,18 +71,18 @@ class Command(base.QueueCommand):
                 load_site()  # first, since a `tasks` module may bind the site to a queue
         queue = get_queue(given["backend"])
         if "prune" in arguments and {"--dry-run", "--help"}.isdisjoint(arguments):
-            base.relay_before_prune(queue)
+            base.submit_outbox_before_prune(queue)
         site = Site(
             queue,
             base.WORKER_TARGET,
             import_tasks=load_site,
-            export=lambda: base.export_worker(given),
+            export=lambda: base.set_worker_environment(given),
             hooks=lambda: base.worker_for_hooks(given["backend"]),
             relay=lambda: Backlog(queue).relay(retry_now=True),
             relaying=lambda: Backlog(queue).relaying(),
             checks=doctor_checks,
             # A file of tasks repeats their types, and a failed import is slow.
-            stored_call=partial(_stored_call, given["backend"], cache(_function_at)),
+            stored_call=partial(_stored_call, given["backend"], cache(_find_django_task)),
         )
         with within(site), children_confined_to(queue):
             if self._called_from_command_line:
@@ -104,7 +104,7 @@ def _call_cli(arguments: Sequence[str]) -> None:
             ) from None
 
 
-def _function_at(path: str) -> Any:
+def _find_django_task(path: str) -> Any:
     """Return the `django.tasks` function with this path; None for an ordinary task type."""
     if HAS_DJANGO_TASKS and all(map(str.isidentifier, path.split("."))):
         from buquet.contrib.django.results import find_task  # noqa: PLC0415 -- it needs django.tasks
@@ -121,7 +121,7 @@ def _stored_call(backend: str, function_at: Callable[[str], Any], call: Call) ->
         return call
     from buquet.contrib.django import handlers, task  # noqa: PLC0415 -- they need django.tasks
 
-    if not share_store(get_queue(function.backend), get_queue(backend)):
+    if not have_same_store(get_queue(function.backend), get_queue(backend)):
         raise InvalidOptions(f"{path} uses another store. Pass --backend {function.backend}.")
     arguments = {} if given is None else given
     if not isinstance(arguments, dict):
@@ -130,5 +130,5 @@ def _stored_call(backend: str, function_at: Callable[[str], Any], call: Call) ->
         handlers.signature_of_task(function).bind(**arguments)
     except TypeError as error:
         raise InvalidOptions(f"The input does not fit {path}: {error}.") from None
-    task_type, input, _ = task.call_of(function, function.get_backend(), (), arguments)
+    task_type, input, _ = task.build_stored_call(function, function.get_backend(), (), arguments)
     return task_type, input, options

@@ -7,11 +7,11 @@ from typing import Any
 from attrs import asdict
 from django.core.management.base import CommandError, CommandParser
 
-from buquet.cli.options import parse_span, split_names
+from buquet.cli.options import parse_duration_option, split_names
 from buquet.contrib.django.management.base import (
     QueueCommand,
-    for_argparse,
-    relay_before_prune,
+    as_argparse_type,
+    submit_outbox_before_prune,
 )
 from buquet.contrib.django.site import get_queue
 
@@ -26,7 +26,7 @@ class Command(QueueCommand):
         super().add_arguments(parser)
         parser.add_argument(
             "--older-than",
-            type=for_argparse(parse_span),
+            type=as_argparse_type(parse_duration_option),
             required=True,
             metavar="DURATION",
             help="Minimum time since a task last changed: 7d, 12w. At least a day.",
@@ -46,7 +46,7 @@ class Command(QueueCommand):
         """Prune the queue, and print the counts."""
         queue = get_queue(options["backend"])
         if not options["dry_run"]:
-            relay_before_prune(queue)
+            submit_outbox_before_prune(queue)
         report = queue.prune(
             older_than=options["older_than"],
             status=options["status"],

@@ -13,7 +13,7 @@ from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
 from buquet.core.times import rfc3339
 
-CHANGES = ("enable", "disable", "trigger", "delete")
+SCHEDULE_ACTIONS = ("enable", "disable", "trigger", "delete")
 """The actions on a single schedule. Each is a method of `queue.schedules`."""
 
 
@@ -25,7 +25,9 @@ class Command(QueueCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the arguments."""
         super().add_arguments(parser)
-        parser.add_argument("action", nargs="?", default="list", choices=("list", "sync", *CHANGES))
+        parser.add_argument(
+            "action", nargs="?", default="list", choices=("list", "sync", *SCHEDULE_ACTIONS)
+        )
         parser.add_argument("name", nargs="?", help="Which schedule to change.")
         parser.add_argument(
             "--prune", action="store_true", help="With sync: delete those no longer declared."
@@ -34,9 +36,10 @@ class Command(QueueCommand):
     def handle(self, **options: Any) -> None:
         """Perform the action, then list the schedules. `trigger` prints the task's id instead."""
         action, name = options["action"], options["name"]
-        if (action in CHANGES) != (name is not None):
+        if (action in SCHEDULE_ACTIONS) != (name is not None):
             raise CommandError(
-                f"A schedule name is required for {', '.join(CHANGES)}, and not allowed otherwise."
+                f"A schedule name is required for {', '.join(SCHEDULE_ACTIONS)}, "
+                "and not allowed otherwise."
             )
         queue = get_queue(options["backend"])
         if action == "trigger":
@@ -47,7 +50,7 @@ class Command(QueueCommand):
             declarations = make_worker(options["backend"]).declarations()
             for deleted in sync_schedules(queue, declarations, prune=options["prune"]).deleted:
                 self.stderr.write(f"{deleted}: deleted")
-        elif action in CHANGES:
+        elif action in SCHEDULE_ACTIONS:
             getattr(queue.schedules, action)(name)
         if action != "list" and not options["verbosity"]:
             return

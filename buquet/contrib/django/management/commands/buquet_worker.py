@@ -46,7 +46,7 @@ class Command(base.QueueCommand):
                 parser.add_argument(
                     flag,
                     action="append" if hints[name].__origin__ == list[str] | None else "store",
-                    type=base.for_argparse(option.parser or str),
+                    type=base.as_argparse_type(option.parser or str),
                     metavar=option.metavar,
                     default=default,
                     help=text,
@@ -69,7 +69,7 @@ class Command(base.QueueCommand):
                 if is_test_run()
                 else nullcontext()
             ):
-                base.export_worker(given)
+                base.set_worker_environment(given)
                 run_and_exit(partial(_run_buquet_worker, flags, chosen))
 
         exporter.serve(options.metrics_port, options.metrics_host)
