@@ -156,3 +156,22 @@ def test_a_worker_warns_of_a_pool_with_fewer_connections_than_threads(
 
     found = re.findall(r"has (\d+) threads, .* of database 'file' holds at most (\d+)", caplog.text)
     assert found == ([("5", str(size))] if size else [])
+
+
+def test_a_task_runs_in_a_test_that_may_not_use_an_open_connection(
+    queue, worker, database, monkeypatch
+):
+    def refuse():  # as pytest-django does in a test without its mark
+        raise RuntimeError("Database access not allowed")
+
+    worker.task("add")(lambda numbers: sum(numbers))
+    connections["file"].ensure_connection()
+    monkeypatch.setattr(connections["file"], "ensure_connection", refuse)
+    task = queue.submit("add", [1, 2])
+    try:
+        worker.drain(raise_errors=True)
+    finally:
+        connections["file"].close()
+        del connections["file"]
+
+    assert queue.get(task.id).result() == 3

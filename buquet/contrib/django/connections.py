@@ -110,7 +110,7 @@ def _initialized_connections() -> list[Any]:
 
 def _close_if_stale(connection: Any) -> None:
     """Close a connection that is too old, or whose database has been restarted."""
-    connection.close_if_unusable_or_obsolete()
+    _close_if_obsolete(connection)
     if connection.connection is not None and not connection.is_usable():
         connection.close()
 
@@ -121,6 +121,11 @@ def _close_if_broken(connection: Any) -> None:
         connection.close()
         del connections[connection.alias]
     else:
+        _close_if_obsolete(connection)
+
+
+def _close_if_obsolete(connection: Any) -> None:
+    with suppress(RuntimeError):  # pytest-django's, in a test that may not use the database
         connection.close_if_unusable_or_obsolete()
 
 
