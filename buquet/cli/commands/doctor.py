@@ -160,9 +160,8 @@ def _check_doorbell(queue: Queue) -> Iterator[Finding]:
 
 def _check_index(queue: Queue) -> Iterator[Finding]:
     stale = queue.inspector.count_stale_entries(MAX_ENTRIES_CHECKED)
-    fault = (
-        f"{stale} of the first {MAX_ENTRIES_CHECKED} entries are stale. buquet sweep removes them."
-    )
+    advice = "buquet sweep --full removes them."
+    fault = f"{stale} of the first {MAX_ENTRIES_CHECKED} entries are stale. {advice}"
     yield ok_or_problem("index", fault if stale else "", "No stale entries.")
 
 

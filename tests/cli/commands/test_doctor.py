@@ -52,6 +52,18 @@ def test_a_sound_queue_passes_and_is_left_as_it_was(cli: Cli, queue: Queue) -> N
     assert list(walk(queue.store, "")) == before
 
 
+def test_the_advice_for_stale_entries_removes_them(cli, queue):
+    task = queue.submit("email", delay=3600)
+    (entry,) = queue.store.list("ready/")
+    queue.cancel(task.id)
+    queue.store.put(entry.key, b"")
+
+    advice = re.search(r"are stale\. buquet (.*) removes them", cli("doctor").stdout)
+    cli(*advice[1].split())
+
+    assert levels(cli("doctor"))["index"] == "ok"
+
+
 def test_what_keeps_tasks_waiting_is_warned_of(cli: Cli, queue: Queue, url: str) -> None:
     with connect(url, clock=FakeClock(queue.now() - timedelta(hours=1))) as earlier:
         earlier.submit("mail")
