@@ -164,7 +164,7 @@ def test_a_task_runs_in_a_test_that_may_not_use_an_open_connection(
     def refuse():  # as pytest-django does in a test without its mark
         raise RuntimeError("Database access not allowed")
 
-    worker.task("add")(lambda numbers: sum(numbers))
+    worker.task("add")(lambda pair: pair[0] + pair[1])
     connections["file"].ensure_connection()
     monkeypatch.setattr(connections["file"], "ensure_connection", refuse)
     task = queue.submit("add", [1, 2])
