@@ -190,7 +190,7 @@ class Planner:
 
     def _cancel_runs(self, schedule: Schedule, runs: Sequence[str]) -> None:
         """Cancel runs of a schedule that have not started, by the ids of their batches."""
-        with self._hooks.called_after():
+        with self._hooks.running_pending_on_exit():
             list(act_on_each(partial(self._cancel_run, schedule), runs, name="schedule"))
 
     def _cancel_run(self, schedule: Schedule, batch_id: str) -> None:

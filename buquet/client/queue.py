@@ -200,7 +200,10 @@ class Queue:
         now = self.now()
         resolve.terms(options, now)
         with self._deferring_runs():
-            with self.intake.submission(options) as submission, self.hooks.called_after():
+            with (
+                self.intake.submission(options) as submission,
+                self.hooks.running_pending_on_exit(),
+            ):
                 items = list(self.intake.items(tasks, options, now))
                 submission.tasks = insert.store_all(self.ledger, items, batch_size)
             self._run_immediately(submission.tasks)
@@ -382,7 +385,7 @@ class Queue:
         """
         ids = self._ids_or_matches(task_ids, filters, "cancel")
         change = bulk_change(self.ledger, "cancel", {"reason": reason}, by, is_dry=dry_run)
-        with self.hooks.called_after():
+        with self.hooks.running_pending_on_exit():
             return CancelReport.of(change.apply(ids))
 
     def cancel_by_type(
@@ -404,7 +407,7 @@ class Queue:
             StoreError: if the store can't be reached; some may have been cancelled by then.
         """
         change = bulk_change(self.ledger, "cancel", {"reason": reason}, by, is_dry=dry_run)
-        with self.hooks.called_after():
+        with self.hooks.running_pending_on_exit():
             return CancelReport.of(change.apply_to_type(task_type))
 
     def mark_expired(self, task_id: str, *, by: str | None = None) -> Task:
@@ -541,7 +544,10 @@ class Queue:
         ids = self._ids_or_matches(task_ids, filters, "resubmit")
         of_each = cast(SubmitOptions, own)
         with self._deferring_runs():
-            with self.intake.submission(of_each) as submission, self.hooks.called_after():
+            with (
+                self.intake.submission(of_each) as submission,
+                self.hooks.running_pending_on_exit(),
+            ):
                 report = resubmit.resubmit_many(
                     self.ledger,
                     ids,
@@ -618,7 +624,7 @@ class Queue:
         if action == "replay":
             resolve.deadline(options, self.now())
         change = bulk_change(self.ledger, action, options, by, is_dry=dry_run)
-        with self.hooks.called_after():
+        with self.hooks.running_pending_on_exit():
             ids = update.normalize_ids(task_ids)
             if dependents:
                 return replay_with_dependents(cast(Replay, change), ids)
@@ -704,7 +710,10 @@ class Queue:
 
     def _store_one(self, task_type: str, input: Any, options: SubmitOptions) -> Sequence[Task]:
         # A unique submit may expire the task that had its key, which makes hooks due.
-        with self.intake.submission(options, task_type) as submission, self.hooks.called_after():
+        with (
+            self.intake.submission(options, task_type) as submission,
+            self.hooks.running_pending_on_exit(),
+        ):
             item = self.intake.item(
                 task_type, input, self.intake.options(task_type, input, options)
             )
@@ -731,14 +740,14 @@ class Queue:
         """Store and run one task at a time: a task stored ahead would run early, as a leftover."""
         for item in items:
             with self._deferring_runs():
-                with self.hooks.called_after():
+                with self.hooks.running_pending_on_exit():
                     tasks = insert.store_all(self.ledger, [item], 1)
                 self._run_immediately(tasks)
             yield from self._with_results(tasks)
 
     def _iterate_and_run_hooks(self, tasks: Iterator[Task]) -> Iterator[Task]:
         while True:
-            with self.hooks.called_after():
+            with self.hooks.running_pending_on_exit():
                 task = next(tasks, None)
             if task is None:
                 return
@@ -773,7 +782,7 @@ class Queue:
 
     def _change(self, task_id: str, name: str, by: str | None, /, **options: Any) -> Task:
         change = bulk_change(self.ledger, name, options, by)
-        with self.hooks.called_after():
+        with self.hooks.running_pending_on_exit():
             return change.apply_to_one(task_id)
 
 

@@ -92,7 +92,9 @@ class HookRunner(Forkable):
     def collect(self, hooks: Sequence[Hook], *arguments: Any) -> None:
         """Queue a call to each of these hooks with the same arguments."""
         if hooks:
-            self.call_later([partial(self.guarded, hook, *arguments) for hook in tuple(hooks)])
+            self.call_later(
+                [partial(self.call_and_log_errors, hook, *arguments) for hook in tuple(hooks)]
+            )
 
     def call_later(self, calls: Sequence[Call]) -> None:
         """Queue calls, such as buquet's own log lines, in order with the hook calls."""
@@ -104,7 +106,7 @@ class HookRunner(Forkable):
         for wake in tuple(self._wake_workers) if calls else ():
             wake()
 
-    def called_after(self) -> AbstractContextManager[None]:
+    def running_pending_on_exit(self) -> AbstractContextManager[None]:
         """Return a context that runs the pending hook calls when it exits, even after an error."""
         return self  # each submit enters it, and a generator would be slower
 
@@ -118,7 +120,7 @@ class HookRunner(Forkable):
             self.run_pending()
 
     @contextmanager
-    def hosted(self, wake: Callable[[], None]) -> Iterator[None]:
+    def delegating_to_worker(self, wake: Callable[[], None]) -> Iterator[None]:
         """Within the block, leave hook calls to a worker, and call `wake` when some are queued.
 
         `wake` is called under locks, so it must not block.
@@ -146,7 +148,7 @@ class HookRunner(Forkable):
                 stack.enter_context(context())
             hook(*(copy_for_user(each) if isinstance(each, Task) else each for each in arguments))
 
-    def guarded(self, hook: Hook, *arguments: Any) -> None:
+    def call_and_log_errors(self, hook: Hook, *arguments: Any) -> None:
         """Call a hook, and log any exception.
 
         Two exceptions are passed on, since they are meant for the thread: Ctrl-C in the main

@@ -198,7 +198,7 @@ def observe_sweep(
     _set_gauge(_LAPSED_WORKERS, Count(record.host for record in lapsed))
 
 
-def forget_sweep() -> None:
+def reset_sweep_gauges() -> None:
     """Set the gauges to 0, since another process sweeps and reports now."""
     for gauge in (_READY, _NEAR_EXPIRATION, _OLDEST_READY_AGE, _LAPSED_WORKERS):
         _set_gauge(gauge, {})

@@ -26,7 +26,7 @@ _queue_log = logging.getLogger("buquet.client.hooks")
 
 _END_EVENTS = frozenset({"completed", "failed", "expired", "cancelled"})
 
-NO_THREAD_REASON = "its deadline passed while it waited for a thread"
+EXPIRED_AFTER_CLAIM_REASON = "its deadline passed while it waited for a thread"
 """The reason of a task that expired after its claim. Its last attempt counts, but never ran."""
 
 
@@ -42,7 +42,7 @@ class Reporter:
     """The handlers that this process knows, by task type, for the hooks of their registries."""
     running: dict[str, TaskHooks] = field(factory=dict)
     """The hooks of the running workers, by worker id."""
-    standby: list[TaskHooks] = field(factory=list)
+    failure_hook_sets: list[TaskHooks] = field(factory=list)
     """The hooks of all workers with `on_failed`, running or not, for the tasks of lost workers."""
     finished: dict[str, Hook] = field(factory=dict)
     """Hooks by task type prefix. Each gets every task that ends after running, and the exception of
@@ -66,7 +66,7 @@ class Reporter:
                 collect(hooks, error.task, error.exception)
         if event == "retried":
             hooks = author.retry + self._registry_hooks(task, author).retry
-            collect(hooks, _as_retried(task, revision, error))
+            collect(hooks, _state_after_retry(task, revision, error))
         elif event in _END_EVENTS:
             self._report_end(task, revision, author, error)
 
@@ -83,7 +83,7 @@ class Reporter:
             collect(author.success + own.success, task)
         elif event == "failed":
             is_own = revision.by == task.worker_id and author is not _NO_HOOKS
-            reporter = author if is_own else self._choose_reporter(task, author)
+            reporter = author if is_own else self._choose_failure_hooks(task, author)
             collect(reporter.failed + own.failed, task)
         elif event == "expired":
             collect(self._hooks.expired + own.expired, task)
@@ -92,7 +92,7 @@ class Reporter:
         handler = author.handlers.get(task.task_type) or self._handlers.get(task.task_type)
         return handler.hooks if handler else _NO_HOOKS
 
-    def _choose_reporter(self, task: Task, author: TaskHooks) -> TaskHooks:
+    def _choose_failure_hooks(self, task: Task, author: TaskHooks) -> TaskHooks:
         """Choose whose `on_failed` hooks get a lost worker's task; the newest worker on a tie."""
         running = [each.worker for each in tuple(self.running.values())]
 
@@ -100,7 +100,7 @@ class Reporter:
             has_handler = task.task_type in hooks.handlers
             return has_handler, hooks.worker is author.worker, hooks.worker in running
 
-        return max(reversed(self.standby), key=rank, default=_NO_HOOKS)
+        return max(reversed(self.failure_hook_sets), key=rank, default=_NO_HOOKS)
 
     def _log_error(self, task: Task, revision: Revision, error: AttemptError) -> None:
         attempt = f"attempt {error.task.attempt} of {task.max_retries + 1}"
@@ -149,7 +149,7 @@ class Reporter:
         self._hooks.call_later([log])
 
 
-def _as_retried(task: Task, retry: Revision, error: AttemptError | None) -> Task:
+def _state_after_retry(task: Task, retry: Revision, error: AttemptError | None) -> Task:
     """Return a task's state just after its retry, although the commit may have claimed it again."""
     if task.version == retry.version or error is None:
         return task
@@ -167,7 +167,9 @@ def _as_retried(task: Task, retry: Revision, error: AttemptError | None) -> Task
 
 
 def _has_run(task: Task, end: Revision) -> bool:
-    return task.attempt + task.reschedule_count > (end.details.get("reason") == NO_THREAD_REASON)
+    return task.attempt + task.reschedule_count > (
+        end.details.get("reason") == EXPIRED_AFTER_CLAIM_REASON
+    )
 
 
 def _describe_next_step(task: Task, revision: Revision) -> str:

@@ -85,7 +85,7 @@ def main() -> None:
         with parts.queue, signal_handlers(STOP_SIGNALS, lambda *_: None):
             _AttemptServer(channel, parts, idle_group).serve()
             for hook in parts.shutdown:
-                parts.queue.hooks.guarded(hook)
+                parts.queue.hooks.call_and_log_errors(hook)
 
 
 class _AttemptServer:

@@ -144,7 +144,7 @@ class Sweeper:
 
     def _plan_and_sweep(self, ahead: timedelta, *, full: bool = False) -> SweepReport:
         report = SweepReport()
-        with self._hooks.called_after():
+        with self._hooks.running_pending_on_exit():
             self._plan(report, ahead)
             self._sweep(report, ahead, full=full)
             self._ledger.recheck_unclear_commits()
@@ -220,7 +220,7 @@ class Sweeper:
                 if lock.try_acquire(interval * 1.9):
                     self._plan_and_sweep(ahead)
                 elif metrics := lazy_metrics.load():
-                    metrics.forget_sweep()
+                    metrics.reset_sweep_gauges()
                 if self._pruner is not None and self._pruner.try_lock():
                     self._schedules.plan()  # or a pruned, unrecorded run would be stored again
                     self._pruner.prune_some()
@@ -289,7 +289,7 @@ class Sweeper:
         """Visit batches in parallel, and call hooks after each, so that a crash loses few calls."""
         with closing(act_on_each(visit, chosen, threads=self._threads, name="sweep")) as results:
             for result in results:
-                with self._hooks.called_after():
+                with self._hooks.running_pending_on_exit():
                     yield result
 
     def _visit(self, found: ListedEntry) -> tuple[tuple[Entry, int | None] | None, Counter[str]]:

@@ -157,8 +157,8 @@ def copy_hooks(source: Queue, target: Queue) -> None:
     """Give a queue the hooks and middleware of the one that it replaces."""
     prepend_missing_hooks(source.hooks.expired, target.hooks.expired)
     prepend_missing_hooks(source.intake.middleware, target.intake.middleware)
-    standby = target.reporter.standby
-    standby += [each for each in source.reporter.standby if each not in standby]
+    known = target.reporter.failure_hook_sets
+    known += [each for each in source.reporter.failure_hook_sets if each not in known]
 
 
 def prepend_missing_hooks(hooks: Iterable[Hook], target: list[Any]) -> None:

@@ -252,11 +252,11 @@ class Drain(Run):
 
     def _poll(self) -> None:
         self._has_worked = False
-        while self.claims.count_unwritten():
+        while self.claims.count_batches_with_unwritten_results():
             if problem := self.claims.problem(only_persistent=True):
                 raise problem
             self._ledger.store.clock.sleep(STORE_RETRY_SECONDS)
-            self.claims.write_ready()
+            self.claims.write_due_results()
         self.poller.poll_once()
 
     def _rate_opens_in(self) -> float:

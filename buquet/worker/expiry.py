@@ -49,7 +49,7 @@ class Expiry:
     _next_deadlines: dict[str, float] = field(factory=dict, init=False)
     """The next deadline in each batch that was just read, by the key of its entry."""
     _fleet: tuple[WorkerRecord, ...] = field(default=(), init=False)
-    _fleet_until: float = field(default=0.0, init=False)
+    _fleet_cached_until: float = field(default=0.0, init=False)
 
     def run(self) -> None:
         """Expire tasks until the dispatcher closes."""
@@ -82,9 +82,9 @@ class Expiry:
     def _read_fleet(self) -> None:
         """Refresh the cached worker records: the roster may be too old to show all types."""
         now = self._ledger.store.clock.monotonic()
-        if now >= self._fleet_until:
+        if now >= self._fleet_cached_until:
             self._fleet = tuple(self._ledger.workers.all())
-            self._fleet_until = now + FLEET_CACHE_SECONDS
+            self._fleet_cached_until = now + FLEET_CACHE_SECONDS
 
     def _expire_when_hooks_allow(self, listed: ListedEntry) -> None:
         with (

@@ -61,10 +61,10 @@ class HandlerRegistry(Forkable):
         for name in names:
             self._drop_alias(name)
             self.handlers[name] = handler
-        self._add_script_aliases(handler)
+        self._add_module_name_aliases(handler)
         self.version = object()
 
-    def _add_script_aliases(self, handler: Handler) -> None:
+    def _add_module_name_aliases(self, handler: Handler) -> None:
         for alias in aliases(handler.function, handler.task_type):
             if alias in self._aliases:  # it could mean either function
                 self._drop_alias(alias)

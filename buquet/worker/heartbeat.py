@@ -128,7 +128,7 @@ class Heartbeat:
             batch_id_of_task(each): int(at.timestamp()) for each, at in self._recent_ends.copy()
         }
 
-    def add_to_stopped_workers(self) -> None:
+    def save_recent_batches(self) -> None:
         """Save the ids of recent batches, so that task lists find them after the worker stops."""
         if recent := self._recent_batches():
             self._ledger.workers.add_to_stopped_workers(
@@ -170,7 +170,7 @@ class Heartbeat:
                 if self._is_stopped or clock.monotonic() < due:
                     continue
             begun = max(clock.monotonic(), due)
-            self._check_lapse()  # a thread may be suspended for longer than a lease
+            self._handle_lapsed_lease()  # a thread may be suspended for longer than a lease
             try:
                 if begun >= write_at or (begun >= earliest and self._has_new_progress()):
                     self._write_record()
@@ -184,12 +184,12 @@ class Heartbeat:
                 write_at = earliest = clock.monotonic() + interval / 4
                 read_at = max(read_at, write_at)
                 logger.warning("A heartbeat of worker %s failed: %s", self._record.id, error)
-                self._check_lapse()
+                self._handle_lapsed_lease()
 
     def _has_new_progress(self) -> bool:
         return any(claim.has_new_progress for claim in self._claims.all())
 
-    def _check_lapse(self) -> None:
+    def _handle_lapsed_lease(self) -> None:
         if self._lease.has_lapsed(self._ledger.now()) and not self._has_lapsed:
             self._has_lapsed = True
             logger.error(

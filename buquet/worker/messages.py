@@ -132,7 +132,7 @@ class Reservation(NamedTuple):
     entry_key: str = ""
     limit: str = ""
     starts: Sequence[float] = ()
-    lapses: int = 0
+    lease_lapses: int = 0
     is_limited: bool = False
     """Whether the tasks have a shared limit, or a limit per process."""
 
@@ -194,7 +194,7 @@ class PollPlan(NamedTuple):
     scans: tuple[ScanKind, ...]
     wake_at: float
     read_doorbell_at: float
-    watch_every: float
+    revision_check_interval: float
     """The seconds between two reads of the store's revision, until `wake_at`."""
 
 
@@ -217,4 +217,4 @@ class LimitWrite(NamedTuple):
     slots: int | None
     starts: Sequence[float]
     begun: float
-    lapses: int
+    lease_lapses: int

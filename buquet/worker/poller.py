@@ -43,7 +43,7 @@ class Poller:
     _should_stop: Callable[[], bool] = field(default=bool, init=False)
     _doorbell_reading: DoorbellReading | None = field(default=None, init=False)
     _read_doorbell_at: float = field(default=0.0, init=False)
-    _known_types: set[str] = field(factory=set)
+    _types_needing_no_warning: set[str] = field(factory=set)
     """The task types that need no warning of a missing handler: those already warned of, and those
     that the worker was told to skip."""
 
@@ -60,7 +60,9 @@ class Poller:
             if burst and self._is_burst_done():
                 return
             seconds = max(plan.wake_at - self._ledger.now().timestamp(), 0.001)
-            self._dispatcher.timer.wait(seconds, plan.watch_every, self._has_new_revision)
+            self._dispatcher.timer.wait(
+                seconds, plan.revision_check_interval, self._has_new_revision
+            )
 
     def _has_new_revision(self) -> bool:
         return self._ledger.doorbell.revision() != self._doorbell_reading
@@ -75,7 +77,9 @@ class Poller:
         wake_at = self._ledger.now().timestamp() + pause
         with self._dispatcher.scheduling() as scheduler:
             plan = scheduler.plan()
-        self._read_doorbell_at = 0 if plan.watch_every < math.inf else plan.read_doorbell_at
+        self._read_doorbell_at = (
+            0 if plan.revision_check_interval < math.inf else plan.read_doorbell_at
+        )
         if flush_in <= 0:
             self._claims.flush()
         for kind in plan.scans:
@@ -134,7 +138,7 @@ class Poller:
         return not self._just_submitted.wait()
 
     def _has_nothing_to_do(self) -> bool:
-        if not self._dispatcher.is_idle() or self._claims.count_unwritten():
+        if not self._dispatcher.is_idle() or self._claims.count_batches_with_unwritten_results():
             return False
         with self._dispatcher.scheduling() as scheduler:
             backlog = scheduler.backlog()
@@ -184,8 +188,8 @@ class Poller:
             scheduler.roster_read(live)
 
     def _warn_of_unhandled(self, types: set[str]) -> None:
-        for task_type in sorted(types - self._known_types):
-            self._known_types.add(task_type)
+        for task_type in sorted(types - self._types_needing_no_warning):
+            self._types_needing_no_warning.add(task_type)
             logger.warning(
                 "Found tasks of type %r, for which this worker has no handler. Leaving them to "
                 "other workers. To run them here, import the module that defines their handler.",

@@ -161,7 +161,7 @@ class Run(Forkable):
             claims=self.claims,
             just_submitted=self._just_submitted,
             reads_doorbell=not context.ends_when_idle,
-            known_types=set(context.record.queue_by_type),
+            types_needing_no_warning=set(context.record.queue_by_type),
             health_file=HealthFile(health_path) if health_path else None,
         )
 
@@ -175,7 +175,7 @@ class Run(Forkable):
             lease=self.lease,
             watchdog=self.watchdog,
             hooks=self._hooks,
-            defers=self.has_pool,
+            defers_outdated=self.has_pool,
             children=self._children,
         )
 
@@ -266,7 +266,7 @@ class Run(Forkable):
         self._queue.reporter.running[self._settings.id] = self._hooks
         watch_forks(self)
         try:
-            with self._queue.hooks.hosted(self.dispatcher.call_hooks):
+            with self._queue.hooks.delegating_to_worker(self.dispatcher.call_hooks):
                 self.is_stoppable = True
                 try:
                     yield
@@ -293,7 +293,7 @@ class Run(Forkable):
             first_beat()
         except BaseException:
             self._settings.on_ending()
-            self._call_hooks(self._queue.hooks.guarded, self._hooks.shutdown)
+            self._call_hooks(self._queue.hooks.call_and_log_errors, self._hooks.shutdown)
             raise
         logger.info("Worker %s has started.", self._settings.id)
 
@@ -343,10 +343,10 @@ class Run(Forkable):
         clock = self._ledger.store.clock
         end = clock.monotonic() + FINAL_WRITES_SECONDS
         self.claims.release(left)
-        while self.claims.count_unwritten() and clock.monotonic() < end:
+        while self.claims.count_batches_with_unwritten_results() and clock.monotonic() < end:
             clock.sleep(FINAL_WRITE_RETRY_SECONDS)
-            self.claims.write_ready(at_once=True)
-        unwritten = self.claims.count_unwritten()
+            self.claims.write_due_results(at_once=True)
+        unwritten = self.claims.count_batches_with_unwritten_results()
         self.claims.forget()
         if not unwritten:
             self.claims.chores.finish()
@@ -363,10 +363,10 @@ class Run(Forkable):
             self._ledger.workers.forget(self._settings.id)
             self._ledger.store.flush()
             if self.has_pool and not self._ledger.store.shares_commits:
-                self.heartbeat.add_to_stopped_workers()
+                self.heartbeat.save_recent_batches()
         except StoreError as error:
             logger.warning("Worker %s could not unregister: %s", self._settings.id, error)
-        self._call_hooks(self._queue.hooks.guarded, self._hooks.shutdown)
+        self._call_hooks(self._queue.hooks.call_and_log_errors, self._hooks.shutdown)
         logger.info("Worker %s has stopped.", self._settings.id)
 
     def _call_hooks(self, call: Callable[[Hook], None], hooks: Iterable[Hook]) -> None:

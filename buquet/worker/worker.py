@@ -173,8 +173,8 @@ class Worker(HookDecorators):
         sweep, even if this worker is not running. Of several workers, only one is told.
         """
         register(hook, self._task_hooks.failed, "task")
-        if self._task_hooks not in self.queue.reporter.standby:
-            self.queue.reporter.standby.append(self._task_hooks)
+        if self._task_hooks not in self.queue.reporter.failure_hook_sets:
+            self.queue.reporter.failure_hook_sets.append(self._task_hooks)
         return hook
 
     def on_expired(self, hook: _Function) -> _Function:
@@ -369,7 +369,7 @@ class Worker(HookDecorators):
 
     def _shut_down(self) -> None:
         for hook in self._hooks_for(self.task_types).shutdown if self._called_startup_hooks else ():
-            self.queue.hooks.guarded(hook)
+            self.queue.hooks.call_and_log_errors(hook)
         self._called_startup_hooks.clear()
 
     def _require_handlers(self) -> None:

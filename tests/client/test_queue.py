@@ -646,7 +646,7 @@ def test_hooks_that_are_hosted_run_where_their_host_runs_them(queue: Queue) -> N
     queue.on_expired(lambda task: expired.append(task.id))
     task = queue.submit("ok", 1)
 
-    with queue.hooks.hosted(lambda: woken.append(True)):
+    with queue.hooks.delegating_to_worker(lambda: woken.append(True)):
         queue.mark_expired(task.id)
         assert (expired, woken) == ([], [True])
         queue.hooks.run_pending()
@@ -658,7 +658,7 @@ def test_no_hosted_call_is_lost_when_the_host_ends(queue: Queue) -> None:
     queue.on_expired(lambda task: expired.append(task.id))
     task = queue.submit("ok", 1)
 
-    with queue.hooks.hosted(lambda: None):
+    with queue.hooks.delegating_to_worker(lambda: None):
         queue.mark_expired(task.id)
 
     assert expired == [task.id]

@@ -92,10 +92,13 @@ def test_what_interrupts_the_thread_and_not_the_hook_goes_further(
     hooks = HookRunner()
 
     with pytest.raises(KeyboardInterrupt):
-        hooks.guarded(_raiser(KeyboardInterrupt))
+        hooks.call_and_log_errors(_raiser(KeyboardInterrupt))
     with pytest.raises(TaskTimeout):
-        hooks.guarded(_raiser(TaskTimeout))
-    assert _in_thread(lambda: hooks.guarded(_raiser(KeyboardInterrupt)) or "went on") == "went on"
+        hooks.call_and_log_errors(_raiser(TaskTimeout))
+    assert (
+        _in_thread(lambda: hooks.call_and_log_errors(_raiser(KeyboardInterrupt)) or "went on")
+        == "went on"
+    )
     assert caplog.text.count("failing failed") == 3
 
 

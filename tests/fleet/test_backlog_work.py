@@ -15,7 +15,7 @@ def places(queue):
             (lane, *place[:3], place.candidate.entry.key)
             for lane, heap in heaps.items()
             for place in heap
-            if queue._tickets.get(place.candidate.entry.key) == place.ticket
+            if queue._push_ids.get(place.candidate.entry.key) == place.push_id
         }
         for heaps in (queue._by_age, queue._at_risk)
     ]

@@ -190,7 +190,7 @@ def test_a_ring_does_not_hide_an_older_task_without_one(quiet):
 
 
 def test_a_worker_relies_on_the_doorbell_again_after_a_day(quiet, monkeypatch):
-    monkeypatch.setattr("buquet.worker.scheduler.rings.DISTRUST_SECONDS", 100)
+    monkeypatch.setattr("buquet.worker.scheduler.rings.DOORBELL_DISTRUST_SECONDS", 100)
     fleet = quiet(sweep_interval=None)
     submit_unrung(fleet)
     fleet.run(110)

@@ -42,9 +42,9 @@ def _without_hidden_tasks(assess_risk, queue, backlog, *rest):
     assess_risk(queue, known, *rest)
 
 
-def _whatever_the_deadline(keep_unchanged, queue, now):
+def _whatever_the_deadline(remove_reorderable, queue, now):
     with mock.patch.object(ready_queue, "RISK_MARGIN_SECONDS", -math.inf):
-        keep_unchanged(altered(queue, "_latest_at_risk", {}), now)
+        remove_reorderable(altered(queue, "_latest_at_risk", {}), now)
 
 
 def _from_the_present(begin_refill, table, now):
@@ -137,13 +137,13 @@ FAULTS = [
     ),
     noticed(
         "a batch keeps its place as its deadline nears",
-        f"{QUEUE}.ReadyQueue.keep_unchanged",
+        f"{QUEUE}.ReadyQueue.remove_reorderable",
         _whatever_the_deadline,
         test_backlog_work.test_kept_places_are_right_as_deadlines_near_and_a_peer_is_stuck,
     ),
     noticed(
         "a batch keeps its place when it is overtaken",
-        f"{QUEUE}.ReadyQueue.keep_unchanged",
+        f"{QUEUE}.ReadyQueue.remove_reorderable",
         with_altered("_reached", [{}]),
         test_backlog_work.test_kept_places_are_right_as_deadlines_near_and_a_peer_is_stuck,
     ),
@@ -193,7 +193,7 @@ FAULTS = [
     ),
     noticed(
         "reads of closed keys never yield",
-        f"{SCHEDULER}.YIELD_SECONDS",
+        f"{SCHEDULER}.OTHER_KINDS_FIRST_SECONDS",
         0,
         test_waiting.test_a_new_worker_runs_other_tasks_while_it_reads_closed_keys,
     ),
@@ -213,7 +213,7 @@ FAULTS = [
     noticed(
         "all batches of a slow key are needed at once",
         f"{TABLE}._trim_waiting",
-        with_altered("_rules.cost", returns(ready_queue.TaskCost(0, 0))),
+        with_altered("_rules.occupied_seconds", returns(ready_queue.OccupiedSeconds(0, 0))),
         test_waiting.test_the_backlog_of_one_slow_key_is_not_listed_for_each_start,
     ),
     noticed(
@@ -231,7 +231,7 @@ FAULTS = [
     ),
     noticed(
         "each ring on a busy queue makes all workers poll",
-        f"{RINGS}.BUSY_AFTER_SECONDS",
+        f"{RINGS}.BUSY_DOORBELL_SECONDS",
         math.inf,
         test_doorbell.test_steady_traffic_of_producers_that_do_not_ring_or_cannot_read,
         workers=4,

@@ -149,7 +149,10 @@ class Part:
             for n, each in enumerate(inputs)
         ]
         try:
-            with self.queue.hooks.called_after(), self._keys_of_ended_tasks_are_free() as answers:
+            with (
+                self.queue.hooks.running_pending_on_exit(),
+                self._keys_of_ended_tasks_are_free() as answers,
+            ):
                 tasks = insert.store(self.queue.ledger, group)
                 answers.extend(tasks)
         except SubmitUnclear as error:

@@ -291,7 +291,7 @@ def test_a_retry_in_a_parked_batch_is_found_by_others_in_time(world: World) -> N
 
     run.claims.finish(Outcome(failing, partial(transitions.retry, error="no")))
     world.clock.advance(seconds=RESULT_DELAY_SECONDS)
-    run.claims.write_ready()  # as the poll loop does
+    run.claims.write_due_results()  # as the poll loop does
 
     other = world.worker(world.queue(seed=3))
     other.task("job")(world.run)

@@ -262,7 +262,7 @@ def test_a_batch_that_cannot_be_written_costs_the_tasks_of_others_no_lease(
     run.claims.flush()
     assert queue.get(bad.id).output == "done"
     assert claims["beside it"] in run.claims.all()
-    assert run.claims.count_unwritten() == 0
+    assert run.claims.count_batches_with_unwritten_results() == 0
 
 
 @pytest.mark.parametrize("refused", ["first", "second"])
@@ -408,7 +408,7 @@ def test_a_stop_while_each_call_takes_long_and_fails_does_not_take_long_for_each
     run._end_claims()
 
     assert world.clock.monotonic() - begun <= 4 * 15
-    assert run.claims.count_unwritten() == 20
+    assert run.claims.count_batches_with_unwritten_results() == 20
 
 
 def test_a_redirect_by_a_proxy_ends_neither_the_heartbeat_nor_the_polls(

@@ -113,7 +113,7 @@ def test_a_result_waits_for_as_long_as_the_store_refuses_it(world: World, store:
         run.claims.flush()
         if run.lease.expires_at - world.clock.now() < run.lease.span / 2:
             run.heartbeat.beat()
-    assert run.claims.count_unwritten() == 1
+    assert run.claims.count_batches_with_unwritten_results() == 1
 
     store.is_refusing = False
     world.clock.advance(seconds=11)

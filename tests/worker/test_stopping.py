@@ -252,15 +252,15 @@ def test_a_withdrawn_claim_that_had_to_run_alone_blocks_no_other():
     run = world.worker()._new_run()
     run.heartbeat.beat()
     dispatcher = run.dispatcher
-    dispatcher.begin_write()
+    dispatcher.begin_claiming()
     with dispatcher.scheduling() as scheduler:
         chosen = scheduler.reserve("", [evolve(task, lost_count=2)], is_next=True)
         scheduler.claimed(chosen, 1)
-    dispatcher.end_write([alone := Claim(chosen.tasks[0], claimed_at=0.0)])
+    dispatcher.end_claiming([alone := Claim(chosen.tasks[0], claimed_at=0.0)])
     with dispatcher.scheduling() as scheduler:
         assert scheduler.verdict("ok").reason
 
-    assert dispatcher.withdraw(5.0) == [alone]
+    assert dispatcher.take_overdue_claims(5.0) == [alone]
 
     with dispatcher.scheduling() as scheduler:
         assert not scheduler.verdict("ok").reason

@@ -125,7 +125,7 @@ def test_a_result_does_not_wait_behind_a_task_that_hangs(world: Shop) -> None:
     read_one(run)
     run.do(next_claim(run))
     hanging = next_claim(run)
-    assert run.claims.count_unwritten() == 1
+    assert run.claims.count_batches_with_unwritten_results() == 1
 
     world.clock.advance(seconds=0.3)
     run.claims.flush()
@@ -155,12 +155,12 @@ def test_a_thread_writes_what_was_collected_before_it_does_anything_but_a_task(
     read_one(run)
     run.do(next_claim(run))
     others = [next_claim(run), next_claim(run)]  # other threads have them
-    assert run.claims.count_unwritten() == 1
+    assert run.claims.count_batches_with_unwritten_results() == 1
     run.dispatcher.call_hooks()
 
     run._next_job()
 
-    assert run.claims.count_unwritten() == 0
+    assert run.claims.count_batches_with_unwritten_results() == 0
     assert {each.task.id for each in run.claims.all()} == {each.task.id for each in others}
 
 
@@ -196,7 +196,7 @@ def test_whatever_interrupts_it_each_batch_is_left_as_it_was(world: Shop) -> Non
     with pytest.raises(KeyboardInterrupt):
         read_one(run)
     world.shared.before = len
-    assert run.claims.count_unwritten() == 0
+    assert run.claims.count_batches_with_unwritten_results() == 0
     assert run.dispatcher._scheduler._reserved == 0
 
     world.clock.advance(seconds=30)
@@ -219,9 +219,9 @@ def test_results_whose_write_is_interrupted_are_written_later(world: Shop) -> No
     with pytest.raises(KeyboardInterrupt):
         run.do(next_claim(run))
     world.shared.before = len
-    assert run.claims.count_unwritten() == 3
+    assert run.claims.count_batches_with_unwritten_results() == 3
     world.clock.advance(seconds=2)
-    run.claims.write_ready()
+    run.claims.write_due_results()
 
     assert set(world.statuses().values()) == {TaskStatus.COMPLETED}
 
@@ -240,13 +240,13 @@ def test_an_error_of_the_store_puts_results_off_with_growing_pauses(
             run.do(next_claim(run))
         for _ in range(100):
             write_waiting(run._context)
-            run.claims.write_ready()
+            run.claims.write_due_results()
             world.clock.advance(seconds=0.1)
         held = run._context.batches.all()
         assert [each.backoff.failures for each in held] == [4, 4]
 
     world.clock.advance(seconds=10)
-    run.claims.write_ready()
+    run.claims.write_due_results()
 
     assert set(world.statuses().values()) == {TaskStatus.COMPLETED}
 

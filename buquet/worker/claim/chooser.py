@@ -71,7 +71,7 @@ class TaskChooser:
         best = min(by_key, key=lambda each: (each.key not in freed, each in full))
         return by_key[best], best
 
-    def refine_candidate(
+    def with_pending_task_details(
         self, scheduler: Scheduler, candidate: Candidate, batch: Batch
     ) -> Candidate:
         """Return the candidate with the kind, limit key and next read time of its pending tasks."""

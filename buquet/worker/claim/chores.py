@@ -47,7 +47,9 @@ class Chores:
             is_next = not (scheduler.verdict(loaded.batch.task_type).reason or scheduler.first())
         if not is_next or context.batches.get(loaded.batch.id):
             return False
-        write = Write(context.batches.open(context, loaded), is_next=True, checks_dependencies=True)
+        write = Write(
+            context.batches.open(context, loaded), is_for_claiming=True, checks_dependencies=True
+        )
         write_group(context, [write])
         if write.error:
             raise write.error

@@ -17,7 +17,7 @@ from buquet.worker.claim.requeue import DAMAGED_REREAD_SECONDS, offer, postpone,
 from buquet.worker.claim.write import Write, with_outcomes, write_group
 from buquet.worker.messages import REREAD_SECONDS, Candidate, LimitRequest
 
-CONTENDED_SECONDS = 60.0
+PEER_PRECEDENCE_SECONDS = 60.0
 """How long other batches take precedence over a batch in which a peer has claimed tasks."""
 
 COMMIT_GRACE_SECONDS = 0.1
@@ -30,7 +30,7 @@ def read_and_claim(context: ClaimContext, first: Candidate) -> None:
     won: Sequence[Candidate] = ()
     try:
         with dispatcher.scheduling() as scheduler:
-            candidates += scheduler.take_similar(first)
+            candidates += scheduler.begin_similar_reads(first)
             is_alone = not scheduler.has_peers()
         won = _claim_tasks(context, _open_batches(context, candidates, is_alone=is_alone))
     finally:
@@ -43,14 +43,14 @@ def _open_batches(
     context: ClaimContext, candidates: Sequence[Candidate], *, is_alone: bool
 ) -> list[tuple[Candidate, ClaimedBatch]]:
     """Read and open the batches that may have tasks to claim. Requeue the other candidates."""
-    firsts, found, now = {}, [], context.ledger.now()
+    first_entries, found, now = {}, [], context.ledger.now()
     if len(candidates) > 1 and is_alone:
         unread = ((each.entry, each.modified) for each in candidates if each.is_unread)
-        firsts = context.ledger.read_first_entries(unread)
+        first_entries = context.ledger.read_first_entries(unread)
     for candidate in candidates:
         try:
-            first = firsts.get(candidate.entry.key)
-            if held := _open_batch(context, candidate, first, now, is_alone=is_alone):
+            already_read = first_entries.get(candidate.entry.key)
+            if held := _open_batch(context, candidate, already_read, now, is_alone=is_alone):
                 found.append((candidate, held))
         except BuquetError as error:
             _skip_after_error(context, candidate, error)
@@ -61,7 +61,7 @@ def _claim_tasks(
     context: ClaimContext, found: Sequence[tuple[Candidate, ClaimedBatch]]
 ) -> list[Candidate]:
     """Write claims to batches. Return the candidates in which this worker has claimed a task."""
-    writes, won = [Write(held, is_next=True) for _, held in found], []
+    writes, won = [Write(held, is_for_claiming=True) for _, held in found], []
     write_group(context, writes)
     for (candidate, _), write in zip(found, writes, strict=True):
         claimers = {task.worker_id for task in write.held.batch.tasks if task.worker_id}
@@ -85,7 +85,7 @@ def _skip_after_error(context: ClaimContext, candidate: Candidate, error: Buquet
 def _open_batch(
     context: ClaimContext,
     candidate: Candidate,
-    first: Loaded | None,
+    already_read: Loaded | None,
     now: datetime,
     *,
     is_alone: bool,
@@ -98,7 +98,7 @@ def _open_batch(
         if candidate.entry.generation > held.batch.generation:
             refresh(context, held)  # another process has made a task available
         return held
-    loaded = first or _load_batch(context, candidate, now, is_alone=is_alone)
+    loaded = already_read or _load_batch(context, candidate, now, is_alone=is_alone)
     if loaded is None:
         return None
     contended_until = _note_peer_claims(context, loaded.batch, now)
@@ -163,7 +163,7 @@ def _note_peer_claims(context: ClaimContext, batch: Batch, now: datetime) -> flo
         return 0.0
     with context.dispatcher.scheduling() as scheduler:
         scheduler.peer_seen(theirs[0].worker_id or "", batch.taken)
-    return max(task.updated_at for task in theirs).timestamp() + CONTENDED_SECONDS
+    return max(task.updated_at for task in theirs).timestamp() + PEER_PRECEDENCE_SECONDS
 
 
 def refresh(context: ClaimContext, held: ClaimedBatch) -> None:

@@ -64,7 +64,7 @@ def _offer_unclaimed(
     if not candidate.is_taken:
         not_before = max(candidate.not_before, now.timestamp() + held.backoff.left())
         candidate = candidate._replace(not_before=not_before, contended_until=held.contended_until)
-        candidate = held.chooser.refine_candidate(scheduler, candidate, held.batch)
+        candidate = held.chooser.with_pending_task_details(scheduler, candidate, held.batch)
         if candidate.not_before > now.timestamp():
             context.dispatcher.timer.wake(candidate.not_before - now.timestamp())
     scheduler.batch_seen(candidate)
@@ -93,7 +93,7 @@ def requeue(
             not_before = now.timestamp() + REREAD_SECONDS
         contended_until = 0.0 if candidate.is_taken else contended_until
         candidate = candidate._replace(not_before=not_before, contended_until=contended_until)
-        candidate = chooser.refine_candidate(scheduler, candidate, batch)
+        candidate = chooser.with_pending_task_details(scheduler, candidate, batch)
         kept_for = RATE_RESERVATION_SECONDS if candidate.waits_for is Reason.SHARED_RATE else 0
         if candidate.not_before <= now.timestamp() + kept_for:
             candidate = candidate._replace(loaded=loaded)

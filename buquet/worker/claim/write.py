@@ -49,7 +49,7 @@ class Write:
     """This worker's copy of the batch, with its claims and unwritten results."""
     may_claim: bool = True
     """Whether the write may claim tasks. Only a pool thread may, since it will soon be free."""
-    is_next: bool = False
+    is_for_claiming: bool = False
     """Whether the thread has taken the batch from the ready queue in order to claim tasks."""
     checks_dependencies: bool = False
     outcomes: Sequence[Outcome] = ()
@@ -111,15 +111,15 @@ def write_group(context: ClaimContext, writes: Sequence[Write]) -> None:
         finally:
             for write in begun:
                 write.held.end_write(write.outcomes)
-        writes = _requeue_or_continue(context, writes)
+        writes = _requeue_or_write_again(context, writes)
 
 
 def _begin_write(context: ClaimContext, write: Write) -> bool:
     """Become the only writer of a batch, and take its results. Return whether that worked."""
-    if not (write.is_next or write.held.outcomes):
+    if not (write.is_for_claiming or write.held.outcomes):
         return False
     while (outcomes := write.held.begin_write()) is None:
-        if not (write.is_next and write.held.is_closed):
+        if not (write.is_for_claiming and write.held.is_closed):
             return False
         closed = write.held  # by another thread, since the read
         write.held = context.batches.open(context, closed.loaded)
@@ -128,7 +128,7 @@ def _begin_write(context: ClaimContext, write: Write) -> bool:
     return True
 
 
-def _requeue_or_continue(context: ClaimContext, writes: Sequence[Write]) -> list[Write]:
+def _requeue_or_write_again(context: ClaimContext, writes: Sequence[Write]) -> list[Write]:
     """Return new writes for the batches that have more results, and requeue the others."""
     more, done = [], []
     for write in writes:
@@ -144,7 +144,7 @@ def _requeue_or_continue(context: ClaimContext, writes: Sequence[Write]) -> list
 
 def _commit(context: ClaimContext, writes: Sequence[Write]) -> None:
     """Commit batches, retrying those that lose a race. A write that fails gets its `error`."""
-    writes = [write for write in writes if write.is_next or write.outcomes]
+    writes = [write for write in writes if write.is_for_claiming or write.outcomes]
     if not writes:
         return
     tries = MAX_WRITE_TRIES if writes[0].may_claim else MAX_TRIES_OUTSIDE_POOL
@@ -169,7 +169,7 @@ def _try_commit(context: ClaimContext, writes: Sequence[Write], *, may_claim: bo
             drafts.append(_draft(context, write, facts, may_claim=may_claim and write.may_claim))
         except BuquetError as error:
             write.error = error
-    context.dispatcher.begin_write()
+    context.dispatcher.begin_claiming()
     try:
         _reserve(context, drafts)
         sent = [draft for draft in drafts if draft.batch is not draft.write.held.batch]
@@ -194,15 +194,15 @@ def _draft(
         batch = ledger.dependencies.check(batch, facts)
     why_late = partial(_why_late, context, held)
     batch = ledger.settle(batch, facts, but=context.worker_id, why_late=why_late)
-    ending = [each.claim for each in held.unwritten(write.outcomes)]
+    ending = [each.claim for each in held.still_claimed(write.outcomes)]
     if drain_order and may_claim:
-        may_claim = drain_order.may_claim_next(batch, with_result=not write.is_next)
+        may_claim = drain_order.may_claim_next(batch, with_result=not write.is_for_claiming)
     if not (may_claim and batch.unfinished):
         return _Draft(write, facts, batch, ending)
     tasks, limit = held.chooser.claimable(batch, facts.now, ending)
     if held.contended_until:
         tasks = tasks[: (len(tasks) + 1) // 2]
-    if limit and write.is_next and may_ask:
+    if limit and write.is_for_claiming and may_ask:
         request = LimitRequest(limit.key, limit.limit, tasks[0].kind, len(tasks), limit.value)
         if context.limits.ask(request):  # time has passed
             facts = ledger.facts(context.worker_id)
@@ -254,7 +254,7 @@ def _reserve(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
                     index.entry_of(draft.write.held.batch).key,
                     draft.claimable,
                     draft.limit,
-                    is_next=draft.write.is_next,
+                    is_next=draft.write.is_for_claiming,
                     ending=draft.ending,
                     at=draft.facts.now.timestamp(),
                 )
@@ -279,7 +279,7 @@ def _claim_reserved(draft: _Draft, lease: Lease) -> Batch:
 def _commit_arguments(draft: _Draft) -> tuple[Loaded, Batch, Facts, Errors]:
     held, outcomes = draft.write.held, draft.write.outcomes
     has_errors = any(each.error for each in outcomes)
-    stored = _outcomes_by_task(held.unwritten(outcomes)) if has_errors else {}
+    stored = _outcomes_by_task(held.still_claimed(outcomes)) if has_errors else {}
     errors = {task_id: each.error for task_id, each in stored.items() if each.error}
     return held.loaded, draft.batch, draft.facts, errors
 
@@ -313,7 +313,7 @@ def _dispatch_claims(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
             has_slots = scheduler.claimed(draft.reserved, len(draft.claims))
             for claim in draft.claims:
                 claim.lease_lost |= not has_slots
-        is_open = dispatcher.end_write([claim for each in reserving for claim in each.claims])
+        is_open = dispatcher.end_claiming([claim for each in reserving for claim in each.claims])
     if any(draft.reserved.is_limited for draft in reserving):
         dispatcher.timer.wake()
     for draft in () if is_open else reserving:
@@ -334,7 +334,7 @@ def _handle_error(context: ClaimContext, write: Write) -> None:
         logger.warning(
             "Results of batch %s could not be written (%d); trying again in %.0f s: %s",
             held.batch.id,
-            len(held.unwritten(write.outcomes)),
+            len(held.still_claimed(write.outcomes)),
             held.backoff.fail(write.error),
             write.error,
         )
@@ -347,7 +347,7 @@ def _handle_error(context: ClaimContext, write: Write) -> None:
                 )
             backoff.fail(write.error)
         context.dispatcher.timer.wake()
-    if write.is_next and write.error is None:
+    if write.is_for_claiming and write.error is None:
         backoff.succeed()
 
 
@@ -372,7 +372,7 @@ def _bisect_refused(
     if len(outcomes) > 1:
         middle = len(outcomes) // 2
         return write_again(outcomes[:middle]) or write_again(outcomes[middle:])
-    if not outcomes or outcomes[0].is_refused:
+    if not outcomes or outcomes[0].replaces_refused_result:
         return error
     if refusals == 1:
         return write_again(outcomes, refusals=refusals)
@@ -381,7 +381,7 @@ def _bisect_refused(
     claim = outcomes[0].claim
     refusal = AttemptError(claim.task, error, (type(error), error, None), logger.name)
     transition = partial(transitions.retry, error=f"its result could not be stored: {error}")
-    return write_again([Outcome(claim, transition, is_refused=True, error=refusal)])
+    return write_again([Outcome(claim, transition, replaces_refused_result=True, error=refusal)])
 
 
 def _write_results(

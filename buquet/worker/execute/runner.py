@@ -26,7 +26,7 @@ from buquet.errors import (
     retry_delay,
 )
 from buquet.events.hooks import current_task, is_ctrl_c
-from buquet.events.reporter import NO_THREAD_REASON
+from buquet.events.reporter import EXPIRED_AFTER_CLAIM_REASON
 from buquet.handlers.handler import Handler, Output
 from buquet.handlers.hooks import TaskHooks
 from buquet.values.round_trip import warn
@@ -57,7 +57,7 @@ class Runner:
     """The worker's lease. No handler starts once it has lapsed."""
     _watchdog: Watchdog
     _hooks: TaskHooks
-    _defers: bool = True
+    _defers_outdated: bool = True
     """Whether a task that needs newer code waits for another worker, or fails as in a drain."""
     _children: ChildPool | None = None
     """The processes for isolated handlers. Without them, these run like any other."""
@@ -110,7 +110,8 @@ class Runner:
             return Outcome(claim, transitions.release)
         if task.is_expired_at(latest):
             return Outcome(
-                claim, partial(transitions.expire, reason=NO_THREAD_REASON, cause="backlog")
+                claim,
+                partial(transitions.expire, reason=EXPIRED_AFTER_CLAIM_REASON, cause="backlog"),
             )
         if claim.lease_lost or self._lease.has_lapsed(latest) or self._is_paused(claim):
             return released(claim)
@@ -183,7 +184,7 @@ class Runner:
         if isinstance(error, CancelledError):
             return Outcome(claim, transitions.accept_cancel)
         if isinstance(error, HandlerOutdated):
-            if self._defers:
+            if self._defers_outdated:
                 return _deferred_outcome(claim, error)
             error = PermanentError(str(error))
         if isinstance(error, RescheduleError):

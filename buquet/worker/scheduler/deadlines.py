@@ -71,7 +71,7 @@ class Deadlines:
                     del self._tracked[key]
 
     def take_late(self, now: float) -> list[ListedEntry]:
-        """Return the entries to expire now. Each is returned again unless `move` is called."""
+        """Return the entries to expire now. Each comes again until `set_next_deadline` gets it."""
         if now < self.next_at:
             return []
         late = [each for each in self._tracked.values() if each.deadline <= now]
@@ -86,7 +86,7 @@ class Deadlines:
         self.next_at = min(*times, math.inf, now + self._poll_max if late else math.inf)
         return [each.listed for each in taken]
 
-    def move(self, key: str, deadline: float) -> None:
+    def set_next_deadline(self, key: str, deadline: float) -> None:
         """Set an entry's next deadline, as read from its batch; infinite if there is none."""
         if tracked := self._tracked.get(key):
             tracked.deadline, self.next_at = deadline, min(self.next_at, deadline)

@@ -77,9 +77,9 @@ class _Grant:
     """Whether a thread is reading or writing the stored limit."""
     refused_at: float = math.inf
     """Since when the worker has been refused slots."""
-    slots_at: float = 0.0
-    starts_at: float = 0.0
-    """When to ask for starts again after a refusal. `slots_at` is the same for slots."""
+    ask_for_slots_at: float = 0.0
+    ask_for_starts_at: float = 0.0
+    """When to ask for starts again after a refusal. `ask_for_slots_at` is the same for slots."""
 
     def spare_slots(self, now: float, ending: int = 0) -> float:
         if self.concurrency is None:
@@ -94,15 +94,15 @@ class _Grant:
         return bool(self.spacing) and self.count_stale_starts(now) == len(self.starts)
 
     def may_ask(self, now: float) -> bool:
-        if self.is_busy or now < self.starts_at:
+        if self.is_busy or now < self.ask_for_starts_at:
             return False
         if self.spare_slots(now) > 0:
             return self.lacks_starts(now)
         is_all_in_use = self.used >= (self.concurrency or math.inf)
-        return self.used < self.slots or (not is_all_in_use and now >= self.slots_at)
+        return self.used < self.slots or (not is_all_in_use and now >= self.ask_for_slots_at)
 
     @property
-    def has_surplus(self) -> bool:
+    def has_unused_slots_or_starts(self) -> bool:
         has_slots = self.stored == 0 or (self.stored or 0) > self.used
         return has_slots or (bool(self.starts) and self.spacing > RATE_RESERVATION_SECONDS)
 
@@ -111,7 +111,7 @@ class Grants:
     """The limit keys that a worker is using, and those that it knows to be closed for a while."""
 
     def __init__(self, settings: Settings, roster: Roster, *, is_remote: bool) -> None:
-        self.lapses = 0
+        self.lease_lapses = 0
         """How many times the worker's lease has lapsed before it was renewed."""
         self._worker_id, self._threads, self._lease = settings.id, settings.threads, settings.lease
         self._poll_max = settings.poll_max.total_seconds()
@@ -143,8 +143,8 @@ class Grants:
         room = max(min(grant.spare_slots(now, ending), starts), 0)
         if room + grant.may_ask(now) > reading:
             return Verdict(room=max(room - reading, 0))
-        start_at = grant.starts[come] if come < len(grant.starts) else grant.starts_at
-        slot_at = grant.slots_at if grant.slots_at > now else math.inf
+        start_at = grant.starts[come] if come < len(grant.starts) else grant.ask_for_starts_at
+        slot_at = grant.ask_for_slots_at if grant.ask_for_slots_at > now else math.inf
         if start_at > now:
             return Verdict(Reason.SHARED_RATE, start_at)
         return Verdict(Reason.SHARED_CONCURRENCY, slot_at)
@@ -175,7 +175,7 @@ class Grants:
         if refund:
             self._closed.pop(key, None)
 
-    def spend(self, key: str, start: float, now: float) -> None:
+    def note_start_used(self, key: str, start: float, now: float) -> None:
         """Record the use of `start`. If that uses up a slow rate, close the key without a read."""
         grant = self._grants[key]
         if not (grant.starts or grant.is_busy) and len(self._closed) < MAX_CLOSED_KEYS:
@@ -189,11 +189,11 @@ class Grants:
 
     def lapse(self) -> None:
         """Stop using all slots, since others may have taken them while the lease had expired."""
-        self.lapses += 1
+        self.lease_lapses += 1
         for grant in self._grants.values():
             grant.slots, grant.is_certain = 0, False
 
-    # --- requests: `begin`, then `decide` after each read, `written` after a write, and `finish`
+    # --- requests: `begin`, then `decide` after each read, `note_write` after a write, and `finish`
 
     def begin(self, request: LimitRequest, now: float) -> bool:
         """Mark a key as busy for a request. Return False if the request is pointless now."""
@@ -201,7 +201,9 @@ class Grants:
         if request.limit is None:
             if grant.starts and grant.spacing > RATE_RESERVATION_SECONDS:
                 grant.unused_start = grant.starts[-1]
-            grant.is_busy = grant.has_surplus  # claims may have used it while the request waited
+            grant.is_busy = (
+                grant.has_unused_slots_or_starts
+            )  # claims may have used it while the request waited
             grant.slots, grant.starts = min(grant.slots, grant.used), []
             return grant.is_busy
         grant.concurrency, grant.spacing = request.limit.concurrency, request.limit.spacing
@@ -210,7 +212,7 @@ class Grants:
         grant.is_busy = True
         return True
 
-    def is_short(self, key: str, record: LimitRecord, more: int) -> bool:
+    def is_short_of_slots(self, key: str, record: LimitRecord, more: int) -> bool:
         """Return whether `record` leaves this worker too few slots for `more` further tasks."""
         grant = self._grants[key]
         most = grant.concurrency or 0
@@ -230,10 +232,10 @@ class Grants:
         grant.refused_at, next_start = math.inf, record.last_start + grant.spacing
         if grant.lacks_starts(now) and next_start > now + RATE_RESERVATION_SECONDS:
             # Spread out, so that few workers race.
-            grant.starts_at = next_start - RATE_RESERVATION_SECONDS * (1 - chance * 0.75)
+            grant.ask_for_starts_at = next_start - RATE_RESERVATION_SECONDS * (1 - chance * 0.75)
             if now < record.last_start + REREAD_SECONDS:  # that start may yet be given back
-                grant.starts_at = min(grant.starts_at, now + REREAD_SECONDS)
-            self._close(request.key, Reason.SHARED_RATE, grant.starts_at, now)
+                grant.ask_for_starts_at = min(grant.ask_for_starts_at, now + REREAD_SECONDS)
+            self._close(request.key, Reason.SHARED_RATE, grant.ask_for_starts_at, now)
             return None
         if not request.tasks:
             return None
@@ -260,14 +262,14 @@ class Grants:
         del reads[: bisect_right(reads, now)]
         grant.refused_at = min(grant.refused_at, now)
         if len(reads) >= MAX_LIMIT_READS_PER_POLL and grant.stored is None:
-            grant.slots_at = now + len(reads) / MAX_LIMIT_READS_PER_POLL * self._poll_max
-            self._close(request.key, Reason.SHARED_CONCURRENCY, grant.slots_at, now)
-            insort(reads, grant.slots_at)
+            grant.ask_for_slots_at = now + len(reads) / MAX_LIMIT_READS_PER_POLL * self._poll_max
+            self._close(request.key, Reason.SHARED_CONCURRENCY, grant.ask_for_slots_at, now)
+            insort(reads, grant.ask_for_slots_at)
             return None
         longest = self._poll_max * (0.8 if self._is_remote and grant.stored != 0 else 0.1)
         pause = max((now - grant.refused_at) / 2, self._idle_slot_seconds / 4)
-        grant.slots_at = now + min(pause, longest) * (1 - chance / 4)
-        insort(reads, grant.slots_at)
+        grant.ask_for_slots_at = now + min(pause, longest) * (1 - chance / 4)
+        insort(reads, grant.ask_for_slots_at)
         holder = next((each.worker_id for each in record.holders if each.slots), None)
         is_overdue = grant.stored is None and now > grant.refused_at + SLOT_CONFIRM_SECONDS
         if is_overdue and holder:
@@ -320,13 +322,13 @@ class Grants:
         grant.stored = grant.stored if slots is None else max(slots, grant.stored or 0)
         grant.is_certain, until = False, datetime.fromtimestamp(now, UTC) + self._lease
         record = record.with_holder(self._worker_id, slots, until)
-        return LimitWrite(record, slots, starts, now, self.lapses)
+        return LimitWrite(record, slots, starts, now, self.lease_lapses)
 
-    def written(self, request: LimitRequest, write: LimitWrite, now: float) -> None:
+    def note_write(self, request: LimitRequest, write: LimitWrite, now: float) -> None:
         """Record the slots and starts that a write has gained."""
         grant = self._grants[request.key]
         grant.stored, grant.write = write.slots, write.record.write
-        grant.is_certain = write.lapses == self.lapses
+        grant.is_certain = write.lease_lapses == self.lease_lapses
         grant.starts = [*write.starts] or grant.starts
         if grant.is_certain and request.tasks:
             grant.slots, grant.confirmed_at, grant.idle_since = write.slots or 0, now, now
@@ -341,7 +343,7 @@ class Grants:
             if not (grant.used or grant.slots):
                 grant.stored = None  # no heartbeat names it, so it lapses even if the write failed
         elif pause:
-            grant.starts_at = now + pause
+            grant.ask_for_starts_at = now + pause
 
     # --- give back
 
@@ -351,16 +353,16 @@ class Grants:
             self._closed = {key: each for key, each in self._closed.items() if each.until > now}
             self._purge_at = now + 60
         requests = []
-        for key, idle_at in self.idle_times(now).items():
+        for key, idle_at in self.release_times(now).items():
             grant = self._grants[key]
-            if grant.has_surplus and (at_once or idle_at <= now):
+            if grant.has_unused_slots_or_starts and (at_once or idle_at <= now):
                 grant.is_busy = True
                 requests.append(LimitRequest(key))
             elif idle_at <= now:
                 del self._grants[key]
         return requests
 
-    def idle_times(self, now: float) -> dict[str, float]:
+    def release_times(self, now: float) -> dict[str, float]:
         """Return when to give back each key's unused room, or to forget a key without any."""
         # Slots for which this worker has no thread would keep peers idle.
         has_too_many = sum(each.slots for each in self._grants.values()) > self._threads
@@ -370,7 +372,7 @@ class Grants:
             if grant.is_busy:
                 continue
             is_in_line = grant.stored == 0 and grant.is_certain
-            if grant.has_surplus and not is_in_line:
+            if grant.has_unused_slots_or_starts and not is_in_line:
                 last_start = grant.starts[-1] + START_VALID_SECONDS if grant.starts else 0
                 times[key] = max(grant.idle_since + max(kept_for, self._write_seconds), last_start)
             elif grant.used:
@@ -378,8 +380,13 @@ class Grants:
             elif not is_in_line and key in self._closed and now < self._closed[key].until:
                 times[key] = now
             else:
-                last_need = max(grant.seen_at, grant.slots_at, grant.starts_at, *grant.starts[-1:])
+                last_need = max(
+                    grant.seen_at,
+                    grant.ask_for_slots_at,
+                    grant.ask_for_starts_at,
+                    *grant.starts[-1:],
+                )
                 times[key] = last_need + (
-                    self._poll_max if grant.slots_at else RATE_RESERVATION_SECONDS
+                    self._poll_max if grant.ask_for_slots_at else RATE_RESERVATION_SECONDS
                 )
         return times

@@ -35,7 +35,7 @@ class PollTimes(NamedTuple):
 
     poll_at: float
     read_at: float = math.inf
-    watch_every: float = math.inf
+    revision_check_interval: float = math.inf
     """The seconds between two reads of the store's revision, until the next plan."""
 
 
@@ -70,22 +70,24 @@ class Pace:
         if not scans.polled_at:
             return PollTimes(math.inf)  # the look-back comes first
         if scans.is_starting:  # only the whole backlog tells which task is first
-            return PollTimes(self._after_last_poll(longest / 2))
+            return PollTimes(self._poll_time_after_pause(longest / 2))
         if has_next:  # listing each shard of a long backlog takes time
             pause = longest * (0.8 if scans.has_long_backlog else 1)
-            return PollTimes(self._after_last_poll(pause))
+            return PollTimes(self._poll_time_after_pause(pause))
         if not self._rings.uses_revision:
             is_idle = is_free and not is_full()
-            return self._idle_times() if is_idle else PollTimes(self._next_poll(longest))
+            return self._idle_poll_times() if is_idle else PollTimes(self._next_poll(longest))
         if not is_free:
-            return PollTimes(self._after_last_poll(longest))
+            return PollTimes(self._poll_time_after_pause(longest))
         if self._rings.needs_poll:
             pause = (known + scans.poll_size) / MAX_LISTED_KEYS_PER_SECOND
-            return PollTimes(self._after_last_poll(pause))
-        watch_every = self._poll_min or REVISION_CHECK_SECONDS
-        return PollTimes(self._after_last_poll(longest), watch_every=watch_every)
+            return PollTimes(self._poll_time_after_pause(pause))
+        revision_check_interval = self._poll_min or REVISION_CHECK_SECONDS
+        return PollTimes(
+            self._poll_time_after_pause(longest), revision_check_interval=revision_check_interval
+        )
 
-    def _idle_times(self) -> PollTimes:
+    def _idle_poll_times(self) -> PollTimes:
         scans, rings = self._scans, self._rings
         polled_at = scans.polled_at
         if rings.needs_poll:
@@ -97,7 +99,7 @@ class Pace:
             poll_at = self._next_poll(self._poll_max)
         else:
             poll_at = polled_at + QUIET_POLL_FACTOR * self._poll_max
-        poll_at = min(poll_at, max(without_doorbell, scans.needed_at))
+        poll_at = min(poll_at, max(without_doorbell, scans.poll_needed_at))
         return PollTimes(poll_at, self._next_doorbell_read())
 
     def _pause_since_claim(self, moment: float) -> float:
@@ -122,7 +124,7 @@ class Pace:
             return seat.next_turn(last, pause, longest)
         return last + max(min(pause, longest), self._poll_min)
 
-    def _after_last_poll(self, pause: float) -> float:
+    def _poll_time_after_pause(self, pause: float) -> float:
         shortest = self._poll_min or REVISION_CHECK_SECONDS
         return self._scans.polled_at + min(max(pause, shortest), self._poll_max)
 

@@ -43,7 +43,7 @@ WAITING = LaneKey(-math.inf, kind="(waiting)")
 """The lane of the batches whose shared limit is known to stay closed. They are not queued."""
 
 
-class TaskCost(NamedTuple):
+class OccupiedSeconds(NamedTuple):
     """The seconds for which one task occupies the fleet's threads, and occupies its limit."""
 
     pool: float
@@ -56,7 +56,7 @@ class _HeapItem(NamedTuple):
     """The candidate's tier; in the heaps of tasks at risk, its deadline."""
     age: float | Place
     position: Position
-    ticket: int
+    push_id: int
     candidate: Candidate
 
 
@@ -72,8 +72,8 @@ class ReadyQueue:
         self._order = order
         self._roster = roster
         self._salt = salt
-        self._last_ticket = 0
-        self._tickets: dict[str, int] = {}  # a heap item with another ticket is outdated
+        self._last_push_id = 0
+        self._push_ids: dict[str, int] = {}  # a heap item with another push_id is outdated
         self._by_age: _Heaps = {}
         self._at_risk: _Heaps = {}
         self._latest_at_risk: dict[int, float] = {}  # deadlines, by priority
@@ -82,7 +82,7 @@ class ReadyQueue:
         self._reached: list[dict[int, float]] = [{}, {}, {}]
 
     def __contains__(self, key: str) -> bool:
-        return key in self._tickets
+        return key in self._push_ids
 
     def first(self, may_start: MayStart) -> Candidate | None:
         """Return the first candidate in order for which `may_start` is true."""
@@ -105,15 +105,15 @@ class ReadyQueue:
 
     def clear(self) -> None:
         """Remove all candidates."""
-        self._tickets, self._by_age, self._at_risk = {}, {}, {}
+        self._push_ids, self._by_age, self._at_risk = {}, {}, {}
 
-    def keep_unchanged(self, now: float) -> None:
+    def remove_reorderable(self, now: float) -> None:
         """Keep the candidates whose place in the order can't have changed, and remove the rest.
 
         A candidate stays if it has no limit, is not at risk, and is in the tier `OWN` or `OTHERS`.
         That keeps most of a long backlog, which would take too long to sort after each scan.
         """
-        heaps, tickets, reached = self._by_age, self._tickets, self._reached[-1]
+        heaps, push_ids, reached = self._by_age, self._push_ids, self._reached[-1]
         safe_after = max([now + RISK_MARGIN_SECONDS, *self._latest_at_risk.values()])
         self.clear()
         for lane in (lane for lane in heaps if not lane.kind):
@@ -123,14 +123,17 @@ class ReadyQueue:
                 is_settled = each.deadline > safe_after and each.due >= overtaken_until
                 if is_settled and place.rank in (OWN, OTHERS) and each.not_before <= now:
                     key = each.entry.key
-                    if tickets.get(key) == place.ticket:
-                        self._tickets[key] = place.ticket
+                    if push_ids.get(key) == place.push_id:
+                        self._push_ids[key] = place.push_id
                         self._by_age.setdefault(lane, []).append(place)
         for heap in self._by_age.values():
             heapify(heap)
 
     def assess_risk(
-        self, backlog: Sequence[Candidate], cost: Callable[[Candidate], TaskCost], now: float
+        self,
+        backlog: Sequence[Candidate],
+        occupied: Callable[[Candidate], OccupiedSeconds],
+        now: float,
     ) -> None:
         """Find the latest deadline at risk in each priority. Earlier deadlines are at risk too."""
         self._latest_at_risk, for_pool = {}, 0.0
@@ -138,7 +141,7 @@ class ReadyQueue:
             return
         for_limit: defaultdict[str, float] = defaultdict(float)
         for each in sorted(backlog, key=lambda each: (-each.entry.priority, each.due)):
-            priority, seconds, limit = each.entry.priority, cost(each), each.limit or each.kind
+            priority, seconds, limit = each.entry.priority, occupied(each), each.limit or each.kind
             for_pool += each.tasks * seconds.pool
             for_limit[limit] += each.tasks * seconds.limit
             if each.deadline < now + RISK_MARGIN_SECONDS + 2 * max(for_pool, for_limit[limit]):
@@ -148,7 +151,7 @@ class ReadyQueue:
     def push(self, candidate: Candidate, lane: LaneKey, now: float) -> None:
         """Add a candidate to the heaps of its lane."""
         entry, tier = candidate.entry, self._tier(candidate, now)
-        ticket = self._tickets[entry.key] = self._last_ticket = self._last_ticket + 1
+        push_id = self._push_ids[entry.key] = self._last_push_id = self._last_push_id + 1
         age, deadline = candidate.due, candidate.deadline
         if tier != OWN:
             # Several workers go for these, so each has an order of its own within a minute.
@@ -156,7 +159,7 @@ class ReadyQueue:
             age = age // 60 + chance
             deferral = 0 if tier == OVERTAKEN else deadline - now + RISK_MARGIN_SECONDS
             deadline += chance * RISK_MARGIN_SECONDS + deferral
-        place = _HeapItem(-entry.priority, tier, age, entry.position, ticket, candidate)
+        place = _HeapItem(-entry.priority, tier, age, entry.position, push_id, candidate)
         if self._order:
             place = place._replace(rank=OWN, age=self._order(candidate))
         if candidate.deadline <= now:
@@ -180,11 +183,11 @@ class ReadyQueue:
 
     def remove(self, key: str, lane: LaneKey) -> None:
         """Remove a candidate. Its heap items are discarded when they reach the top."""
-        if self._tickets.pop(key, None) is None:
+        if self._push_ids.pop(key, None) is None:
             return
         for heaps, name in ((self._by_age, lane), (self._at_risk, lane), (self._by_age, LATE)):
             heap = heaps.get(name)
-            while heap and self._tickets.get(heap[0].candidate.entry.key) != heap[0].ticket:
+            while heap and self._push_ids.get(heap[0].candidate.entry.key) != heap[0].push_id:
                 heappop(heap)
                 if not heap:
                     del heaps[name]

@@ -13,10 +13,10 @@ from buquet.core.doorbell import BUSY_RING_GAP_SECONDS, MAX_RING_LAG_SECONDS, Ri
 from buquet.core.keys import Entry
 from buquet.ledger.doorbell import DoorbellReading
 
-DISTRUST_SECONDS = 86400.0
+DOORBELL_DISTRUST_SECONDS = 86400.0
 """How long a worker distrusts the doorbell after it finds an entry without a ring."""
 
-BUSY_AFTER_SECONDS = 4.0
+BUSY_DOORBELL_SECONDS = 4.0
 """Once rings have covered this much time without a gap, a ring triggers no extra poll."""
 
 
@@ -64,7 +64,7 @@ class Rings:
     def is_reliable_after(self, moment: float) -> bool:
         """Return whether a ring will announce each entry that is written after a moment."""
         is_awaiting_ring = self._ring_awaited_since < math.inf
-        is_doubted = is_awaiting_ring or moment < self.unrung_at + DISTRUST_SECONDS
+        is_doubted = is_awaiting_ring or moment < self.unrung_at + DOORBELL_DISTRUST_SECONDS
         may_be_covered = moment <= max(self.covered_until, self._next_cover_until)
         return self.is_readable and not (is_doubted or may_be_covered)
 
@@ -84,7 +84,7 @@ class Rings:
     def _note_ring(self, ring: Ring, now: float, *, is_new: bool, is_unlisted: bool) -> None:
         is_covered = ring.cover and now < ring.until + BUSY_RING_GAP_SECONDS
         self._busy_since = min(self._busy_since, ring.at) if is_covered else math.inf
-        if (is_new or is_unlisted) and ring.until < self._busy_since + BUSY_AFTER_SECONDS:
+        if (is_new or is_unlisted) and ring.until < self._busy_since + BUSY_DOORBELL_SECONDS:
             self.needs_poll = True
         if ring.cover > BUSY_RING_GAP_SECONDS:
             self._next_cover_until = (

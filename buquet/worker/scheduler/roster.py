@@ -53,12 +53,14 @@ class Seat:
             return polled_at + min(max(pause, TURN_SECONDS), poll_max)
         rounds = max(round(poll_max / (self.size * TURN_SECONDS)), 1)
         length, part = poll_max / rounds, self.rank / self.size
-        idle = _tick_after(polled_at, poll_max, (part + round(part * (rounds - 1))) * length)
-        busy = _tick_after(polled_at + max(pause - length, 0), length, part * length)
+        idle = _next_periodic_time(
+            polled_at, poll_max, (part + round(part * (rounds - 1))) * length
+        )
+        busy = _next_periodic_time(polled_at + max(pause - length, 0), length, part * length)
         return min(idle, busy)
 
 
-def _tick_after(moment: float, period: float, phase: float) -> float:
+def _next_periodic_time(moment: float, period: float, phase: float) -> float:
     return ((moment + 0.001 - phase) // period + 1) * period + phase
 
 

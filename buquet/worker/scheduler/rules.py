@@ -12,7 +12,7 @@ from buquet.handlers.handler import Handler
 from buquet.worker.jobs import PREFETCH_SECONDS, SHARED_WRITE_SECONDS, Claim, must_run_alone
 from buquet.worker.messages import Candidate, Reason, Verdict
 from buquet.worker.scheduler.grants import Grants
-from buquet.worker.scheduler.ready_queue import RISK_MARGIN_SECONDS, TaskCost
+from buquet.worker.scheduler.ready_queue import RISK_MARGIN_SECONDS, OccupiedSeconds
 from buquet.worker.scheduler.roster import Roster
 from buquet.worker.scheduler.usage import LocalLimit, Usage
 
@@ -114,7 +114,7 @@ class Rules:
         limits = self._local_limits
         return limits.get(kind) or limits.get(kind.partition(" ")[0]) if limits else None
 
-    def prefetch(self, kind: str, left: int = 1) -> int:
+    def prefetch_count(self, kind: str, left: int = 1) -> int:
         """Return how many of the tasks `left` in a batch may be claimed before a thread is free."""
         if not self._mode.prefetches:
             return 0
@@ -134,7 +134,7 @@ class Rules:
             return True
         return bool(self._roster.peers) and deadline_of(task) < self._now + RISK_MARGIN_SECONDS
 
-    def cost(self, candidate: Candidate) -> TaskCost:
+    def occupied_seconds(self, candidate: Candidate) -> OccupiedSeconds:
         """Estimate for how long a task of a batch keeps the fleet, and its limit, busy."""
         kind, workers = candidate.kind, self._roster.seat(candidate.entry.task_type).size
         # A second for a type that has not run yet, and something for the requests of a batch.
@@ -144,7 +144,7 @@ class Rules:
         spacing = local.spacing(seconds) / workers if local else 0.0
         if candidate.limit and handler and (shared := handler.limit):
             spacing = max(spacing, shared.spacing, seconds / (shared.concurrency or math.inf))
-        return TaskCost(seconds / self._threads / workers, spacing)
+        return OccupiedSeconds(seconds / self._threads / workers, spacing)
 
     # --- events
 
@@ -165,7 +165,7 @@ class Rules:
         """Set the paused types, functions and queues."""
         self.paused = frozenset(paused)
 
-    def take_room(self, first: Task, count: int) -> None:
+    def count_against_local_limit(self, first: Task, count: int) -> None:
         """Count tasks of one kind against its per-process limit. A negative count is a refund."""
         if local := self.local_limit(first.kind):
             local.take(count, self._monotonic)

@@ -67,7 +67,7 @@ class Scans:
     """Whether requests cost money. Then only the owner of a delayed batch wakes for it."""
     polled_at: float = 0.0
     _look_back_at: float = 0.0
-    needed_at: float = math.inf
+    poll_needed_at: float = math.inf
     """When polls must resume even without a ring, to find entries that were seen but not kept."""
     poll_size: int = 0
     """How many keys the last poll has listed."""
@@ -145,12 +145,12 @@ class Scans:
             scan.limit = min(2 * self._whole_scan_size + SHORT_PAGE_KEYS, PAGE)
         if kind is ScanKind.POLL or not self.polled_at:
             self.polled_at = self._arranged_at = now
-            self.needed_at = math.inf
+            self.poll_needed_at = math.inf
         entries = (row.candidate.entry for row in table.rows.values())
         scan.unseen |= {each.key for each in entries if each.position >= scan.since}
         scan.after = keys.seek("", scan.since, scan.until)
 
-    def look_back_by(self, moment: float) -> None:
+    def ensure_look_back_by(self, moment: float) -> None:
         """Make the next look-back happen no later than `moment`."""
         self._look_back_at = min(self._look_back_at, moment)
 
@@ -178,7 +178,7 @@ class Scans:
         if scan.is_whole:  # a lower bound, until the scan ends
             self._whole_scan_size = max(self._whole_scan_size, scan.size)
         if scan.is_whole or scan.lanes:
-            table.raise_counts(scan.tasks)
+            table.increase_task_counts(scan.tasks)
         self._advance(scan, page)
         if polled_at and scan.after and now - self._arranged_at > self._poll_max / 2:
             self._arranged_at = now
@@ -187,7 +187,7 @@ class Scans:
 
     def ensure_poll_before(self, due: float) -> None:
         """Plan a poll in time for an entry that is not in the table, and falls due at `due`."""
-        self.needed_at = min(self.needed_at, due - self._poll_max)
+        self.poll_needed_at = min(self.poll_needed_at, due - self._poll_max)
 
     def _add_entry(self, scan: _Scan, listed: Listed, polled_at: float, now: float) -> Entry | None:
         """Add a listed entry to the table if it is new, and count its tasks."""

@@ -60,7 +60,7 @@ class Lane:
     tasks: int = 0
     """About how many tasks the lane has, including any beyond the cut."""
     reads_left: float = math.inf
-    needed_at: float = math.inf
+    refill_needed_at: float = math.inf
     """The lane is refilled after `reads_left` more reads, or at this time."""
     is_refilling: bool = False
 
@@ -72,10 +72,10 @@ class Lane:
     @property
     def refill_at(self) -> float:
         """When to list the lane's oldest entries again."""
-        return 0 if self.reads_left <= 0 else self.needed_at
+        return 0 if self.reads_left <= 0 else self.refill_needed_at
 
 
-class _ReadyTime(NamedTuple):
+class _CandidateReadyTime(NamedTuple):
     at: float
     key: str
 
@@ -99,7 +99,7 @@ class Table:
         self._late_after = late_after
         self._by_limit: dict[str, dict[str, TableRow]] = {}
         self._hints: dict[str, str] = {}  # the digests of taken entries, by their keys
-        self._alarms: list[_ReadyTime] = []  # a heap
+        self._alarms: list[_CandidateReadyTime] = []  # a heap
         self._trim_at = MAX_CANDIDATES
 
     def add(self, candidate: Candidate, now: float) -> TableRow | None:
@@ -155,7 +155,7 @@ class Table:
         if row.ready_at <= now:
             self._queue.push(row.candidate, row.lane, now)
         elif row.ready_at < math.inf:
-            heappush(self._alarms, _ReadyTime(row.ready_at, row.candidate.entry.key))
+            heappush(self._alarms, _CandidateReadyTime(row.ready_at, row.candidate.entry.key))
 
     def take(self, key: str) -> LaneKey:
         """Take a candidate out of the ready queue while its batch is read. Return its lane."""
@@ -253,8 +253,8 @@ class Table:
                 hidden = max(lane.tasks - sum(each.tasks for each in kept), 0)
                 kept[-1] = kept[-1]._replace(tasks=kept[-1].tasks + hidden)
             backlog += [] if name is LATE else kept
-        self._queue.assess_risk(backlog, self._rules.cost, now)
-        self._queue.keep_unchanged(now)
+        self._queue.assess_risk(backlog, self._rules.occupied_seconds, now)
+        self._queue.remove_reorderable(now)
         self._alarms = []
         for key, row in self.rows.items():
             if key not in self._queue:
@@ -309,9 +309,9 @@ class Table:
                 # With a deadline it may be at risk, and go before the older ones of its key.
                 turn = f"{each.limit} {ttl_class(each)}"
                 needed_at[row] = min(row.ready_at + ahead[turn], each.deadline)
-                ahead[turn] += self._rules.cost(each).limit
+                ahead[turn] += self._rules.occupied_seconds(each).limit
         for row in sorted(needed_at, key=needed_at.__getitem__)[room:]:
-            lane.needed_at = min(lane.needed_at, needed_at[row])
+            lane.refill_needed_at = min(lane.refill_needed_at, needed_at[row])
             self._cut(lane, row.candidate)
         return [row for row in rows if row.candidate.entry.key in self.rows]
 
@@ -339,10 +339,10 @@ class Table:
             first = lane.first if self._roster.peers else None  # only peers change what is kept
             since = min(since, lane.cut or end, first or end)
             until = max(until, end if lane.cut else lane.last or end)
-            lane.cut, lane.needed_at, lane.is_refilling = None, math.inf, True
+            lane.cut, lane.refill_needed_at, lane.is_refilling = None, math.inf, True
         return due, since, until
 
-    def raise_counts(self, tasks: Mapping[LaneKey, int]) -> None:
+    def increase_task_counts(self, tasks: Mapping[LaneKey, int]) -> None:
         """Raise each lane's task count to the number that a scan has found so far."""
         for name, lane in self.lanes.items():
             lane.tasks = max(lane.tasks, tasks.get(name, 0))

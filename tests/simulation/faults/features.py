@@ -129,7 +129,7 @@ def _(claimed, scheduler, *rest):
 add(
     "leak",
     "unused slots are kept",
-    f"{GRANTS}.idle_times",
+    f"{GRANTS}.release_times",
     with_altered("_write_seconds", math.inf),
 )
 add(

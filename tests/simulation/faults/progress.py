@@ -34,7 +34,7 @@ def _(reserve, scheduler, *rest, **options):
     return reserve(altered(scheduler, "first", lambda ending: scheduler.first()), *rest, **options)
 
 
-_without_waiting = with_altered("_await_write", skip)
+_without_waiting = with_altered("_make_lower_priorities_wait", skip)
 add("priority", "a batch that has lost a race is passed", f"{SCHEDULER}.claimed", _without_waiting)
 add(
     "priority",

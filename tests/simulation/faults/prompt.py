@@ -90,7 +90,7 @@ add(
 add(
     "prompt",
     "a new worker relies on a doorbell that has never rung",
-    "worker.scheduler.pace.Pace._idle_times",
+    "worker.scheduler.pace.Pace._idle_poll_times",
     with_altered("_doorbell_trial_until", 0),
 )
 add(

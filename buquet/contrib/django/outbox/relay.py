@@ -96,7 +96,7 @@ class Relay:
 
         def finish() -> Task | None:
             try:
-                with queue.hooks.called_after():
+                with queue.hooks.running_pending_on_exit():
                     task = self._finish_submit(row, first, delivery)
             except Exception as error:  # noqa: BLE001 -- kept with the row, or raised
                 # A retry after the idempotency key has lapsed would create the duplicate.

@@ -44,7 +44,7 @@ class ErrorClass:
     module: str
     qualname: str
     bases: list[ErrorClass]
-    is_listed: list[bool]
+    retry_class_matches: list[bool]
     """One flag for each same-named class in `retry_on` and `give_up_on`: true for this class."""
 
     @classmethod
@@ -55,7 +55,9 @@ class ErrorClass:
             module=str(kind.__module__).replace(SCRIPT_MODULE, "__main__"),
             qualname=kind.__qualname__,
             bases=[cls.of(each, handler) for each in _exception_bases(kind)],
-            is_listed=[each is kind for each in _retry_classes_named(name_of(kind), handler)],
+            retry_class_matches=[
+                each is kind for each in _retry_classes_named(name_of(kind), handler)
+            ],
         )
 
     def find(self, handler: Handler) -> Any:
@@ -65,7 +67,7 @@ class ErrorClass:
         name = f"{self.module}.{self.qualname}"
         listed = _retry_classes_named(name, handler)
         # A child lacks the options that a main block gives, so then the name has to do.
-        for each, is_same in zip(listed, self.is_listed or [True], strict=False):
+        for each, is_same in zip(listed, self.retry_class_matches or [True], strict=False):
             if is_same:
                 return each
         bases = [each.find(handler) for each in self.bases]
