@@ -28,11 +28,12 @@ MAX_UNDATED_RESPONSES = 3
 """After this many responses without a `Date`, the store is assumed never to send one."""
 
 MAX_RESPONSE_SECONDS = 30.0
-"""A response that took more seconds than this is not used for the time. No request may take so
-long, so the process was suspended meanwhile."""
+"""A response that took more seconds than this is not used to learn the store's time. Requests time
+out sooner, so the process must have been suspended meanwhile."""
 
 MAX_DRIFT_RATE = 0.001
-"""The most drift between two clocks, in seconds per second. Each may be slewed by half of it."""
+"""The most that two clocks drift apart, in seconds per second. Time synchronization may speed up or
+slow down each clock by half of this."""
 
 JUMP_THRESHOLD_SECONDS = 1.0
 """If the wall clock moves by more seconds than this against the monotonic clock, it was set, or the
@@ -46,10 +47,10 @@ class Event(Protocol):
         """Wake all waiting threads."""
 
     def clear(self) -> None:
-        """Make the next `wait` wait."""
+        """Reset the event, so that `wait` blocks again."""
 
     def is_set(self) -> bool:
-        """Return whether it is set."""
+        """Return whether the event is set."""
 
     def wait(self, timeout: float | None = None) -> bool:
         """Wait until it is set, or for `timeout` seconds; return whether it is set."""
@@ -87,7 +88,8 @@ class SystemClock:
     def monotonic(self) -> float:
         """Return the machine's monotonic time, in seconds.
 
-        On Linux and macOS it includes suspended time, so a commit knows that it took too long.
+        On Linux and macOS it keeps counting while the machine is suspended. So a commit that spans
+        a suspension notices that it has exceeded its time limit.
         """
         return (
             time.monotonic()
@@ -136,12 +138,15 @@ class StoreClock:
 
     @property
     def is_synced(self) -> bool:
-        """Whether the time is known, or the store's responses have no date."""
+        """Whether the store's time has been learned, or can't be, for lack of `Date` headers."""
         self._detect_clock_jump()
         return self._is_known or self._undated_count >= MAX_UNDATED_RESPONSES
 
     def observe(self, date: datetime | None, sent: float, received: float) -> None:
-        """Learn from one response. After several without a date, the local time is used."""
+        """Update the estimate of the store's time from the `Date` header of one response.
+
+        If several responses have no date, the local time is used.
+        """
         if date is None:
             self._undated_count += 1
             if self._undated_count == MAX_UNDATED_RESPONSES and not self._is_known:
@@ -172,9 +177,10 @@ class StoreClock:
     def now(self) -> datetime:
         """Return the store's time, to within a round trip.
 
-        Before the first response, this is the local time. While all responses were slow, it errs on
-        the early side, so no task expires before its deadline. Better bounds never make it go back:
-        otherwise, a task that a process has just stored could seem not to be due yet.
+        Before the first response, this is the local time. If all responses so far were slow, the
+        estimate errs on the early side, so no task expires before its deadline. A more precise
+        estimate never makes the result go back: otherwise, a task that this process has just stored
+        could seem not to be due yet.
         """
         if self._bounds is None:
             return self._local.now()
@@ -206,7 +212,7 @@ class StoreClock:
                 self._is_known, self._undated_count = False, 0
 
     def _drift(self) -> float:
-        """Return by how much the clocks may have drifted apart since the bounds were taken."""
+        """Return the most seconds that the two clocks may have drifted since the last response."""
         return (self._local.monotonic() - self._bounds_at) * MAX_DRIFT_RATE
 
     def _warn_of_skew_once(self) -> None:

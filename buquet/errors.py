@@ -18,7 +18,7 @@ def _to_tuple(values: Iterable[Any]) -> tuple[Any, ...]:
 
 
 def shortened(message: str) -> str:
-    """Cut the middle out of a message that quotes a huge value. The advice at its end stays."""
+    """Cut the middle out of a very long error message, so that the advice at its end stays."""
     return message if len(message) <= 2000 else f"{message[:150]} … {message[-250:]}"
 
 
@@ -108,9 +108,9 @@ class InvalidTransition(TaskError):
     """Raised when a task's status does not allow the operation."""
 
     status: str
-    """The status that does not allow it."""
+    """The task's status, which does not allow the operation."""
     reason: str = ""
-    """An additional sentence, or empty."""
+    """A sentence that is added to the error message, or empty."""
 
     verb = "changed"
 
@@ -180,7 +180,8 @@ class TaskExpired(TaskNotCompleted):
     """The error of the last attempt; None if there was none."""
 
     cause = ""
-    """The task's `expiry_reason`, if a dependency or an operator ended it."""
+    """The task's `expiry_reason` if a dependency or an operator made it expire; empty if it simply
+    missed its deadline."""
 
     @property
     def reason(self) -> str:
@@ -249,11 +250,11 @@ class UniqueConflict(BuquetError):
 
     key: str
     task_id: str
-    """The task that has the key."""
+    """The id of the existing task that has the unique key."""
     task_type: str
-    """The type of that task."""
+    """The type of the existing task that has the unique key."""
     status: str | None = None
-    """The status of that task, if only the input differs."""
+    """The status of the existing task; None if the conflict is that its type differs."""
     has_other_dependencies: bool = False
 
     def __str__(self) -> str:
@@ -274,7 +275,8 @@ class SubmitUnclear(BuquetError):
     """Raised by `submit` when it is unclear whether the task is stored."""
 
     task_ids: tuple[str, ...] = field(converter=_to_tuple)
-    """The ids of the tasks, if they are stored. Use `queue.get` later to find out."""
+    """The ids that the tasks have if they were stored. Call `queue.get` later to find out whether
+    they were."""
     cause: str
 
     def __str__(self) -> str:
@@ -381,7 +383,7 @@ class DamagedObject(BuquetError):
 
 
 class LossyValueWarning(UserWarning):
-    """Issued for an argument or a result that is stored, but does not arrive whole."""
+    """Issued if an argument or result can be stored as JSON, but loses information that way."""
 
 
 class HandlerOutdated(BuquetError):
@@ -445,7 +447,8 @@ class RescheduleError(HandlerSignal):
     """
 
     delay_seconds: float = field(converter=in_seconds)
-    """How much later. Less than a second counts as a second, so that other tasks get their turn."""
+    """How many seconds later the task runs again. Less than a second counts as a second, so that
+    other tasks get their turn."""
     extend_expiration_seconds: float | None = field(default=None, converter=in_seconds)
     """By how much to extend the deadline, if there is one."""
 
@@ -471,7 +474,7 @@ class TooManyLostThreads(BuquetError):
     """
 
     lost: int
-    """How many threads were abandoned."""
+    """How many threads the worker gave up on, because their handlers ran on after a timeout."""
 
     def __str__(self) -> str:
         return (

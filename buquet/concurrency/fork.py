@@ -13,7 +13,8 @@ class Forkable:
     """An object that must prepare for forks of its process. Register it with `watch_forks`."""
 
     has_connections = False
-    """Whether it must also be reset after a fork that skips Python's hooks: see `notice_fork`."""
+    """Whether the object holds connections. If so, `notice_fork` also resets it after a fork by C
+    code, which skips Python's fork hooks."""
 
     def before_fork(self) -> None:
         """Run in the parent before the fork."""
@@ -29,7 +30,7 @@ class Forks:
     """Calls the methods of all `Forkable` objects around each fork of this process.
 
     While one thread prepares to fork, it may wait for connections to be returned. Other threads
-    that want to fork wait at the gate, because stores must not be prepared twice.
+    that want to fork wait for a lock meanwhile, because a store must not be prepared twice.
     """
 
     def __init__(self) -> None:
@@ -44,13 +45,13 @@ class Forks:
             self._forkables.add(forkable)
 
     def before(self) -> None:
-        """Prepare all objects, and keep other threads from forking."""
+        """Call `before_fork` on all watched objects, and keep other threads from forking."""
         self._gate.acquire()
         self._forking.extend(self._forkables)
         self._call_each("before_fork")
 
     def after_in_parent(self) -> None:
-        """Resume all objects in the parent."""
+        """Call `after_fork_in_parent` on all watched objects, and let other threads fork again."""
         try:
             self._call_each("after_fork_in_parent")
         finally:
@@ -58,7 +59,7 @@ class Forks:
             self._gate.release()
 
     def after_in_child(self) -> None:
-        """Reset all objects in the child."""
+        """Call `after_fork_in_child` on all watched objects."""
         try:
             self._call_each("after_fork_in_child")
         finally:

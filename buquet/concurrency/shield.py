@@ -52,7 +52,7 @@ class Shield:
             raise waiting
 
     def interrupt(self, error: type[BaseException]) -> None:
-        """Raise an exception in the shield's thread, as soon as that is outside the shield."""
+        """Raise an exception in this shield's thread: now, or when it leaves its `with` block."""
         with self._lock:
             if self._depth:
                 self._deferred = error
@@ -77,7 +77,7 @@ class Shield:
         self._in_flight = None
 
     def _make_tracked_error_class(self, error: type[BaseException]) -> type[BaseException]:
-        """Return a subclass of the error that records when it is raised."""
+        """Return a subclass of `error` that tells the shield when the thread has received it."""
 
         def arrive(_: BaseException, *__: object) -> None:
             self._in_flight = self._deferred = None

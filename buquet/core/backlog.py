@@ -26,12 +26,14 @@ class Backlog:
     scheduled: int = 0
     """Scheduled for later, including retries."""
     near_expiration: int = 0
-    """Tasks with a deadline within five minutes, unless postponed. An estimate counts every task of
-    a batch with such a deadline."""
+    """How many tasks have a deadline within five minutes. Tasks that are due later count only if
+    they are retries. When estimated from index keys, it includes every task of a batch that has
+    such a deadline."""
     oldest_due_at: datetime | None = None
     """When the oldest ready task was due."""
     running: int = 0
-    """Running or claimed. The keys of entries do not show this."""
+    """How many tasks are running or claimed. Only reading the batches shows this; index keys
+    don't."""
     retrying: int = 0
     """Scheduled tasks that wait after a failed attempt."""
     waiting: int = 0
@@ -79,10 +81,10 @@ class Backlog:
             self._update_oldest_due(other.oldest_due_at)
 
     def count(self, entry: Entry, now: datetime, *, not_pending: int = 0, late: int = 0) -> None:
-        """Add the tasks of an index entry, as an estimate.
+        """Add the tasks of an index entry to the counts, as an estimate.
 
-        An entry counts the tasks that were unfinished when it was written. `not_pending` of them
-        are known to have ended or started since, and `late` of them are past their deadline.
+        The entry's key says how many tasks were unfinished when it was written. `not_pending` of
+        them are known to have ended or started since, and `late` of them are past their deadline.
         """
         self.late += late
         is_near = entry.has_expired_at(now + NEAR_DEADLINE) and not entry.has_expired_at(now)
@@ -123,7 +125,7 @@ class Backlog:
 
 
 def is_late(task: Task, now: datetime, leases: Mapping[str, datetime]) -> bool:
-    """Return whether a task is past its deadline and held by no worker, so a sweep expires it."""
+    """Return whether an unfinished task is past its deadline, and no live worker holds it."""
     is_lost = task.status is TaskStatus.RUNNING and held_until(task, leases) <= now
     return (is_lost or task.status is TaskStatus.PENDING) and task.is_expired_at(now)
 
@@ -134,7 +136,10 @@ def is_retrying(task: Task) -> bool:
 
 
 def is_likely_retry(entry: Entry) -> bool:
-    """Guess whether a future entry belongs to a retry, the usual reason why an entry has moved."""
+    """Guess whether an entry that is due in the future belongs to tasks that await a retry.
+
+    The guess is yes if the entry has moved since the submit, since retries are the usual cause.
+    """
     first_generation = 1 if is_derived_id(entry.batch_id) else 0
     return entry.generation > first_generation and not entry.is_waiting
 

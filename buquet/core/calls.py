@@ -1,4 +1,4 @@
-"""Recognizes tasks that call a Django function: all that the lower layers know of Django."""
+"""Recognizes the tasks that `django.tasks` submits. The core needs nothing else of Django."""
 
 from __future__ import annotations
 

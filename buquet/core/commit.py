@@ -60,7 +60,7 @@ class Commit:
 
     @property
     def is_claim(self) -> bool:
-        """Whether the commit only claims tasks. Losing such a commit just leaves them pending."""
+        """Whether the commit only claims tasks. If a power cut undoes it, they stay pending."""
         return {each.event for _, each in self.revisions} == {"claimed"}
 
 

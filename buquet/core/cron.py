@@ -54,9 +54,10 @@ _FIELDS = (
 
 
 def normalized(line: Any, timezone: Any) -> tuple[Any, Any]:
-    """Convert a cron expression and time zone to the standard form, which older workers can read.
+    """Rewrite a cron expression and time zone in standard syntax, which older workers can read.
 
-    Anything else is returned unchanged, for `parse_cron` and `zone` to check.
+    For example, `monday` becomes `mon`, and a `TZ=` prefix becomes the time zone. Invalid values
+    are returned unchanged, for `parse_cron` and `zone` to reject.
 
     Raises:
         InvalidOptions: if the line names another zone.

@@ -1,8 +1,9 @@
-"""Records which fields of a payload were left to their defaults.
+"""Records which fields of a task's input or output were left to their defaults.
 
-The JSON always contains every field. In memory, each JSON object carries flags for its members. In
-the store, the flags are a note: a short string beside the payload, with one compressed byte for
-each member.
+The JSON always contains every field, so this is kept separately, as bit flags for each field:
+`UNSET`, `OPTIONAL`, `DERIVABLE` and `HAD_PYDANTIC_TYPES`. In memory, a `FlaggedDict` carries the
+flags of its fields. In the store, they are a note: a short string beside the payload, which
+compresses one byte for each field.
 """
 
 from __future__ import annotations
@@ -17,20 +18,25 @@ from buquet.core import payload
 from buquet.core.model import Task
 
 UNSET = 1
-"""Flag: the field is not in a pydantic model's `model_fields_set`."""
+"""A bit flag on a payload's field: it was not set explicitly, so it is not in its pydantic model's
+`model_fields_set`."""
 OPTIONAL = 2
-"""Flag: the value is a default, so a class that lacks the field may ignore it."""
+"""A bit flag on a payload's field: its value is just the default, so a version of the class that
+lacks the field may ignore it."""
 DERIVABLE = 4
-"""Flag: the value can be derived from the other fields, so unique keys leave it out."""
+"""A bit flag on a payload's field: its value follows from the other fields, so it is left out when
+the key of a unique task is computed."""
 HAD_PYDANTIC_TYPES = 8
-"""Flag: the value held instances of pydantic's URL or date types, rather than plain strings."""
+"""A bit flag on a payload's field: before encoding, its value held instances of pydantic's URL or
+date types, rather than plain strings."""
 
 MAX_NOTE_CHARS = 32 * 1024
-"""The length limit of a note, since each write of the batch repeats it."""
+"""The length limit of the note that lists a payload's defaulted fields. It is limited because each
+write of the batch includes it."""
 
 
 class FlaggedDict(dict[str, Any]):
-    """A JSON object with flags for some of its members."""
+    """A JSON object with bit flags for its fields, such as "this value is just the default"."""
 
     __slots__ = ("flags",)
 
@@ -42,7 +48,10 @@ class FlaggedDict(dict[str, Any]):
         return FlaggedDict, (dict(self), self.flags)
 
     def __setitem__(self, key: str, value: Any) -> None:
-        """Set a member and clear its flags, since a caller may edit the result of `prepare`."""
+        """Set a field, and clear its bit flags, such as "this value is just the default".
+
+        They described the old value. A caller may edit the input that `prepare` returns.
+        """
         super().__setitem__(key, value)
         self.flags = {**self.flags, key: 0}
 
@@ -50,13 +59,13 @@ class FlaggedDict(dict[str, Any]):
 
 
 def members(value: Any, flag: int) -> set[str]:
-    """Return the keys of a JSON object that have this flag."""
+    """Return the keys of a JSON object for which a bit flag, such as `UNSET`, is set."""
     flags = value.flags if type(value) is FlaggedDict else {}
     return {key for key, each in flags.items() if each & flag}
 
 
 def without(value: Any, flag: int) -> Any:
-    """Return a copy of a payload without the members that have a flag."""
+    """Return a deep copy of a payload without the fields that have a bit flag, such as `UNSET`."""
     if isinstance(value, dict):
         gone = members(value, flag)
         return {key: without(each, flag) for key, each in value.items() if key not in gone}
@@ -64,7 +73,10 @@ def without(value: Any, flag: int) -> Any:
 
 
 def note_of(value: Any) -> str:
-    """Encode a payload's flags as a note; empty if the payload has no `FlaggedDict` object."""
+    """Return the note for a payload: a string that records which of its fields are defaults.
+
+    It is empty if the payload contains no `FlaggedDict`.
+    """
     if payload.is_plain(value):
         return ""
     objects = list(_walk_objects(value))
@@ -79,7 +91,10 @@ def note_of(value: Any) -> str:
 
 
 def flagged(value: Any, note: str) -> Any:
-    """Return a copy of a payload with the flags from a note. Ignore a note that doesn't match."""
+    """Return a copy of a payload whose objects know which fields are defaults, as `note` says.
+
+    The objects become `FlaggedDict`s. A note that was made for another payload is ignored.
+    """
     if not 0 < len(note) <= MAX_NOTE_CHARS or not note.startswith(f"{_digest(value)}:"):
         return payload.copy(value)
     try:
@@ -89,12 +104,12 @@ def flagged(value: Any, note: str) -> Any:
 
 
 def input_with_flags(task: Task) -> Any:
-    """Return a copy of a task's input with its flags."""
+    """Return a copy of a task's input whose objects know which fields were left to defaults."""
     return flagged(task.input, input_note(task))
 
 
 def input_note(task: Task) -> str:
-    """Return the note with the flags of a task's input; empty if the note is out of date."""
+    """Return the note that says which input fields are defaults; empty if it is out of date."""
     note = task.input_defaults
     # Version 0.2 keeps the note when it replaces the input, perhaps by equal JSON that means more.
     replaced = note and [each.version for each in task.history if each.event == "replaced"]

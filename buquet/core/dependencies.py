@@ -13,29 +13,37 @@ MAX_DEPENDENCIES = 100_000
 """How many dependencies a task may have."""
 
 RECHECK_EVERY = timedelta(minutes=3)
-"""How often a waiting task is checked, in case the process that should wake it has died."""
+"""How often the dependencies of a waiting task are checked again. Normally the process that ends a
+dependency checks them, but it may have died first."""
 
 MARK_LIFETIME = timedelta(hours=1)
-"""How long a mark protects tasks from pruning while their dependent is not yet stored or
-replayed."""
+"""How long a mark keeps dependencies from being pruned while no unfinished task depends on them.
+Their dependent may be about to be stored or replayed."""
 
 SAVE_CURSOR_AFTER_BATCHES = 8
-"""A check stores `Task.cursor` only after it has passed this many finished batches."""
+"""A check of a task's dependencies saves its progress, in `Task.cursor`, only if it has found at
+least this many more batches whose dependencies have ended."""
 
 MAX_READS_PER_CHECK = 200
-"""The most batches that one check reads. Another check continues from the cursor."""
+"""The most batches that one check of a task's dependencies reads. The next check continues where it
+stopped."""
 
 READ_AHEAD_BATCHES = 15
-"""The most batches that a check prefetches in parallel: one for every two that it has passed."""
+"""The most batches that a check of dependencies reads ahead in parallel. It starts with none, and
+adds one for every two batches that it has checked."""
 
 BatchesToWake = dict[str, set[str]]
-"""The ids of the batches to check, each with the batches in which a dependency has failed."""
+"""Maps the id of each batch whose waiting tasks must be checked to the ids of the batches in which
+one of their dependencies has failed."""
 
 ReadBatch = Callable[[str, Sequence[str]], Batch | None]
 
 
 def tasks_in(batch: Batch | None, runs: str) -> dict[str, Task | None]:
-    """Return the tasks with the packed ids `runs`, by id, with None for a missing task."""
+    """Look up tasks in a batch, and return them by id, with None for a missing task.
+
+    `runs` has their ids, as a string from `id_runs.pack`.
+    """
     there = {task.id: task for task in batch.tasks} if batch else {}
     return {task_id: there.get(task_id) for task_id in id_runs.unpack(runs)}
 

@@ -14,16 +14,19 @@ from buquet.core.keys import Entry
 from buquet.core.model import TaskStatus
 
 RING_IF_DUE_WITHIN_SECONDS = 3700.0
-"""An entry that is due further ahead needs no ring, since workers list at least hourly."""
+"""A new entry needs a ring only if it is due within this time. Workers find later entries anyway,
+since they list the index at least hourly."""
 
 BUSY_RING_GAP_SECONDS = 1.0
-"""The queue counts as busy if rings are closer than this: they then cost more than listings do."""
+"""The queue counts as busy if rings are less than this far apart. Ringing for each entry would then
+cost more than letting workers list the index continually."""
 
 MAX_COVER_SECONDS = 30.0
 
 MAX_RING_LAG_SECONDS = 3.0
-"""The longest time from an entry's modification time to its ring. The modification time is rounded
-down, a ring takes up to a second, and clocks differ."""
+"""The longest that a ring's time can be after the modification time of the entry that it announces.
+This allows for rounded modification times, a ring that takes up to a second, and clocks that
+differ."""
 
 
 class Ring(NamedTuple):
@@ -31,8 +34,8 @@ class Ring(NamedTuple):
 
     at: float = 0.0
     cover: float = 0.0
-    """For how many seconds later entries need no ring of their own, because workers keep
-    listing."""
+    """For how many seconds after this ring workers keep listing the index. Entries written in that
+    time need no ring of their own."""
 
     @property
     def until(self) -> float:
@@ -80,7 +83,7 @@ def encode(ring: Ring) -> bytes:
 
 
 def decode(body: bytes, now: float) -> Ring:
-    """Decode a ring. Return an empty ring if it is damaged or lies in the future."""
+    """Decode the doorbell's JSON. Return a blank `Ring()` if it is damaged or in the future."""
     try:
         found = codec.loads(body)
         ring = Ring(float(found["at"]), float(found["cover"]))

@@ -1,4 +1,4 @@
-"""Packs task ids into a string of runs: `{id}+99` is that task and the next 99 of its batch."""
+"""Packs lists of task ids into short strings: `{id}+99` is a task and the next 99 of its batch."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ def unpack(runs: str) -> Iterator[str]:
 
 @lru_cache(maxsize=8)
 def by_batch(runs: str) -> dict[str, str]:
-    """Split a packed string into one for each batch id, in order of first appearance."""
+    """Split a string of packed task ids by batch. Return the packed ids of each, by batch id.
+
+    The batches are in order of first appearance.
+    """
     found: dict[str, list[str]] = {}
     for run in runs.split():
         found.setdefault(f"{run[:32]}0000", []).append(run)

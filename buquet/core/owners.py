@@ -1,4 +1,4 @@
-"""Tracks which app declares each schedule, and which schedules it has dropped (orphans)."""
+"""Tracks which app declares each schedule, and which schedules it has stopped declaring."""
 
 from __future__ import annotations
 
@@ -22,16 +22,18 @@ class Owner:
     folder: str = ""
     task_types: tuple[str, ...] = ()
     declared: Mapping[str, str] = field(factory=dict)
-    """The fingerprints of its schedules, by name."""
+    """The schedules that this owner declares: a digest of each (see `fingerprint`), by name."""
     dropped: Mapping[str, str] = field(factory=dict)
-    """The fingerprints of the schedules that it no longer declares, by name."""
+    """The schedules that this owner no longer declares: a digest of each (see `fingerprint`), by
+    name."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
     def is_later_deploy_of(self, old: Owner, served: Collection[str]) -> bool:
         """Return whether this owner is a later deploy of the app `old`.
 
-        Equal names are not enough, since many apps have a module `tasks`. An equal folder counts
-        only if no live worker serves the old task types, since many containers use `/app`.
+        An equal name is not enough, since many apps have a module `tasks`. The two must also share
+        a task type or their folder. Many containers use `/app`, so the folder counts only if none
+        of the old task types is in `served`, the types that live workers run.
         """
         if (
             self.name == CONFIG_FILE_OWNER
@@ -43,13 +45,13 @@ class Owner:
         return self.name == old.name and (is_in_its_place or not types.isdisjoint(self.task_types))
 
     def has_dropped(self, schedule: Schedule) -> bool:
-        """Return whether this owner has dropped the schedule, and it is unchanged since."""
+        """Return whether this owner stopped declaring the schedule, and nobody changed it since."""
         return self.dropped.get(schedule.name) == fingerprint(schedule)
 
 
 @frozen
 class Owners:
-    """All owners of a queue's schedules."""
+    """The stored record of which apps and configuration files declare a queue's schedules."""
 
     owners: tuple[Owner, ...] = ()
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
@@ -57,10 +59,11 @@ class Owners:
     def with_deploy(
         self, new: Owner, others: Sequence[Schedule], served: Collection[str]
     ) -> tuple[Owners, Owner]:
-        """Record an app's current schedules. Return all owners, and the app with its orphans.
+        """Return this record updated for a deploy of the app `new`, and the app's updated `Owner`.
 
-        The app takes its schedules over from any earlier owner. `others` are the stored schedules
-        that it does not declare, and `served` the task types of live workers.
+        The `dropped` of that owner has the schedules that the app declared before and no longer
+        does. The app takes its schedules over from any earlier owner. `others` are the stored
+        schedules that it does not declare, and `served` the task types of live workers.
         """
         mine = [each for each in self.owners if new.is_later_deploy_of(each, served)]
         before, owned = _fingerprints_by_name(mine), _fingerprints_by_name(self.owners)

@@ -31,10 +31,11 @@ don't."""
 _KEY_TYPES = frozenset({str})
 
 _LONG_STRING_BYTES = 1000
-"""The size in bytes from which a string is measured only once, however often it occurs."""
+"""The measured size of a string with at least this many bytes is cached, in case the same string
+occurs again in the payload."""
 
 _SizeCache = dict[int, tuple[int, int]]
-"""The size and depth of each measured value, by its `id`."""
+"""The JSON size and nesting depth of each value that has been measured, by its Python `id()`."""
 
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 
@@ -138,7 +139,7 @@ def _measure(value: Any, path: str, depth: int, known: _SizeCache) -> tuple[int,
 
 
 def _members(value: Any, path: str) -> Iterator[tuple[int, Any, str]]:
-    """Yield the size of the key, the item, and its path, for each item of an object or list."""
+    """For each member of a dict or list, yield the size of its key, its value, and its path."""
     if not isinstance(value, dict):
         yield from ((0, item, f"{path}[{index}]") for index, item in enumerate(value))
         return

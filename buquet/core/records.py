@@ -15,10 +15,11 @@ from buquet.core.times import aware, moment
 from buquet.errors import InvalidOptions
 
 ALL_TASK_TYPES = "*"
-"""The pause key that covers all task types."""
+"""The name under which a pause of all task types is stored in `Control.paused`."""
 
 QUEUE_PAUSE_PREFIX = "queue "
-"""The prefix of a named queue's pause key. No task type has a space, so older workers ignore it."""
+"""A paused named queue is stored in `Control.paused` as this prefix plus its name. No task type
+contains a space, so older workers never mistake it for one."""
 
 DEFAULT_QUEUE = "default"
 
@@ -73,22 +74,28 @@ class WorkerRecord:
     ended: tuple[Ended, ...] = ()
     """How many tasks ended in each minute of the last hour, without empty minutes."""
     recent: Mapping[str, Any] = field(factory=dict, repr=False)
-    """The batches of the last tasks that it ended, each with the time in epoch seconds."""
+    """The ids of the batches in which the worker most recently ended tasks, each with that time in
+    epoch seconds."""
     version: str = "0.1.0"
     """The worker's version of buquet. 0.1.0 did not report it."""
     limits: tuple[str, ...] = field(default=(), repr=False)
-    """The keys of the shared limits whose slots this heartbeat renews."""
+    """The ids of the shared concurrency limits whose slots this heartbeat renews for the worker."""
     held_back: tuple[str, ...] = field(default=(), repr=False)
     """The kinds of tasks that recently waited for a limit although the worker had free threads."""
     queue_by_type: Mapping[str, str] = field(factory=dict, repr=False)
-    """The queue name of each type that it knows, served or not. Workers of 0.3 report none."""
+    """The named queue of each task type that the worker knows, even if it does not run that type.
+    Workers of version 0.3 leave it empty."""
     unrung_at: datetime | None = field(default=None, validator=aware, repr=False)
-    """When the last entry was written that the worker found without a doorbell ring."""
+    """The write time of the latest entry that the worker found although no doorbell ring had
+    announced it. `buquet doctor` reports such missed rings."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
     @property
     def takes_turns(self) -> bool:
-        """Whether the worker polls in turn with others, and reads format 3."""
+        """Whether the worker is newer than version 0.1.0.
+
+        Such workers take turns at polling with their peers, and can read storage format 3.
+        """
         return self.version != "0.1.0"
 
     def is_lapsed_at(self, now: datetime) -> bool:
@@ -116,10 +123,10 @@ class Control:
     paused: Mapping[str, Pause] = field(factory=dict)
     """The task types that are paused; `*` stands for all, and `queue mail` for a named queue."""
     has_schedules: bool = False
-    """Whether there may be schedules. If not, sweepers skip the listing."""
+    """Whether the queue may have schedules. If not, sweeps save the request that lists them."""
     plan_ahead_seconds: float = 0.0
-    """How far ahead to plan a new schedule, so that its runs last until an infrequent sweeper's
-    next sweep."""
+    """How far ahead the tasks of a new schedule are created. If sweeps are rare, they must last
+    until the next sweep creates more."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
 
@@ -151,7 +158,10 @@ def queue_of(task_type: str, queue_by_type: Mapping[str, str]) -> str | None:
 def pauses_of(
     paused: Collection[str], task_type: str, name: str, queue_by_type: Mapping[str, str]
 ) -> list[str]:
-    """Return the keys in `paused` that apply to tasks with this type and name."""
+    """Return the pauses that apply to tasks with this type and `Task.name`.
+
+    Each is a member of `paused`: `*`, the type, the name, or `queue NAME`.
+    """
     queue = queue_of(task_type, queue_by_type)
     keys = dict.fromkeys((ALL_TASK_TYPES, task_type, name, queue and QUEUE_PAUSE_PREFIX + queue))
     return [key for key in keys if key and key in paused]

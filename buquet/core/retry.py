@@ -53,12 +53,13 @@ class RetryPolicy:
     """The fraction of a wait that is random: 0 for none of it, 1 for all."""
 
     extra: Mapping[str, Any] = field(factory=dict, kw_only=True, repr=False)
-    """Fields of a newer version, kept as they came."""
+    """Stored fields that this version of buquet does not know. They are written back unchanged."""
 
     def delay_seconds(self, retry: int, chance: float) -> float:
-        """Return the wait before the `retry`-th retry (from 1), with `chance` in [0, 1).
+        """Return the seconds to wait before retry number `retry`, counted from 1.
 
-        Far retries would overflow the exponential, long after it has reached the cap.
+        `chance` is a random number in [0, 1), for the jitter. A very high `retry` would overflow
+        the exponential, but the wait has reached `max_seconds` long before.
         """
         try:
             grown = self.initial_seconds * float(self.factor) ** max(retry - 1, 0)

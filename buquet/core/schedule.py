@@ -31,8 +31,8 @@ MAX_CATCH_UP_RUNS = 100
 MIN_INTERVAL_SECONDS = 1.0
 
 MAX_PLAN_AHEAD = timedelta(days=7)
-"""A schedule that is planned further ahead than this was planned with a wrong clock. Even a worker
-that sweeps only once a day plans just three days ahead."""
+"""If a schedule's tasks were created further ahead than this, a clock was wrong. Even a worker that
+sweeps only once a day creates them just three days ahead."""
 
 _SCHEDULE_NAME = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 
@@ -41,11 +41,11 @@ class CatchUp(StrEnum):
     """Which missed runs to make up for after a time without a sweeper."""
 
     LATEST = "latest"
-    """Only the latest."""
+    """Make up for only the latest missed run."""
     ALL = "all"
-    """All of them, up to a hundred."""
+    """Make up for all missed runs, up to a hundred."""
     NONE = "none"
-    """None of them."""
+    """Skip all missed runs."""
 
 
 _CATCH_UP_RUNS = {CatchUp.NONE: 0, CatchUp.LATEST: 1, CatchUp.ALL: MAX_CATCH_UP_RUNS}
@@ -75,22 +75,23 @@ class Schedule:
     task_type: str
     input: Any = field(default=None, repr=False)
     input_defaults: str = field(default="", repr=False)
-    """See `Task.input_defaults`."""
+    """An encoded record of which input fields were left to their defaults, as in
+    `Task.input_defaults`."""
     cron: str | None = None
     """Five fields, or a shorthand such as `@daily`. Days and hours are in the time zone."""
     every_seconds: float | None = None
     """The time between two runs, counted from `starts_at`. Either this or `cron` is given."""
     timezone: str = "UTC"
     starts_at: datetime
-    """No run is due before."""
+    """No run is due before this time."""
     ends_at: datetime | None = None
-    """No run is due at or after."""
+    """No run is due at or after this time."""
     catch_up: CatchUp = field(default=CatchUp.LATEST, converter=_parse_catch_up)
 
     ttl_seconds: float | None = None
     """The deadline of each run, counted from when it is due."""
     expires_at_next: bool = False
-    """Whether a run that has not started when the next one is due expires."""
+    """If true, a run expires unless it has started by the time that the next run is due."""
     priority: int = 0
     max_retries: int = 3
     retry_policy: RetryPolicy = RetryPolicy()
@@ -102,13 +103,15 @@ class Schedule:
     is_declared: bool = False
     """Whether the schedule is declared in code, so that a starting worker updates it."""
     changed_at: datetime
-    """When the schedule last changed. Runs that were planned for after that are withdrawn."""
+    """When the schedule last changed. Runs that the old definition had created for later times are
+    cancelled."""
     planned_until: datetime
-    """The runs up to here have been planned."""
+    """The time up to which the schedule's runs have been created as tasks."""
     withdrawn: tuple[str, ...] = field(default=(), repr=False)
-    """The batch ids of runs that were planned before the last change, and are not yet cancelled."""
+    """The batch ids of the runs that must still be cancelled, because they were created before the
+    schedule last changed."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
-    """Fields of a newer version, kept as they came."""
+    """Stored fields that this version of buquet does not know. They are written back unchanged."""
 
     def __attrs_post_init__(self) -> None:
         """Raise `InvalidOptions` for times that make no sense."""
@@ -144,11 +147,14 @@ class Schedule:
         return zone(self.timezone)
 
     def batch_id(self, due: datetime) -> str:
-        """Return the id of a run's batch, which is the same for every planner."""
+        """Return the batch id of the run that is due at `due`. It is the same in every process."""
         return keys.derived_batch_id("schedule", self.name, rfc3339(self.changed_at), rfc3339(due))
 
     def is_like(self, other: Schedule) -> bool:
-        """Return whether two schedules are equal, apart from how far they are planned."""
+        """Return whether two schedules have the same definition.
+
+        Their bookkeeping is ignored: `changed_at`, `planned_until` and `withdrawn`.
+        """
         progress = ("changed_at", "planned_until", "withdrawn")
         return self == evolve(other, **{name: getattr(self, name) for name in progress})
 
@@ -161,7 +167,7 @@ class Schedule:
 
     @property
     def zoned_rhythm(self) -> str:
-        """`rhythm`, with the time zone of a cron line even if it is UTC."""
+        """The timing in words, like `rhythm`, but a cron line shows its zone even if it is UTC."""
         return f"{self.cron} {self.timezone}" if self.cron else self.rhythm
 
     @property
@@ -218,7 +224,7 @@ class Schedule:
         return local.replace(fold=1).astimezone(UTC) - local.replace(fold=0).astimezone(UTC)
 
     def to_plan(self, now: datetime, until: datetime) -> list[datetime]:
-        """Return the due times to plan: the missed runs, and the runs up to `until`."""
+        """Return the due times that need a task: missed runs, and future runs up to `until`."""
         if not self.is_enabled:
             return []
         missed = takewhile(lambda due: due > self.planned_until, self.back_from(now))
@@ -226,7 +232,7 @@ class Schedule:
         return [*reversed(list(islice(missed, _CATCH_UP_RUNS[self.catch_up]))), *coming]
 
     def inherited(self, old: Schedule, now: datetime) -> list[datetime]:
-        """Return the missed runs of the replaced schedule `old` that this one catches up."""
+        """Return the due times that `old` missed, and that this replacement of it makes up for."""
         most = _CATCH_UP_RUNS[self.catch_up]
         if not (self.is_enabled and most):
             return []
@@ -234,7 +240,10 @@ class Schedule:
         return [due for due in missed if next(self.back_from(due), None) == due][-most:]
 
     def is_misplanned(self, now: datetime, until: datetime) -> bool:
-        """Return whether runs are planned far beyond `until`, which indicates a fast clock."""
+        """Return whether runs were created implausibly far ahead, as by a clock that was fast.
+
+        That means beyond both `until` and `MAX_PLAN_AHEAD` from now.
+        """
         return self.planned_until > max(until, now + MAX_PLAN_AHEAD)
 
     def planned_last(self) -> Iterator[datetime]:

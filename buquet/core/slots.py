@@ -13,18 +13,18 @@ from buquet.core.records import WorkerRecord
 from buquet.core.times import moment
 
 RATE_RESERVATION_SECONDS = 1.0
-"""Under a shared rate, one write reserves start times for at most this long, beginning at most this
-far ahead."""
+"""Under a shared rate limit, a worker reserves start times for several tasks with one write. They
+span at most this many seconds, and the first is at most this far in the future."""
 
 
 @frozen
 class Holder:
-    """A worker that holds slots. With zero slots, it is in line for the next free slot."""
+    """A worker's slots of a shared concurrency limit. With zero, it waits in line for a slot."""
 
     worker_id: str
     slots: int
     until: datetime = field(converter=moment)
-    """When the hold ends, unless the worker's heartbeats renew it."""
+    """When the worker loses its slots, unless its heartbeats renew them."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
 
@@ -36,17 +36,18 @@ class LimitRecord:
     value: str = ""
     concurrency: int | None = None
     rate: str | None = None
-    """`name`, `value`, `concurrency` and `rate` are only for display. Workers follow their code."""
+    """The limit's rate. Like `name`, `value` and `concurrency`, it is stored only for display:
+    workers enforce the limit that their own code declares."""
     holders: tuple[Holder, ...] = ()
     last_start: float = 0.0
-    """The latest reserved start, in epoch seconds. The next start is computed from it, so a changed
-    rate applies at once."""
+    """The latest start time that any worker has reserved under the rate limit, in epoch seconds.
+    The next start is computed from it, so a changed rate applies at once."""
     write: str = ""
     """Random digits, so that no two writes have the same etag."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
     def slots_for(self, worker_id: str, concurrency: int) -> int:
-        """Return how many slots a worker may hold. One stays free for each worker ahead in line."""
+        """Return how many slots a worker may hold, leaving one for each worker that waits ahead."""
         held = sum(each.slots for each in self.holders if each.worker_id != worker_id)
         line = (each.worker_id for each in self.holders if not each.slots)
         ahead = len(list(takewhile(lambda each: each != worker_id, line)))

@@ -182,7 +182,7 @@ def parse_time(text: str) -> datetime:
 
 
 def parse_time_or_age(text: str) -> datetime | timedelta:
-    """Parse a time, or a duration that means "ago". Raise `InvalidOptions` if it is unclear."""
+    """Parse a time, or a duration that means "ago". Raise `InvalidOptions` if it is ambiguous."""
     advice = "Write e.g. 2026-12-24T17:00:00Z, or 2h for two hours ago."
     if DATE_OR_TIMESTAMP_DIGITS.fullmatch(text.strip()) or _TIMESTAMP.fullmatch(text.strip()):
         raise InvalidOptions(f"{text!r} is ambiguous: a time, or seconds ago? {advice}")

@@ -10,17 +10,20 @@ from buquet.core.records import QUEUE_PAUSE_PREFIX, WorkerRecord, pauses_of, rep
 
 
 def as_of(task: Task, now: datetime) -> datetime:
-    """Return `now`, or the task's last change if its writer's clock was ahead."""
+    """Return the later of `now` and the task's last change, whose writer's clock may be ahead."""
     return max(now, task.updated_at)
 
 
 def is_due(task: Task, now: datetime) -> bool:
-    """Return whether a task is pending and due, by `now` or by its last writer's clock."""
+    """Return whether a task is pending, and due by `now` or by the time of its last change."""
     return task.status is TaskStatus.PENDING and task.available_at <= as_of(task, now)
 
 
 def waited(task: Task, now: datetime) -> timedelta | None:
-    """Return the time from when a task was due to its start, end or `now`; None if not yet due."""
+    """Return how long a task has waited since it was due; None if it is not due yet.
+
+    The wait lasts until the task started, or else until it ended, or else until `now`.
+    """
     span = (_last_start(task) or task.ended_at or now) - max(task.available_at, task.created_at)
     if span >= timedelta(0):
         return span
@@ -35,7 +38,7 @@ def ran(task: Task, now: datetime) -> timedelta | None:
 
 
 def _last_start(task: Task) -> datetime | None:
-    """Return when a task started, unless it was postponed after that."""
+    """Return when the latest attempt started; None if none did, or the task was postponed since."""
     if task.status is TaskStatus.PENDING or task.started_at is None:
         return None
     return task.started_at if task.started_at >= task.available_at else None
@@ -47,7 +50,7 @@ def ended_at(task: Task) -> datetime:
 
 
 def last_activity_at(run: Task) -> datetime:
-    """Return when a schedule's run last changed, or its due time if it is only planned."""
+    """Return when a scheduled task last changed; for an untouched one, at least its due time."""
     return max(run.updated_at, run.available_at) if run.version == 1 else run.updated_at
 
 
@@ -59,7 +62,7 @@ def why_late(
 ) -> str:
     """Return the likely reason why a task missed its deadline, for `Task.expiry_reason`.
 
-    `declared` has the queue names of the types whose functions this process knows.
+    `declared` maps the task types that are registered in this process to their queue names.
     """
     deadline = task.expires_at
     if deadline is None or deadline <= task.created_at:

@@ -19,11 +19,11 @@ logger = logging.getLogger(__name__)
 KEY = keys.CONTROL
 
 MAX_TRIES = 10
-"""How many races a change of the control object may lose."""
+"""How often an update of `control.json` is tried while other writers keep changing it first."""
 
 
 class ControlRecord:
-    """Reads and changes the control object."""
+    """Reads and changes `control.json`, which holds the queue's pauses and schedule settings."""
 
     def __init__(self, store: Store, tries: Tries) -> None:
         self._store = store
@@ -32,7 +32,7 @@ class ControlRecord:
         """The result of the latest `read`."""
 
     def read(self) -> Control:
-        """Read the control object, and remember it in `last`."""
+        """Read `control.json`, and remember the result in `self.last`."""
         self.last = control = self._read()[0]
         return control
 
@@ -50,7 +50,7 @@ class ControlRecord:
             return Control(has_schedules=True), stored.etag
 
     def change(self, edit: Callable[[Control], Control]) -> Control:
-        """Apply an edit, retrying lost races, and return the result."""
+        """Apply `edit` to `control.json`, and return the result. Retry if another write wins."""
         for _ in self._tries(MAX_TRIES):
             old, etag = self._read()
             new = edit(old)
@@ -63,11 +63,17 @@ class ControlRecord:
         raise StoreUnavailable(f"Other processes keep changing {KEY!r}. Nothing was changed.")
 
     def pause(self, names: Sequence[str], pause: Pause) -> None:
-        """Add a pause under each of these keys. A pause that exists keeps its time and author."""
+        """Pause each of `names`: a task type, `queue NAME`, or `*` for all.
+
+        One that is already paused keeps its original time and author.
+        """
         self.change(lambda old: evolve(old, paused={**dict.fromkeys(names, pause), **old.paused}))
 
     def resume(self, names: Sequence[str]) -> None:
-        """Remove the pauses with these keys. Raise `InvalidOptions` if everything stays paused."""
+        """Resume each of `names`: a task type, `queue NAME`, or `*`.
+
+        Raise `InvalidOptions` if `*` is paused and not among them, since nothing would resume.
+        """
 
         def edit(old: Control) -> Control:
             if ALL_TASK_TYPES in old.paused and ALL_TASK_TYPES not in names:
@@ -90,7 +96,10 @@ class ControlRecord:
 
 
 def pause_keys(task_type: str | None, queue_name: str | Iterable[str] | None) -> list[str]:
-    """Return the keys under which a pause is stored. `task_type` may itself be such a key."""
+    """Return the names under which to store a pause: a task type, `queue NAME`, or `*` for all.
+
+    `task_type` may already be in any of these forms.
+    """
     if queue_name is not None and task_type is not None:
         raise InvalidOptions("Pass a task type or a queue name, not both.")
     if isinstance(task_type, str) and task_type.startswith(QUEUE_PAUSE_PREFIX):

@@ -15,7 +15,8 @@ from buquet.errors import DamagedObject
 from buquet.ledger.reader import BatchReader
 
 MAX_CACHED_DEPENDENCY_LISTS = 8
-"""How many long lists of dependencies a process caches, since a join is checked many times."""
+"""How many long lists of dependency ids a process caches. Each is stored as a separate object, and
+is needed every time that its task is checked."""
 
 BatchesRead = dict[str, Batch | None]
 
@@ -33,7 +34,7 @@ class Dependencies:
         return loaded.batch if loaded else None
 
     def needs(self, task: Task) -> str:
-        """Return a task's dependencies, packed by `id_runs`."""
+        """Return the ids of a task's dependencies, as one string from `id_runs.pack`."""
         if "needs" not in unread_payloads(task):
             return task.needs or ""
         digest, cached = task.apart["needs"], self._cached_lists
@@ -71,7 +72,10 @@ class Dependencies:
             return batch
 
     def _read(self, found: BatchesRead, batch_id: str, ahead: Sequence[str]) -> Batch | None:
-        """Read a batch through the cache `found`. On a remote store, prefetch `ahead` too."""
+        """Read a batch, unless it is in the cache `found`.
+
+        On a remote store, the batches with the ids `ahead` are read into the cache in parallel.
+        """
         if batch_id not in found and ahead and not self._reader.store.shares_commits:
             ids = [each for each in (batch_id, *ahead) if each not in found]
             with suppress(DamagedObject):  # it counts only when its turn comes

@@ -1,7 +1,8 @@
 """Tells workers that there are new entries to list.
 
-A store with a `revision` shows every write by itself. With any other store, writers overwrite
-(ring) one small object. A ring is only a hint: if it is lost, workers find the tasks later.
+Some stores, such as SQLite, have `Store.revision`, a value that changes with every write, and
+workers watch that. With any other store, writers overwrite (ring) one small object. A ring is only
+a hint: if it is lost, workers find the tasks later.
 """
 
 from __future__ import annotations
@@ -23,29 +24,34 @@ from buquet.store.patience import begin_operation, without_retries
 logger = logging.getLogger(__name__)
 
 RING_TIMEOUT_SECONDS = 0.75
-"""How long a writer waits for its ring. The rest of a second is left for the next coalesced write,
-which lingers for a quarter of the time that this write took."""
+"""How long a writer waits for its write of the doorbell. It is below a second because the next
+combined write of concurrent submits first waits for a quarter of the time that this one took, and
+both waits should fit into a second."""
 
 QUIET_AFTER_SECONDS = 10.0
-"""A writer treats a queue as quiet if it finds no ring within this time."""
+"""A writer treats the queue as quiet if the last ring's cover ended more than this long ago."""
 
 ASSUME_QUIET_FOR_SECONDS = 600.0
-"""How long a writer then rings without reading first, unless it has just rung itself."""
+"""After finding the queue quiet, a writer rings without reading the doorbell first for this long.
+It still reads first if its own last ring was recent."""
 
 PAUSE_AFTER_REFUSAL_SECONDS = 600.0
-"""How long to stop reading or ringing after the store has refused that request."""
+"""If the store refuses a read or a write of the doorbell, that request is not tried again for this
+long."""
 
 PAUSE_AFTER_FAILURE_FACTOR = 10
-"""After a failure that may be temporary, pause for this many times the request's duration."""
+"""If a doorbell request fails in a way that may be temporary, it is not tried again for this many
+times as long as it took."""
 
 
 class DoorbellReading(NamedTuple):
     """The result of reading the doorbell."""
 
     version: object
-    """Changes with each ring."""
+    """A value that changes with each ring: the doorbell's etag, or `Store.revision`."""
     ring: Ring | None = None
-    """None for a store's revision, which is free to read and changes with each write."""
+    """The latest ring. It is None if the store needs no doorbell, because `Store.revision` shows
+    every write at no cost."""
 
 
 class Doorbell:
@@ -62,7 +68,7 @@ class Doorbell:
         renew_lock_after_fork(self)
 
     def revision(self) -> DoorbellReading | None:
-        """Return the store's revision; None if it has none."""
+        """Return `Store.revision`, which changes with each write, as a reading; None if absent."""
         revision = self._store.revision()
         self.is_rung &= revision is None
         return None if revision is None else DoorbellReading(revision)
@@ -122,7 +128,10 @@ class Doorbell:
             return False
 
     def _now(self) -> float:
-        """Return the upper bound of the store's time, so that an expired cover is never trusted."""
+        """Return the latest that the store's time may be, in epoch seconds.
+
+        With an earlier estimate, a writer might skip a ring although the last cover has ended.
+        """
         return self._store.latest().timestamp()
 
     def _try_request(

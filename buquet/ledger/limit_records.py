@@ -41,7 +41,7 @@ class LimitRecords:
             return _decoded(key, self._store.get(keys.limit_key(key)))
 
     def write(self, key: str, old: SavedLimit, new: LimitRecord) -> SavedLimit:
-        """Replace a limit if it is unchanged. Return `new`, or the record of the race's winner."""
+        """Replace a limit's record unless it has changed since `old`. Return what is stored now."""
         path, body = keys.limit_key(key), codec.encode_record(new)
         result = put_if_unchanged(self._store, path, body, expected=old.etag, tries=self._tries)
         if isinstance(result, Lost):

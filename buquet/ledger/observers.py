@@ -44,7 +44,10 @@ class UnclearCommits(Forkable):
             self._by_write.pop(write, None)
 
     def recheck(self, read: Callable[[str], object], before: datetime) -> None:
-        """Read the commits' batches, and forget commits older than `before`: they had no effect."""
+        """Call `read` on the batch id of each unclear commit, which resolves it if it can.
+
+        Commits from before the time `before` are then forgotten: they can no longer take effect.
+        """
         for write, (commit, _) in self._by_write.copy().items():
             with suppress(DamagedObject):
                 read(commit.new.id)
@@ -52,7 +55,10 @@ class UnclearCommits(Forkable):
                 self._by_write.pop(write, None)
 
     def resolve(self, batch: Batch, etag: str | None) -> Commit | None:
-        """Forget a batch's commits if its etag has changed, and return any that succeeded."""
+        """Return the unclear commit that a freshly read batch proves to contain, if any.
+
+        The batch's unclear commits are forgotten if its etag has changed, since that decides them.
+        """
         found = None
         for write, (commit, expected) in self._by_write.copy().items():
             is_decided = commit.new.id == batch.id and etag != expected

@@ -21,8 +21,8 @@ logger = logging.getLogger(__name__)
 OWNERS_KEY = "schedule-owners.json"
 
 MIN_CACHEABLE_AGE = timedelta(seconds=2)
-"""How old an object must be before its modification time can validate a cached copy. On S3, these
-times are whole seconds."""
+"""How old a stored schedule must be before it is cached. The cache detects changes by modification
+time, which on S3 has whole seconds, so it would miss a second write within the same second."""
 
 
 @frozen
@@ -66,7 +66,7 @@ class ScheduleRecords:
         return found
 
     def current(self, listed: Listed) -> SavedSchedule | None:
-        """Read a listed schedule, unless it is cached; None if it is gone or damaged."""
+        """Return a listed schedule, from the cache if unchanged; None if it is gone or damaged."""
         modified, saved = self._cache.get(listed.key, (None, None))
         if modified != listed.modified:
             now = self._store.now()
@@ -102,7 +102,7 @@ class ScheduleRecords:
             return Owners(), stored.etag
 
     def write_owners(self, owners: Owners, etag: str | None) -> bool:
-        """Replace the record with this etag. Return False if another write came first."""
+        """Replace the record of schedule owners if it has this etag. Return whether it had."""
         body = codec.encode_record(owners)
         result = put_if_unchanged(self._store, OWNERS_KEY, body, expected=etag, tries=self._tries)
         return not isinstance(result, Lost)

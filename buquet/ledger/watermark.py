@@ -11,18 +11,22 @@ from buquet.core import index, keys
 from buquet.core.keys import minute_of
 
 FULL_WALK_INTERVAL = timedelta(hours=1)
-"""How often a scan ignores the watermark, since a stalled process may have written below it."""
+"""How often a scan lists the index from its beginning, instead of skipping old keys. A stalled
+process may have written an entry among them."""
 
 
 @define(eq=False)
 class Watermark:
-    """The key at which scans start: no useful entry is below it, and none will be written there."""
+    """The index key at which scans start, so that they skip old entries of no use to them.
+
+    No new entry is expected below it.
+    """
 
     _after: str = field(default=keys.ready_minute_prefix(0), init=False)
     _last_full_scan_at: datetime = field(default=EPOCH, init=False)
 
     def start(self, now: datetime) -> str:
-        """Return the `after` value for the next scan's first listing."""
+        """Return the key after which the next scan of the index starts listing."""
         # Once the clock has been set back, all new entries lie below the watermark.
         was_set_back = self._after > lowest_new_entry_key(now)
         if was_set_back or now - self._last_full_scan_at >= FULL_WALK_INTERVAL:
@@ -31,9 +35,9 @@ class Watermark:
         return self._after
 
     def advance(self, now: datetime, after: str | None) -> None:
-        """Move the watermark up after a walk that began at `now`.
+        """Move the starting key of later scans forward, after a scan that began at `now`.
 
-        The walk found no useful entry up to the key `after`, or none at all if `after` is None.
+        That scan found no useful entry up to the key `after`, or none at all if `after` is None.
         """
         self._after = min(
             lowest_new_entry_key(now), max(self._after, after or lowest_new_entry_key(now))

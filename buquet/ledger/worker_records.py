@@ -35,7 +35,7 @@ GONE_AFTER = timedelta(minutes=10)
 """A worker that has been silent for this long counts as gone, without a read of its record."""
 
 MAX_TRIES = 5
-"""How many races a worker may lose when it writes its own record."""
+"""How often a worker tries to write its own record if the conditional write keeps conflicting."""
 
 
 class WorkerRecords:
@@ -81,7 +81,10 @@ class WorkerRecords:
         self._store.delete([keys.worker_key(worker_id)])
 
     def add_to_stopped_workers(self, record: WorkerRecord, most: int) -> None:
-        """Add a stopping worker's recent batches to the shared record, which keeps `most`."""
+        """Save the ids of a stopping worker's recent batches in `stopped-workers.json`.
+
+        All stopped workers share that record, which keeps only the latest `most` batches.
+        """
         for _ in self._tries(2 * MAX_TRIES, within=2.0):
             earlier, etag = self._read_stopped()
             both = [each for one in (*earlier, record) for each in one.recent.items()]
@@ -95,7 +98,10 @@ class WorkerRecords:
                 return
 
     def stopped(self) -> list[WorkerRecord]:
-        """Read the shared record of stopped workers' recent batches, as a list of at most one."""
+        """Read `stopped-workers.json`, which names the batches that stopped workers last ran.
+
+        The list has that one record, or is empty if there is none.
+        """
         return self._read_stopped()[0]
 
     def _read_stopped(self) -> tuple[list[WorkerRecord], str | None]:
@@ -121,9 +127,10 @@ class WorkerRecords:
     def all(
         self, *, silent_at: datetime | None = None, listing: Iterable[Listed] | None = None
     ) -> Iterator[WorkerRecord]:
-        """Read the records of all workers, or only of those that are silent as of `silent_at`.
+        """Read the records of all workers.
 
-        `listing` saves a request if the records have just been listed.
+        With `silent_at`, skip workers that wrote a heartbeat within `ALIVE_WITHIN` before that
+        time. `listing` saves a request if the records have just been listed.
         """
         for listed in walk(self._store, keys.WORKERS) if listing is None else listing:
             if silent_at is None or silent_at - listed.modified >= ALIVE_WITHIN:

@@ -21,7 +21,8 @@ PAGE = 1000
 
 
 REQUIRED_MEMBERS = frozenset({"clock", "get", "put", "commit", "delete", "list", "now"})
-"""The members that every store must have. All others have defaults, so this set never grows."""
+"""The attributes and methods that every store must implement. Any member that is added to `Store`
+gets a default, so this set never grows."""
 
 
 @frozen
@@ -58,8 +59,8 @@ class Change:
     is_conditional: bool = field(default=True, kw_only=True)
     """Whether the put depends on `if_match`. If not, no other writer may ever use this key."""
     is_durable: bool = field(default=True, kw_only=True)
-    """Whether the change must survive a power cut at once, not only after a later durable
-    change."""
+    """Whether the change must be on disk when the commit returns. If not, a power cut may undo it,
+    until a later durable change has been written."""
     begun: float = field(kw_only=True)
     """When work on the change began, by the store's `clock.monotonic`."""
 
@@ -78,11 +79,12 @@ class Store(Protocol):
     """
 
     clock: Clock
-    """The local clock: for waiting, never for decisions."""
+    """This machine's clock, used only for waits and timeouts. Leases and deadlines follow `now`,
+    the store's time."""
 
     shares_commits: bool = False
-    """Whether `commit_many` is much cheaper than single commits, so that it pays to collect
-    them."""
+    """Whether one `commit_many` is much cheaper than separate commits, so that callers should
+    collect their commits into groups."""
 
     give_up_after: float | None = None
     """How many seconds an operation may wait for the store; None if there is no such limit."""
@@ -100,10 +102,11 @@ class Store(Protocol):
         """Write an object, on a condition if one is given; return its new etag."""
 
     def commit(self, change: Change) -> str | Conflict:
-        """Add the entries, put the object on its condition, drop the entries: in that order, or at once.
+        """Write a change's new entries, put its object if the condition holds, delete old entries.
 
-        A crash in between, or a conflict, may leave too many entries, never too few.
-        """  # noqa: E501 -- one sentence
+        The steps happen in that order, or atomically. So a crash in between, or a conflict, may
+        leave too many entries, never too few.
+        """
 
     def commit_many(self, changes: Sequence[Change]) -> list[str | Conflict | StoreError]:
         """Make several changes, each as `commit` does and on its own condition.
@@ -123,9 +126,9 @@ class Store(Protocol):
         """Delete objects in bulk; missing ones are fine."""
 
     def delete_if(self, key: str, etag: str) -> bool:  # noqa: ARG002 -- for implementations
-        """Delete an object if it has this etag; return whether that was so.
+        """Delete an object if it has this etag, and return whether it was deleted.
 
-        If the answer gets lost, it may be deleted and the return value False.
+        If the store's response is lost, this may return False although the object was deleted.
 
         Raises:
             StoreUnsuitable: unless a store implements it. Only pruning needs it.
@@ -154,7 +157,7 @@ class Store(Protocol):
         return None
 
     def flush(self) -> None:
-        """Delete the dropped entries whose deletion is still pending."""
+        """Delete the old index entries that commits have left queued for deletion in bulk."""
         return
 
     def close(self) -> None:

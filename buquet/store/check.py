@@ -24,7 +24,10 @@ TRIES = 5
 
 
 class _UnexpectedRefusal(Exception):
-    """Raised with a feature and a problem if a request is refused although its condition held."""
+    """Raised if the store refuses a conditional request although its condition held.
+
+    Its arguments are the feature that was being checked, and a description of the problem.
+    """
 
 
 def check_store(store: Store) -> None:
@@ -57,7 +60,10 @@ def check_conditional_deletes(store: Store) -> None:
 
 
 def check_update_needs_object(store: Store) -> None:
-    """Raise `StoreUnsuitable` if a late update could bring back an object that was deleted."""
+    """Raise `StoreUnsuitable` if a conditional update of a missing object creates it.
+
+    On such a store, a delayed write could bring back a deleted object.
+    """
     _run_with_retries(store, _check_update_of_missing)
 
 
@@ -110,7 +116,10 @@ def _put(store: Store, key: str, body: bytes, *, if_match: str | None) -> str | 
 
 
 def _run_with_retries(store: Store, check: Callable[[Store, str], None]) -> None:
-    """Run a check, and repeat it if it was inconclusive. An ignored condition is conclusive."""
+    """Run a check of the store, and repeat it after an unclear write or an unexpected refusal.
+
+    The network can cause both. A store that ignores a condition fails the check at once.
+    """
     for _ in range(TRIES - 1):
         with suppress(_UnexpectedRefusal, StoreUnclear):
             _run_once(store, check)

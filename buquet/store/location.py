@@ -19,10 +19,11 @@ from buquet.store.base import Store
 from buquet.store.memory import MemoryStore
 
 MAX_PREFIX_BYTES = 700
-"""S3 allows keys of 1,024 bytes, and buquet adds up to 300."""
+"""The longest key prefix in a bucket. S3 allows keys of 1,024 bytes, and buquet adds up to 300 to
+the prefix."""
 
 MAX_FILE_NAME_BYTES = 255
-"""The limit of nearly all file systems."""
+"""The longest file name that nearly all file systems allow."""
 
 INVALID_FILE_NAME_CHARS = re.compile(r"[\0-\x1f\ud800-\udc7f\udd00-\udfff]")
 """Control characters (a trailing line feed from an env file, for example) and lone surrogates."""
@@ -30,13 +31,15 @@ INVALID_FILE_NAME_CHARS = re.compile(r"[\0-\x1f\ud800-\udc7f\udd00-\udfff]")
 MAX_GIVE_UP_SECONDS = 3600.0
 
 MAX_THREADS = 10_000
-"""The limit of `threads`. urllib3 preallocates a list with a place for each connection."""
+"""The highest value of the option `threads`. It is limited because urllib3 preallocates a list with
+a place for each connection."""
 
 S3_OPTIONS = ("client", "config", "endpoint_url", "region_name", "session", "threads")
 STRING_OPTIONS = {"url", "bucket", "prefix", "endpoint_url", "region_name"}
 OPTIONS = ("bucket", "clock", "give_up_after", "on_request", "path", "prefix", *S3_OPTIONS)
 QUEUE_OPTIONS = ("by", "coalesce", "doorbell", "immediate", "url")
-"""Options of `connect` itself, for spelling suggestions."""
+"""The options of `connect` that are not store options. They are listed here to suggest corrections
+for a misspelled option, and for Flask's configuration."""
 
 EXAMPLE_URLS = (
     "s3://my-bucket/prefix, sqlite:///queue.db (in this directory), sqlite:////var/lib/queue.db "
@@ -181,7 +184,10 @@ def _location_from_arguments(
 
 
 def _check_prefix(prefix: str) -> None:
-    """Refuse a prefix that some store can't keep. SeaweedFS 4.48 merges double slashes."""
+    """Refuse a key prefix that would not work on every S3 server.
+
+    For example, SeaweedFS 4.48 merges double slashes.
+    """
     parts = prefix.strip("/").split("/")
     has_odd_part = parts != [""] and not {"", ".", ".."}.isdisjoint(parts)
     if has_odd_part or not prefix.isprintable() or len(prefix.encode()) > MAX_PREFIX_BYTES:

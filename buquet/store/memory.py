@@ -45,7 +45,7 @@ class MemoryStore(Store):
             return etag
 
     def commit(self, change: Change) -> str | Conflict:
-        """Add the entries, put the object on its condition, drop the entries."""
+        """Write the new entries, put the object if its condition holds, delete the old entries."""
         with self._lock:
             return commit_in_steps(self, change, self.delete)
 

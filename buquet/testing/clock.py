@@ -11,7 +11,8 @@ from buquet.clock import EPOCH
 START = datetime(2026, 1, 1, 12, 0, tzinfo=UTC)
 
 MAX_REAL_WAIT_SECONDS = 30.0
-"""Real seconds after which a test that waits for an unmoving clock counts as stuck."""
+"""If the main thread waits on a fake clock that does not move for this many real seconds, the wait
+raises `TimeoutError`, so that the test does not hang."""
 
 
 class FakeClock:
@@ -38,7 +39,7 @@ class FakeClock:
         self._waiters: dict[int, float] = {}
 
     def now(self) -> datetime:
-        """Return the wall time, skew included."""
+        """Return the fake wall time, plus the `skew` that simulates a wrong clock."""
         return EPOCH + timedelta(seconds=self._seconds) + self.skew
 
     def monotonic(self) -> float:

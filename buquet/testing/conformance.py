@@ -374,7 +374,7 @@ def new_change(
     add: tuple[str, ...] = (),
     drop: tuple[str, ...] = (),
 ) -> Change:
-    """Return a change that begins now."""
+    """Return a `Change` for `Store.commit`, whose time limit starts now."""
     return Change(key, body, if_match, add, drop, begun=store.clock.monotonic())
 
 
@@ -387,7 +387,10 @@ def commit_all(store: Store, changes: list[Change]) -> list[str | Conflict]:
 def _resend_if_unclear(
     store: Store, change: Change, outcome: str | Conflict | StoreError
 ) -> str | Conflict:
-    """Send an unclear change again, as a queue does: MinIO may hang up after a conflict."""
+    """Send a change again if its outcome was unclear, as a queue would.
+
+    This is needed because MinIO may close the connection after a conflict.
+    """
     if isinstance(outcome, StoreUnclear):
         outcome, stored = store.commit(change), store.get(change.key)
         return stored.etag if stored and stored.body == change.body else outcome

@@ -67,7 +67,7 @@ class FaultyStore(Store):
         self._faults: dict[int, Fault] = {}
 
     def die_before(self, n: int) -> None:
-        """Crash when the process makes call `n`, which has no effect."""
+        """Simulate a crash at store call number `n`, before that call takes effect."""
         self._faults[n] = Fault(Crash(), takes_effect=False)
 
     def die_after(self, n: int) -> None:
@@ -97,7 +97,7 @@ class FaultyStore(Store):
         )
 
     def commit(self, change: Change) -> str | Conflict:
-        """Commit in separate steps, each of which counts as a call."""
+        """Commit as separate puts and deletes, so that a fault can hit each of them."""
         return commit_in_steps(self, change, self.delete)
 
     def delete(self, keys: Iterable[str]) -> None:

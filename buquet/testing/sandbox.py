@@ -32,7 +32,7 @@ TEST_STORE_VARIABLE = "BUQUET_STORE_OF_TEST"
 
 @define(eq=False)
 class Sandbox:
-    """The state that lasts for one test."""
+    """The queues and cleanups that belong to one test, and are discarded when it ends."""
 
     queue: Queue | None = None
     """The fixture `buquet_queue`, if the test uses it."""
@@ -43,18 +43,18 @@ class Sandbox:
 _pytest_sandboxes: list[Sandbox] = []
 _unittest_sandboxes: WeakKeyDictionary[object, Sandbox] = WeakKeyDictionary()
 _memory_stores: WeakSet[MemoryStore] = WeakSet()
-"""The sites' stores in memory, which are emptied between tests."""
+"""The in-memory stores of Django and Flask apps, which are emptied between tests."""
 _lock = threading.RLock()
 
 
 class Redirect:
-    """Replaces a site's configured queue with one that `bind` or a test fixture provides."""
+    """Replaces a Django or Flask app's configured queue with one from `bind` or a test fixture."""
 
     def __init__(self) -> None:
         self._bound: Queue | None = None
 
     def bind(self, queue: Queue) -> None:
-        """Use this queue until the end of the current test; outside of one, from now on."""
+        """Use this queue until the current test ends, or permanently if no test is running."""
         if sandbox := _current_sandbox():
             sandbox.bound[self] = queue
         else:
@@ -74,7 +74,10 @@ class Redirect:
 
 @contextmanager
 def sandboxed_test(queue: Queue | None = None) -> Iterator[None]:
-    """Give a pytest test its own sandbox within the block. `queue` is its `buquet_queue`."""
+    """Keep a pytest test's queues and cleanups apart from other tests', within the block.
+
+    `queue` is the test's `buquet_queue` fixture, if it uses that.
+    """
     if not _pytest_sandboxes:
         _empty_stores()
     _pytest_sandboxes.append(evolve(_current_sandbox() or Sandbox(), queue=queue))
@@ -105,7 +108,10 @@ def is_importing() -> bool:
 
 @contextmanager
 def children_confined_to(queue: Queue) -> Iterator[None]:
-    """In a test, tell the processes that a command starts which store they may serve."""
+    """During a test, allow child processes started in the block to serve only this queue's store.
+
+    They learn its URL from an environment variable, which `require_store_of_test` checks.
+    """
     if not is_test_run():
         yield
         return
@@ -116,7 +122,10 @@ def children_confined_to(queue: Queue) -> Iterator[None]:
 
 
 def require_store_of_test(queue: Queue, advice: str) -> None:
-    """Raise `ConfigurationError` if a process started by a test would serve another store."""
+    """In a process that a test has started, check that `queue` uses the same store as the test.
+
+    If not, raise `ConfigurationError`, with `advice` in its message.
+    """
     meant, url = os.environ.get(TEST_STORE_VARIABLE), url_of(queue.store)
     if meant and (meant != url or meant == "memory:") and not is_test_run():
         own = "a separate queue in memory" if url == "memory:" else url
@@ -127,7 +136,10 @@ def require_store_of_test(queue: Queue, advice: str) -> None:
 
 
 def add_worker_per_test(immediate: Immediate, make: Callable[[], WorkerStarter]) -> None:
-    """Give immediate mode a site's worker. Each test gets a new one, with unused rates."""
+    """Let immediate mode run tasks on a Django or Flask app's worker, which `make` creates.
+
+    Each test gets a new worker, so that one test does not use up the rate limits of the next.
+    """
 
     @lru_cache(maxsize=1)
     def worker_of(_: Sandbox | None) -> WorkerStarter:
@@ -162,7 +174,7 @@ def copy_hooks(source: Queue, target: Queue) -> None:
 
 
 def prepend_missing_hooks(hooks: Iterable[Hook], target: list[Any]) -> None:
-    """Prepend the hooks that `target` lacks. Its own hooks were registered later."""
+    """Insert the `hooks` that `target` lacks at its front, since they were registered earlier."""
     known = list(map(inspect.unwrap, target))  # middleware is wrapped anew for each queue
     target[:0] = [each for each in hooks if inspect.unwrap(each) not in known]
 
@@ -177,7 +189,7 @@ def _current_sandbox() -> Sandbox | None:
 
 
 def _sandbox_of(test: Any) -> Sandbox:
-    """Return the sandbox of a unittest test, which begins when it first asks for a queue."""
+    """Return the `Sandbox` of a unittest test, and create it on first use."""
     with _lock:
         if test not in _unittest_sandboxes:
             _unittest_sandboxes[test] = Sandbox()
@@ -188,7 +200,10 @@ def _sandbox_of(test: Any) -> Sandbox:
 
 
 def _empty_stores() -> None:
-    """Empty the stores in place, so that the workers and hooks of a test class stay attached."""
+    """Delete everything in the in-memory stores, between tests.
+
+    The stores are kept, so that workers and hooks that a test class has set up stay attached.
+    """
     with _lock:
         for store in _memory_stores:
             while page := store.list(""):
@@ -196,10 +211,11 @@ def _empty_stores() -> None:
 
 
 def _main_stack() -> Iterator[FrameType]:
-    """Yield the frames of the main thread, where a test runs while other threads serve it.
+    """Yield the stack frames of the main thread, to find out whether a test is running.
 
-    Neither unittest nor Django tells a library that a test is running. Indirect signs, such as
-    `mail.outbox`, also occur on staging sites, whose tasks would then be lost.
+    Tests run in the main thread, even if the caller is another thread. The stack is inspected
+    because neither unittest nor Django tells a library that a test is running. Indirect signs, such
+    as `mail.outbox`, also occur on staging sites, whose tasks would then be lost.
     """
     if "unittest" not in sys.modules and "pytest" not in sys.modules:
         return

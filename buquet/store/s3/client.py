@@ -79,9 +79,11 @@ class S3Client:
     ) -> Any:
         """Send one request, and return its response with the body read.
 
-        AWS advises to send a small request again after two seconds, on a new connection. On a store
-        that always takes longer, that would double every request. So, with `can_resend`, a request
-        times out early only if the last request was quick, and also this thread's last of its kind.
+        AWS advises to send a small request again after two seconds, on a new connection. With
+        `can_resend`, the request times out that early, so that the caller can do so. On a store
+        that always takes longer, that would double every request. So it applies only if two
+        requests were quick: the last one of any thread, and this thread's last one of the same
+        operation.
         """
         # On some stores, conditional writes wait for each other.
         kind = f"{operation}_if" if params.keys() & {"IfMatch", "IfNoneMatch"} else operation
@@ -103,7 +105,10 @@ class S3Client:
             return response
 
     def client_for_user(self) -> Any:
-        """Return the full-timeout client for the user, and prefer it so that their hooks apply."""
+        """Return the boto3 client that `S3Store.client` exposes, which has the full timeouts.
+
+        From now on, small requests use it too, so that hooks that the user adds to it see them.
+        """
         self._is_exposed_to_user = True
         return self.get()
 
@@ -124,7 +129,10 @@ class S3Client:
             return client
 
     def _longest_timeout(self) -> float:
-        """Return the longest configured timeout, in seconds. A higher cap has no effect."""
+        """Return the longest connect or read timeout that a client has by default, in seconds.
+
+        Capping the timeouts at a higher value has no effect, so that needs no separate client.
+        """
         if self._config is None:
             return READ_TIMEOUT_SECONDS
         given = (self._config.connect_timeout, self._config.read_timeout)
@@ -169,7 +177,10 @@ class S3Client:
         return client
 
     def renew_credentials(self) -> None:
-        """Look for credentials again, unless another thread has done so since our last call."""
+        """Discard the boto3 clients, so that new ones look up credentials again.
+
+        Do nothing if another thread has done so since this thread's last request.
+        """
         with self.lock:
             used = getattr(self._local, "client", None)
             if self._user_client is None and used in self._clients.values():
@@ -256,7 +267,10 @@ class RequestHooks:
         self._local.is_sent, self._local.sent = True, self._clock.monotonic()
 
     def _on_response(self, operation: str, event: dict[str, Any]) -> None:
-        """Check a response. Raise a failure that botocore must not retry, which ends the call."""
+        """Check a response, and learn the store's time from it.
+
+        If botocore must not retry a failure, this raises the error, which ends the boto3 call.
+        """
         from botocore.exceptions import ClientError
 
         if event["response"] is None:
@@ -286,7 +300,10 @@ def _refuse_endpoint_password(endpoint: str | None) -> None:
 
 
 def _refuse_malformed_credentials(headers: Any) -> None:
-    """Refuse credentials that no header can hold: Python would, too, and show them in its error."""
+    """Refuse credentials with characters that are invalid in an HTTP header.
+
+    Python would reject them too, but its error message would reveal them.
+    """
     for name in ("Authorization", "X-Amz-Security-Token"):
         value = headers.get(name)
         if value and not (value.isascii() and value.splitlines() == [value]):

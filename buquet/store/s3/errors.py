@@ -24,7 +24,8 @@ from buquet.errors import (
 )
 
 MOTO_HEADER = "x-amzn-requestid"
-"""A header that marks the in-process responses of moto's `mock_aws`, which have no length."""
+"""A header by which the in-process responses of moto's `mock_aws` are recognized. They have no
+`Content-Length`, and must not be taken for truncated."""
 
 OPERATIONS_WITH_ETAG = ("GetObject", "PutObject")
 
@@ -45,9 +46,11 @@ class ErrorHandling:
     given by name, because not every version of botocore has them all."""
     error_class: type[StoreError] = StoreRefused
     message: str = "refused a request: {}."
-    """The text after the bucket's name, with a place for boto3's message."""
+    """The part of the error message that follows the bucket's name. `{}` stands for boto3's own
+    message."""
     tries: int = 0
-    """The most tries of a request without `give_up_after`; 0 if it is never retried."""
+    """How often a request with this error is tried if `give_up_after` is not set; 0 if it is never
+    retried."""
 
 
 class ErrorKind(Enum):
@@ -65,7 +68,8 @@ class ErrorKind(Enum):
         "is busy with other writes to the same object: {}. Try again later.",
         tries=7,
     )
-    """Nothing was written, and the winner is not known yet."""
+    """Another write to the same key was in progress. This write had no effect, and whether the
+    other succeeds is not known yet."""
     BUSY = ErrorHandling(
         "408 423 425 429 SlowDown SlowDownRead SlowDownWrite ServiceUnavailable RequestTimeout"
         " Throttling ThrottlingException ThrottledException RequestThrottled"

@@ -38,11 +38,13 @@ from buquet.store.s3.errors import ErrorKind, classify, message_of, retry_after,
 logger = logging.getLogger(__name__)
 
 DELETE_DELAY_SECONDS = 1.0
-"""How long a dropped index entry waits, so that it is deleted in bulk with others."""
+"""How long the deletion of an outdated index entry is delayed, so that one request can delete
+many."""
 
 MAX_THREADS = 1008
-"""One connection for each thread that a worker may have, and some for its services. They are
-opened as needed, so a high limit costs nothing; with a low one, some are discarded under load."""
+"""The default size of the connection pool: one for each thread that a worker may have, and some for
+its background threads. Connections are opened as needed, so a high limit costs nothing; with a low
+one, some are discarded under load."""
 
 MAX_KEYS_PER_DELETE = 1000
 """The limit of one DeleteObjects request."""
@@ -129,7 +131,7 @@ class S3Store(Store, Forkable):
         watch_forks(self)
 
     def _init_process_state(self) -> None:
-        """Set up the state that a forked child must not share: client, locks and dropped keys."""
+        """Create what a forked child must not share: the client, locks and pending deletes."""
         self._client = self._new_client()
         self._local = threading.local()
         self._pending_deletes = PendingDeletes(self.delete, self.clock)
@@ -162,8 +164,8 @@ class S3Store(Store, Forkable):
     ) -> str | Conflict:
         """Write an object, on a condition if one is given; return its new etag.
 
-        A conditional write is sent once, unless the store asks for another try. Then a `Conflict`
-        may be with its own first copy.
+        A conditional write is sent only once, unless the store asks for another try. After such a
+        retry, a `Conflict` may mean that the first try took effect.
         """
         # With the digest, the store refuses a body that was cut short. Without it, SeaweedFS 4.48
         # stores an empty object if the sender dies after the head, and the old object is gone.
@@ -178,7 +180,10 @@ class S3Store(Store, Forkable):
         return Conflict() if isinstance(response, ErrorKind) else str(response["ETag"])
 
     def commit(self, change: Change) -> str | Conflict:
-        """Add the entries, put the object on its condition, and drop the entries soon."""
+        """Write the new entries, and put the object if its condition holds.
+
+        The old entries are deleted a little later, in bulk.
+        """
         self._local.is_committing = True
         try:
             etag = commit_in_steps(self, change, self._pending_deletes.add)
@@ -250,8 +255,9 @@ class S3Store(Store, Forkable):
     def now(self) -> datetime:
         """Return the store's time. This sends a request on first use, and after a clock jump.
 
-        If that fails after a jump, an operation fails with it. Other callers, such as the loops of
-        a worker, get the time as it was known before, until any request has a response.
+        If the request after a jump fails, the error is raised only inside an operation (see
+        `with_shared_deadline`). Other callers, such as a worker's loops, get the earlier estimate
+        until some request gets a response.
         """
         clock = self._client.hooks.store_clock
         if clock.is_synced:
@@ -285,7 +291,7 @@ class S3Store(Store, Forkable):
                 raise
 
     def flush(self) -> None:
-        """Delete the dropped entries whose deletion is still pending."""
+        """Delete the old index entries that commits have left queued for deletion in bulk."""
         self._pending_deletes.flush()
 
     def close(self) -> None:
@@ -405,7 +411,10 @@ class S3Store(Store, Forkable):
 def _unclear_error_class(
     kind: ErrorKind, before: type[StoreUnclear] | None
 ) -> type[StoreUnclear] | None:
-    """Return the error class for a write that this or an earlier try may have made, or None."""
+    """Return the `StoreUnclear` class to raise if a failed write may have taken effect; else None.
+
+    `kind` is the error of this try, and `before` the result of this function for earlier tries.
+    """
     if kind is ErrorKind.BROKEN:
         return StoreUnclear
     return before or (BusyStoreUnclear if kind is ErrorKind.OVERLOADED else None)
@@ -417,10 +426,10 @@ def _to_utc(moment: datetime) -> datetime:
 
 
 class PendingDeletes:
-    """Keys that commits have dropped, waiting to be deleted in bulk.
+    """The keys of outdated index entries, waiting to be deleted in bulk.
 
-    They may be lost, with the process or by a failing store: a worker or sweeper that finds a key
-    that is left over deletes it. So nothing is raised here.
+    It is harmless if some are never deleted, because the process dies or the store fails: a worker
+    or sweeper that finds such a key deletes it. So errors are not raised here.
     """
 
     def __init__(self, delete: Callable[[Sequence[str]], None], clock: Clock) -> None:
@@ -431,7 +440,7 @@ class PendingDeletes:
         self._due = 0.0
 
     def add(self, keys: Sequence[str]) -> None:
-        """Delete keys soon."""
+        """Queue keys for the next bulk delete."""
         with self._lock:
             if not self._keys:
                 self._due = self._clock.monotonic() + DELETE_DELAY_SECONDS
@@ -459,7 +468,10 @@ class PendingDeletes:
 
 @frozen
 class BucketSettings:
-    """A bucket's settings, for advice only. A setting that can't be read is None."""
+    """A bucket's versioning and lifecycle settings, which are read only to advise the user.
+
+    A setting that can't be read is None.
+    """
 
     region: str | None
     endpoint: str

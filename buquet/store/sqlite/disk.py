@@ -61,7 +61,10 @@ class Disk:
     advice: str = "Free some space"
 
     def no_space_error(self, path: Path, size: int) -> StoreUnavailable:
-        """Return the error for a lack of space. It gives a range, since pages may be half empty."""
+        """Return the error that says that this disk has too little space for compaction.
+
+        It states the need as a range, since database pages may be half empty.
+        """
         least = max(self.copies * size, self.free)
         return StoreUnavailable(
             f"{str(path)!r} was not compacted: {self.name} has {_megabytes(self.free)} MB free, "
@@ -73,7 +76,8 @@ class Disk:
 def disk_that_fills_first(path: Path) -> Disk:
     """Return the disk that compaction would fill first.
 
-    The journal beside the file and the copy in the temporary directory each take the new size.
+    Compaction writes a journal beside the file, and a copy in the temporary directory. Each is as
+    large as the compacted file.
     """
     folder, temporary = path.resolve().parent, temporary_directory()
     free, temporary_free = free_space(folder), free_space(temporary)

@@ -42,7 +42,10 @@ def has_wal_reset_bug() -> bool:
 
 
 def take_over_checkpoints(connection: sqlite3.Connection) -> None:
-    """Limit the log, and turn off the automatic checkpoints of a connection if they are unsafe."""
+    """Limit the size of the write-ahead log, and turn off unsafe automatic checkpoints.
+
+    They are unsafe on SQLite versions with the WAL-reset bug. `checkpoint_if_due` replaces them.
+    """
     # The log shrinks when it starts over. So it gives back the space of a large write, and its size
     # tells when the next checkpoint is due.
     connection.execute(f"PRAGMA journal_size_limit = {MAX_LOG_BYTES}")
@@ -51,7 +54,11 @@ def take_over_checkpoints(connection: sqlite3.Connection) -> None:
 
 
 def checkpoint_if_due(connection: sqlite3.Connection, path: str, log: str) -> None:
-    """Checkpoint the write-ahead log if it is full. Call this before a write, which resets it."""
+    """On SQLite versions with the WAL-reset bug, checkpoint the write-ahead log if it is full.
+
+    Other versions checkpoint automatically. Call this just before a write, since the first write
+    after a checkpoint restarts the log.
+    """
     try:
         is_due = has_wal_reset_bug() and os.stat(log).st_size > MAX_LOG_BYTES  # noqa: PTH116 -- quick
     except OSError:  # there is no log
