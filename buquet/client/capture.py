@@ -1,6 +1,6 @@
-"""Captures a call that is stored later: its arguments, its options, and the headers of middleware.
+"""Snapshots a call that will be stored later: its arguments, options and middleware headers.
 
-It serves `prepare`, Django's `submit_on_commit` and its outbox, which store it at different times.
+Three features use it: `prepare`, Django's `submit_on_commit`, and the Django outbox.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from buquet.handlers.options import SubmitOptions
 Call = tuple[str, Any, SubmitOptions]
 
 ON_COMMIT_SCOPE = "on commit"
-"""The scope of the random unique key that fixes a task's id before it is stored."""
+"""The `idempotency_scope` of calls that are stored on commit. Each gets a random unique key, so
+that its task id is known before the task is stored."""
 
 
 @frozen
@@ -34,7 +35,8 @@ class Captured:
 
     item: Item
     task_id: str | None
-    """The id that the task will have; None if it has a key, which may lead to another task."""
+    """The id that the task will have. It is None if the call has a unique key of its own, since the
+    submit may then return an existing task."""
 
 
 def prepare(queue: Queue | None, call: Call) -> Call:
@@ -98,13 +100,19 @@ def _capture(
 
 
 def _sets_unique_key(queue: Queue, task_type: str, input: Any, own: SubmitOptions) -> bool:
-    """Return whether the call or its function sets a unique key. Site defaults don't count."""
+    """Return whether the call or its function's options set `unique` or `idempotency_key`.
+
+    Defaults from Django's settings don't count.
+    """
     handler = queue.intake.handler(task_type, input)
     return bool(resolve.UNIQUE_KEY_OPTIONS & {*own, *(handler.defaults if handler else ())})
 
 
 def _with_unique_key(item: Item, key: str) -> Item:
-    """Give an item the unique key that fixes its id, and drop the options of any other key."""
+    """Return the item with `key` as its unique key, which determines its task id.
+
+    Options meant for a user's own key, such as `unique_for`, are dropped.
+    """
     meant_for_others = ("unique_for", "idempotency_ttl", "on_conflict")
     kept: Any = {name: it for name, it in item.options.items() if name not in meant_for_others}
     own = SubmitOptions(unique=key, idempotency_scope=ON_COMMIT_SCOPE)

@@ -1,4 +1,4 @@
-"""Eager mode: immediate mode without delays, in which a submit raises its task's exception."""
+"""Eager mode, for tests: `submit` runs tasks at once, skips delays, and raises their errors."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from buquet.errors import TaskFailed
 from buquet.events.hooks import current_task
 
 MAX_REPEATS = 1000
-"""How often a task may be postponed, or functions may submit themselves, within one submit."""
+"""The guard against endless loops in eager mode: within one submit, how often a task may be retried
+or rescheduled, and how often functions may submit themselves."""
 
 
 class QueueMethods(Protocol):
@@ -31,7 +32,8 @@ class _TrackedTask(NamedTuple):
     callers: frozenset[str]
     """The names of the task and of the tasks that submitted it, directly or not."""
     is_from_outer_submit: bool
-    """Whether the task stems from the outermost submit, and not from a leftover task."""
+    """Whether the caller's own submit led to this task, directly or through other tasks. It is
+    False if an older task, which was already in the queue, led to it."""
 
 
 class Eager:
@@ -76,7 +78,7 @@ class Eager:
                 self._cancel_endless(task)
 
     def observe(self, commit: Commit) -> None:
-        """Record the tasks that the loop postpones, and the errors of failed tasks."""
+        """Update the tracked tasks from a commit: note new due times, and errors of failures."""
         for task, revision in commit.revisions:
             if revision.event == "claimed":
                 self.is_running_outer_submit = self._is_from_outer_submit(task)
@@ -119,22 +121,25 @@ class Eager:
             self.is_behind |= self._due[task.id] <= self._now
 
     def place_of(self, task: Task) -> Place:
-        """Return a pending task's place in the order, by eager time."""
+        """Return a pending task's sort key in the run order, using the virtual clock."""
         place = order.place_of(task)
         if not self._now:
             return place
         return place._replace(due=self._due.get(task.id, min(place.due, self._now)))
 
     def earliest_possible_place(self, place: Place) -> Place:
-        """Return the earliest place by eager time for a task with this place by store time."""
+        """Return a lower bound of a task's sort key on the virtual clock.
+
+        `place` is its sort key by the store's clock.
+        """
         return place._replace(due=0) if self._now else place
 
     def is_not_yet_due(self, place: Place) -> bool:
-        """Return whether a place is not yet due by eager time, so that its task must wait."""
+        """Return whether the due time in `place` is still ahead of the virtual clock."""
         return 0 < self._now < place.due
 
     def advance_time(self) -> bool:
-        """Advance eager time to the next postponed task. Return whether there was one."""
+        """Advance the virtual clock to the next delayed task. Return whether there was one."""
         if not self._postponed:
             return False
         self._now = max(self._now, min(self._due[each] for each in self._postponed))
@@ -142,7 +147,7 @@ class Eager:
         return True
 
     def bring_forward(self) -> None:
-        """Make the tasks that are due by eager time due in the store too."""
+        """Apply `run_now` to the delayed tasks that are due on the virtual clock."""
         self.is_behind = False
         for task in [each for each in self._postponed.values() if self._due[each.id] <= self._now]:
             queue = self._tracked[task.id].queue

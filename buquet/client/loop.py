@@ -22,17 +22,20 @@ from buquet.events.hooks import current_task, submit_scope
 from buquet.events.reporter import Reporter
 
 RankedPlace = tuple[Place, int]
-"""The place of a worker's next task, and the worker's rank, which breaks ties."""
+"""The sort key of a worker's next task, plus the worker's index in the loop, which breaks ties."""
 
 
 class LoopWorker(Protocol):
-    """A worker, as a loop drives it."""
+    """The methods that a worker needs so that a `Loop` can run its tasks one at a time."""
 
     def next_place(self) -> Place:
         """Return where this worker's next job stands in the order of tasks."""
 
     def step(self, rank: int, rival: RankedPlace | None) -> bool:
-        """Do one job, unless the `rival` worker's task comes first. Return whether it did."""
+        """Do one job, unless another worker's task comes first. Return whether a job was done.
+
+        `rank` is this worker's index in the loop, and `rival` describes the next worker's task.
+        """
 
     def poll_again(self) -> bool:
         """Poll again, since no worker has a job. Return whether there may be new work."""
@@ -42,11 +45,15 @@ class LoopWorker(Protocol):
 
 
 WorkerStarter = Callable[["Loop"], AbstractContextManager[LoopWorker]]
-"""A function by which a worker joins a loop: it starts the worker, and stops it afterwards."""
+"""A function that returns a context manager, which starts a worker for a loop and stops it on
+exit."""
 
 
 class Loop:
-    """One `drain`, or one submit in immediate mode, with all the tasks that it leads to."""
+    """Runs tasks in the calling thread, for one `drain` or one submit in immediate mode.
+
+    It also runs the tasks that those tasks submit.
+    """
 
     def __init__(self) -> None:
         self.eager = Eager()
@@ -90,7 +97,7 @@ class Loop:
         return owner is not None and owner is not loop
 
     def drain(self, join: WorkerStarter, member: LoopWorker) -> None:
-        """Run a started worker's due tasks, and the tasks that they lead to."""
+        """Run the due tasks of `member`, a started worker, and any tasks that they submit."""
         self.eager.is_running_outer_submit = False
         self._members, self._has_new_work = {join: member}, True
         try:
@@ -129,10 +136,10 @@ class Loop:
         return any(may_have_more) or any(each.wait() for each in members)
 
     def _fresh_context(self) -> Context:
-        """Return a context as empty as that of a worker's thread.
+        """Return a nearly empty `contextvars.Context`, like that of a worker's thread.
 
-        Only Flask's application context is kept, without its request: a script that drains within
-        one has no other way to hand it to the tasks of a plain `Worker`.
+        Only Flask's application context is copied, unless it carries a request. A script that calls
+        `drain` inside that context has no other way to pass it to the tasks of a plain `Worker`.
         """
         fresh = Context()
         fresh.run(submit_scope.set, self)
@@ -179,7 +186,10 @@ class Immediate:
 
     @contextmanager
     def deferring_runs(self) -> Iterator[Loop]:
-        """Run the tasks submitted within the block at its end, and hide them from other threads.
+        """Delay running the tasks that the block submits until the block ends.
+
+        Other threads don't run them meanwhile. Inside a handler or a hook, the tasks are added to
+        the current loop instead.
 
         Inside a handler or a hook, they join the current loop instead.
         """
@@ -209,7 +219,11 @@ class Immediate:
                 loop.eager.add(self._queue, submitted, is_nested=loop.has_begun)
 
     def is_left_to_worker(self, tasks: Sequence[Task]) -> bool:
-        """Return whether a handler of `Worker.run` has submitted tasks that its worker will run."""
+        """Return whether a running worker will run `tasks`, so that the submit need not.
+
+        That is so if a handler under `Worker.run` submitted them, they are due, and its worker has
+        handlers for them.
+        """
         parent = current_task.get()
         worker = self._reporter.running.get(parent.worker_id or "") if parent else None
         loop = current_loop()
@@ -221,7 +235,7 @@ class Immediate:
         )
 
     def with_results(self, submitted: Sequence[Task]) -> list[Task]:
-        """Read submitted tasks again, now that they have run. A duplicate stays marked as such."""
+        """Return the submitted tasks, read again after their run. `is_duplicate` is kept."""
         found = [self._queue.get(task.id) for task in submitted]
         return [
             changed(now, is_duplicate=True) if task.is_duplicate else now

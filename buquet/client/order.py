@@ -22,14 +22,15 @@ from buquet.core.model import Task
 from buquet.events.hooks import SubmitScope, submit_scope
 
 MAX_REMEMBERED_BATCHES = 5000
-"""For how many batches the order is remembered: as many as a worker keeps in its table."""
+"""For how many batches this process remembers the order of submission. It equals the size of a
+worker's table of candidates."""
 
 
 _submit_serial_numbers = count(1)
 
 
 class Place(NamedTuple):
-    """A task's place in the order. The smallest runs next."""
+    """The sort key that decides the order in which a drain runs tasks. The smallest runs next."""
 
     negated_priority: int
     due: int
@@ -37,7 +38,8 @@ class Place(NamedTuple):
     serial: int
     """The serial number of the task's submit; 0 if unknown."""
     number: int
-    """The task's position in its submit; if that is unknown, when it was stored."""
+    """The task's position among the tasks of its submit call. If that is unknown, the time when the
+    task was stored, in epoch microseconds."""
 
 
 class _NumberedItem(Protocol):
@@ -49,25 +51,33 @@ class _NumberedItem(Protocol):
 
 @define(eq=False)
 class Submit:
-    """One call that stores tasks. It is created in the caller's context."""
+    """One call that stores tasks, recorded so that a drain can run them in submission order.
+
+    Create it in the caller's thread, since it reads the current loop from a context variable.
+    """
 
     serial: int = field(factory=_submit_serial_numbers.__next__)
     owner: SubmitScope | None = field(factory=submit_scope.get)
     is_ordered_by_clock: bool = False
-    """Whether the call stores one task by the real clock, so that its time shows its order."""
+    """Whether the call stores a single task and uses the real clock. The task's creation time then
+    gives its order, which need not be remembered."""
     _first_batch_at: datetime | None = None
     _last_created_at: ClassVar[datetime] = EPOCH
-    """When the last timed task was created. Tests can freeze the machine's clock, too."""
+    """The creation time of the last task that relied on the real clock for its order. If the next
+    has the same time, a test has frozen that clock."""
 
     def lag_micros(self, created_at: datetime) -> int:
-        """Return how many microseconds after the call's first batch another was made."""
+        """Return the microseconds from the creation of the call's first batch to `created_at`."""
         self._first_batch_at = self._first_batch_at or created_at
         return epoch_micros(created_at) - epoch_micros(self._first_batch_at)
 
     def remember_batch(
         self, batch_id: str, items: Sequence[_NumberedItem], created_at: datetime | None
     ) -> None:
-        """Remember a batch of this call. `created_at` is None if it may be a duplicate."""
+        """Remember that this call stores the batch, and in which order it got the items.
+
+        `created_at` is None for a unique task that may turn out to exist already.
+        """
         if self.owner and created_at:
             self.owner.batches.append(batch_id)
         if created_at is None and (known := _submitted_batches.get(batch_id)):
@@ -112,7 +122,10 @@ class _SubmittedBatch(NamedTuple):
     lag_micros: int
 
     def position(self, task: Task) -> int:
-        """Return a task's position in its batch. For a unique key, only the last is known."""
+        """Return a task's index in `numbers`.
+
+        For the batch of a unique key, only the latest task is recorded, so the index is 0.
+        """
         return min(keys.task_number(task.id), len(self.numbers) - 1)
 
 
@@ -120,7 +133,10 @@ _submitted_batches: OrderedDict[str, _SubmittedBatch] = OrderedDict()
 
 
 def place_of(task: Task) -> Place:
-    """Return the place of a pending task. The tasks of one call count as submitted at once."""
+    """Return a pending task's sort key in the run order.
+
+    All tasks of one submit call are treated as if they had been created at the same time.
+    """
     due = epoch_micros(max(task.available_at, task.created_at))
     known = _submitted_batches.get(task.batch_id)
     if known is None:
@@ -138,7 +154,7 @@ def submit_order_key(task: Task) -> tuple[int, int, int]:
 
 
 def earliest_place_in_batch(entry: keys.Entry, modified: datetime) -> Place:
-    """Return the earliest place that a task of an unread batch may have."""
+    """Return a lower bound of the sort keys of a batch's tasks, from its entry alone."""
     due, known = round(entry.due * 1e6), _submitted_batches.get(entry.batch_id)
     if known is None:
         return Place(-entry.priority, due, 0, epoch_micros(modified))

@@ -1,9 +1,8 @@
-"""Plans the runs of schedules ahead, as ordinary tasks.
+"""Stores the upcoming runs of schedules in advance, as ordinary tasks.
 
-Whoever sweeps also plans: each run that is due before the next sweeps is stored as a task with its
-exact time, under an id that follows from the schedule and that time. So any number of sweepers
-store each run once. They store runs first and record that in the schedule afterwards, so a sweeper
-that dies in between loses none.
+Every sweeper does this planning. A run's task id is derived from its schedule and its due time, so
+each run is stored once, however many sweepers there are. A sweeper stores the runs first and
+records that in the schedule afterwards, so no run is lost if it dies in between.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ PLAN_AHEAD = timedelta(minutes=3)
 
 @frozen
 class Planner:
-    """Stores the runs of schedules, and withdraws the runs of their older versions."""
+    """Stores the upcoming runs of schedules as tasks, and cancels them if a schedule changes."""
 
     _ledger: Ledger
     _records: ScheduleRecords
@@ -65,7 +64,10 @@ class Planner:
     def replace(
         self, saved: SavedSchedule | None, new: Schedule, now: datetime
     ) -> SavedSchedule | None:
-        """Write and plan a new version of a schedule; None if another write came first."""
+        """Save a new version of a schedule, store its upcoming runs, and return it as saved.
+
+        Return None if another process has written the schedule first.
+        """
         old = saved.schedule if saved else None
         new = self._as_unplanned_version(new, old, now)
         if old is not None:
@@ -79,7 +81,10 @@ class Planner:
         return written
 
     def _store_missed_runs(self, new: Schedule, old: Schedule, now: datetime) -> Schedule:
-        """Store the missed runs that both versions share. Return `new` without withdrawing them."""
+        """Store the overdue runs that both the old and the new version of a schedule have.
+
+        Return `new` with those runs removed from its list of runs to cancel.
+        """
         missed = new.inherited(old, now)
         for due in missed:
             # Under the old version's id, since another planner may be storing the same run.
@@ -88,7 +93,7 @@ class Planner:
         return evolve(new, withdrawn=tuple(each for each in new.withdrawn if each not in kept))
 
     def _as_unplanned_version(self, new: Schedule, old: Schedule | None, now: datetime) -> Schedule:
-        """Return `new` with nothing planned yet, and the planned runs of `old` to withdraw."""
+        """Return `new` with no runs planned, and the planned runs of `old` listed to cancel."""
         # A run planned by an older version must not pass for a run of the new one.
         changed_at = max(now, old.changed_at + timedelta.resolution) if old else now
         withdrawn = (*old.withdrawn, *self._planned_batch_ids(old, now)) if old else ()
@@ -97,7 +102,10 @@ class Planner:
     def _withdraw_outdated(
         self, saved: SavedSchedule, now: datetime, until: datetime
     ) -> SavedSchedule:
-        """Withdraw the runs that an older version or a fast clock had planned."""
+        """Cancel the planned runs that no longer apply, and return the updated schedule.
+
+        They belong to an older version of it, or were planned by a process whose clock was ahead.
+        """
         if saved.schedule.is_misplanned(now, until):
             begun = self._as_unplanned_version(saved.schedule, saved.schedule, now)
             saved = self._records.write(begun, saved.etag) or saved

@@ -1,9 +1,11 @@
 """Deletes tasks that ended long ago, and objects that belong to no task.
 
 A batch is deleted only if it is unchanged since it was read, so a task that is replayed meanwhile
-is kept. Its first entry, which could bring it back, is deleted before it; the rest of the index,
-and payloads, after it. A crash in between leaves orphaned keys. So do commits that lost a race, and
-tasks that were displaced by newer ones with their key. The next pass deletes them.
+is kept. Its first entry holds a copy that could bring the batch back, so that is deleted first. Its
+other index keys and its payloads are deleted last.
+
+Keys can be left without a task: by a crash between these steps, by a commit that lost a race, or
+when a newer task with the same unique key displaces an old one. The next pass deletes them.
 """
 
 from __future__ import annotations
@@ -32,13 +34,13 @@ from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.store import PAGE, Listed, Store, check_deleting, walk
 
 KEYS_PER_SWEEP = 5 * PAGE
-"""How many keys one sweep examines."""
+"""How many of the store's keys one sweep examines for pruning."""
 
 LOCK_DURATION = timedelta(hours=1)
 """How long other workers wait before they take over from a pruning worker that has died."""
 
 PAUSE_BETWEEN_PASSES = timedelta(days=1)
-"""How long sweeps wait before they start again with the first key."""
+"""The least time between the starts of two pruning passes over all keys."""
 
 ALL_ENDED = Selection(statuses=[status for status in TaskStatus if status.is_final])
 
@@ -56,7 +58,7 @@ class PruneReport:
     kept: int = 0
     """Matching tasks that were kept because another task in their batch must stay."""
     reserved: int = 0
-    """Matching tasks that were kept because their key is still reserved."""
+    """Matching tasks that were kept because their unique or idempotency key is still reserved."""
     needed: int = 0
     """Matching tasks that were kept because an unfinished task depends on their batch."""
 
@@ -70,13 +72,14 @@ class _Prunable:
     tasks: int
     first_entry_key: str | None
     other_keys: tuple[str, ...]
-    """The ended keys and payload keys of the batch's tasks."""
+    """The keys of the batch's large payloads, and its keys in the index of ended tasks."""
 
 
 class Pruner:
-    """Deletes the selected tasks that last changed at least `older_than` ago, a day or more.
+    """Deletes the selected tasks that have not changed for `older_than`, at least a day.
 
-    A batch is kept as long as it has any other task. With `is_dry`, tasks are only counted.
+    Only whole batches are deleted, so one task that must stay keeps its batch. With `is_dry`, tasks
+    are only counted.
     """
 
     def __init__(
@@ -127,7 +130,10 @@ class Pruner:
         return self._lock.try_acquire(LOCK_DURATION)
 
     def prune_some(self) -> PruneReport:
-        """Prune among the next few thousand keys; after the last one, rest for a day."""
+        """Examine the next few thousand keys, and prune what is old enough.
+
+        Once all keys have been examined, do nothing until a day after that pass began.
+        """
         report, now = PruneReport(), self._ledger.now()
         try:
             page = list(islice(self._remaining_keys, KEYS_PER_SWEEP))
@@ -143,7 +149,10 @@ class Pruner:
         return report
 
     def _walk_from_random_key(self) -> Iterator[Listed]:
-        """Iterate over all keys from a random one on, since workers may be short-lived."""
+        """Iterate over all keys, starting at a random batch and wrapping around.
+
+        If every pass began at the first key, short-lived workers would never reach the last.
+        """
         store, start = self._ledger.store, f"{keys.BATCHES}{self._ledger.digits(8)}"
         return chain(
             walk(store, keys.BATCHES, after=start),
@@ -190,7 +199,7 @@ class Pruner:
         return _Prunable(key, loaded.etag, len(batch.tasks), first_key, others)
 
     def _count_kept(self, batch: Batch, now: datetime) -> PruneReport | None:
-        """Count a batch's matching tasks by why they must stay; None if the batch can go."""
+        """Return None if the batch can be deleted; else count its kept tasks by reason."""
         old = [
             task
             for task in batch.tasks
@@ -203,7 +212,10 @@ class Pruner:
         return PruneReport(needed=free) if is_needed else None
 
     def _is_old(self, task: Task, now: datetime) -> bool:
-        """Return whether a task ended long enough ago. Archiving it makes it recent again."""
+        """Return whether a task has ended, and has not changed for `older_than`.
+
+        Archiving counts as a change.
+        """
         return task.status.is_final and now - task.updated_at > self._older_than
 
     def _delete(self, batches: Sequence[_Prunable], report: PruneReport) -> None:
@@ -228,7 +240,7 @@ class Pruner:
             self._ledger.store.delete_if(key, saved.etag)
 
     def _is_orphan(self, key: str) -> bool:
-        """Return whether a payload or an ended key belongs to no task."""
+        """Return whether no task owns this key of a payload or of the ended-tasks index."""
         try:
             loaded = self._ledger.load(_owning_batch_id(key) or "")
         except SINGLE_BATCH_ERRORS:
@@ -240,11 +252,11 @@ class Pruner:
 
 
 def _walk_auxiliary_keys(store: Store) -> Iterator[Listed]:
-    """Walk the payloads, ended keys and limits, which may have outlived their tasks."""
+    """List the keys that may outlive their tasks: payloads, the ended-tasks index, and limits."""
     return chain(walk(store, keys.PAYLOADS), walk(store, keys.ENDED), walk(store, keys.LIMITS))
 
 
 def _owning_batch_id(key: str) -> str | None:
-    """Return the id of the batch that owns a payload or an ended key; None for other keys."""
+    """Return the batch id in a key of a payload or of the ended-tasks index; else None."""
     ended, task_id = keys.parse_ended(key), keys.task_id_of_payload(key)
     return ended.batch_id if ended else task_id and keys.batch_id_of_task(task_id)

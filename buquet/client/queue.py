@@ -725,7 +725,7 @@ class Queue:
         return submission.tasks
 
     def _deferring_runs(self) -> AbstractContextManager[object]:
-        """In immediate mode, run the tasks that the block submits at its end."""
+        """Return a context that, in immediate mode, runs the tasks submitted in it on exit."""
         return self.immediate.deferring_runs() if self.immediate else nullcontext()
 
     def _run_immediately(self, tasks: Sequence[Task]) -> None:
@@ -733,11 +733,14 @@ class Queue:
             self.immediate.run(tasks)
 
     def _with_results(self, tasks: Sequence[Task]) -> Sequence[Task]:
-        """Return new tasks; in immediate mode, with their results."""
+        """Return just-submitted tasks. In immediate mode, read them again to get results."""
         return self.immediate.with_results(tasks) if self.immediate else tasks
 
     def _store_and_run_each(self, items: Iterable[Item]) -> Iterator[Task]:
-        """Store and run one task at a time: a task stored ahead would run early, as a leftover."""
+        """In immediate mode, store and run the items one at a time, and yield each task.
+
+        If several were stored at once, running the first would also run the others too early.
+        """
         for item in items:
             with self._deferring_runs():
                 with self.hooks.running_pending_on_exit():

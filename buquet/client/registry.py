@@ -103,7 +103,10 @@ class Registry(HookDecorators):
     def _add(
         self, handlers: Collection[Handler] = (), schedules: Collection[Periodic] = ()
     ) -> None:
-        """Add declarations to this registry and its includers, or nowhere if a name is taken."""
+        """Add handlers and schedules to this registry and to all that include it.
+
+        If a name is taken in any of them, raise `ConfigurationError` and add nothing.
+        """
         registries = _reachable([self], lambda each: each._includers)  # noqa: SLF001
         for each in registries:
             each._require_free_names(handlers, schedules)  # noqa: SLF001
@@ -133,7 +136,9 @@ class Registry(HookDecorators):
 
     @property
     def queue(self) -> Queue:
-        """The queue to which its tasks are submitted. If it is included, that of its includer.
+        """The queue to which this registry's tasks are submitted.
+
+        If another registry includes this one, it is that registry's queue.
 
         Raises:
             ConfigurationError: if there is none yet.
@@ -141,7 +146,11 @@ class Registry(HookDecorators):
         return self._queue_provider()._own_queue()  # noqa: SLF001
 
     def _queue_provider(self) -> Registry:
-        """Return the registry that provides the queue: the last bound includer, or itself."""
+        """Return the registry whose queue this one uses.
+
+        A registry that includes this one takes precedence if it has a queue. Among several, the one
+        that included it last wins.
+        """
         if not self._includers:
             return self
         roots = [each._queue_provider() for each in reversed(self._includers)]  # noqa: SLF001
@@ -158,7 +167,7 @@ class Registry(HookDecorators):
         return self._queue
 
     def declaration(self) -> Declaration:
-        """Return the identity by which deploys recognize this registry, and its schedules."""
+        """Return an `Owner` that identifies this registry across deploys, and its schedules."""
         name, folder = self.name, ""
         if name is None:
             file, spec = Path(self._globals.get("__file__") or ""), self._globals.get("__spec__")
@@ -289,7 +298,10 @@ class Registry(HookDecorators):
     def _as_schedulable_task(
         self, function: Callable[P, R]
     ) -> tuple[TaskFunction[P, R], Handler, Callable[..., Any]]:
-        """Return a function as a task, its handler, and a function that builds its calls."""
+        """Declare `function` as a task, unless it is one already.
+
+        Return the task function, its handler, and a function that turns arguments into a call.
+        """
         task = function if isinstance(function, TaskFunction) else self.task(function)
         return task, task.handler, task._build_call  # noqa: SLF001
 
@@ -427,7 +439,7 @@ def missing_attribute_error(function: object, name: str, verb: str) -> Attribute
 
 
 def with_included(registries: Iterable[Registry]) -> list[Registry]:
-    """Return registries and all that they include, each once, includers first."""
+    """Return these registries, followed by all that they include, without duplicates."""
     return _reachable(registries, lambda each: each._included)  # noqa: SLF001
 
 

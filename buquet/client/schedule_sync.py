@@ -1,4 +1,4 @@
-"""Saves an app's declared schedules, and finds orphans: stored ones that it no longer declares."""
+"""Saves the schedules that an app declares, and finds stored ones that it no longer declares."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ class SyncReport:
 
 
 def sync_schedules(queue: Queue, given: Sequence[Declaration], *, prune: bool) -> SyncReport:
-    """Save the declared schedules. With `prune`, delete orphans; otherwise warn about them."""
+    """Save the declared schedules, and warn about stored ones that are no longer declared.
+
+    With `prune`, delete those instead.
+    """
     saved: list[Schedule] = []
     owners: list[Owner] = []
     for owner, schedules in given:
@@ -63,7 +66,7 @@ def undeclared_schedules(queue: Queue, schedules: Iterable[Schedule]) -> list[st
 
 
 def describe_undeclared(names: Iterable[str]) -> str:
-    """Return a message that names the orphans, and says how to delete them."""
+    """Return a message that lists schedules no longer declared, and says how to delete them."""
     return (
         f"These schedules are still stored, but no longer declared: {', '.join(names)}. "
         "Delete them with `buquet schedule sync --prune`."
@@ -84,7 +87,10 @@ def _save_all(queue: Queue, schedules: Sequence[Periodic], *, is_code: bool) -> 
 
 
 def _record_owners(queue: Queue, owners: Sequence[Owner], saved: Sequence[Schedule]) -> list[str]:
-    """Record the owners' current schedules, and return the names of their orphans."""
+    """Record which registry or file declares which schedules.
+
+    Return the names of the stored schedules that these owners no longer declare.
+    """
     if not owners or not (saved or queue.ledger.control.read().has_schedules):
         return []
     records, known = _records(queue), {keys.schedule_key(each.name) for each in saved}
@@ -106,7 +112,7 @@ def _record_owners(queue: Queue, owners: Sequence[Owner], saved: Sequence[Schedu
 
 
 def _merge_by_name(owners: Iterable[Owner]) -> Iterable[Owner]:
-    """Merge registries of the same name, which would otherwise replace each other."""
+    """Merge the owners that have the same name, since only one per name can be stored."""
     found: dict[str, Owner] = {}
     for each in owners:
         first = found.get(each.name, each)

@@ -37,11 +37,11 @@ from buquet.ledger.schedule_records import ScheduleRecords
 logger = logging.getLogger("buquet.client.schedules.schedules")  # users filter by this name
 
 MAX_TRIES = 10
-"""How often a change is tried while others keep winning the race."""
+"""How often a write of a schedule is tried, if other processes keep changing it first."""
 
 
 class PeriodicOptions(TypedDict, total=False):
-    """When a schedule runs, other than its cron line, and the options of its tasks."""
+    """The options of `@tasks.periodic`: when the schedule runs, and the options of its tasks."""
 
     every: Duration | None
     """The time between two runs, instead of a cron line."""
@@ -54,7 +54,8 @@ class PeriodicOptions(TypedDict, total=False):
     catch_up: CatchUp | str
     """Which missed runs to make up for: see `CatchUp`."""
     ttl: Duration | str | None
-    """The deadline of each run, counted from when it is due; `"next"` for the time of the next."""
+    """The deadline of each run, counted from when it is due. `"next"` means that a run expires when
+    the following one is due."""
     priority: int
     max_retries: int
     retry_policy: RetryPolicy
@@ -64,7 +65,7 @@ class PeriodicOptions(TypedDict, total=False):
 
 
 class ScheduleOptions(PeriodicOptions, total=False):
-    """The options of `save`."""
+    """The options of `queue.schedules.save`: those of `PeriodicOptions`, plus `cron`."""
 
     cron: str | None
     """A cron line such as `0 3 * * *`, or a shorthand such as `@daily`."""
@@ -85,7 +86,10 @@ class Periodic:
 
 
 def with_defaults(given: ScheduleOptions, submit_options: Mapping[str, Any]) -> ScheduleOptions:
-    """Fill in a schedule's options from its task's submit options, where runs support them."""
+    """Return a schedule's options, with defaults from its task function's submit options.
+
+    Only the options that scheduled runs support are taken over.
+    """
     defaults: Any = {
         name: submit_options[name] for name in (*INHERITED_OPTIONS, "ttl") if name in submit_options
     }

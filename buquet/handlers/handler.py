@@ -43,11 +43,13 @@ class HandlerOptions(SubmitOptions, total=False):
     aliases: Sequence[str]
     """Former names of the task type. Tasks that are stored under these run too."""
     queue_name: str | None
-    """The name for `buquet worker --queue-name`; `default` unless given. It is not stored."""
+    """The named queue of the task type, by which `buquet worker --queue-name` selects it. The
+    default is `default`. It is not stored with the tasks."""
     concurrency: int | None
     """How many tasks of the type a process runs at a time."""
     rate: str | None
-    """How many of them a process starts per unit of time: `5/s`, `10/m`, `100/15m`, `1000/d`."""
+    """How many tasks of the type a process starts per unit of time: `5/s`, `10/m`, `100/15m`,
+    `1000/d`."""
     limit: Limit | None
     """A limit that all workers share."""
     isolate: bool
@@ -74,7 +76,7 @@ class Output:
     note: str = ""
     """Which fields of the result were left to their defaults."""
     losses: tuple[str, ...] = ()
-    """Warnings about the parts that would not be read back."""
+    """Warnings about the parts of the result that would be lost or changed when it is read back."""
 
 
 @frozen(eq=False)
@@ -93,7 +95,8 @@ class Handler:
     options: Mapping[str, Any] = field(factory=dict, repr=False)
     """See `HandlerOptions`."""
     takes_arguments: bool = False
-    """Whether the input holds the function's arguments, and is not itself the argument."""
+    """Whether the input is an object of keyword arguments for the function. If False, the function
+    gets the whole input as one argument."""
     functions: Callable[[str], Handler | None] | None = field(default=None, repr=False)
     """Looks up a handler by `Task.name`, if several functions share the task type."""
     hooks: TaskHooks = field(factory=TaskHooks, repr=False, kw_only=True)
@@ -131,7 +134,10 @@ class Handler:
             )
 
     def _option(self, name: str, usual: Any) -> Any:
-        """Return an option. None undoes a registry's default, and gives the built-in default."""
+        """Return the option `name`, or the built-in default `usual` if it is missing or None.
+
+        So a function can pass None to undo its registry's default.
+        """
         given = self.options.get(name)
         return usual if given is None else given
 
@@ -190,7 +196,10 @@ class Handler:
         return self.options.get("limit")
 
     def limit_key(self, limit: Limit, input: Any) -> LimitKey:
-        """Return the limit key of a stored input, or raise `InvalidOptions`."""
+        """Return `limit` together with the value of its `per` option for this input.
+
+        Raise `InvalidOptions` if the input has no valid value for it.
+        """
         if limit.per is None:
             return LimitKey(limit)
         given = self.parameters.arguments(
@@ -199,7 +208,11 @@ class Handler:
         return key_for(limit, limit.per, given, by_name=self.takes_arguments)
 
     def input_of(self, task: Task) -> Any:
-        """Return a copy of a task's input. For a typed function, its defaults are flagged."""
+        """Return a copy of a task's input.
+
+        If the function has typed parameters, the copy records which fields were left to their
+        defaults.
+        """
         has_flags = task.input_defaults and self.parameters.are_typed
         return input_with_flags(task) if has_flags else payload.copy(task.input)
 
@@ -218,7 +231,8 @@ class Handler:
     def stored_output(self, value: Any) -> Output:
         """Convert the function's return value to JSON for the store.
 
-        The work is already done, so a value that would read back differently is only a warning.
+        A value that would read back differently causes a warning, not an error, since the handler
+        has already done its work.
 
         Raises:
             InvalidPayload: if it can't be stored, or violates its schema.

@@ -37,7 +37,8 @@ class TaskHooks:
     handlers: Mapping[str, Handler] = field(factory=dict)
     """The worker's handlers, by task type. Empty for a registry."""
     worker: object = field(factory=object)
-    """A token for the worker's identity. Copies with fewer hooks keep it."""
+    """An object that identifies the worker that these hooks belong to. Copies of this `TaskHooks`
+    that omit some hooks share it."""
 
 
 class HookDecorators:
@@ -68,11 +69,14 @@ class HookDecorators:
         return register_middleware(surround, self._task_hooks.middleware)
 
     def on_start(self, hook: Function) -> Function:
-        """Call a function with each task that starts here. The handler does not wait for it."""
+        """Call a function with each task that this worker starts.
+
+        The handler does not wait for the hook.
+        """
         return register(hook, self._task_hooks.start, "task")
 
     def on_success(self, hook: Function) -> Function:
-        """Call a function with each task that has completed here."""
+        """Call a function with each task that this worker has completed."""
         return register(hook, self._task_hooks.success, "task")
 
     def on_error(self, hook: Function) -> Function:
@@ -80,20 +84,23 @@ class HookDecorators:
         return register(hook, self._task_hooks.error, "task", "exception")
 
     def on_retry(self, hook: Function) -> Function:
-        """Call a function with each task that has failed here and will be retried."""
+        """Call a function with each task that has failed in this worker and will be retried."""
         return register(hook, self._task_hooks.retry, "task")
 
     def on_failed(self, hook: Function) -> Function:
-        """Call a function with each task that a write of this process fails for good."""
+        """Call a function with each task whose status this process changes to `failed`."""
         return register(hook, self._task_hooks.failed, "task")
 
     def on_expired(self, hook: Function) -> Function:
-        """Call a function with each task that a write of this process expires."""
+        """Call a function with each task whose status this process changes to `expired`."""
         return register(hook, self._task_hooks.expired, "task")
 
 
 def hooks_of(owner: HookDecorators) -> TaskHooks:
-    """Return an owner's registered hooks. It is not a method, since it is not public API."""
+    """Return the hooks registered on a worker or registry.
+
+    This is a function, since a method would become part of their public API.
+    """
     return owner._task_hooks  # noqa: SLF001
 
 
@@ -121,7 +128,7 @@ def register_middleware(surround: Function, middleware: list[Any]) -> Function:
 
 
 def require_plain_function(function: Callable[..., object]) -> None:
-    """Raise `ConfigurationError` unless calling `function` runs its body immediately."""
+    """Raise `ConfigurationError` if `function` is async, a generator, or not callable."""
     if not callable(function):
         raise ConfigurationError(f"{function!r} is not a function, and can't be called.")
     inner: Any = function

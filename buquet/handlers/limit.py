@@ -53,10 +53,11 @@ class Limit:
     concurrency: int | None = field(default=None, kw_only=True)
     """How many tasks run at a time."""
     rate: str | None = field(default=None, kw_only=True)
-    """How many start per unit of time, evenly spaced: `25/s`, `10/m`, `100/15m`, `1000/d`."""
+    """How many tasks start per unit of time, evenly spaced: `25/s`, `10/m`, `100/15m`, `1000/d`."""
     per: str | Callable[..., object] | None = field(default=None, kw_only=True)
-    """The name of an argument, or a function that takes some of the arguments by name. Each of
-    its values has a limit of its own."""
+    """Applies the limit separately to each value, such as each customer. It is the name of the
+    task's argument that has the value, or a function that computes it from arguments, which it
+    takes by name."""
 
     def __attrs_post_init__(self) -> None:
         """Refuse arguments that would otherwise fail only in a worker."""
@@ -96,7 +97,7 @@ class LimitKey:
 
     @property
     def key(self) -> str:
-        """The digest that names the limit's record in the store, and labels index entries."""
+        """A hash of the limit's name and `per` value, used in its record's key and in entries."""
         return hashlib.sha256(json.dumps([self.limit.name, self.value]).encode()).hexdigest()[:16]
 
 
@@ -129,7 +130,10 @@ def _takes_kwargs(function: Callable[..., Any]) -> bool:
 def key_for(
     limit: Limit, per: str | Callable[..., object], given: Any, *, by_name: bool
 ) -> LimitKey:
-    """Return a task's limit key from its arguments or its input, or raise `InvalidOptions`."""
+    """Return `limit` together with a task's value of `per`, or raise `InvalidOptions`.
+
+    `given` is the task's arguments if `by_name` is true, and otherwise its whole input.
+    """
     if isinstance(per, str) and not (isinstance(given, Mapping) and per in given):
         raise InvalidOptions(f"Limit {limit.name!r} is per {per!r}, but this task has no {per!r}.")
     try:
@@ -147,7 +151,7 @@ def key_for(
 
 
 def _key_text(value: object) -> str:
-    """Format a value identically in every process, whether it arrives typed or as JSON."""
+    """Return a value of a limit's `per` as text. A typed value and its JSON give the same."""
     if isinstance(value, Enum):
         return _key_text(value.value)
     if isinstance(value, date):

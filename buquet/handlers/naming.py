@@ -1,8 +1,8 @@
 """Derives a task type from a function's module and name, if none was declared.
 
 A file's module name depends on how its process was started: `shop/jobs.py` is `jobs` as a script,
-and `shop.jobs` when imported. Keys, schedules and pauses refer to the type, so a producer keeps its
-own name for it, and a worker also accepts the others.
+and `shop.jobs` when imported. A producer submits under the name that the module has in its process,
+since unique keys, schedules and pauses refer to that type. A worker accepts the other names too.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ def type_of(function: Callable[..., Any]) -> str:
 
 
 def aliases(function: Callable[..., Any], task_type: str) -> set[str]:
-    """Return the default task types that a function has under its module's other names."""
+    """Return the other task types that a function would get if its module were named otherwise.
+
+    For example, `shop/jobs.py` is `jobs` as a script, and `shop.jobs` when imported.
+    """
     module = getattr(function, "__module__", "")
     file = getattr(sys.modules.get(module), "__file__", None)
     if not file or task_type != type_of(function):
@@ -67,7 +70,8 @@ def _module_names(file: Path, *, is_script: bool) -> frozenset[str]:
 def _is_used_by_bare_name(file: Path) -> bool:
     """Return whether a file is a script, or a sibling file imports it without its package.
 
-    Otherwise, a name as common as `tasks.send` probably belongs to another application.
+    Only then does a worker accept a short task type such as `tasks.send` for the file's functions.
+    Otherwise so common a name probably belongs to another application.
     """
     other = PathFinder.find_spec(file.stem)
     if other and other.origin and Path(other.origin) != file:

@@ -13,7 +13,7 @@ from buquet.core.times import Duration
 
 
 class HasId(Protocol):
-    """A `Task`, or a `TaskResult` of Django."""
+    """Any object with a task id, such as a `Task` or Django's `TaskResult`."""
 
     @property
     def id(self) -> str:
@@ -54,7 +54,8 @@ class SubmitOptions(Deadline, total=False):
     depends_on: HasId | UUID | str | Collection[HasId | UUID | str] | None
     """The tasks that must complete before it starts: a task, an id, or a list of either."""
     on_dependency_failure: Literal["cancel", "run"]
-    """With `run`, it starts once its dependencies have ended, however they did."""
+    """What happens if a dependency ends without completing: `cancel` (the default) cancels this
+    task, and `run` starts it anyway once all dependencies have ended."""
 
     unique: str | bool | None
     """A key: while a task with this type and key is unfinished, no second one is stored. True uses
@@ -68,7 +69,8 @@ class SubmitOptions(Deadline, total=False):
     idempotency_ttl: Duration | None
     """The same as `unique_for`."""
     idempotency_scope: str | None
-    """Where the key is unique: by default, among the tasks of its type."""
+    """The namespace in which the unique or idempotency key must be unique. By default, it is the
+    task's type."""
 
 
 class OnConflict(StrEnum):
@@ -77,11 +79,12 @@ class OnConflict(StrEnum):
     RAISE = "raise"
     """Raise `UniqueConflict`."""
     RETURN = "return"
-    """Return the task as it is."""
+    """Return the existing task unchanged."""
     REPLACE = "replace"
     """Give a pending task the new input and options, even if the input is the same."""
     DEBOUNCE = "debounce"
-    """Replace a pending task, or queue one follow-up behind a running one."""
+    """Replace the existing task if it is pending. If it is running, queue one more task to run
+    after it."""
 
 
 INHERITED_OPTIONS = (
@@ -92,4 +95,5 @@ INHERITED_OPTIONS = (
     "max_reschedules",
     "headers",
 )
-"""The options that a task inherits from the task or schedule that it repeats."""
+"""The options that a resubmitted task takes from its original, and a scheduled run from its
+schedule."""

@@ -39,15 +39,18 @@ class WholeInputParameters:
 
     @property
     def are_typed(self) -> bool:
-        """Whether annotations convert the input."""
+        """Whether the input must be converted to annotated types. Here it never is."""
         return False
 
     def passed(self, input: Any) -> Any:
-        """Return the arguments that the caller passed, as JSON, for the schema check."""
+        """Return the part of a stored input that `input_schema` checks: here, all of it."""
         return input
 
     def arguments(self, input: Any) -> Any:
-        """Return the function's arguments, with defaults. A bad input raises, as in `call`."""
+        """Return what the function receives for a stored input: here, the input itself.
+
+        Subclasses convert it and add defaults, and raise the same errors as `call`.
+        """
         return input
 
     def equivalent_inputs(self, input: Any, name: str) -> list[Any]:  # noqa: ARG002 -- for subclasses
@@ -71,11 +74,13 @@ class WholeInputParameters:
             return round_trip.encode_argument(input, schema, path, losses)
 
     def losses(self, input: Any, path: str) -> list[str]:  # noqa: ARG002 -- for subclasses
-        """Return a warning for each annotated class that the stored input would lose."""
+        """Return a warning for each dict or list subclass that would arrive as a plain one."""
         return []
 
     def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:
-        """Convert a typed result to JSON and a note of its defaults. Add lost parts to `losses`.
+        """Return a result as JSON, and the note of which fields were left to their defaults.
+
+        Warnings about parts that would not be read back are added to `losses`.
 
         Raises:
             InvalidPayload: naming a value that can't be stored.
@@ -96,7 +101,9 @@ class Parameters(WholeInputParameters):
 
     _wants_context = False
     _requires_context = False
-    """Whether `context` is required. Version 0.1 never stored it, even as an ordinary argument."""
+    """Whether the function has a `context` parameter without a default. If a stored input lacks
+    that argument, it gets the `TaskContext`, because version 0.1 never stored an argument of that
+    name."""
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         require_plain_function(function)
@@ -120,14 +127,17 @@ class Parameters(WholeInputParameters):
 
     @property
     def types(self) -> Annotations:
-        """The parameters' annotations, resolved late since they may name later definitions."""
+        """The converter for the function's annotations.
+
+        It is built on first use, since annotations may name classes that are defined later.
+        """
         if self._types is None or self._types.may_resolve_now:
             self._types = Annotations(self._function, self._signature)
         return self._types
 
     @property
     def are_typed(self) -> bool:
-        """Whether annotations convert some argument."""
+        """Whether any argument must be converted from JSON to its annotated type."""
         return not self.types.are_plain
 
     @cached_property
@@ -150,7 +160,11 @@ class Parameters(WholeInputParameters):
         return {**self.defaults, **self.read(input)}
 
     def equivalent_inputs(self, input: Any, name: str) -> list[Any]:  # noqa: ARG002 -- it is not in the input
-        """Return the arguments without their defaults, as passed, and with all defaults."""
+        """Return the forms of an input that mean the same call, for finding its unique key.
+
+        The first omits the arguments that equal their defaults. Others are the input as it was
+        passed, and the input with all defaults filled in.
+        """
         given, defaults = {} if input is None else input, self.stored_defaults
         if not isinstance(given, dict):
             return [input]
@@ -162,18 +176,18 @@ class Parameters(WholeInputParameters):
         return [shortest, input, defaults | given, as_stored, *([] if shortest else [None])]
 
     def stored(self, input: Any, path: str, schema: Any) -> Any:
-        """Convert the arguments by their annotations."""
+        """Return the arguments as JSON, converted according to their annotations."""
         if not isinstance(input, dict):
             return super().stored(input, path, schema)
         with warn_of_losses(self._name) as losses:
             return self.types.stored(input, path, schema, losses)
 
     def losses(self, input: Any, path: str) -> list[str]:
-        """Return a warning for each annotated class that the stored arguments would lose."""
+        """Return a warning for each dict or list subclass that would arrive as a plain one."""
         return list(self.types.lost_classes(input, path)) if isinstance(input, dict) else []
 
     def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:
-        """Convert a result by the return annotation."""
+        """Return a result as JSON, and the note of which fields were left to their defaults."""
         return self.types.stored_result(value, losses)
 
     def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any], schema: Any) -> dict[str, Any]:

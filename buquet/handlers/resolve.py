@@ -129,13 +129,16 @@ def headers(value: Any) -> dict[str, str]:
 
 
 class PackedDependencies(str):
-    """The option `depends_on`, validated and packed by `id_runs`, so that it is done only once."""
+    """The task ids of `depends_on`, validated and packed into one string by `id_runs`.
+
+    The separate type shows that a value needs no second validation.
+    """
 
     __slots__ = ()
 
 
 def needs(given: Any) -> PackedDependencies:
-    """Pack the option `depends_on`.
+    """Validate the option `depends_on`, and return its task ids packed into one string.
 
     Raises:
         InvalidOptions: if it is not a task, an id or a list of them, or names too many.
@@ -184,7 +187,10 @@ def _check_dependency_options(given: Mapping[str, Any]) -> None:
 
 
 def inherited_options(task: Task | Schedule, options: SubmitOptions) -> SubmitOptions:
-    """Merge `options` over those that a copy inherits from a task or schedule: all but times."""
+    """Return `options`, with defaults taken from the task or schedule that is repeated.
+
+    Due times and deadlines are not inherited.
+    """
     own = {name: getattr(task, name) for name in INHERITED_OPTIONS}
     if isinstance(task, Task) and task.needs:
         own["depends_on"] = PackedDependencies(task.needs)
@@ -202,7 +208,10 @@ def check_option_names(options: Mapping[str, Any], kind: type) -> Mapping[str, A
 
 
 def _require_unique_key_option(given: Mapping[str, Any]) -> None:
-    """Refuse options such as `unique_for` unless a key option is present, even as None."""
+    """Refuse options such as `unique_for` if neither `unique` nor `idempotency_key` is given.
+
+    Either counts as given even if its value is None.
+    """
     if UNIQUE_KEY_OPTIONS.isdisjoint(given):
         for name in _OPTIONS_NEEDING_UNIQUE_KEY:
             if given.get(name) is not None:

@@ -1,7 +1,8 @@
 """Tells a sweeper which blocked batches it need not read again.
 
-A batch is blocked if it waits for dependencies, is paused, or has no worker. One listing of the
-index checks a thousand of them, since a task can't end without a new ended key, or without running.
+A batch is blocked if it waits for dependencies, is paused, or has no worker. Changes to such
+batches show in the index: a task that fails, expires or is cancelled gets a key there, and a task
+can't complete without running. So one listing of the index replaces up to a thousand reads.
 """
 
 from __future__ import annotations
@@ -24,23 +25,25 @@ from buquet.ledger.ledger import Ledger
 from buquet.store import PAGE, walk
 
 MAX_UNTRACKED_BATCHES = 20
-"""Up to this many blocked batches are cheaper to read than to track."""
+"""With at most this many blocked batches, a sweep simply reads them all. That is cheaper than
+checking the index for changes."""
 
 GETS_PER_LIST = 12
-"""How many reads cost as much as one listing."""
+"""How many GET requests cost as much as one LIST request."""
 
 SNAPSHOT_LIFETIME = timedelta(hours=1)
-"""How long a snapshot is trusted without a read. A failed delete of an entry can hide a change."""
+"""How long a sweeper trusts what it remembers of a batch before it reads the batch again. The limit
+is needed because an old entry that could not be deleted makes a changed batch look unchanged."""
 
 
 @frozen
 class _Snapshot:
-    """A batch as it was last read."""
+    """What a sweeper remembers of a batch from its last read, to detect changes later."""
 
     entry: Entry
     at: datetime
     unfinished: int
-    """A hash of the ids of its unfinished tasks."""
+    """A hash of the ids of the batch's unfinished tasks."""
     pending: int
     is_running: bool
 
@@ -55,7 +58,9 @@ class _Snapshot:
 
 
 class BlockedBatches:
-    """The batches in which a sweep had nothing to do, and the batches that they wait for.
+    """Remembers the batches that can't make progress, so that sweeps need not read them again.
+
+    It also remembers the batches that they depend on.
 
     `is_unserved` tells whether an entry's tasks are paused, or have no live worker.
     """
@@ -81,7 +86,10 @@ class BlockedBatches:
             self._listed_keys.add(own.entry.key)
 
     def count_pending(self, entry: Entry, now: datetime) -> int | None:
-        """Return how many tasks of a blocked batch could start; None if it needs a read."""
+        """Return the remembered number of a blocked batch's tasks that are ready to start.
+
+        Return None if the batch must be read.
+        """
         if entry.key not in self._by_key or len(self._by_key) <= MAX_UNTRACKED_BATCHES:
             return None
         own, _ = self._by_key[entry.key]
@@ -120,7 +128,10 @@ class BlockedBatches:
         }
 
     def _ended_since(self, since: datetime) -> set[str]:
-        """Return the batches in which a task may have failed, expired or been cancelled."""
+        """Return the ids of batches whose tasks may have failed, expired or been cancelled.
+
+        Only changes after `since` are looked for.
+        """
         minute = (
             keys.minute_of(since) - index.MAX_ENTRY_BACKDATE_MINUTES
         )  # a key precedes its commit
@@ -134,7 +145,11 @@ class BlockedBatches:
     def _refresh_snapshots(
         self, awaited: Collection[_Snapshot], now: datetime
     ) -> dict[str, _Snapshot]:
-        """Read batches again, unless an unmoved entry shows that they have not run."""
+        """Return current snapshots of the batches that others depend on, by batch id.
+
+        A batch is read again, unless its entry is still in the index and so proves that none of its
+        tasks has completed.
+        """
 
         def read(old: _Snapshot) -> _Snapshot | None:
             try:
@@ -163,7 +178,10 @@ class BlockedBatches:
         return seen.is_trusted_at(now) and (must_move or is_stuck)
 
     def _find_in_index(self, wanted: list[str]) -> set[str]:
-        """Find sorted keys in the index, while listing is cheaper than reading their batches."""
+        """Return those of the sorted keys `wanted` that a listing of the index finds.
+
+        Listing stops once it would be cheaper to read the remaining batches.
+        """
         found: set[str] = set()
         place = pages = 0
         while len(wanted) - place >= GETS_PER_LIST and place >= (pages - 1) * GETS_PER_LIST:

@@ -41,10 +41,11 @@ from buquet.sweeper.blocked import BlockedBatches
 logger = logging.getLogger("buquet.sweeper")  # users filter their logs by this name
 
 MAX_OLDEST_BATCHES = 1000
-"""How many of the oldest due batches a sweep reads, whatever their keys say."""
+"""How many of the oldest due batches a sweep reads even if their entries show no passed
+deadline."""
 
 DEAD_WORKER_RETENTION = timedelta(hours=1)
-"""How long the record of a dead worker is kept after its lease."""
+"""How long the record of a dead worker is kept after its lease has expired."""
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
@@ -58,13 +59,15 @@ class SweepReport:
     """Batches read."""
     expired: int = 0
     recovered: int = 0
-    """Tasks of lost workers that are pending again."""
+    """Tasks of dead workers that the sweep made pending again."""
     failed: int = 0
-    """Tasks of lost workers that had no attempts left."""
+    """Tasks of dead workers that the sweep failed, since they had no attempts left."""
     cancelled: int = 0
-    """Tasks of lost workers that had been asked to stop, and dependents of tasks that it ended."""
+    """Tasks that the sweep cancelled: those of dead workers that had been asked to stop, and the
+    dependents of tasks that the sweep ended."""
     tidied: int = 0
-    """Deleted stale entries and records, and restored missing entries."""
+    """The number of stale entries and records that were deleted, plus missing entries that were
+    restored."""
     errors: int = 0
     """Batches that could not be read or written. The log has the details."""
     planned: int = 0
@@ -275,7 +278,10 @@ class Sweeper:
     # --- visits
 
     def _recover_from_dead_workers(self, lapsed: list[WorkerRecord], report: SweepReport) -> None:
-        """Visit the batches of dead workers, since a parked batch's entry is not due."""
+        """Settle the batches in which dead workers had running tasks.
+
+        A scan of the due entries would miss some: a parked batch's entry lies in the future.
+        """
         dead = [each for each in lapsed if self._recovered.get(each.id) != each.lease_expires_at]
         if dead:  # they may have claimed or ended tasks since their last heartbeat
             self._blocked.forget()
@@ -286,7 +292,10 @@ class Sweeper:
             self._recovered = {record.id: record.lease_expires_at for record in lapsed}
 
     def _visit_each(self, visit: Callable[[_T], _R], chosen: Iterable[_T]) -> Iterator[_R]:
-        """Visit batches in parallel, and call hooks after each, so that a crash loses few calls."""
+        """Call `visit` on each element in parallel, and yield the results.
+
+        Hooks run after each result rather than at the end, so that a crash loses few hook calls.
+        """
         with closing(act_on_each(visit, chosen, threads=self._threads, name="sweep")) as results:
             for result in results:
                 with self._hooks.running_pending_on_exit():
@@ -333,7 +342,10 @@ class Sweeper:
         return batch, Counter(events) + Counter(visited=1, tidied=int(found is EntryState.STALE))
 
     def _settle(self, current: Loaded) -> tuple[Batch, list[str]]:
-        """Expire, recover and unblock tasks, and commit. Return the batch and its new events."""
+        """Expire late tasks, recover lost ones, release ready dependents, and commit.
+
+        Return the batch, and the names of the history events that this added.
+        """
         for _ in self._ledger.tries(10):
             facts = self._ledger.facts()
             awaited: BatchesRead = {}
@@ -361,7 +373,10 @@ class Sweeper:
         return timing.why_late(task, paused, self._read_workers(), declared)
 
     def _is_left_to_workers(self, entry: Entry) -> bool:
-        """Return whether a batch may be waiting for a limit, so that workers will settle it."""
+        """Return whether the sweep can leave a batch to the workers that serve it.
+
+        That is so if it has a shared limit: it may just be waiting for its turn.
+        """
         return bool(entry.limit) and not self._is_unserved(entry)
 
     def _is_unserved(self, entry: Entry) -> bool:
@@ -381,7 +396,7 @@ class Sweeper:
         return self._workers
 
     def _note_next_visit(self, batch: Batch, now: datetime) -> None:
-        """Remember when a batch next needs a visit, so that it is not read before."""
+        """Remember when a batch next needs to be settled, so that sweeps skip it until then."""
         # Due tasks may be claimed at any moment by a worker that then dies, so always read them.
         due = index.next_event(batch, self._ledger.workers.leases(batch, now))
         if batch.waiting:
@@ -428,7 +443,7 @@ class Sweeper:
         return len(missing)
 
     def _delete_old_check_objects(self, now: datetime, report: SweepReport) -> None:
-        """Delete the test objects left by workers that died during their check of the store."""
+        """Delete the test objects of workers that died while testing the store at startup."""
         old = [
             listed.key
             for listed in walk(self._ledger.store, CHECK_PREFIX)

@@ -20,17 +20,18 @@ from buquet.values.hints import Form, Misfit, UnknownMember
 Reader = Callable[[Any, Any], Any]
 
 _union_results: ContextVar[dict[Any, Any]] = ContextVar("tried")
-"""The results of nested unions, cached because each member of the outer union needs them."""
+"""A cache of the values decoded for nested unions. Without it, trying each member of an outer union
+would decode them again."""
 
 _converts_pydantic_scalars = ContextVar("refines", default=True)
 """Whether strings are converted to pydantic's URL and date types."""
 
 
 def decode_as_sent(value: Any, hint: Any, path: str, *, has_pydantic_scalars: bool) -> Any:
-    """Like `decode`, but convert to pydantic's URL and date types only if `has_pydantic_scalars`.
+    """Like `decode`, but let the caller turn off conversion to pydantic's URL and date types.
 
-    That flag says that the sender passed such instances. Version 0.2 accepted only strings for
-    these types, so a function that was sent a string relies on getting one.
+    `has_pydantic_scalars` says whether the sender passed instances of those types. Version 0.2
+    accepted only strings for them, so a function that was sent a string relies on getting one.
     """
     token = _converts_pydantic_scalars.set(has_pydantic_scalars)
     try:
@@ -40,7 +41,7 @@ def decode_as_sent(value: Any, hint: Any, path: str, *, has_pydantic_scalars: bo
 
 
 def decode(value: Any, hint: Any, path: str = "") -> Any:
-    """Return JSON as the annotated type. The result shares no list or object with it.
+    """Convert a JSON value to the type `hint`. The result shares no list or dict with `value`.
 
     Raises:
         Misfit: naming the part that can't be converted.
@@ -87,7 +88,11 @@ def _read_literal(value: Any, hint: Any) -> Any:
 
 
 def _keep_unconverted(value: Any, hint: Any) -> Any:
-    """Return a value of the wrong shape as it is, or raise `Misfit` if it needs conversion."""
+    """Handle a value that does not have its annotation's shape, such as a string for a list.
+
+    Return it unchanged if the annotation has only plain JSON types, containers of those, or
+    pydantic's URL and date types. Otherwise raise `Misfit`.
+    """
     forms = (Form.COLLECTION, Form.MAPPING, Form.PYDANTIC_SCALAR, Form.OTHER)
     if all(
         hints.form_of(each) in forms and all(map(hints.is_plain, get_args(each)))
@@ -245,7 +250,10 @@ def _read_best_member(value: Any, hint: Any, members: list[Any]) -> Any:
 
 
 def _field_mismatch(value: dict[str, Any], hint: Any) -> tuple[int, bool]:
-    """Return how many keys are no fields of a class, and whether some field has no key."""
+    """Measure how badly a JSON object fits a class.
+
+    Return the number of its keys that are not fields, and whether any field is missing from it.
+    """
     fields = hints.fields(hints.class_of(hint))
     return len(_unknown_keys(value, hint)), any(each.name not in value for each in fields)
 
@@ -256,7 +264,10 @@ def _error_sort_key(error: Misfit) -> tuple[bool, bool]:
 
 
 def _best_decoded_value(value: Any, found: list[Any]) -> Any:
-    """Choose among decoded values, preferring any that encodes back to the same JSON."""
+    """Choose one of the values that a union's members have decoded from the same JSON.
+
+    Prefer one that encodes back to that JSON.
+    """
     if len(found) > 1:  # a date is also a valid datetime
         found = [each for each in found if matches(value, each)] or found
     own = (Form.RECORD, Form.MODEL, Form.ENUM, Form.NAMED_TUPLE)

@@ -1,6 +1,7 @@
-"""Converts typed values to JSON, with flags on the fields that were left to their defaults.
+"""Converts typed values to JSON, and records which fields were left to their defaults.
 
-The value's own type decides, since following the annotation would drop a subclass's fields.
+A value is encoded according to its own type, not its annotation, which would drop the fields that a
+subclass adds.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from buquet.values import hints, models, scalars
 from buquet.values.hints import Form
 
 _CACHE_THRESHOLD_BYTES = 1000
-"""Larger parts are converted only once, since nested shared parts would take exponential time."""
+"""A part of a value whose JSON is larger than this is cached. Otherwise a value that refers to the
+same parts at many levels would take exponential time to encode."""
 
 _UNKNOWN_DEFAULT = object()
 _JSON_OBJECT_FORMS = (Form.RECORD, Form.MODEL, Form.MAPPING, Form.TYPED_DICT)
@@ -43,7 +45,10 @@ def matches(stored: Any, wanted: Any) -> bool:
 
 
 class Encoder:
-    """Converts one value, flags its defaults, and stops as soon as it is too large."""
+    """Converts one typed value to JSON, and records which fields were left to their defaults.
+
+    It raises `PayloadTooLarge` as soon as the JSON exceeds the size limit.
+    """
 
     def __init__(self, path: str, hint: Any = Any) -> None:
         self._path, self._hint = path, hint
@@ -55,7 +60,7 @@ class Encoder:
         """Interned flags, so that equal flags share their memory."""
 
     def write(self, value: Any, path: str, depth: int = 0) -> Any:
-        """Return a part of the value as JSON."""
+        """Return `value` as JSON. It is the whole value, or a part nested at `path`."""
         if value is None or isinstance(value, (str, int, float)):
             self._add_size(payload.scalar_size(value, path))
             return payload.copy(value)
@@ -125,7 +130,10 @@ class Encoder:
 
 
 def _flag_model_defaults(value: Any, stored: Any, hint: Any) -> Any:
-    """Flag the defaults in the JSON of a model or one of its parts, and sort its sets."""
+    """Return a pydantic model's JSON, `stored`, with its defaulted fields recorded.
+
+    It recurses into the model's parts, and sorts the lists that came from sets.
+    """
     value = models.unwrap_root(value)
     for part, key in models.nested_parts(value, stored):
         stored[key] = _flag_model_defaults(part, stored[key], hint)
@@ -144,7 +152,7 @@ def _flag_model_defaults(value: Any, stored: Any, hint: Any) -> Any:
 
 
 def _flags_of_defaulted_fields(instance: Any, hint: Any) -> dict[str, int]:
-    """Return the flags of the fields that were left to their defaults, by name.
+    """Return the fields that were left to their defaults, each with its `core.defaults` bits.
 
     Only a pydantic model records which fields were passed. In other classes, a field counts as
     omitted if it equals its default. `hint` is the annotation of the outermost value.
@@ -181,7 +189,11 @@ def _field_defaults(kind: Any) -> dict[str, Any]:
 
 
 def _default_of(field: Any) -> Any:
-    """Return a field's default. Its factory is called only if the result is constant."""
+    """Return a field's default value.
+
+    A default factory is called only if it is known to return a constant. Otherwise the result is
+    the factory if that is a class, or else `_UNKNOWN_DEFAULT`.
+    """
     factory = getattr(field, "default_factory", None) or getattr(field.default, "factory", None)
     if not callable(factory):
         return field.default
@@ -194,7 +206,10 @@ def _default_of(field: Any) -> Any:
 
 @lru_cache(maxsize=1024)
 def _discriminating_fields(hint: Any) -> set[tuple[Any, str]]:
-    """Return the fields that distinguish a union's classes: their `Literal` tags, or else all."""
+    """Return the (class, field name) pairs that tell the classes of a union apart.
+
+    These are the `Literal` fields whose values differ, or all fields if a class has no such field.
+    """
     found = set()
     for union in hints.nested_hints(hint):
         rivals = [

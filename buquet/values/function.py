@@ -31,11 +31,14 @@ else:
 
 
 class NewerResult(InvalidPayload, HandlerOutdated):
-    """Raised for a result with an unknown part. A task that reads it waits for newer code."""
+    """Raised when a result has a field or enum member that this code's class lacks.
+
+    Newer code probably wrote it, so a task that reads it waits for a worker with that code.
+    """
 
 
 def resolve_annotation(annotation: Any, function: Callable[..., Any]) -> Any:
-    """Evaluate a single annotation of a function, whose others may be unresolvable."""
+    """Evaluate one annotation of a function, even if its other annotations can't be resolved."""
     alone = SimpleNamespace(__annotations__={"it": annotation})
     return hints.strip_wrappers(get_type_hints(alone, _globals_of(function))["it"])
 
@@ -49,7 +52,10 @@ def _globals_of(function: Callable[..., Any]) -> dict[str, Any]:
 
 
 class Annotations:
-    """Converts a function's arguments and result by its resolvable annotations."""
+    """Converts a function's arguments and result to and from JSON, using its annotations.
+
+    An annotation that can't be resolved counts as `Any`.
+    """
 
     def __init__(self, function: Callable[..., Any], signature: inspect.Signature) -> None:
         self._globals = _globals_of(function)
@@ -86,7 +92,7 @@ class Annotations:
     def stored(
         self, arguments: Mapping[str, Any], path: str, schema: Any, losses: list[str]
     ) -> dict[str, Any]:
-        """Return arguments as JSON, and describe their lost parts in `losses`.
+        """Return arguments as JSON. Add warnings about parts that would be lost to `losses`.
 
         `path` names the arguments in errors. If `schema` is a class, it allows typed values where
         the function takes plain JSON.
@@ -121,7 +127,10 @@ class Annotations:
             yield from round_trip.lost_classes(value, hint, f"{path}.{name}")
 
     def stored_result(self, value: Any, losses: list[str]) -> tuple[Any, str]:
-        """Return a result as JSON with its note, and describe its lost parts in `losses`."""
+        """Return a result as JSON, and the note of which fields were left to their defaults.
+
+        Warnings about parts that would be lost are added to `losses`.
+        """
         hint = self._hints[_RETURN_KEY]
         if hint is Any and self._declares_return and _RETURN_KEY not in self._unresolved:
             hint = object  # a JSON type promises an equal value, while `Any` promises only JSON
@@ -130,7 +139,10 @@ class Annotations:
         return stored
 
     def normalized(self, input: Mapping[str, Any]) -> dict[str, Any]:
-        """Normalize a stored input, so that equal calls stay equal when a class gains fields."""
+        """Return a stored input without the fields that have their default values.
+
+        So the same call keeps its unique key after a class gains a field with a default.
+        """
         return {
             name: each if self._hint(name) is Any else round_trip.normalized(each, self._hint(name))
             for name, each in input.items()

@@ -44,15 +44,16 @@ MAPPINGS: dict[Any, type] = {
     **dict.fromkeys((abc.Mapping, abc.MutableMapping, defaultdict), dict),
     **{each: each for each in (dict, OrderedDict, Counter)},
 }
-"""The class to decode to, by the container type in an annotation."""
+"""For each mapping type that an annotation may name, the class to decode to."""
 
 
 class Form(Enum):
-    """The kinds of annotation."""
+    """The categories of type annotation, each of which is converted in its own way."""
 
     SCALAR = auto()
     PYDANTIC_SCALAR = auto()
-    """A URL or date type of pydantic. JSON that is not valid for it arrives unchanged."""
+    """A URL or date type of pydantic. A JSON value that is not valid for the type is passed on
+    unconverted."""
     ENUM = auto()
     MODEL = auto()
     RECORD = auto()
@@ -96,7 +97,7 @@ def class_of(hint: Any) -> Any:
 
 
 def form_of(hint: Any) -> Form:
-    """Return the `Form` of an annotation whose wrappers `strip_wrappers` has removed."""
+    """Return the category of an annotation. Call `strip_wrappers` on it first."""
     kind = hint if isinstance(hint, type) else class_of(hint)
     if kind in _FORM_BY_ORIGIN or not isinstance(kind, type):
         return _FORM_BY_ORIGIN.get(kind, Form.OTHER)
@@ -188,7 +189,10 @@ def field_hints(hint: Any) -> dict[str, Any]:
 
 @lru_cache(maxsize=1024)
 def field_types(hint: Any) -> dict[str, Any]:
-    """Return a class's field annotations without their wrappers; empty if one is unresolved."""
+    """Return a class's field annotations, with wrappers such as `Annotated` removed.
+
+    The result is empty if an annotation can't be resolved.
+    """
     with suppress(NameError):
         if form_of(hint) in (Form.RECORD, Form.MODEL, Form.NAMED_TUPLE, Form.TYPED_DICT):
             return {name: strip_wrappers(each) for name, each in field_hints(hint).items()}
@@ -205,7 +209,7 @@ def item_hints(hint: Any) -> abc.Iterator[Any]:
 
 @lru_cache(maxsize=1024)
 def nested_hints(hint: Any) -> list[Any]:
-    """Return an annotation and all annotations nested in it, without their wrappers."""
+    """Return an annotation and all that are nested in it, without wrappers like `Annotated`."""
     found = [strip_wrappers(hint)]
     for each in found:
         parts = () if form_of(each) is Form.LITERAL else map(strip_wrappers, get_args(each))
@@ -226,7 +230,8 @@ def unrestorable_classes(hint: Any) -> tuple[type, ...]:
 def union_members(hint: Any) -> tuple[Any, ...]:
     """Return the alternatives of a union. Any other type is its only alternative.
 
-    They are sorted, since `A | B` equals `B | A` in every cache, Python's own included.
+    They are sorted, because the written order is unreliable: `A | B` equals `B | A`, so a cache,
+    even one of Python's own, may return either.
     """
     hint = strip_wrappers(hint)
     if form_of(hint) is not Form.UNION:
@@ -236,7 +241,10 @@ def union_members(hint: Any) -> tuple[Any, ...]:
 
 @lru_cache(maxsize=1024)
 def is_plain(hint: Any) -> bool:
-    """Return whether an annotation leaves JSON unchanged. Raise `NameError` if it is unresolved."""
+    """Return whether values of this annotation are plain JSON, which needs no conversion.
+
+    Raise `NameError` if the annotation can't be resolved.
+    """
     return _is_plain(hint, set())
 
 
@@ -301,7 +309,10 @@ def _substitute_type_variables(hint: Any, generic: Any) -> Any:
 
 
 class Misfit(InvalidPayload):
-    """Raised for a value that does not fit its annotation. Callers prefix its path with theirs."""
+    """Raised for a JSON value that does not fit its annotation.
+
+    Each enclosing list or object adds its own position to the front of the error's path.
+    """
 
     def with_path_prefix(self, place: str) -> Misfit:
         """Return a copy of the error, with `place` before its path."""
@@ -309,11 +320,14 @@ class Misfit(InvalidPayload):
 
 
 class UnknownMember(Misfit):
-    """Raised for a field or an enum member that a newer version of the class may have."""
+    """Raised for an unknown field or enum member, which a newer version of the class may have."""
 
 
 def invalid_value(kind: Any) -> Misfit:
-    """Return the error for a value of the wrong type. It omits the value, since it is logged."""
+    """Return the error for a value of the wrong type.
+
+    The message omits the value, because errors are logged and the value may be secret.
+    """
     return Misfit("", f"is not a valid {type_name(kind)}")
 
 
@@ -323,7 +337,10 @@ def unknown_field(name: str, kind: Any) -> UnknownMember:
 
 
 def error_to_report(errors: abc.Iterable[Misfit]) -> Misfit:
-    """Return the first `UnknownMember`, since newer code may accept all values; else the first."""
+    """Choose which of several errors to raise: the first `UnknownMember`, or else the first.
+
+    `UnknownMember` wins because it suggests that newer code could accept the whole value.
+    """
     return max(errors, key=lambda each: isinstance(each, UnknownMember))
 
 

@@ -1,4 +1,4 @@
-"""Reads pydantic models from JSON, by their own validation. Pydantic is never imported here."""
+"""Converts JSON to pydantic models, using their own validation. It never imports pydantic."""
 
 from __future__ import annotations
 
@@ -16,12 +16,16 @@ from buquet.values.hints import Form, Misfit, UnknownMember, error_to_report, un
 
 
 def to_model(document: Any, kind: Any) -> Any:
-    """Return JSON as a model, by the model's own rules, or raise `Misfit`."""
+    """Convert JSON to an instance of the pydantic model `kind`, or raise `Misfit`."""
     return _validate(_to_validation_aliases(document, kind), kind)
 
 
 def read(document: Any, kind: Any) -> Any:
-    """Like `to_model`, but keep unset fields unset, and refuse keys that the model would drop."""
+    """Convert JSON to an instance of the pydantic model `kind`, as the sender had it.
+
+    Unlike `to_model`, it keeps the fields unset that the sender left unset, and refuses keys that
+    the model would silently drop.
+    """
     readable = _to_validation_aliases(document, kind)
     lean = _to_validation_aliases(document, kind, OPTIONAL)
     try:
@@ -68,7 +72,10 @@ def _to_misfit(error: Mapping[str, Any]) -> Misfit:
 
 
 def _is_used_by_validator(part: dict[str, Any], key: str, document: Any, kind: Any) -> bool:
-    """Return whether a validator uses a member that is not a field, such as a former name."""
+    """Return whether a model's validators use `key`, a JSON key that is not one of its fields.
+
+    For example, a validator may accept the former name of a field.
+    """
 
     def outcome(**options: Any) -> Any:
         with suppress(Exception):  # a validator may raise anything, and `extra` needs pydantic 2.12
@@ -88,9 +95,9 @@ def _is_used_by_validator(part: dict[str, Any], key: str, document: Any, kind: A
 
 
 def _to_validation_aliases(value: Any, hint: Any, ignored: int = 0) -> Any:
-    """Return JSON with its keys moved from serialization aliases to validation aliases.
+    """Return JSON with its keys renamed from pydantic's serialization to validation aliases.
 
-    Keys that are not fields are dropped if they have the flag `ignored`.
+    `ignored` is a bit from `core.defaults`. Keys that have it are dropped, unless they are fields.
     """
     if not isinstance(value, dict | list):
         return value
@@ -118,7 +125,7 @@ def _to_validation_aliases(value: Any, hint: Any, ignored: int = 0) -> Any:
 
 
 def _set_at_path(value: Any, steps: list[Any], into: Any) -> Any:
-    """Put a value at the end of an `AliasPath`."""
+    """Return a copy of the JSON `into`, with `value` at the nested keys and indexes `steps`."""
     if not steps:
         return value
     step, *rest = steps
@@ -152,7 +159,10 @@ def _validation_paths(kind: Any, name: str) -> list[list[Any]]:
 
 @lru_cache(maxsize=1024)
 def _alias_paths(hint: Any) -> dict[str, list[Any]]:
-    """Return the validation path of each key that a model writes but does not read back."""
+    """Find the JSON keys that a pydantic model writes under one name but reads under another.
+
+    Return a map from each written key to the path from which the model reads that field.
+    """
     fields = hint.model_fields if hints.is_model(hint) else {}
     taken = {path[0] for name in fields for path in _validation_paths(hint, name)}
     written = {field.serialization_alias or name: name for name, field in fields.items()}
@@ -181,7 +191,10 @@ def unwrap_root(value: Any) -> Any:
 
 
 def nested_parts(value: Any, stored: Any) -> list[tuple[Any, Any]]:
-    """Return a value's children that are stored as lists or objects, each with its JSON key."""
+    """Return the parts of `value` whose JSON is a list or an object.
+
+    Each comes with its key or index in `stored`, the JSON of `value`.
+    """
     pairs: Any = ()
     if isinstance(stored, dict) and hints.has_fields(value):
         names = _field_names_by_key(value.__class__)

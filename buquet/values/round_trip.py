@@ -1,7 +1,8 @@
 """Encodes an argument or a result, and checks that it would arrive as it was sent.
 
-An argument whose fields would change is refused. A result is never refused, since the work is done.
-A changed result, and any lost state other than fields, is a *loss*, which causes a warning.
+An argument is refused if one of its fields would change. A result that would change only causes a
+warning, since the handler has already done its work. So does lost state other than fields, such as
+an extra attribute. These warnings are called *losses*.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _SEQUENCES = (list, tuple, deque)
 
 
 class _Loss(InvalidPayload):
-    """A difference that causes a warning, not an error."""
+    """A difference between a sent and a received value that causes a warning, not an error."""
 
 
 def encode_argument(value: Any, hint: Any, path: str, losses: list[str]) -> Any:
@@ -55,7 +56,9 @@ def encode_argument(value: Any, hint: Any, path: str, losses: list[str]) -> Any:
 
 
 def encode_result(value: Any, hint: Any, losses: list[str]) -> tuple[Any, str]:
-    """Return a result as JSON, and the note on its defaults. Warnings go to `losses`.
+    """Return a result as JSON, and the note of which fields were left to their defaults.
+
+    Warnings are added to `losses`.
 
     With the annotation `Any`, the result need not decode to an equal value.
 
@@ -75,7 +78,7 @@ def encode_result(value: Any, hint: Any, losses: list[str]) -> tuple[Any, str]:
 
 
 def pydantic_scalars_flag(value: Any, document: Any, hint: Any) -> int:
-    """Return `HAD_PYDANTIC_TYPES` if decoding must restore pydantic's URLs and dates; else 0."""
+    """Return `HAD_PYDANTIC_TYPES` if `value` holds pydantic URLs or dates to restore; else 0."""
     if hints.Form.PYDANTIC_SCALAR not in map(hints.form_of, hints.nested_hints(hint)):
         return 0
     with suppress(Exception):  # the user's constructors run
@@ -86,7 +89,10 @@ def pydantic_scalars_flag(value: Any, document: Any, hint: Any) -> int:
 
 
 def evaluate_lazy_strings(value: Any, path: str, losses: list[str]) -> Any:
-    """Evaluate the lazy strings in an unannotated value. The caller refuses non-JSON parts."""
+    """Return `value` with Django's lazy strings, such as translations, turned into `str`.
+
+    Other parts that are not JSON are left for the caller to refuse.
+    """
     if payload.is_plain(value):
         return value
     done: dict[int, tuple[Any, Any]] = {}  # shared parts could take endless time
@@ -163,7 +169,7 @@ def _has_parts_missing_from_stored(found: Any, stored: Any) -> bool:
 
 
 def defaults_note(document: Any, path: str, losses: list[str]) -> str:
-    """Return the note on which fields have their defaults; empty if it would be too long."""
+    """Return the note of which fields were left to their defaults; empty if it is too long."""
     found = defaults.note_of(document)
     if len(found) <= defaults.MAX_NOTE_CHARS:
         return found
@@ -186,7 +192,10 @@ def warn_of_losses(name: str) -> Iterator[list[str]]:
 
 
 def warn(name: str, losses: Iterable[str], *, may_raise: bool = True) -> None:
-    """Issue one `LossyValueWarning` per field, attributed to the application's calling line."""
+    """Issue a `LossyValueWarning` for each message, attributed to the application's caller.
+
+    Messages that differ only in a list index are issued once.
+    """
     for loss in dict.fromkeys(re.sub(r"\[\d+\]", "[*]", each) for each in losses):
         frame, level = inspect.currentframe(), 1
         while frame and _LIBRARY_MODULE.match(frame.f_globals.get("__name__", "")):
@@ -208,7 +217,11 @@ def _encode_checked(value: Any, hint: Any, path: str) -> Any:
 
 
 def _describe_loss(difference: InvalidPayload, hint: Any, path: str) -> str:
-    """Return the warning for a loss. In a typed value, dict keys are data, and appear as `*`."""
+    """Return the warning text for a part of a value that would not arrive as it was sent.
+
+    If the annotation has classes with fields, dict keys in the path are replaced by `*`, since they
+    are user data.
+    """
     place = difference.path.removeprefix(path)
     if names := {name for each in hints.nested_hints(hint) for name in hints.field_types(each)}:
         place = re.sub(r"(?<=\.)[^.\[]+", lambda it: it[0] if it[0] in names else "*", place)
@@ -226,7 +239,7 @@ def _round_trip_differences(
 
 
 def _losses_from_omitted_parts(value: Any, document: Any, path: str) -> Iterator[InvalidPayload]:
-    """Yield a loss for each part of a value that its JSON omits or masks."""
+    """Yield a `_Loss` for each part of a value that its JSON omits, or masks as a secret."""
     if hints.is_model(type(value)):
         yield from _round_trip_differences(value, document, type(value), path)
     elif isinstance(document, dict) and (isinstance(value, dict) or has_fields(value)):
@@ -246,7 +259,10 @@ def _losses_from_omitted_parts(value: Any, document: Any, path: str) -> Iterator
 def _differences(
     sent: Any, received: Any, path: str, *, is_field: bool = False
 ) -> Iterator[InvalidPayload]:
-    """Yield an error for each changed part. Converting sent JSON, say to a UUID, is no change."""
+    """Yield an error for each part that differs between the sent and the received value.
+
+    If plain JSON was sent and arrives as its annotated type, such as a UUID, that is no difference.
+    """
     if sent is None or isinstance(sent, str | int | float) or scalars.is_lazy_text(sent):
         is_converted = received is not None and not isinstance(received, str | int | float)
         if is_field and not is_converted and sent != received:
@@ -267,7 +283,10 @@ def _differences(
 
 
 def _repeated_form_fields(value: Any, path: str) -> Iterator[_Loss]:
-    """Yield a loss for each key with several values in a Django or Werkzeug form."""
+    """Yield a `_Loss` for each key with several values in a Django or Werkzeug form.
+
+    Only one of those values would be stored.
+    """
     if isinstance(value, dict) and hasattr(type(value), "getlist"):
         form: Any = value
         for key in (key for key in form if len(form.getlist(key)) > 1):

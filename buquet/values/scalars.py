@@ -12,7 +12,8 @@ from buquet.values import hints
 
 _MICROSECOND = timedelta(microseconds=1)
 _DECIMAL_CONTEXT = Context(prec=28)
-"""A decimal context of our own. The application's may round, or read any text as NaN."""
+"""The `decimal` context for conversions. The application's own context is not used, since it may
+round values, or parse invalid text as NaN."""
 
 
 def is_lazy_text(value: Any) -> bool:

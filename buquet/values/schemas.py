@@ -1,4 +1,4 @@
-"""Checks stored JSON against `input_schema` and `output_schema`, which enforce every type."""
+"""Checks stored JSON against `input_schema` and `output_schema`, without coercing any type."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Validator(Protocol):
     """Any object that checks values, such as a validator of JSON schemas."""
 
     def validate(self, value: Any, /) -> Any:
-        """Raise an exception if the value is not valid, or return False."""
+        """Check a value. To reject it, raise an exception or return False."""
 
 
 def require_schema(given: Any, name: str) -> None:

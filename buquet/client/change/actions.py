@@ -24,7 +24,7 @@ from buquet.ledger.ledger import Ledger
 
 @frozen(kw_only=True)
 class Action:
-    """A way to change tasks."""
+    """An action on stored tasks, such as cancel or replay, and how to apply it."""
 
     done: str
     """The past participle for reports, such as `replayed`."""
@@ -37,15 +37,18 @@ class Action:
     statuses: Collection[TaskStatus]
     """The statuses of the tasks that the action can change."""
     default_statuses: Collection[TaskStatus] = Factory(lambda self: self.statuses, takes_self=True)
-    """The statuses that filters select unless they name a status."""
+    """The statuses that the action selects when the user's filters give no status."""
     selects_only_not_yet_due: bool = False
-    """Whether filters select only the tasks that are not due yet."""
+    """Whether selecting tasks for this action by filters skips those that are already due."""
     wakes_workers: bool = False
-    """Whether workers must look at the tasks at once."""
+    """Whether the action makes tasks ready to run, so that workers must read their batch at
+    once."""
     reruns_tasks: bool = False
-    """Whether ended tasks run again, so that their dependencies must be changed first."""
+    """Whether the action makes ended tasks run again. If so, it must be applied to a task's
+    dependencies before the task itself."""
     makes_copies: bool = False
-    """Whether the action submits new tasks. Then its transition only checks the originals."""
+    """Whether the action submits copies of the tasks. If so, `transition` changes nothing, and only
+    checks that a task may be copied."""
 
     @property
     def accepts_new_deadline(self) -> bool:
@@ -53,7 +56,11 @@ class Action:
         return "ttl" in self.options
 
     def ids_in_order(self, tasks: Iterable[Task]) -> Iterator[str]:
-        """Yield the ids of tasks, in an order in which they can be changed a few at a time."""
+        """Yield the tasks' ids in the order in which to apply the action.
+
+        If the action reruns tasks, dependencies come before their dependents, so that the caller
+        can change the tasks a few at a time.
+        """
         needs: dict[str, str] = {}
         for task in tasks:
             if self.reruns_tasks and task.has_dependencies:
@@ -134,7 +141,7 @@ def action_named(name: str, options: Collection[str] = ()) -> Action:
 def bulk_change(
     ledger: Ledger, name: str, options: Mapping[str, Any], by: str | None, *, is_dry: bool = False
 ) -> BulkChange:
-    """Prepare the change that an action makes with these options."""
+    """Build the `BulkChange` that applies the action `name` with these options."""
     action = action_named(name, options)
     change_class = Replay if name == "replay" else BulkChange
     return change_class(

@@ -1,4 +1,4 @@
-"""Replays tasks: after their dependencies, and on request with their dependents."""
+"""Replays tasks in dependency order, and optionally replays their dependents too."""
 
 from __future__ import annotations
 
@@ -23,13 +23,21 @@ from buquet.ledger.ledger import Ledger
 
 @define
 class Replay(BulkChange):
-    """A bulk change that makes ended tasks pending, if their keys and dependencies allow it."""
+    """A bulk change that makes failed or cancelled tasks pending again.
+
+    It refuses a task if another task with its unique key is unfinished, or if one of its
+    dependencies is gone or would cancel it again.
+    """
 
     already_replayed: Container[str] = ()
-    """For a dry run, the tasks that would have been replayed by now."""
+    """The ids of the tasks that this call has replayed so far. A dry run stores nothing, so it
+    needs them to know which dependencies would be pending again."""
 
     def apply_and_report(self, ids: Sequence[str]) -> ChangeReport:
-        """Replay tasks. A refused task gets a second try, after its dependencies."""
+        """Replay tasks, and report the results.
+
+        A task that is refused is tried again after its dependencies have been replayed.
+        """
         needs: dict[str, str] = {}
 
         def replay(task: Task, facts: Facts) -> Task:
@@ -141,7 +149,7 @@ def mark_dependencies_again(
 ) -> None:
     """Check an ended task's dependencies, and mark them again so that prune keeps them.
 
-    A dry run only checks them, and counts the `already_replayed` ones as pending.
+    A dry run only checks them, and treats those in `already_replayed` as pending.
 
     Raises:
         CannotReplay: if a dependency is gone, or would end the task again at once.

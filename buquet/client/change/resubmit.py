@@ -50,11 +50,13 @@ def resubmit_many(
     archive: bool,
     by: str | None,
 ) -> ChangeReport:
-    """Submit copies of tasks that have ended, with options derived from the old task.
+    """Submit copies of tasks that have ended, with options derived from the originals.
 
-    With `archive`, each old task is archived as soon as its copy is stored. If somebody else has
-    resubmitted it by then, the copy is withdrawn. A copy depends on the copies of its
-    dependencies, if this call makes them or their originals were archived for them.
+    With `archive`, each original is archived as soon as its copy is stored. If somebody else has
+    resubmitted it by then, our copy is cancelled.
+
+    If a task's dependency has a copy too, the task's copy depends on that one. This holds for
+    copies that this call makes, and for earlier copies whose originals were archived.
     """
     results = BulkChange(ledger, require_ended, is_dry=True).try_apply(ids)
     old = [task for task in map(results.__getitem__, ids) if isinstance(task, Task)]
@@ -139,7 +141,11 @@ def _make_copies(
     copy_of: Callable[[Task, int], build.Item],
     new: Results,
 ) -> Iterator[build.Item]:
-    """Yield a copy of each task. `new` has the earlier copies by id, and receives any errors."""
+    """Yield a copy of each task, as an item to submit.
+
+    `new` maps original ids to the copies made so far. If a task can't be read, its error is put
+    there instead.
+    """
     read = lru_cache(maxsize=8)(ledger.dependencies.batch)
 
     @cache

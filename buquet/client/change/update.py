@@ -30,7 +30,7 @@ from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.store.patience import with_shared_deadline
 
 Results = dict[str, Task | BuquetError]
-"""The changed task by id, or why it was not changed."""
+"""For each task id, the changed task, or the error that says why it was not changed."""
 
 
 @frozen(kw_only=True)
@@ -45,7 +45,7 @@ class ChangeReport:
 
     @classmethod
     def of(cls, ids: Sequence[str], results: Results) -> ChangeReport:
-        """Report the results for these ids, in their order."""
+        """Build a report from the results of the tasks `ids`, in that order."""
         found = [(task_id, results[task_id]) for task_id in ids]
         return cls(
             changed=tuple(each for _, each in found if isinstance(each, Task)),
@@ -58,11 +58,12 @@ class CancelReport:
     """The outcome of `cancel_many`, as task ids."""
 
     cancelled: tuple[str, ...] = ()
-    """Cancelled, now or before."""
+    """The ids of the tasks that this call cancelled, or that were already cancelled."""
     requested: tuple[str, ...] = ()
-    """Running: their handlers were asked to stop."""
+    """The ids of running tasks, whose handlers were asked to stop."""
     ended: tuple[str, ...] = ()
-    """Already ended in another way, and left alone."""
+    """The ids of the tasks that had already ended without being cancelled. They were not
+    changed."""
     not_found: tuple[str, ...] = ()
     """Ids that no task has."""
     errors: Mapping[str, str] = field(factory=dict)
@@ -70,7 +71,7 @@ class CancelReport:
 
     @classmethod
     def of(cls, results: Results) -> CancelReport:
-        """Sort the outcomes by kind."""
+        """Build a report that groups the task ids by what happened to each task."""
         tasks = [each for each in results.values() if isinstance(each, Task)]
         errors = [
             (task_id, each) for task_id, each in results.items() if not isinstance(each, Task)
@@ -100,7 +101,8 @@ class BulkChange:
     is_dry: bool = False
     """Whether this is a dry run, which changes nothing."""
     results: Results = field(factory=dict, init=False)
-    """The results so far, which outlast an error. So an instance serves one call."""
+    """The results collected so far, kept here so that they survive a store error. They are never
+    reset, so use each instance for only one call."""
 
     @with_shared_deadline
     def apply_to_one(self, task_id: str) -> Task:
@@ -134,7 +136,10 @@ class BulkChange:
         return ChangeReport.of(ids, self.try_apply(ids))
 
     def apply_to_type(self, task_type: str) -> Results:
-        """Change all unfinished tasks of a type or name, found by the keys of the index alone."""
+        """Change all unfinished tasks that have this task type or Django function name.
+
+        Their batches are found from the keys of the index, without reading other batches.
+        """
         task_type = keys.check_task_type(task_type)
         wanted = Selection.of({"task_type": task_type})
         found = (each.entry for each in self.ledger.entries() if wanted.may_match(each.entry))
@@ -163,7 +168,10 @@ class BulkChange:
     def _apply_to_batch(
         self, batch_id: str, task_ids: Sequence[str], task_type: str | None = None
     ) -> Results:
-        """Change these tasks of one batch; with no ids, its unfinished tasks of a type or name."""
+        """Change the tasks `task_ids` of one batch, and return the result of each.
+
+        If `task_ids` is empty, change the unfinished tasks whose type or name is `task_type`.
+        """
         results: Results = {}
 
         def edit(batch: Batch, facts: Facts) -> Batch:
@@ -200,7 +208,10 @@ class BulkChange:
         return {task_id: TaskNotFound(task_id) for task_id in task_ids} | results
 
     def _make_batch_transition(self, _batch: Batch, /) -> Transition:
-        """Return the transition for one edit of a batch. `Replay` adds its checks here."""
+        """Return the transition to apply to the tasks of this batch.
+
+        `Replay` overrides this method to add checks that depend on the batch.
+        """
         return self.transition
 
 
@@ -215,7 +226,10 @@ def normalize_ids(task_ids: Iterable[str]) -> list[str]:
 
 
 def packed_dependencies(task: Task) -> str:
-    """Return a task's packed dependencies; empty if damaged, which the change itself reports."""
+    """Return the ids of a task's dependencies, as one string in the format of `id_runs`.
+
+    If they can't be read, return an empty string: changing the task will report the error.
+    """
     try:
         return intern(task.needs or "")
     except DamagedObject:

@@ -1,4 +1,4 @@
-"""Decides which batches a list must read, and in which order, on a store that only lists keys.
+"""Decides which batches to read for a task list, and in which order, on a store without SQL.
 
 Batch keys are not sorted by time. So in a large queue, a list starts with the recent batches that
 are cheap to find, and walks all keys only if the caller reads past them.
@@ -26,16 +26,20 @@ from buquet.ledger.worker_records import WorkerRecords
 from buquet.store import PAGE, Listed, Store, walk
 
 CLOCK_TOLERANCE = timedelta(minutes=1)
-"""How far an object's time may differ from its tasks' times, which were taken before the write."""
+"""How far a stored object's modification time may differ from the timestamps of its tasks, which
+were taken before the write."""
 
 SMALL_QUEUE_BATCHES = 20_000
-"""A queue with up to about this many batches is listed in full. A larger one uses heartbeats."""
+"""Up to about this many batches, a task list starts by listing all batch keys. In a larger queue,
+it starts with the recent batches that workers report in their heartbeats."""
 
 MAX_DIRECT_READS = 20
-"""Up to this many batches are read directly, without another listing to rule some out."""
+"""If at most this many batches may match, all are read. With more, another listing first rules some
+of them out."""
 
 RECENT_TASKS = 120
-"""How many recent tasks are cheap to find: two pages of a list. A worker reports as many."""
+"""How many of the newest tasks a list looks for before it scans everything: two pages' worth. A
+worker's heartbeat reports at most that many recent batches."""
 
 
 @frozen
@@ -49,7 +53,7 @@ class CandidateBatch:
 
 
 def candidates_of(listed: Iterable[Listed], wanted: Selection) -> Iterator[CandidateBatch]:
-    """Turn the keys of entries and batches into candidates, unless a key rules its batch out."""
+    """Yield a `CandidateBatch` for each listed entry or batch key that may match `wanted`."""
     earliest = wanted.since - CLOCK_TOLERANCE if wanted.since else EPOCH
     for each in listed:
         if entry := keys.parse_entry(each.key):
@@ -61,7 +65,10 @@ def candidates_of(listed: Iterable[Listed], wanted: Selection) -> Iterator[Candi
 
 @define
 class ListedCandidates:
-    """Finds a selection's candidates by listing keys, last changed first. Batches may repeat."""
+    """Lists keys to find the batches that may have matching tasks, last changed first.
+
+    It may yield a batch more than once.
+    """
 
     _store: Store
     _wanted: Selection
@@ -80,7 +87,10 @@ class ListedCandidates:
         yield from self._claimed_batches() if wanted.has_only_started_tasks else self._all_batches()
 
     def _scheduled_batches(self) -> Iterator[CandidateBatch]:
-        """Find most scheduled or retrying tasks. The rest share a batch with due tasks."""
+        """Yield the batches whose entry is not due yet, newest first.
+
+        These hold most scheduled and retrying tasks. The others share a batch with due tasks.
+        """
         now = self._store.now()
         listed = self._walk(keys.READY, after=keys.ready_minute_prefix(keys.minute_of(now)))
         for each in _newest_first(listed):
@@ -103,10 +113,11 @@ class ListedCandidates:
             yield from _newest_first(entries + objects)
 
     def _recent_entries(self) -> tuple[list[CandidateBatch], datetime]:
-        """Return the newest entries, and the time from which that list is complete.
+        """Return the newest entries, and a time after which no other entry was written.
 
-        No entry is written with a minute in the past, so the newest are in the last minutes. A
-        listing only goes forward, so it bisects for the minute at which to start.
+        Entries are sorted by due minute, which is never in the past when they are written. So the
+        newest are in the last minutes. Keys can only be listed forwards, so a binary search finds
+        the minute at which to start.
         """
         first = self._store.list(keys.READY)
         if len(first) < PAGE:
@@ -126,7 +137,10 @@ class ListedCandidates:
         return self._walk(keys.READY, after=start), keys.start_of(low)
 
     def _recent_batches(self) -> tuple[list[CandidateBatch], datetime]:
-        """Return the newest batches, and the time from which workers have reported no others."""
+        """Return the most recently written batches, and how far back that list goes.
+
+        In a large queue they come from workers' heartbeats. Otherwise all batches are listed.
+        """
         first = self._store.list(keys.BATCHES)
         # Ids start with random digits, so the first page is a sample, and tells the total.
         last_of_few = f"{keys.BATCHES}{0x10000 * PAGE // SMALL_QUEUE_BATCHES:04x}"
@@ -173,7 +187,11 @@ class ListedCandidates:
         yield from _newest_first(each for each in objects if each.batch_id in unfinished)
 
     def _likely_running(self, front: list[CandidateBatch]) -> Iterator[CandidateBatch]:
-        """Guess the running batches. They get no time, so their tasks are not held for sorting."""
+        """Yield the batches that probably have running tasks.
+
+        Their `modified` is the epoch, so that a list shows their tasks at once, without waiting to
+        sort them.
+        """
         for record in self._workers.all():
             for task_id in record.running:
                 yield CandidateBatch(keys.batch_id_of_task(task_id), EPOCH)
@@ -184,7 +202,10 @@ class ListedCandidates:
     def _walk(
         self, prefix: str, first: list[Listed] | None = None, *, after: str = ""
     ) -> list[CandidateBatch]:
-        """List keys, up to the page budget. `first` is the first page, if it is known."""
+        """List the keys under `prefix` as candidates, until the budget of requests runs out.
+
+        `first` is the first page of keys, if the caller has already listed it.
+        """
         listed = list(first or ())
         if first is None or len(first) == PAGE:
             pages = max(self._pages_left(), 1)

@@ -1,4 +1,4 @@
-"""Counts tasks: exactly on SQLite or if there are few, otherwise from keys and heartbeats."""
+"""Counts tasks: exactly on SQLite or in a small queue, otherwise from the index and heartbeats."""
 
 from __future__ import annotations
 
@@ -42,16 +42,16 @@ LATE_SAMPLE_BATCHES = 20
 """How many batches with a past deadline are sampled if there are too many to read."""
 
 QUICK_COUNT_DUE_KEYS = 52 * PAGE
-"""How many of the oldest index keys a quick count lists."""
+"""How many entries, oldest first, are listed by a count that limits its requests (`is_quick`)."""
 
 QUICK_COUNT_FUTURE_KEYS = 10 * PAGE
-"""How many keys of future minutes it lists in addition."""
+"""How many entries that are not due yet are listed in addition, by a count with `is_quick`."""
 
 QUICK_COUNT_ENDED_KEYS = 3 * PAGE
-"""How many keys it lists for each final status."""
+"""How many index keys of ended tasks are listed per status, by a count with `is_quick`."""
 
 MAX_LIMITS = 20
-"""How many limits are read. The limits with the most waiting tasks come first."""
+"""How many shared limits `stats` reads and reports. It picks those with the most due tasks."""
 
 ENDED_WINDOW = timedelta(days=1)
 """How far back `stats` counts tasks that have ended."""
@@ -124,7 +124,7 @@ def _restricted_to_queues(found: Stats, only: QueueFilter, alive: Iterable[Worke
 
 
 def count_late(ledger: Ledger, wanted: Selection) -> LateCount:
-    """Count the tasks that will match a selection once a sweep has expired them."""
+    """Count the tasks past their deadline that will match `wanted` once a sweep expires them."""
     if TaskStatus.EXPIRED not in wanted.statuses or TaskStatus.PENDING in wanted.statuses:
         return LateCount()
     now, is_sql = ledger.now(), isinstance(ledger.store, SqlStore)
@@ -166,7 +166,8 @@ class _TaskCounter:
     running_of_unknown_type: int = 0
     """Running tasks that are known only from heartbeats, which do not tell their type."""
     listed_keys: int = 0
-    """How many keys a quick count has listed."""
+    """How many index keys have been listed so far, if the count limits its requests
+    (`is_quick`)."""
     late_sample_requests: int = 0
     """An upper bound for the requests spent on sampling late batches."""
 
@@ -279,7 +280,11 @@ class _TaskCounter:
 def _count_late_by_batch(
     ledger: Ledger, now: datetime, entries: list[Entry], wanted: Selection, reads: int
 ) -> Counter[str]:
-    """Count by batch the late tasks that will match once expired, in up to `reads` reads."""
+    """Return, by batch id, how many tasks are past their deadline and will match `wanted`.
+
+    They are matched as if they had expired. At most `reads` batches are read, and the numbers of
+    the others are estimated.
+    """
 
     def count_in(entry: Entry) -> int:
         batch = listing.read_batch(ledger, entry.batch_id, entry)

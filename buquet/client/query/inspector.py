@@ -29,7 +29,7 @@ MAX_READS_FOR_NAMES = 20
 """How many batches a view may read to find the task names that older workers do not report."""
 
 MIN_ID_DIGITS = 4
-"""The fewest digits of an id that are accepted."""
+"""The fewest hex digits that a user may type as an abbreviated task id."""
 
 _SHORT_ID = re.compile(r"([0-9a-f]{1,32})(?:(?:…|\.{2,3})([0-9a-f]{4}))?")
 _ID_DIGITS = 32
@@ -52,7 +52,10 @@ class NotAnId(TaskNotFound):
 
 
 class Inspector:
-    """Gives tools finer reads than `Queue` has. They may not use the ledger themselves."""
+    """The queries that the command line and the dashboard need beyond those of `Queue`.
+
+    Those layers are not allowed to use the ledger directly.
+    """
 
     def __init__(self, ledger: Ledger, declared_queues: Callable[[], Mapping[str, str]]) -> None:
         self._ledger = ledger
@@ -75,7 +78,7 @@ class Inspector:
     def select(
         self, given: Filters, default: Collection[TaskStatus] = tuple(TaskStatus)
     ) -> Selection:
-        """Check filters as `Selection.of` does, and look up the task types of their queues."""
+        """Validate filters and return their `Selection`, resolving queue names to task types."""
         return Selection.of(given, default=default, queue_by_type=self.queue_by_type)
 
     def limit_of(self, task: Task, workers: Collection[WorkerRecord]) -> LimitUse | None:
@@ -106,7 +109,7 @@ class Inspector:
         return ((each.entry.batch_id, each.modified) for each in self._ledger.entries())
 
     def batch_ids(self, start: str) -> set[str]:
-        """Return the batch ids with a prefix: of all unfinished batches, and up to two others."""
+        """Return batch ids that begin with `start`: all unfinished ones, and up to two others."""
         objects = self._ledger.store.list(keys.BATCHES + start, limit=2)
         batch_ids = {batch_id for each in objects if (batch_id := keys.batch_id_of(each.key))}
         listed = (each.key for each in walk(self._ledger.store, keys.READY) if start in each.key)
@@ -114,7 +117,7 @@ class Inspector:
         return batch_ids | {each for each in unfinished if each.startswith(start)}
 
     def resolve_id(self, typed: str) -> str:
-        """Return the id of the only task that matches `8f3a`, or `8f3a…0012`.
+        """Return the full task id for an abbreviation such as `8f3a` or `8f3a…0012`.
 
         Raises:
             TaskNotFound: if there is none.
@@ -151,7 +154,7 @@ class Inspector:
         return task_ids[0]
 
     def count_stale_entries(self, limit: int) -> int:
-        """Count how many of the first `limit` index entries are stale."""
+        """Count how many of the first `limit` entries are outdated: their batch has moved on."""
         entries = (each.entry for each in islice(self._ledger.entries(), limit))
         return sum(
             index.entry_state(each, self.batch(each.batch_id)) is EntryState.STALE
@@ -206,7 +209,10 @@ class Inspector:
             self._ledger.log_skipped(keys.batch_id_of_task(task_id), error)
 
     def last_run(self, schedule: Schedule, now: datetime) -> Task | None:
-        """Read a schedule's latest due run since its last change; None if that is not stored."""
+        """Read the task of a schedule's most recent due run; None if it is not stored.
+
+        Runs from before the schedule's last change are ignored.
+        """
         due = next(schedule.back_from(min(now, schedule.planned_until)), None)
         batch = self.readable_batch(schedule.batch_id(due)) if due else None
         return batch.tasks[0] if batch and batch.tasks else None
@@ -245,9 +251,11 @@ class Inspector:
         known: Mapping[str, str] | None = None,
         is_quick: bool = True,
     ) -> Stats:
-        """Count tasks, given the workers' records. With `is_quick`, make few requests.
+        """Count the queue's tasks. `workers` are the worker records that the caller has read.
 
-        `known` is the result of `queue_by_type`, if the caller already has it.
+        `only` restricts the count to some named queues. `known` is the result of `queue_by_type`,
+        if the caller already has it. With `is_quick`, the number of requests is limited, so a large
+        queue's counts may be estimates.
 
         Raises:
             InvalidOptions: if the types of a wanted queue are not known, unless the count is quick.
@@ -259,7 +267,7 @@ class Inspector:
         return found
 
     def start_counting_events(self) -> Counter[str]:
-        """Return a counter that from now on counts the history events that this queue writes."""
+        """Return a live counter of the history events that this `Queue` writes from now on."""
         events: Counter[str] = Counter()
         self._ledger.observers.append(
             lambda commit: events.update(revision.event for _, revision in commit.revisions)
@@ -268,13 +276,19 @@ class Inspector:
 
 
 def _entry_needed_ring(entry: keys.Entry, written_at: float) -> bool:
-    """Return whether an entry needed a ring. Only a first entry is sure to have pending tasks."""
+    """Return whether the writer of an entry should have rung the doorbell.
+
+    Only first entries count, since others may have no pending task.
+    """
     is_soon = doorbell.entry_needs_ring(entry, written_at - doorbell.MAX_RING_LAG_SECONDS)
     return entry.is_first and not entry.is_waiting and is_soon
 
 
 def expand_to_first_task(typed: str) -> str:
-    """Expand eight digits to the id of their batch's first task. Use it only for reading."""
+    """Turn an 8-digit id prefix into the short id of its batch's first task.
+
+    Other text is returned unchanged. The result is a guess, so don't use it to change a task.
+    """
     return f"{typed}…0000" if re.fullmatch("[0-9a-fA-F]{8}", typed) else typed
 
 

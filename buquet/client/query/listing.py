@@ -39,11 +39,13 @@ CACHED_BATCHES = 64
 """How many batches are remembered while walking the index, since several keys may lead to one."""
 
 MAX_FIRST_PAGE_REQUESTS = 140
-"""How many requests the first page of a view may make, besides reading workers' records."""
+"""How many store requests the command line or dashboard may make for the first page of a task list,
+or for a quick count. Reads of workers' records are extra."""
 
 READ_SHARE_OF_BUDGET = 0.38
-"""The share of a request budget that is reserved for reading batches. It is doubled for pending
-tasks, since a batch without an object takes two reads."""
+"""The fraction of a search's allowed requests that is reserved for reading batches rather than
+listing keys. It is doubled when pending tasks are wanted, since a batch that exists only in its
+first entry takes two reads."""
 
 HEARTBEAT_LAG_NOTICE = (
     "Tasks that ended since their worker's last heartbeat are not at the top yet."
@@ -107,11 +109,11 @@ class Search:
 
     @property
     def is_from_heartbeats(self) -> bool:
-        """Whether the first tasks were found through heartbeats, which may lag behind."""
+        """Whether the newest tasks were found through workers' heartbeats, which may be stale."""
         return self._listed is not None and self._listed.is_from_heartbeats
 
     def __iter__(self) -> Iterator[Task]:
-        """Walk the tasks.
+        """Iterate over the matching tasks, up to the selection's limit.
 
         Raises:
             InvalidOptions: at the end, if the types of a wanted queue are not known.
@@ -148,7 +150,10 @@ class Search:
         return self._matching(EndedIndex(self._ledger).tasks(status, since, until), wanted)
 
     def _tasks_from_batches(self, wanted: Selection) -> Iterator[Task]:
-        """Read batches, newest first, and yield a task once no later batch can have a newer one."""
+        """Read batches, newest first, and yield their matching tasks, last changed first.
+
+        A task is held back until no unread batch can have a newer one.
+        """
         store, held, seen = self._ledger.store, _SortBuffer(), set()
         found: Iterable[CandidateBatch]
         if isinstance(store, SqlStore):
@@ -194,10 +199,10 @@ class _SortBuffer:
             self._batches.append(found)
 
     def release(self, after: datetime | None) -> Iterator[Task]:
-        """Yield the tasks that changed after a time, or all if it is None, newest first.
+        """Remove and yield the held tasks that changed after `after` (None: all), newest first.
 
-        It also yields once too many batches are held: in a store that was copied, every object
-        is newer than every task.
+        Older tasks are yielded too while too many batches are held. That happens in a copied store,
+        where every object's modification time is later than all of its tasks' times.
         """
         while self._batches:
             newest = max(self._batches, key=lambda tasks: tasks[-1].updated_at)
@@ -252,7 +257,10 @@ class EndedIndex:
                 yield key, listed.modified
 
     def tasks_of(self, key: EndedKey, modified: datetime) -> list[Task]:
-        """Return the tasks that an ended key refers to. If an old key has none, delete it."""
+        """Return the tasks that a key in the index of ended tasks refers to.
+
+        If there are none and the key is old, delete the key.
+        """
         try:
             tasks, read_at = self._read(key.batch_id)
         except SINGLE_BATCH_ERRORS as error:
@@ -271,7 +279,10 @@ class EndedIndex:
         return found
 
     def _read_uncached(self, batch_id: str) -> tuple[tuple[Task, ...], datetime]:
-        """Return a batch's tasks and when the read began, since tasks may have ended after that."""
+        """Return a batch's tasks, and the time at which the read began.
+
+        A task that ended after that time may still look unfinished.
+        """
         begun = self._ledger.now()
         loaded = self._ledger.load(batch_id)
         return loaded.batch.tasks if loaded else (), begun

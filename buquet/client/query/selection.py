@@ -34,7 +34,10 @@ _STRING_OR_SPACE = re.compile(r'("(?:\\.|[^"\\])*"?)|\s+')
 
 @define(eq=False)
 class QueueFilter:
-    """Matches the task types of some queues, and remembers the types with an unknown queue."""
+    """Tests whether task types belong to some named queues.
+
+    It remembers the types whose queue it can't tell, for a warning.
+    """
 
     names: tuple[str, ...]
     queue_by_type: Mapping[str, str]
@@ -52,7 +55,10 @@ class QueueFilter:
 
     @property
     def unknown_names(self) -> list[str]:
-        """The wanted queue names that match no known function, and no Django task seen so far."""
+        """The requested queue names that no known task type belongs to.
+
+        A Django task type names its queue, so it counts as known once `matches` has seen it.
+        """
         return sorted(set(self.names) - self._seen_queues - set(self.queue_by_type.values()))
 
     @property
@@ -73,7 +79,10 @@ class QueueFilter:
         )
 
     def require_known(self) -> None:
-        """Raise `InvalidOptions` for an unknown queue name, so that it does not look empty."""
+        """Raise `InvalidOptions` if a requested queue name is unknown.
+
+        Otherwise the user would see an empty list, and think that the queue has no tasks.
+        """
         if self.unknown_names:
             raise InvalidOptions(self.notice)
 
@@ -82,23 +91,24 @@ class MoreFilters(TypedDict, total=False):
     """Filters other than status and type."""
 
     queue_name: str | Iterable[str] | None
-    """In this named queue, or one of these, as live workers or this process know their types."""
+    """Only tasks of this named queue, or of one of these. A task type's queue is looked up in live
+    workers' records and in this process's handlers."""
     since: datetime | None
-    """Changed last at this time or later."""
+    """Only tasks that last changed at this time or later."""
     until: datetime | None
-    """Changed last before this time."""
+    """Only tasks that last changed before this time."""
     worker: str | None
-    """Last run by the worker with this id, or one whose id starts with it."""
+    """Only tasks last run by a worker whose id is this, or starts with this."""
     error: str | None
-    """Text in the last error, in upper or lower case."""
+    """Only tasks whose last error contains this text, ignoring case."""
     input: str | None
-    """Text in the input as JSON, in upper or lower case."""
+    """Only tasks whose input, as JSON, contains this text, ignoring case."""
     retrying: bool | None
     """True for only the tasks that are pending after a failed attempt, False for the others."""
     waiting: bool | None
     """True for only the tasks that wait for dependencies, False for the others."""
     due_after: datetime | None
-    """Due after this time."""
+    """Only tasks that are due after this time."""
 
 
 class Filters(MoreFilters, total=False):
@@ -175,11 +185,14 @@ class Selection:
 
     @property
     def has_only_started_tasks(self) -> bool:
-        """Whether all selected tasks are unfinished, and have been claimed before."""
+        """Whether the filters can match only tasks that are running or waiting for a retry."""
         return bool(self.retrying) or set(self.statuses) == {TaskStatus.RUNNING}
 
     def may_match(self, entry: Entry) -> bool:
-        """Return whether an entry's tasks may match. Old entries lack a Django function's name."""
+        """Return whether a batch may have matching tasks, judging only by its entry.
+
+        Older entries don't name their Django function, so those may match any function name.
+        """
         if self.waiting and entry.count == 1 and not entry.is_waiting:
             return False
         # A single task is due within the minute of its entry, or earlier.
@@ -196,7 +209,7 @@ class Selection:
 
     @property
     def notice(self) -> str:
-        """The warning of the queue filter: see `QueueFilter.notice`."""
+        """A warning if tasks were left out because their queue is unknown; otherwise empty."""
         return self.queues.notice if self.queues else ""
 
     def matches_name(self, task_type: str, name: str) -> bool:

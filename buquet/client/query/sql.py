@@ -1,7 +1,8 @@
-"""Finds and counts tasks with SQL, on a store that has it.
+"""Finds and counts tasks with SQL queries, if the store is SQLite.
 
-The table has no index but its key, since every write would pay for another. So these queries scan,
-and avoid bodies where keys will do. They rely on the formats in docs/internals/protocol.md.
+The SQL table is indexed only by key, since another index would slow down every write. So these
+queries scan rows, and read an object's body only if its key is not enough. They rely on the formats
+in docs/internals/protocol.md.
 """
 
 # ruff: noqa: S608 -- the only user input in a query is times and plain words
@@ -67,7 +68,7 @@ _NAME_FIELDS = "json_extract(value, '$.task_type', '$.function', '$.input.task')
 
 
 def has_more_ended_keys_than(store: SqlStore, status: TaskStatus, number: int) -> bool:
-    """Return whether a final status has more than `number` keys in the index."""
+    """Return whether the index of ended tasks has more than `number` keys for `status`."""
     return _has_more_keys(store, number, keys.ended_prefix(status))
 
 
@@ -120,7 +121,10 @@ def _row_conditions(store: SqlStore, wanted: Selection) -> Iterator[str]:
 
 
 def _filter_conditions(wanted: Selection) -> Iterator[str]:
-    """Yield SQL conditions that rule out batches without a match, however JSON escapes text."""
+    """Yield SQL conditions that skip the batches that can't match the filters.
+
+    They never skip a match, even if the stored JSON escapes some of its text.
+    """
     if wanted.since:
         yield f"modified >= {(wanted.since - CLOCK_TOLERANCE - EPOCH) // timedelta.resolution}"
     if wanted.until:
@@ -142,7 +146,10 @@ def _filter_conditions(wanted: Selection) -> Iterator[str]:
 
 
 def _search_words(text: str) -> list[str]:
-    """Return the longest words of a text. They are safe in SQL, and JSON never escapes them."""
+    """Return up to three of the longest ASCII words in `text`, for a `LIKE` search.
+
+    Such words need no escaping, in SQL or in JSON.
+    """
     return sorted(re.findall(r"[A-Za-z0-9_]{3,100}", text), key=len, reverse=True)[:3]
 
 
@@ -151,7 +158,7 @@ def _body_contains(word: str) -> str:
 
 
 def _unfinished_batches_condition(store: SqlStore) -> str:
-    """Return a condition for the objects of unfinished batches."""
+    """Return an SQL condition that selects the rows of unfinished batches."""
     return _batches_condition(store, _BATCH_OF_ENTRY, _IS_ENTRY_ROW)
 
 
@@ -162,7 +169,11 @@ def _ended_batches_condition(store: SqlStore, status: TaskStatus, since: int) ->
 
 
 def _batches_condition(store: SqlStore, batch_id: str, where: str) -> str:
-    """Return a condition for the batches that some keys name. It uses lookups if they are few."""
+    """Return an SQL condition that selects the batches to which some index keys refer.
+
+    `where` selects those keys, and the SQL expression `batch_id` extracts the id from each. A few
+    batches are looked up by key; many are found by a scan.
+    """
     chosen = f"key IN (SELECT 'tasks/' || {batch_id} || '.json' FROM buquet_objects WHERE {where})"
     number = len(store.select(f"SELECT 1 FROM buquet_objects WHERE {where} LIMIT {MAX_LOOKUPS}"))
     are_few = number < MAX_LOOKUPS and _has_more_keys(
@@ -189,10 +200,10 @@ def count_ended(store: SqlStore, tally: Tally, status: TaskStatus, since: int) -
 
 
 def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
-    """Count unfinished tasks in SQL. Return the ids of the batches that the caller must read.
+    """Count unfinished tasks into `tally`. Return the ids of the batches that SQL can't count.
 
-    SQL counts only plain batches: those without running tasks, and without a feature other than
-    dependencies that decides which tasks may start.
+    The caller must read those. They have running tasks, or use a feature other than dependencies
+    that decides which tasks may start.
     """
     is_plain = dict(
         store.select(
@@ -231,7 +242,9 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
 def _group_first_entries(
     store: SqlStore, now: datetime, *, but: Container[object]
 ) -> Iterator[tuple[Entry, list[str]]]:
-    """Group the keys of first entries that differ only in id and time, with due ones apart.
+    """Group the keys of first entries that differ only in batch id and time.
+
+    Due and future entries form separate groups. Batches in `but` are skipped.
 
     Only one key per group is parsed: parsing each would take ten times as long.
     """
@@ -248,7 +261,10 @@ def _group_first_entries(
 
 
 def _entries_with_mixed_times(store: SqlStore, entry_keys: list[str]) -> dict[str, bool]:
-    """Map each first entry whose tasks may have different times to whether it is plain."""
+    """Find the first entries whose tasks may differ in due time or deadline.
+
+    Return a map from each one's key to whether SQL can count its tasks.
+    """
     if not entry_keys:
         return {}
     rows = store.select(

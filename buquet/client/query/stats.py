@@ -53,9 +53,10 @@ class Stats:
     other_limits: int = 0
     """How many more limits are in use."""
     sampled: Collection[TaskStatus] = ()
-    """The final statuses whose counts a live view has estimated from a sample."""
+    """The final statuses whose counts were estimated from a sample, to save requests."""
     cut: Collection[TaskStatus] = ()
-    """The statuses that have more tasks than a live view counts."""
+    """The statuses whose counts are only lower bounds, because counting stopped early to save
+    requests."""
     queue_by_type: Mapping[str, str] = field(factory=dict, repr=False)
     """The queue names of the types that live workers or this process know."""
 
@@ -70,7 +71,10 @@ class Stats:
 
     @property
     def by_queue(self) -> dict[str, Counts]:
-        """The sums for each queue that is known or paused, without types of unknown queues."""
+        """The total counts of each named queue that is known or paused.
+
+        Task types whose queue is unknown are left out.
+        """
         paused = (
             key.removeprefix(QUEUE_PAUSE_PREFIX)
             for key in self.paused
@@ -86,7 +90,7 @@ class Stats:
 
     @cached_property
     def has_named_queues(self) -> bool:
-        """Whether views should group by queue."""
+        """Whether a queue name other than `default` is in use, or a queue is paused by name."""
         return (
             bool(self.by_queue.keys() - {DEFAULT_QUEUE})
             or QUEUE_PAUSE_PREFIX + DEFAULT_QUEUE in self.paused
@@ -118,8 +122,8 @@ class LimitUse:
 
     key: str
     name: str
-    """The limit's name. Until a worker has used this value of `per`, the name, value, concurrency
-    and rate are empty."""
+    """The limit's name. It is empty until a worker has first used the limit for this value of
+    `per`, and so are `value`, `concurrency` and `rate`."""
     value: str
     concurrency: int | None
     rate: str | None
@@ -128,7 +132,7 @@ class LimitUse:
     ready: int
     """How many due tasks need the limit."""
     task_name: str = ""
-    """The name of a due or running task that needs it, if there is one."""
+    """The name of one due or running task that needs this limit; empty if there is none."""
 
     @property
     def label(self) -> str:
@@ -149,7 +153,7 @@ class LimitUse:
 
 @frozen
 class LateCount:
-    """The number of tasks that the next sweep will expire."""
+    """The number of tasks that are past their deadline, and wait for a sweep to expire them."""
 
     number: int = 0
     is_estimate: bool = False
@@ -191,7 +195,7 @@ class Tally:
     """The name of one due or running task of each shared limit, by its key."""
 
     def add(self, found: Backlog, name: str, limit: str) -> None:
-        """Add a backlog to the counts of its task name, and of its shared limit if it has one."""
+        """Add the counts in `found` to the task name `name`, and to the limit with key `limit`."""
         self.counts_of(found.task_type, name).unfinished.merge(found)
         if limit and (found.ready or found.running) and self._is_wanted(found.task_type):
             self.ready_by_limit[limit] += found.ready
@@ -247,7 +251,10 @@ def total_late(found: Stats) -> LateCount:
 
 
 def may_be_late(entry: Entry, now: datetime) -> bool:
-    """Return whether a batch may have a late task. Its key rounds the deadline up to a second."""
+    """Return whether a batch may have a task that is past its deadline, judging by its entry.
+
+    An entry rounds the deadline up to a whole second, so this looks one second ahead.
+    """
     return entry.has_expired_at(now + timedelta(seconds=1))
 
 
@@ -269,7 +276,11 @@ def ended_per_minute(
 
 
 def possible_types(record: WorkerRecord, task_id: str, counted: Iterable[Counts]) -> list[str]:
-    """Return the possible types of a running task. A Django function may be in any queue."""
+    """Return the task types that a running task may have, judging by its worker's heartbeat.
+
+    A heartbeat names only the function of a Django task. Its type depends on its queue, which may
+    be any that the worker serves.
+    """
     name = record.names.get(task_id)
     if name is None or name in record.task_types:
         return [name] if name else list(record.task_types)
@@ -279,7 +290,7 @@ def possible_types(record: WorkerRecord, task_id: str, counted: Iterable[Counts]
 
 
 def old_workers_warning(alive: Iterable[WorkerRecord]) -> str:
-    """Return a warning about live workers that are too old to obey a named queue's pause."""
+    """Return a warning if live workers are too old to support pausing by queue name; else ""."""
     older = [each.id for each in alive if not each.queue_by_type]
     if not older:
         return ""

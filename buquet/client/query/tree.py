@@ -31,10 +31,11 @@ class Node:
     task: Task | None
     """The task; None if it was pruned, or can't be read."""
     total: int = 0
-    """The number of the task's dependencies; 0 also if they no longer matter."""
+    """The number of the task's dependencies. It is also 0 for a completed or missing dependency,
+    whose own dependencies are not read."""
     completed: int = 0
     is_exact: bool = True
-    """Whether the state of each dependency is known. If not, more may have completed."""
+    """Whether the status of every dependency is known. If not, `completed` is a lower bound."""
     children: tuple[Node, ...] = ()
 
     @property
@@ -51,7 +52,7 @@ class Node:
 
 
 class TreeReader:
-    """Reads the dependency tree of one task, within the limits above."""
+    """Reads the dependency tree of one task, limited in depth, size and number of reads."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._needs = ledger.dependencies.needs

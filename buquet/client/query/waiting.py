@@ -18,7 +18,8 @@ from buquet.ledger.reader import Loaded
 
 FIRST_PAUSE_SECONDS = 0.05
 LONGEST_PAUSE_SECONDS = 2.0
-"""The pause between two reads of a task grows from the first value to the second."""
+"""The longest pause between two reads of an awaited task. Pauses start at `FIRST_PAUSE_SECONDS` and
+grow to this."""
 
 
 def wait_for(

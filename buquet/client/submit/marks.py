@@ -19,7 +19,7 @@ from buquet.ledger.ledger import EditWrapper, Ledger
 logger = logging.getLogger(__name__)
 
 DEPENDENTS_WARNING_THRESHOLD = 100
-"""How many single submits may depend on the same task without a warning."""
+"""A warning is logged once more than this many separate submits depend on the same task."""
 
 
 @frozen
@@ -28,7 +28,7 @@ class MarkingResult:
 
     at: datetime
     failures: set[str]
-    """The batches in which a dependency had already failed."""
+    """The ids of the batches in which a dependency had already failed when it was marked."""
 
     def require_fresh(self, facts: Facts) -> None:
         """Raise `StoreUnavailable` if the marks may expire before the dependent is stored."""
