@@ -178,7 +178,7 @@ def _count_cells(
     unfinished = counts.unfinished
 
     def tasks(number: int, status: TaskStatus = TaskStatus.PENDING, **query: str) -> Markup | None:
-        text = found.stats.format_count(number, status)
+        text = found.stats.marked(number, status)
         return view.link_to_list(text, **chosen, status=status, **query) if number else None
 
     yield tasks(unfinished.ready)
@@ -205,7 +205,7 @@ def _limit_table(view: View, stats: Stats) -> Markup:
         (
             widgets.with_wrap_points(each.label),
             each.terms,
-            stats.format_count(each.ready, TaskStatus.PENDING),
+            stats.marked(each.ready, TaskStatus.PENDING),
             tag.ul(
                 tag.li(view.link_to_list(name, status="running", worker=name), f" ({slots})")
                 for name, slots in each.holders.items()
@@ -259,7 +259,7 @@ def _summary_tiles(view: View, found: QueueSnapshot) -> Markup:
     stats, total = found.stats, _total_backlog(found.stats)
 
     def tile(name: str, value: int, caption: object, status: TaskStatus, **query: str) -> Markup:
-        link = view.link_to_list(stats.format_count(value, status), status=status, **query)
+        link = view.link_to_list(stats.marked(value, status), status=status, **query)
         number = tag.dd(link, class_=status if value else None)
         return tag.div(tag.dt(name), number, tag.dd(caption, class_="note"))
 
@@ -324,9 +324,9 @@ def _start_page_row(view: View) -> tuple[object, ...]:
     ended = [sum(getattr(each, name) for each in found.ended) for name in CHARTED_STATUSES]
     return (
         link,
-        stats.format_count(total.ready, TaskStatus.PENDING) if total.ready else "",
-        stats.format_count(total.late, TaskStatus.PENDING) if total.late else "",
+        stats.marked(total.ready, TaskStatus.PENDING) if total.ready else "",
+        stats.marked(total.late, TaskStatus.PENDING) if total.late else "",
         ago(total.oldest_due_at, found.now),
-        stats.format_count(stats.running, TaskStatus.RUNNING) if stats.running else "",
+        stats.marked(stats.running, TaskStatus.RUNNING) if stats.running else "",
         *(f"{number:,}" if number else "" for number in (stats.workers, *ended)),
     )

@@ -235,7 +235,7 @@ def _shortened_name(name: str, width: int) -> str:
 def limit_lines(found: Stats, width: int) -> Iterator[Text]:
     """Yield a line for each shared limit in use, and a line with the workers that hold it."""
     for each in found.limits:
-        ready = f"{found.format_count(each.ready, TaskStatus.PENDING)} ready"
+        ready = f"{found.marked(each.ready, TaskStatus.PENDING)} ready"
         state = texts.clean(", ".join(filter(None, (each.terms, ready))))
         label = truncate_middle(texts.clean(f"Limit {each.label}"), width - len(state) - 2)
         yield Text.assemble((f"{label}: ", "bold"), state)
@@ -247,7 +247,7 @@ def limit_lines(found: Stats, width: int) -> Iterator[Text]:
 
 def _table_row(found: Stats, counts: Counts, now: datetime) -> tuple[str, ...]:
     def shown(number: int, status: TaskStatus = TaskStatus.PENDING) -> str:
-        return found.format_count(number, status) if number else ""
+        return found.marked(number, status) if number else ""
 
     each = counts.unfinished
     oldest = each.oldest_due_at

@@ -96,7 +96,7 @@ class Stats:
             or QUEUE_PAUSE_PREFIX + DEFAULT_QUEUE in self.paused
         )
 
-    def format_count(self, number: int, status: TaskStatus) -> str:
+    def marked(self, number: int, status: TaskStatus) -> str:
         """Format a count of tasks: `1,200`, or `~1,200` if estimated, or `1,200+` if cut short."""
         if status in self.cut:
             return f"{number:,}+"
