@@ -17,7 +17,8 @@ from buquet.errors import InvalidOptions
 MIB = 1024 * 1024
 
 READ_LIMIT_BYTES = 128 * MIB
-"""The most input held in memory. It fits the largest payload with indents and escapes."""
+"""The most bytes of input held in memory: enough for the largest payload as indented, escaped
+JSON."""
 
 
 def stdin(label: str) -> BinaryIO:

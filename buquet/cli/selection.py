@@ -88,7 +88,7 @@ class Selector:
         return self.task_type if is_plain and self == Selector(task_type=self.task_type) else None
 
     def filters(self, now: datetime, default: Collection[TaskStatus] | None = None) -> Filters:
-        """Return the filters for the library, without the limit.
+        """Return these options as the `Filters` that `Queue` takes, leaving out `--limit`.
 
         Durations count back from `now`. `default` gives the statuses if `--status` is not set.
         """
@@ -134,9 +134,10 @@ def select(session: Session, queue: Queue, filters: Filters) -> Selection:
 
 
 def load_queue_names(session: Session, queue: Queue) -> bool:
-    """Import the configured `app` to learn its tasks' queue names. Return whether one is set.
+    """Import the worker that the setting `app` names, to learn the queue name of each task type.
 
-    Call this only if no live worker reports the names: `app` may not be importable here.
+    Return whether that setting applies. Call this only if no live worker reports the names, since
+    the import may fail on this machine.
     """
     if session.site or not session.app:
         return False
@@ -221,9 +222,9 @@ def find_ids(queue: Queue, typed: Iterable[str]) -> tuple[list[str], list[Buquet
 
 
 def find_dependencies(queue: Queue, typed: Iterable[str]) -> list[str]:
-    """Return the full ids for `--depends-on`.
+    """Return the full task ids for the values of `--depends-on`. `-` reads ids from stdin.
 
-    An empty list is an error, since the command before the pipe may have failed.
+    Finding no id is an error: the command that was to write them to stdin may have failed.
     """
     if found := [queue.inspector.resolve_id(each) for each in _with_ids_from_stdin(typed)]:
         return found

@@ -60,13 +60,15 @@ class Site:
     stored_call: Callable[[Call], Call] = lambda call: call
     """Converts a call of a `django.tasks` function to its stored form."""
     hooks: Callable[[], object] = lambda: None
-    """Registers the worker's hooks, which stay active while the result is referenced."""
+    """Creates the site's worker, so that its hooks run. Keep a reference to the result: the hooks
+    are active only as long as it exists."""
     relay: Callable[[], object] = lambda: None
     """Submits the rows that are left in the site's outbox."""
     relaying: Callable[[], AbstractContextManager[object]] = nullcontext
-    """Returns a context manager that keeps relaying the outbox."""
+    """Returns a context manager that submits the site's outbox rows in the background."""
     checks: Callable[[], Iterable[tuple[str, str, str]]] = tuple
-    """Yields extra checks for `doctor`, each as its name, its problem or "", and its ok text."""
+    """Yields the site's own checks for `doctor`. Each is a tuple of its name, the problem that it
+    found (empty if none), and the text to show if it found none."""
 
 
 _current_site: ContextVar[Site | None] = ContextVar("site", default=None)
@@ -111,9 +113,11 @@ class Session:
 
     @contextmanager
     def queue_with_hooks(self, target: str | None) -> Iterator[Queue]:
-        """Open a queue whose hooks run: the worker's if `target` names one, else the selected one.
+        """Open the queue of the worker at the import path `target`, so that its hooks run.
 
-        The configured `app` is not used as a default: it may not be importable where cron runs.
+        Without a target, open the queue that the global options select. The setting `app` is not
+        used as the default target, since it may not be importable on a machine that only runs cron
+        jobs.
         """
         if target is None:
             with self.queue() as queue:
@@ -147,7 +151,7 @@ class Session:
         return connect(self.url, **options)
 
     def given(self, **options: Any) -> Any:
-        """Return only the options that the user has set, so that a function's defaults apply."""
+        """Return those of `options` that the user has set, so that the callee's defaults apply."""
         return {
             key: value
             for key, value in options.items()
@@ -275,9 +279,10 @@ _QUEUE_PREFIXES = (keys.BATCHES, keys.READY, keys.WORKERS, keys.CONTROL, "locks/
 
 
 def check_url(url: str | None) -> None:
-    """Warn about an unexpanded variable in a URL, or raise if it would name a new file.
+    """Warn if a store URL contains an unexpanded variable, such as `$HOME`.
 
-    In other cases it must not raise, since a queue may already exist under that literal name.
+    Raise `ConfigurationError` instead if the URL would create a new SQLite file. Other URLs only
+    get the warning, since a queue may already exist under that literal name.
     """
     if url is None or not (variable := _UNEXPANDED_VARIABLE.search(url.rpartition("@")[2])):
         return

@@ -32,7 +32,7 @@ SCHEDULES_SECTION = "schedules"
 _SQLITE_SCHEME = "sqlite:///"
 
 _DEEPLY_NESTED_KEY = re.compile(r"""(?:\.[ \t]*+(?:[\w-]++|"[^"\n]*+"|'[^'\n]*+')[ \t]*+){100}""")
-"""Matches a key with 100 dots, for which tomllib would take quadratic time and memory."""
+"""Matches a TOML key with 100 dots, which tomllib would parse in quadratic time and memory."""
 
 
 @frozen
@@ -45,7 +45,8 @@ class Setting:
 
 
 Defaults = dict[tuple[str, ...], Setting]
-"""Option defaults by their path: the names of the commands, and then of the parameter."""
+"""The configured defaults of options. Each key is the command's names followed by the option's
+name, such as `("worker", "threads")`."""
 
 
 @frozen
@@ -165,7 +166,7 @@ class _ConfigReader:
         return ConfigFile(self.path, found, [each for each in declared if each], self.faults)
 
     def _find_nearest_settings(self) -> dict[str, Any]:
-        """Return the settings of the nearest file that has any."""
+        """Return the settings of the first file that has any, from the current folder upwards."""
         for self.path in _config_files_nearest_first():
             try:
                 table: Any = _read_toml(self.path)
@@ -181,7 +182,7 @@ class _ConfigReader:
         return {}
 
     def _as_toml_table(self, value: Any, place: str) -> dict[str, Any]:
-        """Return a copy of a table. For any other value, record a fault and return an empty one."""
+        """Copy a TOML table. For any other value, record a mistake and return `{}`."""
         if isinstance(value, Mapping):
             return dict(value)
         self.add_fault(place, "Make it a table")
@@ -190,7 +191,7 @@ class _ConfigReader:
     def _read_options(
         self, command: Any, table: Any, names: tuple[str, ...] = (), at: str = ""
     ) -> Defaults:
-        """Read the settings of a command and its subcommands from a table."""
+        """Read the option defaults of a command and its subcommands from a TOML table."""
         options = options_of(command)
         below = {name.replace("-", "_"): name for name in getattr(command, "commands", ())}
         found: Defaults = {}

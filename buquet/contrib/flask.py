@@ -49,7 +49,10 @@ WORKER_TARGET = "buquet.contrib.flask:worker"
 
 
 class _AppQueue:
-    """The queue that an app's configuration names. Tests often change it after `init_app`."""
+    """Holds a Flask app's queue, and replaces it when the app's configuration changes.
+
+    Tests often change the configuration after `init_app`.
+    """
 
     def __init__(self, app: Flask) -> None:
         self.options = self._initial_options = app.config.get_namespace(CONFIG_PREFIX)
@@ -59,7 +62,7 @@ class _AppQueue:
         """The queues that have been set up for the app."""
 
     def queue(self, app: Flask) -> Queue:
-        """Return the queue, which is a new one if the configuration has changed."""
+        """Return the app's queue. Open a new one if the app's configuration has changed."""
         options, initial = _connect_options_of(app), self._initial_options
         is_real = not self._was_testing and all(
             options.get(name) == initial.get(name) for name in sandbox.LOCATION_OPTIONS
@@ -125,7 +128,7 @@ class Buquet(Registry):
         self._queue_of(app)
 
     def _bind(self, queue: Queue, *, unless_bound: bool) -> None:
-        """Send the tasks of all its apps to a queue. In a test, this lasts until the test ends."""
+        """Make all apps of this extension submit to `queue`. In a test, this ends with the test."""
         super()._bind(queue, unless_bound=False)
         if not unless_bound:
             self._redirect.bind(queue)
@@ -201,7 +204,10 @@ def __getattr__(name: str) -> Worker:
 
 
 def _import_path(script: ScriptInfo) -> str | None:
-    """Return the command's app as FLASK_APP names it. A script may have a factory of its own."""
+    """Return the import path of the Flask command's app, in the format of FLASK_APP.
+
+    If a custom script has passed its own `create_app` factory, return that factory's path.
+    """
     name = getattr(script.create_app, "__name__", "")
     module = sys.modules.get(getattr(script.create_app, "__module__", ""))
     if module is None or getattr(module, name, None) is not script.create_app:

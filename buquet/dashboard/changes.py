@@ -32,7 +32,8 @@ MAX_REQUESTS_FOR_COUNT = 300
 """How many store requests a confirmation page may make to count its tasks."""
 
 CLOCK_TOLERANCE = timedelta(seconds=1)
-"""How far a task's time of change may be ahead of this process's clock."""
+"""The allowance for clock differences when a bulk change leaves out the tasks that changed after
+its confirmation page was shown."""
 
 ARCHIVE_NOTE = "The originals are archived, which removes them from this list."
 
@@ -115,7 +116,7 @@ class ChangeRequest:
         return markup(listed, warning(self._selection.notice))
 
     def _hidden_fields(self, ids: Sequence[str] | None) -> Markup:
-        """Return the fields that select these tasks, or without ids all that match the filters."""
+        """Return the hidden form fields that select the tasks: `ids`, or else the filters."""
         return markup(
             hidden("which", "selected" if ids else "all"),
             hidden("asked_at", rfc3339(self._asked_at)),
@@ -124,7 +125,7 @@ class ChangeRequest:
         )
 
     def apply(self) -> Page | Redirect:
-        """Change the tasks, and return a report, or a redirect to the only task.
+        """Change the tasks. Return a result page, or for a form on a task's page, a redirect.
 
         Raises:
             BuquetError: if the form is from the page of a task that does not allow the action.

@@ -19,10 +19,10 @@ INCOMPLETE_DATA_NOTICE = (
 CHART_HEIGHT = 100
 MINUTE_WIDTH = 10
 BAR_WIDTH = 8
-"""All sizes are in SVG units."""
+"""The width of a minute's bar. Like all sizes here, it is in SVG units."""
 
 MIN_BAR_HEIGHT = 3
-"""Keeps a single failure among thousands of tasks visible."""
+"""The least height of a bar's segment, so that one failure among thousands stays visible."""
 
 
 def chart(minutes: Sequence[Ended]) -> Markup:

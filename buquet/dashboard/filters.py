@@ -19,7 +19,7 @@ FILTER_NAMES = ("status", "queue", "type", "input", "error", "worker", "since", 
 """The query parameters that filter tasks."""
 
 PENDING_SUBSTATUSES = ("scheduled", "retrying", "waiting")
-"""The kinds of pending tasks that have a list of their own."""
+"""The values of the filter `only`. Each narrows a list to some of the pending tasks."""
 
 
 def from_parameters(values: Parameters) -> dict[str, str]:

@@ -80,7 +80,11 @@ def overview(view: View) -> Page:
 
 
 def _bulk_pause_form(view: View, found: QueueSnapshot) -> Markup | None:
-    """Return the "Pause all" button, and a button for each Django queue without a row."""
+    """Return a form with the "Pause all" button, and buttons to pause `django.tasks` queues.
+
+    The table of types lists Django functions, so it has no row with a button for their queue. These
+    buttons are left out if the page has a table of queues, which has its own.
+    """
     counted = found.stats.by_name
     queues = {each.task_type for each in counted} - {each.name for each in counted}
     return view.form(
@@ -101,7 +105,7 @@ def _all_paused_banner(view: View) -> Markup:
 
 
 def _queue_table(view: View, found: QueueSnapshot) -> Markup:
-    """Return the table of named queues, and the heading for the table of types."""
+    """Return the table of named queues, followed by the heading "Types" for the next table."""
     stats = found.stats
 
     def row(name: str, counts: Counts) -> tuple[object, ...]:

@@ -34,7 +34,7 @@ class Viewer:
     """The user of the dashboard."""
 
     name: str | None = None
-    """The name recorded in the history of changed tasks; None for the queue's own name."""
+    """The author to record in the history of changed tasks; None for the `Queue`'s default."""
     may_change: bool = True
     """Whether the user may make changes."""
 
@@ -81,7 +81,8 @@ class Page:
 
     title: str
     body: Markup
-    """The HTML, with its heading. Put it in an element of class `buquet` for style and script."""
+    """The page's HTML, with its heading. The host must put it in an element of class `buquet`,
+    which the style sheet and the script look for."""
     status: HTTPStatus = HTTPStatus.OK
     refresh_after: int | None = None
     """Seconds until the page reloads; None for never."""

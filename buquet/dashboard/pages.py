@@ -26,7 +26,7 @@ from buquet.errors import BuquetError, ConfigurationError
 logger = logging.getLogger(__name__)
 
 LOGGED_FIELDS = ("do", "id", "which", "status", "queue", "type", "only", "name")
-"""The form fields that are logged. Search texts are not: they may be confidential, like inputs."""
+"""The form fields that are logged. Search texts are left out, since they may be confidential."""
 
 _VALID_QUEUE_NAME = re.compile(r"[A-Za-z0-9._-]*[A-Za-z0-9_-][A-Za-z0-9._-]*")
 

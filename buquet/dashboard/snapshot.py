@@ -23,7 +23,8 @@ REFRESH_SECONDS = 10
 """The shortest time between two snapshots."""
 
 REQUESTS_PER_SECOND = 10
-"""The budget for snapshots: one that takes 200 requests is cached for 20 seconds."""
+"""The average rate of store requests that snapshots may cause. A snapshot that takes 200 requests
+is therefore cached for 20 seconds."""
 
 HISTORY_MINUTES = 60
 """How many minutes of ended tasks a snapshot covers."""
@@ -75,7 +76,7 @@ class SnapshotCache:
         return found
 
     def forget(self) -> None:
-        """Drop the snapshot, so that the next request sees a recent change."""
+        """Drop the cached snapshot, so that the next page reads the queue again."""
         self._cached = None
 
     def _take_snapshot(self) -> tuple[QueueSnapshot | BuquetError, int]:

@@ -132,7 +132,7 @@ def _error_section(found: Task) -> Markup | None:
 
 
 def _history_entries(found: Task, now: datetime) -> Iterator[Markup]:
-    """Yield the entries of the history, each with the time since the previous entry."""
+    """Yield the HTML for each change in a task's history, with the time since the one before."""
     before: Revision | None = None
     for revision in found.history:
         if before and revision.version > before.version + 1:

@@ -30,7 +30,7 @@ MAX_REQUESTS = 500
 
 SEARCH_BUDGET_MULTIPLIER = 10
 MAX_SEARCH_FURTHER_CLICKS = 2
-"""How often "Search further" can multiply the request budget by `SEARCH_BUDGET_MULTIPLIER`."""
+"""How often a user can click "Search further". Each click allows more store requests."""
 
 MAX_TASKS_SORTED = 10_000
 """Sorting by a column covers only this many of the most recently changed tasks."""
@@ -110,7 +110,10 @@ def _clamped_parameter(view: View, name: str, least: int, most: int) -> int:
 def _search(
     view: View, wanted: Selection, chosen: Mapping[str, str], order: SortOrder, page: int
 ) -> tuple[list[Task], Markup | None]:
-    """Return the tasks of a page and the first of the next, and a note if some may be missing."""
+    """Return the tasks for one page of the list, and a notice if the search may have missed some.
+
+    If there is a next page, the list also includes that page's first task.
+    """
     further = _clamped_parameter(view, "further", 0, MAX_SEARCH_FURTHER_CLICKS)
     is_plain = chosen.keys() <= {"status", "only"} and order.chosen == order.default
     requests = MAX_FIRST_PAGE_REQUESTS if is_plain and page == 1 else MAX_REQUESTS

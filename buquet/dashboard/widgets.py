@@ -22,7 +22,7 @@ from buquet.dashboard.page import Request, first_value
 from buquet.dashboard.snapshot import SnapshotCache
 
 MAX_UNWRAPPED_CHARACTERS = 16
-"""A name of up to this many characters fits in any column."""
+"""A name of up to this many characters gets no line-break hints, since it fits in any column."""
 
 
 @frozen
@@ -189,7 +189,7 @@ class SortOrder:
 
     request: Request
     values: Mapping[str, Callable[[Any], Any]]
-    """The sort key of each sortable heading. A key returns None for an empty cell."""
+    """For each sortable heading, a function that returns a row's sort value, or None if empty."""
     default: str
     """The order if the URL has none: a heading, prefixed with `-` for descending."""
     largest_first: Collection[str] = ()
@@ -202,7 +202,10 @@ class SortOrder:
         return given if given.removeprefix("-") in self.values else self.default
 
     def first(self, rows: Iterable[Any], most: int) -> list[Any]:
-        """Sort rows, with empty cells last, and return the first `most`. Only these are kept."""
+        """Return the first `most` rows in the chosen order, with empty cells last.
+
+        Only that many rows are held in memory.
+        """
         value = self.values[self.chosen.removeprefix("-")]
         if self.chosen.startswith("-"):
             return heapq.nlargest(most, rows, lambda row: (value(row) is not None, value(row)))

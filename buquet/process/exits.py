@@ -35,9 +35,10 @@ NOT_ALLOWED = 4
 STORE_UNUSABLE = 5
 TOO_MANY_STUCK_THREADS = 6
 TASKS_LEFT = 7
-"""The exit code of a burst that leaves tasks which are due later."""
+"""The exit code of `worker --burst` if tasks remain that are due later."""
 RESTART_REQUESTED = 79
-"""Asks the supervisor for an immediate replacement, after a source change or `--max-tasks`."""
+"""The exit code by which a worker process asks its supervisor to replace it at once, after a source
+change or `--max-tasks`."""
 
 INTERRUPTED = 130
 """The code that a shell reports after Ctrl-C."""
@@ -127,11 +128,15 @@ SECOND_STOP_TIMEOUT_SECONDS = 5.0
 """How long a worker has to exit after a second stop request, which ends the grace period."""
 
 EXIT_MESSAGE_TIMEOUT_SECONDS = 0.5
-"""How long the message about a missed deadline may take to write."""
+"""How long a forced exit waits for its message, which says what blocked the process, to be
+written."""
 
 
 class ExitProcess(SystemExit):
-    """Exits the process. Unlike a user's `SystemExit`, it is no error during an import."""
+    """Raised by buquet itself to exit the process.
+
+    A plain `SystemExit` while a worker is being imported is reported as an error. This one is not.
+    """
 
 
 class ExitDeadline:
@@ -144,13 +149,13 @@ class ExitDeadline:
         self._exit_code = 0
 
     def start(self) -> None:
-        """Start to watch the deadline."""
+        """Start the thread that forces the process to exit when its deadline has passed."""
         threading.Thread(target=self._watch, name="buquet-last-resort", daemon=True).start()
 
     def exit_within(self, seconds: float, code: int) -> None:
         """Force an exit with this code, unless the process ends by itself within `seconds`.
 
-        An earlier deadline stays in force. Only the exit code can be updated.
+        If an earlier deadline is already set, it stays in force, but with the new exit code.
         """
         deadline = self._clock.monotonic() + seconds
         self._exit_code = code
@@ -172,7 +177,7 @@ class ExitDeadline:
 
 
 exit_deadline = ExitDeadline()
-"""This process's deadline. `run_and_exit` starts it, except within a test."""
+"""Forces this process to exit on time. `run_and_exit` starts it, except within a test."""
 
 
 def _report_what_blocks_exit() -> None:

@@ -21,7 +21,7 @@ from buquet.events.lazy_metrics import MULTIPROCESS_VARIABLE
 logger = logging.getLogger(__name__)
 
 PROCESS_NUMBER_VARIABLE = "BUQUET_METRICS_NUMBER"
-"""The environment variable that gives a supervised process its number."""
+"""The environment variable with a supervised process's number, which names its metrics files."""
 
 
 def serve(port: int | None, host: str, registry: CollectorRegistry = REGISTRY) -> None:
@@ -46,7 +46,7 @@ def serve(port: int | None, host: str, registry: CollectorRegistry = REGISTRY) -
 def serving_summed_metrics(
     port: int | None, host: str
 ) -> Iterator[Callable[[int], dict[str, str]]]:
-    """Serve the sums of several processes, if a port is given.
+    """Serve the summed metrics of several processes within the block, if a port is given.
 
     Yields:
         A function that gives the environment of the n-th process, which tells it where to count.
@@ -62,7 +62,7 @@ def serving_summed_metrics(
 
 
 def keep_metrics_in_shared_files() -> None:
-    """Keep metrics in the files for this process's number, if the supervisor has assigned one."""
+    """Write this process's metrics to the files that its supervisor sums, if it serves metrics."""
     number, pid = os.environ.pop(PROCESS_NUMBER_VARIABLE, None), os.getpid()
     if number is None:
         return
@@ -75,5 +75,8 @@ def keep_metrics_in_shared_files() -> None:
 
 
 def keep_metrics_in_memory() -> None:
-    """Keep metrics in memory, or each isolated child would leave files in the shared folder."""
+    """Keep this process's metrics in memory, not in the supervisor's folder of metrics files.
+
+    This is for the children that run isolated handlers, each of which would leave files there.
+    """
     values.ValueClass = values.MutexValue

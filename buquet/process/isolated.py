@@ -1,7 +1,8 @@
 """The program of a child that runs isolated handlers, one attempt at a time, on its main thread.
 
-It first rebuilds its worker from a blueprint. The worker is imported as a whole where that is
-possible. One that was created in a function or a main block is put together from its parts.
+It first rebuilds the `Worker` from a `Blueprint`, the description that its parent sends. The worker
+is imported as a whole where that is possible. One that was created in a function or a main block is
+put together from its queue, handlers and hooks.
 """
 
 from __future__ import annotations
@@ -124,7 +125,7 @@ class _AttemptServer:
         return True
 
     def _restore_process_state(self) -> None:
-        """Restore the signals and the folder, which an attempt may have changed."""
+        """Restore the signal handling and working directory, which an attempt may have changed."""
         signal.signal(TIMEOUT_SIGNAL, self._interrupt)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
         with suppress(OSError):
@@ -183,7 +184,7 @@ def _group_has_processes(group: int) -> bool:
 
 
 def _rebuild_worker(blueprint: Blueprint) -> WorkerParts:
-    """Rebuild the worker, and return its parts.
+    """Recreate the parent process's `Worker` in this child, and return its internal parts.
 
     Raises:
         ConfigurationError: if a part can't be imported, or the queue is not the worker's.
@@ -259,7 +260,10 @@ def _add_handler(worker: Worker, task_type: str, handler: HandlerReference) -> N
 
 
 def _hooks_in_order(kind: str, wanted: list[Reference], present: list[Hook]) -> Iterator[Hook]:
-    """Yield the hooks in the parent's order. Reuse registered hooks, and import the rest."""
+    """Yield the hook for each of the parent process's references in `wanted`, in that order.
+
+    A hook is taken from `present` if it is there, and imported otherwise.
+    """
     present = present.copy()
     for reference in wanted:
         hook = next((each for each in present if name_of(each) == reference.name), None)

@@ -144,7 +144,9 @@ def log_to_stderr(
     log_format: LogFormat | None = None,
     with_pid: bool = False,
 ) -> None:
-    """Set up logging, unless the user's program has done so and no format is given.
+    """Set up logging to stderr.
+
+    If the user's program has set up logging itself, that is kept, unless `log_format` is given.
 
     buquet's own loggers stay enabled in any case.
     """
@@ -203,7 +205,7 @@ def _make_handler(log_format: LogFormat | None, *, with_pid: bool) -> logging.Ha
 
 
 def _was_written_to_console(record: logging.LogRecord) -> bool:
-    """Return whether a handler below the root has written a record to stdout or stderr already."""
+    """Return whether a non-root logger's handler has written a record to stdout or stderr."""
     streams = [each for each in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__) if each]
     logger = logging.getLogger(record.name)
     while logger.parent is not None:

@@ -41,7 +41,11 @@ class Overrides(TypedDict, total=False):
 
 @frozen(kw_only=True)
 class Service:
-    """A worker's import path and options. They show in the process list, so they omit the URL."""
+    """The import path and options of a worker to run, as a supervisor passes them to a process.
+
+    They travel as a command-line argument, which shows in the process list. So the store's URL is
+    not among them.
+    """
 
     target: str
     """The worker, as `module:name`."""

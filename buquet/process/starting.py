@@ -9,21 +9,23 @@ from __future__ import annotations
 import gc
 
 STARTUP_GC_THRESHOLD = 500_000
-"""Exceeds the objects that startup creates. Without `end`, a process still collects, if rarely."""
+"""The garbage collector's threshold during startup: more objects than startup creates. Unlike
+disabling the collector, this still lets it run, rarely, in a process that never calls `end`."""
 
 _saved_gc_thresholds: list[tuple[int, int, int]] = []
 
 
 def begin() -> None:
-    """Postpone collections. Call this first in an entry point."""
+    """Postpone garbage collection until `end` is called. Call this first in an entry point."""
     _saved_gc_thresholds.append(gc.get_threshold())
     gc.set_threshold(STARTUP_GC_THRESHOLD)
 
 
 def end() -> None:
-    """Resume garbage collection, but only of new objects. Without `begin`, do nothing.
+    """Resume garbage collection, and exempt all existing objects from it (`gc.freeze`).
 
-    Call this before the application is imported, or its files would not be closed at exit.
+    Call this before the user's application is imported. Otherwise its objects would be exempt too,
+    and its open files would not be closed at exit. It does nothing unless `begin` was called.
     """
     if _saved_gc_thresholds:
         gc.freeze()

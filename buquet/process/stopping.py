@@ -35,13 +35,14 @@ SECOND_STOP_HINT = " Press Ctrl-C or send SIGTERM again to release running tasks
 
 FIRST_STOP_REQUEST = 1
 SECOND_STOP_REQUEST = 2
-"""The first stop request grants the grace period, and the second ends it."""
+"""The count of stop requests at which a worker stops at once, without its grace period."""
 
 _SIGNAL_NAMES = ("SIGTERM", "SIGINT", "SIGHUP")
 STOP_SIGNALS = tuple(getattr(signal, name) for name in _SIGNAL_NAMES if hasattr(signal, name))
 
 WAKE_SIGNAL = getattr(signal, "SIGURG", signal.SIGTERM)
-"""The signal that makes the main thread call `on_main`. It is not a stop request."""
+"""A signal that is no stop request. It only makes the main thread run the `on_main` callback of
+`handling_signals`."""
 
 
 class StopRequests:
@@ -59,7 +60,7 @@ class StopRequests:
         self._lock = threading.Lock()
 
     def on_signal(self, number: int) -> None:
-        """Count a signal."""
+        """Count a stop signal as a stop request, unless it repeats one that has just arrived."""
         now = self._clock.monotonic()
         if now - self._last_signal_at.get(number, -math.inf) < DUPLICATE_SIGNAL_SECONDS:
             return
@@ -68,7 +69,10 @@ class StopRequests:
         self._increase_count_to(self._signal_count)
 
     def follow(self, supervisor: Lifeline) -> None:
-        """Count the supervisor's stop requests in a thread. If it dies, stop gracefully."""
+        """Listen for the supervisor's stop requests in a thread, and count them.
+
+        The supervisor's death counts as a request to stop gracefully.
+        """
 
         def listen() -> None:
             for word, *_ in supervisor.listen():

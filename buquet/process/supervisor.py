@@ -44,20 +44,20 @@ logger = logging.getLogger(__name__)
 
 FIRST_RESTART_DELAY_SECONDS = 0.5
 MAX_RESTART_DELAY_SECONDS = 30.0
-"""The first and the longest delay before a dead process is replaced."""
+"""The longest delay before a dead process is replaced. The delay grows with each early death."""
 
 STABLE_UPTIME_SECONDS = 60.0
-"""The lifetime after which a process's death resets the restart delay."""
+"""If a process ran this long before it died, the restart delay goes back to its minimum."""
 
 KILL_MARGIN_SECONDS = 2.0
-"""How many seconds after its own deadline a process is killed."""
+"""How long the supervisor waits past a process's own exit deadline before it kills the process."""
 
 POLL_SECONDS = 1.0
 """Seconds between two checks for messages and health files."""
 
 MAX_SILENT_POLLS = 600
-"""A process that has been silent for this many checks, about ten minutes, is killed: a handler, in
-a regular expression for example, keeps the interpreter from running anything else, so no timeout,
+"""A process that sends no message for this many checks, about ten minutes, is killed. That happens
+if a handler holds Python's global lock, as in a slow regular expression, so that no timeout,
 heartbeat or signal gets through. Checks are counted, not seconds, since the whole machine may have
 been suspended."""
 
@@ -97,7 +97,7 @@ class ProcessSlot:
     start_at: float | None = 0.0
     """When to start the next process. None while one is running, or if there is to be none."""
     failures: int = 0
-    """How many of its processes in a row have died early, or could not be started."""
+    """How many times in a row this process has died early, or could not be started."""
 
     @property
     def is_finished(self) -> bool:
@@ -228,11 +228,11 @@ class Supervisor:
             slot.process.kill()
 
     def _kill_after(self, slot: ProcessSlot, seconds: float) -> None:
-        """Kill a process if it is still running after this time and a margin."""
+        """Arrange to kill a process if it still runs after `seconds` plus `KILL_MARGIN_SECONDS`."""
         slot.kill_at = min(slot.kill_at, self.clock.monotonic() + seconds + KILL_MARGIN_SECONDS)
 
     def _touch_health_file(self) -> None:
-        """Give the health file the oldest modification time of the processes' own files."""
+        """Set the main health file's modification time to the oldest of the per-process files."""
         if path := self.service.settings.get("health_file"):
             others = [health.process_health_file(path, slot.number) for slot in self._slots]
             health.copy_oldest_mtime(path, others)
@@ -240,7 +240,7 @@ class Supervisor:
     # --- events
 
     def _on_stop(self, count: int) -> None:
-        """Stop all processes: gracefully, then at once, then by force."""
+        """Stop all processes: gracefully if `count` is 1, at once if it is 2, else by killing."""
         self._is_stopping = True
         if count == FIRST_STOP_REQUEST:
             logger.info(
@@ -305,7 +305,7 @@ class Supervisor:
             self._exit_code = self._exit_code or exits.FAILED
 
     def _is_fatal(self, code: int) -> bool:
-        """Return whether a replacement would only fail in the same way."""
+        """Return whether an exit code means that a new process would fail in the same way."""
         if code == exits.USAGE_ERROR:
             return not self.service.reload  # a change of the source may fix it
         return code == exits.STORE_UNUSABLE and self.service.burst
@@ -321,7 +321,7 @@ class Supervisor:
 
     @contextmanager
     def _watching_orphans(self) -> Iterator[None]:
-        """If the pid is 1, queue an event whenever an orphaned process ends."""
+        """If this is process 1, as in a container, reap orphaned processes as soon as they end."""
         if not _is_init_process():
             yield
             return
@@ -332,7 +332,7 @@ class Supervisor:
             signal.signal(signal.SIGCHLD, before)
 
     def _reap_orphans(self) -> None:
-        """If the pid is 1, reap the orphaned processes that have ended."""
+        """If this is process 1, as in a container, reap the orphaned processes that have ended."""
         if not _is_init_process():
             return
         ours = {slot.process.pid for slot in self._slots if slot.process}

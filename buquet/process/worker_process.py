@@ -42,7 +42,7 @@ from buquet.worker.execute.processes import current_folder
 logger = logging.getLogger(__name__)
 
 RELOAD_EXIT_SECONDS = 1.0
-"""How long exit handlers and leftover threads have when the source has changed."""
+"""How long exit handlers and leftover threads may delay a restart under `--reload`."""
 
 KEEPALIVE_SECONDS = 1.0
 """The time between two keepalive messages to the supervisor."""
@@ -164,7 +164,7 @@ class WorkerProcess:
     # --- stopping
 
     def _on_stop_request(self, count: int) -> None:
-        """Act on a request to stop. Set the deadline first, since the rest may hang."""
+        """Act on the n-th stop request. Set the exit deadline first, since stopping may hang."""
         if (worker := self._running_worker) is None:
             exit_deadline.exit_within(
                 exits.EXIT_TIMEOUT_SECONDS if count == FIRST_STOP_REQUEST else 0, DONE
@@ -192,7 +192,11 @@ class WorkerProcess:
         return f"Stopping: {texts.count(number, 'task')} {have} {grace} to finish.{hint}"
 
     def _exit_if_requested(self) -> None:
-        """Interrupt a hanging import. Only a signal handler on the main thread can do that."""
+        """Raise `ExitProcess` if a stop was requested while no worker was running.
+
+        It runs in a signal handler on the main thread, the only way to interrupt an import that
+        hangs.
+        """
         if self._must_exit:
             self._must_exit = False
             raise ExitProcess(DONE)

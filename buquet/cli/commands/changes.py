@@ -25,14 +25,14 @@ from buquet.process.exits import FAILED, INTERRUPTED
 from buquet.process.stopping import stop_on_signal
 
 CHUNK_SIZE = 250
-"""How many tasks are changed per call. Ctrl-C takes effect between calls."""
+"""How many tasks one call of `Queue.change_many` changes. Ctrl-C acts between these calls."""
 
 
 DryRun = Annotated[bool, flag("--dry-run", "Change nothing, and show what would be done.")]
 
 
 def _parse_reason(text: str) -> str:
-    """Check that a reason fits in a task's history."""
+    """Return the text of `--reason`, or raise if it is too long for a task's history."""
     if len(text) > MAX_REASON_CHARS:
         raise typer.BadParameter(
             f"it has {len(text):,} characters; the limit is {MAX_REASON_CHARS:,}"
@@ -156,7 +156,7 @@ class _BulkCommand:
 
     session: Session
     action: str
-    """The key in `ACTIONS`."""
+    """The name of the action to apply, such as `cancel`: a key of `ACTIONS`."""
     is_dry_run: bool = False
     options: Mapping[str, Any] = field(factory=dict)
 
@@ -239,7 +239,7 @@ class _BulkCommand:
         lists.show_list(tasks, queue.now(), lists.Layout.JSON if as_json else None)
 
     def print_summary(self, outcome: _JsonReport) -> None:
-        """Print the number of changed tasks, or the whole outcome as JSON."""
+        """Print how many tasks were changed, or with `--json` their ids and the errors."""
         done, would_be = ACTIONS[self.action].done, "would be " if self.is_dry_run else ""
         summary = f"{texts.count(len(outcome[done]), 'task')} {would_be}{done}"
         if self.action == "cancel":

@@ -128,7 +128,7 @@ def _is_loopback(host: str) -> bool:
 
 
 def _host_for_link(host: str) -> str:
-    """Return an address for a link. If the server listens on all of them, use the host name."""
+    """Return the host for the dashboard's link: the machine's name for a wildcard address."""
     if host in ("", "0.0.0.0", "::"):  # noqa: S104 -- only a comparison
         return socket.gethostname()
     return f"[{host}]" if ":" in host else host

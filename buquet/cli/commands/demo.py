@@ -46,7 +46,7 @@ class Scene:
 
     @property
     def title(self) -> str:
-        """The number of tasks and their type."""
+        """The scene's label in the demo's output: the number of its tasks, and their type."""
         return f"{self.count:>3} {self.task_type}"
 
 
@@ -180,7 +180,10 @@ def demo(session: Session) -> None:
 
 
 def _run_scenes(queue: Queue, update: Callable[[_DemoState], None]) -> _DemoState:
-    """Run the scenes, and pass snapshots to `update` until all tasks end. Return the last."""
+    """Run the demo's tasks until all have ended, and return their final state.
+
+    `update` is called regularly with their current state.
+    """
     worker, clock = _make_worker(queue), queue.store.clock
     thread = threading.Thread(target=worker.run, name="buquet-demo-worker")
     for scene in SCENES:

@@ -93,7 +93,7 @@ def examine(queue: Queue) -> Iterator[Finding]:
 
 
 def _with_error_as_finding(name: str, findings: Iterator[Finding]) -> Iterator[Finding]:
-    """Yield the findings of a check, and a failure if it raises an error."""
+    """Yield a check's findings. If the check raises a `BuquetError`, yield that as a failure."""
     try:
         yield from findings
     except BuquetError as error:

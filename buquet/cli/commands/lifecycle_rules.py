@@ -16,7 +16,8 @@ Rule = dict[str, Any]
 RulePredicate = Callable[[Rule], object]
 
 FINISHED_TASK_PREFIXES = (keys.BATCHES, keys.PAYLOADS, keys.ENDED)
-"""The prefixes of finished tasks. If rules expire them, it must be at the same age."""
+"""The key prefixes that hold the data of finished tasks. A lifecycle rule that deletes objects
+under one of them must do so under all, at the same age."""
 
 PERMANENT_PREFIXES = (keys.SCHEDULES, keys.CONTROL, MISSING_KEY)
 """The keys that must never expire."""
@@ -25,7 +26,7 @@ PREFIXES_WITH_DELETES = (keys.READY, *FINISHED_TASK_PREFIXES)
 PREFIXES_WITH_WRITES = (*PREFIXES_WITH_DELETES, keys.WORKERS, keys.SCHEDULES, keys.LIMITS, "locks/")
 
 LARGEST_OBJECT_BYTES = MAX_PAYLOAD_BYTES
-"""A rule that applies only to larger objects can't affect a queue."""
+"""The size of a queue's largest object. Lifecycle rules for larger objects don't affect it."""
 
 ARCHIVE_CLASSES = ("GLACIER", "DEEP_ARCHIVE")
 """The storage classes whose objects can't be read until they are restored."""
@@ -45,7 +46,10 @@ class LifecycleRules:
         yield from self._archiving_warnings([keys.READY])
 
     def warnings(self) -> Iterator[str]:
-        """Yield a message for each rule that can harm the queue's other objects."""
+        """Yield a message for each rule that can delete or archive objects that the queue needs.
+
+        Rules that keep tasks from starting are more serious: `failures` reports those.
+        """
         yield from self._archiving_warnings([*PREFIXES_WITH_WRITES, *PERMANENT_PREFIXES])
         for place in PERMANENT_PREFIXES:
             if names := _rule_names(self._rules_affecting([place], _expires_objects)):
@@ -61,7 +65,7 @@ class LifecycleRules:
             )
 
     def versioning_warnings(self, versioning: str) -> Iterator[str]:
-        """Yield a message if no rule removes old versions, and another for delete markers."""
+        """Yield a warning each if old object versions or S3 delete markers are never removed."""
         folders = self._prefixes_without_rule(PREFIXES_WITH_WRITES, _removes_versions)
         if versioning == "Enabled" and folders:
             yield (
@@ -87,7 +91,7 @@ class LifecycleRules:
             )
 
     def _rules_affecting(self, places: Iterable[str], has_action: RulePredicate) -> list[Rule]:
-        """Return the rules whose action applies to any object under these prefixes."""
+        """Return the rules that pass `has_action` and can match an object under these prefixes."""
         starts = [self.prefix + place for place in places]
         return [
             rule
@@ -99,7 +103,7 @@ class LifecycleRules:
         ]
 
     def _prefixes_without_rule(self, places: Iterable[str], has_action: RulePredicate) -> str:
-        """List the prefixes under which no rule applies an action to every object."""
+        """Return the prefixes that no rule with the wanted action fully covers, comma-separated."""
         whole = [rule for rule in self.rules if has_action(rule) and not _filters_by_size(rule)]
         covered = tuple(own for own in map(_rule_prefix, whole) if own is not None)
         return ", ".join(each for each in places if not (self.prefix + each).startswith(covered))
@@ -115,7 +119,10 @@ def _conditions(rule: Rule) -> Any:
 
 
 def _rule_prefix(rule: Rule) -> str | None:
-    """Return the prefix of a rule; None if it needs a tag, since buquet tags nothing."""
+    """Return the key prefix of a rule; None if the rule matches only tagged objects.
+
+    buquet tags no objects, so such a rule never affects a queue.
+    """
     terms = _conditions(rule)
     if terms.get("Tag") or terms.get("Tags"):
         return None
@@ -138,11 +145,14 @@ def _archive_class(rule: Rule) -> str | None:
 
 
 def _removes_versions(rule: Rule) -> bool:
-    """Return whether a rule removes all old versions. Keeping even one keeps nearly all data."""
+    """Return whether a rule removes all old versions of objects.
+
+    A rule that retains even one version per object does not count, since it keeps nearly all data.
+    """
     action = rule.get("NoncurrentVersionExpiration")
     return bool(action and not action.get("NewerNoncurrentVersions"))
 
 
 def _removes_delete_markers(rule: Rule) -> bool:
-    """Return whether a rule removes delete markers. Rules that expire objects by age do too."""
+    """Return whether a rule removes S3 delete markers, as any rule that expires by age does."""
     return any(map(rule.get("Expiration", {}).get, ("ExpiredObjectDeleteMarker", "Days")))

@@ -45,7 +45,7 @@ POLL_SECONDS = 2.0
 REQUESTS_PER_MINUTE = 120
 
 MAX_REMEMBERED_TASKS = 100_000
-"""How many changed tasks are remembered. Older ones may be reported twice."""
+"""For how many tasks `tail` remembers what it has shown. Others' changes may be shown twice."""
 
 BATCHES_READ_BEFORE_SHOWING = 20
 """How many changed batches are read before their changes are sorted and shown."""
@@ -63,16 +63,16 @@ class RequestBudget:
 
     clock: Clock
     wait: Callable[[float], bool]
-    """Waits for some seconds; returns whether to stop."""
+    """A function that sleeps for some seconds, and returns True if the user has asked to stop."""
     _next_request_at: float = field(default=0.0, init=False)
 
     def spend(self, operation: str) -> None:  # noqa: ARG002 -- as stores call it
-        """Count a request, which postpones the next one."""
+        """Record that a store request was made, which delays the time when the next is allowed."""
         now = self.clock.monotonic()
         self._next_request_at = max(self._next_request_at, now) + 60 / REQUESTS_PER_MINUTE
 
     def pause(self, least: float = 0.0) -> bool:
-        """Wait until the next request is allowed. Return whether to stop."""
+        """Wait until the next request is allowed. Return True if the user has asked to stop."""
         return self.wait(max(self._next_request_at - self.clock.monotonic(), least))
 
 

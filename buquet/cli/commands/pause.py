@@ -88,7 +88,10 @@ def resume(session: Session, *, task_type: TaskType = None, queue_name: QueueNam
 def _remaining_pauses(
     queue: Queue, paused: Collection[str], task_type: str | None, names: Sequence[str] | None
 ) -> list[str]:
-    """Return the other pauses that still hold back the tasks that were resumed."""
+    """Return the pauses that still hold back a task type or named queues after `resume`.
+
+    For example, a type that was resumed may belong to a named queue that is still paused.
+    """
     if not (paused and (names or any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused))):
         return []
     known = queue.inspector.queue_by_type()

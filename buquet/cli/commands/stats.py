@@ -29,7 +29,7 @@ _UNFINISHED_HEADINGS = ("READY", "SCHEDULED", "RETRY", "WAIT", "NEAR", "LATE", "
 _HEADER = ("TYPE", *_UNFINISHED_HEADINGS, *(each.upper() for each in _ENDED_STATUSES))
 _SHORT_HEADINGS = {"SCHEDULED": "SCHED", "CANCELLED": "CANCEL"}
 _MIN_NAME_WIDTH = 20
-"""With less room for names than this, headings are shortened."""
+"""If the column of task names would be narrower than this, other headings are abbreviated."""
 _NUMBER_STYLES = (
     *[""] * 7,
     *(show.STATUS_STYLES[each] for each in (TaskStatus.RUNNING, *_ENDED_STATUSES)),
@@ -132,7 +132,7 @@ def no_handler_notice(found: Stats, width: int = 200) -> str:
 
 
 def print_pause_notice(paused: Collection[str]) -> None:
-    """Note any pauses on stderr, since they explain why tasks wait."""
+    """Print on stderr which task types or queues are paused, since that explains why tasks wait."""
     if paused:
         what = "everything" if ALL_TASK_TYPES in paused else ", ".join(map(texts.clean, paused))
         only = "" if ALL_TASK_TYPES in paused or len(paused) > 1 else f" {what}"
@@ -214,7 +214,7 @@ def _column_widths(rows: Sequence[tuple[str, ...]], width: int) -> tuple[int, li
 
 
 def _grouped_by_queue(found: Stats) -> Iterator[Counts]:
-    """Yield the counts by task name. With named queues, each queue's sum precedes its types."""
+    """Yield the table's rows, one per task name. Each named queue's total precedes its rows."""
     if not found.has_named_queues:
         yield from found.by_name
         return
@@ -225,7 +225,10 @@ def _grouped_by_queue(found: Stats) -> Iterator[Counts]:
 
 
 def _shortened_name(name: str, width: int) -> str:
-    """Return a name with its module cut to fit a width; empty if the function would be cut too."""
+    """Shorten `module.function` to a width by cutting the module part.
+
+    Return an empty string if the function part does not fit either.
+    """
     if cell_len(name) <= width:
         return name
     function = cell_len(name.rpartition(".")[2])
@@ -233,7 +236,7 @@ def _shortened_name(name: str, width: int) -> str:
 
 
 def limit_lines(found: Stats, width: int) -> Iterator[Text]:
-    """Yield a line for each shared limit in use, and a line with the workers that hold it."""
+    """Yield a line for each shared limit in use, and one for the workers that hold its slots."""
     for each in found.limits:
         ready = f"{found.marked(each.ready, TaskStatus.PENDING)} ready"
         state = texts.clean(", ".join(filter(None, (each.terms, ready))))

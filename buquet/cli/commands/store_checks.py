@@ -56,7 +56,10 @@ class Finding:
 
 
 def ok_or_problem(check: str, fault: str, fine: str, level: Level = Level.WARN) -> Finding:
-    """Return a finding of `level` with the text `fault`, or if that is empty, "ok" with `fine`."""
+    """Return the result of a check: a problem if `fault` describes one, and otherwise "ok".
+
+    A problem has the severity `level`. An ok result has the text `fine`.
+    """
     return Finding(level, check, fault) if fault else Finding(Level.OK, check, fine)
 
 

@@ -26,7 +26,7 @@ from buquet.process.exits import INTERRUPTED, NOT_ALLOWED
 from buquet.process.stopping import stop_on_signal
 
 CHUNK_SIZE = 1000
-"""How many lines are submitted per call. Ctrl-C takes effect between calls."""
+"""How many lines one call of `Queue.submit_many` submits. Ctrl-C acts between these calls."""
 
 
 def submit(
@@ -129,7 +129,7 @@ _TASK_INDEX_IN_ERROR = re.compile(r"^tasks\[0\](\.|: )")
 """Matches the `tasks[0]` with which `Queue.submit_many` starts an error message."""
 
 TasksByLine = dict[int, Call]
-"""Tasks by line or item number."""
+"""The tasks to submit, by their line number in the file, or their position in a JSON array."""
 
 
 class _TaskFile:
@@ -208,7 +208,10 @@ class _TaskFile:
                 )
 
     def submit(self, tasks: TasksByLine) -> None:
-        """Submit a chunk, and exit if a key is taken or the process has been told to stop."""
+        """Submit a chunk of tasks.
+
+        Exit the command if an idempotency key belongs to a different task, or after a stop signal.
+        """
         first, last = min(tasks), max(tasks)
         with stop_on_signal(self.queue.store.clock, INTERRUPTED) as stop:
             try:

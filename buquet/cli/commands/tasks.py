@@ -117,7 +117,7 @@ def _describe_blocking_limit(queue: Queue, task: Task, alive: GetLiveWorkers) ->
 
 
 def _read_tasks(queue: Queue, typed: Sequence[str]) -> tuple[list[Task], int]:
-    """Return the tasks with these ids, and the exit code."""
+    """Return the tasks with these ids, and the command's exit code. Report ids that are missing."""
     ids, errors = find_ids(queue, typed)
     tasks = []
     load = lru_cache(CACHED_BATCHES)(queue.inspector.batch)
@@ -131,7 +131,10 @@ def _read_tasks(queue: Queue, typed: Sequence[str]) -> tuple[list[Task], int]:
 
 
 def _with_renewed_lease(queue: Queue, task: Task) -> Task:
-    """Return a task with its current lease, which heartbeats renew in the worker's record."""
+    """Return a task with the up-to-date end of its lease.
+
+    Heartbeats renew a lease in the worker's record, so the time in the task itself may be old.
+    """
     if task.status is not TaskStatus.RUNNING or task.worker_id is None:
         return task
     record = queue.inspector.worker(task.worker_id)
@@ -187,7 +190,10 @@ def wait(
 
 
 def _wait_for_each(queue: Queue, ids: Sequence[str], left: Callable[[], float]) -> Iterator[Task]:
-    """Yield tasks in order as they end, or unfinished once `left()` seconds have run out.
+    """Wait for each task in turn, and yield it once it has ended.
+
+    `left()` returns the seconds until the timeout. After that, tasks are yielded even if they have
+    not ended.
 
     Tasks that had ended when their batch was read are not read again.
     """

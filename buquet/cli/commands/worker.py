@@ -33,7 +33,7 @@ def _default_hint(value: int | timedelta) -> str:
 
 @frozen(kw_only=True)
 class WorkerOptions:
-    """The options of `buquet worker`. None keeps the `Worker`'s own setting."""
+    """The options of `buquet worker`. An option that is None keeps the `Worker`'s setting."""
 
     target: options.WorkerTarget = None
     threads: Annotated[

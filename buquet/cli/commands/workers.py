@@ -47,7 +47,8 @@ def workers(session: Session) -> None:
 def _as_json(record: WorkerRecord, now: datetime) -> dict[str, Any]:
     """Return a worker's record as JSON values.
 
-    The tasks of a lapsed worker may have ended since, so they are not listed as running.
+    If the worker's lease has run out, its tasks are not listed as running: they may have ended
+    since.
     """
     last: tuple[str, ...] = ()
     if record.is_lapsed_at(now):
@@ -92,7 +93,7 @@ def _show_table(found: list[WorkerRecord], now: datetime, width: int) -> None:
 
 
 def _aligned_cells(name: str, pid: object, threads: object, running: object, heartbeat: str) -> str:
-    """Align the cells of the header or of a row, except the last."""
+    """Return the fixed-width columns of a line of the workers table. The caller adds the last."""
     name = set_cell_size(truncate_middle(name, _ID_WIDTH), _ID_WIDTH)
     return f"{name}  {pid!s:>7}  {threads!s:>7}  {running!s:>7}  {heartbeat:10.10}  "
 
@@ -123,6 +124,9 @@ def running_task_line(record: WorkerRecord, task_id: str, width: int) -> str:
 
 
 def append_if_room(line: str, rest: str, width: int) -> str:
-    """Append `rest` to a line, truncated to the width; omit it if too little would be left."""
+    """Return `line` followed by as much of `rest` as fits in `width`.
+
+    If only a few characters of `rest` would be left after the cut, return `line` alone.
+    """
     room = width - cell_len(line) - 2
     return f"{line}  {truncate(rest, room)}" if rest and room >= min(cell_len(rest), 6) else line

@@ -21,7 +21,7 @@ from buquet.core.texts import absolute, clean, payload, relative
 from buquet.core.times import format_duration, rfc3339
 
 _SENSITIVE_FIELDS = frozenset({"input", "output", "last_error", "last_traceback", "history"})
-"""Payloads, and texts that may quote them. Lists show them only through `--fields`."""
+"""The task fields that may contain user data. Lists show them only if `--fields` names them."""
 
 _PIPE_FIELDS = (
     "id",
@@ -32,7 +32,8 @@ _PIPE_FIELDS = (
     "expires_at",
     "ended_at",
 )
-"""The default fields in a pipe. A Django task's function comes last, so no field moves."""
+"""The fields that a list prints by default if stdout is a pipe. For a Django task, the function's
+name is added at the end, so that the other columns keep their positions."""
 
 _INTERNAL_FIELDS = ("extra", "function", "needs", "cursor")
 
@@ -119,7 +120,7 @@ def _header(width: int) -> str:
 
 
 def _task_lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
-    """Yield a task's row, then its name if that did not fit, and then its error."""
+    """Yield a task's table row, then extra lines for a name that did not fit and for an error."""
     row, name = Text(f"{clean(task.id)}  "), clean(task.name)
     row.append(tables.status_cell(task.status))
     row.append(f"  {set_cell_size(_when_column_text(task, now), _WHEN_COLUMN_WIDTH)}  ")

@@ -89,7 +89,7 @@ def _show_optional_fields(task: Task) -> None:
 
 
 def _payload_text(value: Any) -> str:
-    """Return a payload as JSON, truncated if it would push the status off a terminal."""
+    """Return a payload as JSON. On a terminal, cut a long one, so that the rest stays in view."""
     text = payload(value)
     if len(text) <= MAX_PAYLOAD_CHARACTERS or not show.terminal():
         return text
@@ -213,7 +213,9 @@ def truncate(text: str, width: int) -> str:
 
 
 def truncate_middle(name: str, width: int) -> str:
-    """Cut the middle of a name that is too wide. The function after the last dot is cut last.
+    """Shorten a name that is too wide by cutting its middle.
+
+    The part after the last dot, usually a function's name, is kept whole if possible.
 
     >>> [truncate_middle("app.tasks.send_reminder", width) for width in (18, 13)]
     ['app..send_reminder', 'send_reminder']
@@ -232,7 +234,7 @@ def truncate_middle(name: str, width: int) -> str:
 
 
 def show_tree(node: Node, indent: str = "") -> None:
-    """Print a task's dependencies as a tree, with the progress of each level."""
+    """Print a task's dependencies as a tree, with how many have completed at each level."""
     if not node.total:
         return
     summary = node.progress if node.children else f"{node.total:,}, not shown"

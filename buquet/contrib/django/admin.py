@@ -80,7 +80,7 @@ def _load_site_once() -> None:
 
 @lru_cache(maxsize=1)
 def _dashboard_pages(*queues: tuple[str, Queue]) -> Pages:
-    """Create the pages only once, since they cache their reads."""
+    """Return the dashboard's `Pages` for these queues. It is reused, since it caches its reads."""
     return Pages(dict(queues))
 
 

@@ -24,7 +24,7 @@ class BuquetConfig(AppConfig):  # type: ignore[misc]  # Django has no types
     label = "buquet"
 
     def ready(self) -> None:
-        """Prepare for the site's tests, and register the system checks."""
+        """Record the site's real stores before tests change the settings, and register checks."""
         real_store_locations()
         checks.register(check_time_zones)
         queue_opened.connect(prepare_queue)
@@ -39,7 +39,10 @@ _UTC_NAMES = ("UTC", "GMT", "UCT", "Universal", "Zulu")
 
 
 def check_backends(**_: Any) -> list[checks.CheckMessage]:
-    """Check `TASKS` on a site without `django.tasks`, which would otherwise do so."""
+    """Check the backends in the `TASKS` setting, on a site that lacks `django.tasks`.
+
+    Where `django.tasks` is available, it runs these checks itself.
+    """
     found: list[checks.CheckMessage] = []
     for alias, entry in backend_settings().items():
         try:

@@ -89,7 +89,10 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
 
 
 def enqueue_prepared(task_type: str, input: Mapping[str, Any], options: SubmitOptions) -> None:
-    """Enqueue a prepared call through a backend that has its own `enqueue`."""
+    """Enqueue the result of `prepare` by calling `enqueue` on the task's backend.
+
+    This is for a backend that is not buquet's, or that overrides `enqueue`.
+    """
     own, others = split_options(options)
     task = with_options(
         find_task(input["task"]),

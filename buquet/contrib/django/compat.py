@@ -1,8 +1,8 @@
 """Imports Django's task API: from Django 6, or else from the package `django-tasks`.
 
-Importing this raises `ImportError` where there is neither. A site on Django 6 may use both, as
-Wagtail does. Both read `TASKS`, and a backend can't tell which one is calling, so each gets every
-signal and can catch every error.
+Importing this raises `ImportError` where there is neither. A site on Django 6 may use both
+packages, as Wagtail does. Both read `TASKS`, and a backend can't tell which one is calling it. So
+buquet sends the signals of both, and its errors inherit from the error classes of both.
 """
 
 # The imports are for other modules.
@@ -35,7 +35,10 @@ _PACKAGES = [name for name in ("django.tasks", "django_tasks") if find_spec(name
 
 
 def _import_from_each_package(module: str, *names: str) -> tuple[Any, ...]:
-    """Return the objects of these names from both packages. Names differ between versions."""
+    """Import `names` from a module of `django.tasks` and of `django_tasks`, where installed.
+
+    Missing names are skipped, since names differ between versions.
+    """
     modules = (f"{package}.{module}" for package in _PACKAGES)
     found = (vars(import_module(each)) for each in modules if find_spec(each))
     return tuple(dict.fromkeys(each[name] for each in found for name in names if name in each))
@@ -58,14 +61,20 @@ _SIGNALS = {
 
 
 def send_signal(name: str, result: TaskResult, sender: type | None = None) -> None:
-    """Send a signal of each package, by default from the class of the task's backend."""
+    """Send the named signal of both `django.tasks` and `django_tasks`, where installed.
+
+    The default sender is the class of the task's backend.
+    """
     for signal in _SIGNALS[name]:
         signal.send(sender or type(result.task.get_backend()), task_result=result)
 
 
 @contextmanager
 def reraising_as(kind: type[Exception]) -> Iterator[None]:
-    """Re-raise one package's error as `kind`, which the users of both packages can catch."""
+    """Re-raise an error of `django.tasks` or `django_tasks` as the class `kind`.
+
+    `kind` inherits from that error class of both packages, so the users of either can catch it.
+    """
     try:
         yield
     except Exception as error:

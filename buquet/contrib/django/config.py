@@ -1,4 +1,7 @@
-"""Reads an entry of `TASKS`: its store, queue names and defaults. Works without `django.tasks`."""
+"""Reads a backend's settings in `TASKS`: its store, queue names and default options.
+
+It works without `django.tasks`.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ _KNOWN_OPTIONS = STORE_OPTIONS | _SUBMIT_OPTIONS | HANDLER_ONLY_OPTIONS
 
 
 class QueueConfig:
-    """An entry of `TASKS` whose backend is buquet's.
+    """The settings of one buquet backend in Django's `TASKS` setting.
 
     Raises:
         ImproperlyConfigured: if `QUEUES` or `OPTIONS` has the wrong type.

@@ -47,10 +47,11 @@ def usable_connections() -> Iterator[None]:
 
 @contextmanager
 def _in_savepoint(connection: Any) -> Iterator[None]:
-    """Roll back the block if it breaks the transaction around it, so that a retry can run.
+    """Run the block in a savepoint, and roll back to it if the block breaks the transaction.
 
-    `atomic` would also undo any other failed attempt, count in `assertNumQueries`, and make a
-    durable block in a task fail.
+    The transaction is that of a surrounding test, and a retry of the task needs it to work.
+    Django's `atomic` does not fit: it would roll back after any exception, count in
+    `assertNumQueries`, and make `atomic(durable=True)` in a task fail.
     """
     name = f"buquet_{next(_savepoint_numbers)}"
 

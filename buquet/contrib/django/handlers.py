@@ -1,4 +1,7 @@
-"""Runs `django.tasks` functions: one handler per queue name delegates to one per function."""
+"""Runs `django.tasks` functions.
+
+Each queue name has a handler, which passes a task on to the handler of its function.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,8 @@ if TYPE_CHECKING:
     from buquet.worker import Worker
 
 TIMEOUT_MARGIN_SECONDS = 0.5
-"""Extra seconds before a coroutine is cancelled, so that the worker notices the timeout first."""
+"""How long after its task's timeout a coroutine is cancelled. The delay lets the worker notice the
+timeout first."""
 
 LOOKUP_ERRORS = (ImportError, ImproperlyConfigured, InvalidTask, SuspiciousOperation)
 """The errors of `task_of` for an unknown function, backend or queue name."""
@@ -45,7 +49,7 @@ _coroutine_cancellers: ContextVar[set[Callable[[], object]]] = ContextVar("cance
 
 _function_handlers: dict[str, tuple[Task, Handler]] = {}
 _backend_by_limited_function: dict[str, str] = {}
-"""The backends of the functions that have a shared limit, by path."""
+"""For each function with a shared limit, the alias of its backend, by its import path."""
 
 # The handlers hold the site's defaults.
 setting_changed.connect(lambda **_: _function_handlers.clear(), weak=False)
@@ -53,7 +57,7 @@ setting_changed.connect(lambda **_: _function_handlers.clear(), weak=False)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BuquetContext(TaskContext):  # type: ignore[misc]  # Django has no types
-    """Django's context, with everything that buquet's `TaskContext` offers."""
+    """Django's `TaskContext`, extended with all attributes of buquet's own `TaskContext`."""
 
     _attempt: Attempt = field(repr=False, compare=False)
 
@@ -78,7 +82,7 @@ def handler_of_queue(name: str) -> Handler:
 
 
 def function_handler(path: str) -> Handler | None:
-    """Return the handler of the function with this path or alias, if there is one."""
+    """Return the handler of the function with this current or former import path, or None."""
     try:
         task = results.find_task(path)
         known = _function_handlers.get(task.module_path)
@@ -125,7 +129,7 @@ def handlers_with_shared_limit(backends: Collection[str]) -> list[Handler]:
 
 
 def signature_of_task(task: Task, *, follow_wrapped: bool = True) -> Signature:
-    """Return the parameters that callers of `enqueue` fill: all but the context."""
+    """Return a task function's signature as callers of `enqueue` see it: without the context."""
     signature = signature_of(task.func, follow_wrapped=follow_wrapped)
     parameters = list(signature.parameters.values())
     if task.takes_context and parameters[0].kind is not Parameter.VAR_POSITIONAL:
@@ -147,17 +151,20 @@ class DjangoParameters(Parameters):
         self._star_args = [each.name for each in declared if each.kind is Parameter.VAR_POSITIONAL]
 
     def passed(self, input: Any) -> dict[str, Any]:
-        """Return the arguments by name."""
+        """Return the arguments of a stored call, positional ones too, by parameter name."""
         named = dict(zip(self._positional, input["args"], strict=False))
         rest = tuple(input["args"][len(named) :])
         return {**named, **dict.fromkeys(self._star_args if rest else (), rest), **input["kwargs"]}
 
     def read(self, input: Any) -> Mapping[str, Any]:
-        """Return the arguments by name, with `*args` even if there are none."""
+        """Return a stored call's arguments by name. An unused `*args` parameter gets `()`."""
         return dict.fromkeys(self._star_args, ()) | self.passed(input)
 
     def equivalent_inputs(self, input: Any, name: str) -> list[Any]:
-        """Return equivalent forms of a call. The first passes required arguments by position."""
+        """Return the inputs that mean the same call, with arguments by position or by keyword.
+
+        The first of them passes the required arguments by position.
+        """
         as_made, names = {**input, "task": name}, self._positional[: len(input["args"])]
         declared = as_made | {"backend": self._backend}  # backends may share a store
         if len(names) < len(input["args"]) or input["kwargs"].keys() & names:
@@ -205,7 +212,7 @@ class DjangoParameters(Parameters):
         return []
 
     def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:
-        """Convert a result by Django's rules."""
+        """Convert a function's return value to JSON values, as Django's own backends do."""
         try:
             return normalize_json(round_trip.evaluate_lazy_strings(value, "output", losses)), ""
         except (TypeError, ValueError) as error:
@@ -250,7 +257,10 @@ async def _await_with_timeout(seconds: float, call: Callable[[], Awaitable[Any]]
 
 
 def cancel_coroutines_on_shutdown(worker: Worker) -> None:
-    """Cancel the coroutines of released tasks: Python would wait for them before it exits."""
+    """Make a worker cancel the coroutines of async tasks that still run when it shuts down.
+
+    Otherwise Python would wait for them before it exits.
+    """
     running: set[Callable[[], object]] = set()
 
     @worker.middleware
@@ -271,7 +281,7 @@ def enable_task_finished_signal(queue: Queue) -> None:
 
 
 def _send_finished(queue: Queue, stored: StoredTask, error: BaseException | None) -> None:
-    """Send the signal once the outcome is stored, and no attempt will follow."""
+    """Send Django's `task_finished` signal for a task whose final outcome has been stored."""
     stored = queue.get(stored.id) if stored.apart else stored
     try:
         result = result_of(stored, task_of(stored))

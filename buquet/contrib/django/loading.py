@@ -1,4 +1,4 @@
-"""Sets up a site in the same way for workers, their processes and children, and commands."""
+"""Loads a Django site and its tasks, in the same way for every command and worker process."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ class _EmptyManager(models.Manager):  # type: ignore[misc]  # Django has no type
 
 
 class Task(models.Model):  # type: ignore[misc]  # Django has no types
-    """A model without a table, which gives the dashboard its admin entry and permissions.
+    """A model without a table, which lists the dashboard in the admin and gives it permissions.
 
     `migrate` adds the permissions `buquet.view_task` and `buquet.change_task`.
     """

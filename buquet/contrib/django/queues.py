@@ -40,10 +40,10 @@ queue_opened = Signal()
 """The signal that `open_queue` sends for each new queue, as the argument `queue`."""
 
 queue_handlers: dict[str, Handler] = {}
-"""The handlers of the queue names seen so far, by task type."""
+"""The handler of each `django.tasks` queue name seen so far, by its task type."""
 
 site_hooks = TaskHooks()
-"""The hooks of `tasks`, which also cover the functions of `django.tasks`."""
+"""The hooks of the site's `tasks` registry. They also apply to `django.tasks` functions."""
 
 redirect = sandbox.Redirect()
 
@@ -51,9 +51,11 @@ _queues_by_options: list[tuple[dict[str, Any], Queue]] = []
 _in_memory_queues: dict[Queue, Queue] = {}
 """The in-memory queue that replaces each real queue in tests."""
 _backend_aliases_by_queue: WeakKeyDictionary[Queue, set[str]] = WeakKeyDictionary()
-"""The aliases under which each queue was opened, as `_first_backend_on_same_store` returns them."""
+"""For each open queue, the aliases in `TASKS` for which it was opened. Backends that share a store
+all count as the first of them."""
 _site_wide_hooks: dict[str, dict[str, list[Hook]]] = defaultdict(lambda: defaultdict(list))
-"""The hooks registered outside tests, by backend and kind. Queues in tests inherit them."""
+"""The hooks registered outside tests, by backend alias and then "expired" or "middleware". Queues
+that are opened in tests inherit them."""
 _settings_override_count = 0
 """How many test overrides of `TASKS` or `BASE_DIR` are in force."""
 _lock = threading.RLock()
@@ -61,7 +63,11 @@ renew_lock_after_fork(sys.modules[__name__], threading.RLock)
 
 
 class _HookList(list[Any]):
-    """A queue's hooks of one kind. Site-wide hooks outlast the queue; a test's hooks don't."""
+    """A queue's list of expiry hooks or of middleware.
+
+    A hook that is added in a test lasts only for that test. Any other is also recorded for the
+    site, so that the queues of later tests inherit it.
+    """
 
     def __init__(self, hooks: Iterable[Hook], kind: str, aliases: set[str]) -> None:
         super().__init__(hooks)
@@ -111,7 +117,10 @@ def open_queue(options: Mapping[str, Any], alias: str = DEFAULT_ALIAS) -> Queue:
 
 
 def _first_backend_on_same_store(alias: str) -> str:
-    """Return the first backend in the site's real settings that shares this alias's store."""
+    """Return the alias of the first backend in `TASKS` that uses the same store as `alias`.
+
+    It goes by the site's real settings, not those that a test has overridden.
+    """
     places = _real_locations_by_backend()
     if alias not in places:
         return next(iter(places), alias) if alias == DEFAULT_ALIAS else alias
@@ -133,7 +142,11 @@ def _connect_once(options: Mapping[str, Any]) -> Queue:
 
 
 def configured_backends() -> dict[str, Mapping[str, Any]]:
-    """Return the entries of `TASKS` that name a backend. A site on 5.2 may have its own `TASKS`."""
+    """Return the settings of each backend in `TASKS`, by alias.
+
+    Values without a `BACKEND` are skipped: before Django 6, a site may use a setting named `TASKS`
+    for something else.
+    """
     given = getattr(settings, "TASKS", None)
     entries = given.items() if isinstance(given, Mapping) else ()
     return {alias: it for alias, it in entries if isinstance(it, Mapping) and "BACKEND" in it}
@@ -170,7 +183,9 @@ def _real_store_urls() -> set[str]:
 def _is_forbidden_in_tests(queue: Queue, options: Mapping[str, Any]) -> bool:
     """Return whether a queue is on one of the site's real stores, which tests must not use.
 
-    A suite that uses the real database and email is assumed to want its configured store, too.
+    `BUQUET_REAL_QUEUE_IN_TESTS` allows it. Without that setting, a store named in the options is
+    allowed if the queue is not immediate and Django's test environment is not set up: such a suite
+    uses the real database and email too.
     """
     has_test_database = "pytest_django" in sys.modules or hasattr(mail, "outbox")
     names_store = options.keys() & sandbox.LOCATION_OPTIONS and not options.get("immediate")

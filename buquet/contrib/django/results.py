@@ -44,7 +44,7 @@ _UNFINISHED_STATUSES = {
 }
 
 _paths_by_alias: dict[str, str] = {}
-"""The paths of functions, by their aliases."""
+"""The current import path of each renamed function, by its former paths."""
 
 
 def add_aliases(path: str, aliases: Iterable[str]) -> None:
@@ -57,7 +57,7 @@ def add_aliases(path: str, aliases: Iterable[str]) -> None:
 
 
 def find_task(path: str) -> Task:
-    """Import a task by its path, or else by an alias.
+    """Import a Django task by its current import path, or by a former one.
 
     Raises:
         ImportError: if the path can't be imported.
@@ -81,7 +81,7 @@ def _import_task(path: str) -> Task:
 
 
 def is_django_task(stored: StoredTask) -> bool:
-    """Return whether a task was enqueued through `django.tasks`. Its input must be loaded."""
+    """Return whether a task was enqueued through `django.tasks`. Load a large input beforehand."""
     return is_django_call(stored.task_type, stored.input)
 
 

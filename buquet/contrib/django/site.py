@@ -77,7 +77,11 @@ def usable_backends() -> dict[str, QueueConfig]:
 
 
 def _backends(required: str | None = None) -> dict[str, QueueConfig]:
-    """Return buquet's backends in `TASKS`. Skip invalid ones, but raise if `required` is one."""
+    """Return the buquet backends in `TASKS`, by alias.
+
+    Backends with invalid settings are skipped, except that the error of the alias `required` is
+    raised.
+    """
     found = {}
     for alias in backend_settings():
         try:
@@ -89,7 +93,7 @@ def _backends(required: str | None = None) -> dict[str, QueueConfig]:
 
 
 def backend_settings() -> Mapping[str, Any]:
-    """Return the entries of `TASKS` that configure a backend, by alias."""
+    """Return the settings of each backend in Django's `TASKS` setting, by alias."""
     if HAS_DJANGO_TASKS:
         from buquet.contrib.django.compat import task_backends  # noqa: PLC0415 -- it needs django.tasks
 
@@ -98,7 +102,10 @@ def backend_settings() -> Mapping[str, Any]:
 
 
 def backend_of(alias: str) -> object:
-    """Return the backend of an alias. Without `django.tasks`, other backends than ours are None.
+    """Return the backend that `TASKS[alias]` configures.
+
+    If `django.tasks` is not available, return a `QueueConfig` for buquet's backend, and None for
+    any other.
 
     Raises:
         ImproperlyConfigured: if the entry is not valid.
@@ -119,7 +126,10 @@ def backend_of(alias: str) -> object:
 
 @lru_cache(maxsize=64)
 def _backend_defaults(queue: Queue, alias: str | None) -> tuple[SubmitOptions, dict[str, Any]]:
-    """Return the submit and handler defaults of a backend, or else of the queue's own backend."""
+    """Return the default submit options and handler options of the backend `alias`.
+
+    If `alias` is None, use a backend that is on the queue's store.
+    """
     backends = usable_backends()
     ours = [key for key, each in backends.items() if have_same_store(each.queue, queue)]
     if alias is None:
@@ -137,7 +147,11 @@ def _backend_defaults(queue: Queue, alias: str | None) -> tuple[SubmitOptions, d
 
 @lru_cache(maxsize=1024)
 def _with_site_defaults(queue: Queue, handler: Handler) -> Handler:
-    """Add a queue's defaults to a handler. A `django.tasks` function gets its backend's instead."""
+    """Return a handler with the default options that `TASKS` sets for the queue.
+
+    A handler of `django.tasks` is returned unchanged: its functions get the defaults of their own
+    backends.
+    """
     defaults = {} if handler.functions else _backend_defaults(queue, None)[1]
     return evolve(handler, options={**defaults, **handler.options}) if defaults else handler
 
@@ -185,7 +199,7 @@ class SiteRegistry(Registry):
         self._periodic_functions: set[Callable[..., Any]] = set()
 
     def declaration(self) -> Declaration:
-        """Return the site's schedules. The settings module identifies their owner."""
+        """Return the site's schedules and their owner, named after the settings module."""
         owner, schedules = super().declaration()
         name = self.name or f"django:{settings.SETTINGS_MODULE}"
         # A later deploy is recognized by a shared type, and a site may have no `@tasks.task`.

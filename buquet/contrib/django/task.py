@@ -25,7 +25,8 @@ from buquet.values import round_trip
 from buquet.values.round_trip import warn_of_losses
 
 EXTRA_SUBMIT_OPTIONS = SubmitOptions.__annotations__.keys() - {"priority", "schedule_at"}
-"""The submit options, except the two that Django has under its own names."""
+"""The submit options that buquet adds to Django's `Task`. Django has the other two already, as
+`priority` and `run_after`."""
 
 DJANGO_OPTIONS = {each.name for each in fields(Task)}
 """The fields of Django's own `Task`."""
@@ -45,7 +46,8 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
 
     options: SubmitOptions = field(default_factory=SubmitOptions, compare=False)
     call_options: SubmitOptions = field(default_factory=SubmitOptions, compare=False, repr=False)
-    """The options that `using` has set for a call, unlike those declared on the function."""
+    """The options that `using` has set for one call. They exclude those declared on the
+    function."""
 
     def __init__(
         self,

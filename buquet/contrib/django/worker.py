@@ -68,7 +68,7 @@ def make_worker(
 
 
 def _avoid_duplicate_logs() -> None:
-    """Keep Django's records out of the worker's log when `DEBUG` already prints them."""
+    """Keep Django's log records out of the worker's log if `DEBUG` makes Django print them too."""
     if importing.get() and settings.DEBUG and not logging.root.handlers:
         logging.getLogger("django").propagate = False
 
@@ -109,12 +109,16 @@ def _make_site_worker(
 
 
 class SiteWorker(Worker):
-    """A worker that also relays the outbox. A startup hook can't: isolated children run those."""
+    """A worker that also submits the tasks that are left in the site's outbox.
+
+    This is not done in a startup hook, because those hooks also run in each child process of
+    isolated handlers.
+    """
 
     _backlog: Backlog | None = None
 
     def run(self, *, burst: bool = False) -> RunReport:
-        """Run tasks as `Worker.run` does, and relay meanwhile."""
+        """Run tasks as `Worker.run` does, and meanwhile submit the rows in the outbox."""
         warn_of_small_pools(self.settings.threads)  # their number is final only now
         self._backlog = backlog = Backlog(self.queue)
         if burst:
@@ -123,13 +127,13 @@ class SiteWorker(Worker):
             return super().run(burst=burst)
 
     def drain(self, **options: Any) -> RunReport:
-        """Relay the outbox, then run the due tasks as `Worker.drain` does."""
+        """Submit the rows in the outbox, then run the due tasks as `Worker.drain` does."""
         if self.queue.immediate is None:  # a row at a time, so tests see the order of their calls
             Backlog(self.queue, rows_per_round=1).relay()
         return super().drain(**options)
 
     def stop(self, *, at_once: bool = False) -> None:
-        """Stop relaying and claiming: see `Worker.stop`."""
+        """Stop submitting outbox rows, and stop the worker as `Worker.stop` does."""
         if self._backlog:
             self._backlog.stopping.set()
         super().stop(at_once=at_once)
@@ -170,7 +174,11 @@ class _WorkerRegistry(Registry):
         return {TYPE_PREFIX + name: handler_of_queue(name) for name in known}
 
     def declaration(self) -> Declaration:
-        """Return all schedules of this store, since omitted ones would count as orphans."""
+        """Return the owner of the site's schedules, and all of them that belong to this store.
+
+        That includes schedules for queue names that this worker does not serve. A sync would report
+        any that were left out as no longer declared.
+        """
         owner, schedules = tasks.declaration()
         return owner, [each for each in schedules if self._is_for_this_store(each)]
 
@@ -206,7 +214,7 @@ def _run_like_a_request(context: TaskContext) -> Iterator[None]:  # noqa: ARG001
 
 
 def __getattr__(name: str) -> Worker:
-    """Create `worker` from the environment variables that `set_worker_environment` sets."""
+    """Create the module attribute `worker`, for the backend and queue names in the environment."""
     if name != "worker":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}", name=name)
     try:

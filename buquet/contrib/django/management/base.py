@@ -73,7 +73,7 @@ def set_worker_environment(given: Mapping[str, Any]) -> None:
 
 
 def worker_for_hooks(backend: str) -> Worker | None:
-    """Create the site's worker for its hooks, which a sweep calls; None if it has no tasks."""
+    """Create the site's worker, so that a sweep can call its hooks; None if it has no tasks."""
     for queue_names in (None, [DEFAULT_QUEUE]):  # with `QUEUES: []`, a worker needs a name
         with suppress(ConfigurationError):
             return make_worker(backend, queue_names)
@@ -81,7 +81,11 @@ def worker_for_hooks(backend: str) -> Worker | None:
 
 
 def submit_outbox_before_prune(queue: Queue) -> None:
-    """Submit the outbox's rows, since one that outlived its pruned task would be stored again."""
+    """Submit the rows that are left in the outbox. Call this before pruning.
+
+    A row may remain although its task is stored. If that task were pruned first, the row would be
+    submitted again, and the task would run twice.
+    """
     if table.databases():
         load_site()
         Backlog(queue).relay()

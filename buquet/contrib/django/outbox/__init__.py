@@ -1,4 +1,5 @@
 """The transactional outbox: add `buquet.contrib.django.outbox` to INSTALLED_APPS, and migrate.
 
-`submit_on_commit` then writes a row in the caller's transaction. A relay submits it and deletes it.
+`submit_on_commit` then saves each task as a row in the caller's transaction. After the commit, a
+*relay* submits the task to the queue and deletes the row.
 """

@@ -1,8 +1,9 @@
-"""Relays the rows that commits have left in the outbox, and reports stuck rows to `doctor`.
+"""Submits the outbox rows that were not submitted at their commit, and reports stuck rows.
 
-Relays share a backlog. One claims a row by setting its `retry_at`, which means nothing else in a
-row without an error. A claim only saves requests. Receipts keep a row from being stored twice, so
-relays that ignore claims, as those of version 0.3 do, are harmless.
+Several processes may do so at once. Each claims a row by setting its `retry_at`, which is otherwise
+unused in a row without an error. A claim only avoids duplicate requests. What keeps a task from
+being stored twice is the row's receipt, a random token that is stored with the task. So processes
+that ignore claims, as those of version 0.3 do, are harmless.
 """
 
 from __future__ import annotations
@@ -37,15 +38,15 @@ logger = logging.getLogger(__name__)
 POLL_SECONDS = 5.0
 OVERDUE_AFTER = timedelta(minutes=1)
 MAX_ROWS_LISTED = 20
-"""How many refused rows `doctor` lists per database."""
+"""How many outbox rows with an error `doctor` lists per database."""
 
 ROWS_PER_ROUND = 16
 ROWS_PER_PAGE = 500
-"""How many ids are read at a time. Rows are read one by one, since an input may be large."""
+"""How many row ids one query reads. The rows themselves are read singly: inputs may be large."""
 
 CLAIM_RECHECK_SECONDS = 0.125
 CLAIM_TAKEOVER_SECONDS = 3.0
-"""How long an idle relay waits for another relay's claim, before it takes the row over."""
+"""How long to wait for an outbox row that another process has claimed, before taking it over."""
 
 _clock = SystemClock()
 
@@ -61,7 +62,10 @@ class Backlog:
         self._failing_databases: set[str] = set()
 
     def relay(self, *, retry_now: bool = False) -> None:
-        """Submit all due rows. With `retry_now`, also retry refused rows that are not due yet."""
+        """Submit the outbox rows that are new or due for a retry.
+
+        With `retry_now`, also retry failed rows whose retry is planned for later.
+        """
         databases, wanted = self._databases_with_rows(), _due_rows_filter(retry_now=retry_now)
         # A row may depend on one in a later database.
         while sum(self._relay_database(each, wanted) for each in databases) and databases[1:]:
@@ -95,7 +99,10 @@ class Backlog:
         return submitted
 
     def _submit_in_rounds(self, database: str, rows: Any) -> Iterator[int]:
-        """Try each row once, unless another relay does. Yield how many each round stored."""
+        """Submit outbox rows, several in each round. Yield how many each round has stored.
+
+        Each row is tried once, unless another process submits it first.
+        """
         relay = Relay(database, lambda submit: threads.start(submit).result)
         last, size = 0, 1  # the first round shows whether the store is up
         while ids := list(rows.filter(pk__gt=last).values_list("pk", flat=True)[:ROWS_PER_PAGE]):
@@ -138,7 +145,10 @@ class Backlog:
 
     @contextmanager
     def relaying(self) -> Iterator[None]:
-        """Relay while the block runs, in a thread for each database, since one may hang."""
+        """Keep submitting outbox rows in the background while the block runs.
+
+        Each database gets its own thread, so that one that hangs does not hold up the others.
+        """
         pollers = [
             threading.Thread(target=self._poll, args=[each], name="buquet-outbox", daemon=True)
             for each in self._databases
@@ -160,7 +170,7 @@ class Backlog:
 
 
 class _RowPage:
-    """A range of rows, which a relay finishes before it reads the next."""
+    """A range of outbox rows, all of which are tried before the next range is read."""
 
     def __init__(self, rows: Any) -> None:
         self._rows = rows
@@ -172,7 +182,7 @@ class _RowPage:
         """When each claim was first seen, in `_waited_seconds`. Other hosts' clocks may differ."""
 
     def untried_rows(self) -> list[tuple[int, str, datetime | None]]:
-        """Return the id, batch id and claim time of each row that this relay has not tried."""
+        """Return the id, batch id and claim time of each row that this process has yet to try."""
         found = self._rows.values_list("pk", "batch_id", "retry_at")
         refused = set(self._rows.exclude(error="").values_list("pk", flat=True))
         return [
@@ -182,7 +192,10 @@ class _RowPage:
         ]
 
     def claim(self, left: list[tuple[int, str, datetime | None]], limit: int) -> list[Any]:
-        """Claim rows that neither share a key with an earlier row nor depend on one."""
+        """Claim and return up to `limit` of the outbox rows in `left`, to submit in parallel.
+
+        A row is skipped if it shares its unique key with an earlier row, or depends on one.
+        """
         claimed: list[Any] = []
         earlier: set[str] = set()
         for pk, key, claim in left:
@@ -217,7 +230,7 @@ class _RowPage:
         return table.rows(self._rows.db).filter(pk=pk, error="")
 
     def pause(self) -> None:
-        """Wait a moment for other relays."""
+        """Sleep briefly, while other processes submit the rows that they have claimed."""
         _clock.sleep(CLAIM_RECHECK_SECONDS)
         self._waited_seconds += CLAIM_RECHECK_SECONDS
 
@@ -232,7 +245,7 @@ def _has_rows(database: str) -> bool:
 
 
 def doctor_checks() -> Iterator[tuple[str, str, str]]:
-    """Yield the findings for `doctor`: see `Site.checks`."""
+    """Yield the outbox's checks for `doctor`, each as (name, problem or "", text if it is ok)."""
     if table.is_installed() and table.is_per_tenant():
         yield "outbox", table.PER_TENANT_WARNING, ""
     for database in table.databases():

@@ -11,13 +11,15 @@ class Row(models.Model):  # type: ignore[misc]  # Django has no types
     backend = models.CharField(max_length=255)
     name = models.TextField()
     batch_id = models.CharField(max_length=36, db_index=True)
-    """The batch that the task's key maps to. Rows with the same batch are submitted in order."""
+    """The id of the task's batch, which follows from its unique key. Rows with the same batch id
+    are submitted in order."""
     call = models.TextField()
-    """JSON as text: PostgreSQL's jsonb reorders keys, rewrites numbers and refuses NUL."""
+    """The task's type, input and options, as JSON. It is a text field because PostgreSQL's jsonb
+    reorders keys, rewrites numbers and refuses NUL."""
     error = models.TextField(default="")
     retry_at = models.DateTimeField(null=True)
-    """When a row with an error is tried again; None for never. In a row without an error, when a
-    relay claimed it."""
+    """For a row with an error: when to retry it, or None for never. For a row without an error:
+    when a process claimed it in order to submit it."""
 
     class Meta:
         """Settings of the model."""

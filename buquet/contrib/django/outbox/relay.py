@@ -1,7 +1,11 @@
-"""Submits rows and deletes them. Relays take no locks: receipts make a repeat harmless.
+"""Submits the tasks in outbox rows to their queues, and deletes the rows.
 
-A key is not enough: it is free once its task has ended, and a repeated debounce would bring back an
-old input. So the write that stores the task also adds the row's receipt to the batch.
+No locks are taken, so a row may be submitted twice. To make that harmless, each row has a random
+token, its *receipt*. The write that stores the task also adds the receipt to the batch, and a
+submit that finds it there does nothing.
+
+A unique key would not be enough: it is free again once its task has ended, and repeating a
+debounced submit would bring back an old input.
 """
 
 from __future__ import annotations
@@ -40,23 +44,24 @@ from buquet.store.patience import with_shared_deadline
 logger = logging.getLogger(__name__)
 
 MAX_RECEIPTS = 16
-"""How many receipts a batch keeps."""
+"""How many receipts a batch keeps. A receipt is the token that shows an outbox row was stored."""
 
 MAX_RETRY_DELAY = timedelta(hours=1)
-"""The longest delay before a refused row is retried. Below it, the delay is the row's age."""
+"""The longest delay before a failed outbox row is retried. A younger row waits as long as its
+age."""
 
 Submit = Callable[[], Task | None]
 
 
 @frozen
 class Relay:
-    """Moves rows from a database to their queues."""
+    """Submits the tasks in a database's outbox rows to their queues, and deletes the rows."""
 
     database: str
     start: Callable[[Submit], Submit] = lambda submit: submit
     """Starts a call to the store, and returns a function that waits for its result."""
     query_seconds: float | None = None
-    """The timeout for asking another database whether it holds a dependency's row."""
+    """The timeout for querying another database's outbox for a task that a row depends on."""
 
     def submit(self, row: Any, *, raises: bool = False) -> Task | None:
         """Submit a row, and return its task.
@@ -69,7 +74,7 @@ class Relay:
         return self._start_submit(row, raises=raises)()
 
     def submit_together(self, rows: Sequence[Any]) -> Iterator[Any]:
-        """Submit rows that have different keys, and yield those that are stored.
+        """Submit outbox rows with different unique keys, and yield those whose tasks are stored.
 
         Raises:
             Exception: as `submit` does, once the other rows are dealt with.
@@ -113,7 +118,11 @@ class Relay:
         return finish
 
     def _finish_submit(self, row: Any, submit: Submit, delivery: AtMostOnceSubmit) -> Task | None:
-        """Return the stored task; None if its row is gone, or must wait for a dependency's row."""
+        """Wait for the submit of an outbox row, repeat it if needed, and return the stored task.
+
+        Return None if the row has been deleted meanwhile, or if a task that it depends on is still
+        in an outbox.
+        """
         this, missed = table.rows(self.database).filter(pk=row.pk), set()
         while True:
             try:
@@ -151,7 +160,10 @@ class Relay:
         return False
 
     def _supersede_earlier_rows(self, row: Any, key: unique.Key) -> None:
-        """Stop retrying earlier rows with the same key: they would bring back an old input."""
+        """Stop retrying the failed outbox rows that precede `row` and have the same unique key.
+
+        A later retry would bring back an older input.
+        """
         if key.scope == ON_COMMIT_SCOPE:
             return
         rows = table.rows(self.database)
@@ -179,15 +191,22 @@ class Relay:
 
 
 class _AlreadyStored(Exception):
-    """Raised with the batch if it already has the row's receipt."""
+    """Raised if an outbox row's task has been stored before. The argument is its batch."""
 
 
 class _ReceiptMayBeDropped(Exception):
-    """Raised if the batch holds so many receipts that it may have dropped this row's."""
+    """Raised if a batch can't show whether an outbox row's task has been stored before.
+
+    A batch keeps the tokens (receipts) of only its latest rows, and its list is full.
+    """
 
 
 class AtMostOnceSubmit:
-    """Stores one row's task at most once, by checking its receipt in the same write."""
+    """Stores the task of one outbox row at most once.
+
+    The write that stores the task also records the row's random token (its receipt) in the batch,
+    and does nothing if that is there already.
+    """
 
     def __init__(self, ledger: Ledger, item: Item, receipt: str) -> None:
         self._ledger, self._item, self._receipt = ledger, item, receipt
@@ -196,10 +215,12 @@ class AtMostOnceSubmit:
 
     @with_shared_deadline
     def submit(self) -> Task | None:
-        """Store the task unless it is stored, and return it. None means: retry if the row exists.
+        """Store the task unless it has been stored before, and return it.
 
-        A row is deleted before the next one with its key is submitted. So if it still exists, its
-        receipt was not among those that the batch had dropped.
+        Return None if the batch can't show which, because it may have dropped this row's receipt
+        (the token that records a stored row). The caller then retries if the row still exists. That
+        is safe: a row is deleted before the next one with its unique key is submitted, so the
+        receipt of an existing row has not been dropped.
         """
         try:
             return insert.store(self._ledger, [self._item], guard=self._with_receipt)[0]
@@ -209,7 +230,10 @@ class AtMostOnceSubmit:
             return None
 
     def _with_receipt(self, edit: Edit) -> Edit:
-        """Make an edit check for the receipt first, and then add it."""
+        """Wrap a batch edit so that it adds the outbox row's receipt, a token, to the batch.
+
+        If the batch has the receipt already, the new edit raises `_AlreadyStored`.
+        """
 
         def edit_once(batch: Batch, facts: Facts) -> Batch:
             receipts = batch.extra.get("receipts", [])

@@ -61,9 +61,10 @@ def databases() -> list[str]:
 
 
 def should_have_outbox(database: str) -> bool:
-    """Return whether relays look for outbox rows in a database.
+    """Return whether the site's database routers allow the outbox table in a database.
 
-    A router may refuse the app only for now: that of django-tenants does so inside a tenant.
+    If they refuse, they are asked again outside the current request, since the router of
+    django-tenants refuses shared apps while a tenant is active.
     """
     if connections.settings[database]["ENGINE"] == "django.db.backends.dummy":
         return False
@@ -76,7 +77,7 @@ def _router_allows(database: str) -> bool:
 
 
 def is_per_tenant() -> bool:
-    """Return whether django-tenants gives each tenant a table, which hides the shared one."""
+    """Return whether django-tenants gives each tenant an outbox table, hiding the shared table."""
     return any(name.startswith(APP) for name in getattr(settings, "TENANT_APPS", ()))
 
 
@@ -112,7 +113,11 @@ def rows(database: str) -> Any:
 
 
 def write(database: str, backend: str, item: Item, now: datetime) -> Any:
-    """Save a task as a row, with absolute times. Like all changes of rows, it sends no signal."""
+    """Save a task as an outbox row, and return the row.
+
+    A delay or a ttl is saved as an absolute time. Like all changes of outbox rows, this sends no
+    Django model signal.
+    """
     terms, key = resolve.terms(item.options, now), unique.key_of(item)
     is_scheduled = item.options.get("schedule_at") is not None or terms.available_at > now
     resolved: Any = {
@@ -160,7 +165,7 @@ def dependencies(row: Any) -> set[str]:
 
 
 def read(row: Any, intake: Intake) -> tuple[Item, str]:
-    """Return the task of a row, and the receipt that identifies its call."""
+    """Return the task in an outbox row, and the row's receipt: a token that detects repeats."""
     call = json.loads(row.call)
     options = call["options"]
     for name, (_, convert) in _CONVERTERS.items():

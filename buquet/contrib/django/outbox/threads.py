@@ -18,11 +18,11 @@ from buquet.clock import SystemClock
 T = TypeVar("T")
 
 QUERY_TIMEOUT_SECONDS = 5.0
-"""How long to wait for a database, before the other databases are served without it."""
+"""How long to wait for an outbox query, before skipping its database and going on with others."""
 
 _clock = SystemClock()
 _hanging_queries: dict[str, Future[Any]] = {}
-"""The last abandoned query of each database."""
+"""The last query that timed out in each database, by alias. It may still be running."""
 
 
 def start(function: Callable[[], T]) -> Future[T]:

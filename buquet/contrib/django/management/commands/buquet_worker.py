@@ -82,9 +82,10 @@ class Command(base.QueueCommand):
 
 
 def _run_buquet_worker(flags: list[str], options: Mapping[str, Any]) -> None:
-    """Run `buquet worker`. The environment and the configuration file fill in other options.
+    """Run the command `buquet worker` with command-line `flags` and already parsed `options`.
 
-    The options skip its parsers, which would refuse values that `call_command` accepts.
+    `options` bypass the command's parsers, which would refuse values that `call_command` accepts.
+    Other options come from the environment and the configuration file.
     """
     program: Any = typer.main.get_command(app)
     command = program.commands["worker"]
