@@ -55,7 +55,7 @@ class Request:
     """The query parameters, by name."""
     form: Parameters | None = None
     """The fields of a posted form, else None. The host has already checked it against CSRF."""
-    host_form_fields: Markup = Markup("")
+    form_fields: Markup = Markup("")
     """HTML that the host adds to each form that makes a change, such as a CSRF token."""
     name_of: Callable[[Task], str] = default_display_name
     """Returns the display name of a task."""

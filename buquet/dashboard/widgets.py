@@ -52,7 +52,7 @@ class View:
         if not self.request.viewer.may_change:
             return None
         return tag.form(
-            self.request.host_form_fields,
+            self.request.form_fields,
             content,
             method="post",
             action=self.link(to),

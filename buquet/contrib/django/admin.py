@@ -57,7 +57,7 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
                 query=dict(request.GET.lists()),
                 form=dict(request.POST.lists()) if request.method == "POST" else None,
                 viewer=Viewer(request.user.get_username(), self.has_change_permission(request)),
-                host_form_fields=token,
+                form_fields=token,
             )
         )
         if isinstance(answer, Redirect):
