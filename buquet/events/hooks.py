@@ -30,11 +30,11 @@ current_task: ContextVar[Task | None] = ContextVar("buquet_task", default=None)
 
 
 class SubmitScope(Protocol):
-    """A drain or immediate-mode loop, which runs the tasks that are submitted while it is open."""
+    """A loop that runs newly submitted tasks in the caller's thread: a drain or immediate mode."""
 
     is_open: bool
     batches: list[str]
-    """The ids of the batches submitted within the loop."""
+    """The ids of the batches that were submitted while this scope was open."""
 
 
 Call = Callable[[], object]
@@ -70,7 +70,8 @@ submit_scope: ContextVar[SubmitScope | None] = ContextVar("buquet_loop", default
 class HookRunner(Forkable):
     """Queues the hook calls that commits cause, and runs them later.
 
-    With `by_loop`, as in immediate mode, each loop runs the calls that it has caused.
+    With `by_loop`, which immediate mode sets, each `Loop` (it runs tasks in the caller's thread)
+    has a queue of its own, and runs only the calls that it has caused.
     """
 
     def __init__(self, *, by_loop: bool = False) -> None:
@@ -84,7 +85,7 @@ class HookRunner(Forkable):
         watch_forks(self)
 
     def after_fork_in_child(self) -> None:
-        """Leave pending calls to the parent, and make the child's calls in its own thread."""
+        """After a fork, drop the pending hook calls, and stop using the parent's workers."""
         self._pending.clear()
         self._pending_by_loop.clear()
         self._wake_workers.clear()
@@ -97,7 +98,7 @@ class HookRunner(Forkable):
             )
 
     def call_later(self, calls: Sequence[Call]) -> None:
-        """Queue calls, such as buquet's own log lines, in order with the hook calls."""
+        """Queue any functions, such as those that log a line, in order with the hook calls."""
         if call_queue := _call_queue.get():
             call_queue.add(calls)
             return
@@ -142,7 +143,10 @@ class HookRunner(Forkable):
         _run_queued_calls(self._pending)
 
     def call(self, hook: Hook, *arguments: Any) -> None:
-        """Call a hook inside the `contexts`. Task arguments are copied first."""
+        """Call a hook inside the context managers from `self.contexts`.
+
+        Each argument that is a `Task` is copied first, so that the hook can't change the original.
+        """
         with ExitStack() as stack:
             for context in tuple(self.contexts):
                 stack.enter_context(context())

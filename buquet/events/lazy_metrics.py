@@ -1,4 +1,4 @@
-"""Loads the metrics with the first queue, since prometheus_client is slow to import."""
+"""Delays importing the metrics until a `Queue` is created: prometheus_client is slow to import."""
 
 from __future__ import annotations
 

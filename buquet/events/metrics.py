@@ -159,7 +159,10 @@ def _series_for_type(metric: _Metric, task_type: str) -> _Metric:
 
 @cache
 def _function_counters(task_type: str, function: str) -> Mapping[str, Counter]:
-    """Return a function's counters by event. All start at 0, so a first failure is an increase."""
+    """Return the counters of a Django task function, by event name.
+
+    All are created at 0, so that Prometheus sees the first failure as an increase.
+    """
     return {
         event: _FUNCTION_EVENTS.labels(task_type, function, event) for event in _COUNTERS_BY_EVENT
     }
@@ -199,13 +202,13 @@ def observe_sweep(
 
 
 def reset_sweep_gauges() -> None:
-    """Set the gauges to 0, since another process sweeps and reports now."""
+    """Set this process's backlog and lost-worker gauges to 0, once another process sweeps."""
     for gauge in (_READY, _NEAR_EXPIRATION, _OLDEST_READY_AGE, _LAPSED_WORKERS):
         _set_gauge(gauge, {})
 
 
 def _set_gauge(gauge: Gauge, found: Mapping[str, float]) -> None:
-    """Set a gauge for each label, and reset the labels that are no longer found to 0."""
+    """Set a gauge to the values in `found`, by label. Labels of earlier calls fall back to 0."""
     labels = _gauge_labels.setdefault(gauge, set())
     labels.update(found)
     with _fork_guard.lock:

@@ -27,7 +27,8 @@ _queue_log = logging.getLogger("buquet.client.hooks")
 _END_EVENTS = frozenset({"completed", "failed", "expired", "cancelled"})
 
 EXPIRED_AFTER_CLAIM_REASON = "its deadline passed while it waited for a thread"
-"""The reason of a task that expired after its claim. Its last attempt counts, but never ran."""
+"""The expiry reason of a task that was claimed, but missed its deadline before its handler began.
+The claim has counted as an attempt, although nothing ran."""
 
 
 _NO_HOOKS = TaskHooks()
@@ -35,18 +36,22 @@ _NO_HOOKS = TaskHooks()
 
 @define(eq=False)
 class Reporter:
-    """Queues log lines and hook calls for each commit. It runs under locks, so it calls neither."""
+    """Queues the log lines and hook calls for each commit.
+
+    They are only queued here, because commits are observed while locks are held.
+    """
 
     _hooks: HookRunner
     _handlers: Mapping[str, Handler]
-    """The handlers that this process knows, by task type, for the hooks of their registries."""
+    """The handlers that this process knows, by task type. Each carries its registry's hooks."""
     running: dict[str, TaskHooks] = field(factory=dict)
     """The hooks of the running workers, by worker id."""
     failure_hook_sets: list[TaskHooks] = field(factory=list)
-    """The hooks of all workers with `on_failed`, running or not, for the tasks of lost workers."""
+    """The hooks of each worker in this process that has an `on_failed` hook, even if it is not
+    running. One of these workers is told when a task fails because its own worker has died."""
     finished: dict[str, Hook] = field(factory=dict)
-    """Hooks by task type prefix. Each gets every task that ends after running, and the exception of
-    its last attempt or None."""
+    """Hooks to call when a task that has run ends, keyed by the prefix that its type must have.
+    Each is called with the task, and the exception of its last attempt or None."""
 
     def observe_commit(self, commit: Commit) -> None:
         """Queue the log lines and hook calls for each task change in a commit."""
@@ -93,7 +98,11 @@ class Reporter:
         return handler.hooks if handler else _NO_HOOKS
 
     def _choose_failure_hooks(self, task: Task, author: TaskHooks) -> TaskHooks:
-        """Choose whose `on_failed` hooks get a lost worker's task; the newest worker on a tie."""
+        """Return the hooks of the worker that is told when a task fails because its worker died.
+
+        It prefers a worker with the task's handler, then the author of the commit, then a running
+        worker, and then the newest.
+        """
         running = [each.worker for each in tuple(self.running.values())]
 
         def rank(hooks: TaskHooks) -> tuple[bool, ...]:
@@ -150,7 +159,7 @@ class Reporter:
 
 
 def _state_after_retry(task: Task, retry: Revision, error: AttemptError | None) -> Task:
-    """Return a task's state just after its retry, although the commit may have claimed it again."""
+    """Return a task as it was just after `retry`, undoing any later change in the same commit."""
     if task.version == retry.version or error is None:
         return task
     return changed(

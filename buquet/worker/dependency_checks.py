@@ -17,7 +17,8 @@ from buquet.ledger.reader import ListedEntry, Loaded
 from buquet.store import Listed
 
 LARGE_JOIN_BATCHES = 8
-"""A join on more batches than this is large: it is not checked each time one of them ends."""
+"""A join is large if its dependencies lie in more batches than this. It is then checked at
+intervals, instead of each time that one of those batches ends."""
 
 JOIN_CHECK_SECONDS = 1.0
 """The interval between checks of a large join. On a local store, it is a tenth of this."""
@@ -33,7 +34,7 @@ class DependencyCheck:
     failures: frozenset[str] = frozenset()
     """The ids of the batches in which a dependency has failed."""
     listed: ListedEntry | None = None
-    """The batch's entry, if this is a recheck."""
+    """The batch's index entry, if this is a periodic check of a listed batch (a recheck)."""
 
 
 class DependencyChecks:
@@ -55,7 +56,11 @@ class DependencyChecks:
         self._paused_until: dict[str, float] = {}
 
     def add(self, batch_id: str, failures: Collection[str] = (), *, at_once: bool = False) -> None:
-        """Queue a check of a batch. It is due at once, unless this large join was just checked."""
+        """Queue a check of a batch's dependencies.
+
+        It is due at once, except for a large join that was just checked. `failures` or `at_once`
+        make even that due at once.
+        """
         now = self._ledger.store.clock.monotonic()
         with self._lock:
             due = now if failures or at_once else max(now, self._paused_until.get(batch_id, now))
@@ -65,7 +70,11 @@ class DependencyChecks:
         self._notify()
 
     def note_page(self, page: Sequence[Listed], *, is_look_back: bool) -> float:
-        """Queue rechecks for a page's waiting entries. Return the seconds until a look-back."""
+        """Queue periodic checks (rechecks) for the listed entries that wait for dependencies.
+
+        They are queued only from a look-back, which is a scan of the whole index. Return within how
+        many seconds the next look-back is needed.
+        """
         within, now = math.inf, self._ledger.now()
         for listed in page if self._does_rechecks else ():
             is_waiting = listed.key.endswith(keys.WAITING_LABEL)
@@ -81,14 +90,17 @@ class DependencyChecks:
         return within
 
     def due_at(self) -> float:
-        """Return when the next check is due, in monotonic seconds. Rechecks don't count."""
+        """Return when the next check is due, in monotonic seconds. Periodic checks don't count."""
         if not self._pending:
             return math.inf
         with self._lock:
             return check.due if (check := self._next_check()) else math.inf
 
     def has_rechecks(self) -> bool:
-        """Return whether rechecks are queued. They rarely help, so they alternate with reads."""
+        """Return whether periodic checks of waiting batches (rechecks) are queued.
+
+        They rarely unblock a task, so the dispatcher alternates them with reads of other batches.
+        """
         with self._lock:
             return self._next_recheck() is not None
 
@@ -102,7 +114,7 @@ class DependencyChecks:
             return self._pending.pop(check.batch_id)
 
     def take_recheck(self) -> DependencyCheck | None:
-        """Take the next recheck, if there is one. The caller must pass it to `do`."""
+        """Take the next periodic check, if there is one. The caller must pass it to `do`."""
         with self._lock:
             if (key := self._next_recheck()) is None:
                 return None
@@ -135,7 +147,11 @@ class DependencyChecks:
     def do(
         self, check: DependencyCheck, check_and_claim: Callable[[Loaded], bool] | None = None
     ) -> None:
-        """Check a batch. `check_and_claim` may unblock and claim in one write, or return False."""
+        """Check a batch's dependencies, and unblock the tasks that no longer have to wait.
+
+        `check_and_claim`, if given, may do that and claim the tasks in the same write. If it
+        returns False, the batch is checked without a claim.
+        """
         try:
             if check.listed:
                 loaded: object = self._ledger.read_entry(check.listed.entry, check.listed.modified)

@@ -24,10 +24,10 @@ from buquet.worker.run import STORE_RETRY_SECONDS, Run
 from buquet.worker.settings import Settings
 
 FIRST_PLACE = Place(-(10**9), 0, 0, 0)
-"""The place of a job that goes before every task."""
+"""A sort key in the drain's order, for a job that goes before every task."""
 
 LAST_PLACE = Place(10**9, 0, 0, 0)
-"""A place after every task, which means that there is no job."""
+"""A sort key after that of every task in the drain's order. It means that there is no job."""
 
 
 class Drain(Run):
@@ -96,7 +96,7 @@ class Drain(Run):
     # --- for the loop
 
     def next_place(self) -> Place:
-        """Poll if needed, and return the place of this drain's next job in the order of tasks."""
+        """Poll if needed, and return the sort key (`Place`) of this drain's next job."""
         if not self.lease.allows_claims(self._ledger.now()):
             self.heartbeat.beat()
         self._expected_place = LAST_PLACE
@@ -116,7 +116,11 @@ class Drain(Run):
         return self._expected_place
 
     def step(self, rank: int, rival: RankedPlace | None) -> bool:
-        """Do one job, but start no task that comes after `rival`. Return False if there is none."""
+        """Do one job. Return False if there is none.
+
+        `rival` is the next job of another drain in the same loop. No task that sorts after it is
+        started, and `rank` breaks a tie.
+        """
         self._rank, self._rival_bid = rank, rival
         dispatcher = self.dispatcher
         is_chore_first = self._is_exact and not dispatcher.next_claim()
@@ -141,7 +145,10 @@ class Drain(Run):
         return True
 
     def wait(self) -> bool:
-        """Wait for a rate, a nearly due task, or a retry. Return False if there is none."""
+        """Sleep until a rate limit lets a task start, or a nearly due task or a retry is due.
+
+        Return False if there is nothing to wait for.
+        """
         seconds = self._rate_opens_in()
         if seconds <= RATE_RESERVATION_SECONDS:  # a rate spaces even the first starts
             if seconds > -math.inf:
@@ -155,7 +162,7 @@ class Drain(Run):
     # --- for the scheduler and the claims
 
     def place_of(self, task: Task) -> Place:
-        """Return the place of a pending task."""
+        """Return the sort key of a pending task in the drain's order."""
         known = self._task_places.get(task.id)
         if known and known[0] is task:
             return known[1]
@@ -166,7 +173,7 @@ class Drain(Run):
         return place
 
     def place_of_batch(self, candidate: Candidate) -> Place:
-        """Return the place of a batch's next task; for an unread batch, the earliest possible."""
+        """Return the sort key of a batch's next task; for an unread batch, the lowest possible."""
         if known := self._batch_places.get(candidate.entry.key):
             return known
         return self._loop.eager.earliest_possible_place(
@@ -229,11 +236,17 @@ class Drain(Run):
         return is_theirs or self._loop.eager.is_not_yet_due(place)
 
     def _has_dependency_checks(self) -> bool:
-        """Return whether an exact drain has dependents to unblock before its next task."""
+        """Return whether dependency checks must come before the next task.
+
+        They need not in a drain on S3, which gives up the exact order to save requests.
+        """
         return self._is_exact and self.dispatcher.dependency_checks.due_at() < math.inf
 
     def _has_missed_a_submit(self) -> bool:
-        """Return whether a task has submitted through another `Queue`, perhaps to this store."""
+        """Return whether a handler has submitted a batch whose commit this drain did not observe.
+
+        That happens through another `Queue` object, which may use the same store.
+        """
         batches = self._loop.batches
         while self._checked_submits < len(batches):
             if batches[self._checked_submits] not in self._observed_batches:
@@ -270,7 +283,11 @@ class Drain(Run):
             return backlog.next_start_in
 
     def _wait_for_postponed(self) -> bool:
-        """Wait until a postponed or delayed task is due. Return False if none is postponed."""
+        """Sleep until a task that this drain has retried or rescheduled is due.
+
+        The sleep ends earlier if another delayed task is due first. Return False if the drain has
+        no such task left.
+        """
         if not self._counter.postponed:
             return False
         task_id, due = min(self._counter.postponed.items(), key=itemgetter(1))

@@ -31,7 +31,7 @@ LOCAL_THREADS = 4
 MAX_WRITE_TRIES = 10
 
 FLEET_CACHE_SECONDS = 5.0
-"""How long the workers' records are cached. They explain why tasks expired."""
+"""How long the workers' records are cached. They are needed to say why a task has expired."""
 
 MAX_WAIT_SECONDS = 60.0
 """The longest wait for the next deadline, since the clock may be reset meanwhile."""
@@ -80,7 +80,10 @@ class Expiry:
         store.flush()  # so that the next worker in line need not read them
 
     def _read_fleet(self) -> None:
-        """Refresh the cached worker records: the roster may be too old to show all types."""
+        """Read all workers' records, unless the cached ones are recent.
+
+        The scheduler's list of workers may be too old to show which task types are served.
+        """
         now = self._ledger.store.clock.monotonic()
         if now >= self._fleet_cached_until:
             self._fleet = tuple(self._ledger.workers.all())
@@ -138,7 +141,10 @@ class Expiry:
 
 
 def _next_deadline(batch: Batch, now: datetime) -> float:
-    """Return when a task may next expire. A running task may be pending again by its deadline."""
+    """Return the earliest deadline at which a task of the batch may expire.
+
+    A running task's future deadline counts too, since a retry may make the task pending again.
+    """
     deadlines = (
         task.expires_at.timestamp()
         for task in batch.unfinished

@@ -109,7 +109,10 @@ class HandlerRegistry(Forkable):
             return self._functions.setdefault(kind, found)
 
     def _defer_if_limit_conflicts(self, handler: Handler) -> Handler:
-        """Return a function's handler; if its limit conflicts, a handler that defers tasks."""
+        """Return `handler`, unless another handler defines its limit differently.
+
+        In that case, return a stand-in that leaves the tasks for a worker with newer code.
+        """
         try:
             require_same_limits([*self.by_kind().values(), handler])
         except ConfigurationError as error:
@@ -128,7 +131,10 @@ class HandlerRegistry(Forkable):
         return self.handlers | self._functions
 
     def limit_key(self, task: Task, limit: Limit) -> LimitKey:
-        """Return the key of a task's shared limit. All tasks without a value share one key.
+        """Return the key under which a task counts against a shared limit.
+
+        For a limit with `per`, the key depends on the task's input. All tasks from whose input no
+        key can be computed share one key.
 
         Raises:
             StoreError: if its large input can't be read.

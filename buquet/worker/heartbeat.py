@@ -31,7 +31,8 @@ BEATS_PER_LEASE = 3
 LOCAL_PROGRESS_GAP_SECONDS = 0.25
 """The shortest pause between a beat and an extra beat that reports new progress."""
 REMOTE_PROGRESS_GAP_SECONDS = 2.0
-"""The same pause on a remote store, where writes cost money."""
+"""On S3, the shortest pause between a heartbeat and an extra one that reports new progress. It is
+longer than on SQLite, since writes cost money."""
 
 _COUNTED_STATUSES = (TaskStatus.COMPLETED, TaskStatus.FAILED, TaskStatus.EXPIRED)
 
@@ -50,7 +51,8 @@ class Heartbeat:
     _claims: Claims
     _dispatcher: Dispatcher
     control: Control = field(factory=Control, init=False)
-    """The queue's pauses and schedule flag, as the last beat read them."""
+    """The queue's control record, as the last heartbeat read it: what is paused, and whether the
+    queue has schedules."""
     counters: Counter[str] = field(factory=Counter, init=False)
     """How many tasks the worker has completed, failed and so on. Each beat publishes the counts."""
     _end_counts: Counter[tuple[int, TaskStatus]] = field(factory=Counter, init=False)
@@ -58,7 +60,8 @@ class Heartbeat:
     _recent_ends: deque[tuple[str, datetime]] = field(
         factory=lambda: deque(maxlen=RECENT_TASKS), init=False
     )
-    """The latest tasks to end. Task lists start from these, since completed tasks have no index."""
+    """The tasks that have ended most recently, for the worker's record. Listings of recent tasks
+    use them, since a completed task has no index entry."""
     _etag: str | None = field(default=None, init=False)
     _has_lapsed: bool = field(default=False, init=False)
     _is_stopped: bool = field(default=False, init=False)

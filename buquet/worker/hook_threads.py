@@ -19,10 +19,12 @@ THREAD_COUNT = 2
 slow hook does not hold up the rest."""
 
 MAX_BACKLOG_SECONDS = 2.0
-"""How long the queued and expected hook calls may take. An empty backlog admits any one batch."""
+"""A writer waits if the backlog of hook calls, with its own, would take longer than this to run. If
+the backlog is empty, the writer goes ahead however many calls it will add."""
 
 HUNG_HOOK_SECONDS = 5.0
-"""A writer stops waiting if no call has begun for this long: tasks must expire if hooks hang."""
+"""If no hook call has begun for this long, the hooks seem to hang. Threads that expire or sweep
+then stop waiting for the backlog of calls to shrink, since tasks must still expire."""
 
 
 class HookThreads:

@@ -40,7 +40,7 @@ class JustSubmitted:
             self._polled_at = math.inf
 
     def note_page(self, page: Sequence[Listed]) -> None:
-        """Remember the listed entries that are almost due, and tell a drain of all due times."""
+        """Remember the listed entries that are almost due. A drain also records all due times."""
         if self._drain_order:
             self._drain_order.note_due_times(each.key for each in page)
         for listed in page if self._polled_at < self._until else ():
@@ -49,7 +49,9 @@ class JustSubmitted:
                 self._nearly_due.append((entry, listed.modified))
 
     def wait(self) -> bool:
-        """Wait until a task that only seems delayed is due. Return whether to poll again.
+        """Wait for a task that is due by its producer's clock, but not yet by this run's clock.
+
+        Return whether to poll again.
 
         Raises:
             StoreError: if the store can't be reached.

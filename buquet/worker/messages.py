@@ -39,11 +39,12 @@ class Verdict(NamedTuple):
 
     reason: Reason | None = None
     until: float = math.inf
-    """When the reason ends or is checked again. Infinite if only an event can end it."""
+    """When the task may start, or should be checked again. Infinite if no such time is known, as
+    when it waits for another task to end."""
     is_lasting: bool = False
     """Whether the wait is long enough to take the task out of the ready queue."""
     room: float = 0
-    """How many tasks of the kind may be claimed before the store is asked about a shared limit."""
+    """How many such tasks may be claimed now, without asking the store for more slots or starts."""
 
 
 class Candidate(NamedTuple):
@@ -60,24 +61,27 @@ class Candidate(NamedTuple):
     kind: str
     """The kind of the batch's next task."""
     limit: str
-    """The key of that task's shared limit, as far as is known."""
+    """The key of the shared limit of the batch's next task; empty if it has none or it is
+    unknown."""
     polled_at: float = 0.0
     """The start time of the poll that found the entry."""
     is_unread: bool = True
     loaded: Loaded | None = None
     is_own: bool = False
-    """Whether this process has submitted or read the batch, which puts it in its own share."""
+    """Whether this process has submitted or read the batch. If so, it counts as part of this
+    worker's share."""
     is_taken: bool = False
     """Whether all tasks of the batch are claimed."""
     contended_until: float = 0.0
-    """Until when a peer that has claimed tasks in the batch has precedence."""
+    """Until when this worker prefers other batches, because a peer has claimed tasks in this
+    one."""
     needs_free_thread: bool = False
     """Whether the tasks are claimed only for free threads, and never prefetched."""
     was_dropped: bool = False
     """Whether the entry has been found stale before, and is still listed."""
     waits_for: Reason | None = None
-    """The reason to wait until `not_before`, if the tasks have several limit keys and all are
-    full."""
+    """Why the batch waits until `not_before`. It is set only if the batch's tasks have several
+    limit keys, and none of those has room."""
 
     @classmethod
     def listed(cls, entry: Entry, modified: datetime, polled_at: float = 0.0) -> Candidate:
@@ -113,10 +117,10 @@ class DrainOrder(Protocol):
     """The exact order in which a drain runs tasks, which replaces a worker's usual order."""
 
     def place_of(self, task: Task) -> Place:
-        """Return the place of a pending task."""
+        """Return the sort key of a pending task in the drain's order."""
 
     def place_of_batch(self, candidate: Candidate) -> Place:
-        """Return the place of a batch's next task; for an unread batch, the earliest possible."""
+        """Return the sort key of a batch's next task; for an unread batch, the lowest possible."""
 
     def may_claim_next(self, batch: Batch, *, with_result: bool) -> bool:
         """Return whether the write of a batch may claim its next task."""
@@ -138,14 +142,15 @@ class Reservation(NamedTuple):
 
 
 class ScanKind(Enum):
-    """The ways to list the index. One scan of each kind may be under way."""
+    """The ways to list the index. At most one scan of each type is under way at a time."""
 
     LOOK_BACK = auto()
     """Lists the whole index, to find old entries that a suspended process wrote late."""
     REVIEW = auto()
-    """Lists from the watermark on, to find entries whose slow write the polls have missed."""
+    """Lists the index from the watermark (the time before which no new entry can appear), to find
+    entries that polls have missed because they were written slowly."""
     REFILL = auto()
-    """Lists a lane from its cut, to get the entries that did not fit into memory."""
+    """Lists the entries of a long lane that were left out of the table to save memory."""
     POLL = auto()
     """Lists the recent entries, to find new tasks."""
 
@@ -195,7 +200,8 @@ class PollPlan(NamedTuple):
     wake_at: float
     read_doorbell_at: float
     revision_check_interval: float
-    """The seconds between two reads of the store's revision, until `wake_at`."""
+    """The seconds between two checks of the store's revision (a value that changes with each
+    write), until `wake_at`."""
 
 
 class LimitRequest(NamedTuple):

@@ -34,7 +34,7 @@ class Poller:
     _dispatcher: Dispatcher
     _claims: Claims
     _health_file: HealthFile | None
-    """Touched after each poll that the store has answered, and each read of the doorbell."""
+    """The file to touch after each successful poll, and each read of the doorbell."""
     _just_submitted: JustSubmitted
     _reads_doorbell: bool
     """Whether to read the doorbell. It is not worth a request in a burst or a drain."""

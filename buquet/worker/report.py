@@ -18,8 +18,8 @@ class RunReport:
     """What a run did, and what it left for later."""
 
     left: int
-    """How many tasks are due later because this run retried or rescheduled them, or were held back
-    by a limit when it ended. Always 0 for a run without an end of its own."""
+    """How many tasks the run has left: those that it retried or rescheduled for later, and those
+    that a limit held back when it ended. Always 0 unless the run is a burst or a drain."""
     done: Mapping[str, int] = field(factory=dict)
     """How many tasks it has `completed`, `failed`, `retried` and so on."""
     has_done_enough: bool = field(default=False, repr=False)
@@ -54,6 +54,10 @@ class RunCounter:
                 self.postponed.pop(task.id, None)
 
     def _counts_writes_of(self, author: str) -> bool:
-        """Return whether this worker counts the writes of a local sweeper or operator."""
+        """Return whether this worker counts the tasks that `author` has ended.
+
+        It does if `author` is not a running worker of this process, as with a sweeper or an
+        operator. Only the first running worker counts them, so that none is counted twice.
+        """
         running = list(self._queue.reporter.running)
         return author not in running and running[:1] == [self._worker_id]

@@ -51,8 +51,8 @@ from buquet.worker.threads import Threads
 logger = logging.getLogger(__name__)
 
 STORE_WAIT_SECONDS = 30.0
-"""How long a starting worker waits for the store. A server restarts faster, and a mistyped endpoint
-is reported soon enough."""
+"""How long a starting worker waits for an unavailable store: long enough for a server to restart,
+and short enough to report a mistyped endpoint soon."""
 
 STORE_RETRY_SECONDS = 1.0
 """The pause between two tries to reach the store."""
@@ -64,7 +64,8 @@ FINAL_WRITE_RETRY_SECONDS = 0.25
 """The pause between two tries to write the last results."""
 
 SERVICE_STOP_SECONDS = 2.0
-"""How long a stopping worker waits for each service thread. Others finish an abandoned sweep."""
+"""How long a stopping worker waits for each thread outside the pool, such as the sweeper's. If a
+sweep is cut short, other workers finish it."""
 
 
 class Run(Forkable):
@@ -283,7 +284,10 @@ class Run(Forkable):
                 self._ledger.observers.remove(each)
 
     def after_fork_in_child(self) -> None:
-        """Stop observing commits: our locks may be held by threads that the child does not have."""
+        """In a forked child, stop observing commits.
+
+        The observers take locks, which may be held by threads that the child does not have.
+        """
         self._stop_observing()
 
     def _start_up(self, first_beat: Callable[[], object]) -> None:

@@ -26,7 +26,7 @@ MAX_DURATION = timedelta(days=1)
 
 
 def _as_timedelta(given: Duration | None) -> Any:
-    """Convert seconds to a timedelta. `_check_duration` reports invalid values by name."""
+    """Convert seconds to a timedelta. Invalid values are left for `_check_duration` to report."""
     try:
         return given if given is None else seconds(given, what="")
     except InvalidOptions:
@@ -59,7 +59,8 @@ class Settings:
     """Whether a run on the main thread stops on SIGTERM and SIGINT. The CLI handles these
     itself."""
     on_starting: Callable[[], None] = lambda: None
-    """Called after the startup hooks, but unlike them, not in child processes."""
+    """Called in the worker's own process after the startup hooks. Unlike those hooks, it is not
+    called in the child processes of isolated handlers."""
     on_ending: Callable[[], None] = lambda: None
     """Called when a run starts to stop, for whatever reason. It must neither block nor raise."""
     factory: partial[Any] | None = None

@@ -210,7 +210,10 @@ class Worker(HookDecorators):
                     self._adopted.add(handler)
 
     def _hooks_for(self, task_types: Collection[str] | None) -> TaskHooks:
-        """Return the hooks, except startup and shutdown of registries with none of `task_types`."""
+        """Return the hooks for a run that serves `task_types` (None for all).
+
+        A registry's startup and shutdown hooks are left out if it has handlers, but none of these.
+        """
         hooks = self._task_hooks
         if task_types is None:
             return hooks
@@ -228,10 +231,10 @@ class Worker(HookDecorators):
         return hooks
 
     def declare_schedules(self) -> list[Schedule]:
-        """Save the schedules that its registries declare. `run` does so when it starts.
+        """Save the schedules that the worker's registries declare. `run` does so when it starts.
 
-        One whose record can't be read is left as it is, and logged. So is one that they no longer
-        declare.
+        A stored schedule is left unchanged, and logged, if its record can't be read or the
+        registries no longer declare it.
 
         Raises:
             BuquetError: as `Schedules.save` does.
@@ -394,7 +397,10 @@ class Worker(HookDecorators):
 
     @contextmanager
     def _exclusive_run(self) -> Iterator[bool]:
-        """Yield whether this is the worker's only run: a handler may call `drain` in a run."""
+        """Yield True if no other run of this worker is under way, and hold the run lock if so.
+
+        There can be another, since a handler may call `drain` during a run.
+        """
         if os.getpid() != self._pid:
             self.settings = evolve(self.settings, id=self._new_id())
             self._run_lock = threading.Lock()
@@ -441,7 +447,10 @@ class Worker(HookDecorators):
 
 
 def loop_joiner_of(worker: Worker) -> WorkerStarter:
-    """Return the function that adds `worker` to a `Loop`. Not a method, as it is not public."""
+    """Return the function that starts a drain of `worker` in a `Loop`.
+
+    This is not a method of `Worker`, so that it stays out of the public interface.
+    """
     return worker._join  # noqa: SLF001
 
 

@@ -28,7 +28,11 @@ MIXED_BATCH_REREAD_SECONDS = 1.0
 
 @define(eq=False)
 class TaskChooser:
-    """Chooses tasks in one batch. Limit keys come from the worker's code: labels are only hints."""
+    """Chooses which tasks of one batch to claim together.
+
+    It computes each task's limit key with the worker's own handler. The limit key that the batch's
+    index entry shows is only a hint.
+    """
 
     _registry: HandlerRegistry
     _dispatcher: Dispatcher
@@ -74,7 +78,10 @@ class TaskChooser:
     def with_pending_task_details(
         self, scheduler: Scheduler, candidate: Candidate, batch: Batch
     ) -> Candidate:
-        """Return the candidate with the kind, limit key and next read time of its pending tasks."""
+        """Return `candidate`, updated from the batch's pending tasks that are not paused.
+
+        They determine its kind, its limit key, and when the batch is next worth a read.
+        """
         now = candidate.modified
         pending = [task for task in batch.active if task.status is TaskStatus.PENDING]
         pending = [task for task in pending if not _is_paused(scheduler, task)]

@@ -15,13 +15,15 @@ from buquet.worker.dispatcher import MAX_CHORE_WAIT_SECONDS, Chore
 from buquet.worker.messages import LimitRequest
 
 DELETE_DELAY_SECONDS = 0.2
-"""How long the entries of finished batches wait for a bulk delete. Peers read them meanwhile."""
+"""How long the index entries of finished batches are collected, to be deleted in one request. It is
+short, because other workers still list and read them meanwhile."""
 
 DELETE_DELAY_ALONE_SECONDS = 1.0
-"""How long those entries wait if the worker has no peers."""
+"""How long a worker without peers collects the entries of finished batches before deleting them."""
 
 FINAL_CHORES_SECONDS = 2.0
-"""How long a stopping worker still starts chores. Sweeps and lease expiry cover the rest."""
+"""For how long a stopping worker keeps starting chores. If any are left, a sweep checks the
+dependents later, and the worker's slots become free when its lease ends."""
 
 
 @define(eq=False)
@@ -30,7 +32,7 @@ class Chores:
 
     _context: ClaimContext
     delete_at: float = field(default=math.inf, init=False)
-    """When to delete the entries that commits have dropped, in monotonic seconds."""
+    """When to delete the index entries that commits have made obsolete, in monotonic seconds."""
 
     def do(self, chore: Chore, *, may_claim: bool = False) -> None:
         """Do a chore. Only a pool thread may claim the tasks that the chore unblocks."""
@@ -41,7 +43,11 @@ class Chores:
             self._context.dispatcher.dependency_checks.do(chore, check_and_claim)
 
     def _check_and_claim(self, loaded: Loaded) -> bool:
-        """Unblock and claim a batch's tasks in one write. Return False if the batch is not next."""
+        """Check a batch's dependencies, and claim its unblocked tasks in the same write.
+
+        Return False without writing if its tasks may not start, another batch is ready to run, or
+        this worker already has a claimed batch with its id.
+        """
         context = self._context
         with context.dispatcher.scheduling() as scheduler:
             is_next = not (scheduler.verdict(loaded.batch.task_type).reason or scheduler.first())
@@ -56,7 +62,7 @@ class Chores:
         return write.has_begun
 
     def schedule_deletes(self, *, has_peers: bool) -> None:
-        """Have the poll loop delete the entries that commits have dropped."""
+        """Have the poll loop soon delete the index entries that commits have made obsolete."""
         seconds = DELETE_DELAY_SECONDS if has_peers else DELETE_DELAY_ALONE_SECONDS
         self.delete_at = min(self.delete_at, self._context.ledger.store.clock.monotonic() + seconds)
         self._context.dispatcher.timer.wake(seconds)

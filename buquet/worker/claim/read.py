@@ -18,14 +18,17 @@ from buquet.worker.claim.write import Write, with_outcomes, write_group
 from buquet.worker.messages import REREAD_SECONDS, Candidate, LimitRequest
 
 PEER_PRECEDENCE_SECONDS = 60.0
-"""How long other batches take precedence over a batch in which a peer has claimed tasks."""
+"""After a peer has claimed tasks in a batch, this worker prefers other batches for this long."""
 
 COMMIT_GRACE_SECONDS = 0.1
 """How long a commit may take from writing its entry to writing its batch."""
 
 
 def read_and_claim(context: ClaimContext, first: Candidate) -> None:
-    """Read a batch, and others that can share its commit, and claim as many tasks as can start."""
+    """Read the batch of `first`, and claim as many of its tasks as can start.
+
+    On SQLite, similar one-task batches are read and claimed along with it.
+    """
     dispatcher, candidates = context.dispatcher, [first]
     won: Sequence[Candidate] = ()
     try:
@@ -42,7 +45,10 @@ def read_and_claim(context: ClaimContext, first: Candidate) -> None:
 def _open_batches(
     context: ClaimContext, candidates: Sequence[Candidate], *, is_alone: bool
 ) -> list[tuple[Candidate, ClaimedBatch]]:
-    """Read and open the batches that may have tasks to claim. Requeue the other candidates."""
+    """Read the candidates' batches, and return a `ClaimedBatch` for each that is worth a claim.
+
+    The other candidates go back to the scheduler, unless their entries are stale.
+    """
     first_entries, found, now = {}, [], context.ledger.now()
     if len(candidates) > 1 and is_alone:
         unread = ((each.entry, each.modified) for each in candidates if each.is_unread)
@@ -60,7 +66,7 @@ def _open_batches(
 def _claim_tasks(
     context: ClaimContext, found: Sequence[tuple[Candidate, ClaimedBatch]]
 ) -> list[Candidate]:
-    """Write claims to batches. Return the candidates in which this worker has claimed a task."""
+    """Claim tasks in the batches of `found`. Return the candidates in which that succeeded."""
     writes, won = [Write(held, is_for_claiming=True) for _, held in found], []
     write_group(context, writes)
     for (candidate, _), write in zip(found, writes, strict=True):
@@ -90,7 +96,11 @@ def _open_batch(
     *,
     is_alone: bool,
 ) -> ClaimedBatch | None:
-    """Read and open a candidate's batch, unless its limit is full or a peer has just claimed."""
+    """Read a candidate's batch, and return it as a `ClaimedBatch`.
+
+    Return None if its shared limit is full, it can't be loaded from this entry, or a peer has just
+    claimed tasks in it.
+    """
     if candidate.limit and not _limit_has_room(context, candidate, now.timestamp()):
         offer(context, candidate._replace(not_before=candidate.due))
         return None
@@ -148,7 +158,10 @@ def _load_batch(
 
 
 def _note_peer_claims(context: ClaimContext, batch: Batch, now: datetime) -> float:
-    """Report peers' claims to the scheduler. Return until when peers have precedence, or 0."""
+    """Tell the scheduler if a peer is running tasks of this batch.
+
+    Return the time until which this worker should then prefer other batches; 0 if none is.
+    """
     if not batch.writes:  # nobody has claimed in it yet
         return 0.0
     leases = context.ledger.workers.leases(batch, now)
@@ -167,7 +180,7 @@ def _note_peer_claims(context: ClaimContext, batch: Batch, now: datetime) -> flo
 
 
 def refresh(context: ClaimContext, held: ClaimedBatch) -> None:
-    """Read an open batch again if it has changed, since there may be a cancel request.
+    """Read a claimed batch again if it has changed, since there may be a cancel request.
 
     This also releases claims in this worker's name that no thread knows of, and parks the entry if
     only long-running tasks are left.

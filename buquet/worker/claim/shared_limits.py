@@ -17,11 +17,11 @@ from buquet.worker.messages import REREAD_SECONDS, LimitRequest, LimitWrite
 logger = logging.getLogger(__name__)
 
 MAX_WRITE_TRIES = 5
-"""How many races a write of a limit may lose in a row."""
+"""How often a write of a shared limit is tried, if other workers keep changing it first."""
 
 CACHE_SECONDS = 0.1
-"""How long a limit that was read may serve as the base of a write. This is short, since a refused
-write costs more than another read."""
+"""How long a shared limit's record is reused after a read, for a conditional write. This is short,
+since a write that fails on an outdated record costs more than another read."""
 
 
 class _CachedLimit(NamedTuple):

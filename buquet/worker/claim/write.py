@@ -48,15 +48,17 @@ class Write:
     held: ClaimedBatch
     """This worker's copy of the batch, with its claims and unwritten results."""
     may_claim: bool = True
-    """Whether the write may claim tasks. Only a pool thread may, since it will soon be free."""
+    """Whether the write may claim tasks. Only a pool thread's write may, since that thread will
+    soon be free to run them."""
     is_for_claiming: bool = False
-    """Whether the thread has taken the batch from the ready queue in order to claim tasks."""
+    """Whether the purpose of the write is to claim tasks, because the batch is next in order.
+    Otherwise its purpose is to store results, and it claims only in passing."""
     checks_dependencies: bool = False
     outcomes: Sequence[Outcome] = ()
     has_begun: bool = False
-    """False if another thread was writing the batch."""
+    """Whether this write became the batch's only writer. It doesn't while another thread writes."""
     error: BuquetError | None = None
-    """The error of a failed write that had no results. Failed results are kept for a retry."""
+    """Why the write has failed. It is cleared if the write had results, which are retried later."""
 
 
 @define(eq=False)
@@ -67,7 +69,7 @@ class _Draft:
     facts: Facts
     batch: Batch
     ending: Sequence[Claim]
-    """The claims whose results the draft stores."""
+    """The claims that this commit ends, by storing their results."""
     claimable: Sequence[Task] = ()
     limit: str = ""
     reserved: Reservation = NOTHING_RESERVED
@@ -100,7 +102,10 @@ def write_waiting(context: ClaimContext) -> None:
 
 
 def write_group(context: ClaimContext, writes: Sequence[Write]) -> None:
-    """Write batches until no new results are ready, then requeue their unclaimed tasks."""
+    """Commit each of `writes`, and write again while more results of their batches are ready.
+
+    Then the batches' unclaimed tasks go back to the scheduler.
+    """
     while writes:
         begun: list[Write] = []
         try:
@@ -226,8 +231,8 @@ def with_outcomes(
         outcome = by_task.get(task.id)
         if outcome is not None and outcome.claim.holds(task):
             return outcome.transition(task, facts)
-        is_orphan = task.worker_id == facts.by and task.lease_id != lease_ids.get(task.id)
-        return transitions.release(task, facts) if is_orphan and task.lease_id else task
+        is_unknown_claim = task.worker_id == facts.by and task.lease_id != lease_ids.get(task.id)
+        return transitions.release(task, facts) if is_unknown_claim and task.lease_id else task
 
     wake = any(outcome.wake for outcome in outcomes)
     return transitions.change_tasks(batch, facts, ended, wake=wake)
@@ -245,7 +250,7 @@ def _why_late(context: ClaimContext, held: ClaimedBatch, task: Task) -> str:
 
 
 def _reserve(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
-    """Have the scheduler choose among the claimable tasks, and claim those in the drafts."""
+    """Let the scheduler choose which tasks to claim, and add those claims to the drafts."""
     hints = ""
     if claiming := [draft for draft in drafts if draft.claimable]:
         with context.dispatcher.scheduling() as scheduler:
@@ -264,7 +269,13 @@ def _reserve(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
         if chosen:
             batch = _claim_reserved(draft, context.lease)
         has_ended = not batch.unfinished and batch is not draft.write.held.batch
-        taken = hints if chosen else "" if has_ended else batch.taken
+        # `Batch.taken` tells peers which other entries have nothing left to claim.
+        if chosen:
+            taken = hints
+        elif has_ended:  # nobody will read the batch for a claim again
+            taken = ""
+        else:  # new hints alone are not worth a write
+            taken = batch.taken
         draft.batch = batch if taken == batch.taken else changed(batch, taken=taken)
 
 
@@ -287,7 +298,10 @@ def _commit_arguments(draft: _Draft) -> tuple[Loaded, Batch, Facts, Errors]:
 def _apply_answer(
     context: ClaimContext, draft: _Draft, answer: Loaded | Lost[Loaded] | BuquetError | None
 ) -> None:
-    """Apply the ledger's answer to a draft. `answer` is None if there was nothing to write."""
+    """Update the draft and its claimed batch after a commit: a success, a lost race or an error.
+
+    `answer` is None if there was nothing to write.
+    """
     held = draft.write.held
     if isinstance(answer, BuquetError):
         draft.write.error = answer
@@ -305,7 +319,10 @@ def _apply_answer(
 
 
 def _dispatch_claims(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
-    """End the reservations, and give the claims to the pool. A stopping worker releases them."""
+    """Tell the scheduler which reserved tasks were claimed, and queue those for the pool.
+
+    If the worker is stopping, the new claims are released instead.
+    """
     dispatcher = context.dispatcher
     reserving = [draft for draft in drafts if draft.reserved.tasks]
     with dispatcher.scheduling() as scheduler:
@@ -324,7 +341,11 @@ def _dispatch_claims(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
 
 
 def _handle_error(context: ClaimContext, write: Write) -> None:
-    """After a failed write, pause the batch's results; if the write had none, pause all claims."""
+    """Start a backoff if a write has failed, or end it if the write has succeeded.
+
+    If the write had results, only their batch waits before the next try. If it only claimed, the
+    worker delays all claims, unless the error concerns just this batch.
+    """
     held, backoff = write.held, context.dispatcher.backoff
     if isinstance(write.error, StoreRefused):
         write.error = _bisect_refused(context, held, write.outcomes, write.error, refusals=1)

@@ -29,7 +29,7 @@ Middleware = Callable[["TaskContext"], AbstractContextManager[Any]]
 attempt_context: ContextVar[TaskContext | None] = ContextVar("buquet_context", default=None)
 
 FRACTION_TOLERANCE = 0.001
-"""How far a fraction may lie outside 0 to 1, to allow for rounding errors."""
+"""How far a reported progress fraction may lie outside 0 to 1, to allow for rounding errors."""
 
 MAX_PROGRESS_TEXT_CHARS = 200
 """Longer progress texts are cut off."""

@@ -10,7 +10,8 @@ from contextvars import ContextVar
 from pathlib import Path
 
 importing: ContextVar[str | None] = ContextVar("importing", default=None)
-"""The module that `buquet worker` is importing. A run started by the import would never return."""
+"""The module that `buquet worker` is importing. `Worker.run` refuses to start meanwhile, since the
+import would then never finish."""
 
 _PYTHON_FLAGS = {
     "-b": "bytes_warning",

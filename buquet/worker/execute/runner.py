@@ -58,9 +58,10 @@ class Runner:
     _watchdog: Watchdog
     _hooks: TaskHooks
     _defers_outdated: bool = True
-    """Whether a task that needs newer code waits for another worker, or fails as in a drain."""
+    """Whether a task that needs newer handler code is put back for another worker. If False, as in
+    a drain, the task fails."""
     _children: ChildPool | None = None
-    """The processes for isolated handlers. Without them, these run like any other."""
+    """The child processes for isolated handlers. If None, those handlers run in this process."""
     _pid: int = field(factory=os.getpid, init=False)
 
     def run(self, claim: Claim) -> Outcome | None:

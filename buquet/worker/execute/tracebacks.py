@@ -101,7 +101,7 @@ def exc_info(error: BaseException) -> tuple[type[BaseException], BaseException, 
 
 
 def shortened_for_log(error: BaseException) -> BaseException:
-    """Return an error, or a look-alike for the log if it or a cause has a huge message or notes."""
+    """Return `error`, or a shortened copy for the log if its text or that of a cause is huge."""
     chain = [error, *(each for each, _ in _causes(error) if not isinstance(each, ChildTraceback))]
     if all(len(text(each)) <= MAX_LOGGED_CHARS for each in chain for text in (_safe_str, _notes)):
         return error
@@ -182,7 +182,7 @@ def is_installed(filename: str) -> bool:
 
 
 def _library_frames(frames: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:
-    """Return the installed frames, least useful first.
+    """Return the frames of installed packages and Python itself, least useful first.
 
     The application may be installed too, so the packages that were called first are kept longest.
     """

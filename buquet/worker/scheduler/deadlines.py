@@ -14,15 +14,15 @@ from buquet.worker.messages import PageRequest
 from buquet.worker.scheduler.roster import Roster
 
 MAX_TRACKED_ENTRIES = 2000
-"""How many entries remain after a trim, which happens at twice this number. Sweeps and idle threads
-expire the others."""
+"""How many entries with a deadline are tracked. When there are twice as many, only this many of the
+earliest are kept. The tasks of the others are expired by sweeps and idle threads."""
 
 MAX_LATE_BATCHES = 250
 """The most late batches that one call of `take_late` returns."""
 
 READ_EARLY_SECONDS = 0.2
-"""How long before the deadline in its key a batch is read. Keys round deadlines up to a second, and
-a task should expire within a second."""
+"""How long before the deadline in its entry's key a batch is read. The key's deadline is rounded up
+to a whole second, so the real one may be earlier, and a task should expire within a second."""
 
 MAX_EXPIRING_WORKERS = 8
 """How many workers check a late batch, one after another within twice `poll_max`. All but the first
@@ -71,7 +71,10 @@ class Deadlines:
                     del self._tracked[key]
 
     def take_late(self, now: float) -> list[ListedEntry]:
-        """Return the entries to expire now. Each comes again until `set_next_deadline` gets it."""
+        """Return the entries to expire now.
+
+        Each is returned again later, unless `set_next_deadline` is called for it.
+        """
         if now < self.next_at:
             return []
         late = [each for each in self._tracked.values() if each.deadline <= now]

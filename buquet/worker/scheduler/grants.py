@@ -21,29 +21,35 @@ from buquet.worker.scheduler.roster import Roster
 from buquet.worker.settings import Settings
 
 START_VALID_SECONDS = 1.0
-"""How long after its time a reserved start may still be used. This bounds a burst."""
+"""How long after its time a reserved start may still be used. This limits how many overdue starts
+can be used at once."""
 
 SLOT_CONFIRM_SECONDS = 10.0
-"""How long slots pass from task to task before the worker checks for waiting peers."""
+"""How long a worker may reuse its slots for further tasks, before it reads the limit again to see
+whether peers are waiting."""
 
 REMOTE_IDLE_SLOT_SECONDS = 1.0
+"""How long an unused slot is kept for the next task, on S3."""
+
 LOCAL_IDLE_SLOT_SECONDS = 0.1
-"""How long an unused slot is kept for the next task, on S3 and on SQLite."""
+"""How long an unused slot is kept for the next task, on SQLite."""
 
 MAX_LIMIT_READS_PER_POLL = 100
-"""The most full limit keys that are read again per `poll_max`, to see if they have room."""
+"""How many limit keys without a free slot are read again per `poll_max`, at most, to see whether
+they have room."""
 
 MAX_CLOSED_KEYS = 200_000
-"""The most keys with a spent rate that a worker remembers, even if no task waits for them."""
+"""How many limit keys with a used-up rate a worker remembers at most. It remembers them even if no
+task waits, to save a read later."""
 
 
 class Demand(NamedTuple):
-    """The tasks that a worker has for one limit key."""
+    """How much work a worker has under one limit key, which decides how much room it asks for."""
 
     tasks: int
     """How many tasks are known to be due."""
     free: int
-    """How many of those tasks have a free thread."""
+    """For how many of the due tasks a thread is free."""
     seconds: float
     """How long a task takes."""
 
@@ -55,19 +61,22 @@ class _Grant:
     seen_at: float
     concurrency: int | None = None
     spacing: float = 0.0
-    """The seconds between two starts. This and `concurrency` are set by the first request."""
+    """The seconds between two starts under the limit's rate; 0 if it has none. Like `concurrency`,
+    it is unknown until the first `LimitRequest` for the key."""
     slots: int = 0
     used: int = 0
     """How many claims the worker has under the key, or is making."""
     stored: int | None = None
-    """How many slots the stored limit gives this worker, or may give after an unclear write. 0
-    means that the worker is queued for a slot."""
+    """How many slots the limit's record in the store gives this worker; after an unclear write, the
+    most that it may give. 0 means that the worker is queued for a slot, and None that it is not in
+    the record."""
     is_certain: bool = True
     """Whether `stored` is known to be right. False from a failed write or a lapsed lease to the
     next write."""
     starts: list[float] = field(factory=list)
     unused_start: float = 0.0
-    """The reserved start that is being given back, if the rate is slow; otherwise 0."""
+    """The time of an unused start that is being given back; otherwise 0. Starts are given back only
+    if the rate spaces them more than `RATE_RESERVATION_SECONDS` apart."""
     write: str = ""
     """The id of this worker's last write."""
     confirmed_at: float = 0.0
@@ -79,7 +88,7 @@ class _Grant:
     """Since when the worker has been refused slots."""
     ask_for_slots_at: float = 0.0
     ask_for_starts_at: float = 0.0
-    """When to ask for starts again after a refusal. `ask_for_slots_at` is the same for slots."""
+    """When to ask the store for starts again, after the rate had none left or a request failed."""
 
     def spare_slots(self, now: float, ending: int = 0) -> float:
         if self.concurrency is None:
@@ -108,7 +117,7 @@ class _Grant:
 
 
 class Grants:
-    """The limit keys that a worker is using, and those that it knows to be closed for a while."""
+    """A worker's slots and starts, by limit key, and the keys that it knows to have no room."""
 
     def __init__(self, settings: Settings, roster: Roster, *, is_remote: bool) -> None:
         self.lease_lapses = 0
@@ -128,11 +137,14 @@ class Grants:
         return key in self._grants
 
     def knows(self, key: str) -> bool:
-        """Return whether a limit key has recently been used, or found closed."""
+        """Return whether this worker has recently used a limit key, or found it without room."""
         return key in self._grants or key in self._closed
 
     def verdict(self, key: str, now: float, ending: int = 0, reading: int = 0) -> Verdict:
-        """Return whether a limit key has room for a task, or a request could get room."""
+        """Return whether a task may start under a limit key, and if not, why.
+
+        It also may if the worker has no room yet, but can ask the store for some.
+        """
         closed, grant = self._closed.get(key), self._grants.get(key)
         if closed and now < closed.until:
             return closed
@@ -176,7 +188,11 @@ class Grants:
             self._closed.pop(key, None)
 
     def note_start_used(self, key: str, start: float, now: float) -> None:
-        """Record the use of `start`. If that uses up a slow rate, close the key without a read."""
+        """Record that a task has used the reserved time `start`.
+
+        If the rate's next start is far off, remember that the key has no room until then. That
+        saves reading the limit.
+        """
         grant = self._grants[key]
         if not (grant.starts or grant.is_busy) and len(self._closed) < MAX_CLOSED_KEYS:
             self._close(
@@ -257,7 +273,11 @@ class Grants:
     def _wait_for_slot(
         self, request: LimitRequest, record: LimitRecord, chance: float, now: float
     ) -> LimitWrite | None:
-        """Plan the next read of a full limit. Queue for a slot if its holder lacks this type."""
+        """Plan when to read a limit again that has no free slot.
+
+        After a long wait, return a write that queues this worker for a slot, if the slot's holder
+        does not serve the task's type. Otherwise return None.
+        """
         grant, reads = self._grants[request.key], self._next_reads
         del reads[: bisect_right(reads, now)]
         grant.refused_at = min(grant.refused_at, now)
@@ -283,7 +303,10 @@ class Grants:
     def _starts_to_reserve(
         self, grant: _Grant, next_start: float, demand: Demand, slots: int, now: float
     ) -> list[float]:
-        """Return the start times to reserve: only usable ones, since unused starts are wasted."""
+        """Return the start times to reserve under a shared rate.
+
+        It takes no more than the threads can use in time, since an unused start is wasted.
+        """
         if not grant.lacks_starts(now):
             return []
         # On a slow store, a start must not lapse before the write returns.
@@ -300,7 +323,7 @@ class Grants:
         return [max(next_start, soonest) + number * grant.spacing for number in range(count)]
 
     def _give_back(self, grant: _Grant, record: LimitRecord, now: float) -> LimitWrite | None:
-        """Give back the slots that no claim uses, and an unused start of a slow rate."""
+        """Return the write that gives back unused slots and starts; None if none is needed."""
         is_holder = any(each.worker_id == self._worker_id for each in record.holders)
         kept = min(max(grant.used, grant.slots), grant.stored or 0) if is_holder else 0
         if grant.unused_start and record.write == grant.write:
@@ -363,7 +386,10 @@ class Grants:
         return requests
 
     def release_times(self, now: float) -> dict[str, float]:
-        """Return when to give back each key's unused room, or to forget a key without any."""
+        """Return, by limit key, when to give back its unused slots and starts.
+
+        For a key that has none, the time is when to stop tracking the key.
+        """
         # Slots for which this worker has no thread would keep peers idle.
         has_too_many = sum(each.slots for each in self._grants.values()) > self._threads
         kept_for = 0 if has_too_many and self._roster.peers else self._idle_slot_seconds

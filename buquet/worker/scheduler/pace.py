@@ -13,13 +13,16 @@ from buquet.worker.scheduler.scans import Scans
 from buquet.worker.settings import Settings
 
 REVISION_CHECK_SECONDS = 0.025
-"""The pause between two reads of a local store's revision, which cost no request."""
+"""The pause between two checks of a local store's revision, a value that changes with each write.
+Such a check is almost free."""
 
 MAX_LISTED_KEYS_PER_SECOND = 5000
-"""How many keys per second polls may list on a store with a revision: a few percent of a core."""
+"""How many keys per second polls may list on a local store, where any write can trigger a poll.
+This keeps polling to a few percent of a core."""
 
 DOORBELL_READS_PER_POLL = 10
-"""How often an idle worker reads the doorbell per `poll_max`. Each peer adds one for the fleet."""
+"""How often a lone idle worker reads the doorbell per `poll_max`. A fleet shares these reads, and
+makes one more for each further worker."""
 
 MIN_DOORBELL_PAUSE_SECONDS = 0.1
 
@@ -36,7 +39,8 @@ class PollTimes(NamedTuple):
     poll_at: float
     read_at: float = math.inf
     revision_check_interval: float = math.inf
-    """The seconds between two reads of the store's revision, until the next plan."""
+    """The seconds between two checks of the store's revision (a value that changes with each
+    write), until these times are computed again."""
 
 
 class Pace:
@@ -103,7 +107,10 @@ class Pace:
         return PollTimes(poll_at, self._next_doorbell_read())
 
     def _pause_since_claim(self, moment: float) -> float:
-        """Return a pause that grows: half the time from the last claiming poll to `moment`."""
+        """Return half the time between the last poll that led to a claim and `moment`.
+
+        So the pause between polls grows while they find no work.
+        """
         return (moment - self.claiming_poll_at) / 2
 
     def _next_poll(self, pause: float) -> float:
@@ -129,7 +136,7 @@ class Pace:
         return self._scans.polled_at + min(max(pause, shortest), self._poll_max)
 
     def reset_clock(self, now: float) -> None:
-        """Restart the growing pause, after the store's clock was set back."""
+        """Make the pauses between polls short again, after the store's clock was set back."""
         self.claiming_poll_at = now
 
     def note_claim(self, candidate: Candidate) -> bool:

@@ -1,4 +1,4 @@
-"""Orders the due batches: by priority, then those at risk by deadline, then the oldest."""
+"""Orders the due batches: by priority, then those that may miss a deadline, then the oldest."""
 
 from __future__ import annotations
 
@@ -15,36 +15,44 @@ from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.roster import Roster
 
 RISK_MARGIN_SECONDS = 10.0
-"""A task is at risk if its deadline is nearer than this plus twice its expected wait."""
+"""A task is at risk of missing its deadline if the time left is less than this margin plus twice
+its expected wait."""
 
 MAX_URGENT_STARTS = 3
-"""How many tasks at risk may start ahead of each older task of their priority."""
+"""How many tasks that may miss their deadlines can jump the queue, for each start of the oldest
+task of their priority."""
 
 OVERTAKEN, OWN, OTHERS, CONTENDED = range(4)
-"""The tiers that order batches ahead of their age when the worker has peers: batches that their
-owner left behind, this worker's share, peers' shares, and batches in which a peer has claimed."""
+"""The tiers of batches when the worker has peers, best first. Within a priority, the tier counts
+before age. OVERTAKEN: an old batch in a peer's share, which that peer has left behind. OWN: this
+worker's share. OTHERS: peers' shares. CONTENDED: a peer has recently claimed in the batch."""
 
 
 class LaneKey(NamedTuple):
-    """The traits that a lane's candidates share. If its first candidate may not start, none may."""
+    """Identifies a lane by what its candidates have in common.
+
+    They wait for the same things, so if the lane's first candidate may not start, none may.
+    """
 
     priority: float
     ttl_class: int = 0
     kind: str = ""
-    """The kind of the tasks, if it has a shared limit or a limit per process."""
+    """The kind of the lane's tasks, if that kind has a shared or per-process limit; else empty."""
     limit: str = ""
-    """The key of a shared limit, while the worker is using it or asking for it."""
+    """The key of the tasks' shared limit, if the worker is using it or asking for it; else
+    empty."""
 
 
 LATE = LaneKey(-math.inf, kind="(late)")
 """The lane of the batches that are read only to expire their tasks."""
 
 WAITING = LaneKey(-math.inf, kind="(waiting)")
-"""The lane of the batches whose shared limit is known to stay closed. They are not queued."""
+"""The lane of the batches whose shared limit will have no room for a while. They stay in the table,
+but not in the ready queue."""
 
 
 class OccupiedSeconds(NamedTuple):
-    """The seconds for which one task occupies the fleet's threads, and occupies its limit."""
+    """How long one task keeps others waiting: for the fleet's threads, and for its limit."""
 
     pool: float
     limit: float
@@ -53,7 +61,8 @@ class OccupiedSeconds(NamedTuple):
 class _HeapItem(NamedTuple):
     negated_priority: int
     rank: float
-    """The candidate's tier; in the heaps of tasks at risk, its deadline."""
+    """The sort key after the priority. In a heap by age, it is the candidate's tier, such as `OWN`.
+    In a heap of tasks that may miss their deadlines, it is the deadline."""
     age: float | Place
     position: Position
     push_id: int
@@ -108,10 +117,11 @@ class ReadyQueue:
         self._push_ids, self._by_age, self._at_risk = {}, {}, {}
 
     def remove_reorderable(self, now: float) -> None:
-        """Keep the candidates whose place in the order can't have changed, and remove the rest.
+        """Remove the candidates whose position in the order may have changed, to be pushed again.
 
-        A candidate stays if it has no limit, is not at risk, and is in the tier `OWN` or `OTHERS`.
-        That keeps most of a long backlog, which would take too long to sort after each scan.
+        A candidate stays if it has no limit, is not at risk of missing its deadline, and is in the
+        tier `OWN` or `OTHERS`. That keeps most of a long backlog, which would take too long to sort
+        after each scan.
         """
         heaps, push_ids, reached = self._by_age, self._push_ids, self._reached[-1]
         safe_after = max([now + RISK_MARGIN_SECONDS, *self._latest_at_risk.values()])
@@ -135,7 +145,10 @@ class ReadyQueue:
         occupied: Callable[[Candidate], OccupiedSeconds],
         now: float,
     ) -> None:
-        """Find the latest deadline at risk in each priority. Earlier deadlines are at risk too."""
+        """Record, for each priority, the latest deadline that a task is at risk of missing.
+
+        All tasks of that priority with an earlier deadline count as at risk too.
+        """
         self._latest_at_risk, for_pool = {}, 0.0
         if all(each.deadline == math.inf for each in backlog):
             return
@@ -193,7 +206,10 @@ class ReadyQueue:
                     del heaps[name]
 
     def note_start(self, candidate: Candidate, tasks: int, may_start: MayStart) -> None:
-        """Count the tasks that are about to start, to limit how many may pass the oldest."""
+        """Record that `tasks` tasks of `candidate` are about to start.
+
+        This limits how many tasks with near deadlines may start ahead of the oldest batch.
+        """
         oldest = _first_startable(self._by_age, may_start)
         if oldest and oldest.candidate is candidate:
             self._urgent_starts = max(self._urgent_starts - MAX_URGENT_STARTS * tasks, 0)
@@ -203,7 +219,11 @@ class ReadyQueue:
             self._urgent_starts += tasks
 
     def note_listing(self) -> None:
-        """Record a new listing of the oldest entries, to detect those that peers left behind."""
+        """Record that the oldest entries have been listed again.
+
+        A peer's batch that this worker has passed over, and that two more listings still show,
+        counts as left behind by that peer.
+        """
         self._reached = [dict(self._reached[0]), *self._reached[:-1]]
 
 

@@ -14,10 +14,12 @@ from buquet.core.keys import Entry
 from buquet.ledger.doorbell import DoorbellReading
 
 DOORBELL_DISTRUST_SECONDS = 86400.0
-"""How long a worker distrusts the doorbell after it finds an entry without a ring."""
+"""How long a worker polls as if there were no doorbell, after it has found an entry for which
+nobody rang."""
 
 BUSY_DOORBELL_SECONDS = 4.0
-"""Once rings have covered this much time without a gap, a ring triggers no extra poll."""
+"""After the doorbell has been rung without a break for this long, the queue counts as busy. A
+further ring then triggers no extra poll."""
 
 
 class _Silence(NamedTuple):
@@ -48,13 +50,14 @@ class Rings:
     _busy_since: float = math.inf
     """Since when rings have covered new entries without a gap."""
     _next_cover_until: float = 0.0
-    """When the cover that follows a long cover would end. A writer that rings without reading may
-    overwrite that cover before this worker sees it."""
+    """If the last ring had a long cover: when the cover of the next ring would end. This worker may
+    never see that next ring, because another writer can overwrite it without reading it."""
     _silence: _Silence = field(factory=_Silence)
     _last_silence: _Silence = field(factory=_Silence)
-    """The silence before the last ring. The poll after that ring may find entries from then."""
+    """The period without rings that ended with the last ring. It is kept because the poll after
+    that ring may find entries that were written during the period."""
     _ring_awaited_since: float = math.inf
-    """The write time of the oldest entry whose ring may still come."""
+    """The write time of the oldest listed entry whose writer has not rung yet, but still may."""
 
     @property
     def covered_until(self) -> float:
@@ -110,7 +113,10 @@ class Rings:
         self._next_cover_until = 0.0
 
     def note_entry(self, entry: Entry, modified: datetime) -> None:
-        """Check whether a listed entry got the ring that it needed. Delayed entries need none."""
+        """Check whether a listed entry's writer rang. If it did not, distrust the doorbell.
+
+        A delayed entry needs no ring.
+        """
         if self.uses_revision or not self.is_readable:
             return
         written_at = modified.timestamp()

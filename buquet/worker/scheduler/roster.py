@@ -16,20 +16,21 @@ from buquet.core.keys import Entry
 from buquet.core.records import WorkerRecord
 
 TURN_SECONDS = 0.5
-"""The pause between two polls of the whole fleet, while there is work."""
+"""While there is work, workers take turns to poll, so that one of them polls this often."""
 
 ROSTER_REFRESH_SECONDS = 60.0
 """The pause between two reads of the roster while there is work."""
 
 STARTUP_SECONDS = 10.0
-"""How long a new worker reads the roster more often, since a deploy starts its peers with it."""
+"""For how long after its start a worker reads the other workers' records more often. In a deploy,
+its peers start at about the same time."""
 
 IDLE_ROSTER_REFRESH_SECONDS = 3600.0
 
 
 @frozen(order=True)
 class Seat:
-    """A worker's rank among the workers that serve a task type, and their number."""
+    """A worker's position (`rank`) among the `size` workers that serve a task type."""
 
     size: int = 1
     rank: int = 0
@@ -39,15 +40,16 @@ class Seat:
         return self.size == 1 or self.expiry_rank(batch_id) == 0
 
     def expiry_rank(self, batch_id: str) -> int:
-        """Return how many ranks this worker is behind the worker whose share holds the batch."""
+        """Return this worker's turn to expire a batch: 0 if it is in its share, then 1, 2, ..."""
         # Not by the first digits: those order the batches that are due at the same time.
         return (self.rank - int(batch_id[4:8], 16)) % self.size
 
     def next_turn(self, polled_at: float, pause: float, poll_max: float) -> float:
-        """Return this worker's last turn within `pause` of `polled_at`, or else its next turn.
+        """Return when this worker polls next, given that workers take turns.
 
-        Each worker has one turn per round. An idle worker takes one turn per `poll_max`, chosen so
-        that the polls of an idle fleet are evenly spaced too.
+        That is its last turn within `pause` of `polled_at`, or its next turn if there is none in
+        that time. Each worker has one turn per round. An idle worker takes one turn per `poll_max`,
+        chosen so that the polls of an idle fleet are evenly spaced too.
         """
         if self.size == 1:
             return polled_at + min(max(pause, TURN_SECONDS), poll_max)
@@ -79,7 +81,8 @@ class Roster:
     _seat_among_all: Seat = field(factory=Seat)
     read_at: float = 0.0
     is_needed: bool = False
-    """Whether the worker has read a batch or seen a new deadline since `read_at`."""
+    """Whether the list of workers has been used since `read_at`, for reading a batch or tracking a
+    deadline. If so, it is refreshed sooner."""
     is_stale: bool = False
     """Whether an unknown worker's claim has been seen since the last read."""
 
@@ -108,7 +111,10 @@ class Roster:
     def update(
         self, types: Collection[str], live: Collection[WorkerRecord] | None, now: float
     ) -> bool:
-        """Update the roster from `live`, unless that is None. Return whether the seats changed."""
+        """Replace the other workers' records with `live`, or keep them if `live` is None.
+
+        Return whether this worker's share of any task type has changed.
+        """
         self.read_at, self.is_needed, self.is_stale = now, False, False
         if live is not None:
             self.records = {each.id: each for each in live if each.id != self._worker_id}
@@ -140,5 +146,8 @@ class Roster:
         return self.seat(entry.task_type).owns(entry.batch_id)
 
     def seat(self, task_type: str) -> Seat:
-        """Return the worker's seat for a type; for an unserved type, the one with fewest peers."""
+        """Return this worker's position among the workers that serve a task type.
+
+        For a type that it does not serve, use the served type that has the fewest workers.
+        """
         return self._seats.get(task_type) or min(self._seats.values(), default=Seat())

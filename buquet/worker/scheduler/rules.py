@@ -1,4 +1,4 @@
-"""Decides whether a task may start and how many to prefetch, and estimates a task's cost."""
+"""Decides whether a task may start and how many to prefetch, and estimates how long tasks take."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from buquet.worker.scheduler.roster import Roster
 from buquet.worker.scheduler.usage import LocalLimit, Usage
 
 MAX_PREFETCH_PER_THREAD = 64
-"""The most tasks that a worker prefetches per thread, which a crash of the worker would delay."""
+"""The most tasks that a worker prefetches per thread. If it crashes, they all wait for its
+lease."""
 
 _UNLIMITED = Verdict(room=math.inf)
 
@@ -93,7 +94,7 @@ class Rules:
         return verdict if may_claim else Verdict(Reason.NOT_CLAIMING)
 
     def _is_paused(self, kind: str) -> bool:
-        """Return whether a type or a Django function is paused: by any name, or by its queue."""
+        """Return whether tasks of a kind are paused: by type, function, alias, queue or `*`."""
         names = kind.split(" ")
         handler, of_type = self.handlers.get(kind), self.handlers.get(names[0])
         pauses = [*names, handler.task_type if handler else kind, ALL_TASK_TYPES]

@@ -23,13 +23,15 @@ from buquet.worker.scheduler.roster import Roster
 from buquet.worker.scheduler.table import Table
 
 POLL_OVERLAP_SECONDS = 5.0
-"""How much polls of the newest keys overlap, since an entry is written after its due time."""
+"""With a long backlog, a poll lists only the entries due since the last poll, and this much
+earlier. The overlap is needed because an entry appears in the store a little after its due time."""
 
 CLOCK_ERROR_SECONDS = 0.5
-"""How far a process that has just connected may be ahead of the store's time."""
+"""How far ahead of the store's clock a process's estimate of it may be, just after connecting."""
 
 SHORT_PAGE_KEYS = 100
-"""The page size where few keys are of use, since parsing the others takes time."""
+"""The page size for listings in which few keys are likely to be needed. A full page would waste
+time on parsing the rest."""
 
 
 @define(eq=False)
@@ -41,7 +43,8 @@ class _Scan:
     begun: float
     limit: int
     is_whole: bool = True
-    """Whether the scan covers all due entries from the watermark on."""
+    """Whether the scan lists all due entries that the worker could run, not only the newest entries
+    or some lanes."""
     lanes: frozenset[LaneKey] = frozenset()
     """The lanes that the scan refills."""
     unseen: set[str] = field(factory=set)
@@ -64,11 +67,13 @@ class Scans:
     _roster: Roster
     _poll_max: float
     _is_remote: bool
-    """Whether requests cost money. Then only the owner of a delayed batch wakes for it."""
+    """Whether requests cost money, as on S3. If so, a batch that is not yet due enters the table
+    only if it is in this worker's share."""
     polled_at: float = 0.0
     _look_back_at: float = 0.0
     poll_needed_at: float = math.inf
-    """When polls must resume even without a ring, to find entries that were seen but not kept."""
+    """When to poll even if the doorbell is silent, to find the entries that were listed earlier but
+    left out of the table."""
     poll_size: int = 0
     """How many keys the last poll has listed."""
     _active: dict[ScanKind, _Scan] = field(factory=dict)
@@ -90,7 +95,7 @@ class Scans:
 
     @property
     def is_starting(self) -> bool:
-        """Whether the first look-back is under way, and there has been no poll."""
+        """Whether the worker's first scan of the whole index is under way, with no poll since."""
         scan = self._active.get(ScanKind.LOOK_BACK)
         return scan is not None and scan.begun == self.polled_at and scan.resume_at == math.inf
 
@@ -151,11 +156,11 @@ class Scans:
         scan.after = keys.seek("", scan.since, scan.until)
 
     def ensure_look_back_by(self, moment: float) -> None:
-        """Make the next look-back happen no later than `moment`."""
+        """Make the next scan of the whole index (look-back) happen no later than `moment`."""
         self._look_back_at = min(self._look_back_at, moment)
 
     def reset_clock(self, now: float) -> None:
-        """Make a poll and a look-back due at once, after the store's clock was set back."""
+        """Make a poll and a scan of the whole index due, after the store's clock was set back."""
         self.polled_at, self._look_back_at = now - self._poll_max, 0
 
     def merge(self, kind: ScanKind, page: Sequence[Listed], now: float) -> list[ListedEntry]:
@@ -241,7 +246,10 @@ class Scans:
         table.arrange(now)
 
     def fail(self, kind: ScanKind, now: float) -> None:
-        """Note that a scan has failed. Polls go on, even if older keys can't be listed."""
+        """Record that a scan has failed. A background scan resumes later; a poll starts afresh.
+
+        After a failed poll, polls list only the newest keys, in case older ones can't be listed.
+        """
         self._active[kind].resume_at = now + self._poll_max
         if kind is ScanKind.POLL:
             del self._active[kind]
@@ -250,5 +258,8 @@ class Scans:
 
 
 def _only_seems_delayed(entry: Entry, listed: Listed, now: float) -> bool:
-    """Return whether an entry may have been due when it was written. Listings round times down."""
+    """Return whether an entry seems to be in the future only because clocks are imprecise.
+
+    It may have been due when it was written. A listing rounds the write time down to a second.
+    """
     return entry.due <= min(now, listed.modified.timestamp() + 1) + CLOCK_ERROR_SECONDS

@@ -24,16 +24,18 @@ from buquet.worker.scheduler.roster import Roster
 from buquet.worker.scheduler.rules import Rules
 
 MAX_CANDIDATES = 5000
-"""How many due candidates are kept, in all lanes together. The waiting lane gets a fifth more."""
+"""How many due candidates are kept, in all lanes together. The `WAITING` lane, for batches whose
+shared limit has no room, may keep a fifth of this number in addition."""
 
 READS_PER_LISTING = 16
 """About how many reads cost as much as one listing."""
 
 MAX_HINTS = 200
-"""The most taken entries that a claim reports to other workers."""
+"""The most hashes of fully claimed entries that a claim stores in its batch, for peers to skip."""
 
 IGNORE_DROPPED_SECONDS = 60.0
-"""How long a dropped entry is ignored while it awaits its delete. After that, it is read again."""
+"""How long an obsolete entry is ignored in listings while it waits to be deleted. After that, it is
+read again."""
 
 _position = attrgetter("candidate.entry.position")
 
@@ -54,14 +56,15 @@ class Lane:
 
     first: Position | None = None
     last: Position | None = None
-    """The range of the lane's due candidates when the table was last arranged."""
+    """The index position of the lane's last due candidate, when the table was last arranged."""
     cut: Position | None = None
     """The position from which the lane's entries may be missing from memory."""
     tasks: int = 0
-    """About how many tasks the lane has, including any beyond the cut."""
+    """About how many tasks the lane has, including those whose entries did not fit in memory."""
     reads_left: float = math.inf
     refill_needed_at: float = math.inf
-    """The lane is refilled after `reads_left` more reads, or at this time."""
+    """When the lane's entries must be listed again. That happens sooner if `reads_left` reaches
+    0."""
     is_refilling: bool = False
 
     @property
@@ -103,7 +106,11 @@ class Table:
         self._trim_at = MAX_CANDIDATES
 
     def add(self, candidate: Candidate, now: float) -> TableRow | None:
-        """Add or replace a candidate, unless it is beyond a cut. Return None if it is of no use."""
+        """Add or replace a candidate, and return its row; None if it is not worth keeping.
+
+        A new candidate is not stored if it lies in the part of a long lane that is left out of
+        memory.
+        """
         entry = candidate.entry
         if candidate.is_unread and entry.key in self.limits_of_cut_entries:
             candidate = candidate._replace(limit=self.limits_of_cut_entries[entry.key])
@@ -127,7 +134,7 @@ class Table:
         return row
 
     def _classify(self, candidate: Candidate, now: float) -> TableRow | None:
-        """Give a candidate its lane. Return None if it is not worth keeping."""
+        """Return a row that puts a candidate in its lane; None if it is not worth keeping."""
         entry, kind, not_before = candidate.entry, candidate.kind, candidate.not_before
         verdict = self._rules.verdict(kind, candidate.limit, is_waiting=entry.is_waiting)
         if candidate.deadline <= now and (verdict.is_lasting or candidate.tasks == 1):
@@ -295,7 +302,7 @@ class Table:
         return {**due, WAITING: waiting}
 
     def _trim_waiting(self, rows: list[TableRow], now: float) -> list[TableRow]:
-        """Cut the waiting lane to the candidates that can start or expire soonest."""
+        """Shorten the `WAITING` lane to the candidates that can start or expire soonest."""
         lane, room = self.lanes[WAITING], math.ceil(MAX_CANDIDATES / 5)
         if len(rows) <= room:
             return rows
@@ -325,7 +332,7 @@ class Table:
     # --- Changes made by scans
 
     def begin_refill(self, now: float) -> tuple[list[LaneKey], Position, Position]:
-        """Lift the cuts of the lanes that need a refill. Return them, and the range to list.
+        """Mark the lanes that need to be listed again as refilling. Return them, and the range.
 
         The lanes of limit keys are refilled together: they may be hundreds, in the same pages.
         """
@@ -369,16 +376,19 @@ class Table:
     # knows of, so that one read spares the next worker all the others.
 
     def note_claim(self, key: str, tasks: int) -> None:
-        """Record a claim of `tasks` tasks. If they are the whole batch, add it to the hints."""
+        """Record a claim of `tasks` tasks. If that is the whole batch, tell peers to skip it."""
         if (row := self.rows.get(key)) and tasks == row.candidate.entry.count:
             self._hints[key] = _digest(key)
 
     def claim_hints(self) -> str:
-        """Return the digests of the entries in which nothing is left to claim."""
+        """Return hashes of the entries in which nothing is left to claim, separated by spaces."""
         return " ".join([*self._hints.values()][-MAX_HINTS:])
 
     def apply_claim_hints(self, hints: str, now: float, until: float) -> None:
-        """Postpone the candidates that `hints` report as taken, once each: a hint may be wrong."""
+        """Postpone reading the candidates that a peer's `hints` report as fully claimed.
+
+        A hint may be wrong, so each candidate is postponed only once.
+        """
         digests = set(hints.split(" ", MAX_HINTS))
         for key, row in tuple(self.rows.items()) if hints else ():
             each = row.candidate

@@ -47,7 +47,7 @@ class Reference:
 
     @classmethod
     def to(cls, value: object) -> Reference:
-        """Create a reference. Only `find` can tell whether it works in the other process."""
+        """Create a reference to `value`. It may not work in the child, where `find` then raises."""
         is_data = isinstance(value, str | list | tuple | set | frozenset | None)
         return cls(name_of(value), () if is_data else _globals_holding(value), try_dumps(value))
 
@@ -78,7 +78,7 @@ class WorkerParts:
 
     @property
     def hooks(self) -> dict[str, list[Hook]]:
-        """The hook lists that a child also runs, by their names in error messages."""
+        """The lists of hooks that a child also runs, keyed by the name that error messages use."""
         return {
             "middleware": self.middleware,
             "submit middleware": self.queue.intake.middleware,
@@ -106,7 +106,7 @@ class HandlerReference:
     middleware: list[Reference]
     """The middleware of the handler's registry."""
     options: dict[str, Reference]
-    """The options that matter in a child. The worker applies the others."""
+    """The handler's options that a child needs. The worker process applies the others itself."""
 
     @classmethod
     def to(cls, handler: Handler) -> HandlerReference:
@@ -211,7 +211,10 @@ def _unwrap_middleware(hook: Hook) -> Hook:
 
 
 def _main_script() -> Script | None:
-    """Return the main module, unless it lacks a main block: importing it would repeat its work."""
+    """Return the main script, for a child to import; None if it has no `__main__` guard.
+
+    Without that guard, importing the script would run its work again.
+    """
     main = sys.modules["__main__"]
     path = Path(getattr(main, "__file__", ""))
     if not path.is_file() or not _MAIN_BLOCK.search(path.read_bytes()):

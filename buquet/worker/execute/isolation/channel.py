@@ -28,10 +28,12 @@ TICK_SECONDS = 0.1
 
 # Windows lacks some signals, and producers import this module there.
 TIMEOUT_SIGNAL = getattr(signal, "SIGUSR2", signal.SIGTERM)
-"""Raises `TaskTimeout` in a child. Unlike a message, it interrupts a blocking system call."""
+"""The signal that raises `TaskTimeout` in a child. Unlike a message on the socket, a signal
+interrupts a blocking system call."""
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, getattr(signal, "SIGHUP", signal.SIGTERM))
-"""A platform may send these to every process. Only the worker acts on them."""
+"""The signals that stop a worker. A service manager may send them to its children too, but only the
+worker acts on them."""
 
 SCRIPT_MODULE = "__mp_main__"
 """The name of the worker's script in a child, as in `multiprocessing`."""
@@ -104,7 +106,11 @@ class Channel:
             pass
 
     def receive(self) -> Any:
-        """Return the next message, or None after an idle tick. Raise `EOFError` at the end."""
+        """Return the next message; None if nothing arrives for `TICK_SECONDS`.
+
+        Raises:
+            EOFError: if the other end has closed, or the connection is broken.
+        """
         try:
             while (body := self._pop_message()) is None:
                 piece = self._socket.recv(65536)

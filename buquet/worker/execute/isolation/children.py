@@ -40,7 +40,8 @@ REACTION_SECONDS = 3.0
 """How long a handler has to react to a timeout or a cancel request, before it is killed."""
 
 EXIT_SECONDS = 1.0
-"""How long a child that is being replaced has for its shutdown hooks. Its task waits for that."""
+"""How long a child that is being replaced has for its shutdown hooks. The result of its last task
+waits meanwhile."""
 
 SHUTDOWN_SECONDS = 3.0
 """How long idle children have for their shutdown hooks when the worker stops."""
@@ -59,10 +60,11 @@ class Aborted(Exception):
 
 
 class Child:
-    """A child process and its guard. One thread uses it at a time, but any may call `kill`.
+    """A child process, and the guard process that kills it if the worker dies.
 
-    Between attempts, the child is in the guard's process group. During an attempt, it leads its own
-    group, so that programs left by the attempt can be told from those of a startup hook.
+    One thread uses it at a time, but any may call `kill`. Between attempts, the child is in the
+    guard's process group. During an attempt, it leads its own group, so that programs left by the
+    attempt can be told from those of a startup hook.
 
     Raises:
         OSError: if the system can't start another process.
@@ -84,7 +86,7 @@ class Child:
 
     @property
     def is_alive(self) -> bool:
-        """Whether both the child and its guard are running."""
+        """Whether the child is running, and so is the guard that kills it if the worker dies."""
         return self._process.poll() is None and self._guard.poll() is None
 
     def load(self, blueprint: Blueprint, is_stopped: Callable[[], bool]) -> None:
@@ -142,7 +144,7 @@ class Child:
         raise TaskTimeout if attempt.is_interrupted else CancelledError(claim.task.id)
 
     def _receive(self) -> Any:
-        """Return the next message, or None after a tick.
+        """Return the child's next message; None if nothing arrives for `TICK_SECONDS`.
 
         Raises:
             EOFError: if the child has died, and all that it sent has been read.
@@ -168,7 +170,10 @@ class Child:
         self._channel.hang_up()
 
     def stop(self, seconds: float) -> int | None:
-        """Give the child time to exit, then kill what is left. Return its own exit code, if any."""
+        """Ask the child to exit, wait up to `seconds`, then kill it and its subprocesses.
+
+        Return its exit code if it has exited by itself.
+        """
         end = _monotonic() + seconds
         self.ask_to_exit()
         try:

@@ -45,11 +45,12 @@ class ErrorClass:
     qualname: str
     bases: list[ErrorClass]
     retry_class_matches: list[bool]
-    """One flag for each same-named class in `retry_on` and `give_up_on`: true for this class."""
+    """For each class in the handler's `retry_on` and `give_up_on` that has this class's name,
+    whether it is this very class. That lets the worker tell classes with one name apart."""
 
     @classmethod
     def of(cls, kind: type, handler: Handler) -> ErrorClass:
-        """Describe a class of the child."""
+        """Describe an exception class in the child, so that the worker can find the same class."""
         return cls(
             pickled=try_dumps(kind),
             module=str(kind.__module__).replace(SCRIPT_MODULE, "__main__"),
@@ -153,7 +154,7 @@ class PickledError:
 
 
 def _attributes(error: BaseException) -> dict[str, Any]:
-    """Return an error's attributes, including its slots and any delays that its class defines."""
+    """Return an error's attributes, including `__slots__` and a `RescheduleError`'s fields."""
     names = [name for name, _ in inspect.getmembers(type(error), inspect.ismemberdescriptor)]
     held = {name: value for name in names if (value := getattr(error, name, None)) is not None}
     if isinstance(error, RescheduleError):  # None too, or a class made anew would lack the field
