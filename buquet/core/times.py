@@ -157,7 +157,7 @@ def json_values(value: Any, *but: str) -> dict[str, Any]:
     )
 
 
-@lru_cache(maxsize=2048)  # enough for the tasks that a worker has claimed
+@lru_cache(maxsize=256)
 def rfc3339(moment: datetime) -> str:
     """Format a time as it is stored: in UTC, with microseconds."""
     # orjson is quicker, but leaves out a fraction of zero, and refuses subclasses.
