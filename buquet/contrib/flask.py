@@ -38,7 +38,7 @@ from buquet.handlers.handler import HandlerOptions
 from buquet.store.location import OPTIONS, QUEUE_OPTIONS, url_of
 from buquet.testing import sandbox
 from buquet.worker import Worker
-from buquet.worker.worker import loop_joiner_of
+from buquet.worker.worker import drain_starter_of
 
 logger = logging.getLogger(__name__)
 
@@ -161,7 +161,7 @@ class Buquet(Registry):
                 if queue.immediate is not None:
                     sandbox.add_worker_per_test(
                         queue.immediate,
-                        lambda: loop_joiner_of(self._make_worker_for_queue(queue, app)),
+                        lambda: drain_starter_of(self._make_worker_for_queue(queue, app)),
                     )
         return queue
 

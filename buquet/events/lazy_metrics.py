@@ -6,18 +6,18 @@ import os
 import sys
 from types import ModuleType
 
-MULTIPROCESS_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"
+MULTIPROCESS_DIR_ENV_VAR = "PROMETHEUS_MULTIPROC_DIR"
 """The environment variable that turns on prometheus_client's multiprocess mode."""
 
-is_command = False
+is_cli_process = False
 """Whether this process is the `buquet` command. If so, metrics are loaded only if they have a
 reader: prometheus_client is already imported, or PROMETHEUS_MULTIPROC_DIR is set."""
 
 
 def load() -> ModuleType | None:
     """Import and return the module `metrics`; None if nothing could read the metrics."""
-    has_reader = "prometheus_client" in sys.modules or MULTIPROCESS_VARIABLE in os.environ
-    if is_command and not has_reader:
+    has_reader = "prometheus_client" in sys.modules or MULTIPROCESS_DIR_ENV_VAR in os.environ
+    if is_cli_process and not has_reader:
         return None
     from buquet.events import metrics  # noqa: PLC0415
 

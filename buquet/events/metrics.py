@@ -209,14 +209,14 @@ def reset_sweep_gauges() -> None:
 
 def _set_gauge(gauge: Gauge, found: Mapping[str, float]) -> None:
     """Set a gauge to the values in `found`, by label. Labels of earlier calls fall back to 0."""
-    labels = _gauge_labels.setdefault(gauge, set())
+    labels = _seen_labels_by_gauge.setdefault(gauge, set())
     labels.update(found)
     with _fork_guard.lock:
         for label in tuple(labels):
             gauge.labels(label).set(found.get(label, 0))
 
 
-_gauge_labels: dict[Gauge, set[str]] = {}
+_seen_labels_by_gauge: dict[Gauge, set[str]] = {}
 
 
 def _seconds_since(moment: datetime | None, now: datetime) -> float:

@@ -82,7 +82,7 @@ class Reporter:
         own = self._registry_hooks(task, author)
         self._log_end(task, revision)
         for prefix, hook in tuple(self.finished.items()):
-            if task.task_type.startswith(prefix) and _has_run(task, revision):
+            if task.task_type.startswith(prefix) and _has_handler_ever_started(task, revision):
                 collect([hook], task, error.exception if error and error.is_failure else None)
         if event == "completed":
             collect(author.success + own.success, task)
@@ -175,7 +175,7 @@ def _state_after_retry(task: Task, retry: Revision, error: AttemptError | None) 
     )
 
 
-def _has_run(task: Task, end: Revision) -> bool:
+def _has_handler_ever_started(task: Task, end: Revision) -> bool:
     return task.attempt + task.reschedule_count > (
         end.details.get("reason") == EXPIRED_AFTER_CLAIM_REASON
     )

@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 from prometheus_client import REGISTRY, CollectorRegistry, multiprocess, start_http_server, values
 
 from buquet.errors import BuquetError
-from buquet.events.lazy_metrics import MULTIPROCESS_VARIABLE
+from buquet.events.lazy_metrics import MULTIPROCESS_DIR_ENV_VAR
 
 logger = logging.getLogger(__name__)
 
@@ -58,7 +58,10 @@ def serving_summed_metrics(
         registry = CollectorRegistry()
         multiprocess.MultiProcessCollector(registry, folder)
         serve(port, host, registry)
-        yield lambda number: {MULTIPROCESS_VARIABLE: folder, PROCESS_NUMBER_VARIABLE: str(number)}
+        yield lambda number: {
+            MULTIPROCESS_DIR_ENV_VAR: folder,
+            PROCESS_NUMBER_VARIABLE: str(number),
+        }
 
 
 def keep_metrics_in_shared_files() -> None:

@@ -43,15 +43,15 @@ from buquet.worker.execute.isolation.blueprint import (
     WorkerParts,
 )
 from buquet.worker.execute.isolation.channel import (
-    SCRIPT_MODULE,
+    CHILD_MAIN_MODULE_NAME,
     STOP_SIGNALS,
     TIMEOUT_SIGNAL,
     Channel,
     ClaimState,
-    Started,
+    StartupMessage,
     name_of,
 )
-from buquet.worker.execute.isolation.results import Finished, PickledError
+from buquet.worker.execute.isolation.results import AttemptResultMessage, PickledError
 from buquet.worker.execute.processes import current_folder, end_if_forked, flush_output
 from buquet.worker.execute.tracebacks import describe
 from buquet.worker.jobs import Claim
@@ -80,7 +80,9 @@ def main() -> None:
             for hook in parts.startup:
                 parts.queue.hooks.call(hook)
         except Exception as error:  # noqa: BLE001 -- the worker reports it
-            channel.send(Started(str(error) if isinstance(error, BuquetError) else describe(error)))
+            channel.send(
+                StartupMessage(str(error) if isinstance(error, BuquetError) else describe(error))
+            )
             return
         # Again, since the application may have installed handlers of its own.
         with parts.queue, signal_handlers(STOP_SIGNALS, lambda *_: None):
@@ -106,7 +108,7 @@ class _AttemptServer:
         """Run attempts until the worker closes the socket."""
         self._restore_process_state()
         threading.Thread(target=self._listen, name="buquet-listener", daemon=True).start()
-        self._channel.send(Started())
+        self._channel.send(StartupMessage())
         while self._run_next():
             pass
 
@@ -131,7 +133,7 @@ class _AttemptServer:
         with suppress(OSError):
             os.chdir(self._folder)
 
-    def _run_attempt(self, claim: Claim) -> Finished:
+    def _run_attempt(self, claim: Claim) -> AttemptResultMessage:
         parts = self._parts
         handler = parts.handlers.handler_of(claim.task)
         try:
@@ -142,9 +144,9 @@ class _AttemptServer:
                 self._is_interruptible = False
         except BaseException as error:  # noqa: BLE001 -- SystemExit is the handler's failure too
             end_if_forked(self._pid, error)
-            return Finished(failure=PickledError.of(error, handler))
+            return AttemptResultMessage(failure=PickledError.of(error, handler))
         end_if_forked(self._pid)
-        return Finished(output)
+        return AttemptResultMessage(output)
 
     def _interrupt(self, *_: object) -> None:
         if self._is_interruptible:
@@ -212,12 +214,12 @@ def _rebuild_worker(blueprint: Blueprint) -> WorkerParts:
 
 
 def _import_script(script: Script) -> None:
-    module = ModuleType(SCRIPT_MODULE)
+    module = ModuleType(CHILD_MAIN_MODULE_NAME)
     module.__file__ = script.path
-    sys.modules["__main__"] = sys.modules[SCRIPT_MODULE] = module
+    sys.modules["__main__"] = sys.modules[CHILD_MAIN_MODULE_NAME] = module
     if script.module is not None:  # for relative imports, and the names of task types
         module.__spec__ = importlib.util.spec_from_file_location(script.module, script.path)
-    SourceFileLoader(SCRIPT_MODULE, script.path).exec_module(module)
+    SourceFileLoader(CHILD_MAIN_MODULE_NAME, script.path).exec_module(module)
 
 
 def _find_or_build_worker(blueprint: Blueprint) -> Worker:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from buquet.clock import SystemClock
-from buquet.worker.execute.tracebacks import is_installed
+from buquet.worker.execute.tracebacks import is_library_file
 
 logger = logging.getLogger(__name__)
 
@@ -60,7 +60,9 @@ class SourceWatcher:
     def _watched_files(self) -> set[Path]:
         """Return the extra files, and those of imported modules outside installed packages."""
         names = {getattr(module, "__file__", None) for module in list(sys.modules.values())}
-        return {Path(name) for name in names if name and not is_installed(name)} | self._extra_files
+        return {
+            Path(name) for name in names if name and not is_library_file(name)
+        } | self._extra_files
 
 
 def files_in_traceback(error: BaseException) -> set[Path]:
@@ -73,7 +75,7 @@ def files_in_traceback(error: BaseException) -> set[Path]:
         frames = traceback.extract_tb(cause.__traceback__)
         found |= {Path(frame.filename) for frame in frames}
         cause = cause.__cause__ or cause.__context__
-    return {path for path in found if path.is_file() and not is_installed(str(path))}
+    return {path for path in found if path.is_file() and not is_library_file(str(path))}
 
 
 def _mtime_and_size(path: Path) -> tuple[int, int] | None:

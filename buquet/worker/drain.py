@@ -80,13 +80,13 @@ class Drain(Run):
         Raises:
             StoreError: if the store can't be reached.
         """
-        with self._registered(self.heartbeat.beat):
+        with self._registered_as_worker(self.heartbeat.beat):
             try:
                 self.poller.poll_once()
                 yield self
                 self.poller.raise_problem()
             finally:
-                self._end_claims()
+                self._release_remaining_claims()
 
     def report(self) -> RunReport:
         """Return the counts of this drain, and how many tasks are left."""
@@ -197,7 +197,7 @@ class Drain(Run):
             return False
         return self._rival_bid is None or (place, self._rank) < self._rival_bid
 
-    def note_due_times(self, ready: Iterable[str]) -> None:
+    def note_entry_due_times(self, ready: Iterable[str]) -> None:
         """Remember when entries are due, so that a wait for a retry does not sleep past them."""
         for entry in map(keys.parse_entry, ready if self._retries else ()):
             if entry and not entry.is_waiting and entry.task_type in self._registry.handlers:
@@ -217,7 +217,7 @@ class Drain(Run):
         if commit.new.unfinished:
             self._observed_batches.add(commit.new.id)
             self._update_batch_place(commit.new)
-            self.note_due_times([index.entry_of(commit.new).key])
+            self.note_entry_due_times([index.entry_of(commit.new).key])
 
     def _update_batch_place(self, batch: Batch) -> Place:
         pending = (each for each in batch.active if each.status is TaskStatus.PENDING)

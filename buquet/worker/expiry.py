@@ -23,17 +23,17 @@ from buquet.worker.hook_threads import HookThreads
 
 logger = logging.getLogger(__name__)
 
-REMOTE_THREADS = 32
+REMOTE_STORE_EXPIRY_THREADS = 32
 """How many batches are expired at a time on S3: a thousand then take under three seconds."""
 
-LOCAL_THREADS = 4
+LOCAL_STORE_EXPIRY_THREADS = 4
 
 MAX_WRITE_TRIES = 10
 
 FLEET_CACHE_SECONDS = 5.0
 """How long the workers' records are cached. They are needed to say why a task has expired."""
 
-MAX_WAIT_SECONDS = 60.0
+MAX_DEADLINE_WAIT_SECONDS = 60.0
 """The longest wait for the next deadline, since the clock may be reset meanwhile."""
 
 
@@ -46,7 +46,7 @@ class Expiry:
     _hook_threads: HookThreads
     _record: WorkerRecord
     """The worker's record as it was when the run started."""
-    _next_deadlines: dict[str, float] = field(factory=dict, init=False)
+    _next_deadline_by_entry: dict[str, float] = field(factory=dict, init=False)
     """The next deadline in each batch that was just read, by the key of its entry."""
     _fleet: tuple[WorkerRecord, ...] = field(default=(), init=False)
     _fleet_cached_until: float = field(default=0.0, init=False)
@@ -56,10 +56,10 @@ class Expiry:
         dispatcher = self._dispatcher
         while not dispatcher.is_closed:
             with dispatcher.scheduling() as scheduler:
-                late, next_in = scheduler.take_late(self._next_deadlines)
-            self._next_deadlines = {}
+                late, next_in = scheduler.take_entries_to_expire(self._next_deadline_by_entry)
+            self._next_deadline_by_entry = {}
             if not late:
-                dispatcher.expiry_timer.wait(min(max(next_in, 0.001), MAX_WAIT_SECONDS))
+                dispatcher.expiry_timer.wait(min(max(next_in, 0.001), MAX_DEADLINE_WAIT_SECONDS))
                 continue
             try:
                 self._expire_all(late)
@@ -74,7 +74,9 @@ class Expiry:
         store = self._ledger.store
         if any(each.entry.task_type not in self._record.task_types for each in late):
             self._read_fleet()
-        threads = LOCAL_THREADS if store.shares_commits else REMOTE_THREADS
+        threads = (
+            LOCAL_STORE_EXPIRY_THREADS if store.shares_commits else REMOTE_STORE_EXPIRY_THREADS
+        )
         for _ in act_on_each(self._expire_when_hooks_allow, late, name="expiry", threads=threads):
             pass
         store.flush()  # so that the next worker in line need not read them
@@ -110,12 +112,12 @@ class Expiry:
             if found is EntryState.EARLY:
                 return
             deadline = _next_deadline(batch, self._ledger.now()) if batch else math.inf
-        self._next_deadlines[entry.key] = deadline
+        self._next_deadline_by_entry[entry.key] = deadline
 
     def _expire_batch(self, current: Loaded) -> Batch | None:
         """Expire the late tasks of a batch, and return it."""
         ledger, worker_id = self._ledger, self._record.id
-        why_late = partial(self._why_late, index.entry_of(current.batch).limit)
+        why_late = partial(self._explain_expiry, index.entry_of(current.batch).limit)
         for _ in ledger.tries(MAX_WRITE_TRIES):
             facts = ledger.facts(worker_id)
             batch = ledger.dependencies.check(current.batch, facts)
@@ -132,7 +134,7 @@ class Expiry:
             current = result.current
         return current.batch
 
-    def _why_late(self, limit: str, task: Task) -> str:
+    def _explain_expiry(self, limit: str, task: Task) -> str:
         if task.task_type not in self._record.task_types:
             paused = self._ledger.control.last.paused
             return timing.why_late(task, paused, self._fleet, self._record.queue_by_type)

@@ -55,9 +55,10 @@ class Heartbeat:
     queue has schedules."""
     counters: Counter[str] = field(factory=Counter, init=False)
     """How many tasks the worker has completed, failed and so on. Each beat publishes the counts."""
-    _end_counts: Counter[tuple[int, TaskStatus]] = field(factory=Counter, init=False)
-    """How many tasks have ended, by minute and status."""
-    _recent_ends: deque[tuple[str, datetime]] = field(
+    _ended_by_minute_and_status: Counter[tuple[int, TaskStatus]] = field(
+        factory=Counter, init=False
+    )
+    _recently_ended_tasks: deque[tuple[str, datetime]] = field(
         factory=lambda: deque(maxlen=RECENT_TASKS), init=False
     )
     """The tasks that have ended most recently, for the worker's record. Listings of recent tasks
@@ -74,18 +75,18 @@ class Heartbeat:
         """Count a revision of a task, if it completes, fails or expires the task."""
         if revision.status in _COUNTED_STATUSES:
             # Unlike +=, this misses none if another thread counts at the same time.
-            self._end_counts.update(((minute_of(revision.at), revision.status),))
-            self._recent_ends.append((task.id, revision.at))
+            self._ended_by_minute_and_status.update(((minute_of(revision.at), revision.status),))
+            self._recently_ended_tasks.append((task.id, revision.at))
 
     def _ended_per_minute(self, now: datetime) -> tuple[Ended, ...]:
         """Return how many tasks ended in the last hour, by minute, and forget older ones."""
         earliest = minute_of(now) - ENDED_HISTORY_MINUTES
         found: dict[int, dict[str, Any]] = {}
-        for (minute, status), number in sorted(self._end_counts.copy().items()):
+        for (minute, status), number in sorted(self._ended_by_minute_and_status.copy().items()):
             if minute > earliest:
                 found.setdefault(minute, {})[status] = number
             else:
-                del self._end_counts[minute, status]
+                del self._ended_by_minute_and_status[minute, status]
         return tuple(Ended(minute, **numbers) for minute, numbers in found.items())
 
     def beat(self) -> None:
@@ -117,7 +118,7 @@ class Heartbeat:
             unrung_at=datetime.fromtimestamp(status.unrung_at, UTC) if status.unrung_at else None,
             counters=dict(self.counters),
             ended=self._ended_per_minute(now),
-            recent=self._recent_batches(),
+            recent=self._recent_end_time_by_batch(),
         )
         self._etag = self._ledger.workers.write(self._record, self._etag)
         # With a margin, since the clocks of others may be a little ahead.
@@ -126,14 +127,15 @@ class Heartbeat:
         self._lease.expires_at = until
         self._has_lapsed = False
 
-    def _recent_batches(self) -> dict[str, int]:
+    def _recent_end_time_by_batch(self) -> dict[str, int]:
         return {
-            batch_id_of_task(each): int(at.timestamp()) for each, at in self._recent_ends.copy()
+            batch_id_of_task(each): int(at.timestamp())
+            for each, at in self._recently_ended_tasks.copy()
         }
 
     def save_recent_batches(self) -> None:
         """Save the ids of recent batches, so that task lists find them after the worker stops."""
-        if recent := self._recent_batches():
+        if recent := self._recent_end_time_by_batch():
             self._ledger.workers.add_to_stopped_workers(
                 evolve(self._record, recent=recent), RECENT_TASKS
             )

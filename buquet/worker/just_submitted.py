@@ -42,7 +42,7 @@ class JustSubmitted:
     def note_page(self, page: Sequence[Listed]) -> None:
         """Remember the listed entries that are almost due. A drain also records all due times."""
         if self._drain_order:
-            self._drain_order.note_due_times(each.key for each in page)
+            self._drain_order.note_entry_due_times(each.key for each in page)
         for listed in page if self._polled_at < self._until else ():
             entry = keys.parse_entry(listed.key)
             if entry and not entry.is_waiting and self._polled_at < entry.due <= self._until:

@@ -17,7 +17,7 @@ from buquet.core.slots import LimitRecord
 from buquet.handlers.limit import Limit
 from buquet.ledger.reader import Loaded
 
-REREAD_SECONDS = 5.0
+REREAD_PAUSE_SECONDS = 5.0
 """The pause before a batch or a limit is read again, after a read that failed or found nothing."""
 
 
@@ -34,14 +34,14 @@ class Reason(Enum):
     """The worker is stopping, its lease is running out, or a task has to run alone."""
 
 
-class Verdict(NamedTuple):
+class MayStartVerdict(NamedTuple):
     """The answer to whether a task may start. It may if `reason` is None."""
 
     reason: Reason | None = None
     until: float = math.inf
     """When the task may start, or should be checked again. Infinite if no such time is known, as
     when it waits for another task to end."""
-    is_lasting: bool = False
+    is_long_wait: bool = False
     """Whether the wait is long enough to take the task out of the ready queue."""
     room: float = 0
     """How many such tasks may be claimed now, without asking the store for more slots or starts."""
@@ -70,7 +70,7 @@ class Candidate(NamedTuple):
     is_own: bool = False
     """Whether this process has submitted or read the batch. If so, it counts as part of this
     worker's share."""
-    is_taken: bool = False
+    is_fully_claimed: bool = False
     """Whether all tasks of the batch are claimed."""
     contended_until: float = 0.0
     """Until when this worker prefers other batches, because a peer has claimed tasks in this
@@ -109,7 +109,7 @@ class Candidate(NamedTuple):
             limit=entry.limit if pending else "",
             is_unread=False,
             is_own=True,
-            is_taken=not pending,
+            is_fully_claimed=not pending,
         )
 
 
@@ -125,7 +125,7 @@ class DrainOrder(Protocol):
     def may_claim_next(self, batch: Batch, *, with_result: bool) -> bool:
         """Return whether the write of a batch may claim its next task."""
 
-    def note_due_times(self, ready: Iterable[str]) -> None:
+    def note_entry_due_times(self, ready: Iterable[str]) -> None:
         """Record the due times of the entries whose keys are in `ready`."""
 
 
@@ -136,7 +136,7 @@ class Reservation(NamedTuple):
     entry_key: str = ""
     limit: str = ""
     starts: Sequence[float] = ()
-    lease_lapses: int = 0
+    lease_lapse_count: int = 0
     is_limited: bool = False
     """Whether the tasks have a shared limit, or a limit per process."""
 
@@ -223,4 +223,4 @@ class LimitWrite(NamedTuple):
     slots: int | None
     starts: Sequence[float]
     begun: float
-    lease_lapses: int
+    lease_lapse_count: int

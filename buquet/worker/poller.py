@@ -70,17 +70,17 @@ class Poller:
     def step(self, spawn: Spawn = lambda scan: scan()) -> PollPlan:
         """Write overdue results, make the scans that are due, and return the scheduler's plan."""
         self._dispatcher.release_idle_slots()
-        flush_in = self._claims.flush_in()
+        seconds_until_flush = self._claims.seconds_until_flush()
         if self._ledger.now().timestamp() >= self._read_doorbell_at:
             self._read_doorbell()
-        pause = min(flush_in, self._dispatcher.backoff.left() or math.inf)
+        pause = min(seconds_until_flush, self._dispatcher.backoff.left() or math.inf)
         wake_at = self._ledger.now().timestamp() + pause
         with self._dispatcher.scheduling() as scheduler:
             plan = scheduler.plan()
         self._read_doorbell_at = (
             0 if plan.revision_check_interval < math.inf else plan.read_doorbell_at
         )
-        if flush_in <= 0:
+        if seconds_until_flush <= 0:
             self._claims.flush()
         for kind in plan.scans:
             if kind is ScanKind.POLL:

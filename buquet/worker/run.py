@@ -29,7 +29,7 @@ from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatches
 from buquet.worker.claim.claims import Claims
 from buquet.worker.claim.read import read_and_claim
 from buquet.worker.claim.shared_limits import SharedLimits
-from buquet.worker.claim.write import write_waiting
+from buquet.worker.claim.write import write_waiting_results
 from buquet.worker.dispatcher import Chore, Dispatcher, Job
 from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.execute.processes import end_if_forked
@@ -107,7 +107,7 @@ class Run(Forkable):
         """Whether the run reacts to `stop`. It does not during startup and shutdown hooks."""
         self._set_up_claiming(registry, drain_order)
         self._set_up_polling()
-        self._set_up_running()
+        self._set_up_task_runner()
         self._set_up_services()
 
     def _set_up_claiming(
@@ -166,7 +166,7 @@ class Run(Forkable):
             health_file=HealthFile(health_path) if health_path else None,
         )
 
-    def _set_up_running(self) -> None:
+    def _set_up_task_runner(self) -> None:
         self.threads = Threads(self._ledger.store.clock, self.timer)
         self.watchdog = Watchdog(self._ledger.store.clock, self._abandon)
         self._runner = Runner(
@@ -176,7 +176,7 @@ class Run(Forkable):
             lease=self.lease,
             watchdog=self.watchdog,
             hooks=self._hooks,
-            defers_outdated=self.has_pool,
+            defers_tasks_for_newer_code=self.has_pool,
             children=self._children,
         )
 
@@ -206,7 +206,7 @@ class Run(Forkable):
                 self._children.check(stop.is_set)
             retry_until_available(self.heartbeat.beat, self._ledger.store.clock, stop)
 
-        with self._children or nullcontext(), self._registered(first_beat):
+        with self._children or nullcontext(), self._registered_as_worker(first_beat):
             try:
                 self._start_threads()
                 if self.heartbeat.control.has_schedules:  # this worker may end before it sweeps
@@ -242,7 +242,7 @@ class Run(Forkable):
         is_one_too_many = most is not None and number > most
         outcome = released(claim) if is_one_too_many else self._runner.run(claim)
         if outcome is None:
-            self.threads.note_lost_thread_ended()
+            self.threads.note_abandoned_thread_ended()
             return False
         self._finish(outcome)
         del outcome  # its traceback leads back to this frame, and the cycle would keep both
@@ -260,7 +260,7 @@ class Run(Forkable):
     # --- begin and end
 
     @contextmanager
-    def _registered(self, first_beat: Callable[[], object]) -> Iterator[None]:
+    def _registered_as_worker(self, first_beat: Callable[[], object]) -> Iterator[None]:
         """Call the startup hooks and register the worker; undo both when the block ends."""
         self._start_up(first_beat)
         self._ledger.observers.extend(self._observers)
@@ -304,7 +304,7 @@ class Run(Forkable):
     def _start_threads(self) -> None:
         metrics.initialize_counters(self._registry.handlers)
         for _ in range(self._settings.threads):
-            self.threads.start_in_pool(self._serve)
+            self.threads.start_in_pool(self._do_jobs_until_closed)
         start, stop_sweeps = self.threads.start_service, self._ledger.store.clock.event()
         start("heartbeat", self.heartbeat.run, self.heartbeat.stop)
         start("watchdog", self.watchdog.run, self.watchdog.stop)
@@ -334,12 +334,12 @@ class Run(Forkable):
                 logger.warning("No longer waiting for running tasks. Released: %d.", running)
             if self._children is not None:
                 self._children.close()  # first, or another worker could start their tasks too
-            self._end_claims()
+            self._release_remaining_claims()
         finally:
             self.threads.stop_services(SERVICE_STOP_SECONDS)
             self._queue.hooks.call_later(self._hook_threads.take_remaining())
 
-    def _end_claims(self) -> None:
+    def _release_remaining_claims(self) -> None:
         """Release all remaining claims, and wait a moment for writes in progress."""
         left = self.claims.all()
         for claim in left:
@@ -382,15 +382,15 @@ class Run(Forkable):
 
     # --- threads
 
-    def _serve(self) -> None:
+    def _do_jobs_until_closed(self) -> None:
         """Do jobs until the dispatcher closes. Each pool thread runs this."""
-        while self._do_next():
+        while self._do_next_job():
             try:
                 self._queue.hooks.run_pending()
             finally:
                 end_if_forked(self._pid)
 
-    def _do_next(self) -> bool:
+    def _do_next_job(self) -> bool:
         """Do the next job; return whether there may be more for this thread.
 
         This is a separate method so that no variable keeps a task's input alive while the thread
@@ -405,7 +405,7 @@ class Run(Forkable):
             return self.dispatcher.next()
         job = self.dispatcher.next(block=False)
         if not isinstance(job, Claim):
-            write_waiting(self._context)
+            write_waiting_results(self._context)
         return job or self.dispatcher.next()
 
     def _abandon(self, attempt: TimedAttempt) -> None:
@@ -422,7 +422,7 @@ class Run(Forkable):
         def serve() -> None:
             self.heartbeat.counters["lost_threads"] += 1
             self._finish(self._runner.timed_out(attempt.claim))
-            self._serve()
+            self._do_jobs_until_closed()
 
         self.threads.replace(attempt.thread, serve)
         if self.threads.lost > self._settings.threads:

@@ -16,10 +16,10 @@ from buquet.core.times import Duration, format_duration, seconds
 from buquet.errors import ConfigurationError, InvalidOptions
 from buquet.handlers.handler import DEFAULT_QUEUE, Handler
 
-THREADS = 8
-LEASE = timedelta(seconds=60)
-GRACE = timedelta(seconds=30)
-POLL_MAX = timedelta(seconds=5)
+DEFAULT_THREADS = 8
+DEFAULT_LEASE = timedelta(seconds=60)
+DEFAULT_GRACE = timedelta(seconds=30)
+DEFAULT_POLL_MAX = timedelta(seconds=5)
 
 MAX_DURATION = timedelta(days=1)
 """The upper bound of each duration setting, except `prune_after`."""
@@ -44,7 +44,7 @@ class Settings:
     poll_max: timedelta = field(converter=_as_timedelta)
     sweep_interval: timedelta | None = field(converter=_as_timedelta)
     prune_after: timedelta | None = field(default=None, converter=_as_timedelta)
-    grace: timedelta = field(default=GRACE, converter=_as_timedelta)
+    grace: timedelta = field(default=DEFAULT_GRACE, converter=_as_timedelta)
     """How long running tasks may take to finish when the worker stops."""
     queue_names: Collection[str] | None = None
     task_types: tuple[str, ...] | None = None

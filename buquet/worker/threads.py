@@ -11,7 +11,7 @@ from itertools import count
 from buquet.clock import Clock
 from buquet.worker.timer import Timer
 
-JOIN_STEP_SECONDS = 1.0
+THREAD_JOIN_STEP_SECONDS = 1.0
 """The longest single wait for the pool, so that the main thread can handle signals in between."""
 
 
@@ -93,7 +93,7 @@ class Threads:
             self.lost += 1
         self._leave_pool(thread)
 
-    def note_lost_thread_ended(self) -> None:
+    def note_abandoned_thread_ended(self) -> None:
         """Note that an abandoned thread has finished its task, and will end."""
         with self._lock:
             self.lost -= 1
@@ -102,9 +102,9 @@ class Threads:
         """Wait for the pool to end. Return whether it did within the grace period."""
         left = grace.total_seconds()
         while self._pool and left > 0:
-            if self._pool_has_ended.wait(min(left, JOIN_STEP_SECONDS)):
+            if self._pool_has_ended.wait(min(left, THREAD_JOIN_STEP_SECONDS)):
                 break
-            left -= JOIN_STEP_SECONDS
+            left -= THREAD_JOIN_STEP_SECONDS
         return not self._pool
 
     def skip_grace(self) -> None:

@@ -34,7 +34,14 @@ from buquet.worker.execute.processes import importing
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.report import RunReport
 from buquet.worker.run import Run, retry_until_available
-from buquet.worker.settings import GRACE, LEASE, POLL_MAX, THREADS, Settings, selected_types
+from buquet.worker.settings import (
+    DEFAULT_GRACE,
+    DEFAULT_LEASE,
+    DEFAULT_POLL_MAX,
+    DEFAULT_THREADS,
+    Settings,
+    selected_types,
+)
 from buquet.worker.signals import signal_handlers
 
 logger = logging.getLogger(__name__)
@@ -78,11 +85,11 @@ class Worker(HookDecorators):
         queue: Queue,
         *registries: Registry,
         queue_names: Collection[str] | None = None,
-        threads: int = THREADS,
-        lease: Duration = LEASE,
-        grace: Duration = GRACE,
+        threads: int = DEFAULT_THREADS,
+        lease: Duration = DEFAULT_LEASE,
+        grace: Duration = DEFAULT_GRACE,
         poll_min: Duration | None = None,
-        poll_max: Duration = POLL_MAX,
+        poll_max: Duration = DEFAULT_POLL_MAX,
         sweep_interval: Duration | None = timedelta(seconds=60),
         prune_after: Duration | None = None,
         check: bool = True,
@@ -116,10 +123,10 @@ class Worker(HookDecorators):
         """The startup and shutdown hooks that come from the worker's registries."""
         self._lock = threading.RLock()  # in immediate mode, several threads may start it at once
         renew_lock_after_fork(self, threading.RLock)
-        self._adopt_declarations()
+        self._register_new_declarations()
         self._stop = queue.store.clock.event()
         if queue.immediate is not None:
-            queue.immediate.workers.append(self._join)
+            queue.immediate.workers.append(self._running_drain_in)
         self._run: Run | None = None
         self._called_startup_hooks: list[Callable[..., object]] = []
         """In immediate mode, the startup hooks that have been called."""
@@ -187,7 +194,7 @@ class Worker(HookDecorators):
     def task_types(self) -> tuple[str, ...]:
         """The task types that it serves."""
         with self._lock:
-            self._adopt_declarations()
+            self._register_new_declarations()
         return selected_types(self._registry.handlers, self.settings)
 
     @property
@@ -195,7 +202,7 @@ class Worker(HookDecorators):
         """The ids of the tasks that it has claimed."""
         return tuple(claim.task.id for claim in self._run.claims.all()) if self._run else ()
 
-    def _adopt_declarations(self) -> None:
+    def _register_new_declarations(self) -> None:
         """Register the tasks and hooks that the registries have declared since the last call."""
         for registry in with_included(self._registries):
             for event in _LIFECYCLE_EVENTS:
@@ -327,8 +334,8 @@ class Worker(HookDecorators):
         """
         loop = Loop()
         with loop.collecting():
-            with self._join(loop, retries=retries) as run:
-                loop.drain(self._join, run)
+            with self._running_drain_in(loop, retries=retries) as run:
+                loop.drain(self._running_drain_in, run)
             loop.run()  # what shutdown hooks have submitted in immediate mode
         for task_id, error in run.errors.items() if raise_errors else ():
             if task_id in run.failed or not retries:
@@ -336,7 +343,7 @@ class Worker(HookDecorators):
         return run.report()
 
     @contextmanager
-    def _join(self, loop: Loop, *, retries: bool = False) -> Iterator[Drain]:
+    def _running_drain_in(self, loop: Loop, *, retries: bool = False) -> Iterator[Drain]:
         """Start a drain of this worker for `loop`, and keep it running within the block."""
         self._require_handlers()
         self._check_store()
@@ -357,7 +364,7 @@ class Worker(HookDecorators):
 
     def _run_startup_hooks_once(self, immediate: Immediate) -> None:
         """In immediate mode, call each startup hook once, and defer the shutdown hooks."""
-        is_fallback = self._join not in immediate.workers
+        is_fallback = self._running_drain_in not in immediate.workers
         for hook in self._hooks_for(self.task_types).startup:
             was_called_elsewhere = is_fallback and hook in immediate.started
             if not (hook in self._called_startup_hooks or was_called_elsewhere):
@@ -446,12 +453,12 @@ class Worker(HookDecorators):
             yield
 
 
-def loop_joiner_of(worker: Worker) -> WorkerStarter:
+def drain_starter_of(worker: Worker) -> WorkerStarter:
     """Return the function that starts a drain of `worker` in a `Loop`.
 
     This is not a method of `Worker`, so that it stays out of the public interface.
     """
-    return worker._join  # noqa: SLF001
+    return worker._running_drain_in  # noqa: SLF001
 
 
 def worker_parts_of(worker: Worker, task_types: Collection[str] | None = None) -> WorkerParts:

@@ -246,8 +246,8 @@ class Scene:
         wait_until(self.over.is_set)
 
     def hang(self):
-        self.patch.setattr(watchdog, "REACTION_SECONDS", 0.05)
-        self.patch.setattr(watchdog, "RETRY_SECONDS", 0.05)
+        self.patch.setattr(watchdog, "GRACE_BEFORE_ABANDON_SECONDS", 0.05)
+        self.patch.setattr(watchdog, "REPLACE_THREAD_RETRY_SECONDS", 0.05)
         self.over.wait(30)
 
 

@@ -8,13 +8,13 @@ import pytest
 from buquet import RetryPolicy
 from buquet.core import doorbell
 from buquet.core.keys import DOORBELL
-from buquet.worker.scheduler.pace import DOORBELL_TRIAL_SECONDS
+from buquet.worker.scheduler.pace import AWAIT_FIRST_RING_SECONDS
 from tests.fleet.fleet import measure
 from tests.fleet.test_order import CLAIM, POLL_MAX
 
 LONG = pytest.mark.long
 DAY = 86400
-WARM = DOORBELL_TRIAL_SECONDS + 10
+WARM = AWAIT_FIRST_RING_SECONDS + 10
 
 
 @pytest.fixture

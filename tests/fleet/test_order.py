@@ -167,8 +167,8 @@ def test_a_rare_type_in_the_share_of_a_stuck_worker_is_not_left_behind(fleet):
     fleet.start(threads=1, types=["work", "rare"])
     fleet.submit(10)
     fleet.run(6)
-    seat = fleet.workers[1]._run.dispatcher._scheduler._roster.seat("rare")
-    while seat.owns(rare := fleet.submit(0, "rare")):
+    position = fleet.workers[1]._run.dispatcher._scheduler._roster.fleet_position("rare")
+    while position.owns(rare := fleet.submit(0, "rare")):
         pass
     for _ in range(200):
         fleet.submit(1)

@@ -37,13 +37,13 @@ small_table = test_order.small_table
 RENAMED = {(test_waiting.__name__, "limited"): "limited_in_a_small_table"}
 
 
-def _without_hidden_tasks(assess_risk, queue, backlog, *rest):
+def _without_hidden_tasks(assess_deadline_risk, queue, backlog, *rest):
     known = [each._replace(tasks=min(each.tasks, each.entry.count)) for each in backlog]
-    assess_risk(queue, known, *rest)
+    assess_deadline_risk(queue, known, *rest)
 
 
 def _whatever_the_deadline(remove_reorderable, queue, now):
-    with mock.patch.object(ready_queue, "RISK_MARGIN_SECONDS", -math.inf):
+    with mock.patch.object(ready_queue, "DEADLINE_RISK_MARGIN_SECONDS", -math.inf):
         remove_reorderable(altered(queue, "_latest_at_risk", {}), now)
 
 
@@ -85,7 +85,7 @@ def noticed(name, target, replacement, test, **case):
 FAULTS = [
     noticed(
         "all workers poll in the same turn",
-        f"{ROSTER}.Seat.next_turn",
+        f"{ROSTER}.FleetPosition.next_turn_to_poll",
         with_altered("rank", 0),
         test_cost.test_steady_traffic_costs_the_same_for_any_fleet,
         workers=4,
@@ -93,7 +93,7 @@ FAULTS = [
     ),
     noticed(
         "each worker owns every batch",
-        f"{ROSTER}.Seat.owns",
+        f"{ROSTER}.FleetPosition.owns",
         returns(True),
         test_cost.test_workers_divide_a_backlog,
     ),
@@ -119,19 +119,19 @@ FAULTS = [
     ),
     noticed(
         "tasks at risk take every start",
-        f"{QUEUE}.MAX_URGENT_STARTS",
+        f"{QUEUE}.MAX_URGENT_QUEUE_JUMPS",
         300,
         test_order.test_tasks_at_risk_run_by_deadline_and_leave_every_fourth_start,
     ),
     noticed(
         "tasks beyond a cut put no deadline at risk",
-        f"{QUEUE}.ReadyQueue.assess_risk",
+        f"{QUEUE}.ReadyQueue.assess_deadline_risk",
         _without_hidden_tasks,
         test_order.test_what_is_urgent_takes_the_next_free_thread,
     ),
     noticed(
         "batches that were left behind stay behind",
-        f"{QUEUE}.ReadyQueue._tier",
+        f"{QUEUE}.ReadyQueue._ownership_tier",
         with_altered("_reached", [{}]),
         test_order.test_a_rare_type_in_the_share_of_a_stuck_worker_is_not_left_behind,
     ),
@@ -156,7 +156,7 @@ FAULTS = [
     ),
     noticed(
         "lower priorities do not wait for a refill",
-        f"{SCHEDULER}.Scheduler._is_worth_waiting_for",
+        f"{SCHEDULER}.Scheduler._is_refill_worth_waiting_for",
         returns(False),
         test_order.test_lower_priorities_wait_while_more_of_a_higher_one_is_listed,
     ),
@@ -175,7 +175,7 @@ FAULTS = [
     ),
     noticed(
         "a batch that is held is not read again for a new entry",
-        "worker.claim.read._open_batch",
+        "worker.claim.read._read_claimable_batch",
         _as_already_held,
         test_finding.test_a_replay_in_a_batch_that_the_worker_holds,
     ),
@@ -231,7 +231,7 @@ FAULTS = [
     ),
     noticed(
         "each ring on a busy queue makes all workers poll",
-        f"{RINGS}.BUSY_DOORBELL_SECONDS",
+        f"{RINGS}.RINGING_UNTIL_BUSY_SECONDS",
         math.inf,
         test_doorbell.test_steady_traffic_of_producers_that_do_not_ring_or_cannot_read,
         workers=4,

@@ -62,7 +62,7 @@ def test_a_run(url, monkeypatch):
                 assert not isinstance(job, CallHooks)
                 run.do(job)
 
-        with run._registered(run.heartbeat.beat):
+        with run._registered_as_worker(run.heartbeat.beat):
             calls = calls_per_task(work)
 
         assert len(list(queue.list("completed"))) == TASKS

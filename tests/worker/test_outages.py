@@ -257,7 +257,7 @@ def test_a_batch_that_cannot_be_written_costs_the_tasks_of_others_no_lease(
     assert claims["good"].cancel_requested
 
     world.store.put(key, sound.body)
-    assert run.claims.flush_in() == 1
+    assert run.claims.seconds_until_flush() == 1
     world.clock.advance(seconds=1)
     run.claims.flush()
     assert queue.get(bad.id).output == "done"
@@ -405,7 +405,7 @@ def test_a_stop_while_each_call_takes_long_and_fails_does_not_take_long_for_each
     store.before = time_out
     begun = world.clock.monotonic()
     run.claims.release(run.dispatcher.close())
-    run._end_claims()
+    run._release_remaining_claims()
 
     assert world.clock.monotonic() - begun <= 4 * 15
     assert run.claims.count_batches_with_unwritten_results() == 20
@@ -445,7 +445,7 @@ def test_a_result_outlasts_a_week_of_outage(world, store, caplog):
     for _ in range(7 * 24 * 7):  # more failures than a float has exponents
         world.clock.advance(hours=1 / 7)
         run.poller.step()
-    assert 0 < run.claims.flush_in() <= 10
+    assert 0 < run.claims.seconds_until_flush() <= 10
     store.before = well
     world.clock.advance(seconds=10)
     run.poller.step()

@@ -127,7 +127,7 @@ def test_a_stop_at_the_start_of_a_poll_is_not_lost_until_the_next() -> None:
     world = World(FakeClock(sleeping_advances=False))
     worker = world.worker(threads=1, sweep_interval=None, poll_max=timedelta(hours=1))
     run = worker._new_run()
-    run.claims.flush_in = lambda: worker.stop() or 3600  # type: ignore[method-assign]
+    run.claims.seconds_until_flush = lambda: worker.stop() or 3600  # type: ignore[method-assign]
 
     assert ends_soon(started(lambda: run.work(worker._stop)))
 

@@ -34,7 +34,7 @@ def queue() -> Queue:
 
 @pytest.fixture(autouse=True)
 def quick_to_give_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("buquet.worker.execute.watchdog.REACTION_SECONDS", 0.2)
+    monkeypatch.setattr("buquet.worker.execute.watchdog.GRACE_BEFORE_ABANDON_SECONDS", 0.2)
 
 
 @contextmanager
@@ -172,7 +172,7 @@ def test_a_thread_that_does_not_react_is_replaced_and_its_late_result_dropped(
 def test_stuck_threads_are_replaced_once_the_system_has_threads_again(
     queue: Queue, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("buquet.worker.execute.watchdog.RETRY_SECONDS", 0.05)
+    monkeypatch.setattr("buquet.worker.execute.watchdog.REPLACE_THREAD_RETRY_SECONDS", 0.05)
     has_threads, over = threading.Event(), threading.Event()
     has_threads.set()
     start = threading.Thread.start

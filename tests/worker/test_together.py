@@ -10,7 +10,7 @@ from attrs import define, field
 
 from buquet import StoreError, TaskStatus, Worker
 from buquet.store import Change, Conflict, MemoryStore
-from buquet.worker.claim.write import write_waiting
+from buquet.worker.claim.write import write_waiting_results
 from buquet.worker.jobs import Claim
 from buquet.worker.messages import Candidate
 from buquet.worker.run import Run
@@ -239,7 +239,7 @@ def test_an_error_of_the_store_puts_results_off_with_growing_pauses(
         for _ in range(2):
             run.do(next_claim(run))
         for _ in range(100):
-            write_waiting(run._context)
+            write_waiting_results(run._context)
             run.claims.write_due_results()
             world.clock.advance(seconds=0.1)
         held = run._context.batches.all()

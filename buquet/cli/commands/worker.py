@@ -17,7 +17,7 @@ from buquet.cli.settings import config_file_of
 from buquet.core.times import format_duration
 from buquet.process.loading import require_current_folder
 from buquet.process.service import LOOPBACK, Overrides, Service
-from buquet.worker.settings import GRACE, LEASE, POLL_MAX, THREADS
+from buquet.worker.settings import DEFAULT_GRACE, DEFAULT_LEASE, DEFAULT_POLL_MAX, DEFAULT_THREADS
 
 MAX_PROCESSES = 256
 
@@ -37,18 +37,21 @@ class WorkerOptions:
 
     target: options.WorkerTarget = None
     threads: Annotated[
-        int | None, number(1, 1000, f"How many tasks run at a time.{_default_hint(THREADS)}")
+        int | None,
+        number(1, 1000, f"How many tasks run at a time.{_default_hint(DEFAULT_THREADS)}"),
     ] = None
     processes: Annotated[
         int | None, number(1, MAX_PROCESSES, "Run N processes, and replace those that die.")
     ] = None
     grace: Annotated[
-        timedelta | None, duration(f"Time for running tasks to finish.{_default_hint(GRACE)}")
+        timedelta | None,
+        duration(f"Time for running tasks to finish.{_default_hint(DEFAULT_GRACE)}"),
     ] = None
     lease: Annotated[
         timedelta | None,
         duration(
-            f"How long the worker may be silent before others take over.{_default_hint(LEASE)}"
+            "How long the worker may be silent before others take over."
+            f"{_default_hint(DEFAULT_LEASE)}"
         ),
     ] = None
     poll_min: Annotated[
@@ -56,7 +59,9 @@ class WorkerOptions:
     ] = None
     poll_max: Annotated[
         timedelta | None,
-        duration(f"Longest wait for a new task; longer is cheaper.{_default_hint(POLL_MAX)}"),
+        duration(
+            f"Longest wait for a new task; longer is cheaper.{_default_hint(DEFAULT_POLL_MAX)}"
+        ),
     ] = None
     prune_after: Annotated[
         timedelta | None,

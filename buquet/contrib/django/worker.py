@@ -35,7 +35,7 @@ from buquet.testing.sandbox import add_worker_per_test, require_store_of_test
 from buquet.worker import RunReport, TaskContext, Worker
 from buquet.worker.execute.processes import importing
 from buquet.worker.handlers import require_same_limits
-from buquet.worker.worker import loop_joiner_of, worker_parts_of
+from buquet.worker.worker import drain_starter_of, worker_parts_of
 
 logger = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ def prepare_queue(*, queue: Queue, **_: Any) -> None:
 
         handlers.enable_task_finished_signal(queue)
     if queue.immediate is not None:
-        add_worker_per_test(queue.immediate, lambda: loop_joiner_of(_make_site_worker(queue)))
+        add_worker_per_test(queue.immediate, lambda: drain_starter_of(_make_site_worker(queue)))
 
 
 def _make_site_worker(

@@ -37,7 +37,7 @@ from buquet.store.s3.errors import ErrorKind, classify, message_of, retry_after,
 
 logger = logging.getLogger(__name__)
 
-DELETE_DELAY_SECONDS = 1.0
+ENTRY_DELETE_DELAY_SECONDS = 1.0
 """How long the deletion of an outdated index entry is delayed, so that one request can delete
 many."""
 
@@ -443,7 +443,7 @@ class PendingDeletes:
         """Queue keys for the next bulk delete."""
         with self._lock:
             if not self._keys:
-                self._due = self._clock.monotonic() + DELETE_DELAY_SECONDS
+                self._due = self._clock.monotonic() + ENTRY_DELETE_DELAY_SECONDS
             self._keys += keys
 
     def flush_if_due(self) -> None:

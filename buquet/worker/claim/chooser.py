@@ -37,7 +37,7 @@ class TaskChooser:
     _registry: HandlerRegistry
     _dispatcher: Dispatcher
     _drain_order: DrainOrder | None = None
-    _limit_keys: dict[tuple[str, int], LimitKey] = field(factory=dict, init=False)
+    _limit_key_by_task_version: dict[tuple[str, int], LimitKey] = field(factory=dict, init=False)
     """The limit key of each pending task, by the task's id and version."""
 
     def claimable(
@@ -62,11 +62,13 @@ class TaskChooser:
             return tasks, None
         for task in batch.active:
             version = task.id, task.version
-            if task.status is TaskStatus.PENDING and version not in self._limit_keys:
-                self._limit_keys[version] = registry.limit_key(task, handler.limit)
+            if task.status is TaskStatus.PENDING and version not in self._limit_key_by_task_version:
+                self._limit_key_by_task_version[version] = registry.limit_key(task, handler.limit)
         by_key: dict[LimitKey, list[Task]] = {}
         for task in tasks:
-            by_key.setdefault(self._limit_keys[task.id, task.version], []).append(task)
+            by_key.setdefault(self._limit_key_by_task_version[task.id, task.version], []).append(
+                task
+            )
         freed, kind = {claim.limit for claim in ending}, tasks[0].kind
         with self._dispatcher.scheduling() as scheduler:
             full = {each for each in by_key if scheduler.verdict(kind, each.key).reason}
@@ -90,9 +92,9 @@ class TaskChooser:
         due = [task for task in pending if task.is_available_at(now)]
         needs_free_thread = bool(due) and all(map(scheduler.needs_free_thread, due))
         candidate = candidate._replace(kind=pending[0].kind, needs_free_thread=needs_free_thread)
-        if not self._limit_keys:
+        if not self._limit_key_by_task_version:
             return candidate
-        limits = {self._limit_keys.get((task.id, task.version)) for task in pending}
+        limits = {self._limit_key_by_task_version.get((task.id, task.version)) for task in pending}
         if len(limits) == 1 and (only := limits.pop()):
             return candidate._replace(limit=only.key)
         if not limits:
@@ -111,7 +113,7 @@ class TaskChooser:
 
     def limit_key_of(self, task: Task) -> str:
         """Return the limit key of a task, if `claimable` has found one."""
-        limit = self._limit_keys.get((task.id, task.version))
+        limit = self._limit_key_by_task_version.get((task.id, task.version))
         return limit.key if limit else ""
 
 

@@ -14,11 +14,11 @@ from buquet.worker.claim.write import Write, write_group
 from buquet.worker.dispatcher import MAX_CHORE_WAIT_SECONDS, Chore
 from buquet.worker.messages import LimitRequest
 
-DELETE_DELAY_SECONDS = 0.2
+ENTRY_DELETE_DELAY_SECONDS = 0.2
 """How long the index entries of finished batches are collected, to be deleted in one request. It is
 short, because other workers still list and read them meanwhile."""
 
-DELETE_DELAY_ALONE_SECONDS = 1.0
+SOLO_ENTRY_DELETE_DELAY_SECONDS = 1.0
 """How long a worker without peers collects the entries of finished batches before deleting them."""
 
 FINAL_CHORES_SECONDS = 2.0
@@ -31,7 +31,7 @@ class Chores:
     """Runs dependency checks, returns unused slots, and deletes dropped index entries."""
 
     _context: ClaimContext
-    delete_at: float = field(default=math.inf, init=False)
+    delete_entries_at: float = field(default=math.inf, init=False)
     """When to delete the index entries that commits have made obsolete, in monotonic seconds."""
 
     def do(self, chore: Chore, *, may_claim: bool = False) -> None:
@@ -39,10 +39,10 @@ class Chores:
         if isinstance(chore, LimitRequest):
             self._context.limits.ask(chore)
         else:
-            check_and_claim = self._check_and_claim if may_claim else None
+            check_and_claim = self._check_dependencies_and_claim if may_claim else None
             self._context.dispatcher.dependency_checks.do(chore, check_and_claim)
 
-    def _check_and_claim(self, loaded: Loaded) -> bool:
+    def _check_dependencies_and_claim(self, loaded: Loaded) -> bool:
         """Check a batch's dependencies, and claim its unblocked tasks in the same write.
 
         Return False without writing if its tasks may not start, another batch is ready to run, or
@@ -63,8 +63,10 @@ class Chores:
 
     def schedule_deletes(self, *, has_peers: bool) -> None:
         """Have the poll loop soon delete the index entries that commits have made obsolete."""
-        seconds = DELETE_DELAY_SECONDS if has_peers else DELETE_DELAY_ALONE_SECONDS
-        self.delete_at = min(self.delete_at, self._context.ledger.store.clock.monotonic() + seconds)
+        seconds = ENTRY_DELETE_DELAY_SECONDS if has_peers else SOLO_ENTRY_DELETE_DELAY_SECONDS
+        self.delete_entries_at = min(
+            self.delete_entries_at, self._context.ledger.store.clock.monotonic() + seconds
+        )
         self._context.dispatcher.timer.wake(seconds)
 
     def do_overdue(self, now: float) -> None:
@@ -72,8 +74,8 @@ class Chores:
         context, due_by = self._context, now - MAX_CHORE_WAIT_SECONDS
         if context.delays_results and (chore := context.dispatcher.take_chore(due_by)):
             self.do(chore)
-        if self.delete_at <= now:
-            self.delete_at = math.inf
+        if self.delete_entries_at <= now:
+            self.delete_entries_at = math.inf
             with suppress(BuquetError):  # the next reader deletes them
                 context.ledger.store.flush()
 

@@ -15,12 +15,12 @@ from buquet.worker.claim.chooser import TaskChooser
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch
 from buquet.worker.claim.requeue import DAMAGED_REREAD_SECONDS, offer, postpone, requeue
 from buquet.worker.claim.write import Write, with_outcomes, write_group
-from buquet.worker.messages import REREAD_SECONDS, Candidate, LimitRequest
+from buquet.worker.messages import REREAD_PAUSE_SECONDS, Candidate, LimitRequest
 
-PEER_PRECEDENCE_SECONDS = 60.0
+AVOID_PEERS_BATCH_SECONDS = 60.0
 """After a peer has claimed tasks in a batch, this worker prefers other batches for this long."""
 
-COMMIT_GRACE_SECONDS = 0.1
+ENTRY_TO_BATCH_WRITE_SECONDS = 0.1
 """How long a commit may take from writing its entry to writing its batch."""
 
 
@@ -35,14 +35,14 @@ def read_and_claim(context: ClaimContext, first: Candidate) -> None:
         with dispatcher.scheduling() as scheduler:
             candidates += scheduler.begin_similar_reads(first)
             is_alone = not scheduler.has_peers()
-        won = _claim_tasks(context, _open_batches(context, candidates, is_alone=is_alone))
+        won = _claim_tasks(context, _read_claimable_batches(context, candidates, is_alone=is_alone))
     finally:
         with dispatcher.scheduling() as scheduler:
             if scheduler.reads_ended(candidates, won):
                 dispatcher.timer.wake()
 
 
-def _open_batches(
+def _read_claimable_batches(
     context: ClaimContext, candidates: Sequence[Candidate], *, is_alone: bool
 ) -> list[tuple[Candidate, ClaimedBatch]]:
     """Read the candidates' batches, and return a `ClaimedBatch` for each that is worth a claim.
@@ -56,7 +56,9 @@ def _open_batches(
     for candidate in candidates:
         try:
             already_read = first_entries.get(candidate.entry.key)
-            if held := _open_batch(context, candidate, already_read, now, is_alone=is_alone):
+            if held := _read_claimable_batch(
+                context, candidate, already_read, now, is_alone=is_alone
+            ):
                 found.append((candidate, held))
         except BuquetError as error:
             _skip_after_error(context, candidate, error)
@@ -84,11 +86,13 @@ def _claim_tasks(
 
 def _skip_after_error(context: ClaimContext, candidate: Candidate, error: BuquetError) -> None:
     context.ledger.log_skipped(candidate.entry.batch_id, error)
-    seconds = DAMAGED_REREAD_SECONDS if isinstance(error, SINGLE_BATCH_ERRORS) else REREAD_SECONDS
+    seconds = (
+        DAMAGED_REREAD_SECONDS if isinstance(error, SINGLE_BATCH_ERRORS) else REREAD_PAUSE_SECONDS
+    )
     postpone(context, candidate, seconds)
 
 
-def _open_batch(
+def _read_claimable_batch(
     context: ClaimContext,
     candidate: Candidate,
     already_read: Loaded | None,
@@ -139,7 +143,9 @@ def _load_batch(
     """Return the batch of a candidate; None if its entry is stale, or its commit is unfinished."""
     # Beside peers a batch may have changed, and a GET costs a twelfth of a refused PUT.
     age = (now - candidate.modified).total_seconds()
-    if candidate.loaded and age < (COMMIT_TIME_LIMIT / 2 if is_alone else COMMIT_GRACE_SECONDS):
+    if candidate.loaded and age < (
+        COMMIT_TIME_LIMIT / 2 if is_alone else ENTRY_TO_BATCH_WRITE_SECONDS
+    ):
         return candidate.loaded
     found = context.ledger.read_entry(
         candidate.entry,
@@ -153,7 +159,11 @@ def _load_batch(
         with context.dispatcher.scheduling() as scheduler:
             scheduler.entry_dropped(candidate.entry.key)
     else:  # for as long again as the entry has existed: its commit is slow, or was abandoned
-        postpone(context, candidate, min(max(age, COMMIT_GRACE_SECONDS), REREAD_SECONDS))
+        postpone(
+            context,
+            candidate,
+            min(max(age, ENTRY_TO_BATCH_WRITE_SECONDS), REREAD_PAUSE_SECONDS),
+        )
     return None
 
 
@@ -176,7 +186,7 @@ def _note_peer_claims(context: ClaimContext, batch: Batch, now: datetime) -> flo
         return 0.0
     with context.dispatcher.scheduling() as scheduler:
         scheduler.peer_seen(theirs[0].worker_id or "", batch.taken)
-    return max(task.updated_at for task in theirs).timestamp() + PEER_PRECEDENCE_SECONDS
+    return max(task.updated_at for task in theirs).timestamp() + AVOID_PEERS_BATCH_SECONDS
 
 
 def refresh(context: ClaimContext, held: ClaimedBatch) -> None:
@@ -194,13 +204,13 @@ def refresh(context: ClaimContext, held: ClaimedBatch) -> None:
     try:
         held.refreshed_at = ledger.now()
         if current := ledger.load(held.batch.id, unless=held.loaded):
-            held.set_loaded(current)
+            held.adopt_stored_batch(current)
         facts, lease_ids = ledger.facts(context.worker_id), held.lease_ids()
         batch = with_outcomes(held.batch, [], lease_ids, facts)
         if not held.outcomes and all(task.id in lease_ids for task in batch.active):
             batch = index.parked(batch, facts.now, facts.tail) or batch
         if batch is not held.batch:
             answer = ledger.commit(held.loaded, batch, facts)
-            held.set_loaded(answer.current if isinstance(answer, Lost) else answer)
+            held.adopt_stored_batch(answer.current if isinstance(answer, Lost) else answer)
     finally:
         held.end_write([])

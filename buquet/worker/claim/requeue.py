@@ -11,7 +11,7 @@ from buquet.errors import BuquetError
 from buquet.ledger.reader import Loaded
 from buquet.worker.claim.chooser import TaskChooser
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch
-from buquet.worker.messages import REREAD_SECONDS, Candidate, Reason
+from buquet.worker.messages import REREAD_PAUSE_SECONDS, Candidate, Reason
 from buquet.worker.scheduler import Scheduler
 
 DAMAGED_REREAD_SECONDS = 600.0
@@ -29,7 +29,7 @@ def offer(context: ClaimContext, candidate: Candidate) -> None:
 def postpone(context: ClaimContext, candidate: Candidate, seconds: float) -> None:
     """Schedule another read of a candidate's batch in `seconds`."""
     not_before = context.ledger.now().timestamp() + seconds
-    offer(context, candidate._replace(not_before=not_before, loaded=None, is_taken=False))
+    offer(context, candidate._replace(not_before=not_before, loaded=None, is_fully_claimed=False))
 
 
 def requeue_unclaimed(context: ClaimContext, batches: Sequence[ClaimedBatch]) -> None:
@@ -37,7 +37,7 @@ def requeue_unclaimed(context: ClaimContext, batches: Sequence[ClaimedBatch]) ->
     ended, taken = [], []
     for held in batches:
         if held.outcomes:
-            context.dispatcher.timer.wake(held.flush_in())
+            context.dispatcher.timer.wake(held.seconds_until_flush())
         if not context.batches.close(held):
             taken.append(held)
         elif held.batch.unfinished:
@@ -61,7 +61,7 @@ def _offer_unclaimed(
 ) -> None:
     """Offer the scheduler the unclaimed tasks of a batch in which this worker has claims."""
     candidate = Candidate.of(held.batch, now)
-    if not candidate.is_taken:
+    if not candidate.is_fully_claimed:
         not_before = max(candidate.not_before, now.timestamp() + held.backoff.left())
         candidate = candidate._replace(not_before=not_before, contended_until=held.contended_until)
         candidate = held.chooser.with_pending_task_details(scheduler, candidate, held.batch)
@@ -81,7 +81,7 @@ def requeue(
     try:
         leases = context.ledger.workers.leases(batch, now)
     except BuquetError:
-        postpone(context, candidate, REREAD_SECONDS)
+        postpone(context, candidate, REREAD_PAUSE_SECONDS)
         return
     with context.dispatcher.scheduling() as scheduler:
         reasons = [scheduler.verdict(kind).reason for kind in {each.kind for each in batch.active}]
@@ -90,8 +90,8 @@ def requeue(
         moment = next_time(batch, leases)
         not_before = moment.timestamp() if moment else now.timestamp() + DAMAGED_REREAD_SECONDS
         if any(served) and not all(served):
-            not_before = now.timestamp() + REREAD_SECONDS
-        contended_until = 0.0 if candidate.is_taken else contended_until
+            not_before = now.timestamp() + REREAD_PAUSE_SECONDS
+        contended_until = 0.0 if candidate.is_fully_claimed else contended_until
         candidate = candidate._replace(not_before=not_before, contended_until=contended_until)
         candidate = chooser.with_pending_task_details(scheduler, candidate, batch)
         kept_for = RATE_RESERVATION_SECONDS if candidate.waits_for is Reason.SHARED_RATE else 0

@@ -12,14 +12,14 @@ from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.limit_records import SavedLimit
 from buquet.worker.dispatcher import Dispatcher
-from buquet.worker.messages import REREAD_SECONDS, LimitRequest, LimitWrite
+from buquet.worker.messages import REREAD_PAUSE_SECONDS, LimitRequest, LimitWrite
 
 logger = logging.getLogger(__name__)
 
 MAX_WRITE_TRIES = 5
 """How often a write of a shared limit is tried, if other workers keep changing it first."""
 
-CACHE_SECONDS = 0.1
+LIMIT_RECORD_CACHE_SECONDS = 0.1
 """How long a shared limit's record is reused after a read, for a conditional write. This is short,
 since a write that fails on an outdated record costs more than another read."""
 
@@ -50,7 +50,7 @@ class SharedLimits:
             now = self._ledger.store.clock.monotonic()
             self._cache = {key: each for key, each in self._cache.items() if now < each.fresh_until}
             cached = self._cache.pop(request.key, None)
-        saved, pause = cached.saved if cached and request.tasks else None, REREAD_SECONDS
+        saved, pause = cached.saved if cached and request.tasks else None, REREAD_PAUSE_SECONDS
         written = None
         try:
             for _ in self._ledger.tries(MAX_WRITE_TRIES):
@@ -85,8 +85,8 @@ class SharedLimits:
         with self._dispatcher.scheduling() as scheduler:
             write = scheduler.limit_read(request, record, ledger.rng.random())
             if write is None:
-                if not (request.tasks or scheduler.verdict(request.kind, key).is_lasting):
-                    fresh_until = ledger.store.clock.monotonic() + CACHE_SECONDS
+                if not (request.tasks or scheduler.verdict(request.kind, key).is_long_wait):
+                    fresh_until = ledger.store.clock.monotonic() + LIMIT_RECORD_CACHE_SECONDS
                     self._cache[key] = _CachedLimit(SavedLimit(record, saved.etag), fresh_until)
                 return True, None
         new = evolve(write.record, write=ledger.digits(12))

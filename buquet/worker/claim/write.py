@@ -3,7 +3,7 @@
 A store that shares commits gets the whole group in one call. On S3 a group has one batch.
 
 Each try has five steps: `_draft` applies results and finds claimable tasks, `_reserve` lets the
-scheduler choose, `Ledger.commit_many` writes, `_apply_answer` records the answer, and
+scheduler choose, `Ledger.commit_many` writes, `_apply_commit_result` records the answer, and
 `_dispatch_claims` gives the new claims to the pool. After a lost race, the next try starts from the
 winner's batch.
 """
@@ -88,14 +88,14 @@ def write_result(context: ClaimContext, outcome: Outcome) -> None:
         return
     held.add([outcome])
     if not held.should_write():  # the results that it waits for may take long after all
-        context.dispatcher.timer.wake(held.flush_in())
-    elif context.groups_batches:
-        write_waiting(context)
+        context.dispatcher.timer.wake(held.seconds_until_flush())
+    elif context.writes_batches_together:
+        write_waiting_results(context)
     else:
         write_group(context, [Write(held)])
 
 
-def write_waiting(context: ClaimContext) -> None:
+def write_waiting_results(context: ClaimContext) -> None:
     """Write the waiting results of all batches, as one group."""
     waiting = [held for held in context.batches.all() if held.outcomes]
     write_group(context, [Write(held) for held in waiting if held.may_write()])
@@ -181,7 +181,7 @@ def _try_commit(context: ClaimContext, writes: Sequence[Write], *, may_claim: bo
         changes = [_commit_arguments(draft) for draft in sent]
         answers = dict(zip(sent, context.ledger.commit_many(changes), strict=True)) if sent else {}
         for draft in drafts:
-            _apply_answer(context, draft, answers.get(draft))
+            _apply_commit_result(context, draft, answers.get(draft))
     finally:
         _dispatch_claims(context, drafts)
     return [draft.write for draft in drafts if draft.has_lost_race]
@@ -197,7 +197,7 @@ def _draft(
     batch = with_outcomes(held.batch, write.outcomes, held.lease_ids(), facts)
     if write.checks_dependencies:
         batch = ledger.dependencies.check(batch, facts)
-    why_late = partial(_why_late, context, held)
+    why_late = partial(_explain_expiry, context, held)
     batch = ledger.settle(batch, facts, but=context.worker_id, why_late=why_late)
     ending = [each.claim for each in held.still_claimed(write.outcomes)]
     if drain_order and may_claim:
@@ -243,7 +243,7 @@ def _outcomes_by_task(outcomes: Sequence[Outcome]) -> dict[str, Outcome]:
     return {outcome.claim.task.id: outcome for outcome in reversed(outcomes)}
 
 
-def _why_late(context: ClaimContext, held: ClaimedBatch, task: Task) -> str:
+def _explain_expiry(context: ClaimContext, held: ClaimedBatch, task: Task) -> str:
     limit = held.chooser.limit_key_of(task) or index.entry_of(held.batch).limit
     with context.dispatcher.scheduling() as scheduler:
         return scheduler.why_late(task, limit, context.record, context.ledger.latest())
@@ -295,7 +295,7 @@ def _commit_arguments(draft: _Draft) -> tuple[Loaded, Batch, Facts, Errors]:
     return held.loaded, draft.batch, draft.facts, errors
 
 
-def _apply_answer(
+def _apply_commit_result(
     context: ClaimContext, draft: _Draft, answer: Loaded | Lost[Loaded] | BuquetError | None
 ) -> None:
     """Update the draft and its claimed batch after a commit: a success, a lost race or an error.
@@ -306,14 +306,14 @@ def _apply_answer(
     if isinstance(answer, BuquetError):
         draft.write.error = answer
     elif isinstance(answer, Lost):
-        held.set_loaded(answer.current)
+        held.adopt_stored_batch(answer.current)
         draft.has_lost_race = answer.current is not None
     else:
         held.forget(draft.ending)
         if answer is not None:
             for batch_id, failures in dependencies.batches_to_wake(held.batch, draft.batch).items():
                 context.dispatcher.dependency_checks.add(batch_id, failures)
-            held.set_loaded(answer)
+            held.adopt_stored_batch(answer)
             if draft.reserved.tasks:
                 draft.claims = held.add_claims(draft.lease_id, draft.reserved)
 
@@ -348,7 +348,9 @@ def _handle_error(context: ClaimContext, write: Write) -> None:
     """
     held, backoff = write.held, context.dispatcher.backoff
     if isinstance(write.error, StoreRefused):
-        write.error = _bisect_refused(context, held, write.outcomes, write.error, refusals=1)
+        write.error = _bisect_refused_results(
+            context, held, write.outcomes, write.error, refusals=1
+        )
     if write.error is None:
         held.backoff.succeed()
     elif write.outcomes:
@@ -372,7 +374,7 @@ def _handle_error(context: ClaimContext, write: Write) -> None:
         backoff.succeed()
 
 
-def _bisect_refused(
+def _bisect_refused_results(
     context: ClaimContext,
     held: ClaimedBatch,
     outcomes: Sequence[Outcome],
@@ -398,7 +400,7 @@ def _bisect_refused(
     if refusals == 1:
         return write_again(outcomes, refusals=refusals)
     if refusals == 2:
-        return _write_unchanged(context, held) or write_again(outcomes, refusals=refusals)
+        return _write_batch_unchanged(context, held) or write_again(outcomes, refusals=refusals)
     claim = outcomes[0].claim
     refusal = AttemptError(claim.task, error, (type(error), error, None), logger.name)
     transition = partial(transitions.retry, error=f"its result could not be stored: {error}")
@@ -411,14 +413,14 @@ def _write_results(
     write = Write(held, may_claim=False, outcomes=outcomes)
     _commit(context, [write])
     if isinstance(write.error, StoreRefused):
-        return _bisect_refused(context, held, outcomes, write.error, refusals=refusals + 1)
+        return _bisect_refused_results(context, held, outcomes, write.error, refusals=refusals + 1)
     return write.error
 
 
-def _write_unchanged(context: ClaimContext, held: ClaimedBatch) -> BuquetError | None:
+def _write_batch_unchanged(context: ClaimContext, held: ClaimedBatch) -> BuquetError | None:
     facts = context.ledger.facts(context.worker_id)
     [answer] = context.ledger.commit_many([(held.loaded, held.batch, facts, {})])
     if isinstance(answer, BuquetError):
         return answer
-    held.set_loaded(answer.current if isinstance(answer, Lost) else answer)
+    held.adopt_stored_batch(answer.current if isinstance(answer, Lost) else answer)
     return None

@@ -28,7 +28,7 @@ Middleware = Callable[["TaskContext"], AbstractContextManager[Any]]
 
 attempt_context: ContextVar[TaskContext | None] = ContextVar("buquet_context", default=None)
 
-FRACTION_TOLERANCE = 0.001
+PROGRESS_FRACTION_TOLERANCE = 0.001
 """How far a reported progress fraction may lie outside 0 to 1, to allow for rounding errors."""
 
 MAX_PROGRESS_TEXT_CHARS = 200
@@ -124,7 +124,10 @@ class TaskContext:
         """
         part = plain_number(fraction)
         is_number = isinstance(part, int | float) and not isinstance(part, bool)
-        if not is_number or not -FRACTION_TOLERANCE <= part <= 1 + FRACTION_TOLERANCE:
+        if (
+            not is_number
+            or not -PROGRESS_FRACTION_TOLERANCE <= part <= 1 + PROGRESS_FRACTION_TOLERANCE
+        ):
             raise InvalidOptions(f"fraction must be a number from 0 to 1, not {fraction!r}.")
         text = evaluate_lazy_text(text)
         if not isinstance(text, str):

@@ -32,7 +32,7 @@ from buquet.handlers.hooks import TaskHooks
 from buquet.values.round_trip import warn
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.execute.context import call_handler
-from buquet.worker.execute.isolation.children import Aborted, Child, ChildPool
+from buquet.worker.execute.isolation.children import Child, ChildKilledOnShutdown, ChildPool
 from buquet.worker.execute.processes import end_if_forked
 from buquet.worker.execute.tracebacks import describe, exc_info, traceback_of
 from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
@@ -57,7 +57,7 @@ class Runner:
     """The worker's lease. No handler starts once it has lapsed."""
     _watchdog: Watchdog
     _hooks: TaskHooks
-    _defers_outdated: bool = True
+    _defers_tasks_for_newer_code: bool = True
     """Whether a task that needs newer handler code is put back for another worker. If False, as in
     a drain, the task fails."""
     _children: ChildPool | None = None
@@ -141,7 +141,7 @@ class Runner:
         end_if_forked(self._pid, problem)
         if problem is not None and is_ctrl_c(problem):
             raise problem
-        if isinstance(problem, Aborted):
+        if isinstance(problem, ChildKilledOnShutdown):
             return released(claim)
         if attempt.is_abandoned:
             logger.warning(
@@ -185,7 +185,7 @@ class Runner:
         if isinstance(error, CancelledError):
             return Outcome(claim, transitions.accept_cancel)
         if isinstance(error, HandlerOutdated):
-            if self._defers_outdated:
+            if self._defers_tasks_for_newer_code:
                 return _deferred_outcome(claim, error)
             error = PermanentError(str(error))
         if isinstance(error, RescheduleError):

@@ -27,9 +27,9 @@ MAX_CAUSE_CHARS = 300
 MAX_LOGGED_CHARS = 10_000
 """The limit for each message in a logged traceback, and for each error's notes."""
 
-_MEMBER_LINK = "The above exception is part of the group below:"
-_CAUSE_LINK = "The above exception was the direct cause of the following exception:"
-_CONTEXT_LINK = "During handling of the above exception, another exception occurred:"
+_GROUP_MEMBER_SEPARATOR = "The above exception is part of the group below:"
+_CAUSE_SEPARATOR = "The above exception was the direct cause of the following exception:"
+_CONTEXT_SEPARATOR = "During handling of the above exception, another exception occurred:"
 
 _STDLIB_PREFIXES = (
     "<frozen ",
@@ -103,7 +103,11 @@ def exc_info(error: BaseException) -> tuple[type[BaseException], BaseException, 
 def shortened_for_log(error: BaseException) -> BaseException:
     """Return `error`, or a shortened copy for the log if its text or that of a cause is huge."""
     chain = [error, *(each for each, _ in _causes(error) if not isinstance(each, ChildTraceback))]
-    if all(len(text(each)) <= MAX_LOGGED_CHARS for each in chain for text in (_safe_str, _notes)):
+    if all(
+        len(text(each)) <= MAX_LOGGED_CHARS
+        for each in chain
+        for text in (_safe_str, _exception_notes_text)
+    ):
         return error
     copies: dict[int, BaseException] = {}
 
@@ -115,7 +119,7 @@ def shortened_for_log(error: BaseException) -> BaseException:
                 made = look_alike_class(*names, ExceptionGroup)(_cut_middle(of.message), members)
             else:
                 made = look_alike_class(*names, Exception)(_cut_middle(_safe_str(of)))
-            made.__notes__ = _cut_middle(_notes(of)).splitlines()
+            made.__notes__ = _cut_middle(_exception_notes_text(of)).splitlines()
             copies[id(of)] = made.with_traceback(of.__traceback__)
         return copies[id(of)]
 
@@ -126,7 +130,7 @@ def shortened_for_log(error: BaseException) -> BaseException:
     return copy(error)
 
 
-def _notes(error: BaseException) -> str:
+def _exception_notes_text(error: BaseException) -> str:
     notes = vars(error).get("__notes__", [])
     return "\n".join(map(_safe_str, notes if isinstance(notes, list) else [notes]))
 
@@ -176,7 +180,7 @@ def _user_frames(error: BaseException) -> list[traceback.FrameSummary]:
     return [each for each in found if PACKAGE_DIR not in Path(each.filename).parents]
 
 
-def is_installed(filename: str) -> bool:
+def is_library_file(filename: str) -> bool:
     """Return whether a file belongs to Python or to an installed package."""
     return filename.startswith(_STDLIB_PREFIXES) or bool(_INSTALLED_PACKAGE.search(filename))
 
@@ -191,7 +195,7 @@ def _library_frames(frames: list[traceback.FrameSummary]) -> list[traceback.Fram
     for each in frames:
         if package := _INSTALLED_PACKAGE.search(each.filename):
             packages.setdefault(package[1], []).append(each)
-        elif is_installed(each.filename):
+        elif is_library_file(each.filename):
             of_python.append(each)
     return [each for group in (*packages.values(), of_python) for each in group][::-1]
 
@@ -204,7 +208,7 @@ def _format_frames(frames: list[traceback.FrameSummary], dropped: set[int]) -> I
             yield from traceback.format_list(list(run))
 
 
-def members_of(error: BaseException) -> Sequence[BaseException]:
+def exception_group_members(error: BaseException) -> Sequence[BaseException]:
     """Return the members of an exception group; empty for any other error."""
     return error.exceptions if isinstance(error, BaseExceptionGroup) else ()
 
@@ -214,8 +218,12 @@ def _causes(error: BaseException) -> Iterator[tuple[BaseException, str]]:
     found, seen = [error], {id(error)}
     for each in found:
         context = None if each.__suppress_context__ else each.__context__
-        links = [(member, _MEMBER_LINK) for member in members_of(each)]
-        for cause, link in (*links, (each.__cause__, _CAUSE_LINK), (context, _CONTEXT_LINK)):
+        links = [(member, _GROUP_MEMBER_SEPARATOR) for member in exception_group_members(each)]
+        for cause, link in (
+            *links,
+            (each.__cause__, _CAUSE_SEPARATOR),
+            (context, _CONTEXT_SEPARATOR),
+        ):
             if cause is not None and id(cause) not in seen:
                 seen.add(id(cause))
                 found.append(cause)

@@ -22,10 +22,10 @@ from buquet.worker.jobs import Claim
 
 logger = logging.getLogger(__name__)
 
-RETRY_SECONDS = 1.0
+REPLACE_THREAD_RETRY_SECONDS = 1.0
 """The delay before retrying to replace a thread, if the system could not start one."""
 
-REACTION_SECONDS = 5.0
+GRACE_BEFORE_ABANDON_SECONDS = 5.0
 """How long a thread has to react to its `TaskTimeout`."""
 
 
@@ -86,7 +86,7 @@ class Watchdog:
     def run(self) -> None:
         """Watch until `stop` is called."""
         while not self._is_stopped:
-            self._wake_up.wait(self._enforce_deadlines())
+            self._wake_up.wait(self._enforce_timeouts())
             self._wake_up.clear()
 
     def stop(self) -> None:
@@ -94,7 +94,7 @@ class Watchdog:
         self._is_stopped = True
         self._wake_up.set()
 
-    def _enforce_deadlines(self) -> float | None:
+    def _enforce_timeouts(self) -> float | None:
         """Interrupt or abandon overdue attempts. Return how many seconds to wait for the next."""
         now = self._clock.monotonic()
         abandoned = []
@@ -106,7 +106,7 @@ class Watchdog:
                     abandoned.append(attempt)
                 else:
                     attempt.is_interrupted = True
-                    attempt.deadline = now + REACTION_SECONDS
+                    attempt.deadline = now + GRACE_BEFORE_ABANDON_SECONDS
                     attempt.shield.interrupt(TaskTimeout)
         for attempt in abandoned:
             self._abandon(attempt, now)
@@ -127,5 +127,5 @@ class Watchdog:
             with self._lock:
                 # A thread that has returned meanwhile may have seen the flag, and ended.
                 attempt.is_abandoned = attempt.is_over
-                attempt.deadline = now + RETRY_SECONDS
+                attempt.deadline = now + REPLACE_THREAD_RETRY_SECONDS
                 self._attempts.add(attempt)

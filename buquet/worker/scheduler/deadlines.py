@@ -18,9 +18,9 @@ MAX_TRACKED_ENTRIES = 2000
 earliest are kept. The tasks of the others are expired by sweeps and idle threads."""
 
 MAX_LATE_BATCHES = 250
-"""The most late batches that one call of `take_late` returns."""
+"""The most late batches that one call of `take_entries_to_expire` returns."""
 
-READ_EARLY_SECONDS = 0.2
+READ_BEFORE_DEADLINE_SECONDS = 0.2
 """How long before the deadline in its entry's key a batch is read. The key's deadline is rounded up
 to a whole second, so the real one may be earlier, and a task should expire within a second."""
 
@@ -42,7 +42,7 @@ class Deadlines:
 
     _roster: Roster
     _poll_max: float
-    next_at: float = math.inf
+    next_expiry_at: float = math.inf
     """The earliest time at which a batch may have tasks to expire."""
     _tracked: dict[str, _TrackedEntry] = field(factory=dict)
 
@@ -50,8 +50,10 @@ class Deadlines:
         """Track the deadline of an entry, unless it is tracked already."""
         if listed.entry.key in self._tracked:
             return
-        self._tracked[listed.entry.key] = _TrackedEntry(listed, deadline - READ_EARLY_SECONDS)
-        self.next_at = min(self.next_at, deadline - READ_EARLY_SECONDS)
+        self._tracked[listed.entry.key] = _TrackedEntry(
+            listed, deadline - READ_BEFORE_DEADLINE_SECONDS
+        )
+        self.next_expiry_at = min(self.next_expiry_at, deadline - READ_BEFORE_DEADLINE_SECONDS)
         self._roster.note_use()
         if len(self._tracked) > 2 * MAX_TRACKED_ENTRIES:
             kept = nsmallest(MAX_TRACKED_ENTRIES, self._tracked.values(), key=self._read_at)
@@ -70,12 +72,12 @@ class Deadlines:
                 if request.after < key <= last:
                     del self._tracked[key]
 
-    def take_late(self, now: float) -> list[ListedEntry]:
+    def take_entries_to_expire(self, now: float) -> list[ListedEntry]:
         """Return the entries to expire now.
 
         Each is returned again later, unless `set_next_deadline` is called for it.
         """
-        if now < self.next_at:
+        if now < self.next_expiry_at:
             return []
         late = [each for each in self._tracked.values() if each.deadline <= now]
         turns = {each: self._read_at(each) for each in late}
@@ -86,13 +88,13 @@ class Deadlines:
             each.deadline = turns[each] = now + self._poll_max
         times = (turns.get(each, each.deadline) for each in self._tracked.values())
         # The roster may give this worker an earlier turn by then.
-        self.next_at = min(*times, math.inf, now + self._poll_max if late else math.inf)
+        self.next_expiry_at = min(*times, math.inf, now + self._poll_max if late else math.inf)
         return [each.listed for each in taken]
 
     def set_next_deadline(self, key: str, deadline: float) -> None:
         """Set an entry's next deadline, as read from its batch; infinite if there is none."""
         if tracked := self._tracked.get(key):
-            tracked.deadline, self.next_at = deadline, min(self.next_at, deadline)
+            tracked.deadline, self.next_expiry_at = deadline, min(self.next_expiry_at, deadline)
 
     def _read_at(self, tracked: _TrackedEntry) -> float:
         place = self._roster.expiry_rank(tracked.listed.entry)

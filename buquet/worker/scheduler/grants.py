@@ -16,11 +16,17 @@ from typing import NamedTuple
 from attrs import define, evolve, field
 
 from buquet.core.slots import RATE_RESERVATION_SECONDS, LimitRecord
-from buquet.worker.messages import REREAD_SECONDS, LimitRequest, LimitWrite, Reason, Verdict
+from buquet.worker.messages import (
+    REREAD_PAUSE_SECONDS,
+    LimitRequest,
+    LimitWrite,
+    MayStartVerdict,
+    Reason,
+)
 from buquet.worker.scheduler.roster import Roster
 from buquet.worker.settings import Settings
 
-START_VALID_SECONDS = 1.0
+RESERVED_START_VALID_SECONDS = 1.0
 """How long after its time a reserved start may still be used. This limits how many overdue starts
 can be used at once."""
 
@@ -38,12 +44,12 @@ MAX_LIMIT_READS_PER_POLL = 100
 """How many limit keys without a free slot are read again per `poll_max`, at most, to see whether
 they have room."""
 
-MAX_CLOSED_KEYS = 200_000
+MAX_REMEMBERED_FULL_LIMITS = 200_000
 """How many limit keys with a used-up rate a worker remembers at most. It remembers them even if no
 task waits, to save a read later."""
 
 
-class Demand(NamedTuple):
+class LimitDemand(NamedTuple):
     """How much work a worker has under one limit key, which decides how much room it asks for."""
 
     tasks: int
@@ -70,7 +76,7 @@ class _Grant:
     """How many slots the limit's record in the store gives this worker; after an unclear write, the
     most that it may give. 0 means that the worker is queued for a slot, and None that it is not in
     the record."""
-    is_certain: bool = True
+    is_stored_count_certain: bool = True
     """Whether `stored` is known to be right. False from a failed write or a lapsed lease to the
     next write."""
     starts: list[float] = field(factory=list)
@@ -84,8 +90,7 @@ class _Grant:
     """When all of the worker's slots were last in use."""
     is_busy: bool = False
     """Whether a thread is reading or writing the stored limit."""
-    refused_at: float = math.inf
-    """Since when the worker has been refused slots."""
+    slots_refused_since: float = math.inf
     ask_for_slots_at: float = 0.0
     ask_for_starts_at: float = 0.0
     """When to ask the store for starts again, after the rate had none left or a request failed."""
@@ -97,7 +102,7 @@ class _Grant:
         return self.slots - self.used + ending if is_confirmed else 0
 
     def count_stale_starts(self, now: float) -> int:
-        return bisect_right(self.starts, now - START_VALID_SECONDS)
+        return bisect_right(self.starts, now - RESERVED_START_VALID_SECONDS)
 
     def lacks_starts(self, now: float) -> bool:
         return bool(self.spacing) and self.count_stale_starts(now) == len(self.starts)
@@ -120,7 +125,7 @@ class Grants:
     """A worker's slots and starts, by limit key, and the keys that it knows to have no room."""
 
     def __init__(self, settings: Settings, roster: Roster, *, is_remote: bool) -> None:
-        self.lease_lapses = 0
+        self.lease_lapse_count = 0
         """How many times the worker's lease has lapsed before it was renewed."""
         self._worker_id, self._threads, self._lease = settings.id, settings.threads, settings.lease
         self._poll_max = settings.poll_max.total_seconds()
@@ -128,7 +133,7 @@ class Grants:
         self._is_remote = is_remote
         self._idle_slot_seconds = REMOTE_IDLE_SLOT_SECONDS if is_remote else LOCAL_IDLE_SLOT_SECONDS
         self._grants: dict[str, _Grant] = {}
-        self._closed: dict[str, Verdict] = {}
+        self._closed: dict[str, MayStartVerdict] = {}
         self._purge_at = 0.0
         self._next_reads: list[float] = []  # the times to read full keys again, sorted
         self._write_seconds = 0.0
@@ -140,7 +145,7 @@ class Grants:
         """Return whether this worker has recently used a limit key, or found it without room."""
         return key in self._grants or key in self._closed
 
-    def verdict(self, key: str, now: float, ending: int = 0, reading: int = 0) -> Verdict:
+    def verdict(self, key: str, now: float, ending: int = 0, reading: int = 0) -> MayStartVerdict:
         """Return whether a task may start under a limit key, and if not, why.
 
         It also may if the worker has no room yet, but can ask the store for some.
@@ -149,17 +154,17 @@ class Grants:
         if closed and now < closed.until:
             return closed
         if grant is None:
-            return Verdict()
+            return MayStartVerdict()
         come = bisect_right(grant.starts, now)
         starts = come - grant.count_stale_starts(now) if grant.spacing else math.inf
         room = max(min(grant.spare_slots(now, ending), starts), 0)
         if room + grant.may_ask(now) > reading:
-            return Verdict(room=max(room - reading, 0))
+            return MayStartVerdict(room=max(room - reading, 0))
         start_at = grant.starts[come] if come < len(grant.starts) else grant.ask_for_starts_at
         slot_at = grant.ask_for_slots_at if grant.ask_for_slots_at > now else math.inf
         if start_at > now:
-            return Verdict(Reason.SHARED_RATE, start_at)
-        return Verdict(Reason.SHARED_CONCURRENCY, slot_at)
+            return MayStartVerdict(Reason.SHARED_RATE, start_at)
+        return MayStartVerdict(Reason.SHARED_CONCURRENCY, slot_at)
 
     def held(self) -> tuple[str, ...]:
         """Return the keys whose slots the next heartbeat renews."""
@@ -194,20 +199,20 @@ class Grants:
         saves reading the limit.
         """
         grant = self._grants[key]
-        if not (grant.starts or grant.is_busy) and len(self._closed) < MAX_CLOSED_KEYS:
+        if not (grant.starts or grant.is_busy) and len(self._closed) < MAX_REMEMBERED_FULL_LIMITS:
             self._close(
                 key, Reason.SHARED_RATE, start + grant.spacing - RATE_RESERVATION_SECONDS, now
             )
 
     def _close(self, key: str, reason: Reason, until: float, now: float) -> None:
         if until > now + RATE_RESERVATION_SECONDS:
-            self._closed[key] = Verdict(reason, until, is_lasting=True)
+            self._closed[key] = MayStartVerdict(reason, until, is_long_wait=True)
 
     def lapse(self) -> None:
         """Stop using all slots, since others may have taken them while the lease had expired."""
-        self.lease_lapses += 1
+        self.lease_lapse_count += 1
         for grant in self._grants.values():
-            grant.slots, grant.is_certain = 0, False
+            grant.slots, grant.is_stored_count_certain = 0, False
 
     # --- requests: `begin`, then `decide` after each read, `note_write` after a write, and `finish`
 
@@ -235,7 +240,12 @@ class Grants:
         return record.slots_for(self._worker_id, most) < min(grant.used + more, most)
 
     def decide(
-        self, request: LimitRequest, record: LimitRecord, demand: Demand, chance: float, now: float
+        self,
+        request: LimitRequest,
+        record: LimitRecord,
+        demand: LimitDemand,
+        chance: float,
+        now: float,
     ) -> LimitWrite | None:
         """Return the write that a request needs, given the stored limit; None if it needs none."""
         grant, limit = self._grants[request.key], request.limit
@@ -245,19 +255,19 @@ class Grants:
         grant.slots = min(grant.slots, free)
         if grant.concurrency and free <= grant.used:
             return self._wait_for_slot(request, record, chance, now)
-        grant.refused_at, next_start = math.inf, record.last_start + grant.spacing
+        grant.slots_refused_since, next_start = math.inf, record.last_start + grant.spacing
         if grant.lacks_starts(now) and next_start > now + RATE_RESERVATION_SECONDS:
             # Spread out, so that few workers race.
             grant.ask_for_starts_at = next_start - RATE_RESERVATION_SECONDS * (1 - chance * 0.75)
-            if now < record.last_start + REREAD_SECONDS:  # that start may yet be given back
-                grant.ask_for_starts_at = min(grant.ask_for_starts_at, now + REREAD_SECONDS)
+            if now < record.last_start + REREAD_PAUSE_SECONDS:  # that start may yet be given back
+                grant.ask_for_starts_at = min(grant.ask_for_starts_at, now + REREAD_PAUSE_SECONDS)
             self._close(request.key, Reason.SHARED_RATE, grant.ask_for_starts_at, now)
             return None
         if not request.tasks:
             return None
         slots = min(max(grant.used + demand.free, grant.slots), free)
         starts = self._starts_to_reserve(grant, next_start, demand, slots, now)
-        if not starts and slots == grant.stored and grant.is_certain:
+        if not starts and slots == grant.stored and grant.is_stored_count_certain:
             grant.slots, grant.confirmed_at, grant.idle_since = slots, now, now
             return None
         record = evolve(
@@ -280,18 +290,18 @@ class Grants:
         """
         grant, reads = self._grants[request.key], self._next_reads
         del reads[: bisect_right(reads, now)]
-        grant.refused_at = min(grant.refused_at, now)
+        grant.slots_refused_since = min(grant.slots_refused_since, now)
         if len(reads) >= MAX_LIMIT_READS_PER_POLL and grant.stored is None:
             grant.ask_for_slots_at = now + len(reads) / MAX_LIMIT_READS_PER_POLL * self._poll_max
             self._close(request.key, Reason.SHARED_CONCURRENCY, grant.ask_for_slots_at, now)
             insort(reads, grant.ask_for_slots_at)
             return None
         longest = self._poll_max * (0.8 if self._is_remote and grant.stored != 0 else 0.1)
-        pause = max((now - grant.refused_at) / 2, self._idle_slot_seconds / 4)
+        pause = max((now - grant.slots_refused_since) / 2, self._idle_slot_seconds / 4)
         grant.ask_for_slots_at = now + min(pause, longest) * (1 - chance / 4)
         insort(reads, grant.ask_for_slots_at)
         holder = next((each.worker_id for each in record.holders if each.slots), None)
-        is_overdue = grant.stored is None and now > grant.refused_at + SLOT_CONFIRM_SECONDS
+        is_overdue = grant.stored is None and now > grant.slots_refused_since + SLOT_CONFIRM_SECONDS
         if is_overdue and holder:
             known = self._roster.records.get(holder)
             if known is None:
@@ -301,7 +311,7 @@ class Grants:
         return None
 
     def _starts_to_reserve(
-        self, grant: _Grant, next_start: float, demand: Demand, slots: int, now: float
+        self, grant: _Grant, next_start: float, demand: LimitDemand, slots: int, now: float
     ) -> list[float]:
         """Return the start times to reserve under a shared rate.
 
@@ -310,13 +320,17 @@ class Grants:
         if not grant.lacks_starts(now):
             return []
         # On a slow store, a start must not lapse before the write returns.
-        soonest = now + max(self._write_seconds - START_VALID_SECONDS / 4, 0)
+        soonest = now + max(self._write_seconds - RESERVED_START_VALID_SECONDS / 4, 0)
         free, threads = demand.free, self._threads
         if grant.concurrency is not None:
             free, threads = min(free, slots - grant.used), min(threads, slots)
         # Each round of its threads falls this much further behind the reserved times.
         behind = demand.seconds + 4 * self._write_seconds - threads * grant.spacing
-        usable = math.inf if behind <= 0 else free + threads * (START_VALID_SECONDS / 2 // behind)
+        usable = (
+            math.inf
+            if behind <= 0
+            else free + threads * (RESERVED_START_VALID_SECONDS / 2 // behind)
+        )
         count = max(
             int(min(demand.tasks, usable, RATE_RESERVATION_SECONDS / grant.spacing, 1000)), 1
         )
@@ -343,17 +357,17 @@ class Grants:
     ) -> LimitWrite:
         # So each heartbeat either names the key, or ends before `until`.
         grant.stored = grant.stored if slots is None else max(slots, grant.stored or 0)
-        grant.is_certain, until = False, datetime.fromtimestamp(now, UTC) + self._lease
+        grant.is_stored_count_certain, until = False, datetime.fromtimestamp(now, UTC) + self._lease
         record = record.with_holder(self._worker_id, slots, until)
-        return LimitWrite(record, slots, starts, now, self.lease_lapses)
+        return LimitWrite(record, slots, starts, now, self.lease_lapse_count)
 
     def note_write(self, request: LimitRequest, write: LimitWrite, now: float) -> None:
         """Record the slots and starts that a write has gained."""
         grant = self._grants[request.key]
         grant.stored, grant.write = write.slots, write.record.write
-        grant.is_certain = write.lease_lapses == self.lease_lapses
+        grant.is_stored_count_certain = write.lease_lapse_count == self.lease_lapse_count
         grant.starts = [*write.starts] or grant.starts
-        if grant.is_certain and request.tasks:
+        if grant.is_stored_count_certain and request.tasks:
             grant.slots, grant.confirmed_at, grant.idle_since = write.slots or 0, now, now
         self._write_seconds += (min(now - write.begun, 10) - self._write_seconds) / 2
 
@@ -397,9 +411,9 @@ class Grants:
         for key, grant in self._grants.items():
             if grant.is_busy:
                 continue
-            is_in_line = grant.stored == 0 and grant.is_certain
+            is_in_line = grant.stored == 0 and grant.is_stored_count_certain
             if grant.has_unused_slots_or_starts and not is_in_line:
-                last_start = grant.starts[-1] + START_VALID_SECONDS if grant.starts else 0
+                last_start = grant.starts[-1] + RESERVED_START_VALID_SECONDS if grant.starts else 0
                 times[key] = max(grant.idle_since + max(kept_for, self._write_seconds), last_start)
             elif grant.used:
                 times[key] = math.inf

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.rings import Rings
-from buquet.worker.scheduler.roster import Roster, Seat
+from buquet.worker.scheduler.roster import FleetPosition, Roster
 from buquet.worker.scheduler.scans import Scans
 from buquet.worker.settings import Settings
 
@@ -26,10 +26,10 @@ makes one more for each further worker."""
 
 MIN_DOORBELL_PAUSE_SECONDS = 0.1
 
-QUIET_POLL_FACTOR = 6
+SILENT_DOORBELL_POLL_FACTOR = 6
 """While the doorbell is silent and reliable, the pause between polls is this times `poll_max`."""
 
-DOORBELL_TRIAL_SECONDS = 600.0
+AWAIT_FIRST_RING_SECONDS = 600.0
 """How long a new worker that has heard no ring keeps polling once per `poll_max`."""
 
 
@@ -54,7 +54,7 @@ class Pace:
         self._claimed_type = ""
         self._poll_min = settings.poll_min.total_seconds() if settings.poll_min else None
         self._poll_max = settings.poll_max.total_seconds()
-        self._doorbell_trial_until = now + DOORBELL_TRIAL_SECONDS
+        self._doorbell_trial_until = now + AWAIT_FIRST_RING_SECONDS
         self._scans = scans
         self._roster = roster
         self._rings = rings
@@ -73,7 +73,7 @@ class Pace:
         scans, longest = self._scans, self._poll_max
         if not scans.polled_at:
             return PollTimes(math.inf)  # the look-back comes first
-        if scans.is_starting:  # only the whole backlog tells which task is first
+        if scans.is_in_first_scan:  # only the whole backlog tells which task is first
             return PollTimes(self._poll_time_after_pause(longest / 2))
         if has_next:  # listing each shard of a long backlog takes time
             pause = longest * (0.8 if scans.has_long_backlog else 1)
@@ -84,7 +84,7 @@ class Pace:
         if not is_free:
             return PollTimes(self._poll_time_after_pause(longest))
         if self._rings.needs_poll:
-            pause = (known + scans.poll_size) / MAX_LISTED_KEYS_PER_SECOND
+            pause = (known + scans.keys_in_last_poll) / MAX_LISTED_KEYS_PER_SECOND
             return PollTimes(self._poll_time_after_pause(pause))
         revision_check_interval = self._poll_min or REVISION_CHECK_SECONDS
         return PollTimes(
@@ -102,7 +102,7 @@ class Pace:
         elif polled_at < self._doorbell_trial_until and not rings.has_rung:
             poll_at = self._next_poll(self._poll_max)
         else:
-            poll_at = polled_at + QUIET_POLL_FACTOR * self._poll_max
+            poll_at = polled_at + SILENT_DOORBELL_POLL_FACTOR * self._poll_max
         poll_at = min(poll_at, max(without_doorbell, scans.poll_needed_at))
         return PollTimes(poll_at, self._next_doorbell_read())
 
@@ -114,21 +114,23 @@ class Pace:
         return (moment - self.claiming_poll_at) / 2
 
     def _next_poll(self, pause: float) -> float:
-        seat = self._roster.seat(self._claimed_type)
-        return self._next_turn(seat, self._scans.polled_at, pause, self._poll_max)
+        position = self._roster.fleet_position(self._claimed_type)
+        return self._next_turn_to_poll(position, self._scans.polled_at, pause, self._poll_max)
 
     def _next_doorbell_read(self) -> float:
-        rings, seat = self._rings, self._roster.seat("")
+        rings, position = self._rings, self._roster.fleet_position("")
         if not rings.is_readable:
             return rings.read_at + self._poll_max
-        reads = (DOORBELL_READS_PER_POLL + seat.size - 1) / seat.size
+        reads = (DOORBELL_READS_PER_POLL + position.size - 1) / position.size
         longest = max(self._poll_max / reads, MIN_DOORBELL_PAUSE_SECONDS)
         last = max(rings.read_at, rings.covered_until)
-        return self._next_turn(seat, last, self._pause_since_claim(last), longest)
+        return self._next_turn_to_poll(position, last, self._pause_since_claim(last), longest)
 
-    def _next_turn(self, seat: Seat, last: float, pause: float, longest: float) -> float:
+    def _next_turn_to_poll(
+        self, position: FleetPosition, last: float, pause: float, longest: float
+    ) -> float:
         if self._poll_min is None:
-            return seat.next_turn(last, pause, longest)
+            return position.next_turn_to_poll(last, pause, longest)
         return last + max(min(pause, longest), self._poll_min)
 
     def _poll_time_after_pause(self, pause: float) -> float:

@@ -14,11 +14,11 @@ from buquet.core.keys import Position
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.roster import Roster
 
-RISK_MARGIN_SECONDS = 10.0
+DEADLINE_RISK_MARGIN_SECONDS = 10.0
 """A task is at risk of missing its deadline if the time left is less than this margin plus twice
 its expected wait."""
 
-MAX_URGENT_STARTS = 3
+MAX_URGENT_QUEUE_JUMPS = 3
 """How many tasks that may miss their deadlines can jump the queue, for each start of the oldest
 task of their priority."""
 
@@ -98,7 +98,7 @@ class ReadyQueue:
         oldest = _first_startable(self._by_age, may_start)
         if oldest is None:
             return None
-        may_go_first = self._urgent_starts < MAX_URGENT_STARTS
+        may_go_first = self._urgent_starts < MAX_URGENT_QUEUE_JUMPS
         urgent = _first_startable(self._at_risk, may_start) if may_go_first else None
         if urgent and urgent.negated_priority == oldest.negated_priority:
             return urgent.candidate
@@ -124,7 +124,7 @@ class ReadyQueue:
         after each scan.
         """
         heaps, push_ids, reached = self._by_age, self._push_ids, self._reached[-1]
-        safe_after = max([now + RISK_MARGIN_SECONDS, *self._latest_at_risk.values()])
+        safe_after = max([now + DEADLINE_RISK_MARGIN_SECONDS, *self._latest_at_risk.values()])
         self.clear()
         for lane in (lane for lane in heaps if not lane.kind):
             overtaken_until = reached.get(int(lane.priority), 0)
@@ -139,7 +139,7 @@ class ReadyQueue:
         for heap in self._by_age.values():
             heapify(heap)
 
-    def assess_risk(
+    def assess_deadline_risk(
         self,
         backlog: Sequence[Candidate],
         occupied: Callable[[Candidate], OccupiedSeconds],
@@ -157,21 +157,23 @@ class ReadyQueue:
             priority, seconds, limit = each.entry.priority, occupied(each), each.limit or each.kind
             for_pool += each.tasks * seconds.pool
             for_limit[limit] += each.tasks * seconds.limit
-            if each.deadline < now + RISK_MARGIN_SECONDS + 2 * max(for_pool, for_limit[limit]):
+            if each.deadline < now + DEADLINE_RISK_MARGIN_SECONDS + 2 * max(
+                for_pool, for_limit[limit]
+            ):
                 latest = self._latest_at_risk.get(priority, 0)
                 self._latest_at_risk[priority] = max(latest, each.deadline)
 
     def push(self, candidate: Candidate, lane: LaneKey, now: float) -> None:
         """Add a candidate to the heaps of its lane."""
-        entry, tier = candidate.entry, self._tier(candidate, now)
+        entry, tier = candidate.entry, self._ownership_tier(candidate, now)
         push_id = self._push_ids[entry.key] = self._last_push_id = self._last_push_id + 1
         age, deadline = candidate.due, candidate.deadline
         if tier != OWN:
             # Several workers go for these, so each has an order of its own within a minute.
             chance = crc32(f"{entry.batch_id}{self._salt}".encode()) * (self._salt | 1) % 997 / 997
             age = age // 60 + chance
-            deferral = 0 if tier == OVERTAKEN else deadline - now + RISK_MARGIN_SECONDS
-            deadline += chance * RISK_MARGIN_SECONDS + deferral
+            deferral = 0 if tier == OVERTAKEN else deadline - now + DEADLINE_RISK_MARGIN_SECONDS
+            deadline += chance * DEADLINE_RISK_MARGIN_SECONDS + deferral
         place = _HeapItem(-entry.priority, tier, age, entry.position, push_id, candidate)
         if self._order:
             place = place._replace(rank=OWN, age=self._order(candidate))
@@ -180,15 +182,17 @@ class ReadyQueue:
         if lane is LATE:
             return
         heappush(self._by_age.setdefault(lane, []), place)
-        risky_until = max(self._latest_at_risk.get(entry.priority, 0), now + RISK_MARGIN_SECONDS)
+        risky_until = max(
+            self._latest_at_risk.get(entry.priority, 0), now + DEADLINE_RISK_MARGIN_SECONDS
+        )
         if candidate.deadline <= risky_until and not self._order:
             heappush(self._at_risk.setdefault(lane, []), place._replace(rank=deadline))
 
-    def _tier(self, candidate: Candidate, now: float) -> int:
+    def _ownership_tier(self, candidate: Candidate, now: float) -> int:
         entry = candidate.entry
         if candidate.contended_until > now:
             return CONTENDED
-        if candidate.is_own or self._roster.seat(entry.task_type).size == 1:
+        if candidate.is_own or self._roster.fleet_position(entry.task_type).size == 1:
             return OWN
         if candidate.due < self._reached[-1].get(entry.priority, 0):
             return OVERTAKEN
@@ -205,17 +209,17 @@ class ReadyQueue:
                 if not heap:
                     del heaps[name]
 
-    def note_start(self, candidate: Candidate, tasks: int, may_start: MayStart) -> None:
+    def note_tasks_starting(self, candidate: Candidate, tasks: int, may_start: MayStart) -> None:
         """Record that `tasks` tasks of `candidate` are about to start.
 
         This limits how many tasks with near deadlines may start ahead of the oldest batch.
         """
         oldest = _first_startable(self._by_age, may_start)
         if oldest and oldest.candidate is candidate:
-            self._urgent_starts = max(self._urgent_starts - MAX_URGENT_STARTS * tasks, 0)
+            self._urgent_starts = max(self._urgent_starts - MAX_URGENT_QUEUE_JUMPS * tasks, 0)
             if oldest.rank == OWN:
                 self._reached[0][candidate.entry.priority] = candidate.due
-        elif oldest and self._urgent_starts < MAX_URGENT_STARTS:
+        elif oldest and self._urgent_starts < MAX_URGENT_QUEUE_JUMPS:
             self._urgent_starts += tasks
 
     def note_listing(self) -> None:

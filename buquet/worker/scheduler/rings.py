@@ -17,12 +17,12 @@ DOORBELL_DISTRUST_SECONDS = 86400.0
 """How long a worker polls as if there were no doorbell, after it has found an entry for which
 nobody rang."""
 
-BUSY_DOORBELL_SECONDS = 4.0
+RINGING_UNTIL_BUSY_SECONDS = 4.0
 """After the doorbell has been rung without a break for this long, the queue counts as busy. A
 further ring then triggers no extra poll."""
 
 
-class _Silence(NamedTuple):
+class _PeriodWithoutRings(NamedTuple):
     """A period in which nobody has rung the doorbell, and which no earlier ring covers."""
 
     since: float = math.inf
@@ -52,8 +52,8 @@ class Rings:
     _next_cover_until: float = 0.0
     """If the last ring had a long cover: when the cover of the next ring would end. This worker may
     never see that next ring, because another writer can overwrite it without reading it."""
-    _silence: _Silence = field(factory=_Silence)
-    _last_silence: _Silence = field(factory=_Silence)
+    _silence: _PeriodWithoutRings = field(factory=_PeriodWithoutRings)
+    _last_silence: _PeriodWithoutRings = field(factory=_PeriodWithoutRings)
     """The period without rings that ended with the last ring. It is kept because the poll after
     that ring may find entries that were written during the period."""
     _ring_awaited_since: float = math.inf
@@ -87,7 +87,7 @@ class Rings:
     def _note_ring(self, ring: Ring, now: float, *, is_new: bool, is_unlisted: bool) -> None:
         is_covered = ring.cover and now < ring.until + BUSY_RING_GAP_SECONDS
         self._busy_since = min(self._busy_since, ring.at) if is_covered else math.inf
-        if (is_new or is_unlisted) and ring.until < self._busy_since + BUSY_DOORBELL_SECONDS:
+        if (is_new or is_unlisted) and ring.until < self._busy_since + RINGING_UNTIL_BUSY_SECONDS:
             self.needs_poll = True
         if ring.cover > BUSY_RING_GAP_SECONDS:
             self._next_cover_until = (
@@ -96,7 +96,7 @@ class Rings:
         if is_new:
             self.has_rung |= self._silence.since < math.inf
             self._last_silence, self._ring_awaited_since = self._silence, math.inf
-        self._ring, self._silence = ring, _Silence(ring.until, now)
+        self._ring, self._silence = ring, _PeriodWithoutRings(ring.until, now)
         if self._silence.proves_missing_ring(self._ring_awaited_since):
             self.unrung_at = max(self.unrung_at, self._ring_awaited_since)
             self._ring_awaited_since = math.inf
@@ -108,7 +108,11 @@ class Rings:
     def reset_clock(self, now: float) -> None:
         """Forget the times that are now in the future, after the store's clock was set back."""
         self.read_at, self.unrung_at = now, min(self.unrung_at, now)
-        self._ring, self._silence, self._last_silence = Ring(), _Silence(), _Silence()
+        self._ring, self._silence, self._last_silence = (
+            Ring(),
+            _PeriodWithoutRings(),
+            _PeriodWithoutRings(),
+        )
         self._ring_awaited_since = self._busy_since = math.inf
         self._next_cover_until = 0.0
 

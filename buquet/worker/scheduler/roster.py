@@ -15,13 +15,13 @@ from attrs import define, field, frozen
 from buquet.core.keys import Entry
 from buquet.core.records import WorkerRecord
 
-TURN_SECONDS = 0.5
+FLEET_POLL_INTERVAL_SECONDS = 0.5
 """While there is work, workers take turns to poll, so that one of them polls this often."""
 
 ROSTER_REFRESH_SECONDS = 60.0
 """The pause between two reads of the roster while there is work."""
 
-STARTUP_SECONDS = 10.0
+FREQUENT_REFRESH_PERIOD_SECONDS = 10.0
 """For how long after its start a worker reads the other workers' records more often. In a deploy,
 its peers start at about the same time."""
 
@@ -29,7 +29,7 @@ IDLE_ROSTER_REFRESH_SECONDS = 3600.0
 
 
 @frozen(order=True)
-class Seat:
+class FleetPosition:
     """A worker's position (`rank`) among the `size` workers that serve a task type."""
 
     size: int = 1
@@ -44,7 +44,7 @@ class Seat:
         # Not by the first digits: those order the batches that are due at the same time.
         return (self.rank - int(batch_id[4:8], 16)) % self.size
 
-    def next_turn(self, polled_at: float, pause: float, poll_max: float) -> float:
+    def next_turn_to_poll(self, polled_at: float, pause: float, poll_max: float) -> float:
         """Return when this worker polls next, given that workers take turns.
 
         That is its last turn within `pause` of `polled_at`, or its next turn if there is none in
@@ -52,8 +52,8 @@ class Seat:
         chosen so that the polls of an idle fleet are evenly spaced too.
         """
         if self.size == 1:
-            return polled_at + min(max(pause, TURN_SECONDS), poll_max)
-        rounds = max(round(poll_max / (self.size * TURN_SECONDS)), 1)
+            return polled_at + min(max(pause, FLEET_POLL_INTERVAL_SECONDS), poll_max)
+        rounds = max(round(poll_max / (self.size * FLEET_POLL_INTERVAL_SECONDS)), 1)
         length, part = poll_max / rounds, self.rank / self.size
         idle = _next_periodic_time(
             polled_at, poll_max, (part + round(part * (rounds - 1))) * length
@@ -75,10 +75,10 @@ class Roster:
     records: Mapping[str, WorkerRecord] = field(factory=dict)
     peers: frozenset[str] = frozenset()
     """The ids of the workers that have a task type in common with this worker."""
-    _seats: Mapping[str, Seat] = field(factory=dict)
+    _position_by_type: Mapping[str, FleetPosition] = field(factory=dict)
     _workers_per_type: Counter[str] = field(factory=Counter)
     """How many other workers serve each task type."""
-    _seat_among_all: Seat = field(factory=Seat)
+    _position_among_all_workers: FleetPosition = field(factory=FleetPosition)
     read_at: float = 0.0
     is_needed: bool = False
     """Whether the list of workers has been used since `read_at`, for reading a batch or tracking a
@@ -89,7 +89,7 @@ class Roster:
     def due_at(self, poll_max: float) -> float:
         """Return when to read the other workers' records again."""
         uptime = self.read_at - self._started_at
-        if 0 <= uptime < STARTUP_SECONDS:
+        if 0 <= uptime < FREQUENT_REFRESH_PERIOD_SECONDS:
             return self.read_at + max(3 * uptime, 1)
         if self.is_stale:
             return self.read_at + poll_max
@@ -119,16 +119,18 @@ class Roster:
         if live is not None:
             self.records = {each.id: each for each in live if each.id != self._worker_id}
         peers = [each for each in self.records.values() if {*types} & {*each.task_types}]
-        before, seats = self._seats, {}
+        before, positions = self._position_by_type, {}
         for name in types:
             ids = [each.id for each in peers if name in each.task_types and each.takes_turns]
-            seats[name] = Seat(len(ids) + 1, sum(each < self._worker_id for each in ids))
-        self.peers, self._seats = frozenset(each.id for each in peers), seats
+            positions[name] = FleetPosition(
+                len(ids) + 1, sum(each < self._worker_id for each in ids)
+            )
+        self.peers, self._position_by_type = frozenset(each.id for each in peers), positions
         served = (name for each in self.records.values() for name in each.task_types)
         self._workers_per_type = Counter(served)
         rank = sum(each < self._worker_id for each in self.records)
-        self._seat_among_all = Seat(len(self.records) + 1, rank)
-        return seats != before
+        self._position_among_all_workers = FleetPosition(len(self.records) + 1, rank)
+        return positions != before
 
     def expiry_rank(self, entry: Entry) -> int:
         """Return how many workers get their turn to expire a late batch before this worker.
@@ -136,18 +138,20 @@ class Roster:
         Workers that serve the batch's type come first: they have its hooks, and know why it is
         late.
         """
-        if seat := self._seats.get(entry.task_type):
-            return seat.expiry_rank(entry.batch_id)
+        if position := self._position_by_type.get(entry.task_type):
+            return position.expiry_rank(entry.batch_id)
         serving = self._workers_per_type[entry.task_type]
-        return serving + self._seat_among_all.expiry_rank(entry.batch_id)
+        return serving + self._position_among_all_workers.expiry_rank(entry.batch_id)
 
     def owns(self, entry: Entry) -> bool:
         """Return whether an entry is in this worker's share."""
-        return self.seat(entry.task_type).owns(entry.batch_id)
+        return self.fleet_position(entry.task_type).owns(entry.batch_id)
 
-    def seat(self, task_type: str) -> Seat:
+    def fleet_position(self, task_type: str) -> FleetPosition:
         """Return this worker's position among the workers that serve a task type.
 
         For a type that it does not serve, use the served type that has the fewest workers.
         """
-        return self._seats.get(task_type) or min(self._seats.values(), default=Seat())
+        return self._position_by_type.get(task_type) or min(
+            self._position_by_type.values(), default=FleetPosition()
+        )

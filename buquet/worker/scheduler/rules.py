@@ -9,10 +9,15 @@ from typing import NamedTuple
 from buquet.core.model import Task
 from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX
 from buquet.handlers.handler import Handler
-from buquet.worker.jobs import PREFETCH_SECONDS, SHARED_WRITE_SECONDS, Claim, must_run_alone
-from buquet.worker.messages import Candidate, Reason, Verdict
+from buquet.worker.jobs import (
+    MAX_RESULT_WRITE_DELAY_SECONDS,
+    PREFETCHED_WORK_SECONDS,
+    Claim,
+    must_run_alone,
+)
+from buquet.worker.messages import Candidate, MayStartVerdict, Reason
 from buquet.worker.scheduler.grants import Grants
-from buquet.worker.scheduler.ready_queue import RISK_MARGIN_SECONDS, OccupiedSeconds
+from buquet.worker.scheduler.ready_queue import DEADLINE_RISK_MARGIN_SECONDS, OccupiedSeconds
 from buquet.worker.scheduler.roster import Roster
 from buquet.worker.scheduler.usage import LocalLimit, Usage
 
@@ -20,7 +25,7 @@ MAX_PREFETCH_PER_THREAD = 64
 """The most tasks that a worker prefetches per thread. If it crashes, they all wait for its
 lease."""
 
-_UNLIMITED = Verdict(room=math.inf)
+_UNLIMITED = MayStartVerdict(room=math.inf)
 
 
 class RunMode(NamedTuple):
@@ -59,7 +64,7 @@ class Rules:
         ending: Collection[Claim] = (),
         reading: Collection[Candidate] = (),
         at: float | None = None,
-    ) -> Verdict:
+    ) -> MayStartVerdict:
         """Return whether a due task may start, and if not, why and until when.
 
         Args:
@@ -71,11 +76,11 @@ class Rules:
             at: the time that its claim will carry, if that is not the present.
         """
         if is_waiting:
-            return Verdict(Reason.DEPENDENCIES, is_lasting=True)
+            return MayStartVerdict(Reason.DEPENDENCIES, is_long_wait=True)
         if self.paused and self._is_paused(kind):
-            return Verdict(Reason.PAUSED, is_lasting=True)
+            return MayStartVerdict(Reason.PAUSED, is_long_wait=True)
         if kind not in self.handlers and kind.partition(" ")[0] not in self.handlers:
-            return Verdict(Reason.NO_HANDLER, is_lasting=True)
+            return MayStartVerdict(Reason.NO_HANDLER, is_long_wait=True)
         verdict = _UNLIMITED
         if limit:
             freed = [each.limit for each in ending].count(limit)
@@ -88,10 +93,12 @@ class Rules:
             needed = sum(self.local_limit(each.kind) is local for each in reading)
             room = local.room(self._monotonic, freed) - needed
             if room <= 0:
-                return Verdict(Reason.LOCAL_LIMIT, self._now + local.opens_in(self._monotonic))
-            verdict = Verdict(room=min(room, verdict.room))
+                return MayStartVerdict(
+                    Reason.LOCAL_LIMIT, self._now + local.opens_in(self._monotonic)
+                )
+            verdict = MayStartVerdict(room=min(room, verdict.room))
         may_claim = self._may_claim and not self._exclusive_task_id
-        return verdict if may_claim else Verdict(Reason.NOT_CLAIMING)
+        return verdict if may_claim else MayStartVerdict(Reason.NOT_CLAIMING)
 
     def _is_paused(self, kind: str) -> bool:
         """Return whether tasks of a kind are paused: by type, function, alias, queue or `*`."""
@@ -106,7 +113,7 @@ class Rules:
         """Return whether a kind has a shared limit, or a limit per process."""
         return kind in self._limited_kinds or (" " in kind and self.local_limit(kind) is not None)
 
-    def is_key_in_use(self, limit: str) -> bool:
+    def is_limit_key_in_use(self, limit: str) -> bool:
         """Return whether the worker uses a key of a shared limit, or is asking for it."""
         return limit in self._grants
 
@@ -121,8 +128,8 @@ class Rules:
             return 0
         seconds = max(self._usage.durations.get(kind, math.inf), 1e-6)
         is_large = self._mode.is_remote and left > 2 * self._threads
-        at_least = 1 if is_large and seconds <= SHARED_WRITE_SECONDS else 0
-        per_thread = int(min(PREFETCH_SECONDS / seconds, MAX_PREFETCH_PER_THREAD))
+        at_least = 1 if is_large and seconds <= MAX_RESULT_WRITE_DELAY_SECONDS else 0
+        per_thread = int(min(PREFETCHED_WORK_SECONDS / seconds, MAX_PREFETCH_PER_THREAD))
         return self._threads * max(per_thread, at_least)
 
     def needs_free_thread(self, task: Task) -> bool:
@@ -133,11 +140,14 @@ class Rules:
         """
         if task.lost_count > 0 or task.max_retries == 0:
             return True
-        return bool(self._roster.peers) and deadline_of(task) < self._now + RISK_MARGIN_SECONDS
+        return (
+            bool(self._roster.peers)
+            and deadline_of(task) < self._now + DEADLINE_RISK_MARGIN_SECONDS
+        )
 
     def occupied_seconds(self, candidate: Candidate) -> OccupiedSeconds:
         """Estimate for how long a task of a batch keeps the fleet, and its limit, busy."""
-        kind, workers = candidate.kind, self._roster.seat(candidate.entry.task_type).size
+        kind, workers = candidate.kind, self._roster.fleet_position(candidate.entry.task_type).size
         # A second for a type that has not run yet, and something for the requests of a batch.
         seconds = self._usage.durations.get(kind, 1.0)
         seconds += (0.1 if self._mode.is_remote else 0.01) / max(candidate.entry.count, 1)

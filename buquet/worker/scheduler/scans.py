@@ -74,12 +74,11 @@ class Scans:
     poll_needed_at: float = math.inf
     """When to poll even if the doorbell is silent, to find the entries that were listed earlier but
     left out of the table."""
-    poll_size: int = 0
-    """How many keys the last poll has listed."""
+    keys_in_last_poll: int = 0
     _active: dict[ScanKind, _Scan] = field(factory=dict)
-    _reviewed_at: float = math.inf
+    _last_whole_scan_at: float = math.inf
     _polled_until: float = math.inf
-    _arranged_at: float = math.inf
+    _table_sorted_at: float = math.inf
     _whole_scan_size: int = 0
     """How many keys the last scan of all due entries has listed."""
 
@@ -94,7 +93,7 @@ class Scans:
         return any(scan.resume_at == math.inf for scan in self._active.values())
 
     @property
-    def is_starting(self) -> bool:
+    def is_in_first_scan(self) -> bool:
         """Whether the worker's first scan of the whole index is under way, with no poll since."""
         scan = self._active.get(ScanKind.LOOK_BACK)
         return scan is not None and scan.begun == self.polled_at and scan.resume_at == math.inf
@@ -113,7 +112,7 @@ class Scans:
         # At this pace, reviews cost no more than idle polls.
         pause = self._whole_scan_size / PAGE * self._poll_max
         stays_long = WAITING in self._table.lanes or any(lane.is_partial for lane in lanes)
-        return self._reviewed_at + (pause if stays_long else min(pause, 60))
+        return self._last_whole_scan_at + (pause if stays_long else min(pause, 60))
 
     def is_refill_stuck(self, now: float) -> bool:
         """Return whether a refill has failed, or is too slow to wait for."""
@@ -130,11 +129,11 @@ class Scans:
         if kind in self._active:
             self._active[kind].resume_at = math.inf
             return
-        self._reviewed_at = min(self._reviewed_at, now)
+        self._last_whole_scan_at = min(self._last_whole_scan_at, now)
         self._polled_until = min(self._polled_until, now)
         table, watermark = (
             self._table,
-            (self._reviewed_at // 60 - index.MAX_ENTRY_BACKDATE_MINUTES) * 60,
+            (self._last_whole_scan_at // 60 - index.MAX_ENTRY_BACKDATE_MINUTES) * 60,
         )
         fronts = (each for lane in table.lanes.values() for each in (lane.first, lane.cut) if each)
         scan = self._active[kind] = _Scan(min([(watermark, ""), *fronts]), (now, "z"), now, PAGE)
@@ -149,7 +148,7 @@ class Scans:
         elif kind is ScanKind.POLL:
             scan.limit = min(2 * self._whole_scan_size + SHORT_PAGE_KEYS, PAGE)
         if kind is ScanKind.POLL or not self.polled_at:
-            self.polled_at = self._arranged_at = now
+            self.polled_at = self._table_sorted_at = now
             self.poll_needed_at = math.inf
         entries = (row.candidate.entry for row in table.rows.values())
         scan.unseen |= {each.key for each in entries if each.position >= scan.since}
@@ -184,9 +183,9 @@ class Scans:
             self._whole_scan_size = max(self._whole_scan_size, scan.size)
         if scan.is_whole or scan.lanes:
             table.increase_task_counts(scan.tasks)
-        self._advance(scan, page)
-        if polled_at and scan.after and now - self._arranged_at > self._poll_max / 2:
-            self._arranged_at = now
+        self._advance_to_next_page(scan, page)
+        if polled_at and scan.after and now - self._table_sorted_at > self._poll_max / 2:
+            self._table_sorted_at = now
             table.arrange(now)  # threads don't wait for the end of a long poll
         return found
 
@@ -218,7 +217,7 @@ class Scans:
             return None
         return entry
 
-    def _advance(self, scan: _Scan, page: Sequence[Listed]) -> None:
+    def _advance_to_next_page(self, scan: _Scan, page: Sequence[Listed]) -> None:
         if scan.lanes and WAITING not in scan.lanes:  # that lane spans the whole index
             cuts = (self._table.lanes[name].cut or scan.until for name in scan.lanes)
             scan.until = min(scan.until, max(cuts))
@@ -235,14 +234,17 @@ class Scans:
         scan, table = self._active.pop(kind), self._table
         table.remove_unlisted(scan.unseen, scan.until)
         if kind is not ScanKind.REFILL:
-            table.recount(scan.tasks, is_whole=scan.is_whole)
+            table.update_lane_task_counts(scan.tasks, is_whole=scan.is_whole)
         table.end_refill(scan.lanes, is_whole=scan.is_whole)
         if scan.is_whole:
-            self._whole_scan_size, self._reviewed_at = scan.size, max(self._reviewed_at, scan.begun)
+            self._whole_scan_size, self._last_whole_scan_at = (
+                scan.size,
+                max(self._last_whole_scan_at, scan.begun),
+            )
         if scan.is_whole or scan.lanes:
             self._queue.note_listing()
         if kind is ScanKind.POLL:
-            self._polled_until, self.poll_size = scan.begun, scan.size
+            self._polled_until, self.keys_in_last_poll = scan.begun, scan.size
         table.arrange(now)
 
     def fail(self, kind: ScanKind, now: float) -> None:

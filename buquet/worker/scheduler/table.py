@@ -27,10 +27,10 @@ MAX_CANDIDATES = 5000
 """How many due candidates are kept, in all lanes together. The `WAITING` lane, for batches whose
 shared limit has no room, may keep a fifth of this number in addition."""
 
-READS_PER_LISTING = 16
+LISTING_COST_IN_READS = 16
 """About how many reads cost as much as one listing."""
 
-MAX_HINTS = 200
+MAX_CLAIM_HINTS = 200
 """The most hashes of fully claimed entries that a claim stores in its batch, for peers to skip."""
 
 IGNORE_DROPPED_SECONDS = 60.0
@@ -61,10 +61,10 @@ class Lane:
     """The position from which the lane's entries may be missing from memory."""
     tasks: int = 0
     """About how many tasks the lane has, including those whose entries did not fit in memory."""
-    reads_left: float = math.inf
+    reads_until_refill: float = math.inf
     refill_needed_at: float = math.inf
-    """When the lane's entries must be listed again. That happens sooner if `reads_left` reaches
-    0."""
+    """When the lane's entries must be listed again. That happens sooner if `reads_until_refill`
+    reaches 0."""
     is_refilling: bool = False
 
     @property
@@ -75,7 +75,7 @@ class Lane:
     @property
     def refill_at(self) -> float:
         """When to list the lane's oldest entries again."""
-        return 0 if self.reads_left <= 0 else self.refill_needed_at
+        return 0 if self.reads_until_refill <= 0 else self.refill_needed_at
 
 
 class _CandidateReadyTime(NamedTuple):
@@ -127,8 +127,8 @@ class Table:
             self.rows[entry.key] = row
             if candidate.limit:
                 self._by_limit.setdefault(candidate.limit, {})[entry.key] = row
-            if candidate.is_taken:
-                self._hints[entry.key] = _digest(entry.key)
+            if candidate.is_fully_claimed:
+                self._hints[entry.key] = _hash_entry_key(entry.key)
             if len(self.rows) > self._trim_at:
                 self._trim(now)
         return row
@@ -137,18 +137,18 @@ class Table:
         """Return a row that puts a candidate in its lane; None if it is not worth keeping."""
         entry, kind, not_before = candidate.entry, candidate.kind, candidate.not_before
         verdict = self._rules.verdict(kind, candidate.limit, is_waiting=entry.is_waiting)
-        if candidate.deadline <= now and (verdict.is_lasting or candidate.tasks == 1):
+        if candidate.deadline <= now and (verdict.is_long_wait or candidate.tasks == 1):
             return TableRow(candidate, LATE, max(not_before, candidate.deadline + self._late_after))
-        if verdict.is_lasting and verdict.until < math.inf:
+        if verdict.is_long_wait and verdict.until < math.inf:
             return TableRow(candidate, WAITING, max(not_before, verdict.until))
-        if verdict.is_lasting:  # the row is kept only if that saves reading the batch again
+        if verdict.is_long_wait:  # the row is kept only if that saves reading the batch again
             is_postponed = not_before > max(now, entry.due)
             return TableRow(candidate, LATE, not_before) if is_postponed else None
         if not (candidate.limit or self._rules.is_limited(kind)):
             return TableRow(candidate, LaneKey(entry.priority, ttl_class(candidate)), not_before)
         name = LaneKey(entry.priority, ttl_class(candidate), kind, candidate.limit)
         lane = self.lanes.get(name)
-        is_apart = self._rules.is_key_in_use(candidate.limit) or (lane and lane.is_partial)
+        is_apart = self._rules.is_limit_key_in_use(candidate.limit) or (lane and lane.is_partial)
         return TableRow(candidate, name if is_apart else name._replace(limit=""), not_before)
 
     def offer(self, candidate: Candidate, now: float) -> TableRow | None:
@@ -170,7 +170,7 @@ class Table:
         row.is_being_read, row.ready_at = True, math.inf
         self._queue.remove(key, row.lane)
         if lane := self.lanes.get(row.lane):
-            lane.reads_left -= 1
+            lane.reads_until_refill -= 1
         return row.lane
 
     def has(self, row: TableRow) -> bool:
@@ -208,14 +208,14 @@ class Table:
         for row in tuple(self._by_limit.get(limit, {}).values()):
             new = row if row.is_being_read else self.offer(row.candidate, now)
             if new and new.lane != row.lane and (lane := self.lanes.get(row.lane)) and lane.cut:
-                lane.reads_left -= 1
+                lane.reads_until_refill -= 1
 
     @property
-    def wakes_at(self) -> float:
+    def next_candidate_ready_at(self) -> float:
         """When the next postponed candidate becomes ready."""
         return self._alarms[0].at if self._alarms else math.inf
 
-    def queue_ready(self, now: float) -> None:
+    def enqueue_ready_candidates(self, now: float) -> None:
         """Queue the candidates that have become ready."""
         while self._alarms and self._alarms[0].at <= now:
             row = self.rows.get(heappop(self._alarms).key)
@@ -260,7 +260,7 @@ class Table:
                 hidden = max(lane.tasks - sum(each.tasks for each in kept), 0)
                 kept[-1] = kept[-1]._replace(tasks=kept[-1].tasks + hidden)
             backlog += [] if name is LATE else kept
-        self._queue.assess_risk(backlog, self._rules.occupied_seconds, now)
+        self._queue.assess_deadline_risk(backlog, self._rules.occupied_seconds, now)
         self._queue.remove_reorderable(now)
         self._alarms = []
         for key, row in self.rows.items():
@@ -274,12 +274,12 @@ class Table:
         lane.last = kept[-1].entry.position if kept else None
         if not (kept or lane.is_partial):
             del self.lanes[name]
-        elif name is not WAITING and (lane.cut or len(kept) - own > 4 * READS_PER_LISTING):
+        elif name is not WAITING and (lane.cut or len(kept) - own > 4 * LISTING_COST_IN_READS):
             # Before the worker's share runs out: peers have taken much of the rest by then.
-            reads = min(max(own, READS_PER_LISTING), len(kept))
-            lane.reads_left = min(lane.reads_left, math.ceil(reads * 0.75))
+            reads = min(max(own, LISTING_COST_IN_READS), len(kept))
+            lane.reads_until_refill = min(lane.reads_until_refill, math.ceil(reads * 0.75))
         else:
-            lane.reads_left = math.inf
+            lane.reads_until_refill = math.inf
 
     def _trim(self, now: float) -> dict[LaneKey, list[TableRow]]:
         """Cut long lanes to fit in memory. Return each lane's due candidates, oldest first."""
@@ -354,7 +354,7 @@ class Table:
         for name, lane in self.lanes.items():
             lane.tasks = max(lane.tasks, tasks.get(name, 0))
 
-    def recount(self, tasks: Mapping[LaneKey, int], *, is_whole: bool) -> None:
+    def update_lane_task_counts(self, tasks: Mapping[LaneKey, int], *, is_whole: bool) -> None:
         """Set each lane's task count from a scan if `is_whole`; otherwise add to the count."""
         for name, lane in self.lanes.items():
             lane.tasks = tasks.get(name, 0) + (0 if is_whole else lane.tasks)
@@ -363,7 +363,7 @@ class Table:
         """Record that a scan has refilled some lanes or, if `is_whole`, listed all entries."""
         for name, lane in self.lanes.items():
             if name in refilled or (is_whole and not lane.is_partial):
-                lane.reads_left, lane.is_refilling = math.inf, False
+                lane.reads_until_refill, lane.is_refilling = math.inf, False
 
     def remove_unlisted(self, keys: Collection[str], until: Position) -> None:
         """Remove the candidates in `keys` that lie before `until`: a scan has not found them."""
@@ -378,22 +378,24 @@ class Table:
     def note_claim(self, key: str, tasks: int) -> None:
         """Record a claim of `tasks` tasks. If that is the whole batch, tell peers to skip it."""
         if (row := self.rows.get(key)) and tasks == row.candidate.entry.count:
-            self._hints[key] = _digest(key)
+            self._hints[key] = _hash_entry_key(key)
 
     def claim_hints(self) -> str:
         """Return hashes of the entries in which nothing is left to claim, separated by spaces."""
-        return " ".join([*self._hints.values()][-MAX_HINTS:])
+        return " ".join([*self._hints.values()][-MAX_CLAIM_HINTS:])
 
     def apply_claim_hints(self, hints: str, now: float, until: float) -> None:
         """Postpone reading the candidates that a peer's `hints` report as fully claimed.
 
         A hint may be wrong, so each candidate is postponed only once.
         """
-        digests = set(hints.split(" ", MAX_HINTS))
+        digests = set(hints.split(" ", MAX_CLAIM_HINTS))
         for key, row in tuple(self.rows.items()) if hints else ():
             each = row.candidate
-            if each.is_unread and row.ready_at <= now and _digest(key) in digests:
-                self.offer(each._replace(not_before=until, is_taken=True, is_unread=False), now)
+            if each.is_unread and row.ready_at <= now and _hash_entry_key(key) in digests:
+                self.offer(
+                    each._replace(not_before=until, is_fully_claimed=True, is_unread=False), now
+                )
 
 
 def ttl_class(candidate: Candidate) -> int:
@@ -402,5 +404,5 @@ def ttl_class(candidate: Candidate) -> int:
     return 0 if entry.expires is None else int(4 * math.log2(max(entry.expires - entry.due, 4)))
 
 
-def _digest(key: str) -> str:
+def _hash_entry_key(key: str) -> str:
     return f"{crc32(key.encode()):x}"

@@ -261,7 +261,7 @@ add(
 add(
     "wake",
     "a result wakes nobody",
-    "worker.claim.write._apply_answer",
+    "worker.claim.write._apply_commit_result",
     with_altered("dispatcher.dependency_checks.add", skip),
 )
 add("wake", "an operator's change wakes nobody", f"{LEDGER}.commit", with_altered("wake", skip))

@@ -79,7 +79,7 @@ add(
     "worker.scheduler.scans.CLOCK_ERROR_SECONDS",
     0.0,
 )
-add("prompt", "no safety poll", "worker.scheduler.pace.QUIET_POLL_FACTOR", 100)
+add("prompt", "no safety poll", "worker.scheduler.pace.SILENT_DOORBELL_POLL_FACTOR", 100)
 add("prompt", "an unrung entry raises no doubt", f"{RINGS}.note_entry", skip)
 add(
     "prompt",
@@ -131,4 +131,4 @@ def _(add_alarm, deadlines, listed, deadline):
     "worker.scheduler.roster.Roster.expiry_rank",
 )
 def _(expiry_rank, roster, entry):
-    return expiry_rank(roster, entry) if entry.task_type in roster._seats else math.inf
+    return expiry_rank(roster, entry) if entry.task_type in roster._position_by_type else math.inf

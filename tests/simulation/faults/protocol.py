@@ -305,7 +305,7 @@ def _(end_write, held, outcomes):
 @wrap(
     "result",
     "a result that is refused once fails its attempt",
-    "worker.claim.write._bisect_refused",
+    "worker.claim.write._bisect_refused_results",
 )
 def _(bisect_refused, *arguments, refusals):
     return bisect_refused(*arguments, refusals=3)
@@ -314,7 +314,7 @@ def _(bisect_refused, *arguments, refusals):
 add(
     "result",
     "a result is blamed although the store refuses its batch without it, too",
-    "worker.claim.write._write_unchanged",
+    "worker.claim.write._write_batch_unchanged",
     skip,
 )
 
@@ -362,12 +362,16 @@ def _(parse, *arguments):
 
 @wrap("G2", "the shares of others are left to them", "worker.scheduler.ready_queue.ReadyQueue.push")
 def _(push, queue, candidate, lane, now):
-    push(queue, candidate, lane if queue._tier(candidate, now) == OWN else LATE, now)
+    push(queue, candidate, lane if queue._ownership_tier(candidate, now) == OWN else LATE, now)
 
 
-@wrap("G2", "a worker has a turn only if it is the first", "worker.scheduler.roster.Seat.next_turn")
-def _(next_turn, seat, *arguments):
-    return next_turn(seat, *arguments) + 86400 * seat.rank
+@wrap(
+    "G2",
+    "a worker has a turn only if it is the first",
+    "worker.scheduler.roster.FleetPosition.next_turn_to_poll",
+)
+def _(next_turn_to_poll, position, *arguments):
+    return next_turn_to_poll(position, *arguments) + 86400 * position.rank
 
 
 @wrap("G2", "a worker does not hear that a task type was resumed", f"{SCHEDULER}.pauses_read")
@@ -380,7 +384,7 @@ add(
     "G2",
     "what was cut off a lane is not listed again",
     "worker.scheduler.table.Lane.refill_at",
-    with_altered("reads_left", math.inf),
+    with_altered("reads_until_refill", math.inf),
 )
 
 

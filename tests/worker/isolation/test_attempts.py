@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 
 from buquet import Queue, RetryPolicy, Worker, connect
-from buquet.worker.execute.isolation.channel import TICK_SECONDS
+from buquet.worker.execute.isolation.channel import MAX_SOCKET_WAIT_SECONDS
 from tests.support.helpers import wait_until
 from tests.worker.isolation import app
 from tests.worker.isolation.conftest import at_work
@@ -87,7 +87,7 @@ def test_a_handler_reports_progress_and_learns_of_a_cancel_and_of_a_lost_lease(
         queue.cancel(task.id)
         assert queue.wait(task.id, timeout=30).status == "cancelled"
 
-        time.sleep(2 * TICK_SECONDS)  # the child looks for progress while it has no task
+        time.sleep(2 * MAX_SOCKET_WAIT_SECONDS)  # the child looks for progress while it has no task
         app.wait.submit()
         wait_until(lambda: len(app.notes("pids")) == 2)
         assert len(set(app.notes("pids"))) == 1, "the cancel has cost the child"

@@ -25,7 +25,7 @@ needs_waitid = pytest.mark.skipif(not hasattr(os, "waitid"), reason="This Python
 
 @pytest.fixture
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(children, "REACTION_SECONDS", 0)
+    monkeypatch.setattr(children, "GRACE_BEFORE_KILL_SECONDS", 0)
 
 
 @pytest.mark.usefixtures("_impatient")

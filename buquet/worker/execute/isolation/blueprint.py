@@ -30,7 +30,7 @@ from buquet.worker.execute.isolation.channel import (
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.settings import Settings
 
-_MAIN_BLOCK = re.compile(rb"""__name__\s*==\s*["']__main__|__main__["']\s*==\s*__name__""")
+_MAIN_GUARD_PATTERN = re.compile(rb"""__name__\s*==\s*["']__main__|__main__["']\s*==\s*__name__""")
 
 
 class NotImportable(Exception):
@@ -217,7 +217,7 @@ def _main_script() -> Script | None:
     """
     main = sys.modules["__main__"]
     path = Path(getattr(main, "__file__", ""))
-    if not path.is_file() or not _MAIN_BLOCK.search(path.read_bytes()):
+    if not path.is_file() or not _MAIN_GUARD_PATTERN.search(path.read_bytes()):
         return None
     return Script(str(path), main.__spec__.name if main.__spec__ else None)
 

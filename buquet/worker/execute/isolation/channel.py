@@ -23,7 +23,7 @@ from attrs import frozen
 
 from buquet.worker.signals import NO_SIGPIPE
 
-TICK_SECONDS = 0.1
+MAX_SOCKET_WAIT_SECONDS = 0.1
 """The longest wait for the socket. Between waits, each end checks its timeouts and state."""
 
 # Windows lacks some signals, and producers import this module there.
@@ -35,14 +35,14 @@ STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, getattr(signal, "SIGHUP", signal.
 """The signals that stop a worker. A service manager may send them to its children too, but only the
 worker acts on them."""
 
-SCRIPT_MODULE = "__mp_main__"
+CHILD_MAIN_MODULE_NAME = "__mp_main__"
 """The name of the worker's script in a child, as in `multiprocessing`."""
 
 _LENGTH_PREFIX = struct.Struct("!Q")
 
 
 @frozen
-class Started:
+class StartupMessage:
     """A child's first message: it is ready for tasks, or `problem` says why not."""
 
     problem: str | None = None
@@ -57,7 +57,7 @@ class ClaimState:
 
 
 @frozen
-class Logged:
+class LogMessage:
     """A child's message with a log record, for the handlers of one logger in the worker."""
 
     logger: str
@@ -75,7 +75,7 @@ class Channel:
     """One end of a socket pair. Any thread may send, and one receives."""
 
     def __init__(self, end: socket.socket) -> None:
-        end.settimeout(TICK_SECONDS)
+        end.settimeout(MAX_SOCKET_WAIT_SECONDS)
         self._socket = end
         self._received = bytearray()
         self._unsent = bytearray()
@@ -106,7 +106,7 @@ class Channel:
             pass
 
     def receive(self) -> Any:
-        """Return the next message; None if nothing arrives for `TICK_SECONDS`.
+        """Return the next message; None if nothing arrives for `MAX_SOCKET_WAIT_SECONDS`.
 
         Raises:
             EOFError: if the other end has closed, or the connection is broken.
@@ -163,7 +163,7 @@ class LogForwarder(logging.Handler):
             pickled = {
                 name: try_dumps(it) or try_dumps(reprlib.repr(it)) for name, it in fields.items()
             }
-            self._channel.send(Logged(self._logger, pickled))
+            self._channel.send(LogMessage(self._logger, pickled))
         except Exception:  # noqa: BLE001 -- as in every log handler
             self.handleError(record)
 
@@ -186,7 +186,7 @@ def try_loads(pickled: bytes | None) -> Any:
 
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        return super().find_class("__main__" if module == SCRIPT_MODULE else module, name)
+        return super().find_class("__main__" if module == CHILD_MAIN_MODULE_NAME else module, name)
 
 
 def name_of(value: object) -> str:
@@ -195,4 +195,4 @@ def name_of(value: object) -> str:
     # Any object with `__get__` counts as a routine, as a `partial` does since Python 3.14.
     named: Any = value if is_code and hasattr(value, "__qualname__") else type(value)
     name = f"{getattr(named, '__module__', '')}.{named.__qualname__}"
-    return name.replace(SCRIPT_MODULE, "__main__")
+    return name.replace(CHILD_MAIN_MODULE_NAME, "__main__")

@@ -25,25 +25,25 @@ from buquet.worker.execute.isolation.channel import (
     TIMEOUT_SIGNAL,
     Channel,
     ClaimState,
-    Logged,
-    Started,
+    LogMessage,
+    StartupMessage,
 )
-from buquet.worker.execute.isolation.results import Finished
+from buquet.worker.execute.isolation.results import AttemptResultMessage
 from buquet.worker.execute.processes import current_folder, describe_exit, python_command
 from buquet.worker.execute.watchdog import TimedAttempt
 from buquet.worker.settings import Settings
 
-START_SECONDS = 300.0
+CHILD_START_TIMEOUT_SECONDS = 300.0
 """How long a child may take for its imports and startup hooks."""
 
-REACTION_SECONDS = 3.0
+GRACE_BEFORE_KILL_SECONDS = 3.0
 """How long a handler has to react to a timeout or a cancel request, before it is killed."""
 
-EXIT_SECONDS = 1.0
+REPLACED_CHILD_EXIT_SECONDS = 1.0
 """How long a child that is being replaced has for its shutdown hooks. The result of its last task
 waits meanwhile."""
 
-SHUTDOWN_SECONDS = 3.0
+CHILD_SHUTDOWN_HOOKS_SECONDS = 3.0
 """How long idle children have for their shutdown hooks when the worker stops."""
 
 # The path comes first, since buquet itself may be found only there.
@@ -55,7 +55,7 @@ _CHILD_PROGRAM = (
 _monotonic = SystemClock().monotonic  # processes take real time, whatever clock the store has
 
 
-class Aborted(Exception):
+class ChildKilledOnShutdown(Exception):
     """Raised for an attempt whose child was killed because the worker is stopping."""
 
 
@@ -92,11 +92,13 @@ class Child:
     def load(self, blueprint: Blueprint, is_stopped: Callable[[], bool]) -> None:
         """Wait until the child has imported the worker. Raise `ConfigurationError` if it fails."""
         self._channel.post((self._guard.pid, blueprint))
-        end = _monotonic() + START_SECONDS
+        end = _monotonic() + CHILD_START_TIMEOUT_SECONDS
         try:
-            while not isinstance(message := self._receive(), Started):
+            while not isinstance(message := self._receive(), StartupMessage):
                 if is_stopped() or _monotonic() > end:
-                    raise ConfigurationError(f"It was not ready within {START_SECONDS:g} seconds.")
+                    raise ConfigurationError(
+                        f"It was not ready within {CHILD_START_TIMEOUT_SECONDS:g} seconds."
+                    )
         except EOFError:
             raise ConfigurationError(f"It {self._describe_exit()} while it was starting.") from None
         if message.problem is not None:
@@ -106,33 +108,33 @@ class Child:
         """Run an attempt, and return its output. None of its processes outlives this call.
 
         Raises:
-            Aborted: if another thread calls `kill`.
+            ChildKilledOnShutdown: if another thread calls `kill`.
             BaseException: a copy of the handler's exception, or an error for the child's death.
         """
         try:
             finished = self._supervise(attempt, _monotonic() + seconds)
         except EOFError:
             if self._is_killed:
-                raise Aborted from None
+                raise ChildKilledOnShutdown from None
             raise RetryableError(f"The handler's process {self._describe_exit()}.") from None
         except BaseException:
             self.kill()
             raise
         # A timeout may have struck inside a library, and left it in any state.
         if attempt.is_interrupted or finished.has_leftover_processes:
-            self.stop(EXIT_SECONDS)
+            self.stop(REPLACED_CHILD_EXIT_SECONDS)
         if finished.failure is not None:
             raise finished.failure.rebuild(handler)
         return finished.output
 
-    def _supervise(self, attempt: TimedAttempt, timeout_at: float) -> Finished:
+    def _supervise(self, attempt: TimedAttempt, timeout_at: float) -> AttemptResultMessage:
         claim, sent, kill_at = attempt.claim, ClaimState(), math.inf
         self._channel.post(claim.task)
         while _monotonic() < kill_at:
             if (flags := ClaimState(claim.cancel_requested, claim.lease_lost)) != sent:
                 self._channel.post(sent := flags)
             message = self._receive()
-            if isinstance(message, Finished):
+            if isinstance(message, AttemptResultMessage):
                 return message
             if isinstance(message, Progress):
                 claim.report(message)
@@ -140,11 +142,11 @@ class Child:
                 attempt.is_interrupted = True
                 self._process.send_signal(TIMEOUT_SIGNAL)
             if attempt.is_interrupted or sent.cancel_requested:
-                kill_at = min(kill_at, _monotonic() + REACTION_SECONDS)
+                kill_at = min(kill_at, _monotonic() + GRACE_BEFORE_KILL_SECONDS)
         raise TaskTimeout if attempt.is_interrupted else CancelledError(claim.task.id)
 
     def _receive(self) -> Any:
-        """Return the child's next message; None if nothing arrives for `TICK_SECONDS`.
+        """Return the child's next message; None if nothing arrives for `MAX_SOCKET_WAIT_SECONDS`.
 
         Raises:
             EOFError: if the child has died, and all that it sent has been read.
@@ -154,12 +156,12 @@ class Child:
         message = self._channel.receive()
         if message is None and was_dead:  # a process that it forked keeps the socket open
             raise EOFError
-        if isinstance(message, Logged):
+        if isinstance(message, LogMessage):
             message.emit()
         return message
 
     def _describe_exit(self) -> str:
-        code = self.stop(EXIT_SECONDS)
+        code = self.stop(REPLACED_CHILD_EXIT_SECONDS)
         if code is None:
             return "closed its connection to the worker"
         hint = ", perhaps for lack of memory" if code == -signal.SIGKILL else ""
@@ -239,7 +241,7 @@ class ChildPool:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-        end = _monotonic() + SHUTDOWN_SECONDS
+        end = _monotonic() + CHILD_SHUTDOWN_HOOKS_SECONDS
         while self._idle:
             self._idle.pop().stop(end - _monotonic())
 

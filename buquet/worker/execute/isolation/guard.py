@@ -11,7 +11,7 @@ import sys
 import time
 from contextlib import suppress
 
-POLL_SECONDS = 0.25
+PARENT_CHECK_SECONDS = 0.25
 
 
 def kill(child: int, guard: int) -> None:
@@ -24,5 +24,5 @@ def kill(child: int, guard: int) -> None:
 if __name__ == "__main__":
     worker_pid, child_pid = map(int, sys.argv[1:])
     while os.getppid() == worker_pid:
-        time.sleep(POLL_SECONDS)  # noqa: TID251 -- a Clock would import buquet
+        time.sleep(PARENT_CHECK_SECONDS)  # noqa: TID251 -- a Clock would import buquet
     kill(child_pid, os.getpid())

@@ -15,20 +15,25 @@ from attrs import evolve, fields_dict, frozen
 
 from buquet.errors import RescheduleError
 from buquet.handlers.handler import Handler
-from buquet.worker.execute.isolation.channel import SCRIPT_MODULE, name_of, try_dumps, try_loads
+from buquet.worker.execute.isolation.channel import (
+    CHILD_MAIN_MODULE_NAME,
+    name_of,
+    try_dumps,
+    try_loads,
+)
 from buquet.worker.execute.tracebacks import (
     ChildTraceback,
     describe,
     exc_info,
+    exception_group_members,
     look_alike_class,
-    members_of,
     summary,
     traceback_of,
 )
 
 
 @frozen
-class Finished:
+class AttemptResultMessage:
     """A child's message that the attempt is over, with its output or exception."""
 
     output: Any = None
@@ -53,7 +58,7 @@ class ErrorClass:
         """Describe an exception class in the child, so that the worker can find the same class."""
         return cls(
             pickled=try_dumps(kind),
-            module=str(kind.__module__).replace(SCRIPT_MODULE, "__main__"),
+            module=str(kind.__module__).replace(CHILD_MAIN_MODULE_NAME, "__main__"),
             qualname=kind.__qualname__,
             bases=[cls.of(each, handler) for each in _exception_bases(kind)],
             retry_class_matches=[
@@ -111,13 +116,13 @@ class PickledError:
         """Serialize a handler's exception."""
         info = exc_info(error)
         logged = "".join(traceback.format_exception(*info)) if info else ""
-        stored = traceback_of(error).replace(f"{SCRIPT_MODULE}.", "__main__.")
+        stored = traceback_of(error).replace(f"{CHILD_MAIN_MODULE_NAME}.", "__main__.")
         origin = ChildTraceback(describe(error, handler.name), stored, logged)
         return evolve(cls._pickle_parts(error, handler), origin=origin)
 
     @classmethod
     def _pickle_parts(cls, error: BaseException, handler: Handler) -> PickledError:
-        members = [cls._pickle_parts(each, handler) for each in members_of(error)]
+        members = [cls._pickle_parts(each, handler) for each in exception_group_members(error)]
         return cls(
             whole=None if members else try_dumps(error),
             kind=ErrorClass.of(type(error), handler),
