@@ -6,7 +6,7 @@ import pytest
 
 from buquet import StoreUnavailable, Sweeper
 from buquet.core import keys
-from buquet.worker.scheduler.table import Table, _digest
+from buquet.worker.scheduler.table import Table, _hash_entry_key
 from tests.fleet.test_order import CLAIM, POLL_MAX
 
 
@@ -102,7 +102,7 @@ def test_a_slow_submit_is_found_beside_a_backlog_of_others(fleet):
 
 def test_a_wrong_hint_delays_a_task_by_half_a_lease_at_most(fleet, monkeypatch):
     def everything(table):
-        return " ".join(_digest(each.key) for each in fleet.bucket.list(keys.READY))
+        return " ".join(_hash_entry_key(each.key) for each in fleet.bucket.list(keys.READY))
 
     monkeypatch.setattr(Table, "claim_hints", everything)
     fleet.start(2, threads=1, lease=timedelta(seconds=20))

@@ -194,7 +194,7 @@ class _World:
             return found if actor().roster == "true" else []
 
         def as_it_tells(own):
-            everything = map(table._digest, self.server.keys_under(READY))
+            everything = map(table._hash_entry_key, self.server.keys_under(READY))
             return " ".join(everything) if actor().lies else taken(own)
 
         with (
