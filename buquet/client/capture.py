@@ -22,7 +22,7 @@ from buquet.errors import InvalidPayload
 from buquet.handlers import resolve
 from buquet.handlers.options import SubmitOptions
 
-Call = tuple[str, Any, SubmitOptions]
+TypeInputOptions = tuple[str, Any, SubmitOptions]
 
 ON_COMMIT_SCOPE = "on commit"
 """The `idempotency_scope` of calls that are stored on commit. Each gets a random unique key, so
@@ -39,7 +39,7 @@ class Captured:
     submit may then return an existing task."""
 
 
-def prepare(queue: Queue | None, call: Call) -> Call:
+def prepare(queue: Queue | None, call: TypeInputOptions) -> TypeInputOptions:
     """Return a copy of a call, with the headers that the queue's middleware gives it now."""
     task_type, input, given = call
     input, options = copy_of_input(input), PreparedOptions(_copy_of_options(given))
@@ -70,15 +70,19 @@ def capture(queue: Queue, task: NewTask) -> Captured:
     options = rest[0] if rest else SubmitOptions()
     # Popped, so that submitting the same call again makes another task.
     key = getattr(options, "unique_key_by_queue", {}).pop(id(queue), None)
-    return _capture(queue, (task_type, input, options), key or uuid4().hex, is_seen=bool(key))[0]
+    return _capture(
+        queue, (task_type, input, options), key or uuid4().hex, skips_middleware=bool(key)
+    )[0]
 
 
 def _capture(
-    queue: Queue, call: Call, key: str | None, *, is_seen: bool = False
+    queue: Queue, call: TypeInputOptions, key: str | None, *, skips_middleware: bool = False
 ) -> tuple[Captured, dict[str, str]]:
     task_type, input, given = call
     intake, own = queue.intake, _copy_of_options(given)
-    surround = nullcontext(Submission(None, {})) if is_seen else intake.submission(own, task_type)
+    surround = (
+        nullcontext(Submission(None, {})) if skips_middleware else intake.submission(own, task_type)
+    )
     with surround as submission:
         item = intake.item(
             task_type, input, _copy_of_options(intake.options(task_type, input, own))

@@ -6,18 +6,18 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Protocol
 
 from buquet.client import order
-from buquet.client.order import Place
+from buquet.client.order import TaskSortKey
 from buquet.core.commit import AttemptError, Commit
 from buquet.core.model import Revision, Task, TaskStatus
 from buquet.errors import TaskFailed
 from buquet.events.hooks import current_task
 
-MAX_REPEATS = 1000
+MAX_EAGER_REPEATS = 1000
 """The guard against endless loops in eager mode: within one submit, how often a task may be retried
 or rescheduled, and how often functions may submit themselves."""
 
 
-class QueueMethods(Protocol):
+class ImmediateModeQueue(Protocol):
     """The methods of `Queue` that immediate and eager mode need."""
 
     def get(self, task_id: str, /) -> Task:
@@ -28,10 +28,10 @@ class QueueMethods(Protocol):
 
 
 class _TrackedTask(NamedTuple):
-    queue: QueueMethods
-    callers: frozenset[str]
+    queue: ImmediateModeQueue
+    own_and_submitter_names: frozenset[str]
     """The names of the task and of the tasks that submitted it, directly or not."""
-    is_from_outer_submit: bool
+    is_caused_by_callers_submit: bool
     """Whether the caller's own submit led to this task, directly or through other tasks. It is
     False if an older task, which was already in the queue, led to it."""
 
@@ -60,32 +60,34 @@ class Eager:
         """Whether a task has been submitted to an eager queue."""
         return bool(self._now)
 
-    def add(self, queue: QueueMethods, submitted: Sequence[Task], *, is_nested: bool) -> None:
+    def add(self, queue: ImmediateModeQueue, submitted: Sequence[Task], *, is_nested: bool) -> None:
         """Track submitted tasks. `is_nested` means that a handler or a hook submitted them."""
         parent = current_task.get()
         # Hooks have no current task. Whatever they submit may lead back to them.
         is_hook = parent is None and is_nested
         known = self._tracked.get(parent.id if parent else "")
-        callers = known.callers if known else frozenset()
+        own_and_submitter_names = known.own_and_submitter_names if known else frozenset()
         for task in submitted:
             self._now = self._now or order.epoch_micros(task.updated_at)
-            is_outer = self.is_running_outer_submit or self._is_from_outer_submit(task)
-            self._tracked[task.id] = _TrackedTask(queue, callers | {task.name}, is_outer)
-            self._repeats += is_hook or task.name in callers
+            is_outer = self.is_running_outer_submit or self._is_caused_by_callers_submit(task)
+            self._tracked[task.id] = _TrackedTask(
+                queue, own_and_submitter_names | {task.name}, is_outer
+            )
+            self._repeats += is_hook or task.name in own_and_submitter_names
             if task.status is TaskStatus.PENDING and task.id not in self._due:
                 self._postpone(task)
-            if self._repeats > MAX_REPEATS:
-                self._cancel_endless(task)
+            if self._repeats > MAX_EAGER_REPEATS:
+                self._cancel_endless_task(task)
 
     def observe(self, commit: Commit) -> None:
         """Update the tracked tasks from a commit: note new due times, and errors of failures."""
         for task, revision in commit.revisions:
             if revision.event == "claimed":
-                self.is_running_outer_submit = self._is_from_outer_submit(task)
+                self.is_running_outer_submit = self._is_caused_by_callers_submit(task)
             elif task.id not in self._tracked:
                 continue
             elif task.status.is_final:
-                self._end(task, revision, commit.errors.get(task.id))
+                self._record_task_end(task, revision, commit.errors.get(task.id))
             elif revision.event == "unblocked":
                 self._due[task.id] = max(self._due.get(task.id, 0), self._now)
                 self._note_if_postponed(task)
@@ -95,22 +97,22 @@ class Eager:
             elif task.status is TaskStatus.PENDING:
                 self._postpone(task)
 
-    def _end(self, task: Task, revision: Revision, error: AttemptError | None) -> None:
+    def _record_task_end(self, task: Task, revision: Revision, error: AttemptError | None) -> None:
         self._postponed.pop(task.id, None)
         self._due.pop(task.id, None)
-        if not self._is_from_outer_submit(task):
+        if not self._is_caused_by_callers_submit(task):
             return
         if error and error.is_failure:
             self._errors.append(error.exception)
         elif revision.event == "failed":
             self._errors.append(TaskFailed(task.id, task.last_error or ""))
 
-    def _is_from_outer_submit(self, task: Task) -> bool:
-        return task.id in self._tracked and self._tracked[task.id].is_from_outer_submit
+    def _is_caused_by_callers_submit(self, task: Task) -> bool:
+        return task.id in self._tracked and self._tracked[task.id].is_caused_by_callers_submit
 
     def _postpone(self, task: Task) -> None:
         due = order.epoch_micros(task.available_at)
-        if not order.has_fixed_time(task):
+        if not order.waits_for_schedule_at(task):
             due += self._now - order.epoch_micros(task.updated_at)
         self._due[task.id] = max(due, self._now)
         self._note_if_postponed(task)
@@ -120,53 +122,53 @@ class Eager:
             self._postponed[task.id] = task
             self.is_behind |= self._due[task.id] <= self._now
 
-    def place_of(self, task: Task) -> Place:
+    def sort_key_of(self, task: Task) -> TaskSortKey:
         """Return a pending task's sort key in the run order, using the virtual clock."""
-        place = order.place_of(task)
+        sort_key = order.sort_key_of(task)
         if not self._now:
-            return place
-        return place._replace(due=self._due.get(task.id, min(place.due, self._now)))
+            return sort_key
+        return sort_key._replace(due=self._due.get(task.id, min(sort_key.due, self._now)))
 
-    def earliest_possible_place(self, place: Place) -> Place:
+    def earliest_virtual_sort_key(self, sort_key: TaskSortKey) -> TaskSortKey:
         """Return a lower bound of a task's sort key on the virtual clock.
 
-        `place` is its sort key by the store's clock.
+        `sort_key` is its sort key by the store's clock.
         """
-        return place._replace(due=0) if self._now else place
+        return sort_key._replace(due=0) if self._now else sort_key
 
-    def is_not_yet_due(self, place: Place) -> bool:
-        """Return whether the due time in `place` is still ahead of the virtual clock."""
-        return 0 < self._now < place.due
+    def is_not_yet_due(self, sort_key: TaskSortKey) -> bool:
+        """Return whether the due time in `sort_key` is still ahead of the virtual clock."""
+        return 0 < self._now < sort_key.due
 
     def advance_time(self) -> bool:
         """Advance the virtual clock to the next delayed task. Return whether there was one."""
         if not self._postponed:
             return False
         self._now = max(self._now, min(self._due[each] for each in self._postponed))
-        self.bring_forward()
+        self.bring_delayed_tasks_forward()
         return True
 
-    def bring_forward(self) -> None:
+    def bring_delayed_tasks_forward(self) -> None:
         """Apply `run_now` to the delayed tasks that are due on the virtual clock."""
         self.is_behind = False
         for task in [each for each in self._postponed.values() if self._due[each.id] <= self._now]:
             queue = self._tracked[task.id].queue
-            if task.retry_count + task.reschedule_count > MAX_REPEATS:
-                self._cancel_endless(task)
+            if task.retry_count + task.reschedule_count > MAX_EAGER_REPEATS:
+                self._cancel_endless_task(task)
             elif not (task.has_dependencies and queue.get(task.id).is_waiting):
                 queue.change_many("run_now", [task.id])
             self._postponed.pop(task.id, None)
 
-    def _cancel_endless(self, task: Task) -> None:
+    def _cancel_endless_task(self, task: Task) -> None:
         queue = self._tracked[task.id].queue
         queue.change_many("cancel", [task.id], reason="it repeats for ever in eager mode")
         error = RecursionError(
-            f"{task.name} was submitted or put off more than {MAX_REPEATS:,} times within one "
-            "eager submit, and was cancelled. Give it an end, or test it with immediate=True."
+            f"{task.name} was submitted or put off more than {MAX_EAGER_REPEATS:,} times within "
+            "one eager submit, and was cancelled. Give it an end, or test it with immediate=True."
         )
         self._errors.insert(0, error)
 
-    def raise_error(self) -> None:
+    def raise_first_task_error(self) -> None:
         """Raise the last exception of the submit's first failed task, if any.
 
         If the tasks would never end, raise `RecursionError`.

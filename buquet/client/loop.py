@@ -1,7 +1,8 @@
 """Runs tasks in the calling thread: for `drain`, and for immediate and eager mode.
 
-A `Loop` runs one task at a time, in the order of `order.Place`, whichever worker or queue the task
-belongs to. A submit inside the loop only adds to its work. `Immediate` starts a loop for a submit.
+A `Loop` runs one task at a time, in the order of `order.TaskSortKey`, whichever worker or queue
+the task belongs to. A submit inside the loop only adds to its work. `ImmediateMode` starts a loop
+for a submit.
 """
 
 from __future__ import annotations
@@ -13,25 +14,25 @@ from contextvars import Context, copy_context
 from typing import Protocol
 
 from buquet.client import order
-from buquet.client.eager import Eager, QueueMethods
-from buquet.client.order import Place
+from buquet.client.eager import Eager, ImmediateModeQueue
+from buquet.client.order import TaskSortKey
 from buquet.core.commit import Commit
 from buquet.core.model import Task, changed
 from buquet.errors import ConfigurationError
 from buquet.events.hooks import current_task, submit_scope
 from buquet.events.reporter import Reporter
 
-RankedPlace = tuple[Place, int]
+WorkerSortKey = tuple[TaskSortKey, int]
 """The sort key of a worker's next task, plus the worker's index in the loop, which breaks ties."""
 
 
 class LoopWorker(Protocol):
     """The methods that a worker needs so that a `Loop` can run its tasks one at a time."""
 
-    def next_place(self) -> Place:
+    def next_sort_key(self) -> TaskSortKey:
         """Return where this worker's next job stands in the order of tasks."""
 
-    def step(self, rank: int, rival: RankedPlace | None) -> bool:
+    def step(self, rank: int, rival: WorkerSortKey | None) -> bool:
         """Do one job, unless another worker's task comes first. Return whether a job was done.
 
         `rank` is this worker's index in the loop, and `rival` describes the next worker's task.
@@ -62,12 +63,12 @@ class Loop:
         self.is_open = False
         self.batches: list[str] = []
         self._outer = current_loop()
-        self._queues: dict[Immediate, None] = {}
+        self._queues: dict[ImmediateMode, None] = {}
         self._has_new_work = False
         self._members: dict[WorkerStarter, LoopWorker] = {}
 
     @contextmanager
-    def collecting(self) -> Iterator[None]:
+    def collecting_submits(self) -> Iterator[None]:
         """Make this the current loop within the block, so that submits add their tasks to it."""
         token, self.is_open = submit_scope.set(self), True
         try:
@@ -79,7 +80,7 @@ class Loop:
             self.eager, self._queues, self._members, self._outer = Eager(), {}, {}, None
             self.batches = []
 
-    def add_queue(self, queue: Immediate) -> None:
+    def add_queue(self, queue: ImmediateMode) -> None:
         """Add a queue's workers to the loop, since a task has been submitted to that queue."""
         self._queues[queue] = None
         self._has_new_work = True
@@ -91,7 +92,7 @@ class Loop:
 
     def belongs_to_other_loop(self, batch_id: str) -> bool:
         """Return whether a batch belongs to a loop that is under way in another thread."""
-        owner, loop = order.owner_of(batch_id), self
+        owner, loop = order.submitting_loop_of(batch_id), self
         while loop is not owner and loop._outer:  # a handler may call `drain`
             loop = loop._outer
         return owner is not None and owner is not loop
@@ -106,7 +107,10 @@ class Loop:
             self._members = {}
 
     def run(self) -> None:
-        """Run the submitted tasks, and the tasks that they lead to. See `Eager.raise_error` too."""
+        """Run the submitted tasks, and the tasks that they lead to.
+
+        See `Eager.raise_first_task_error` too.
+        """
         self.has_begun, started = True, self._members
         while self._has_new_work or self.eager.advance_time():
             # Workers restart, and so learn of the handlers and pauses that tasks have added.
@@ -114,7 +118,7 @@ class Loop:
             with ExitStack() as stack:
                 while self._do_next_job(self._start_workers(stack)):
                     pass
-        self.eager.raise_error()
+        self.eager.raise_first_task_error()
 
     def _worker_starters(self) -> list[WorkerStarter]:
         return [join for each in tuple(self._queues) for join in (*each.workers, *each.fallbacks)]
@@ -127,8 +131,8 @@ class Loop:
 
     def _do_next_job(self, members: Sequence[LoopWorker]) -> bool:
         if self.eager.is_behind:
-            self.eager.bring_forward()
-        bids = sorted((each.next_place(), rank) for rank, each in enumerate(members))
+            self.eager.bring_delayed_tasks_forward()
+        bids = sorted((each.next_sort_key(), rank) for rank, each in enumerate(members))
         for (_, rank), rival in zip(bids, [*bids[1:], None], strict=True):
             if self._fresh_context().run(members[rank].step, rank, rival):
                 return True
@@ -155,13 +159,13 @@ def current_loop() -> Loop | None:
     return loop if isinstance(loop, Loop) and loop.is_open else None
 
 
-class Immediate:
+class ImmediateMode:
     """Immediate mode: this process's workers run tasks before `submit` returns. For tests.
 
     Otherwise everything is as usual: the same JSON, the same deadlines, the same handlers.
     """
 
-    def __init__(self, queue: QueueMethods, reporter: Reporter, *, is_eager: bool) -> None:
+    def __init__(self, queue: ImmediateModeQueue, reporter: Reporter, *, is_eager: bool) -> None:
         self.workers: list[WorkerStarter] = []
         """For each worker of this process, the function that starts it for a loop."""
         self.fallbacks: list[WorkerStarter] = []
@@ -197,7 +201,7 @@ class Immediate:
             yield loop
             return
         loop = Loop()
-        with loop.collecting():
+        with loop.collecting_submits():
             yield loop
             loop.run()
 
@@ -206,7 +210,7 @@ class Immediate:
 
         Raises:
             ConfigurationError: if there is no worker.
-            BaseException: in eager mode, see `Eager.raise_error`.
+            BaseException: in eager mode, see `Eager.raise_first_task_error`.
         """
         if not (self.workers or self.fallbacks):
             raise ConfigurationError(

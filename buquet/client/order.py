@@ -29,7 +29,7 @@ worker's table of candidates."""
 _submit_serial_numbers = count(1)
 
 
-class Place(NamedTuple):
+class TaskSortKey(NamedTuple):
     """The sort key that decides the order in which a drain runs tasks. The smallest runs next."""
 
     negated_priority: int
@@ -66,7 +66,7 @@ class Submit:
     """The creation time of the last task that relied on the real clock for its order. If the next
     has the same time, a test has frozen that clock."""
 
-    def lag_micros(self, created_at: datetime) -> int:
+    def micros_after_first_batch(self, created_at: datetime) -> int:
         """Return the microseconds from the creation of the call's first batch to `created_at`."""
         self._first_batch_at = self._first_batch_at or created_at
         return epoch_micros(created_at) - epoch_micros(self._first_batch_at)
@@ -81,7 +81,7 @@ class Submit:
         if self.owner and created_at:
             self.owner.batches.append(batch_id)
         if created_at is None and (known := _submitted_batches.get(batch_id)):
-            if owner_of(batch_id) is None:
+            if submitting_loop_of(batch_id) is None:
                 _submitted_batches[batch_id] = known._replace(owner=self.owner)
             return
         schedule_at_positions = tuple(
@@ -95,9 +95,9 @@ class Submit:
             _submitted_batches.pop(batch_id, None)
             return
         numbers = array("I", [each.number for each in items])
-        lag_micros = self.lag_micros(created_at) if created_at else 0
+        micros_after_first_batch = self.micros_after_first_batch(created_at) if created_at else 0
         _submitted_batches[batch_id] = _SubmittedBatch(
-            self, self.owner, numbers, schedule_at_positions, lag_micros
+            self, self.owner, numbers, schedule_at_positions, micros_after_first_batch
         )
         if len(_submitted_batches) > MAX_REMEMBERED_BATCHES:
             _submitted_batches.popitem(last=False)  # atomic, where an iterator would not be
@@ -119,7 +119,7 @@ class _SubmittedBatch(NamedTuple):
     numbers: Sequence[int]
     schedule_at_positions: tuple[int, ...]
     """The positions of the tasks with `schedule_at`."""
-    lag_micros: int
+    micros_after_first_batch: int
 
     def position(self, task: Task) -> int:
         """Return a task's index in `numbers`.
@@ -132,7 +132,7 @@ class _SubmittedBatch(NamedTuple):
 _submitted_batches: OrderedDict[str, _SubmittedBatch] = OrderedDict()
 
 
-def place_of(task: Task) -> Place:
+def sort_key_of(task: Task) -> TaskSortKey:
     """Return a pending task's sort key in the run order.
 
     All tasks of one submit call are treated as if they had been created at the same time.
@@ -140,40 +140,46 @@ def place_of(task: Task) -> Place:
     due = epoch_micros(max(task.available_at, task.created_at))
     known = _submitted_batches.get(task.batch_id)
     if known is None:
-        return Place(-task.priority, due, 0, epoch_micros(task.created_at))
-    if task.version == 1 and not has_fixed_time(task):
-        due -= known.submit.lag_micros(task.created_at)
-    return Place(-task.priority, due, known.submit.serial, known.numbers[known.position(task)])
+        return TaskSortKey(-task.priority, due, 0, epoch_micros(task.created_at))
+    if task.version == 1 and not waits_for_schedule_at(task):
+        due -= known.submit.micros_after_first_batch(task.created_at)
+    return TaskSortKey(
+        -task.priority, due, known.submit.serial, known.numbers[known.position(task)]
+    )
 
 
 def submit_order_key(task: Task) -> tuple[int, int, int]:
     """Return a key that sorts tasks in the order of their submits."""
     known = _submitted_batches.get(task.batch_id)
-    lag_micros = known.submit.lag_micros(task.created_at) if known else 0
-    return epoch_micros(task.created_at) - lag_micros, *place_of(task)[2:]
+    micros_after_first_batch = (
+        known.submit.micros_after_first_batch(task.created_at) if known else 0
+    )
+    return epoch_micros(task.created_at) - micros_after_first_batch, *sort_key_of(task)[2:]
 
 
-def earliest_place_in_batch(entry: keys.Entry, modified: datetime) -> Place:
+def earliest_sort_key_in_batch(entry: keys.Entry, modified: datetime) -> TaskSortKey:
     """Return a lower bound of the sort keys of a batch's tasks, from its entry alone."""
     due, known = round(entry.due * 1e6), _submitted_batches.get(entry.batch_id)
     if known is None:
-        return Place(-entry.priority, due, 0, epoch_micros(modified))
-    lag_micros = (
-        max(known.lag_micros, 0)
+        return TaskSortKey(-entry.priority, due, 0, epoch_micros(modified))
+    micros_after_first_batch = (
+        max(known.micros_after_first_batch, 0)
         if known.schedule_at_positions or not entry.is_first
-        else known.lag_micros
+        else known.micros_after_first_batch
     )
-    return Place(-entry.priority, due - lag_micros, known.submit.serial, known.numbers[0])
+    return TaskSortKey(
+        -entry.priority, due - micros_after_first_batch, known.submit.serial, known.numbers[0]
+    )
 
 
-def has_fixed_time(task: Task) -> bool:
+def waits_for_schedule_at(task: Task) -> bool:
     """Return whether a task waits for the `schedule_at` of its submit, and not for a delay."""
     known = _submitted_batches.get(task.batch_id)
     is_waiting = task.available_at > task.created_at and not task.attempt + task.reschedule_count
     return is_waiting and known is not None and known.position(task) in known.schedule_at_positions
 
 
-def owner_of(batch_id: str) -> SubmitScope | None:
+def submitting_loop_of(batch_id: str) -> SubmitScope | None:
     """Return the loop within which a batch was submitted, while that loop is running."""
     known = _submitted_batches.get(batch_id)
     return known.owner if known and known.owner and known.owner.is_open else None

@@ -88,7 +88,7 @@ class Planner:
         missed = new.inherited(old, now)
         for due in missed:
             # Under the old version's id, since another planner may be storing the same run.
-            self._store_run(evolve(new, changed_at=old.changed_at), due, now)
+            self._store_scheduled_run(evolve(new, changed_at=old.changed_at), due, now)
         kept = set(map(old.batch_id, missed))
         return evolve(new, withdrawn=tuple(each for each in new.withdrawn if each not in kept))
 
@@ -116,7 +116,7 @@ class Planner:
         due = schedule.to_plan(now, until)
         if not due:
             return 0
-        stored = [self._store_run(schedule, each, now) for each in due]
+        stored = [self._store_scheduled_run(schedule, each, now) for each in due]
         # Stored first, recorded afterwards: a sweeper that dies in between loses nothing.
         if self._records.write(evolve(schedule, planned_until=due[-1]), saved.etag) is None:
             self._cancel_runs_if_schedule_changed(schedule)
@@ -157,7 +157,7 @@ class Planner:
         far = takewhile(is_stored, schedule.planned_last() if is_misplanned else ())
         return [schedule.batch_id(due) for due in (*schedule.to_plan(now, now), *coming, *far)]
 
-    def _store_run(self, schedule: Schedule, due: datetime, read_at: datetime) -> bool:
+    def _store_scheduled_run(self, schedule: Schedule, due: datetime, read_at: datetime) -> bool:
         """Store one run, unless another planner has. Return whether it was new."""
         facts = self._ledger.facts(f"schedule {schedule.name}")
         if facts.now - read_at > MIN_PRUNE_AGE / 2:  # it may have been stored, run and pruned since
@@ -212,7 +212,7 @@ class Planner:
                     return task
                 return transitions.cancel(task, facts, reason="its schedule has changed")
 
-            # A copy is written even if the run has ended: see `_store_run`.
+            # A copy is written even if the run has ended: see `_store_scheduled_run`.
             return evolve(transitions.change_tasks(batch, facts, cancel))
 
         try:

@@ -26,20 +26,20 @@ from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.times import Duration, format_duration
 from buquet.core.timing import ended_at
 from buquet.errors import BuquetError, InvalidOptions
-from buquet.handlers.resolve import span
+from buquet.handlers.resolve import non_negative_timedelta
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.lock import Lock
 from buquet.ledger.payloads import payload_keys
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.store import PAGE, Listed, Store, check_deleting, walk
 
-KEYS_PER_SWEEP = 5 * PAGE
+KEYS_EXAMINED_PER_SWEEP = 5 * PAGE
 """How many of the store's keys one sweep examines for pruning."""
 
 LOCK_DURATION = timedelta(hours=1)
 """How long other workers wait before they take over from a pruning worker that has died."""
 
-PAUSE_BETWEEN_PASSES = timedelta(days=1)
+PAUSE_BETWEEN_PRUNE_PASSES = timedelta(days=1)
 """The least time between the starts of two pruning passes over all keys."""
 
 ALL_ENDED = Selection(statuses=[status for status in TaskStatus if status.is_final])
@@ -64,7 +64,7 @@ class PruneReport:
 
 
 @frozen
-class _Prunable:
+class _PrunableBatch:
     """A batch to delete, and the keys to delete with it."""
 
     key: str
@@ -95,7 +95,7 @@ class Pruner:
                 raise InvalidOptions(
                     f"Only tasks that have ended can be pruned, not {status} ones."
                 )
-        older_than = span(older_than, "older_than")
+        older_than = non_negative_timedelta(older_than, "older_than")
         if older_than < MIN_PRUNE_AGE:
             raise InvalidOptions(
                 f"older_than must be at least a day, not {format_duration(older_than)}."
@@ -136,11 +136,11 @@ class Pruner:
         """
         report, now = PruneReport(), self._ledger.now()
         try:
-            page = list(islice(self._remaining_keys, KEYS_PER_SWEEP))
+            page = list(islice(self._remaining_keys, KEYS_EXAMINED_PER_SWEEP))
             if not page and now >= self._next_pass_at:
                 self._remaining_keys = self._walk_from_random_key()
-                self._next_pass_at = now + PAUSE_BETWEEN_PASSES
-                page = list(islice(self._remaining_keys, KEYS_PER_SWEEP))
+                self._next_pass_at = now + PAUSE_BETWEEN_PRUNE_PASSES
+                page = list(islice(self._remaining_keys, KEYS_EXAMINED_PER_SWEEP))
         except BuquetError:
             # After a failure, this generator would continue behind keys that it has not seen.
             self._remaining_keys, self._next_pass_at = iter(()), now
@@ -164,7 +164,7 @@ class Pruner:
         now = self._ledger.now()
         old = [each.key for each in page if now - each.modified > self._older_than]
         owned = list(filter(_owning_batch_id, old))
-        orphans = list(compress(owned, act_on_each(self._is_orphan, owned, name="prune")))
+        orphans = list(compress(owned, act_on_each(self._belongs_to_no_task, owned, name="prune")))
         report.payloads += sum(key.startswith(keys.PAYLOADS) for key in orphans)
         self._ledger.store.delete([] if self._is_dry else orphans)
         limits = [key for key in old if key.startswith(keys.LIMITS)]
@@ -179,9 +179,9 @@ class Pruner:
                 report.kept += each.kept
                 report.reserved += each.reserved
                 report.needed += each.needed
-        self._delete([each for each in batches if isinstance(each, _Prunable)], report)
+        self._delete([each for each in batches if isinstance(each, _PrunableBatch)], report)
 
-    def _read(self, now: datetime, key: str) -> _Prunable | PruneReport | None:
+    def _read(self, now: datetime, key: str) -> _PrunableBatch | PruneReport | None:
         """Read a batch. Return the keys to delete with it, or the counts of its kept tasks."""
         batch_id = keys.batch_id_of(key)
         try:
@@ -196,7 +196,7 @@ class Pruner:
             return PruneReport(errors=1)
         batch = loaded.batch
         others = (*index.all_ended_keys(batch), *chain(*map(payload_keys, batch.tasks)))
-        return _Prunable(key, loaded.etag, len(batch.tasks), first_key, others)
+        return _PrunableBatch(key, loaded.etag, len(batch.tasks), first_key, others)
 
     def _count_kept(self, batch: Batch, now: datetime) -> PruneReport | None:
         """Return None if the batch can be deleted; else count its kept tasks by reason."""
@@ -218,7 +218,7 @@ class Pruner:
         """
         return task.status.is_final and now - task.updated_at > self._older_than
 
-    def _delete(self, batches: Sequence[_Prunable], report: PruneReport) -> None:
+    def _delete(self, batches: Sequence[_PrunableBatch], report: PruneReport) -> None:
         store = self._ledger.store
         if not self._is_dry and batches:
             self._check_store()
@@ -239,7 +239,7 @@ class Pruner:
         if saved.etag and record.write and is_idle:
             self._ledger.store.delete_if(key, saved.etag)
 
-    def _is_orphan(self, key: str) -> bool:
+    def _belongs_to_no_task(self, key: str) -> bool:
         """Return whether no task owns this key of a payload or of the ended-tasks index."""
         try:
             loaded = self._ledger.load(_owning_batch_id(key) or "")

@@ -17,7 +17,7 @@ from buquet.client.change.actions import ACTIONS, action_named, bulk_change
 from buquet.client.change.replay import Replay, replay_with_dependents
 from buquet.client.change.update import CancelReport, ChangeReport
 from buquet.client.intake import Intake, NewTask
-from buquet.client.loop import Immediate
+from buquet.client.loop import ImmediateMode
 from buquet.client.prune import ALL_ENDED, Pruner, PruneReport
 from buquet.client.query import selection, waiting
 from buquet.client.query.inspector import Inspector
@@ -93,7 +93,7 @@ class Queue:
         self.ledger.observers.append(self.reporter.observe_commit)
         self.inspector = Inspector(self.ledger, self.intake.queue_by_type)
         self.immediate = (
-            Immediate(self, self.reporter, is_eager=immediate == "eager") if immediate else None
+            ImmediateMode(self, self.reporter, is_eager=immediate == "eager") if immediate else None
         )
         if self.immediate and immediate == "eager":
             self.ledger.observers.append(self.immediate.observe)

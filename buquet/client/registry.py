@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack, cast
 
 from buquet.client import capture
 from buquet.client.queue import Queue
-from buquet.client.schedule_sync import Declaration
+from buquet.client.schedule_sync import OwnerAndSchedules
 from buquet.client.schedules import (
     Periodic,
     PeriodicOptions,
@@ -143,9 +143,9 @@ class Registry(HookDecorators):
         Raises:
             ConfigurationError: if there is none yet.
         """
-        return self._queue_provider()._own_queue()  # noqa: SLF001
+        return self._registry_providing_queue()._own_queue()  # noqa: SLF001
 
-    def _queue_provider(self) -> Registry:
+    def _registry_providing_queue(self) -> Registry:
         """Return the registry whose queue this one uses.
 
         A registry that includes this one takes precedence if it has a queue. Among several, the one
@@ -153,7 +153,7 @@ class Registry(HookDecorators):
         """
         if not self._includers:
             return self
-        roots = [each._queue_provider() for each in reversed(self._includers)]  # noqa: SLF001
+        roots = [each._registry_providing_queue() for each in reversed(self._includers)]  # noqa: SLF001
         return next((each for each in (*roots, self) if each._has_queue()), roots[0])  # noqa: SLF001
 
     def _has_queue(self) -> bool:
@@ -166,7 +166,7 @@ class Registry(HookDecorators):
             )
         return self._queue
 
-    def declaration(self) -> Declaration:
+    def declaration(self) -> OwnerAndSchedules:
         """Return an `Owner` that identifies this registry across deploys, and its schedules."""
         name, folder = self.name, ""
         if name is None:
@@ -188,7 +188,7 @@ class Registry(HookDecorators):
             queue: the queue.
             unless_bound: if the registry already has a queue, keep it.
         """
-        root = self._queue_provider()
+        root = self._registry_providing_queue()
         if root is self:
             self._bind(queue, unless_bound=unless_bound)
             if self._includers and not unless_bound:  # none of them has a queue yet
@@ -270,7 +270,7 @@ class Registry(HookDecorators):
         def declare(function: Callable[P, R]) -> TaskFunction[P, R]:
             task, handler, call_of = self._as_schedulable_task(function)
             parameters = cast(Parameters, handler.parameters)
-            parameters.require_object(arguments or {})
+            parameters.require_dict_input(arguments or {})
             _require_schedulable_options(handler)
             if name is None and handler.aliases:
                 raise ConfigurationError(
@@ -313,7 +313,7 @@ class Registry(HookDecorators):
                 f"{function.handler.name} is already a task, {function.task_type!r}. If it recurs, "
                 "write @tasks.periodic(…) above @tasks.task(…)."
             )
-        own_type = task_type or naming.type_of(function)
+        own_type = task_type or naming.default_task_type(function)
         options = resolve.merged(self._task_defaults, cast(SubmitOptions, options))
         handler = Handler(own_type, function, options, takes_arguments=True, hooks=self._task_hooks)
         self._add([handler])
@@ -381,7 +381,9 @@ class TaskFunction(Generic[P, R]):
             queue = self._registry.queue
         return capture.prepare(queue, self._build_call(args, kwargs))
 
-    def _build_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> capture.Call:
+    def _build_call(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> capture.TypeInputOptions:
         schema = self.handler.options.get("input_schema")
         return self.task_type, self._parameters.bind(args, kwargs, schema), self._options
 
@@ -398,7 +400,7 @@ class TaskFunction(Generic[P, R]):
 
         def bound(number: int, call: Mapping[str, Any]) -> Any:
             try:
-                self._parameters.require_object(call)
+                self._parameters.require_dict_input(call)
                 return self._build_call((), dict(**call))[:2]
             except InvalidPayload as error:
                 error.path = f"tasks[{number}].{error.path}"

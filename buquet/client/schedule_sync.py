@@ -9,7 +9,7 @@ from contextlib import suppress
 from attrs import evolve, frozen
 
 from buquet.client.queue import Queue
-from buquet.client.schedules import MAX_TRIES, Periodic
+from buquet.client.schedules import MAX_SCHEDULE_WRITE_TRIES, Periodic
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys
 from buquet.core.owners import CONFIG_FILE_OWNER, Owner, fingerprint
@@ -19,7 +19,7 @@ from buquet.ledger.schedule_records import ScheduleRecords
 
 logger = logging.getLogger(__name__)
 
-Declaration = tuple[Owner, Sequence[Periodic]]
+OwnerAndSchedules = tuple[Owner, Sequence[Periodic]]
 
 
 @frozen
@@ -30,7 +30,7 @@ class SyncReport:
     deleted: list[str]
 
 
-def sync_schedules(queue: Queue, given: Sequence[Declaration], *, prune: bool) -> SyncReport:
+def sync_schedules(queue: Queue, given: Sequence[OwnerAndSchedules], *, prune: bool) -> SyncReport:
     """Save the declared schedules, and warn about stored ones that are no longer declared.
 
     With `prune`, delete those instead.
@@ -61,7 +61,7 @@ def sync_schedules(queue: Queue, given: Sequence[Declaration], *, prune: bool) -
 
 def undeclared_schedules(queue: Queue, schedules: Iterable[Schedule]) -> list[str]:
     """Return the names of the schedules that their apps no longer declared at the last sync."""
-    owners = _records(queue).read_owners()[0].owners
+    owners = _schedule_records(queue).read_owners()[0].owners
     return [each.name for each in schedules if any(owner.has_dropped(each) for owner in owners)]
 
 
@@ -93,14 +93,14 @@ def _record_owners(queue: Queue, owners: Sequence[Owner], saved: Sequence[Schedu
     """
     if not owners or not (saved or queue.ledger.control.read().has_schedules):
         return []
-    records, known = _records(queue), {keys.schedule_key(each.name) for each in saved}
+    records, known = _schedule_records(queue), {keys.schedule_key(each.name) for each in saved}
     unknown = [each for each in records.listed() if each.key not in known]
     others = [each.schedule for each in act_on_each(records.current, unknown, name="sync") if each]
     live = (
         [each for each in queue.workers() if not each.is_lapsed_at(queue.now())] if others else []
     )
     served = {task_type for each in live for task_type in each.task_types}
-    for _ in queue.ledger.tries(MAX_TRIES):
+    for _ in queue.ledger.tries(MAX_SCHEDULE_WRITE_TRIES):
         old, etag = records.read_owners()
         new, found = old, set[str]()
         for owner in _merge_by_name(owners):
@@ -122,5 +122,5 @@ def _merge_by_name(owners: Iterable[Owner]) -> Iterable[Owner]:
     return found.values()
 
 
-def _records(queue: Queue) -> ScheduleRecords:
+def _schedule_records(queue: Queue) -> ScheduleRecords:
     return ScheduleRecords(queue.store, queue.ledger.tries)

@@ -36,7 +36,7 @@ from buquet.ledger.schedule_records import ScheduleRecords
 
 logger = logging.getLogger("buquet.client.schedules.schedules")  # users filter by this name
 
-MAX_TRIES = 10
+MAX_SCHEDULE_WRITE_TRIES = 10
 """How often a write of a schedule is tried, if other processes keep changing it first."""
 
 
@@ -95,7 +95,9 @@ def with_defaults(given: ScheduleOptions, submit_options: Mapping[str, Any]) -> 
     }
     if "ttl_seconds" in submit_options and defaults.get("ttl") is None:
         seconds = submit_options["ttl_seconds"]
-        defaults["ttl"] = None if seconds is None else resolve.span(seconds, "ttl_seconds")
+        defaults["ttl"] = (
+            None if seconds is None else resolve.non_negative_timedelta(seconds, "ttl_seconds")
+        )
     return cast(ScheduleOptions, resolve.merged(defaults, cast(SubmitOptions, given)))
 
 
@@ -133,10 +135,14 @@ def make_schedule(
         task_type=keys.check_task_type(task_type),
         input=payload.copy(input),
         input_defaults=note_of(input),
-        every_seconds=None if every is None else resolve.span(every, "every").total_seconds(),
+        every_seconds=None
+        if every is None
+        else resolve.non_negative_timedelta(every, "every").total_seconds(),
         starts_at=starts_at,
         ends_at=ends_at,
-        ttl_seconds=None if ttl in (None, "next") else resolve.span(ttl, "ttl").total_seconds(),
+        ttl_seconds=None
+        if ttl in (None, "next")
+        else resolve.non_negative_timedelta(ttl, "ttl").total_seconds(),
         expires_at_next=ttl == "next",
         is_enabled=old.is_enabled if old else True,
         changed_at=now,
@@ -276,7 +282,7 @@ class Schedules:
         return insert.store(self._ledger, [item])[0]
 
     def _change(self, name: str, edit: Callable[[Schedule | None, datetime], Schedule]) -> Schedule:
-        for _ in self._ledger.tries(MAX_TRIES):
+        for _ in self._ledger.tries(MAX_SCHEDULE_WRITE_TRIES):
             saved = self._records.read(name)
             now = self._ledger.now()
             new = edit(saved.schedule if saved else None, now)

@@ -31,7 +31,7 @@ MAX_TASKS_COUNTED = 1_000
 MAX_REQUESTS_FOR_COUNT = 300
 """How many store requests a confirmation page may make to count its tasks."""
 
-CLOCK_TOLERANCE = timedelta(seconds=1)
+MODIFIED_TIME_TOLERANCE = timedelta(seconds=1)
 """The allowance for clock differences when a bulk change leaves out the tasks that changed after
 its confirmation page was shown."""
 
@@ -76,7 +76,7 @@ class ChangeRequest:
         if action.selects_only_not_yet_due:
             selection = evolve(selection, due_after=now)
         # Leave out tasks that have changed since the confirmation page was shown.
-        latest = min(self._asked_at, now) + CLOCK_TOLERANCE
+        latest = min(self._asked_at, now) + MODIFIED_TIME_TOLERANCE
         return evolve(selection, until=min(selection.until or latest, latest))
 
     def confirmation(self) -> Page:

@@ -11,7 +11,7 @@ from operator import attrgetter
 from typing import Any
 
 from buquet.client.change.actions import ACTIONS
-from buquet.client.query.inspector import expand_to_first_task
+from buquet.client.query.inspector import expand_batch_prefix_to_task_id
 from buquet.client.query.listing import HEARTBEAT_LAG_NOTICE, MAX_FIRST_PAGE_REQUESTS
 from buquet.client.query.selection import Selection
 from buquet.core import texts, timing
@@ -60,7 +60,9 @@ def tasks(view: View) -> Page | Redirect:
     """Return a page of the task list, or a redirect to the task whose id was entered."""
     if task_id := first_value(view.request.query, "task").strip():
         return Redirect(
-            view.link("tasks", view.queue.inspector.resolve_id(expand_to_first_task(task_id)))
+            view.link(
+                "tasks", view.queue.inspector.resolve_id(expand_batch_prefix_to_task_id(task_id))
+            )
         )
     chosen, order = filters.from_parameters(view.request.query), _sort_order(view)
     page = _clamped_parameter(view, "page", 1, 10_000)

@@ -20,13 +20,13 @@ from buquet.core.model import Task
 from buquet.errors import InvalidOptions, PermanentError, RetryableError, in_seconds
 from buquet.handlers import resolve
 from buquet.handlers.hooks import TaskHooks
-from buquet.handlers.limit import Limit, LimitKey, Rate, check_limit, key_for, parse_rate
+from buquet.handlers.limit import Limit, LimitKey, Rate, check_limit, limit_key_for, parse_rate
 from buquet.handlers.options import SubmitOptions
 from buquet.handlers.parameters import Parameters, WholeInputParameters
 from buquet.values import schemas
 from buquet.values.schemas import Validator
 
-TIMEOUT_SECONDS = 300.0
+DEFAULT_TIMEOUT_SECONDS = 300.0
 """How long an attempt may run, unless its handler or its task says otherwise."""
 
 DEFAULT_QUEUE = "default"
@@ -174,7 +174,7 @@ class Handler:
     @cached_property
     def timeout_seconds(self) -> float:
         """How long an attempt may run, unless its task says otherwise."""
-        return cast(float, in_seconds(self._option("timeout_seconds", TIMEOUT_SECONDS)))
+        return cast(float, in_seconds(self._option("timeout_seconds", DEFAULT_TIMEOUT_SECONDS)))
 
     @property
     def concurrency(self) -> int | None:
@@ -205,7 +205,7 @@ class Handler:
         given = self.parameters.arguments(
             input if self.parameters.are_typed else payload.copy(input)
         )
-        return key_for(limit, limit.per, given, by_name=self.takes_arguments)
+        return limit_key_for(limit, limit.per, given, by_name=self.takes_arguments)
 
     def input_of(self, task: Task) -> Any:
         """Return a copy of a task's input.

@@ -134,7 +134,7 @@ def require_plain_function(function: Callable[..., object]) -> None:
     inner: Any = function
     while isinstance(inner, functools.partial):
         inner = inner.func
-    for kind, is_kind in _LAZY_FUNCTION_CHECKS.items():
+    for kind, is_kind in _ASYNC_OR_GENERATOR_CHECKS.items():
         if is_kind(inner) or is_kind(getattr(inner, "__call__", None)):  # noqa: B004 -- its code
             raise ConfigurationError(
                 f"{name_of(inner)} is {kind}, and calling it runs nothing. "
@@ -147,7 +147,7 @@ def name_of(function: Callable[..., object]) -> str:
     return getattr(function, "__qualname__", repr(function))
 
 
-_LAZY_FUNCTION_CHECKS: dict[str, Callable[[Any], bool]] = {
+_ASYNC_OR_GENERATOR_CHECKS: dict[str, Callable[[Any], bool]] = {
     "a coroutine function (async def)": inspect.iscoroutinefunction,
     "an asynchronous generator function": inspect.isasyncgenfunction,
     "a generator function (it has a yield)": inspect.isgeneratorfunction,

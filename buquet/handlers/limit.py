@@ -127,7 +127,7 @@ def _takes_kwargs(function: Callable[..., Any]) -> bool:
     return any(each.kind is each.VAR_KEYWORD for each in parameters)
 
 
-def key_for(
+def limit_key_for(
     limit: Limit, per: str | Callable[..., object], given: Any, *, by_name: bool
 ) -> LimitKey:
     """Return `limit` together with a task's value of `per`, or raise `InvalidOptions`.

@@ -24,7 +24,7 @@ from buquet.errors import InvalidOptions
 _MAIN_MODULES = ("__main__", "__mp_main__")  # the second in a child of multiprocessing
 
 
-def type_of(function: Callable[..., Any]) -> str:
+def default_task_type(function: Callable[..., Any]) -> str:
     """Return a function's default task type: its module and qualified name."""
     module = function.__module__
     if module in _MAIN_MODULES:
@@ -41,7 +41,7 @@ def aliases(function: Callable[..., Any], task_type: str) -> set[str]:
     """
     module = getattr(function, "__module__", "")
     file = getattr(sys.modules.get(module), "__file__", None)
-    if not file or task_type != type_of(function):
+    if not file or task_type != default_task_type(function):
         return set()
     found = set()
     with suppress(OSError):  # the source may be in an archive
@@ -61,13 +61,13 @@ def _module_names(file: Path, *, is_script: bool) -> frozenset[str]:
     roots = [packages[-1].parent] if packages else []
     if is_script:  # a namespace package has no __init__.py
         roots += [Path(each).absolute() for each in (os.curdir, *sys.path)]
-    if _is_used_by_bare_name(file):
+    if _is_loaded_without_package(file):
         roots.append(file.parent)
     paths = (file.with_suffix("").relative_to(root) for root in roots if root in file.parents)
     return frozenset(".".join(path.parts).removesuffix(".__init__") for path in paths)
 
 
-def _is_used_by_bare_name(file: Path) -> bool:
+def _is_loaded_without_package(file: Path) -> bool:
     """Return whether a file is a script, or a sibling file imports it without its package.
 
     Only then does a worker accept a short task type such as `tasks.send` for the file's functions.

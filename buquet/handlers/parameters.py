@@ -19,7 +19,7 @@ from buquet.values.function import Annotations, resolve_annotation, signature_of
 from buquet.values.hints import Misfit, UnknownMember
 from buquet.values.round_trip import warn_of_losses
 
-CONTEXT = "context"
+CONTEXT_PARAMETER = "context"
 """The parameter that receives the `TaskContext`. It is not part of the input."""
 
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
@@ -42,7 +42,7 @@ class WholeInputParameters:
         """Whether the input must be converted to annotated types. Here it never is."""
         return False
 
-    def passed(self, input: Any) -> Any:
+    def input_to_validate(self, input: Any) -> Any:
         """Return the part of a stored input that `input_schema` checks: here, all of it."""
         return input
 
@@ -109,7 +109,7 @@ class Parameters(WholeInputParameters):
         require_plain_function(function)
         signature = signature_of(function)
         _require_named_parameters(signature, name)
-        context = signature.parameters.get(CONTEXT)
+        context = signature.parameters.get(CONTEXT_PARAMETER)
         self._wants_context = context is not None and _accepts_task_context(context, function)
         self._requires_context = context is not None and is_required(context)
         if self._wants_context:
@@ -131,7 +131,7 @@ class Parameters(WholeInputParameters):
 
         It is built on first use, since annotations may name classes that are defined later.
         """
-        if self._types is None or self._types.may_resolve_now:
+        if self._types is None or self._types.may_resolve_forward_refs:
             self._types = Annotations(self._function, self._signature)
         return self._types
 
@@ -184,7 +184,9 @@ class Parameters(WholeInputParameters):
 
     def losses(self, input: Any, path: str) -> list[str]:
         """Return a warning for each dict or list subclass that would arrive as a plain one."""
-        return list(self.types.lost_classes(input, path)) if isinstance(input, dict) else []
+        return (
+            list(self.types.lost_subclass_warnings(input, path)) if isinstance(input, dict) else []
+        )
 
     def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:
         """Return a result as JSON, and the note of which fields were left to their defaults."""
@@ -223,7 +225,7 @@ class Parameters(WholeInputParameters):
         try:
             return self._signature.bind(*args, **kwargs)
         except TypeError:
-            if self._wants_context or not self._requires_context or CONTEXT in kwargs:
+            if self._wants_context or not self._requires_context or CONTEXT_PARAMETER in kwargs:
                 raise
         bound = _without_context(self._signature).bind(*args, **kwargs)
         warnings.warn(
@@ -234,7 +236,7 @@ class Parameters(WholeInputParameters):
         )
         return bound
 
-    def require_object(self, given: Any) -> None:
+    def require_dict_input(self, given: Any) -> None:
         """Raise `InvalidPayload` unless the input is an object, with the arguments by name."""
         if not isinstance(given, Mapping):
             example = ", ".join(f'"{name}": …' for name in self._signature.parameters)
@@ -253,7 +255,7 @@ class Parameters(WholeInputParameters):
             PermanentError: if it can't be converted otherwise.
         """
         given: Mapping[str, Any] = {} if input is None else input  # as `buquet submit` may have it
-        self.require_object(given)
+        self.require_dict_input(given)
         types = self.types
         try:
             return given if types.are_plain else types.arguments(given)
@@ -267,9 +269,13 @@ class Parameters(WholeInputParameters):
     def call(self, input: Any, context: Any) -> Any:
         """Run the function with a stored input."""
         arguments = self.read(input)
-        is_wanted = self._wants_context or (self._requires_context and CONTEXT not in arguments)
+        is_wanted = self._wants_context or (
+            self._requires_context and CONTEXT_PARAMETER not in arguments
+        )
         try:
-            return self._function(**arguments, **({CONTEXT: context} if is_wanted else {}))
+            return self._function(
+                **arguments, **({CONTEXT_PARAMETER: context} if is_wanted else {})
+            )
         except TypeError as error:
             # The signature alone does not tell, since a decorator may take arguments of its own.
             for name in self._unknown_names(arguments):
@@ -311,7 +317,7 @@ def _takes_context(function: Callable[..., Any], name: str) -> bool:
             f"{name} can't be a handler, which takes (input) or (input, context). "
             "To submit a function with its own parameters, declare it with Registry.task."
         )
-    return len(required) == 2 or any(each.name == CONTEXT for each in positional[1:2])
+    return len(required) == 2 or any(each.name == CONTEXT_PARAMETER for each in positional[1:2])
 
 
 def _require_named_parameters(signature: inspect.Signature, name: str) -> None:
@@ -329,7 +335,7 @@ def _require_named_parameters(signature: inspect.Signature, name: str) -> None:
 
 
 def _without_context(signature: inspect.Signature) -> inspect.Signature:
-    others = [each for each in signature.parameters.values() if each.name != CONTEXT]
+    others = [each for each in signature.parameters.values() if each.name != CONTEXT_PARAMETER]
     return signature.replace(parameters=others)
 
 

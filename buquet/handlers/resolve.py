@@ -231,10 +231,10 @@ def _resolve_time(given: Mapping[str, Any], start: datetime, *names: str) -> dat
     # A computed one may have just passed. But a `ttl` of -1 means "never" in other queues.
     if name == "delay" or not isinstance(value, int):
         value = max(_to_timedelta(value, name), timedelta(0))
-    return times.later(start, span(value, name), what=name)
+    return times.later(start, non_negative_timedelta(value, name), what=name)
 
 
-def span(value: Any, name: str) -> timedelta:
+def non_negative_timedelta(value: Any, name: str) -> timedelta:
     """Return seconds or a timedelta as a timedelta. Raise `InvalidOptions` if it is negative."""
     length = _to_timedelta(value, name)
     if length < timedelta(0):

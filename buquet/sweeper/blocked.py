@@ -24,11 +24,11 @@ from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.store import PAGE, walk
 
-MAX_UNTRACKED_BATCHES = 20
+MAX_BLOCKED_TO_REREAD_ALL = 20
 """With at most this many blocked batches, a sweep simply reads them all. That is cheaper than
 checking the index for changes."""
 
-GETS_PER_LIST = 12
+LIST_COST_IN_GETS = 12
 """How many GET requests cost as much as one LIST request."""
 
 SNAPSHOT_LIFETIME = timedelta(hours=1)
@@ -90,7 +90,7 @@ class BlockedBatches:
 
         Return None if the batch must be read.
         """
-        if entry.key not in self._by_key or len(self._by_key) <= MAX_UNTRACKED_BATCHES:
+        if entry.key not in self._by_key or len(self._by_key) <= MAX_BLOCKED_TO_REREAD_ALL:
             return None
         own, _ = self._by_key[entry.key]
         self._listed_keys.add(entry.key)
@@ -112,7 +112,7 @@ class BlockedBatches:
         self.forget()  # first, so that nothing outdated remains if a request fails
         blocked = [
             (own, others)
-            for own, others in (before.values() if len(before) > MAX_UNTRACKED_BATCHES else ())
+            for own, others in (before.values() if len(before) > MAX_BLOCKED_TO_REREAD_ALL else ())
             if own.entry.is_waiting or self._is_unserved(own.entry)
         ]
         if not blocked:
@@ -184,7 +184,7 @@ class BlockedBatches:
         """
         found: set[str] = set()
         place = pages = 0
-        while len(wanted) - place >= GETS_PER_LIST and place >= (pages - 1) * GETS_PER_LIST:
+        while len(wanted) - place >= LIST_COST_IN_GETS and place >= (pages - 1) * LIST_COST_IN_GETS:
             listed = self._ledger.store.list(keys.READY, after=wanted[place][:-1], limit=PAGE)
             page = [each.key for each in listed]
             end = bisect_right(wanted, page[-1]) if len(page) >= PAGE else len(wanted)

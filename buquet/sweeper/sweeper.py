@@ -40,7 +40,7 @@ from buquet.sweeper.blocked import BlockedBatches
 
 logger = logging.getLogger("buquet.sweeper")  # users filter their logs by this name
 
-MAX_OLDEST_BATCHES = 1000
+OLDEST_BATCHES_READ_PER_SWEEP = 1000
 """How many of the oldest due batches a sweep reads even if their entries show no passed
 deadline."""
 
@@ -171,7 +171,7 @@ class Sweeper:
         self._visit_due(report, ahead, full=full)
         if full:
             self._reindex(report)
-            self._delete_old_check_objects(now, report)
+            self._delete_old_store_test_objects(now, report)
         for record in lapsed:
             if now - record.lease_expires_at > DEAD_WORKER_RETENTION:
                 self._ledger.workers.forget(record.id)
@@ -272,7 +272,7 @@ class Sweeper:
             return True
         if entry.is_waiting:
             return now - found.modified >= RECHECK_EVERY
-        is_due = place <= MAX_OLDEST_BATCHES and entry.due <= now.timestamp()
+        is_due = place <= OLDEST_BATCHES_READ_PER_SWEEP and entry.due <= now.timestamp()
         return is_due and not self._is_left_to_workers(entry)
 
     # --- visits
@@ -442,7 +442,7 @@ class Sweeper:
                 self._ledger.store.put(key, b"")
         return len(missing)
 
-    def _delete_old_check_objects(self, now: datetime, report: SweepReport) -> None:
+    def _delete_old_store_test_objects(self, now: datetime, report: SweepReport) -> None:
         """Delete the test objects of workers that died while testing the store at startup."""
         old = [
             listed.key

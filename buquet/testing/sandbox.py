@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from attrs import define, evolve, field
 
-from buquet.client.loop import Immediate, WorkerStarter
+from buquet.client.loop import ImmediateMode, WorkerStarter
 from buquet.client.queue import Queue
 from buquet.errors import ConfigurationError
 from buquet.handlers.hooks import Hook
@@ -135,7 +135,7 @@ def require_store_of_test(queue: Queue, advice: str) -> None:
         )
 
 
-def add_worker_per_test(immediate: Immediate, make: Callable[[], WorkerStarter]) -> None:
+def add_worker_per_test(immediate: ImmediateMode, make: Callable[[], WorkerStarter]) -> None:
     """Let immediate mode run tasks on a Django or Flask app's worker, which `make` creates.
 
     Each test gets a new worker, so that one test does not use up the rate limits of the next.

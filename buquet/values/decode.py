@@ -19,7 +19,7 @@ from buquet.values.hints import Form, Misfit, UnknownMember
 
 Reader = Callable[[Any, Any], Any]
 
-_union_results: ContextVar[dict[Any, Any]] = ContextVar("tried")
+_decoded_union_cache: ContextVar[dict[Any, Any]] = ContextVar("tried")
 """A cache of the values decoded for nested unions. Without it, trying each member of an outer union
 would decode them again."""
 
@@ -60,7 +60,7 @@ def decode(value: Any, hint: Any, path: str = "") -> Any:
 @lru_cache(maxsize=1024)
 def _reader_for(hint: Any) -> tuple[Reader | None, Any]:
     hint = hints.strip_wrappers(hint)
-    return None if hints.is_plain(hint) else _READERS[hints.form_of(hint)], hint
+    return None if hints.has_only_json_types(hint) else _READERS[hints.form_of(hint)], hint
 
 
 def _read_enum(value: Any, kind: Any) -> Any:
@@ -95,7 +95,7 @@ def _keep_unconverted(value: Any, hint: Any) -> Any:
     """
     forms = (Form.COLLECTION, Form.MAPPING, Form.PYDANTIC_SCALAR, Form.OTHER)
     if all(
-        hints.form_of(each) in forms and all(map(hints.is_plain, get_args(each)))
+        hints.form_of(each) in forms and all(map(hints.has_only_json_types, get_args(each)))
         for each in hints.union_members(hint)
     ):
         return value
@@ -210,15 +210,15 @@ def _read_union(value: Any, hint: Any) -> Any:
         for it in members
         if not hints.pydantic_scalar_class(it) or _read_pydantic_scalar(value, it) is not value
     ]
-    tried = _union_results.get({})
-    token, key = _union_results.set(tried), (id(value), hint)
+    tried = _decoded_union_cache.get({})
+    token, key = _decoded_union_cache.set(tried), (id(value), hint)
     try:
         if key not in tried:  # the value is kept, so that no other gets its id
             tried[key] = value, _read_best_member(value, hint, members)
     except Misfit as error:
         tried[key] = value, error
     finally:
-        _union_results.reset(token)
+        _decoded_union_cache.reset(token)
     if isinstance(found := tried[key][1], Misfit):
         raise found
     return found

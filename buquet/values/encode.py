@@ -20,7 +20,7 @@ from buquet.errors import InvalidPayload, PayloadTooLarge
 from buquet.values import hints, models, scalars
 from buquet.values.hints import Form
 
-_CACHE_THRESHOLD_BYTES = 1000
+_CACHE_JSON_ABOVE_BYTES = 1000
 """A part of a value whose JSON is larger than this is cached. Otherwise a value that refers to the
 same parts at many levels would take exponential time to encode."""
 
@@ -72,7 +72,7 @@ class Encoder:
             return document
         start = self._size
         document = self._convert(value, path, depth)
-        if self._size - start > _CACHE_THRESHOLD_BYTES:
+        if self._size - start > _CACHE_JSON_ABOVE_BYTES:
             self._large_parts[id(value)] = value, document, self._size - start
         return document
 
@@ -223,10 +223,13 @@ def _discriminating_fields(hint: Any) -> set[tuple[Any, str]]:
                 name for name, it in _literal_fields(one).items() if not it & theirs.get(name, it)
             ]
             for each in [one] if tags else hints.nested_hints(one):
-                found |= {(hints.class_of(each), name) for name in tags or hints.field_types(each)}
+                found |= {
+                    (hints.class_of(each), name)
+                    for name in tags or hints.unwrapped_field_hints(each)
+                }
     return found
 
 
 def _literal_fields(hint: Any) -> dict[str, set[Any]]:
-    fields = hints.field_types(hint).items()
+    fields = hints.unwrapped_field_hints(hint).items()
     return {name: set(get_args(each)) for name, each in fields if get_origin(each) is Literal}

@@ -79,13 +79,15 @@ class Annotations:
             hint = resolve_annotation(annotation, function)
             is_unpacked = getattr(get_origin(hint), "__name__", "") == "Unpack"
             found = hints.field_hints(get_args(hint)[0]) if is_unpacked else {name: hint}
-            self._hints |= {key: Any if hints.is_plain(it) else it for key, it in found.items()}
+            self._hints |= {
+                key: Any if hints.has_only_json_types(it) else it for key, it in found.items()
+            }
             self._declared |= found
         except Exception as error:  # noqa: BLE001 -- an annotation can be any expression
             self._hints[name], self._unresolved[name] = Any, str(error)
 
     @property
-    def may_resolve_now(self) -> bool:
+    def may_resolve_forward_refs(self) -> bool:
         """Whether an unresolved annotation may resolve now, since its module has gained names."""
         return bool(self._unresolved) and len(self._globals) != self._globals_count
 
@@ -120,11 +122,11 @@ class Annotations:
                 ) from error
         return FlaggedDict(document, flags) if any(flags.values()) else document
 
-    def lost_classes(self, arguments: Mapping[str, Any], path: str) -> Iterator[str]:
+    def lost_subclass_warnings(self, arguments: Mapping[str, Any], path: str) -> Iterator[str]:
         """Yield a warning for each container subclass that would arrive as a dict or list."""
         for name, value in arguments.items():
             hint = self._declared.get(name, self._declared.get(_KWARGS_KEY, Any))
-            yield from round_trip.lost_classes(value, hint, f"{path}.{name}")
+            yield from round_trip.lost_subclass_warnings(value, hint, f"{path}.{name}")
 
     def stored_result(self, value: Any, losses: list[str]) -> tuple[Any, str]:
         """Return a result as JSON, and the note of which fields were left to their defaults.
@@ -135,7 +137,9 @@ class Annotations:
         if hint is Any and self._declares_return and _RETURN_KEY not in self._unresolved:
             hint = object  # a JSON type promises an equal value, while `Any` promises only JSON
         stored = round_trip.encode_result(value, hint, losses)
-        losses += round_trip.lost_classes(value, self._declared.get(_RETURN_KEY, Any), "output")
+        losses += round_trip.lost_subclass_warnings(
+            value, self._declared.get(_RETURN_KEY, Any), "output"
+        )
         return stored
 
     def normalized(self, input: Mapping[str, Any]) -> dict[str, Any]:

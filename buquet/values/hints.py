@@ -180,7 +180,8 @@ def field_hints(hint: Any) -> dict[str, Any]:
     if form_of(kind) is Form.RECORD:
         found = {each.name: each.type or Any for each in fields(kind)} | found
         for base in reversed(vars(kind).get("__orig_bases__", kind.__bases__)):
-            for name, each in field_types(base).items():  # with its type variables filled in
+            # The base's hints come with its type variables filled in.
+            for name, each in unwrapped_field_hints(base).items():
                 variables = getattr(found[name], "__parameters__", ())
                 if name not in own and (variables or isinstance(found[name], TypeVar)):
                     found[name] = each
@@ -188,7 +189,7 @@ def field_hints(hint: Any) -> dict[str, Any]:
 
 
 @lru_cache(maxsize=1024)
-def field_types(hint: Any) -> dict[str, Any]:
+def unwrapped_field_hints(hint: Any) -> dict[str, Any]:
     """Return a class's field annotations, with wrappers such as `Annotated` removed.
 
     The result is empty if an annotation can't be resolved.
@@ -201,7 +202,7 @@ def field_types(hint: Any) -> dict[str, Any]:
 
 def item_hints(hint: Any) -> abc.Iterator[Any]:
     """Return an endless iterator over the annotations of a list's or tuple's items."""
-    parts = [*field_types(hint).values()] or [
+    parts = [*unwrapped_field_hints(hint).values()] or [
         strip_wrappers(each) for each in get_args(hint) if each is not ...
     ]
     return repeat(parts[0]) if len(parts) == 1 else chain(parts, repeat(Any))
@@ -213,7 +214,7 @@ def nested_hints(hint: Any) -> list[Any]:
     found = [strip_wrappers(hint)]
     for each in found:
         parts = () if form_of(each) is Form.LITERAL else map(strip_wrappers, get_args(each))
-        found.extend({*parts, *field_types(each).values()}.difference(found))
+        found.extend({*parts, *unwrapped_field_hints(each).values()}.difference(found))
     return found
 
 
@@ -240,15 +241,15 @@ def union_members(hint: Any) -> tuple[Any, ...]:
 
 
 @lru_cache(maxsize=1024)
-def is_plain(hint: Any) -> bool:
+def has_only_json_types(hint: Any) -> bool:
     """Return whether values of this annotation are plain JSON, which needs no conversion.
 
     Raise `NameError` if the annotation can't be resolved.
     """
-    return _is_plain(hint, set())
+    return _has_only_json_types(hint, set())
 
 
-def _is_plain(hint: Any, seen: set[Any]) -> bool:
+def _has_only_json_types(hint: Any, seen: set[Any]) -> bool:
     hint = strip_wrappers(hint)
     form, kind, parts = form_of(hint), class_of(hint), get_args(hint)
     if form is Form.OTHER or hint in seen:
@@ -259,7 +260,7 @@ def _is_plain(hint: Any, seen: set[Any]) -> bool:
     if form in (Form.RECORD, Form.NAMED_TUPLE, Form.TYPED_DICT):
         parts = tuple(field_hints(hint).values())
     # Every part is visited, so that an annotation that can't be resolved is found here.
-    are_plain = [_is_plain(each, seen) for each in parts]
+    are_plain = [_has_only_json_types(each, seen) for each in parts]
     if form is Form.MAPPING:
         has_text_keys = not parts or accepts_unconverted(parts[0], "")
         return MAPPINGS[kind] is dict and has_text_keys and all(are_plain)
@@ -269,7 +270,9 @@ def _is_plain(hint: Any, seen: set[Any]) -> bool:
 
 def accepts_unconverted(hint: Any, value: Any) -> bool:
     """Return whether an annotation allows a JSON value without conversion."""
-    return any(matches_shape(value, each) and is_plain(each) for each in union_members(hint))
+    return any(
+        matches_shape(value, each) and has_only_json_types(each) for each in union_members(hint)
+    )
 
 
 def matches_shape(value: Any, hint: Any) -> bool:
@@ -293,7 +296,7 @@ def matches_literal_fields(value: Any, hint: Any) -> bool:
     """Return whether a JSON object agrees with all `Literal` fields of a class."""
     return not isinstance(value, dict) or all(
         matches_shape(value[name], each)
-        for name, each in field_types(hint).items()
+        for name, each in unwrapped_field_hints(hint).items()
         if name in value and get_origin(each) is Literal
     )
 
@@ -314,9 +317,9 @@ class Misfit(InvalidPayload):
     Each enclosing list or object adds its own position to the front of the error's path.
     """
 
-    def with_path_prefix(self, place: str) -> Misfit:
-        """Return a copy of the error, with `place` before its path."""
-        return type(self)(place + self.path, self.reason)
+    def with_path_prefix(self, prefix: str) -> Misfit:
+        """Return a copy of the error, with `prefix` before its path."""
+        return type(self)(prefix + self.path, self.reason)
 
 
 class UnknownMember(Misfit):

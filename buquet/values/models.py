@@ -104,7 +104,7 @@ def _to_validation_aliases(value: Any, hint: Any, ignored: int = 0) -> Any:
     hint, *others = hints.union_members(hint)
     if others:
         hint = min(hint, *others, key=lambda each: _union_member_rank(value, each))
-    form, kinds = hints.form_of(hint), hints.field_types(hint)
+    form, kinds = hints.form_of(hint), hints.unwrapped_field_hints(hint)
     if _is_root_model(hint):
         return _to_validation_aliases(value, kinds["root"], ignored)
     if isinstance(value, list):
@@ -139,7 +139,10 @@ def _set_at_path(value: Any, steps: list[Any], into: Any) -> Any:
 
 def _union_member_rank(value: Any, hint: Any) -> tuple[bool, int, int]:
     """Return a sort key for a union's member: the better the JSON fits it, the lower."""
-    is_container = hints.form_of(hint) in (Form.COLLECTION, Form.MAPPING) or hints.field_types(hint)
+    is_container = hints.form_of(hint) in (
+        Form.COLLECTION,
+        Form.MAPPING,
+    ) or hints.unwrapped_field_hints(hint)
     if not is_container or not hints.matches_literal_fields(value, hint):
         return True, 0, 0
     is_list = hints.form_of(hint) in (Form.COLLECTION, Form.NAMED_TUPLE)
@@ -174,7 +177,7 @@ def _alias_paths(hint: Any) -> dict[str, list[Any]]:
 @lru_cache(maxsize=1024)
 def _field_names_by_key(hint: Any) -> dict[str, str]:
     """Return a class's field names, by each JSON key that may hold the field."""
-    names = {name: name for name in hints.field_types(hint)}
+    names = {name: name for name in hints.unwrapped_field_hints(hint)}
     fields = hint.model_fields if hints.is_model(hint) else {}
     names |= {path[0]: name for name in fields for path in _validation_paths(hint, name)}
     return names | {field.serialization_alias or name: name for name, field in fields.items()}

@@ -26,7 +26,7 @@ from buquet.values.hints import Misfit, field_values, has_fields
 
 logger = logging.getLogger("buquet.worker")
 
-_LIBRARY_MODULE = re.compile(r"(buquet|django|django_tasks|contextlib)\b")
+_MODULES_SKIPPED_IN_WARNINGS = re.compile(r"(buquet|django|django_tasks|contextlib)\b")
 
 _SETS = (set, frozenset)
 _SEQUENCES = (list, tuple, deque)
@@ -107,7 +107,9 @@ def evaluate_lazy_strings(value: Any, path: str, losses: list[str]) -> Any:
     def convert(part: Any, place: str, depth: int) -> Any:
         if not isinstance(part, dict):
             return [visit(each, f"{place}[*]", depth) for each in part]
-        losses.extend(f"{each.path} {each.reason}" for each in _repeated_form_fields(part, place))
+        losses.extend(
+            f"{each.path} {each.reason}" for each in _multi_value_form_losses(part, place)
+        )
         found = {
             scalars.evaluate_lazy_text(key): visit(each, f"{place}.{key}", depth)
             for key, each in part.items()
@@ -121,7 +123,7 @@ def evaluate_lazy_strings(value: Any, path: str, losses: list[str]) -> Any:
     return visit(value, path, 0)
 
 
-def lost_classes(value: Any, hint: Any, path: str) -> Iterator[str]:
+def lost_subclass_warnings(value: Any, hint: Any, path: str) -> Iterator[str]:
     """Yield a warning for each annotated container subclass that arrives as a dict or list."""
     kinds, seen = hints.unrestorable_classes(hint), set()
     parts = [(value, path)] if kinds else []
@@ -198,7 +200,7 @@ def warn(name: str, losses: Iterable[str], *, may_raise: bool = True) -> None:
     """
     for loss in dict.fromkeys(re.sub(r"\[\d+\]", "[*]", each) for each in losses):
         frame, level = inspect.currentframe(), 1
-        while frame and _LIBRARY_MODULE.match(frame.f_globals.get("__name__", "")):
+        while frame and _MODULES_SKIPPED_IN_WARNINGS.match(frame.f_globals.get("__name__", "")):
             frame, level = frame.f_back, level + 1
         try:
             warnings.warn(
@@ -223,7 +225,9 @@ def _describe_loss(difference: InvalidPayload, hint: Any, path: str) -> str:
     are user data.
     """
     place = difference.path.removeprefix(path)
-    if names := {name for each in hints.nested_hints(hint) for name in hints.field_types(each)}:
+    if names := {
+        name for each in hints.nested_hints(hint) for name in hints.unwrapped_field_hints(each)
+    }:
         place = re.sub(r"(?<=\.)[^.\[]+", lambda it: it[0] if it[0] in names else "*", place)
     return f"{path}{place} {difference.reason}"
 
@@ -243,7 +247,7 @@ def _losses_from_omitted_parts(value: Any, document: Any, path: str) -> Iterator
     if hints.is_model(type(value)):
         yield from _round_trip_differences(value, document, type(value), path)
     elif isinstance(document, dict) and (isinstance(value, dict) or has_fields(value)):
-        yield from _repeated_form_fields(value, path)
+        yield from _multi_value_form_losses(value, path)
         if has_fields(value) and _extra_attributes(value):
             with suppress(Misfit):
                 yield from _lost_attributes(value, decode(document, type(value)), path)
@@ -277,12 +281,12 @@ def _differences(
         yield from _lost_attributes(sent, received, path)
     elif isinstance(received, list) and isinstance(sent, (tuple, deque) if is_field else deque):
         yield _Loss(path, _change_error(sent, received, path).reason)
-    yield from _repeated_form_fields(sent, path)
+    yield from _multi_value_form_losses(sent, path)
     for part, counterpart, place in _paired_children(sent, received, path):
         yield from _differences(part, counterpart, place, is_field=is_field)
 
 
-def _repeated_form_fields(value: Any, path: str) -> Iterator[_Loss]:
+def _multi_value_form_losses(value: Any, path: str) -> Iterator[_Loss]:
     """Yield a `_Loss` for each key with several values in a Django or Werkzeug form.
 
     Only one of those values would be stored.

@@ -113,7 +113,7 @@ def _number_keys_hook(kind: Any, converter: Converter) -> Callable[[Any, Any], A
     }
 
 
-def _is_typed_union(kind: Any) -> bool:
+def _is_union_of_converted_types(kind: Any) -> bool:
     forms = [hints.form_of(each) for each in hints.union_members(kind)]
     return len(forms) > 1 and set(forms) <= {Form.SCALAR, Form.ENUM, Form.MODEL}
 
@@ -138,7 +138,7 @@ def _strict_converter() -> Converter:
     converter.register_structure_hook_func(
         lambda kind: hints.form_of(kind) is Form.PYDANTIC_SCALAR, scalars.read
     )
-    converter.register_structure_hook_func(_is_typed_union, _decode_hook)
+    converter.register_structure_hook_func(_is_union_of_converted_types, _decode_hook)
     converter.register_structure_hook_factory(_has_number_keys, _number_keys_hook)
     converter.register_structure_hook_factory(
         lambda kind: is_sequence(kind) or is_any_set(kind), _list_hook

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from operator import itemgetter
 
-from buquet.client.loop import Loop, RankedPlace
-from buquet.client.order import Place, earliest_place_in_batch
+from buquet.client.loop import Loop, WorkerSortKey
+from buquet.client.order import TaskSortKey, earliest_sort_key_in_batch
 from buquet.client.queue import Queue
 from buquet.clock import EPOCH
 from buquet.core import index, keys
@@ -23,10 +23,10 @@ from buquet.worker.report import RunReport
 from buquet.worker.run import STORE_RETRY_SECONDS, Run
 from buquet.worker.settings import Settings
 
-FIRST_PLACE = Place(-(10**9), 0, 0, 0)
+FIRST_SORT_KEY = TaskSortKey(-(10**9), 0, 0, 0)
 """A sort key in the drain's order, for a job that goes before every task."""
 
-LAST_PLACE = Place(10**9, 0, 0, 0)
+LAST_SORT_KEY = TaskSortKey(10**9, 0, 0, 0)
 """A sort key after that of every task in the drain's order. It means that there is no job."""
 
 
@@ -55,21 +55,21 @@ class Drain(Run):
     ) -> None:
         self._loop, self._retries = loop, retries
         self._is_exact = bool(queue.immediate) or not url_of(queue.store).startswith("s3:")
-        self._task_places: dict[str, tuple[Task, Place]] = {}  # a cache, by task id
-        self._batch_places: dict[str, Place] = {}  # by entry key
+        self._task_sort_keys: dict[str, tuple[Task, TaskSortKey]] = {}  # a cache, by task id
+        self._batch_sort_keys: dict[str, TaskSortKey] = {}  # by entry key
         self._observed_batches: set[str] = set()
         self._checked_submits = len(loop.batches)
         self._held_back: dict[str, Candidate] = {}
         self._due_times: dict[str, float] = {}  # by entry key; kept only with `retries`
-        self._expected_place, self._rank = LAST_PLACE, 0
-        self._rival_bid: RankedPlace | None = None
+        self._expected_sort_key, self._rank = LAST_SORT_KEY, 0
+        self._rival_bid: WorkerSortKey | None = None
         self._has_worked = False
         self.errors: dict[str, BaseException] = {}
         """The first exception of each task that this drain has run, by id."""
         self.failed: set[str] = set()
         """The ids of the tasks that have failed for good."""
         super().__init__(queue, settings, registry, hooks, drain_order=self)
-        self._observers.insert(0, self._observe)  # first, since the claims ask for places
+        self._observers.insert(0, self._observe)  # first, since the claims ask for sort keys
 
     @contextmanager
     def started(self) -> Iterator[Drain]:
@@ -95,27 +95,27 @@ class Drain(Run):
 
     # --- for the loop
 
-    def next_place(self) -> Place:
-        """Poll if needed, and return the sort key (`Place`) of this drain's next job."""
+    def next_sort_key(self) -> TaskSortKey:
+        """Poll if needed, and return the sort key (`TaskSortKey`) of this drain's next job."""
         if not self.lease.allows_claims(self._ledger.now()):
             self.heartbeat.beat()
-        self._expected_place = LAST_PLACE
+        self._expected_sort_key = LAST_SORT_KEY
         if self.dispatcher.next_claim():
-            return FIRST_PLACE
+            return FIRST_SORT_KEY
         if self._has_missed_a_submit():
             self._checked_submits = len(self._loop.batches)
             self.poller.poll_once()
         self.poller.step()
         if self._has_dependency_checks():
-            return FIRST_PLACE
+            return FIRST_SORT_KEY
         with self.dispatcher.scheduling() as scheduler:
             while (first := scheduler.first()) and self._must_wait(first):
                 self._held_back[first.entry.key] = first._replace(loaded=None)
                 scheduler.batch_seen(first._replace(not_before=math.inf))
-        self._expected_place = self.place_of_batch(first) if first else LAST_PLACE
-        return self._expected_place
+        self._expected_sort_key = self.sort_key_of_batch(first) if first else LAST_SORT_KEY
+        return self._expected_sort_key
 
-    def step(self, rank: int, rival: RankedPlace | None) -> bool:
+    def step(self, rank: int, rival: WorkerSortKey | None) -> bool:
         """Do one job. Return False if there is none.
 
         `rival` is the next job of another drain in the same loop. No task that sorts after it is
@@ -161,41 +161,41 @@ class Drain(Run):
 
     # --- for the scheduler and the claims
 
-    def place_of(self, task: Task) -> Place:
+    def sort_key_of(self, task: Task) -> TaskSortKey:
         """Return the sort key of a pending task in the drain's order."""
-        known = self._task_places.get(task.id)
+        known = self._task_sort_keys.get(task.id)
         if known and known[0] is task:
             return known[1]
-        place = self._loop.eager.place_of(task)
-        # The place of a unique or an eager task is settled only after its commit.
+        sort_key = self._loop.eager.sort_key_of(task)
+        # The sort key of a unique or an eager task is settled only after its commit.
         if not (self._loop.eager.is_in_use or keys.is_derived_id(task.id)):
-            self._task_places[task.id] = task, place
-        return place
+            self._task_sort_keys[task.id] = task, sort_key
+        return sort_key
 
-    def place_of_batch(self, candidate: Candidate) -> Place:
+    def sort_key_of_batch(self, candidate: Candidate) -> TaskSortKey:
         """Return the sort key of a batch's next task; for an unread batch, the lowest possible."""
-        if known := self._batch_places.get(candidate.entry.key):
+        if known := self._batch_sort_keys.get(candidate.entry.key):
             return known
-        return self._loop.eager.earliest_possible_place(
-            earliest_place_in_batch(candidate.entry, candidate.modified)
+        return self._loop.eager.earliest_virtual_sort_key(
+            earliest_sort_key_in_batch(candidate.entry, candidate.modified)
         )
 
     def may_claim_next(self, batch: Batch, *, with_result: bool) -> bool:
         """Return whether the write of a batch may claim its next task."""
-        place = self._update_batch_place(batch)
+        sort_key = self._update_batch_sort_key(batch)
         is_outdated = self._has_dependency_checks() or self._has_missed_a_submit()
-        if is_outdated or self._loop.eager.is_behind or self._is_held_back(batch.id, place):
+        if is_outdated or self._loop.eager.is_behind or self._is_held_back(batch.id, sort_key):
             return False
         may_change = with_result and self._is_exact
         if may_change and (batch.marks or self._has_hooks() or not self._loop.has_one_worker):
             return False  # dependents, hooks or other workers may have a more urgent task by then
-        if not with_result and place == self._expected_place:
+        if not with_result and sort_key == self._expected_sort_key:
             return True
         with self.dispatcher.scheduling() as scheduler:
             first = scheduler.first()
-        if first and first.entry.batch_id != batch.id and self.place_of_batch(first) < place:
+        if first and first.entry.batch_id != batch.id and self.sort_key_of_batch(first) < sort_key:
             return False
-        return self._rival_bid is None or (place, self._rank) < self._rival_bid
+        return self._rival_bid is None or (sort_key, self._rank) < self._rival_bid
 
     def note_entry_due_times(self, ready: Iterable[str]) -> None:
         """Remember when entries are due, so that a wait for a retry does not sleep past them."""
@@ -208,32 +208,32 @@ class Drain(Run):
             error = commit.errors.get(task.id) if revision.by == self._settings.id else None
             if error and error.is_failure:
                 self.errors.setdefault(task.id, error.exception)
-            self._task_places.pop(task.id, None)
+            self._task_sort_keys.pop(task.id, None)
             if revision.event == "failed":
                 self.failed.add(task.id)
         for key in commit.dropped:
-            self._batch_places.pop(key, None)
+            self._batch_sort_keys.pop(key, None)
             self._due_times.pop(key, None)
         if commit.new.unfinished:
             self._observed_batches.add(commit.new.id)
-            self._update_batch_place(commit.new)
+            self._update_batch_sort_key(commit.new)
             self.note_entry_due_times([index.entry_of(commit.new).key])
 
-    def _update_batch_place(self, batch: Batch) -> Place:
+    def _update_batch_sort_key(self, batch: Batch) -> TaskSortKey:
         pending = (each for each in batch.active if each.status is TaskStatus.PENDING)
-        place = min(map(self.place_of, pending), default=LAST_PLACE)
+        sort_key = min(map(self.sort_key_of, pending), default=LAST_SORT_KEY)
         entry = index.entry_of(batch)
-        if not self._is_exact and place.serial:
-            place = place._replace(number=earliest_place_in_batch(entry, EPOCH).number)
-        self._batch_places[entry.key] = place
-        return place
+        if not self._is_exact and sort_key.serial:
+            sort_key = sort_key._replace(number=earliest_sort_key_in_batch(entry, EPOCH).number)
+        self._batch_sort_keys[entry.key] = sort_key
+        return sort_key
 
     def _must_wait(self, candidate: Candidate) -> bool:
-        return self._is_held_back(candidate.entry.batch_id, self.place_of_batch(candidate))
+        return self._is_held_back(candidate.entry.batch_id, self.sort_key_of_batch(candidate))
 
-    def _is_held_back(self, batch_id: str, place: Place) -> bool:
+    def _is_held_back(self, batch_id: str, sort_key: TaskSortKey) -> bool:
         is_theirs = self._queue.immediate and self._loop.belongs_to_other_loop(batch_id)
-        return is_theirs or self._loop.eager.is_not_yet_due(place)
+        return is_theirs or self._loop.eager.is_not_yet_due(sort_key)
 
     def _has_dependency_checks(self) -> bool:
         """Return whether dependency checks must come before the next task.

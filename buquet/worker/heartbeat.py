@@ -9,7 +9,7 @@ from typing import Any
 
 from attrs import define, evolve, field
 
-from buquet.client.query.candidates import RECENT_TASKS
+from buquet.client.query.candidates import RECENT_TASKS_TO_LIST
 from buquet.clock import Event
 from buquet.core.keys import batch_id_of_task, minute_of
 from buquet.core.model import Revision, Task, TaskStatus
@@ -59,7 +59,7 @@ class Heartbeat:
         factory=Counter, init=False
     )
     _recently_ended_tasks: deque[tuple[str, datetime]] = field(
-        factory=lambda: deque(maxlen=RECENT_TASKS), init=False
+        factory=lambda: deque(maxlen=RECENT_TASKS_TO_LIST), init=False
     )
     """The tasks that have ended most recently, for the worker's record. Listings of recent tasks
     use them, since a completed task has no index entry."""
@@ -137,7 +137,7 @@ class Heartbeat:
         """Save the ids of recent batches, so that task lists find them after the worker stops."""
         if recent := self._recent_end_time_by_batch():
             self._ledger.workers.add_to_stopped_workers(
-                evolve(self._record, recent=recent), RECENT_TASKS
+                evolve(self._record, recent=recent), RECENT_TASKS_TO_LIST
             )
 
     def _read_control(self) -> None:

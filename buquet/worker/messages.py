@@ -8,7 +8,7 @@ from datetime import datetime
 from enum import Enum, auto
 from typing import NamedTuple, Protocol
 
-from buquet.client.order import Place
+from buquet.client.order import TaskSortKey
 from buquet.core import index
 from buquet.core.calls import kind_of
 from buquet.core.keys import Entry
@@ -116,10 +116,10 @@ class Candidate(NamedTuple):
 class DrainOrder(Protocol):
     """The exact order in which a drain runs tasks, which replaces a worker's usual order."""
 
-    def place_of(self, task: Task) -> Place:
+    def sort_key_of(self, task: Task) -> TaskSortKey:
         """Return the sort key of a pending task in the drain's order."""
 
-    def place_of_batch(self, candidate: Candidate) -> Place:
+    def sort_key_of_batch(self, candidate: Candidate) -> TaskSortKey:
         """Return the sort key of a batch's next task; for an unread batch, the lowest possible."""
 
     def may_claim_next(self, batch: Batch, *, with_result: bool) -> bool:

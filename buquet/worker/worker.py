@@ -15,10 +15,10 @@ from typing import Any, TypeVar, Unpack
 
 from attrs import evolve
 
-from buquet.client.loop import Immediate, Loop, WorkerStarter
+from buquet.client.loop import ImmediateMode, Loop, WorkerStarter
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry, with_included
-from buquet.client.schedule_sync import Declaration, sync_schedules
+from buquet.client.schedule_sync import OwnerAndSchedules, sync_schedules
 from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.core.schedule import Schedule
 from buquet.core.times import Duration
@@ -248,7 +248,7 @@ class Worker(HookDecorators):
         """
         return sync_schedules(self.queue, self.declarations(), prune=False).saved
 
-    def declarations(self) -> list[Declaration]:
+    def declarations(self) -> list[OwnerAndSchedules]:
         """Return the schedules of each of its registries."""
         return [each.declaration() for each in self._registries]
 
@@ -333,7 +333,7 @@ class Worker(HookDecorators):
             StoreError: if the store can't be reached.
         """
         loop = Loop()
-        with loop.collecting():
+        with loop.collecting_submits():
             with self._running_drain_in(loop, retries=retries) as run:
                 loop.drain(self._running_drain_in, run)
             loop.run()  # what shutdown hooks have submitted in immediate mode
@@ -362,7 +362,7 @@ class Worker(HookDecorators):
             with run.started():
                 yield run
 
-    def _run_startup_hooks_once(self, immediate: Immediate) -> None:
+    def _run_startup_hooks_once(self, immediate: ImmediateMode) -> None:
         """In immediate mode, call each startup hook once, and defer the shutdown hooks."""
         is_fallback = self._running_drain_in not in immediate.workers
         for hook in self._hooks_for(self.task_types).startup:

@@ -80,7 +80,7 @@ def test_the_tree_of_a_wide_join_or_a_long_chain_takes_few_reads() -> None:
     store.calls.clear()
 
     assert queue.inspector.tree(join).progress == "at least 60 of 120 completed"
-    assert len(store.calls) == tree.MAX_BATCHES
+    assert len(store.calls) == tree.MAX_BATCHES_READ
     store.calls.clear()
     assert queue.inspector.tree(last).progress == "0 of 1 completed"
     assert len(store.calls) == tree.MAX_DEPTH

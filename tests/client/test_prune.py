@@ -497,7 +497,7 @@ def test_a_batch_that_can_not_be_read_is_counted_and_stays() -> None:
 def test_a_sweep_prunes_among_some_keys_at_a_time_and_goes_round_once_a_day(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(prune, "KEYS_PER_SWEEP", 20)
+    monkeypatch.setattr(prune, "KEYS_EXAMINED_PER_SWEEP", 20)
     world = World()
     ended(world, 25, batch_size=1)
     pruner = Pruner(world.queue().ledger, MIN_PRUNE_AGE)

@@ -115,7 +115,7 @@ def test_a_list_that_is_read_to_its_end_has_each_task_once(
 ) -> None:
     shrink_pages(monkeypatch)
     monkeypatch.setattr(candidates, "SMALL_QUEUE_BATCHES", 150)
-    monkeypatch.setattr(candidates, "RECENT_TASKS", 12)
+    monkeypatch.setattr(candidates, "RECENT_TASKS_TO_LIST", 12)
     large = LargeQueue.of(clock.now(), **{kind: 1 + size // 10 for kind, size in SIZES.items()})
     bucket = Queue(large.in_memory())
     bucket.ledger.workers.write(large.heartbeat(), None)

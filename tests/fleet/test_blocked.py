@@ -10,7 +10,7 @@ from tests.fleet.fleet import MONTH, PRICES
 from tests.fleet.test_workflows import one_thread
 
 LATER = timedelta(days=3)
-MANY = 2 * blocked.MAX_UNTRACKED_BATCHES
+MANY = 2 * blocked.MAX_BLOCKED_TO_REREAD_ALL
 long = pytest.mark.long
 
 

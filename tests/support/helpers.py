@@ -44,7 +44,7 @@ def shrink_pages(monkeypatch: pytest.MonkeyPatch) -> None:
         "store.memory.PAGE": PAGE,
         "client.query.candidates.PAGE": PAGE,
         "client.query.candidates.SMALL_QUEUE_BATCHES": 20 * PAGE,
-        "sweeper.sweeper.MAX_OLDEST_BATCHES": PAGE,
+        "sweeper.sweeper.OLDEST_BATCHES_READ_PER_SWEEP": PAGE,
         "worker.scheduler.scans.PAGE": PAGE,
         "worker.scheduler.scans.SHORT_PAGE_KEYS": PAGE // 10,
         "worker.scheduler.table.MAX_CANDIDATES": 5 * PAGE,

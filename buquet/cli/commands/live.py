@@ -26,7 +26,7 @@ from buquet.cli.output.tables import status_cell, truncate, truncate_middle
 from buquet.cli.selection import Selector, find_ids, select, warn_about_unknown_queues
 from buquet.cli.session import Session
 from buquet.client.query.selection import QueueFilter, Selection
-from buquet.client.query.stats import ended_per_minute, possible_types, total_late
+from buquet.client.query.stats import ended_per_minute, possible_task_types, total_late
 from buquet.client.queue import Queue
 from buquet.clock import Clock, SystemClock
 from buquet.core import keys, texts
@@ -256,7 +256,7 @@ def _screen_lines(queue: Queue, width: int, names: tuple[str, ...] | None = None
         for record in workers
         if not record.is_lapsed_at(now)
         for task_id in record.running
-        if not only or all(map(only.matches, possible_types(record, task_id, found.by_name)))
+        if not only or all(map(only.matches, possible_task_types(record, task_id, found.by_name)))
     ]
     return [
         *(Text(truncate(texts.clean(text), width), style) for text, style in head),

@@ -17,7 +17,7 @@ from buquet.cli.reading import read_input
 from buquet.cli.session import Session
 from buquet.cli.settings import config_file_of
 from buquet.client.queue import Queue
-from buquet.client.schedule_sync import Declaration, sync_schedules
+from buquet.client.schedule_sync import OwnerAndSchedules, sync_schedules
 from buquet.core import texts
 from buquet.core.model import Task
 from buquet.core.owners import CONFIG_FILE_OWNER, Owner
@@ -187,7 +187,7 @@ def sync(
     Example: buquet schedule sync app.tasks:worker
     """
     file = config_file_of(session.program)
-    in_file: list[Declaration] = []
+    in_file: list[OwnerAndSchedules] = []
     if file.path is not None:
         in_file.append(
             (Owner(name=CONFIG_FILE_OWNER, folder=str(file.path.parent)), file.schedules)
@@ -202,7 +202,9 @@ def sync(
     _save_all(session, worker.queue, [*in_file, *worker.declarations()], prune=prune)
 
 
-def _save_all(session: Session, queue: Queue, given: list[Declaration], *, prune: bool) -> None:
+def _save_all(
+    session: Session, queue: Queue, given: list[OwnerAndSchedules], *, prune: bool
+) -> None:
     report = sync_schedules(queue, given, prune=prune)
     saved, now = report.saved, queue.now()
     for name in report.deleted:

@@ -19,7 +19,7 @@ from buquet.cli.output import lists, show, tables
 from buquet.cli.output.lists import Layout, parse_fields
 from buquet.cli.selection import Selector, find_ids
 from buquet.cli.session import Session
-from buquet.client.query.inspector import expand_to_first_task
+from buquet.client.query.inspector import expand_batch_prefix_to_task_id
 from buquet.client.query.listing import (
     CACHED_BATCHES,
     HEARTBEAT_LAG_NOTICE,
@@ -50,7 +50,9 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
     Example: buquet status 8f3a
     """
     with session.queue() as queue:
-        tasks, code = _read_tasks(queue, [expand_to_first_task(each) for each in task_ids])
+        tasks, code = _read_tasks(
+            queue, [expand_batch_prefix_to_task_id(each) for each in task_ids]
+        )
         alive = cache(partial(live_workers, queue))
         if session.as_json:
             documents = [_status_as_json(queue, task, alive) for task in tasks]
@@ -150,7 +152,7 @@ def history(session: Session, *, task_id: TaskId) -> None:
     Example: buquet history 8f3a
     """
     with session.queue() as queue:
-        task = queue.get(queue.inspector.resolve_id(expand_to_first_task(task_id)))
+        task = queue.get(queue.inspector.resolve_id(expand_batch_prefix_to_task_id(task_id)))
         if session.as_json:
             show.say_json(task.to_dict()["history"])
         else:

@@ -10,7 +10,7 @@ from attrs import evolve
 from buquet.client.change.update import (
     BulkChange,
     ChangeReport,
-    Results,
+    TaskOrErrorById,
     dependency_levels,
     packed_dependencies,
 )
@@ -60,7 +60,7 @@ def resubmit_many(
     """
     results = BulkChange(ledger, require_ended, is_dry=True).try_apply(ids)
     old = [task for task in map(results.__getitem__, ids) if isinstance(task, Task)]
-    new: Results = {}
+    new: TaskOrErrorById = {}
     not_archived: dict[str, BuquetError] = {}
     submit = Submit()
 
@@ -139,7 +139,7 @@ def _make_copies(
     ledger: Ledger,
     tasks: Mapping[int, Task],
     copy_of: Callable[[Task, int], build.Item],
-    new: Results,
+    new: TaskOrErrorById,
 ) -> Iterator[build.Item]:
     """Yield a copy of each task, as an item to submit.
 
@@ -162,7 +162,7 @@ def _make_copies(
             yield copy
 
 
-def _latest_copy(task_id: str, new: Results, read: Callable[[str], Batch | None]) -> str:
+def _latest_copy(task_id: str, new: TaskOrErrorById, read: Callable[[str], Batch | None]) -> str:
     """Return the id of a task's latest copy, or its own id if it has none."""
     passed = set()
     while task_id not in passed:

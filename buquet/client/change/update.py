@@ -29,7 +29,7 @@ from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.store.patience import with_shared_deadline
 
-Results = dict[str, Task | BuquetError]
+TaskOrErrorById = dict[str, Task | BuquetError]
 """For each task id, the changed task, or the error that says why it was not changed."""
 
 
@@ -44,7 +44,7 @@ class ChangeReport:
     """Why each remaining task was not changed, by id."""
 
     @classmethod
-    def of(cls, ids: Sequence[str], results: Results) -> ChangeReport:
+    def of(cls, ids: Sequence[str], results: TaskOrErrorById) -> ChangeReport:
         """Build a report from the results of the tasks `ids`, in that order."""
         found = [(task_id, results[task_id]) for task_id in ids]
         return cls(
@@ -70,7 +70,7 @@ class CancelReport:
     """Why batches could not be read or changed, by batch id."""
 
     @classmethod
-    def of(cls, results: Results) -> CancelReport:
+    def of(cls, results: TaskOrErrorById) -> CancelReport:
         """Build a report that groups the task ids by what happened to each task."""
         tasks = [each for each in results.values() if isinstance(each, Task)]
         errors = [
@@ -100,7 +100,7 @@ class BulkChange:
     """Whether workers must notice the changed tasks at once."""
     is_dry: bool = False
     """Whether this is a dry run, which changes nothing."""
-    results: Results = field(factory=dict, init=False)
+    results: TaskOrErrorById = field(factory=dict, init=False)
     """The results collected so far, kept here so that they survive a store error. They are never
     reset, so use each instance for only one call."""
 
@@ -113,7 +113,7 @@ class BulkChange:
             raise result
         return result
 
-    def apply(self, ids: Sequence[str]) -> Results:
+    def apply(self, ids: Sequence[str]) -> TaskOrErrorById:
         """Change tasks, and return the result of each. Raise `StoreError` if the store fails."""
         batches: dict[str, list[str]] = {}
         for task_id in ids:
@@ -124,7 +124,7 @@ class BulkChange:
         self._apply_to_batches(batches)
         return {task_id: self.results[task_id] for task_id in ids}
 
-    def try_apply(self, ids: Sequence[str]) -> Results:
+    def try_apply(self, ids: Sequence[str]) -> TaskOrErrorById:
         """Change tasks. If the store fails, its error is the result of the remaining tasks."""
         try:
             return self.apply(ids)
@@ -135,7 +135,7 @@ class BulkChange:
         """Change tasks as `try_apply` does, and report the results."""
         return ChangeReport.of(ids, self.try_apply(ids))
 
-    def apply_to_type(self, task_type: str) -> Results:
+    def apply_to_type(self, task_type: str) -> TaskOrErrorById:
         """Change all unfinished tasks that have this task type or Django function name.
 
         Their batches are found from the keys of the index, without reading other batches.
@@ -167,12 +167,12 @@ class BulkChange:
 
     def _apply_to_batch(
         self, batch_id: str, task_ids: Sequence[str], task_type: str | None = None
-    ) -> Results:
+    ) -> TaskOrErrorById:
         """Change the tasks `task_ids` of one batch, and return the result of each.
 
         If `task_ids` is empty, change the unfinished tasks whose type or name is `task_type`.
         """
-        results: Results = {}
+        results: TaskOrErrorById = {}
 
         def edit(batch: Batch, facts: Facts) -> Batch:
             results.clear()

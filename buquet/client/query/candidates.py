@@ -25,7 +25,7 @@ from buquet.core.records import WorkerRecord
 from buquet.ledger.worker_records import WorkerRecords
 from buquet.store import PAGE, Listed, Store, walk
 
-CLOCK_TOLERANCE = timedelta(minutes=1)
+MODIFIED_TIME_TOLERANCE = timedelta(minutes=1)
 """How far a stored object's modification time may differ from the timestamps of its tasks, which
 were taken before the write."""
 
@@ -33,11 +33,11 @@ SMALL_QUEUE_BATCHES = 20_000
 """Up to about this many batches, a task list starts by listing all batch keys. In a larger queue,
 it starts with the recent batches that workers report in their heartbeats."""
 
-MAX_DIRECT_READS = 20
+MAX_BATCHES_READ_UNFILTERED = 20
 """If at most this many batches may match, all are read. With more, another listing first rules some
 of them out."""
 
-RECENT_TASKS = 120
+RECENT_TASKS_TO_LIST = 120
 """How many of the newest tasks a list looks for before it scans everything: two pages' worth. A
 worker's heartbeat reports at most that many recent batches."""
 
@@ -54,7 +54,7 @@ class CandidateBatch:
 
 def candidates_of(listed: Iterable[Listed], wanted: Selection) -> Iterator[CandidateBatch]:
     """Yield a `CandidateBatch` for each listed entry or batch key that may match `wanted`."""
-    earliest = wanted.since - CLOCK_TOLERANCE if wanted.since else EPOCH
+    earliest = wanted.since - MODIFIED_TIME_TOLERANCE if wanted.since else EPOCH
     for each in listed:
         if entry := keys.parse_entry(each.key):
             if wanted.may_match(entry):
@@ -83,10 +83,10 @@ class ListedCandidates:
     def __iter__(self) -> Iterator[CandidateBatch]:
         wanted = self._wanted
         if wanted.retrying or (wanted.due_after and set(wanted.statuses) == {TaskStatus.PENDING}):
-            yield from self._scheduled_batches()
+            yield from self._batches_not_yet_due()
         yield from self._claimed_batches() if wanted.has_only_started_tasks else self._all_batches()
 
-    def _scheduled_batches(self) -> Iterator[CandidateBatch]:
+    def _batches_not_yet_due(self) -> Iterator[CandidateBatch]:
         """Yield the batches whose entry is not due yet, newest first.
 
         These hold most scheduled and retrying tasks. The others share a batch with due tasks.
@@ -127,9 +127,9 @@ class ListedCandidates:
         while high - low > 1:
             middle = (low + high) // 2
             page = self._store.list(
-                keys.READY, after=keys.ready_minute_prefix(middle), limit=RECENT_TASKS
+                keys.READY, after=keys.ready_minute_prefix(middle), limit=RECENT_TASKS_TO_LIST
             )
-            has_enough = len(page) == RECENT_TASKS and page[-1].key < later
+            has_enough = len(page) == RECENT_TASKS_TO_LIST and page[-1].key < later
             low, high = (middle, high) if has_enough else (low, middle)
         start = keys.ready_minute_prefix(low)
         if start < first[0].key:
@@ -149,14 +149,16 @@ class ListedCandidates:
             records = (*self._workers.all(), *self._workers.stopped())
             reported = _newest_first(chain.from_iterable(map(self._from_heartbeat, records)))
             # What an idle worker did long ago is not recent if others, now gone, have worked since.
-            floor = sorted(each.modified for each in first)[-MAX_DIRECT_READS]
-            if recent := [each for each in reported[:RECENT_TASKS] if each.modified >= floor]:
+            floor = sorted(each.modified for each in first)[-MAX_BATCHES_READ_UNFILTERED]
+            if recent := [
+                each for each in reported[:RECENT_TASKS_TO_LIST] if each.modified >= floor
+            ]:
                 self.is_from_heartbeats = True
                 return recent, recent[-1].modified
         return self._walk(keys.BATCHES, first), EPOCH
 
     def _from_heartbeat(self, record: WorkerRecord) -> Iterator[CandidateBatch]:
-        latest = self._store.now().timestamp() + CLOCK_TOLERANCE.total_seconds()
+        latest = self._store.now().timestamp() + MODIFIED_TIME_TOLERANCE.total_seconds()
         listed = (
             Listed(keys.batch_key(batch_id), EPOCH + timedelta(seconds=at))
             for batch_id, at in record.recent.items()
@@ -168,11 +170,11 @@ class ListedCandidates:
         """Find unfinished batches that a worker has written: they have an entry and an object."""
         first = self._store.list(keys.READY)
         front = list(candidates_of(first, self._wanted))
-        if len(first) < PAGE and len(front) <= MAX_DIRECT_READS:
+        if len(first) < PAGE and len(front) <= MAX_BATCHES_READ_UNFILTERED:
             yield from _newest_first(front)
             return
         first_objects = self._store.list(keys.BATCHES)
-        if len(first_objects) <= MAX_DIRECT_READS:
+        if len(first_objects) <= MAX_BATCHES_READ_UNFILTERED:
             yield from _newest_first(candidates_of(first_objects, self._wanted))
             return
         if PAGE in (len(first), len(first_objects)) and not self._wanted.retrying:
@@ -196,7 +198,7 @@ class ListedCandidates:
             for task_id in record.running:
                 yield CandidateBatch(keys.batch_id_of_task(task_id), EPOCH)
         # Since their heartbeats, workers have claimed from the front of the queue.
-        likely = sorted(front, key=attrgetter("entry.position"))[: MAX_DIRECT_READS // 2]
+        likely = sorted(front, key=attrgetter("entry.position"))[: MAX_BATCHES_READ_UNFILTERED // 2]
         yield from (CandidateBatch(each.batch_id, EPOCH, each.entry) for each in likely)
 
     def _walk(

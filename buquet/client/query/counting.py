@@ -21,7 +21,7 @@ from buquet.client.query.stats import (
     Stats,
     Tally,
     may_be_late,
-    possible_types,
+    possible_task_types,
 )
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys, slots
@@ -50,10 +50,10 @@ QUICK_COUNT_FUTURE_KEYS = 10 * PAGE
 QUICK_COUNT_ENDED_KEYS = 3 * PAGE
 """How many index keys of ended tasks are listed per status, by a count with `is_quick`."""
 
-MAX_LIMITS = 20
+MAX_REPORTED_LIMITS = 20
 """How many shared limits `stats` reads and reports. It picks those with the most due tasks."""
 
-ENDED_WINDOW = timedelta(days=1)
+ENDED_COUNT_WINDOW = timedelta(days=1)
 """How far back `stats` counts tasks that have ended."""
 
 
@@ -79,7 +79,7 @@ def count_tasks(
     census.count_unfinished()
     unfinished = census.tally.unfinished_by_type()
     limits, other_limits = read_busiest_limits(
-        ledger, census.tally.ready_by_limit, census.tally.name_by_limit, alive, census.now
+        ledger, census.tally.ready_count_by_limit, census.tally.name_by_limit, alive, census.now
     )
     census.count_ended(listing.MAX_FIRST_PAGE_REQUESTS - len(limits) - census.late_sample_requests)
     running = sum(backlog.running for backlog in unfinished.values())
@@ -242,7 +242,7 @@ class _TaskCounter:
             counts = started.get(keys.batch_id_of_task(task_id))
             # Short tasks have ended since the heartbeat, and others have taken their threads.
             if counts is None and task_id in record.names:
-                types = possible_types(record, task_id, known)
+                types = possible_task_types(record, task_id, known)
                 if len(types) == 1:
                     counts = self.tally.counts_of(types[0], str(record.names[task_id]))
             if counts is None:
@@ -252,7 +252,7 @@ class _TaskCounter:
 
     def count_ended(self, requests: int) -> None:
         store, index = self.ledger.store, EndedIndex(self.ledger)
-        since, found = minute_of(self.now - ENDED_WINDOW), {}
+        since, found = minute_of(self.now - ENDED_COUNT_WINDOW), {}
         for status in INDEXED_STATUSES:
             if isinstance(store, SqlStore) and sql.has_more_ended_keys_than(
                 store, status, MAX_EXACT_BATCHES
@@ -371,4 +371,4 @@ def read_busiest_limits(
             task_name=names.get(key, ""),
         )
 
-    return tuple(map(read, in_use[:MAX_LIMITS])), len(in_use[MAX_LIMITS:])
+    return tuple(map(read, in_use[:MAX_REPORTED_LIMITS])), len(in_use[MAX_REPORTED_LIMITS:])

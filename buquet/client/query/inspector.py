@@ -25,7 +25,7 @@ from buquet.errors import DamagedObject, InvalidOptions, TaskNotFound, shortened
 from buquet.ledger.ledger import Ledger
 from buquet.store import walk
 
-MAX_READS_FOR_NAMES = 20
+MAX_READS_FOR_TASK_NAMES = 20
 """How many batches a view may read to find the task names that older workers do not report."""
 
 MIN_ID_DIGITS = 4
@@ -235,7 +235,7 @@ class Inspector:
         live = (each for each in workers if not each.is_lapsed_at(now))
         unnamed = (one for each in live for one in each.running if one not in each.names)
         batch_ids = dict.fromkeys(map(keys.batch_id_of_task, unnamed))
-        batches = map(self.readable_batch, islice(batch_ids, MAX_READS_FOR_NAMES))
+        batches = map(self.readable_batch, islice(batch_ids, MAX_READS_FOR_TASK_NAMES))
         names = {task.id: task.name for batch in batches if batch for task in batch.tasks}
         names |= {one: str(name) for each in workers for one, name in each.names.items()}
         return tuple(
@@ -284,7 +284,7 @@ def _entry_needed_ring(entry: keys.Entry, written_at: float) -> bool:
     return entry.is_first and not entry.is_waiting and is_soon
 
 
-def expand_to_first_task(typed: str) -> str:
+def expand_batch_prefix_to_task_id(typed: str) -> str:
     """Turn an 8-digit id prefix into the short id of its batch's first task.
 
     Other text is returned unchanged. The result is a guess, so don't use it to change a task.

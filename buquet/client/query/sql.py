@@ -20,8 +20,8 @@ from operator import itemgetter, methodcaller
 from attrs import evolve
 
 from buquet.client.query.candidates import (
-    CLOCK_TOLERANCE,
-    RECENT_TASKS,
+    MODIFIED_TIME_TOLERANCE,
+    RECENT_TASKS_TO_LIST,
     CandidateBatch,
     candidates_of,
 )
@@ -90,7 +90,7 @@ def candidates(store: SqlStore, wanted: Selection) -> Iterator[CandidateBatch]:
         for each in _row_conditions(store, wanted)
     )
     # The second query starts over: a cursor would miss batches that have changed in between.
-    for limit in (RECENT_TASKS, -1):
+    for limit in (RECENT_TASKS_TO_LIST, -1):
         rows = store.select(f"{query} ORDER BY modified DESC LIMIT {limit}")
         listed = (Listed(key, EPOCH + at * timedelta.resolution) for key, at in rows)
         yield from candidates_of(listed, wanted)
@@ -126,7 +126,10 @@ def _filter_conditions(wanted: Selection) -> Iterator[str]:
     They never skip a match, even if the stored JSON escapes some of its text.
     """
     if wanted.since:
-        yield f"modified >= {(wanted.since - CLOCK_TOLERANCE - EPOCH) // timedelta.resolution}"
+        yield (
+            "modified >= "
+            f"{(wanted.since - MODIFIED_TIME_TOLERANCE - EPOCH) // timedelta.resolution}"
+        )
     if wanted.until:
         yield (
             f"(modified < {(wanted.until - EPOCH) // timedelta.resolution}"

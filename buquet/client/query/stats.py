@@ -189,7 +189,7 @@ class Tally:
     _is_wanted: Callable[[str], bool] = lambda _: True
     """Whether to count the tasks of a type."""
     _counts: dict[tuple[str, str], Counts] = field(factory=dict)
-    ready_by_limit: Counter[str] = field(factory=Counter)
+    ready_count_by_limit: Counter[str] = field(factory=Counter)
     """The number of due tasks by limit key, for each shared limit with due or running tasks."""
     name_by_limit: dict[str, str] = field(factory=dict)
     """The name of one due or running task of each shared limit, by its key."""
@@ -198,7 +198,7 @@ class Tally:
         """Add the counts in `found` to the task name `name`, and to the limit with key `limit`."""
         self.counts_of(found.task_type, name).unfinished.merge(found)
         if limit and (found.ready or found.running) and self._is_wanted(found.task_type):
-            self.ready_by_limit[limit] += found.ready
+            self.ready_count_by_limit[limit] += found.ready
             self.name_by_limit.setdefault(limit, name)
 
     def counts_of(self, task_type: str, name: str) -> Counts:
@@ -275,7 +275,7 @@ def ended_per_minute(
     return tuple(found.values())
 
 
-def possible_types(record: WorkerRecord, task_id: str, counted: Iterable[Counts]) -> list[str]:
+def possible_task_types(record: WorkerRecord, task_id: str, counted: Iterable[Counts]) -> list[str]:
     """Return the task types that a running task may have, judging by its worker's heartbeat.
 
     A heartbeat names only the function of a Django task. Its type depends on its queue, which may

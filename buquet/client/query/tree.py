@@ -13,10 +13,10 @@ from buquet.core.dependencies import has_failed, tasks_in
 from buquet.core.model import Task, TaskStatus
 from buquet.ledger.ledger import Ledger
 
-MAX_BATCHES = 40
+MAX_BATCHES_READ = 40
 """How many batches are read for a tree."""
 
-MAX_BRANCHES = 10
+MAX_DEPENDENCIES_SHOWN = 10
 """How many dependencies are shown for one task."""
 
 MAX_NODES = 50
@@ -67,14 +67,14 @@ class TreeReader:
         is_strict = task.on_dependency_failure != "run"
         start = max(task.cursor or 0, 0) if is_strict and task.is_waiting else 0
         are_done = is_strict and task.started_at is not None
-        reads = MAX_BATCHES - self._read.cache_info().currsize if depth < MAX_DEPTH else 0
+        reads = MAX_BATCHES_READ - self._read.cache_info().currsize if depth < MAX_DEPTH else 0
         found: dict[str, Task | None] = {}
         for batch_id, own in runs[start : start + reads]:
             found |= tasks_in(self._read(batch_id), own)
         order = sorted(
             found, key=lambda each: (not has_failed(found[each]), _has_completed(found[each]))
         )
-        shown = list(islice(order, min(MAX_BRANCHES, self._nodes_left)))
+        shown = list(islice(order, min(MAX_DEPENDENCIES_SHOWN, self._nodes_left)))
         self._nodes_left -= len(shown)
         completed = sum(sizes[:start]) + sum(map(_has_completed, found.values()))
         return Node(

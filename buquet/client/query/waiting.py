@@ -16,10 +16,10 @@ from buquet.errors import InvalidOptions, WaitTimeout, in_seconds
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import Loaded
 
-FIRST_PAUSE_SECONDS = 0.05
-LONGEST_PAUSE_SECONDS = 2.0
-"""The longest pause between two reads of an awaited task. Pauses start at `FIRST_PAUSE_SECONDS` and
-grow to this."""
+FIRST_POLL_INTERVAL_SECONDS = 0.05
+MAX_POLL_INTERVAL_SECONDS = 2.0
+"""The longest pause between two reads of an awaited task. Pauses start at
+`FIRST_POLL_INTERVAL_SECONDS` and grow to this."""
 
 
 def wait_for(
@@ -27,7 +27,7 @@ def wait_for(
 ) -> tuple[Task, ...]:
     """Wait until tasks have ended, and return them in the order given. See `Queue.wait`."""
     span = in_seconds(timeout)
-    if span is not None and not _is_seconds(span):
+    if span is not None and not _is_valid_timeout(span):
         raise InvalidOptions(
             f"timeout must be a number of seconds or a timedelta, not {timeout!r}."
         )
@@ -36,7 +36,7 @@ def wait_for(
     ids = tuple(keys.check_task_id(task_id) for task_id in task_ids)
     unfinished = list(dict.fromkeys(ids))
     loaded: dict[str, Loaded | None] = {}
-    pause = FIRST_PAUSE_SECONDS
+    pause = FIRST_POLL_INTERVAL_SECONDS
     with _watch_for_commits(
         ledger, {keys.batch_id_of_task(task_id) for task_id in ids}
     ) as changed_event:
@@ -48,11 +48,11 @@ def wait_for(
                 has_changed = changed_event.wait(min(pause, left))
                 changed_event.clear()
             if not has_changed:
-                pause = min(pause * 1.5, LONGEST_PAUSE_SECONDS)
+                pause = min(pause * 1.5, MAX_POLL_INTERVAL_SECONDS)
     return tuple(ledger.fill(_loaded_task(loaded, task_id)) for task_id in ids)
 
 
-def _is_seconds(seconds: float) -> bool:
+def _is_valid_timeout(seconds: float) -> bool:
     """Return whether a value is a number of seconds, which may be infinite."""
     try:
         return isinstance(seconds, int | float) and not math.isnan(seconds)

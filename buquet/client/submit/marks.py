@@ -27,10 +27,10 @@ class MarkingResult:
     """The result of marking a submit's dependencies."""
 
     at: datetime
-    failures: set[str]
+    batches_with_failures: set[str]
     """The ids of the batches in which a dependency had already failed when it was marked."""
 
-    def require_fresh(self, facts: Facts) -> None:
+    def require_fresh_marks(self, facts: Facts) -> None:
         """Raise `StoreUnavailable` if the marks may expire before the dependent is stored."""
         if facts.now - self.at > dependencies.MARK_LIFETIME / 2:
             raise StoreUnavailable(
@@ -59,7 +59,7 @@ def mark(
     def write(batch_id: str) -> None:
         batch = _write_marks(ledger, batch_id, marks[batch_id], guard)
         if any(map(dependencies.has_failed, _marked_tasks(batch, marks[batch_id]).values())):
-            done.failures.add(batch_id)
+            done.batches_with_failures.add(batch_id)
         own, *more = marks[batch_id]
         if (
             not more

@@ -28,7 +28,7 @@ from buquet.contrib.django.results import result_of, task_of
 from buquet.core.model import Task as StoredTask
 from buquet.errors import HandlerOutdated, InvalidPayload
 from buquet.handlers import resolve
-from buquet.handlers.handler import TIMEOUT_SECONDS, Handler, submit_options
+from buquet.handlers.handler import DEFAULT_TIMEOUT_SECONDS, Handler, submit_options
 from buquet.handlers.parameters import Parameters
 from buquet.values import round_trip
 from buquet.values.function import signature_of
@@ -150,7 +150,7 @@ class DjangoParameters(Parameters):
         self._positional = [each.name for each in positional]
         self._star_args = [each.name for each in declared if each.kind is Parameter.VAR_POSITIONAL]
 
-    def passed(self, input: Any) -> dict[str, Any]:
+    def input_to_validate(self, input: Any) -> dict[str, Any]:
         """Return the arguments of a stored call, positional ones too, by parameter name."""
         named = dict(zip(self._positional, input["args"], strict=False))
         rest = tuple(input["args"][len(named) :])
@@ -158,7 +158,7 @@ class DjangoParameters(Parameters):
 
     def read(self, input: Any) -> Mapping[str, Any]:
         """Return a stored call's arguments by name. An unused `*args` parameter gets `()`."""
-        return dict.fromkeys(self._star_args, ()) | self.passed(input)
+        return dict.fromkeys(self._star_args, ()) | self.input_to_validate(input)
 
     def equivalent_inputs(self, input: Any, name: str) -> list[Any]:
         """Return the inputs that mean the same call, with arguments by position or by keyword.
@@ -175,7 +175,7 @@ class DjangoParameters(Parameters):
             args = [kwargs.pop(each) for each in takewhile(arguments.__contains__, by_position)]
             return declared | {"args": args, "kwargs": kwargs}
 
-        shortest, _, longest, *_ = super().equivalent_inputs(self.passed(input), name)
+        shortest, _, longest, *_ = super().equivalent_inputs(self.input_to_validate(input), name)
         required = [each for each in self._positional if each not in self.defaults]
         usual = [(shortest, self._positional), (shortest, ()), (longest, required)]
         return [spelled(shortest, required), as_made, *starmap(spelled, usual)]
@@ -227,7 +227,7 @@ def _run_task(input: Any, context: Attempt) -> Any:  # noqa: ARG001 -- the resul
     call = partial(task.func, *own, *result.args, **result.kwargs)
     if iscoroutinefunction(task.func):
         handler = function_handler(task.module_path)
-        usual = handler.timeout_seconds if handler else TIMEOUT_SECONDS
+        usual = handler.timeout_seconds if handler else DEFAULT_TIMEOUT_SECONDS
         limit = context.task.timeout_seconds or usual
         call = partial(async_to_sync(_await_with_timeout), limit + TIMEOUT_MARGIN_SECONDS, call)
     return call()

@@ -17,7 +17,7 @@ from django.core.signals import setting_changed
 
 from buquet.client.queue import Queue
 from buquet.client.registry import P, R, Registry, TaskFunction
-from buquet.client.schedule_sync import Declaration
+from buquet.client.schedule_sync import OwnerAndSchedules
 from buquet.client.schedules import PeriodicOptions
 from buquet.contrib.django import queues
 from buquet.contrib.django.config import BACKEND_PATH, QueueConfig
@@ -198,7 +198,7 @@ class SiteRegistry(Registry):
         self._task_hooks = queues.site_hooks
         self._periodic_functions: set[Callable[..., Any]] = set()
 
-    def declaration(self) -> Declaration:
+    def declaration(self) -> OwnerAndSchedules:
         """Return the site's schedules and their owner, named after the settings module."""
         owner, schedules = super().declaration()
         name = self.name or f"django:{settings.SETTINGS_MODULE}"

@@ -21,7 +21,7 @@ from django.utils import timezone, translation
 
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry
-from buquet.client.schedule_sync import Declaration
+from buquet.client.schedule_sync import OwnerAndSchedules
 from buquet.client.schedules import Periodic
 from buquet.contrib.django import queues
 from buquet.contrib.django.connections import usable_connections, warn_of_small_pools
@@ -173,7 +173,7 @@ class _WorkerRegistry(Registry):
 
         return {TYPE_PREFIX + name: handler_of_queue(name) for name in known}
 
-    def declaration(self) -> Declaration:
+    def declaration(self) -> OwnerAndSchedules:
         """Return the owner of the site's schedules, and all of them that belong to this store.
 
         That includes schedules for queue names that this worker does not serve. A sync would report

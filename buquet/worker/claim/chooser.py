@@ -51,7 +51,7 @@ class TaskChooser:
         registry = self._registry
         tasks = [task for task in batch.active if task.is_available_at(now)]
         if self._drain_order:
-            tasks.sort(key=self._drain_order.place_of)
+            tasks.sort(key=self._drain_order.sort_key_of)
         if tasks and batch.task_type.startswith(DJANGO_PREFIX):
             registry.find(tasks[0].kind)  # it may be an alias of a paused function
             with self._dispatcher.scheduling() as scheduler:

@@ -9,7 +9,7 @@ from heapq import heapify, heappop, heappush
 from typing import NamedTuple
 from zlib import crc32
 
-from buquet.client.order import Place
+from buquet.client.order import TaskSortKey
 from buquet.core.keys import Position
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.roster import Roster
@@ -63,7 +63,7 @@ class _HeapItem(NamedTuple):
     rank: float
     """The sort key after the priority. In a heap by age, it is the candidate's tier, such as `OWN`.
     In a heap of tasks that may miss their deadlines, it is the deadline."""
-    age: float | Place
+    age: float | TaskSortKey
     position: Position
     push_id: int
     candidate: Candidate
@@ -71,7 +71,7 @@ class _HeapItem(NamedTuple):
 
 _Heaps = dict[LaneKey, list[_HeapItem]]
 MayStart = Callable[[Candidate], bool]
-Order = Callable[[Candidate], Place]
+Order = Callable[[Candidate], TaskSortKey]
 
 
 class ReadyQueue:

@@ -226,7 +226,7 @@ add(
 add(
     "needed",
     "a submit trusts marks of any age",
-    "client.submit.marks.MarkingResult.require_fresh",
+    "client.submit.marks.MarkingResult.require_fresh_marks",
     skip,
 )
 

@@ -477,13 +477,13 @@ def _(plan, planner, saved, now, until):
     return plan(planner, saved, now, until)
 
 
-@wrap("schedule", "each planner has its own id for a run", f"{PLANNER}._store_run")
+@wrap("schedule", "each planner has its own id for a run", f"{PLANNER}._store_scheduled_run")
 def _(store, planner, schedule, *rest):
     own_id = keys.derived_batch_id(planner._ledger.digits(8))
     return store(planner, altered(schedule, "batch_id", returns(own_id)), *rest)
 
 
-@wrap("schedule", "an old run is pruned as soon as it is noted", f"{PLANNER}._store_run")
+@wrap("schedule", "an old run is pruned as soon as it is noted", f"{PLANNER}._store_scheduled_run")
 def _(store, planner, *rest):
     def commit_if_changed(old, new, facts):
         return old if new is old.batch else planner._ledger.commit(old, new, facts)
@@ -503,7 +503,9 @@ def _(copy, value, **changes):
 
 @wrap("schedule", "a missed run gets a new id", f"{PLANNER}._store_missed_runs")
 def _(inherit, planner, new, *rest):
-    as_new = altered(planner, "_store_run", lambda _, *times: planner._store_run(new, *times))
+    as_new = altered(
+        planner, "_store_scheduled_run", lambda _, *times: planner._store_scheduled_run(new, *times)
+    )
     return inherit(as_new, new, *rest)
 
 
@@ -571,7 +573,7 @@ def _(belongings, store):
     return (each for each in belongings(store) if not each.key.startswith(keys.ENDED))
 
 
-@wrap("G8", "large payloads are pruned though their task is there", f"{PRUNER}._is_orphan")
+@wrap("G8", "large payloads are pruned though their task is there", f"{PRUNER}._belongs_to_no_task")
 def _(is_orphan, pruner, key):
     return is_orphan(pruner, key) or key.startswith(keys.PAYLOADS)
 

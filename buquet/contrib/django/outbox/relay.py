@@ -159,7 +159,7 @@ class Relay:
                     return True
         return False
 
-    def _supersede_earlier_rows(self, row: Any, key: unique.Key) -> None:
+    def _supersede_earlier_rows(self, row: Any, key: unique.UniqueKey) -> None:
         """Stop retrying the failed outbox rows that precede `row` and have the same unique key.
 
         A later retry would bring back an older input.
