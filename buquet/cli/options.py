@@ -49,7 +49,7 @@ def parse_seconds(text: str) -> float:
     return parse_duration_option(text).total_seconds()
 
 
-def integer(low: int, high: int) -> Callable[[str | int], int]:
+def integer_parser(low: int, high: int) -> Callable[[str | int], int]:
     """Return a parser for integers from `low` to `high`."""
 
     def parse(given: str | int) -> int:  # a default comes as a number
@@ -87,7 +87,7 @@ def flag(name: str, description: str, *aliases: str) -> Any:
 
 def number(low: int, high: int, description: str, *names: str) -> Any:
     """Declare an option that takes an integer from `low` to `high`."""
-    return option("N", description, *names, parser=integer(low, high))
+    return option("N", description, *names, parser=integer_parser(low, high))
 
 
 def choice(choices: type[StrEnum], metavar: str, description: str, *names: str) -> Any:
@@ -119,7 +119,7 @@ def split_names(given: str | Iterable[str] | None) -> tuple[str, ...] | None:
 
 _IDS_HELP = "Ids, or at least their first 4 digits; - reads them from stdin."
 
-WorkerTarget = Annotated[
+WorkerPathArgument = Annotated[
     str | None,
     typer.Argument(
         metavar="[MODULE:ATTR]",
@@ -158,7 +158,7 @@ LogFormatOption = Annotated[
 ]
 MetricsPort = Annotated[
     int | None,
-    option("PORT", "Serve metrics for Prometheus on this port.", parser=integer(0, 65535)),
+    option("PORT", "Serve metrics for Prometheus on this port.", parser=integer_parser(0, 65535)),
 ]
 MetricsHost = Annotated[str, option("ADDRESS", "Where to serve them; 0.0.0.0 for other machines.")]
 

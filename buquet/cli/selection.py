@@ -128,12 +128,12 @@ class Selector:
 def select(session: Session, queue: Queue, filters: Filters) -> Selection:
     """Validate filters, and resolve their queue names to task types."""
     wanted = queue.inspector.select(filters)
-    if wanted.queues and wanted.queues.unknown_names and load_queue_names(session, queue):
+    if wanted.queues and wanted.queues.unknown_names and import_app_for_queue_names(session, queue):
         return queue.inspector.select(filters)
     return wanted
 
 
-def load_queue_names(session: Session, queue: Queue) -> bool:
+def import_app_for_queue_names(session: Session, queue: Queue) -> bool:
     """Import the worker that the setting `app` names, to learn the queue name of each task type.
 
     Return whether that setting applies. Call this only if no live worker reports the names, since
@@ -142,7 +142,7 @@ def load_queue_names(session: Session, queue: Queue) -> bool:
     if session.site or not session.app:
         return False
     try:
-        session.export()
+        session.set_environment()
         with redirect_stdout(sys.stderr):
             known = load_worker(session.app).queue.intake
         queue.intake.handlers.maps += known.handlers.maps
@@ -207,7 +207,7 @@ def _csv_rows(text: str) -> Iterator[list[str]]:
         raise InvalidOptions(f"Can't read the ids on stdin: {error}. Pass one per line.") from error
 
 
-def find_ids(queue: Queue, typed: Iterable[str]) -> tuple[list[str], list[BuquetError]]:
+def resolve_ids(queue: Queue, typed: Iterable[str]) -> tuple[list[str], list[BuquetError]]:
     """Return the full ids, and an error for each that was not found. `-` reads ids from stdin."""
     found: list[str] = []
     errors: list[BuquetError] = []

@@ -17,13 +17,13 @@ from attrs import define, fields, frozen, has
 
 from buquet.cli.options import flag, option
 from buquet.cli.output import show
-from buquet.cli.settings import is_on_command_line, override_warnings, source_of
+from buquet.cli.settings import env_override_warnings, is_on_command_line, parameter_source
 from buquet.client.queue import Queue, connect
 from buquet.core import keys
 from buquet.errors import ConfigurationError, StoreAccessDenied
 from buquet.handlers.options import SubmitOptions
 from buquet.process import starting
-from buquet.process.loading import EXAMPLE_WORKER_PATH, load_worker, require_current_folder
+from buquet.process.loading import EXAMPLE_WORKER_PATH, load_worker, require_cwd_exists
 from buquet.store import Store
 from buquet.store.location import url_of
 from buquet.store.sqlite.pool import is_missing
@@ -55,7 +55,7 @@ class Site:
     worker: str
     import_tasks: Callable[[], object] = lambda: None
     """Imports the modules that declare the site's tasks and hooks."""
-    export: Callable[[], object] = lambda: None
+    set_environment: Callable[[], object] = lambda: None
     """Sets the environment variables by which worker processes find the site."""
     stored_call: Callable[[Call], Call] = lambda call: call
     """Converts a call of a `django.tasks` function to its stored form."""
@@ -95,10 +95,10 @@ class Session:
     endpoint_url: str | None = None
     app: str | None = None
     """The worker to use if none is named: `shop.tasks:worker`."""
-    program: typer.Context | None = None
+    root_context: typer.Context | None = None
     """The context of the root command."""
     site: Site | None = None
-    omitted: Collection[str] = ()
+    unset_options: Collection[str] = ()
     """The names of the options that the user has not set in any way."""
 
     @contextmanager
@@ -107,8 +107,8 @@ class Session:
         _set_environment_variable("BUQUET_ENDPOINT_URL", self.endpoint_url)
         with self._open_queue(options) as queue:
             if not is_new:
-                warn_if_missing(queue.store)
-            starting.end()
+                warn_if_store_has_no_queue(queue.store)
+            starting.resume_gc()
             yield queue
 
     @contextmanager
@@ -124,12 +124,12 @@ class Session:
                 _kept = self.site.hooks() if self.site and self.url is None else None
                 yield queue
             return
-        self.export()
-        require_current_folder()
+        self.set_environment()
+        require_cwd_exists()
         worker = load_worker(target)
         with worker.queue as queue:
             _refuse_memory_url(url_of(queue.store))
-            warn_if_missing(queue.store)
+            warn_if_store_has_no_queue(queue.store)
             yield queue
 
     def _open_queue(self, options: Mapping[str, Any]) -> Queue:
@@ -155,7 +155,7 @@ class Session:
         return {
             key: value
             for key, value in options.items()
-            if value is not None and key not in self.omitted
+            if value is not None and key not in self.unset_options
         }
 
     def print_result(self, document: Any, *lines: str) -> None:
@@ -170,12 +170,12 @@ class Session:
         """Convert a task from the command line to the form in which the site stores it."""
         return self.site.stored_call(call) if self.site else call
 
-    def export(self) -> None:
+    def set_environment(self) -> None:
         """Set the environment so that `connect()` in the user's code opens the selected queue."""
         if self.site:
             if self.url is not None:
                 show.warn("The URL is ignored: a site's worker uses the store in its settings.")
-            self.site.export()
+            self.site.set_environment()
             return
         check_url(self.url)
         _set_environment_variable("BUQUET_URL", self.url)
@@ -237,14 +237,16 @@ def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable
         session: Session = context.find_object(Session) or Session()
         session.url = session.url if url is None else url
         if site := _current_site.get():
-            _apply_site(session, site, context)
+            _take_defaults_from_site(session, site, context)
         session.as_json = session.as_json or as_json
         session.debug = session.debug or debug
         session.quiet = session.quiet or quiet
         show.set_quiet(session.quiet)
-        for warning in override_warnings(context):
+        for warning in env_override_warnings(context):
             show.warn(warning)
-        session.omitted = [name for name in given if source_of(context, name) == "DEFAULT"]
+        session.unset_options = [
+            name for name in given if parameter_source(context, name) == "DEFAULT"
+        ]
         for name, group in groups.items():
             given[name] = group(**{each.name: given.pop(each.name) for each in fields(group)})
         function(session, **given)  # type: ignore[call-arg]  # typer has parsed the arguments
@@ -263,7 +265,7 @@ def _parameters(function: Callable[..., object]) -> list[inspect.Parameter]:
     return list(inspect.signature(function, eval_str=True).parameters.values())
 
 
-def _apply_site(session: Session, site: Site, context: typer.Context) -> None:
+def _take_defaults_from_site(session: Session, site: Site, context: typer.Context) -> None:
     """Take the queue and the worker from a site, unless the command line names others."""
     session.site = site
     if not is_on_command_line(context, "app"):
@@ -275,7 +277,7 @@ def _apply_site(session: Session, site: Site, context: typer.Context) -> None:
 # --- URLs that probably name the wrong queue
 
 _UNEXPANDED_VARIABLE = re.compile(r"\$\{[^{}]*\}|\$\(?[A-Z_]\w*\)?|%[A-Z_]{3,}%|\{\{[^{}]*\}\}")
-_QUEUE_PREFIXES = (keys.BATCHES, keys.READY, keys.WORKERS, keys.CONTROL, "locks/")
+_QUEUE_KEY_PREFIXES = (keys.BATCHES, keys.READY, keys.WORKERS, keys.CONTROL, "locks/")
 
 
 def check_url(url: str | None) -> None:
@@ -297,12 +299,12 @@ def check_url(url: str | None) -> None:
     show.warn(hint)
 
 
-def warn_if_missing(store: Store) -> None:
+def warn_if_store_has_no_queue(store: Store) -> None:
     """Warn if a store holds no queue, since a mistyped name looks like an empty one."""
     if isinstance(path := getattr(store, "path", None), Path):
         if is_missing(path):
             show.warn(f"There is no file {str(path)!r} yet, so the queue is empty.")
         return
     with suppress(StoreAccessDenied):  # the command itself may need no permission to list
-        if not any(store.list(prefix, limit=1) for prefix in _QUEUE_PREFIXES):
+        if not any(store.list(prefix, limit=1) for prefix in _QUEUE_KEY_PREFIXES):
             show.warn(f"No queue found at {url_of(store)}. Check the bucket and the prefix.")

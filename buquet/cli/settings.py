@@ -40,11 +40,11 @@ class Setting:
     """An option's default from the configuration file."""
 
     value: Any
-    place: str
+    dotted_key: str
     """The dotted key in the file, such as `worker.threads`."""
 
 
-Defaults = dict[tuple[str, ...], Setting]
+SettingByOptionPath = dict[tuple[str, ...], Setting]
 """The configured defaults of options. Each key is the command's names followed by the option's
 name, such as `("worker", "threads")`."""
 
@@ -55,9 +55,9 @@ class ConfigFile:
 
     path: Path | None = None
     """The file; None if there is none."""
-    options: Defaults = field(factory=dict)
+    options: SettingByOptionPath = field(factory=dict)
     schedules: list[Periodic] = field(factory=list)
-    faults: list[str] = field(factory=list)
+    mistakes: list[str] = field(factory=list)
     """A message for each mistake in the file."""
 
     def default_map(self) -> dict[str, Any]:
@@ -71,7 +71,7 @@ class ConfigFile:
         return found
 
 
-def options_of(command: Any) -> dict[str, Any]:
+def configurable_options(command: Any) -> dict[str, Any]:
     """Return the options of a command that can have defaults, by names such as `max_tasks`."""
     options = (each for each in command.params if each.param_type_name == "option")
     return {
@@ -83,7 +83,7 @@ def options_of(command: Any) -> dict[str, Any]:
 
 def set_envvar_names(context: typer.Context) -> None:
     """Let variables such as BUQUET_WORKER_MAX_TASKS set the defaults of a command's options."""
-    for name, option in options_of(context.command).items():
+    for name, option in configurable_options(context.command).items():
         option.envvar = f"{context.auto_envvar_prefix}_{name.upper()}"
     for option in context.command.params:
         vars(option)["show_envvar"] = False  # else --help would be twice as long
@@ -95,35 +95,35 @@ def config_file_of(context: Any) -> ConfigFile:
     return found
 
 
-def override_warnings(context: Any) -> Iterator[str]:
+def env_override_warnings(context: Any) -> Iterator[str]:
     """Yield a warning for each profile setting that an environment variable overrides."""
     for each in (context.find_root(), context):
-        for option in options_of(each.command).values():
+        for option in configurable_options(each.command).values():
             setting = config_file_of(each).options.get(
                 (*each.command_path.split()[1:], option.name)
             )
-            if setting is None or not setting.place.startswith(f"{PROFILES_SECTION}."):
+            if setting is None or not setting.dotted_key.startswith(f"{PROFILES_SECTION}."):
                 continue
-            is_typed_later = source_of(context, option.name) == "COMMANDLINE"
-            if source_of(each, option.name) != "ENVIRONMENT" or is_typed_later:
+            is_typed_later = parameter_source(context, option.name) == "COMMANDLINE"
+            if parameter_source(each, option.name) != "ENVIRONMENT" or is_typed_later:
                 continue
             if (value := option.resolve_envvar_value(each)) != setting.value:
-                both = f"{option.envvar}={value} overrides {setting.place}={setting.value}"
+                both = f"{option.envvar}={value} overrides {setting.dotted_key}={setting.value}"
                 if option.name == "token" or "@" in both:  # keep secrets out of logs
-                    both = f"{option.envvar} overrides {setting.place}"
+                    both = f"{option.envvar} overrides {setting.dotted_key}"
                 yield f"{both}. Unset the variable to use the profile."
 
 
 def is_on_command_line(context: Any, *names: str) -> bool:
     """Return whether any of these options is among the arguments, before or after the command."""
     return any(
-        option.name in names and source_of(each, option.name) == "COMMANDLINE"
+        option.name in names and parameter_source(each, option.name) == "COMMANDLINE"
         for each in (context.find_root(), context)
         for option in each.command.params
     )
 
 
-def source_of(context: Any, name: str) -> str | None:
+def parameter_source(context: Any, name: str) -> str | None:
     """Return the source of a parameter's value: COMMANDLINE, ENVIRONMENT, DEFAULT_MAP, DEFAULT."""
     return getattr(context.get_parameter_source(name), "name", None)
 
@@ -142,13 +142,13 @@ class _ConfigReader:
 
     context: typer.Context
     path: Path | None = None
-    faults: list[str] = field(factory=list)
+    mistakes: list[str] = field(factory=list)
 
     def load(self, profile: str | None) -> ConfigFile:
         """Read the file for the current folder, with a profile's settings on top."""
         table, program = self._find_nearest_settings(), self.context.command
-        if self.faults:
-            return ConfigFile(self.path, faults=self.faults)
+        if self.mistakes:
+            return ConfigFile(self.path, mistakes=self.mistakes)
         profiles, schedules = table.pop(PROFILES_SECTION, {}), table.pop(SCHEDULES_SECTION, {})
         found = self._read_options(program, table)
         by_profile = {
@@ -158,12 +158,12 @@ class _ConfigReader:
         if profile is not None and profile not in by_profile:
             names = ", ".join(by_profile)
             hint = f"Available profiles: {names}" if by_profile else "No profiles are configured"
-            self.add_fault(PROFILES_SECTION, f"Unknown profile {profile!r}. {hint}")
+            self.add_mistake(PROFILES_SECTION, f"Unknown profile {profile!r}. {hint}")
         found |= by_profile.get(profile or "", {})
         declared = starmap(
             self._read_schedule, self._as_toml_table(schedules, SCHEDULES_SECTION).items()
         )
-        return ConfigFile(self.path, found, [each for each in declared if each], self.faults)
+        return ConfigFile(self.path, found, [each for each in declared if each], self.mistakes)
 
     def _find_nearest_settings(self) -> dict[str, Any]:
         """Return the settings of the first file that has any, from the current folder upwards."""
@@ -174,7 +174,7 @@ class _ConfigReader:
                     tools = table.get("tool")
                     table = tools.get("buquet") if isinstance(tools, Mapping) else None
             except (OSError, ValueError) as error:
-                self.faults.append(f"{self.path} can't be read: {str(error).rstrip('.')}.")
+                self.mistakes.append(f"{self.path} can't be read: {str(error).rstrip('.')}.")
                 return {}
             if table is not None:
                 return self._as_toml_table(table, "tool.buquet")
@@ -185,16 +185,16 @@ class _ConfigReader:
         """Copy a TOML table. For any other value, record a mistake and return `{}`."""
         if isinstance(value, Mapping):
             return dict(value)
-        self.add_fault(place, "Make it a table")
+        self.add_mistake(place, "Make it a table")
         return {}
 
     def _read_options(
         self, command: Any, table: Any, names: tuple[str, ...] = (), at: str = ""
-    ) -> Defaults:
+    ) -> SettingByOptionPath:
         """Read the option defaults of a command and its subcommands from a TOML table."""
-        options = options_of(command)
+        options = configurable_options(command)
         below = {name.replace("-", "_"): name for name in getattr(command, "commands", ())}
-        found: Defaults = {}
+        found: SettingByOptionPath = {}
         for key, value in self._as_toml_table(table, at).items():
             place = f"{at}.{key}".lstrip(".")
             name = key.replace("-", "_")
@@ -206,25 +206,25 @@ class _ConfigReader:
                 converted = self._option_value(option, value, place)
                 found[*names, option.name] = Setting(converted, place)
             else:
-                self.add_fault(place, f"Unknown setting. {_suggest_correction(command, name)}")
+                self.add_mistake(place, f"Unknown setting. {_suggest_correction(command, name)}")
         return found
 
     def _read_schedule(self, name: str, table: Any) -> Periodic | None:
         """Read a schedule, which has the options of `buquet schedule add`; None if invalid."""
-        place, faults = f"{SCHEDULES_SECTION}.{name}", len(self.faults)
+        place, mistakes = f"{SCHEDULES_SECTION}.{name}", len(self.mistakes)
         given = self._as_toml_table(table, place)
-        if len(self.faults) > faults:
+        if len(self.mistakes) > mistakes:
             return None
         program: Any = self.context.command
         add = program.commands["schedule"].commands["add"]
         input = given.pop("input", None)  # a value, where the command line has JSON
-        for key in options_of(program):  # all commands have these, but no schedule
+        for key in configurable_options(program):  # all commands have these, but no schedule
             if given.pop(key, None) is not None:
-                self.add_fault(f"{place}.{key}", "Unknown setting. Remove it")
+                self.add_mistake(f"{place}.{key}", "Unknown setting. Remove it")
         found = self._read_options(add, given, at=place)
         if "type" not in given:
-            self.add_fault(place, "Add a type, which decides which handler runs its tasks")
-        if len(self.faults) > faults:
+            self.add_mistake(place, "Add a type, which decides which handler runs its tasks")
+        if len(self.mistakes) > mistakes:
             return None
         parameters = {each.name: each for each in add.params}
         options: Any = {
@@ -234,7 +234,7 @@ class _ConfigReader:
         try:
             return Periodic(name, options.pop("task_type"), input, options)
         except BuquetError as error:
-            self.add_fault(place, str(error))
+            self.add_mistake(place, str(error))
             return None
 
     def _option_value(self, option: Any, value: Any, place: str) -> Any:
@@ -242,14 +242,14 @@ class _ConfigReader:
         if option.is_flag or isinstance(value, bool | Mapping):
             if not (option.is_flag and isinstance(value, bool)):
                 wanted = "true or false" if option.is_flag else "a string or a number"
-                self.add_fault(place, f"{value!r} is not valid. Use {wanted}")
+                self.add_mistake(place, f"{value!r} is not valid. Use {wanted}")
             return value
         many = [str(each) for each in value] if isinstance(value, list) else [str(value)]
         text = many if option.multiple else self._resolve_path(",".join(many))
         try:
             option.process_value(self.context, text)
         except typer.BadParameter as error:
-            self.add_fault(place, error.message)
+            self.add_mistake(place, error.message)
         return text
 
     def _resolve_path(self, text: str) -> str:
@@ -260,9 +260,11 @@ class _ConfigReader:
         folder = self.path.parent
         return text if folder == Path.cwd() else f"{_SQLITE_SCHEME}{folder / name}"
 
-    def add_fault(self, place: str, text: str) -> None:
+    def add_mistake(self, place: str, text: str) -> None:
         end = "" if text.endswith(("?", ".")) else "."
-        self.faults.append(f"{self.path or 'There is no configuration file'}: {place}: {text}{end}")
+        self.mistakes.append(
+            f"{self.path or 'There is no configuration file'}: {place}: {text}{end}"
+        )
 
 
 def _read_toml(path: Path) -> dict[str, Any]:
@@ -282,9 +284,9 @@ def _suggest_correction(command: Any, name: str) -> str:
             "write url = … at the top, and [worker]"
         )
     below = getattr(command, "commands", {})
-    if owners := [repr(key) for key, each in below.items() if name in options_of(each)]:
+    if owners := [repr(key) for key, each in below.items() if name in configurable_options(each)]:
         return f"Move it to the table {' or '.join(owners)}"
-    known = [*options_of(command), *(key.replace("-", "_") for key in below)]
+    known = [*configurable_options(command), *(key.replace("-", "_") for key in below)]
     if "config" in below:
         known += sorted({PROFILES_SECTION, SCHEDULES_SECTION} - {name})
     close = get_close_matches(name.lower().removeprefix("buquet_"), known, n=1)

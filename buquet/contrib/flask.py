@@ -45,10 +45,10 @@ logger = logging.getLogger(__name__)
 CONFIG_PREFIX = "BUQUET_"
 """The prefix of configuration keys. The name of an option of `connect` follows it."""
 
-WORKER_TARGET = "buquet.contrib.flask:worker"
+WORKER_IMPORT_PATH = "buquet.contrib.flask:worker"
 
 
-class _AppQueue:
+class _AppQueueCache:
     """Holds a Flask app's queue, and replaces it when the app's configuration changes.
 
     Tests often change the configuration after `init_app`.
@@ -104,7 +104,7 @@ class Buquet(Registry):
 
     def __init__(self, app: Flask | None = None, **defaults: Unpack[HandlerOptions]) -> None:
         super().__init__(**defaults)
-        self._app_queues: WeakKeyDictionary[Flask, _AppQueue] = WeakKeyDictionary()
+        self._app_queues: WeakKeyDictionary[Flask, _AppQueueCache] = WeakKeyDictionary()
         self._redirect = sandbox.Redirect()
         self._lock = threading.RLock()
         renew_lock_after_fork(self, threading.RLock)
@@ -122,7 +122,7 @@ class Buquet(Registry):
         """
         if "buquet" in app.extensions:
             raise ConfigurationError("init_app was called twice for this app. Call it once.")
-        self._app_queues[app] = _AppQueue(app)
+        self._app_queues[app] = _AppQueueCache(app)
         app.extensions["buquet"] = self
         app.cli.add_command(_command)
         self._queue_of(app)
@@ -193,7 +193,7 @@ def __getattr__(name: str) -> Worker:
     worker = _make_app_worker(ScriptInfo(os.environ.get("FLASK_APP")).load_app())
     sandbox.require_store_of_test(worker.queue, "set FLASK_APP to an app with the test's store")
     url, meant = url_of(worker.queue.store), os.environ.get("BUQUET_URL")
-    if os.environ.get("BUQUET_APP") == WORKER_TARGET and meant not in (None, url):
+    if os.environ.get("BUQUET_APP") == WORKER_IMPORT_PATH and meant not in (None, url):
         logger.warning(
             "This process has loaded an app that uses %s, but the command's app uses %s. "
             "Set FLASK_APP to a factory that makes the same app.",
@@ -203,7 +203,7 @@ def __getattr__(name: str) -> Worker:
     return worker
 
 
-def _import_path(script: ScriptInfo) -> str | None:
+def _app_import_path(script: ScriptInfo) -> str | None:
     """Return the import path of the Flask command's app, in the format of FLASK_APP.
 
     If a custom script has passed its own `create_app` factory, return that factory's path.
@@ -246,7 +246,7 @@ def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
 
     queue = current_app.extensions["buquet"].queue
     click.get_current_context().with_resource(sandbox.children_confined_to(queue))
-    if path := _import_path(script):  # for processes that are started from here
+    if path := _app_import_path(script):  # for processes that are started from here
         os.environ["FLASK_APP"] = path
     os.environ["BUQUET_URL"] = url_of(queue.store)
     options = _connect_options_of(current_app)
@@ -256,6 +256,6 @@ def _command(script: ScriptInfo, arguments: tuple[str, ...]) -> None:
     ):
         if value := options.get(name):
             os.environ[variable] = value
-    os.environ["BUQUET_APP"] = WORKER_TARGET
-    with within(Site(queue, WORKER_TARGET)):
+    os.environ["BUQUET_APP"] = WORKER_IMPORT_PATH
+    with within(Site(queue, WORKER_IMPORT_PATH)):
         main(arguments)

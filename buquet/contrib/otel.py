@@ -24,7 +24,7 @@ from buquet.errors import CancelledError, RescheduleError
 from buquet.worker import TaskContext, Worker
 
 _tracer = trace.get_tracer("buquet")
-_instrumented: WeakSet[Worker] = WeakSet()
+_instrumented_workers: WeakSet[Worker] = WeakSet()
 
 
 def instrument(target: Queue | Worker) -> None:
@@ -36,8 +36,8 @@ def instrument(target: Queue | Worker) -> None:
     queue = target.queue if isinstance(target, Worker) else target
     if _trace_submit not in queue.intake.middleware:
         queue.middleware(_trace_submit)
-    if isinstance(target, Worker) and target not in _instrumented:
-        _instrumented.add(target)
+    if isinstance(target, Worker) and target not in _instrumented_workers:
+        _instrumented_workers.add(target)
         target.middleware(_trace_attempt)
 
 

@@ -18,13 +18,13 @@ from buquet.core.times import parse_duration, rfc3339
 from buquet.dashboard import filters, widgets
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page, Parameters, Redirect, first_value
-from buquet.dashboard.widgets import View, action_label, button, hidden, short_id, warning
+from buquet.dashboard.widgets import View, action_label, button, hidden_field, short_id, warning
 from buquet.errors import BuquetError, InvalidOptions, StoreError
 
-CHUNK_SIZE = 250
-"""How many tasks are changed between two checks of `TIME_LIMIT_SECONDS`."""
+TASKS_PER_CHUNK = 250
+"""How many tasks are changed between two checks of `MAX_BULK_CHANGE_SECONDS`."""
 
-TIME_LIMIT_SECONDS = 10.0
+MAX_BULK_CHANGE_SECONDS = 10.0
 """How long a bulk change runs before it stops, and the page offers to continue."""
 
 MAX_TASKS_COUNTED = 1_000
@@ -58,7 +58,7 @@ class ChangeRequest:
         """When the confirmation page was shown."""
         self._ttl = first_value(form, "ttl").strip()
         """The new deadline for replayed or resubmitted tasks, as typed."""
-        self._deadline = _parse_deadline(self._ttl)
+        self._deadline = _parse_ttl_option(self._ttl)
         self._with_dependents = "dependents" in form
         is_all = form.get("which") == ["all"]
         self._ids = None if is_all else tuple(dict.fromkeys(form.get("id", ())))
@@ -91,7 +91,7 @@ class ChangeRequest:
         form = self._view.form(
             self._hidden_fields(self._ids),
             deadline_field() if self._action.accepts_new_deadline else None,
-            dependents_field() if "dependents" in self._action.options else None,
+            replay_dependents_checkbox() if "dependents" in self._action.options else None,
             button(label, name="do", value=self._name, class_="sure"),
             back,
             to="change",
@@ -118,10 +118,10 @@ class ChangeRequest:
     def _hidden_fields(self, ids: Sequence[str] | None) -> Markup:
         """Return the hidden form fields that select the tasks: `ids`, or else the filters."""
         return markup(
-            hidden("which", "selected" if ids else "all"),
-            hidden("asked_at", rfc3339(self._asked_at)),
-            (hidden("id", each) for each in ids or ()),
-            (hidden(name, text) for name, text in self._filters.items()),
+            hidden_field("which", "selected" if ids else "all"),
+            hidden_field("asked_at", rfc3339(self._asked_at)),
+            (hidden_field("id", each) for each in ids or ()),
+            (hidden_field(name, text) for name, text in self._filters.items()),
         )
 
     def apply(self) -> Page | Redirect:
@@ -142,18 +142,18 @@ class ChangeRequest:
 
     def _apply_in_chunks(self) -> Page:
         queue = self._view.queue
-        end = queue.store.clock.monotonic() + TIME_LIMIT_SECONDS
+        end = queue.store.clock.monotonic() + MAX_BULK_CHANGE_SECONDS
         ids = iter(self._ids or self._action.ids_in_order(queue.inspector.tasks(self._selection)))
         changed: list[Task] = []
         errors: dict[str, BuquetError] = {}
-        while chunk := list(islice(ids, CHUNK_SIZE)):
+        while chunk := list(islice(ids, TASKS_PER_CHUNK)):
             report = self._apply_to(chunk)
             changed += report.changed
             errors |= report.errors
             has_failed = any(isinstance(each, StoreError) for each in report.errors.values())
             if has_failed or queue.store.clock.monotonic() >= end:
                 untried = tuple(ids) if self._ids else None
-                if len(chunk) == CHUNK_SIZE and untried != ():
+                if len(chunk) == TASKS_PER_CHUNK and untried != ():
                     return self._result_page(changed, errors, self._continue_form(untried))
                 break
         return self._result_page(changed, errors)
@@ -168,8 +168,8 @@ class ChangeRequest:
         return self._view.form(
             tag.p("There may be more tasks to change."),
             self._hidden_fields(untried),
-            hidden("ttl", self._ttl) if self._ttl else None,
-            hidden("dependents", "on") if self._with_dependents else None,
+            hidden_field("ttl", self._ttl) if self._ttl else None,
+            hidden_field("dependents", "on") if self._with_dependents else None,
             button("Continue", name="do", value=self._name),
             to="change",
         )
@@ -191,7 +191,7 @@ class ChangeRequest:
         )
 
 
-def _parse_deadline(ttl: str) -> dict[str, timedelta | None]:
+def _parse_ttl_option(ttl: str) -> dict[str, timedelta | None]:
     """Parse the deadline field. If it is empty, the function's own deadline applies."""
     return {"ttl": None if ttl.lower() == "none" else parse_duration(ttl)} if ttl else {}
 
@@ -203,6 +203,6 @@ def deadline_field() -> Markup:
     )
 
 
-def dependents_field() -> Markup:
+def replay_dependents_checkbox() -> Markup:
     """Return the "Replay dependents" checkbox."""
     return tag.label(tag.input(type="checkbox", name="dependents"), "Replay dependents too")

@@ -15,10 +15,10 @@ from buquet.dashboard.chart import CHARTED_STATUSES, chart
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page, first_value
 from buquet.dashboard.snapshot import REFRESH_SECONDS, QueueSnapshot
-from buquet.dashboard.widgets import View, ago, badge, button, hidden, note, table, warning
+from buquet.dashboard.widgets import View, ago, badge, button, hidden_field, note, table, warning
 from buquet.errors import BuquetError
 
-MAX_TASKS_SHOWN = 20
+MAX_TASKS_SHOWN_PER_WORKER = 20
 """How many running tasks are listed per worker."""
 
 ESTIMATE_NOTE = "~ marks estimates: there are too many tasks to read them all."
@@ -33,7 +33,7 @@ LEGEND = (
     "Failed, expired and cancelled: in the last day."
 )
 
-UNFINISHED_COLUMNS = {
+BACKLOG_FIELD_BY_COLUMN = {
     "Ready": "ready",
     "Scheduled": "postponed",
     "Retrying": "retrying",
@@ -45,13 +45,13 @@ UNFINISHED_COLUMNS = {
 }
 """The columns for unfinished tasks, each with its field of `Backlog`."""
 
-ENDED_COLUMNS = {
+ENDED_STATUS_BY_COLUMN = {
     status.capitalize(): status
     for status in (TaskStatus.FAILED, TaskStatus.EXPIRED, TaskStatus.CANCELLED)
 }
 """The columns for tasks that ended in the last day, each with its status."""
 
-COLUMNS = (*UNFINISHED_COLUMNS, *ENDED_COLUMNS)
+COLUMNS = (*BACKLOG_FIELD_BY_COLUMN, *ENDED_STATUS_BY_COLUMN)
 
 
 def overview(view: View) -> Page:
@@ -88,7 +88,7 @@ def _bulk_pause_form(view: View, found: QueueSnapshot) -> Markup | None:
     counted = found.stats.by_name
     queues = {each.task_type for each in counted} - {each.name for each in counted}
     return view.form(
-        hidden("do", "pause"),
+        hidden_field("do", "pause"),
         button("Pause all"),
         [
             button(f"Pause {name}", name="type", value=name)
@@ -100,7 +100,7 @@ def _bulk_pause_form(view: View, found: QueueSnapshot) -> Markup | None:
 
 
 def _all_paused_banner(view: View) -> Markup:
-    resume = view.form(hidden("do", "resume"), button("Resume all"), to="pause")
+    resume = view.form(hidden_field("do", "resume"), button("Resume all"), to="pause")
     return tag.div("Everything is paused: workers start no tasks.", resume, class_="warning")
 
 
@@ -151,10 +151,10 @@ def _type_table(view: View, found: QueueSnapshot) -> Markup:
 
 
 def _sort_key(stats: Stats, column: str, counts: Counts) -> object:
-    if column in UNFINISHED_COLUMNS:
-        return getattr(counts.unfinished, UNFINISHED_COLUMNS[column]) or None
-    if column in ENDED_COLUMNS:
-        return counts.ended.get(ENDED_COLUMNS[column])
+    if column in BACKLOG_FIELD_BY_COLUMN:
+        return getattr(counts.unfinished, BACKLOG_FIELD_BY_COLUMN[column]) or None
+    if column in ENDED_STATUS_BY_COLUMN:
+        return counts.ended.get(ENDED_STATUS_BY_COLUMN[column])
     queue = stats.has_named_queues and stats.queue_of(counts.task_type)
     return queue or "", counts.name
 
@@ -193,7 +193,7 @@ def _count_cells(
     yield tasks(unfinished.late, sort="Deadline")
     yield ago(unfinished.oldest_due_at, found.now, units=1)
     yield tasks(unfinished.running, TaskStatus.RUNNING)
-    for status in ENDED_COLUMNS.values():
+    for status in ENDED_STATUS_BY_COLUMN.values():
         yield tasks(counts.ended[status], status)
 
 
@@ -201,7 +201,7 @@ def _pause_form(view: View, field: str, name: str, *, is_paused: bool) -> Markup
     do = "resume" if is_paused else "pause"
     label = f"{do.capitalize()} {QUEUE_PAUSE_PREFIX * (field == 'queue')}{name}"
     submit = button(do.capitalize(), aria_label=label)
-    return view.form(hidden(field, name), hidden("do", do), submit, to="pause")
+    return view.form(hidden_field(field, name), hidden_field("do", do), submit, to="pause")
 
 
 def _limit_table(view: View, stats: Stats) -> Markup:
@@ -247,7 +247,7 @@ def _running_tasks(view: View, record: WorkerRecord) -> Markup:
             f" {record.names.get(task_id, '')} ",
             widgets.progress_bar(record.progress[task_id]) if task_id in record.progress else None,
         )
-        for task_id in record.running[:MAX_TASKS_SHOWN]
+        for task_id in record.running[:MAX_TASKS_SHOWN_PER_WORKER]
     ]
     left = len(record.running) - len(shown)
     return tag.ul(shown, tag.li(f"and {left:,} more") if left else None)
@@ -304,14 +304,23 @@ def _no_worker_for_tasks_warning(stats: Stats) -> Markup | None:
 
 # --- several queues side by side
 
-QUEUE_COLUMNS = ("Ready", "Late", "Oldest", "Running", "Workers", "Completed", "Failed", "Expired")
+START_PAGE_COLUMNS = (
+    "Ready",
+    "Late",
+    "Oldest",
+    "Running",
+    "Workers",
+    "Completed",
+    "Failed",
+    "Expired",
+)
 
 
 def start_page(views: Iterable[View]) -> Page:
     """Return a page with a line for each queue."""
     rows = [_start_page_row(view) for view in views]
     body = markup(
-        table("Queues", ("Queue", *QUEUE_COLUMNS), rows, numbers=QUEUE_COLUMNS),
+        table("Queues", ("Queue", *START_PAGE_COLUMNS), rows, numbers=START_PAGE_COLUMNS),
         note("Completed, failed and expired: in the last hour, as live workers report them."),
     )
     return Page(title="Queues", body=body, refresh_after=REFRESH_SECONDS)
@@ -323,7 +332,7 @@ def _start_page_row(view: View) -> tuple[object, ...]:
     try:
         found = view.snapshots.snapshot()
     except BuquetError as error:  # the other queues are still shown
-        return markup(link, tag.div(error, class_="error")), *[""] * len(QUEUE_COLUMNS)
+        return markup(link, tag.div(error, class_="error")), *[""] * len(START_PAGE_COLUMNS)
     stats, total = found.stats, _total_backlog(found.stats)
     ended = [sum(getattr(each, name) for each in found.ended) for name in CHARTED_STATUSES]
     return (

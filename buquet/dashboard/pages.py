@@ -25,7 +25,7 @@ from buquet.errors import BuquetError, ConfigurationError
 
 logger = logging.getLogger(__name__)
 
-LOGGED_FIELDS = ("do", "id", "which", "status", "queue", "type", "only", "name")
+LOGGED_FORM_FIELDS = ("do", "id", "which", "status", "queue", "type", "only", "name")
 """The form fields that are logged. Search texts are left out, since they may be confidential."""
 
 _VALID_QUEUE_NAME = re.compile(r"[A-Za-z0-9._-]*[A-Za-z0-9_-][A-Za-z0-9._-]*")
@@ -157,7 +157,7 @@ def _route(view: View, parts: Sequence[str]) -> Page | Redirect:
 def _handle_form(view: View, parts: Sequence[str], form: Parameters) -> Page | Redirect:
     if not view.request.viewer.may_change:
         return error_page("You have read-only access.", HTTPStatus.FORBIDDEN)
-    fields = {name: form[name] for name in LOGGED_FIELDS if name in form}
+    fields = {name: form[name] for name in LOGGED_FORM_FIELDS if name in form}
     logger.info("%r sent the form %r of %s: %r", view.request.viewer.name, parts, view.name, fields)
     try:
         match parts:
@@ -168,7 +168,7 @@ def _handle_form(view: View, parts: Sequence[str], form: Parameters) -> Page | R
             case ["schedules"]:
                 return change_schedule(view, form)
     finally:
-        view.snapshots.forget()
+        view.snapshots.invalidate()
     return _NOT_FOUND
 
 

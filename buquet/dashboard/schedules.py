@@ -8,7 +8,7 @@ from buquet.core.schedule import Schedule
 from buquet.core.timing import last_activity_at
 from buquet.dashboard.markup import Markup
 from buquet.dashboard.page import Page, Parameters, Redirect, first_value
-from buquet.dashboard.widgets import View, ago, badge, button, hidden, table, with_wrap_points
+from buquet.dashboard.widgets import View, ago, badge, button, hidden_field, table, with_wrap_points
 from buquet.errors import InvalidOptions
 
 
@@ -41,7 +41,7 @@ def _last_run_link(view: View, schedule: Schedule, now: datetime) -> Markup | No
 def _schedule_form(view: View, name: str, *, is_enabled: bool) -> Markup | None:
     do = "disable" if is_enabled else "enable"
     return view.form(
-        hidden("name", name),
+        hidden_field("name", name),
         button(do.capitalize(), name="do", value=do, aria_label=f"{do.capitalize()} {name}"),
         button("Run now", name="do", value="trigger", aria_label=f"Run {name} now"),
         to="schedules",

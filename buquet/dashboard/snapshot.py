@@ -22,11 +22,11 @@ from buquet.store.base import SqlStore
 REFRESH_SECONDS = 10
 """The shortest time between two snapshots."""
 
-REQUESTS_PER_SECOND = 10
+MAX_STORE_REQUESTS_PER_SECOND = 10
 """The average rate of store requests that snapshots may cause. A snapshot that takes 200 requests
 is therefore cached for 20 seconds."""
 
-HISTORY_MINUTES = 60
+ENDED_TASKS_WINDOW_MINUTES = 60
 """How many minutes of ended tasks a snapshot covers."""
 
 
@@ -69,13 +69,13 @@ class SnapshotCache:
                 is_old = found.now < after <= self._queue.now()  # a future time is ignored
             if found is None or is_old:
                 found, spent = self._take_snapshot()
-                pause = max(REFRESH_SECONDS, spent / REQUESTS_PER_SECOND)
+                pause = max(REFRESH_SECONDS, spent / MAX_STORE_REQUESTS_PER_SECOND)
                 self._cached, self._expires_at = found, clock.monotonic() + pause
         if isinstance(found, BuquetError):
             raise found
         return found
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Drop the cached snapshot, so that the next page reads the queue again."""
         self._cached = None
 
@@ -89,13 +89,15 @@ class SnapshotCache:
             found = queue.inspector.stats(workers, known=known)
             now = queue.now()
             self._remember_workers(workers, now)
-            ended = stats.ended_per_minute(self._records.values(), now, minutes=HISTORY_MINUTES)
+            ended = stats.ended_per_minute(
+                self._records.values(), now, minutes=ENDED_TASKS_WINDOW_MINUTES
+            )
             return QueueSnapshot(now, workers, ended, found), store.spent
         except BuquetError as error:  # cached like a snapshot
             return error, store.spent
 
     def _remember_workers(self, workers: Iterable[WorkerRecord], now: datetime) -> None:
-        earliest = now - timedelta(minutes=HISTORY_MINUTES)
+        earliest = now - timedelta(minutes=ENDED_TASKS_WINDOW_MINUTES)
         known = self._records | {record.id: record for record in workers}
         self._records = {
             name: record for name, record in known.items() if record.heartbeat_at > earliest

@@ -14,7 +14,7 @@ from buquet.core.commit import task_in
 from buquet.core.model import Revision, Task, TaskStatus, without_unread_payloads
 from buquet.core.times import format_duration, format_seconds
 from buquet.dashboard import widgets
-from buquet.dashboard.changes import deadline_field, dependents_field
+from buquet.dashboard.changes import deadline_field, replay_dependents_checkbox
 from buquet.dashboard.markup import Markup, escape_lines, markup, tag
 from buquet.dashboard.page import Page
 from buquet.dashboard.snapshot import REFRESH_SECONDS
@@ -22,7 +22,7 @@ from buquet.dashboard.widgets import (
     View,
     badge,
     definition_list,
-    hidden,
+    hidden_field,
     note,
     short_id,
     with_wrap_points,
@@ -31,7 +31,7 @@ from buquet.dashboard.widgets import (
 MAX_TEXT_CHARACTERS = 20_000
 """How many characters of an input, an output or an error the page shows."""
 
-MAX_DETAIL_CHARACTERS = 500
+MAX_HISTORY_DETAIL_CHARACTERS = 500
 """How many characters the history shows of an error or another detail."""
 
 
@@ -62,7 +62,7 @@ def task(view: View, task_id: str) -> Page:
             _payload_section(view, found, "output") if has_output else None,
             [tag.h2("Headers"), definition_list(found.headers)] if found.headers else None,
             tag.h2("History"),
-            tag.ol(_history_entries(found, now), class_="history"),
+            tag.ol(_history_rows(found, now), class_="history"),
         ),
         refresh_after=None if found.status.is_final or is_whole else REFRESH_SECONDS,
     )
@@ -115,10 +115,10 @@ def _action_form(view: View, found: Task, now: datetime, *, has_dependents: bool
     if not possible:
         return None
     return view.form(
-        hidden("id", found.id),
+        hidden_field("id", found.id),
         map(widgets.action_button, possible),
         deadline_field() if any(each.accepts_new_deadline for each in possible.values()) else None,
-        dependents_field() if has_dependents and "replay" in possible else None,
+        replay_dependents_checkbox() if has_dependents and "replay" in possible else None,
         to="change",
     )
 
@@ -131,7 +131,7 @@ def _error_section(found: Task) -> Markup | None:
     return tag.section(tag.h2("Last error"), tag.p(text, class_="error"), trace)
 
 
-def _history_entries(found: Task, now: datetime) -> Iterator[Markup]:
+def _history_rows(found: Task, now: datetime) -> Iterator[Markup]:
     """Yield the HTML for each change in a task's history, with the time since the one before."""
     before: Revision | None = None
     for revision in found.history:
@@ -152,7 +152,7 @@ def _history_entries(found: Task, now: datetime) -> Iterator[Markup]:
 
 
 def _history_detail(name: str, value: object) -> Markup:
-    text = str(value)[:MAX_DETAIL_CHARACTERS]
+    text = str(value)[:MAX_HISTORY_DETAIL_CHARACTERS]
     label = name.replace("_", " ")
     return tag.div(f"{label}: {text}", class_="error" if name == "error" else None)
 

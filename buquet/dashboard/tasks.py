@@ -20,15 +20,15 @@ from buquet.core.times import format_duration
 from buquet.dashboard import filters, widgets
 from buquet.dashboard.markup import Markup, markup, tag
 from buquet.dashboard.page import Page, Redirect, first_value
-from buquet.dashboard.widgets import SortOrder, View, ago, button, hidden, short_id, warning
+from buquet.dashboard.widgets import SortOrder, View, ago, button, hidden_field, short_id, warning
 from buquet.errors import InvalidOptions
 
 TASKS_PER_PAGE = 50
 
-MAX_REQUESTS = 500
+MAX_STORE_REQUESTS_PER_PAGE = 500
 """The request budget for one page of a filtered or sorted list."""
 
-SEARCH_BUDGET_MULTIPLIER = 10
+SEARCH_FURTHER_BUDGET_FACTOR = 10
 MAX_SEARCH_FURTHER_CLICKS = 2
 """How often a user can click "Search further". Each click allows more store requests."""
 
@@ -43,7 +43,7 @@ SORT_LIMIT_NOTE = (
 MAX_INPUT_CHARACTERS = 200
 MAX_ERROR_CHARACTERS = 200
 
-_FILTER_FIELDS = {
+_LABEL_AND_HINT_BY_FILTER = {
     "queue": ("Queue", "name"),
     "type": ("Type", "shop.*"),
     "input": ("Input", "contains"),
@@ -118,8 +118,8 @@ def _search(
     """
     further = _clamped_parameter(view, "further", 0, MAX_SEARCH_FURTHER_CLICKS)
     is_plain = chosen.keys() <= {"status", "only"} and order.chosen == order.default
-    requests = MAX_FIRST_PAGE_REQUESTS if is_plain and page == 1 else MAX_REQUESTS
-    search = view.queue.inspector.tasks(wanted, requests * SEARCH_BUDGET_MULTIPLIER**further)
+    requests = MAX_FIRST_PAGE_REQUESTS if is_plain and page == 1 else MAX_STORE_REQUESTS_PER_PAGE
+    search = view.queue.inspector.tasks(wanted, requests * SEARCH_FURTHER_BUDGET_FACTOR**further)
     start = (page - 1) * TASKS_PER_PAGE
     end = start + TASKS_PER_PAGE + 1
     tasks, note = iter(search), None
@@ -173,12 +173,12 @@ def _filter_form(view: View, chosen: Mapping[str, str], found: Iterable[Task]) -
                 list="types" if name == "type" else None,
             ),
         )
-        for name, (label, hint) in _FILTER_FIELDS.items()
+        for name, (label, hint) in _LABEL_AND_HINT_BY_FILTER.items()
     ]
     kept = {name: first_value(view.request.query, name) for name in ("status", "only", "sort")}
     types = sorted({view.request.name_of(task) for task in found})
     form = tag.form(
-        [hidden(name, value) for name, value in kept.items() if value],
+        [hidden_field(name, value) for name, value in kept.items() if value],
         fields,
         tag.datalist([tag.option(value=each) for each in types], id="types"),
         button("Show"),
@@ -188,7 +188,9 @@ def _filter_form(view: View, chosen: Mapping[str, str], found: Iterable[Task]) -
         class_="filters",
         role="search",
     )
-    active = ", ".join(f"{name} {chosen[name]}" for name in _FILTER_FIELDS if name in chosen)
+    active = ", ".join(
+        f"{name} {chosen[name]}" for name in _LABEL_AND_HINT_BY_FILTER if name in chosen
+    )
     # On a phone, the script collapses the filters.
     return tag.details(tag.summary(f"Filters: {active}" if active else "Filters"), form, open=True)
 
@@ -253,9 +255,9 @@ def _action_bar(chosen: Mapping[str, str]) -> Markup:
     status = chosen.get("status")
     possible = [name for name, each in ACTIONS.items() if status is None or status in each.statuses]
     return tag.div(
-        _scope_radio_button("selected", "selected", checked=True),
-        _scope_radio_button("all", "all that match the filters"),
-        [hidden(name, value) for name, value in chosen.items()],
+        _which_tasks_radio_button("selected", "selected", checked=True),
+        _which_tasks_radio_button("all", "all that match the filters"),
+        [hidden_field(name, value) for name, value in chosen.items()],
         map(widgets.action_button, possible),
         class_="bar",
         role="group",
@@ -263,7 +265,7 @@ def _action_bar(chosen: Mapping[str, str]) -> Markup:
     )
 
 
-def _scope_radio_button(value: str, label: str, *, checked: bool = False) -> Markup:
+def _which_tasks_radio_button(value: str, label: str, *, checked: bool = False) -> Markup:
     return tag.label(tag.input(type="radio", name="which", value=value, checked=checked), label)
 
 

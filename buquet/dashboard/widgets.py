@@ -65,7 +65,7 @@ def button(label: str, **attributes: object) -> Markup:
     return tag.button(label, type="submit", **attributes)
 
 
-def hidden(name: str, value: str) -> Markup:
+def hidden_field(name: str, value: str) -> Markup:
     """Return a hidden form field."""
     return tag.input(type="hidden", name=name, value=value)
 

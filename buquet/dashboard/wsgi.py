@@ -23,24 +23,24 @@ from buquet.errors import ConfigurationError
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIEnvironment
 
-_FOLDER = files("buquet.dashboard")
+_STATIC_FOLDER = files("buquet.dashboard")
 
-SCRIPT = (_FOLDER / "script.js").read_text("utf-8")
-"""The script that refreshes pages. The policy in `HEADERS` allows no other script."""
+REFRESH_SCRIPT = (_STATIC_FOLDER / "script.js").read_text("utf-8")
+"""The script that refreshes pages. The policy in `RESPONSE_HEADERS` allows no other script."""
 
 STATIC_FILES = {
-    "style.css": ("text/css; charset=utf-8", (_FOLDER / "style.css").read_bytes()),
-    "icon.svg": ("image/svg+xml", (_FOLDER / "icon.svg").read_bytes()),
+    "style.css": ("text/css; charset=utf-8", (_STATIC_FOLDER / "style.css").read_bytes()),
+    "icon.svg": ("image/svg+xml", (_STATIC_FOLDER / "icon.svg").read_bytes()),
 }
 """The content type and content of each static file, by name."""
 
 MAX_FORM_BYTES = 1_000_000
 
 
-_SCRIPT_DIGEST = b64encode(sha256(SCRIPT.encode()).digest()).decode()
+_SCRIPT_DIGEST = b64encode(sha256(REFRESH_SCRIPT.encode()).digest()).decode()
 
 
-HEADERS = {
+RESPONSE_HEADERS = {
     "Content-Security-Policy": (
         f"default-src 'none'; script-src 'sha256-{_SCRIPT_DIGEST}'; style-src 'self'; "
         "img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; "
@@ -99,7 +99,7 @@ class Dashboard:
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Answer a request."""
         status, headers, body = self._answer(environ)
-        headers = HEADERS | headers | {"Content-Length": str(len(body))}
+        headers = RESPONSE_HEADERS | headers | {"Content-Length": str(len(body))}
         start_response(f"{status.value} {status.phrase}", list(headers.items()))
         return [b"" if environ["REQUEST_METHOD"] == "HEAD" else body]
 
@@ -212,6 +212,6 @@ def _to_response(answer: Page | Redirect, path: str) -> _Response:
         tag.link(rel="icon", href=f"{start}icon.svg"),
         tag.link(rel="stylesheet", href=f"{start}style.css"),
     )
-    body = tag.body(tag.main(answer.body, class_="buquet"), tag.script(Markup(SCRIPT)))
+    body = tag.body(tag.main(answer.body, class_="buquet"), tag.script(Markup(REFRESH_SCRIPT)))
     document = "<!doctype html>" + tag.html(head, body, lang="en")
     return answer.status, {}, document.encode("utf-8", "replace")

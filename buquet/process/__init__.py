@@ -21,13 +21,13 @@ def serve(service: Service) -> None:
     """
     from buquet.process import lifeline, loading
 
-    loading.require_current_folder()
+    loading.require_cwd_exists()
     # Some parents ignore SIGCHLD, which is inherited and hides exit codes.
     if hasattr(signal, "SIGCHLD") and signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     if service.folder is not None and str(service.folder) not in sys.path:
         sys.path.append(str(service.folder))
-    supervisor = lifeline.open_inherited()
+    supervisor = lifeline.connect_to_supervisor()
     if supervisor is None and (service.processes is not None or service.reload):
         from buquet.process.supervisor import supervise
 

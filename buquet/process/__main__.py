@@ -6,7 +6,7 @@ import sys
 from buquet.process import serve, starting
 
 if __name__ == "__main__":
-    starting.begin()
+    starting.postpone_gc()
     from buquet.process.exits import run_and_exit
     from buquet.process.service import SYS_PATH_VARIABLE, Service
 

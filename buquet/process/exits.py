@@ -34,7 +34,7 @@ NOT_FOUND = 3
 NOT_ALLOWED = 4
 STORE_UNUSABLE = 5
 TOO_MANY_STUCK_THREADS = 6
-TASKS_LEFT = 7
+BURST_LEFT_TASKS = 7
 """The exit code of `worker --burst` if tasks remain that are due later."""
 RESTART_REQUESTED = 79
 """The exit code by which a worker process asks its supervisor to replace it at once, after a source
@@ -47,7 +47,7 @@ BROKEN_PIPE = 141
 """The code that a shell reports after SIGPIPE."""
 
 
-def code_of(error: BuquetError) -> int:
+def exit_code_of(error: BuquetError) -> int:
     """Return the exit code for an error."""
     match error:
         case errors.ConfigurationError() | errors.InvalidOptions() | errors.InvalidPayload():
@@ -82,7 +82,7 @@ def report_error(error: Exception, *, debug: bool) -> int:
         case BuquetError():
             is_brief = not isinstance(error, SubmitUnclear)  # its ids are needed
             stderr.error(one_line(shortened(str(error)) if is_brief else str(error)))
-            return code_of(error)
+            return exit_code_of(error)
         case OutputLost():
             stdout.discard_output()
             stderr.error(f"Can't write to stdout: {error}.")
@@ -95,7 +95,7 @@ def report_error(error: Exception, *, debug: bool) -> int:
 def run_and_exit(main: Callable[[], object], *, debug: bool = False) -> NoReturn:
     """Run the main function of a process, and exit on time even if threads or children are left."""
     if not is_test_run():  # the process is not ours, as under Flask's `test_cli_runner`
-        exit_deadline.start()
+        exit_watchdog.start()
     stdout.escape_unencodable()
     status: str | int | None = DONE
     try:
@@ -111,7 +111,7 @@ def run_and_exit(main: Callable[[], object], *, debug: bool = False) -> NoReturn
     except Exception as error:  # noqa: BLE001 -- nothing above this would explain it
         status = report_error(error, debug=debug)
     code = status if isinstance(status, int) else FAILED
-    exit_deadline.exit_within(EXIT_TIMEOUT_SECONDS, code)
+    exit_watchdog.exit_within(EXIT_TIMEOUT_SECONDS, code)
     lifeline.tell_supervisor(lifeline.EXIT_CODE_MESSAGE, code)  # or the exit would count as a crash
     sys.exit(status)
 
@@ -121,7 +121,7 @@ def run_and_exit(main: Callable[[], object], *, debug: bool = False) -> NoReturn
 EXIT_TIMEOUT_SECONDS = 5.0
 """How long exit handlers and leftover threads may take once a command is done."""
 
-CLEANUP_SECONDS = 10.0
+CLEANUP_AFTER_GRACE_SECONDS = 10.0
 """How long a worker has after its grace period, for its last writes, its hooks and its exit."""
 
 SECOND_STOP_TIMEOUT_SECONDS = 5.0
@@ -139,7 +139,7 @@ class ExitProcess(SystemExit):
     """
 
 
-class ExitDeadline:
+class ExitWatchdog:
     """Ends the process at a deadline. Does nothing until it is started."""
 
     def __init__(self) -> None:
@@ -176,7 +176,7 @@ class ExitDeadline:
         os._exit(self._exit_code)
 
 
-exit_deadline = ExitDeadline()
+exit_watchdog = ExitWatchdog()
 """Forces this process to exit on time. `run_and_exit` starts it, except within a test."""
 
 

@@ -20,9 +20,13 @@ from buquet.events.hooks import current_task
 from buquet.process import stderr
 from buquet.worker.execute.tracebacks import shortened_for_log
 
-_COLOURS = {logging.WARNING: "33", logging.ERROR: "31", logging.CRITICAL: "31;1"}
+_ANSI_COLOUR_BY_LEVEL = {logging.WARNING: "33", logging.ERROR: "31", logging.CRITICAL: "31;1"}
 
-_STANDARD_FIELDS = {*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "asctime"}
+_STANDARD_RECORD_FIELDS = {
+    *vars(logging.LogRecord("", 0, "", 0, "", (), None)),
+    "message",
+    "asctime",
+}
 
 
 class LogFormat(StrEnum):
@@ -75,7 +79,7 @@ class TextFormatter(_ShortTracebackFormatter):
     def format(self, record: logging.LogRecord) -> str:
         """Format a record, with any traceback indented below it."""
         first, *more = super().format(record).split("\n")
-        colour = _COLOURS.get(record.levelno)
+        colour = _ANSI_COLOUR_BY_LEVEL.get(record.levelno)
         if self._in_colour and colour:
             first = f"\x1b[{colour}m{first}\x1b[0m"
         return "\n".join([first, *(f"    {clean(line)}" for line in more)])
@@ -100,7 +104,7 @@ class JsonFormatter(_ShortTracebackFormatter):
         }
         line = {name: value for name, value in values.items() if value is not None}
         for name, value in vars(record).items():
-            if name not in _STANDARD_FIELDS and name not in ("task_id", "task_type"):
+            if name not in _STANDARD_RECORD_FIELDS and name not in ("task_id", "task_type"):
                 line[f"extra_{name}" if name in line else str(name)] = _as_json(value)
         return json.dumps(line, default=str)
 
@@ -169,7 +173,7 @@ def log_to_stderr(
     logging.getLogger("urllib3").setLevel(logging.ERROR)
 
 
-class _EnabledLogger(logging.Logger):
+class _AlwaysEnabledLogger(logging.Logger):
     """A logger that can't be disabled.
 
     `logging.config.dictConfig` disables all loggers that it does not name, unless it is told not
@@ -189,7 +193,7 @@ class _EnabledLogger(logging.Logger):
 def _keep_our_loggers_enabled() -> None:
     for name, found in logging.root.manager.loggerDict.items():
         if type(found) is logging.Logger and f"{name}.".startswith("buquet."):
-            found.__class__ = _EnabledLogger
+            found.__class__ = _AlwaysEnabledLogger
 
 
 def _make_handler(log_format: LogFormat | None, *, with_pid: bool) -> logging.Handler:

@@ -23,7 +23,7 @@ _converter.register_unstructure_hook(timedelta, timedelta.total_seconds)
 _converter.register_structure_hook(timedelta, lambda seconds, _: timedelta(seconds=seconds))
 
 
-class Overrides(TypedDict, total=False):
+class WorkerOverrides(TypedDict, total=False):
     """The settings of a `Worker` that can be replaced from outside its module."""
 
     threads: int
@@ -51,7 +51,7 @@ class Service:
     """The worker, as `module:name`."""
     folder: Path | None = None
     """Another folder to search for the worker's module."""
-    settings: Overrides = field(factory=Overrides)
+    settings: WorkerOverrides = field(factory=WorkerOverrides)
     processes: int | None = None
     """How many processes to supervise; None to run the tasks in this one."""
     burst: bool = False

@@ -15,19 +15,19 @@ from contextlib import suppress
 
 from buquet.concurrency.fork import renew_lock_after_fork
 
-TIMEOUT_SECONDS = 2.0
+WRITE_TIMEOUT_SECONDS = 2.0
 
 _CHUNK_BYTES = 4096
 """The size of one write. A pipe that is ready for writing has at least this much room."""
 
 _lock = threading.Lock()
 renew_lock_after_fork(sys.modules[__name__])
-_is_stuck = False
+_last_write_timed_out = False
 
 
 def write(text: str) -> bool:
     """Write a text to stderr; return whether all of it was written."""
-    global _is_stuck  # noqa: PLW0603 -- there is one stderr
+    global _last_write_timed_out  # noqa: PLW0603 -- there is one stderr
     if sys.stderr is None:
         return False
     try:
@@ -36,9 +36,9 @@ def write(text: str) -> bool:
         return _write_to_stream(text)
     data = text.encode(sys.stderr.encoding or "utf-8", "backslashreplace")
     with _lock:
-        timeout = 0.0 if _is_stuck else TIMEOUT_SECONDS
-        _is_stuck = not _write_all(descriptor, memoryview(data), timeout)
-        return not _is_stuck
+        timeout = 0.0 if _last_write_timed_out else WRITE_TIMEOUT_SECONDS
+        _last_write_timed_out = not _write_all(descriptor, memoryview(data), timeout)
+        return not _last_write_timed_out
 
 
 def _write_to_stream(text: str) -> bool:

@@ -18,7 +18,7 @@ def say_fields(*fields: Any) -> None:
     Raises:
         OutputLost: if stdout can't be written. A reader that has gone raises BrokenPipeError.
     """
-    with writing():
+    with converting_write_errors():
         if getattr(sys.stdout, "closed", False):
             raise OutputLost("a handler has closed it")
         print(*fields, sep="\t")
@@ -48,13 +48,13 @@ def reserved_for_json(is_json: bool) -> Iterator[None]:
 
 def flush() -> None:
     """Flush stdout, unless a handler has closed it: that flushes, too."""
-    with writing():
+    with converting_write_errors():
         if not getattr(sys.stdout, "closed", sys.stdout is None):
             sys.stdout.flush()
 
 
 @contextmanager
-def writing() -> Iterator[None]:
+def converting_write_errors() -> Iterator[None]:
     """Turn an error while writing to stdout into `OutputLost`."""
     try:
         yield

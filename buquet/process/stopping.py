@@ -22,13 +22,13 @@ from contextlib import contextmanager
 from typing import Any
 
 from buquet.clock import Clock, Event, SystemClock
-from buquet.process.exits import CLEANUP_SECONDS, exit_deadline
-from buquet.process.lifeline import STOP_AT_ONCE, Lifeline
+from buquet.process.exits import CLEANUP_AFTER_GRACE_SECONDS, exit_watchdog
+from buquet.process.lifeline import STOP_AT_ONCE_MESSAGE, Lifeline
 from buquet.worker.signals import signal_handlers
 
 logger = logging.getLogger(__name__)
 
-DUPLICATE_SIGNAL_SECONDS = 0.5
+SIGNAL_DEBOUNCE_SECONDS = 0.5
 """The same signal again within this time counts as one request."""
 
 SECOND_STOP_HINT = " Press Ctrl-C or send SIGTERM again to release running tasks at once."
@@ -40,7 +40,7 @@ SECOND_STOP_REQUEST = 2
 _SIGNAL_NAMES = ("SIGTERM", "SIGINT", "SIGHUP")
 STOP_SIGNALS = tuple(getattr(signal, name) for name in _SIGNAL_NAMES if hasattr(signal, name))
 
-WAKE_SIGNAL = getattr(signal, "SIGURG", signal.SIGTERM)
+WAKE_MAIN_THREAD_SIGNAL = getattr(signal, "SIGURG", signal.SIGTERM)
 """A signal that is no stop request. It only makes the main thread run the `on_main` callback of
 `handling_signals`."""
 
@@ -62,7 +62,7 @@ class StopRequests:
     def on_signal(self, number: int) -> None:
         """Count a stop signal as a stop request, unless it repeats one that has just arrived."""
         now = self._clock.monotonic()
-        if now - self._last_signal_at.get(number, -math.inf) < DUPLICATE_SIGNAL_SECONDS:
+        if now - self._last_signal_at.get(number, -math.inf) < SIGNAL_DEBOUNCE_SECONDS:
             return
         self._last_signal_at[number] = now
         self._signal_count += 1
@@ -77,7 +77,7 @@ class StopRequests:
         def listen() -> None:
             for word, *_ in supervisor.listen():
                 self._increase_count_to(
-                    SECOND_STOP_REQUEST if word == STOP_AT_ONCE else FIRST_STOP_REQUEST
+                    SECOND_STOP_REQUEST if word == STOP_AT_ONCE_MESSAGE else FIRST_STOP_REQUEST
                 )
             was_told = self.count > 0
             self._increase_count_to(FIRST_STOP_REQUEST)
@@ -104,24 +104,24 @@ def handling_signals(
     """Count stop signals in `requests`. Call this on the main thread only.
 
     An ignored signal, such as SIGHUP under `nohup`, stays ignored. `on_main` is called on the
-    main thread after each stop signal, and after `WAKE_SIGNAL`.
+    main thread after each stop signal, and after `WAKE_MAIN_THREAD_SIGNAL`.
     """
 
     def on_signal(number: int, frame: Any) -> None:  # noqa: ARG001 -- as signal wants it
         # An event loop of the user's that handles signals leaves none of them to our pipe.
         is_heard = signal.set_wakeup_fd(write_end, warn_on_full_buffer=False) == write_end
-        if not is_heard and number != WAKE_SIGNAL:
+        if not is_heard and number != WAKE_MAIN_THREAD_SIGNAL:
             requests.on_signal(number)
         on_main()
 
     read_end, write_end = os.pipe()
     os.set_blocking(write_end, False)
     # A parent may have left them blocked.
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {*STOP_SIGNALS, WAKE_SIGNAL})
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {*STOP_SIGNALS, WAKE_MAIN_THREAD_SIGNAL})
     start_thread("buquet-signals", lambda: _read_signal_pipe(read_end, requests))
     descriptor_before = signal.set_wakeup_fd(write_end, warn_on_full_buffer=False)
     try:
-        with signal_handlers((*STOP_SIGNALS, WAKE_SIGNAL), on_signal):
+        with signal_handlers((*STOP_SIGNALS, WAKE_MAIN_THREAD_SIGNAL), on_signal):
             yield
     finally:
         signal.set_wakeup_fd(descriptor_before)
@@ -137,7 +137,9 @@ def stop_on_signal(clock: Clock, code: int) -> Iterator[Event]:
     stop = clock.event()
 
     def on_request(count: int) -> None:
-        exit_deadline.exit_within(CLEANUP_SECONDS if count == FIRST_STOP_REQUEST else 0, code)
+        exit_watchdog.exit_within(
+            CLEANUP_AFTER_GRACE_SECONDS if count == FIRST_STOP_REQUEST else 0, code
+        )
         stop.set()
 
     with handling_signals(StopRequests(on_request)):

@@ -28,7 +28,7 @@ from attrs import define
 from buquet.clock import Clock, SystemClock
 from buquet.concurrency.backoff import backoff_seconds
 from buquet.process import exits, exporter, lifeline, starting, stdout, stopping
-from buquet.process.exits import DONE, RESTART_REQUESTED, TASKS_LEFT
+from buquet.process.exits import BURST_LEFT_TASKS, DONE, RESTART_REQUESTED
 from buquet.process.lifeline import Lifeline
 from buquet.process.service import SYS_PATH_VARIABLE, Service
 from buquet.process.stopping import (
@@ -49,13 +49,13 @@ MAX_RESTART_DELAY_SECONDS = 30.0
 STABLE_UPTIME_SECONDS = 60.0
 """If a process ran this long before it died, the restart delay goes back to its minimum."""
 
-KILL_MARGIN_SECONDS = 2.0
+KILL_AFTER_DEADLINE_SECONDS = 2.0
 """How long the supervisor waits past a process's own exit deadline before it kills the process."""
 
 POLL_SECONDS = 1.0
 """Seconds between two checks for messages and health files."""
 
-MAX_SILENT_POLLS = 600
+MAX_POLLS_WITHOUT_MESSAGE = 600
 """A process that sends no message for this many checks, about ten minutes, is killed. That happens
 if a handler holds Python's global lock, as in a slow regular expression, so that no timeout,
 heartbeat or signal gets through. Checks are counted, not seconds, since the whole machine may have
@@ -65,7 +65,7 @@ been suspended."""
 def supervise(service: Service) -> None:
     """Run a service in several processes, and raise `ExitProcess` unless all end normally."""
     service.set_up_logging(with_pid=True)
-    starting.end()
+    starting.resume_gc()
     with (
         exporter.serving_summed_metrics(service.metrics_port, service.metrics_host) as environment,
         stdout.reserved_for_json(service.as_json),
@@ -79,7 +79,7 @@ def supervise(service: Service) -> None:
 
 
 @define(eq=False)
-class ProcessSlot:
+class SupervisedProcess:
     """One of the supervised processes, and the state for replacing it."""
 
     number: int
@@ -91,7 +91,7 @@ class ProcessSlot:
     """When to kill the process, if it is still running."""
     announced_exit_code: int | None = None
     """The exit code that the process has announced."""
-    silent_polls: int = 0
+    polls_without_message: int = 0
     """The number of checks in a row without a message from the process."""
     spawned_at: float = 0.0
     start_at: float | None = 0.0
@@ -133,7 +133,7 @@ class Supervisor:
         self.counters: Counter[str] = Counter()
         """How many processes were started, and how many died."""
         self._environment = environment
-        self._slots = [ProcessSlot(number + 1) for number in range(service.processes or 1)]
+        self._slots = [SupervisedProcess(number + 1) for number in range(service.processes or 1)]
         # Its put() may be called by a signal handler in the midst of its get().
         self._events: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._is_stopping = False
@@ -146,17 +146,17 @@ class Supervisor:
             The exit code: 0 if all of them ended normally.
         """
         requests = StopRequests(lambda count: self._events.put(partial(self._on_stop, count)))
-        with stopping.handling_signals(requests), self._watching_orphans():
+        with stopping.handling_signals(requests), self._reaping_orphan_processes():
             while not all(slot.is_finished for slot in self._slots):
                 self._start_due_processes()
                 self._handle_events()
                 for slot in self._slots:
                     self._read_messages(slot)
-                    self._kill_if_late(slot)
-                self._reap_orphans()
+                    self._kill_if_exit_overdue(slot)
+                self._reap_orphan_processes()
                 self._touch_health_file()
         logger.info("All processes have exited.")
-        if self._exit_code == TASKS_LEFT and self.counters["died"]:
+        if self._exit_code == BURST_LEFT_TASKS and self.counters["died"]:
             logger.warning(
                 "Some processes died and may have left tasks unfinished. Run it again in a minute."
             )
@@ -169,9 +169,9 @@ class Supervisor:
             if slot.start_at is not None and slot.start_at <= self.clock.monotonic():
                 self._start(slot)
 
-    def _start(self, slot: ProcessSlot) -> None:
+    def _start(self, slot: SupervisedProcess) -> None:
         slot.start_at, slot.spawned_at = None, self.clock.monotonic()
-        slot.kill_at, slot.announced_exit_code, slot.silent_polls = math.inf, None, 0
+        slot.kill_at, slot.announced_exit_code, slot.polls_without_message = math.inf, None, 0
         try:
             slot.process, slot.lifeline = self._spawn(slot.number)
         except OSError as error:  # no memory, or no more processes: that may pass
@@ -186,7 +186,7 @@ class Supervisor:
     def _spawn(self, number: int) -> tuple[subprocess.Popen[bytes], Lifeline]:
         ours, theirs = socket.socketpair()
         variables = dict(self._environment(number))
-        variables[lifeline.DESCRIPTOR_VARIABLE] = str(theirs.fileno())
+        variables[lifeline.SOCKET_FD_ENV_VARIABLE] = str(theirs.fileno())
         variables[SYS_PATH_VARIABLE] = os.pathsep.join(map(str, sys.path))
         argument = self.service.for_process(number).to_json()
         with theirs:
@@ -200,7 +200,7 @@ class Supervisor:
             )
         return process, Lifeline(ours)
 
-    def _wait_for_exit(self, slot: ProcessSlot, process: subprocess.Popen[bytes]) -> None:
+    def _wait_for_exit(self, slot: SupervisedProcess, process: subprocess.Popen[bytes]) -> None:
         code = process.wait()
         self._events.put(partial(self._on_exit, slot, code))
 
@@ -214,12 +214,12 @@ class Supervisor:
             while True:
                 self._events.get_nowait()()
 
-    def _kill_if_late(self, slot: ProcessSlot) -> None:
+    def _kill_if_exit_overdue(self, slot: SupervisedProcess) -> None:
         if slot.process is not None and slot.kill_at <= self.clock.monotonic():
             slot.kill_at = math.inf
             logger.warning("Process %d did not exit; killing it.", slot.number)
             slot.process.kill()
-        elif slot.process is not None and slot.silent_polls == MAX_SILENT_POLLS:
+        elif slot.process is not None and slot.polls_without_message == MAX_POLLS_WITHOUT_MESSAGE:
             logger.warning(
                 "Process %d is frozen by one of its tasks; killing it. "
                 "The task will be retried if it has retries left.",
@@ -227,9 +227,11 @@ class Supervisor:
             )
             slot.process.kill()
 
-    def _kill_after(self, slot: ProcessSlot, seconds: float) -> None:
-        """Arrange to kill a process if it still runs after `seconds` plus `KILL_MARGIN_SECONDS`."""
-        slot.kill_at = min(slot.kill_at, self.clock.monotonic() + seconds + KILL_MARGIN_SECONDS)
+    def _kill_after(self, slot: SupervisedProcess, seconds: float) -> None:
+        """Have a process killed if it outlasts `seconds` plus `KILL_AFTER_DEADLINE_SECONDS`."""
+        slot.kill_at = min(
+            slot.kill_at, self.clock.monotonic() + seconds + KILL_AFTER_DEADLINE_SECONDS
+        )
 
     def _touch_health_file(self) -> None:
         """Set the main health file's modification time to the oldest of the per-process files."""
@@ -251,30 +253,30 @@ class Supervisor:
             if slot.process is None or slot.lifeline is None:
                 continue
             if count == FIRST_STOP_REQUEST:
-                self._kill_after(slot, slot.grace_seconds + exits.CLEANUP_SECONDS)
-                slot.lifeline.send(lifeline.STOP)
+                self._kill_after(slot, slot.grace_seconds + exits.CLEANUP_AFTER_GRACE_SECONDS)
+                slot.lifeline.send(lifeline.STOP_MESSAGE)
             elif count == SECOND_STOP_REQUEST:
                 self._kill_after(slot, exits.SECOND_STOP_TIMEOUT_SECONDS)
-                slot.lifeline.send(lifeline.STOP_AT_ONCE)
+                slot.lifeline.send(lifeline.STOP_AT_ONCE_MESSAGE)
             else:
                 slot.kill_at = self.clock.monotonic()
 
-    def _read_messages(self, slot: ProcessSlot) -> None:
-        slot.silent_polls += 1
+    def _read_messages(self, slot: SupervisedProcess) -> None:
+        slot.polls_without_message += 1
         for word, *more in slot.lifeline.poll() if slot.lifeline else ():
-            slot.silent_polls = 0
+            slot.polls_without_message = 0
             if word == lifeline.GRACE_PERIOD_MESSAGE:
                 slot.grace_seconds = float(more[0])
                 if self._is_stopping:  # it was told to stop before it could say this
                     slot.kill_at = math.inf
-                    self._kill_after(slot, slot.grace_seconds + exits.CLEANUP_SECONDS)
+                    self._kill_after(slot, slot.grace_seconds + exits.CLEANUP_AFTER_GRACE_SECONDS)
             elif word == lifeline.SHUTDOWN_STARTED_MESSAGE:
-                self._kill_after(slot, slot.grace_seconds + exits.CLEANUP_SECONDS)
+                self._kill_after(slot, slot.grace_seconds + exits.CLEANUP_AFTER_GRACE_SECONDS)
             elif word == lifeline.EXIT_CODE_MESSAGE:
                 slot.announced_exit_code = int(more[0])
                 self._kill_after(slot, exits.EXIT_TIMEOUT_SECONDS)
 
-    def _on_exit(self, slot: ProcessSlot, code: int) -> None:
+    def _on_exit(self, slot: SupervisedProcess, code: int) -> None:
         self._read_messages(slot)
         if slot.lifeline is not None:
             slot.lifeline.close()
@@ -283,11 +285,11 @@ class Supervisor:
             self._record_exit_during_stop(slot, code)
         elif slot.announced_exit_code != code:
             if self.service.burst:  # its tasks can be claimed once its lease has run out
-                self._exit_code = max(self._exit_code, TASKS_LEFT)
+                self._exit_code = max(self._exit_code, BURST_LEFT_TASKS)
             self._restart_later(slot, code)
         elif code == RESTART_REQUESTED:
             slot.start_at = self.clock.monotonic()
-        elif code in (DONE, TASKS_LEFT) and self.service.burst:
+        elif code in (DONE, BURST_LEFT_TASKS) and self.service.burst:
             self._exit_code = max(self._exit_code, code)
             logger.info("Process %d exited: nothing is due.", slot.number)
         elif self._is_fatal(code):
@@ -296,9 +298,9 @@ class Supervisor:
         else:
             self._restart_later(slot, code)
 
-    def _record_exit_during_stop(self, slot: ProcessSlot, code: int) -> None:
+    def _record_exit_during_stop(self, slot: SupervisedProcess, code: int) -> None:
         # A process that has not installed its signal handlers yet dies of the signal, with no task.
-        is_normal = code in (DONE, TASKS_LEFT, RESTART_REQUESTED, exits.INTERRUPTED)
+        is_normal = code in (DONE, BURST_LEFT_TASKS, RESTART_REQUESTED, exits.INTERRUPTED)
         if not is_normal and -code not in stopping.STOP_SIGNALS:
             logger.warning("Process %d %s.", slot.number, describe_exit(code))
             self.counters["died"] += 1
@@ -310,7 +312,7 @@ class Supervisor:
             return not self.service.reload  # a change of the source may fix it
         return code == exits.STORE_UNUSABLE and self.service.burst
 
-    def _restart_later(self, slot: ProcessSlot, code: int) -> None:
+    def _restart_later(self, slot: SupervisedProcess, code: int) -> None:
         delay = slot.schedule_restart(self.clock.monotonic())
         self.counters["died"] += code != DONE
         level = logging.INFO if code == DONE else logging.WARNING
@@ -320,18 +322,20 @@ class Supervisor:
     # --- orphans, which process 1 of a container must reap
 
     @contextmanager
-    def _watching_orphans(self) -> Iterator[None]:
+    def _reaping_orphan_processes(self) -> Iterator[None]:
         """If this is process 1, as in a container, reap orphaned processes as soon as they end."""
         if not _is_init_process():
             yield
             return
-        before = signal.signal(signal.SIGCHLD, lambda *_: self._events.put(self._reap_orphans))
+        before = signal.signal(
+            signal.SIGCHLD, lambda *_: self._events.put(self._reap_orphan_processes)
+        )
         try:
             yield
         finally:
             signal.signal(signal.SIGCHLD, before)
 
-    def _reap_orphans(self) -> None:
+    def _reap_orphan_processes(self) -> None:
         """If this is process 1, as in a container, reap the orphaned processes that have ended."""
         if not _is_init_process():
             return

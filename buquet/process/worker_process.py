@@ -17,12 +17,12 @@ from buquet.core.times import format_duration
 from buquet.errors import BuquetError, ConfigurationError
 from buquet.process import exits, exporter, lifeline, stderr, stdout, stopping
 from buquet.process.exits import (
+    BURST_LEFT_TASKS,
     DONE,
     FAILED,
     RESTART_REQUESTED,
-    TASKS_LEFT,
     ExitProcess,
-    exit_deadline,
+    exit_watchdog,
     one_line,
 )
 from buquet.process.lifeline import Lifeline
@@ -41,7 +41,7 @@ from buquet.worker.execute.processes import current_folder
 
 logger = logging.getLogger(__name__)
 
-RELOAD_EXIT_SECONDS = 1.0
+RELOAD_EXIT_TIMEOUT_SECONDS = 1.0
 """How long exit handlers and leftover threads may delay a restart under `--reload`."""
 
 KEEPALIVE_SECONDS = 1.0
@@ -70,7 +70,7 @@ class WorkerProcess:
             if self.supervisor is not None:
                 requests.follow(self.supervisor)
                 stopping.start_thread("buquet-alive", _send_keepalives)
-            worker = self._load()
+            worker = self._load_worker()
             lifeline.tell_supervisor(
                 lifeline.GRACE_PERIOD_MESSAGE, worker.settings.grace.total_seconds()
             )
@@ -81,11 +81,11 @@ class WorkerProcess:
         if report.has_done_enough and self.supervisor is not None:
             raise ExitProcess(RESTART_REQUESTED)
         if self.service.burst and report.left:
-            raise ExitProcess(TASKS_LEFT)
+            raise ExitProcess(BURST_LEFT_TASKS)
 
     # --- loading and running
 
-    def _load(self) -> Worker:
+    def _load_worker(self) -> Worker:
         """Import the worker. With `--reload`, wait for a source change if the import fails."""
         folder = str(current_folder())  # the import may leave it
         try:
@@ -108,7 +108,9 @@ class WorkerProcess:
             handles_signals=False,
             on_ending=partial(_on_shutdown_start, worker),
             on_starting=partial(self._log_startup, worker),
-            factory=partial(_load_in_child, self.service, folder, self.supervisor is not None),
+            factory=partial(
+                _load_worker_in_child, self.service, folder, self.supervisor is not None
+            ),
         )
         return worker
 
@@ -130,7 +132,7 @@ class WorkerProcess:
                 stderr.error(one_line(str(error)))
                 watcher.wait()
         if watcher.changed is not None:
-            exit_deadline.exit_within(RELOAD_EXIT_SECONDS, RESTART_REQUESTED)
+            exit_watchdog.exit_within(RELOAD_EXIT_TIMEOUT_SECONDS, RESTART_REQUESTED)
             raise ExitProcess(RESTART_REQUESTED)
         return report
 
@@ -166,21 +168,23 @@ class WorkerProcess:
     def _on_stop_request(self, count: int) -> None:
         """Act on the n-th stop request. Set the exit deadline first, since stopping may hang."""
         if (worker := self._running_worker) is None:
-            exit_deadline.exit_within(
+            exit_watchdog.exit_within(
                 exits.EXIT_TIMEOUT_SECONDS if count == FIRST_STOP_REQUEST else 0, DONE
             )
             self._must_exit = True
-            signal.pthread_kill(threading.main_thread().ident or 0, stopping.WAKE_SIGNAL)
+            signal.pthread_kill(
+                threading.main_thread().ident or 0, stopping.WAKE_MAIN_THREAD_SIGNAL
+            )
         elif count == FIRST_STOP_REQUEST:
             _set_exit_deadline_after_grace(worker, FAILED)
             worker.stop()
             logger.info("%s", self._stopping_message(worker))
         elif count == SECOND_STOP_REQUEST:
-            exit_deadline.exit_within(exits.SECOND_STOP_TIMEOUT_SECONDS, FAILED)
+            exit_watchdog.exit_within(exits.SECOND_STOP_TIMEOUT_SECONDS, FAILED)
             worker.stop(at_once=True)
             logger.info("Stopping at once: releasing running tasks.")
         else:
-            exit_deadline.exit_within(0, FAILED)
+            exit_watchdog.exit_within(0, FAILED)
 
     def _stopping_message(self, worker: Worker) -> str:
         number = len(worker.running)
@@ -203,7 +207,9 @@ class WorkerProcess:
 
 
 def _set_exit_deadline_after_grace(worker: Worker, code: int) -> None:
-    exit_deadline.exit_within(worker.settings.grace.total_seconds() + exits.CLEANUP_SECONDS, code)
+    exit_watchdog.exit_within(
+        worker.settings.grace.total_seconds() + exits.CLEANUP_AFTER_GRACE_SECONDS, code
+    )
 
 
 def _on_shutdown_start(worker: Worker) -> None:
@@ -217,7 +223,7 @@ def _send_keepalives() -> None:
         SystemClock().sleep(KEEPALIVE_SECONDS)
 
 
-def _load_in_child(service: Service, folder: str, is_supervised: bool) -> Worker:
+def _load_worker_in_child(service: Service, folder: str, is_supervised: bool) -> Worker:
     """Load the worker again, in a child that runs its isolated handlers."""
     with suppress(OSError):
         os.chdir(folder)

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from buquet import Limit, Queue, Worker
-from buquet.cli.commands.stats import limit_lines
-from buquet.cli.output.lists import FIELDS
+from buquet.cli.commands.stats import shared_limit_lines
+from buquet.cli.output.lists import SELECTABLE_FIELDS
 from buquet.client.query import tree
 from buquet.store import MemoryStore
 from buquet.testing import FaultyStore
@@ -38,7 +38,7 @@ def test_a_task_waits_for_what_was_typed_and_piped(cli: Cli, queue: Queue) -> No
     ]
     assert json.loads(cli("status", join, "--json").stdout)["dependencies"]["completed"] == 1
     assert set(cli("list", "--waiting", "--fields", "id").stdout.split()) == {join, last}
-    assert cli("list", "--fields", ",".join(FIELDS)).exit_code == 0
+    assert cli("list", "--fields", ",".join(SELECTABLE_FIELDS)).exit_code == 0
     backlog = queue.stats().unfinished["zip"]
     assert (backlog.ready, backlog.scheduled, backlog.waiting) == (0, 0, 1)
 
@@ -102,7 +102,7 @@ def test_stats_show_the_busiest_limits(cli: Cli, queue: Queue) -> None:
     queue.submit_many([("sync", {"customer": number}) for number in range(25)])
     worker.drain()
 
-    lines = [each.plain for each in limit_lines(seen[0], 80)]
+    lines = [each.plain for each in shared_limit_lines(seen[0], 80)]
     assert lines[:2] == ["Limit sync ann: 1 of 1 held, 3 ready", f"  held by {worker.id} (1)"]
     assert lines[-1] == "and 6 more limits"
     assert seen[1]["limits"][0]["holders"] == {worker.id: 1}
@@ -113,7 +113,7 @@ def test_a_limit_that_no_worker_has_used_is_shown_with_its_task(queue: Queue) ->
     Worker(queue).task("sync", limit=Limit("crm", concurrency=1))(lambda _: None)
     queue.submit("sync")
 
-    (line,) = limit_lines(queue.stats(), 80)
+    (line,) = shared_limit_lines(queue.stats(), 80)
 
     assert line.plain.endswith(" for sync: 1 ready")
 

@@ -293,13 +293,13 @@ def test_a_queue_that_does_not_exist_is_reported_and_not_made(
 
 
 def test_every_error_has_a_code() -> None:
-    from buquet.process.exits import code_of
+    from buquet.process.exits import exit_code_of
 
     pending = [BuquetError]
     while pending:
         kind = pending.pop()
         pending += kind.__subclasses__()
-        assert code_of(kind.__new__(kind)) in {1, 2, 3, 4, 5, 6}
+        assert exit_code_of(kind.__new__(kind)) in {1, 2, 3, 4, 5, 6}
 
 
 def test_ctrl_c_while_the_program_starts_ends_it_without_a_traceback() -> None:

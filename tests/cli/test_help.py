@@ -17,10 +17,14 @@ ALL = dict(commands_of(get_command(app)))
 DOCS = Path(__file__).parents[2] / "docs" / "cli.md"
 
 
-COMMANDS = [path for path in commands.COMMANDS if path.split()[0] not in commands.GROUPS]
+COMMANDS = [
+    path
+    for path in commands.FUNCTION_PATH_BY_COMMAND
+    if path.split()[0] not in commands.HELP_BY_GROUP
+]
 
 
-def options_of(command: str) -> set[str]:
+def configurable_options(command: str) -> set[str]:
     found = ALL[command].params
     return {name for each in found for name in each.opts if name.startswith("--")}
 
@@ -47,7 +51,7 @@ def test_every_option_of_a_command_is_in_the_docs(command: str) -> None:
         text += section("Which tasks")
     common = {"--url", "--json", "--quiet", "--debug", "--help"}
 
-    assert {each for each in options_of(command) - common if each not in text} == set()
+    assert {each for each in configurable_options(command) - common if each not in text} == set()
 
 
 def test_help_names_each_command_with_a_whole_sentence(cli: Cli) -> None:

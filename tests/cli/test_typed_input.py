@@ -104,7 +104,7 @@ def test_tasks_are_read_however_the_file_was_saved(cli, queue, saved):
 
 @pytest.mark.parametrize("portion", [2, 1000])
 def test_a_key_with_two_inputs_stores_nothing(cli, queue, monkeypatch, portion):
-    monkeypatch.setattr("buquet.cli.commands.submit.CHUNK_SIZE", portion)
+    monkeypatch.setattr("buquet.cli.commands.submit.LINES_PER_CHUNK", portion)
     tasks = [{"type": "t", "key": key, "input": n} for n, key in enumerate("abac")]
 
     result = cli("submit-many", "-", input=lines(*tasks))

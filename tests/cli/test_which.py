@@ -98,7 +98,7 @@ def test_a_change_by_filter_sums_up(cli: Cli, queue: Queue, failed: list[str]) -
 def test_a_change_by_filter_is_one_json_document(
     cli: Cli, queue: Queue, failed: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(changes, "CHUNK_SIZE", 2)
+    monkeypatch.setattr(changes, "TASKS_PER_CHUNK", 2)
 
     told = json.loads(cli("archive", "--status", "failed", "--json").stdout)
 
@@ -162,7 +162,7 @@ def test_an_interrupted_change_says_what_is_left_and_goes_on_when_given_again(
             stopped.append(queue.store.clock.event().wait(0.2))  # for the thread that hears it
         return report
 
-    monkeypatch.setattr(changes, "CHUNK_SIZE", 1)
+    monkeypatch.setattr(changes, "TASKS_PER_CHUNK", 1)
     monkeypatch.setattr(Queue, "change_many", interrupted)
     first, again = (cli("archive", "--status", "failed") for _ in range(2))
 

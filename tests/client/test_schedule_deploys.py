@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from buquet import InvalidOptions, Queue, Registry, Sweeper, Worker
-from buquet.cli.commands.doctor import examine
+from buquet.cli.commands.doctor import examine_queue
 from buquet.core import keys
 from buquet.testing import FaultyStore
 from buquet.testing.clock import START
@@ -158,6 +158,6 @@ def test_a_step_that_cron_can_not_keep_gets_a_warning(cron, caplog):
 
 
 def test_doctor_names_a_schedule_that_nobody_plans():
-    found = examine(missed_by_a_minute().queue())
+    found = examine_queue(missed_by_a_minute().queue())
 
     assert any("Runs of s are overdue" in finding.text for finding in found)

@@ -21,7 +21,7 @@ from buquet import BuquetError
 from buquet.cli.app import app as command_line
 from buquet.cli.session import Site, within
 from buquet.contrib.django import submit_on_commit, tasks
-from buquet.contrib.django.queues import site_hooks
+from buquet.contrib.django.queues import site_registry_hooks
 from tests.contract.ways import DIFFERENCES
 from tests.contrib.django_site.outbox import outbox_installed
 
@@ -159,7 +159,7 @@ class App:
                 "OPTIONS": self._store | options,
             }
         }
-        for hooks in astuple(site_hooks, recurse=False):
+        for hooks in astuple(site_registry_hooks, recurse=False):
             if isinstance(hooks, list):
                 hooks.clear()
                 self._stack.callback(hooks.clear)

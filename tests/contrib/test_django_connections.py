@@ -17,7 +17,7 @@ from django.test import override_settings
 from django.test.utils import CaptureQueriesContext
 
 from buquet import Queue, TaskStatus, Worker, connect
-from buquet.contrib.django.connections import usable_connections
+from buquet.contrib.django.connections import ensuring_usable_connections
 from tests.support.postgres import Postgres, running_postgres
 
 
@@ -35,7 +35,7 @@ def queue() -> Queue:
 @pytest.fixture
 def worker(queue: Queue) -> Worker:
     worker = Worker(queue, threads=2, poll_max=timedelta(seconds=0.1), check=False)
-    worker.middleware(lambda _: usable_connections())
+    worker.middleware(lambda _: ensuring_usable_connections())
     return worker
 
 

@@ -25,7 +25,7 @@ from django.test import TestCase, override_settings
 from buquet import RetryPolicy, StoreUnavailable, UnknownDependency, Worker
 from buquet.contrib.django import compat, get_queue, on_commit, submit_on_commit
 from buquet.contrib.django.outbox import backlog, table, threads
-from buquet.contrib.django.outbox.relay import MAX_RECEIPTS, Relay
+from buquet.contrib.django.outbox.relay import MAX_RECEIPTS_PER_BATCH, Relay
 from buquet.contrib.django.worker import make_worker
 from buquet.contrib.otel import instrument
 from buquet.core import keys
@@ -321,7 +321,7 @@ def test_in_a_test_case_only_captured_callbacks_submit(site, immediate):
 
 @pytest.mark.parametrize("how", ["orm", "sql"])
 def test_eager_retries_in_a_test_case_end_with_the_error_of_the_database(site, how, monkeypatch):
-    monkeypatch.setattr(on_commit, "_transactions", {})  # this one is never committed
+    monkeypatch.setattr(on_commit, "_transaction_by_connection", {})  # this one is never committed
     connection, attempts = connections[site.database], []
 
     def duplicate(_):
@@ -358,7 +358,8 @@ def test_a_transaction_waits_once_for_a_store_that_is_down(site, hangs, monkeypa
         with (
             backends(default={"url": "s3://bucket", "endpoint_url": endpoint, "give_up_after": 1}),
             patch.object(on_commit, "MAX_SUBMIT_WAIT_SECONDS", 0.1),
-            patch.object(on_commit, "_transactions", {}),  # a rollback leaves its allowance
+            # A rollback leaves its allowance.
+            patch.object(on_commit, "_transaction_by_connection", {}),
             patch.object(on_commit, "wait", wraps=on_commit.wait) as wait,
         ):
             with site.atomic():
@@ -557,12 +558,13 @@ def test_a_relay_takes_over_the_claims_of_a_dead_one(site, clock, monkeypatch):
     sweep()
 
     assert (site.rows.count(), inputs()) == (0, [2, 3])
-    assert waited == [0, backlog.CLAIM_TAKEOVER_SECONDS, backlog.CLAIM_TAKEOVER_SECONDS]
+    assert waited == [0, backlog.CLAIMED_ROW_TAKEOVER_SECONDS, backlog.CLAIMED_ROW_TAKEOVER_SECONDS]
 
 
 @pytest.mark.parametrize("database", ON_SERVERS, indirect=True)
 def test_four_relays_share_the_rows(site, moto, monkeypatch):
-    monkeypatch.setattr(backlog, "CLAIM_TAKEOVER_SECONDS", 60)  # a busy machine kills no relay
+    # A busy machine kills no relay.
+    monkeypatch.setattr(backlog, "CLAIMED_ROW_TAKEOVER_SECONDS", 60)
     for name, value in moto.env.items():
         monkeypatch.setenv(name, value)
     with backends(default={"url": moto.url()}):
@@ -604,7 +606,7 @@ def test_a_row_that_outlasts_its_task_makes_no_other(site, clock, key):
         assert (site.rows.count(), inputs()) == (0, [])
 
 
-@pytest.mark.parametrize("later", [1, MAX_RECEIPTS + 2])
+@pytest.mark.parametrize("later", [1, MAX_RECEIPTS_PER_BATCH + 2])
 def test_a_debounce_ends_with_the_last_input(site, later):
     with store_down():
         site.submit(0, **DEBOUNCE)
@@ -624,7 +626,7 @@ from django.db import connection, transaction
 from buquet.contrib.django import submit_on_commit
 from buquet.contrib.django.outbox import backlog
 
-backlog.CLAIM_TAKEOVER_SECONDS = 0
+backlog.CLAIMED_ROW_TAKEOVER_SECONDS = 0
 
 def at(step):
     if step == STEP:
@@ -656,7 +658,7 @@ with connection.execute_wrapper(watch):
     ],
 )
 def test_a_kill_neither_loses_nor_repeats_a_task(site, steps, stored, monkeypatch):
-    monkeypatch.setattr(backlog, "CLAIM_TAKEOVER_SECONDS", 0)
+    monkeypatch.setattr(backlog, "CLAIMED_ROW_TAKEOVER_SECONDS", 0)
     for step in steps:  # the first strikes the caller, and the others a relay
         assert site.start(f"STEP = {step!r}{KILLED}").wait(120) == -signal.SIGKILL
         finish_tasks()

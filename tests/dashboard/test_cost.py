@@ -11,7 +11,7 @@ import pytest
 from buquet import PermanentError, Queue, StoreUnavailable, Worker
 from buquet.dashboard import Dashboard
 from buquet.dashboard.snapshot import REFRESH_SECONDS
-from buquet.dashboard.tasks import MAX_REQUESTS
+from buquet.dashboard.tasks import MAX_STORE_REQUESTS_PER_PAGE
 from buquet.store import MemoryStore
 from buquet.testing import FakeClock, FaultyStore
 from tests.cli.commands.test_workers import TASK, claim, record
@@ -111,13 +111,13 @@ def test_a_store_that_is_unavailable_is_asked_once_for_all(
 def test_a_search_for_what_is_rare_ends_and_says_so(
     browser: Browser, queue: Queue, store: FaultyStore
 ) -> None:
-    for _ in range(MAX_REQUESTS + 10):
+    for _ in range(MAX_STORE_REQUESTS_PER_PAGE + 10):
         queue.submit("mail")
     spent(store)
 
     page = browser.open("/queue/tasks?status=pending&error=never")
 
-    assert spent(store).total() <= MAX_REQUESTS
+    assert spent(store).total() <= MAX_STORE_REQUESTS_PER_PAGE
     assert "Nothing yet in the first 249 tasks. Search further" in page.text
     assert "No tasks match" not in page.text
 

@@ -228,8 +228,8 @@ def test_a_task_is_found_by_its_id(browser: Browser, queue: Queue) -> None:
 def test_what_takes_too_long_goes_on_with_another_click(
     browser: Browser, queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(changes, "CHUNK_SIZE", 2)
-    monkeypatch.setattr(changes, "TIME_LIMIT_SECONDS", 0.0)
+    monkeypatch.setattr(changes, "TASKS_PER_CHUNK", 2)
+    monkeypatch.setattr(changes, "MAX_BULK_CHANGE_SECONDS", 0.0)
     fail(queue, 1, 2, 3)
     form = [("which", "all"), ("do", "resubmit")]
 
@@ -343,8 +343,8 @@ def test_several_queues_are_shown_side_by_side(queue: Queue) -> None:
 @pytest.mark.parametrize("action", ["resubmit", "replay"])
 @pytest.mark.parametrize("which", ["all", "selected"])
 def test_continue_keeps_the_deadline_and_does_the_rest(browser, queue, monkeypatch, action, which):
-    monkeypatch.setattr(changes, "CHUNK_SIZE", 2)
-    monkeypatch.setattr(changes, "TIME_LIMIT_SECONDS", 0.0)
+    monkeypatch.setattr(changes, "TASKS_PER_CHUNK", 2)
+    monkeypatch.setattr(changes, "MAX_BULK_CHANGE_SECONDS", 0.0)
     ids = [("id", each) for each in fail(queue, 1, 2, 3)]
 
     first = browser.post("/queue/change", [("which", which), ("do", action), ("ttl", "1h"), *ids])

@@ -30,13 +30,13 @@ from buquet import (
     connect,
 )
 from buquet.cli.app import app
-from buquet.cli.settings import options_of
+from buquet.cli.settings import configurable_options
 from buquet.client.query.selection import Filters
 from buquet.client.schedules import ScheduleOptions
 from buquet.handlers.handler import HandlerOptions
 from buquet.handlers.options import Deadline, SubmitOptions
 from buquet.process.exporter import PROCESS_NUMBER_VARIABLE as METRICS
-from buquet.process.lifeline import DESCRIPTOR_VARIABLE as LIFELINE
+from buquet.process.lifeline import SOCKET_FD_ENV_VARIABLE as LIFELINE
 from buquet.process.service import SYS_PATH_VARIABLE
 from buquet.store.location import open_store
 from buquet.store.memory import MemoryStore
@@ -222,7 +222,7 @@ def test_no_block_is_in_a_language_that_no_test_reads(path: Path) -> None:
 def variables_of_options() -> Iterator[str]:
     """The variables that give defaults to options."""
     for path, command in [("", get_command(app)), *commands_of(get_command(app))]:
-        for name in options_of(command):
+        for name in configurable_options(command):
             yield re.sub("[ -]", "_", f"buquet {path} {name}".replace("  ", " ")).upper()
 
 

@@ -27,8 +27,8 @@ executor = ThreadPoolExecutor(1)
 
 if os.environ["LIMITS"] == "short":
     from buquet.process import exits, stderr
-    exits.EXIT_TIMEOUT_SECONDS = stderr.TIMEOUT_SECONDS = 0.3
-    exits.CLEANUP_SECONDS = 1
+    exits.EXIT_TIMEOUT_SECONDS = stderr.WRITE_TIMEOUT_SECONDS = 0.3
+    exits.CLEANUP_AFTER_GRACE_SECONDS = 1
 
 def hang():
     threading.Event().wait()

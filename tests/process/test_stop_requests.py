@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from buquet.process.lifeline import STOP, STOP_AT_ONCE, Lifeline
+from buquet.process.lifeline import STOP_AT_ONCE_MESSAGE, STOP_MESSAGE, Lifeline
 from buquet.process.stopping import StopRequests
 from buquet.testing import FakeClock
 
@@ -102,9 +102,9 @@ def test_a_stop_that_comes_by_signal_and_from_the_supervisor_is_one_request(
     requests.follow(lifeline.peer)  # type: ignore[attr-defined]
 
     requests.on_signal(signal.SIGTERM)
-    lifeline.send(STOP)
+    lifeline.send(STOP_MESSAGE)
     heard.after(1)
-    lifeline.send(STOP_AT_ONCE)
+    lifeline.send(STOP_AT_ONCE_MESSAGE)
 
     assert heard.after(2) == [1, 2]
 

@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 from buquet import Queue, RetryPolicy, TaskStatus
-from buquet.process.stopping import WAKE_SIGNAL, handling_signals
+from buquet.process.stopping import WAKE_MAIN_THREAD_SIGNAL, handling_signals
 from tests.process.test_running import read_until, start
 
 Cli = Callable[..., Any]
@@ -99,7 +99,7 @@ def test_waking_the_main_thread_is_no_request() -> None:
     requests: Any = SimpleNamespace(on_signal=numbers.put)
 
     with handling_signals(requests, on_main=woken.set):
-        signal.raise_signal(WAKE_SIGNAL)
+        signal.raise_signal(WAKE_MAIN_THREAD_SIGNAL)
         assert woken.wait(10)
         signal.raise_signal(signal.SIGHUP)
         assert numbers.get(timeout=10) == signal.SIGHUP

@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from buquet.process.exits import RESTART_REQUESTED, TASKS_LEFT
+from buquet.process.exits import BURST_LEFT_TASKS, RESTART_REQUESTED
 from buquet.process.lifeline import KEEPALIVE_MESSAGE, Lifeline
 from buquet.process.service import Service
 from buquet.process.supervisor import (
-    MAX_SILENT_POLLS,
+    MAX_POLLS_WITHOUT_MESSAGE,
     STABLE_UPTIME_SECONDS,
-    ProcessSlot,
+    SupervisedProcess,
     Supervisor,
     describe_exit,
 )
@@ -27,7 +27,7 @@ from buquet.testing import FakeClock
 from buquet.worker.health import HealthFile, copy_oldest_mtime, process_health_file
 
 
-def supervisor(**given: object) -> tuple[Supervisor, ProcessSlot]:
+def supervisor(**given: object) -> tuple[Supervisor, SupervisedProcess]:
     """A supervisor with a slot whose process has just been started."""
     made = Supervisor(Service(target="", processes=1, **given), lambda _: {}, FakeClock())  # type: ignore[arg-type]
     (slot,) = made._slots
@@ -36,7 +36,7 @@ def supervisor(**given: object) -> tuple[Supervisor, ProcessSlot]:
 
 
 def test_the_delay_grows_to_a_limit_and_starts_over_after_a_long_life() -> None:
-    slot, now = ProcessSlot(1), 1000.0
+    slot, now = SupervisedProcess(1), 1000.0
     delays = []
     for _ in range(9):
         slot.spawned_at = now
@@ -117,11 +117,11 @@ def test_a_burst_in_which_a_process_died_says_that_tasks_may_be_left() -> None:
 
     made._on_exit(slot, 0)
 
-    assert made.run() == TASKS_LEFT
+    assert made.run() == BURST_LEFT_TASKS
 
 
 @contextmanager
-def stubborn(slot: ProcessSlot) -> Iterator[Lifeline]:
+def stubborn(slot: SupervisedProcess) -> Iterator[Lifeline]:
     """Fill a slot with a process that does not end; yield its end of the lifeline."""
     slot.lifeline, theirs = (Lifeline(end) for end in socket.socketpair())
     code = "import signal; signal.signal(15, signal.SIG_IGN); print(flush=True); input()"
@@ -160,11 +160,11 @@ def test_a_process_that_does_not_end_in_time_is_killed(
             made._on_stop(count)
         if seconds:
             made.clock.advance(seconds=seconds - 0.1)  # type: ignore[attr-defined]
-            made._kill_if_late(slot)
+            made._kill_if_exit_overdue(slot)
             assert process.poll() is None
 
         made.clock.advance(seconds=0.1)  # type: ignore[attr-defined]
-        made._kill_if_late(slot)
+        made._kill_if_exit_overdue(slot)
 
         assert process.wait(10) == -signal.SIGKILL
 
@@ -175,16 +175,16 @@ def test_a_process_that_shows_no_sign_of_life_is_killed() -> None:
         process = slot.process
         assert process is not None
         made.clock.advance(days=1)  # type: ignore[attr-defined]
-        for _ in range(MAX_SILENT_POLLS - 1):
+        for _ in range(MAX_POLLS_WITHOUT_MESSAGE - 1):
             made._read_messages(slot)
         theirs.send(KEEPALIVE_MESSAGE)
-        for _ in range(MAX_SILENT_POLLS):
+        for _ in range(MAX_POLLS_WITHOUT_MESSAGE):
             made._read_messages(slot)
-            made._kill_if_late(slot)
+            made._kill_if_exit_overdue(slot)
         assert process.poll() is None
 
         made._read_messages(slot)
-        made._kill_if_late(slot)
+        made._kill_if_exit_overdue(slot)
 
         assert process.wait(10) == -signal.SIGKILL
 
@@ -198,7 +198,7 @@ def test_process_1_leaves_the_exit_code_of_its_own_process_unreaped(
     slot.process = subprocess.Popen(["sh", "-c", "exit 3"])
     os.waitid(os.P_PID, slot.process.pid, os.WEXITED | os.WNOWAIT)
 
-    made._reap_orphans()
+    made._reap_orphan_processes()
 
     assert slot.process.wait() == 3
 

@@ -10,7 +10,7 @@ from datetime import timedelta
 import pytest
 
 from buquet import Queue, Worker
-from buquet.cli.commands.doctor import examine
+from buquet.cli.commands.doctor import examine_queue
 from buquet.core.keys import DOORBELL
 from tests.integration.processes import await_true
 from tests.released.code import released_package
@@ -107,7 +107,7 @@ def test_a_new_worker_runs_the_task_of_a_0_3_producer_and_reports_the_missing_ri
             task = queue.wait(task_id.strip(), timeout=60)
             await_true(lambda: queue.workers()[0].unrung_at)
             (record,) = queue.workers()
-            levels = {each.check: each.level for each in examine(queue)}
+            levels = {each.check: each.level for each in examine_queue(queue)}
         finally:
             worker.stop()
         running.result(30)

@@ -1,6 +1,6 @@
 """The commands. Each is imported when it is first looked up, so that `buquet` starts quickly."""
 
-COMMANDS = {
+FUNCTION_PATH_BY_COMMAND = {
     "demo": "demo:demo",
     "submit": "submit:submit",
     "submit-many": "submit:submit_many",
@@ -40,5 +40,5 @@ COMMANDS = {
 }
 """The module and function of each command, in the order of the help."""
 
-GROUPS = {"config": "Show the configuration.", "schedule": "Manage recurring tasks."}
+HELP_BY_GROUP = {"config": "Show the configuration.", "schedule": "Manage recurring tasks."}
 """The help of each group of commands."""

@@ -12,7 +12,7 @@ from attrs import asdict, field, frozen
 
 from buquet.cli.options import DependsOn, ExpiresAt, TaskIds, TimingOptions, duration, flag, option
 from buquet.cli.output import lists, show
-from buquet.cli.selection import Selector, find_dependencies, find_ids
+from buquet.cli.selection import Selector, find_dependencies, resolve_ids
 from buquet.cli.session import Session
 from buquet.client.change.actions import ACTIONS
 from buquet.client.change.update import CancelReport, ChangeReport
@@ -24,7 +24,7 @@ from buquet.errors import BuquetError, InvalidOptions
 from buquet.process.exits import FAILED, INTERRUPTED
 from buquet.process.stopping import stop_on_signal
 
-CHUNK_SIZE = 250
+TASKS_PER_CHUNK = 250
 """How many tasks one call of `Queue.change_many` changes. Ctrl-C acts between these calls."""
 
 
@@ -175,7 +175,7 @@ class _BulkCommand:
 
     def _change_by_ids(self, queue: Queue, typed: list[str]) -> int:
         """Change and show the tasks whose ids were typed. Return the exit code."""
-        ids, errors = find_ids(queue, typed)
+        ids, errors = resolve_ids(queue, typed)
         report = queue.change_many(self.action, ids, dry_run=self.is_dry_run, **self.options)
         errors += report.errors.values()
         code = show.report_errors(errors, has_no_success=not report.changed)
@@ -191,7 +191,7 @@ class _BulkCommand:
         errors: list[BuquetError] = []
         left = len(ids)
         # A dry run stores nothing, so a chunk would not see the replays of earlier chunks.
-        size = max(left, 1) if self.is_dry_run and self.action == "replay" else CHUNK_SIZE
+        size = max(left, 1) if self.is_dry_run and self.action == "replay" else TASKS_PER_CHUNK
         with (
             stop_on_signal(queue.store.clock, INTERRUPTED) as stop,
             show.progress(len(ids)) as advance,

@@ -10,7 +10,7 @@ import typer
 from buquet.cli.output import show
 from buquet.cli.output.tables import show_columns
 from buquet.cli.session import Session
-from buquet.cli.settings import config_file_of, options_of, source_of
+from buquet.cli.settings import config_file_of, configurable_options, parameter_source
 from buquet.core import texts
 from buquet.process.exits import FAILED
 
@@ -20,7 +20,7 @@ def show_config(session: Session) -> None:
 
     Example: buquet config show
     """
-    rows = list(_configured_options(session.program))
+    rows = list(_configured_options(session.root_context))
     if session.as_json:
         show.say_json([dict(zip(("name", "value", "from"), row, strict=True)) for row in rows])
         return
@@ -37,7 +37,7 @@ def show_path(session: Session) -> None:
 
     Example: buquet config path
     """
-    path = config_file_of(session.program).path
+    path = config_file_of(session.root_context).path
     if path is None:
         session.print_result({"path": None})
         show.note(
@@ -57,16 +57,16 @@ def _configured_options(
 ) -> Iterator[tuple[str, Any, str]]:
     """Yield the name, value and source of each option that is set, subcommands included."""
     settings = config_file_of(context)
-    for name, option in options_of(context.command).items():
+    for name, option in configurable_options(context.command).items():
         key = ".".join([*names, name])
-        match source_of(context, option.name):
+        match parameter_source(context, option.name):
             case "COMMANDLINE":
                 yield key, context.params[option.name], "the command line"
             case "ENVIRONMENT":
                 yield key, option.resolve_envvar_value(context), option.envvar
             case "DEFAULT_MAP":
                 setting = settings.options[*names, option.name]
-                yield key, setting.value, f"{settings.path}: {setting.place}"
+                yield key, setting.value, f"{settings.path}: {setting.dotted_key}"
     for name, command in getattr(context.command, "commands", {}).items():
         below = command.make_context(name, [], parent=context, resilient_parsing=True)
         yield from _configured_options(below, (*names, name))

@@ -20,7 +20,7 @@ from attrs import evolve
 
 from buquet.cli.options import flag, number, option
 from buquet.cli.output import show
-from buquet.cli.session import Session, warn_if_missing
+from buquet.cli.session import Session, warn_if_store_has_no_queue
 from buquet.client.queue import Queue
 from buquet.clock import SystemClock
 from buquet.errors import ConfigurationError, StoreError
@@ -109,7 +109,7 @@ def _open_queues(session: Session, urls: Sequence[str | None]) -> Iterator[dict[
             )
             queue = stack.enter_context(opener)
             with suppress(StoreError):  # its pages report a store that is down
-                warn_if_missing(queue.store)
+                warn_if_store_has_no_queue(queue.store)
             name = _queue_name(queue)
             queues[name if name not in queues else f"{name}-{len(queues) + 1}"] = queue
         yield queues

@@ -99,7 +99,7 @@ SCENES = (
     ),
 )
 
-TIME_LIMIT_SECONDS = 30.0
+MAX_DEMO_SECONDS = 30.0
 POLL_SECONDS = 0.2
 
 
@@ -195,7 +195,7 @@ def _run_scenes(queue: Queue, update: Callable[[_DemoState], None]) -> _DemoStat
             snapshot = _DemoState(list(queue.list()), queue.now(), clock.monotonic() - begun)
             update(snapshot)
             is_over = all(task.status.is_final for task in snapshot.tasks)
-            if is_over or snapshot.seconds > TIME_LIMIT_SECONDS:
+            if is_over or snapshot.seconds > MAX_DEMO_SECONDS:
                 return snapshot
             clock.event().wait(POLL_SECONDS)
     finally:
@@ -220,7 +220,7 @@ def _progress_display() -> Iterator[Callable[[_DemoState], None]]:
         for scene in SCENES:
             if (statuses := snapshot.status_counts(scene)) != printed.get(scene.task_type):
                 printed[scene.task_type] = statuses
-                state = _scene_status(snapshot, scene).plain
+                state = _scene_status_text(snapshot, scene).plain
                 show.say(f"{snapshot.seconds:4.1f} s  {scene.title:<14}  {scene.caption}: {state}")
 
     if console := show.terminal():
@@ -236,14 +236,14 @@ def _scene_table(snapshot: _DemoState) -> Table:
     table.add_column("WHAT THEY SHOW", no_wrap=True, min_width=38)
     table.add_column(f"AFTER {snapshot.seconds:.1f} s", no_wrap=True)
     for scene in SCENES:
-        table.add_row(scene.title, scene.caption, _scene_status(snapshot, scene))
+        table.add_row(scene.title, scene.caption, _scene_status_text(snapshot, scene))
     return table
 
 
-def _scene_status(snapshot: _DemoState, scene: Scene) -> Text:
+def _scene_status_text(snapshot: _DemoState, scene: Scene) -> Text:
     statuses = snapshot.status_counts(scene)
     if scene.count == 1 and statuses[TaskStatus.PENDING]:
-        return _pending_status(snapshot.first_task(scene.task_type), snapshot.now)
+        return _pending_status_text(snapshot.first_task(scene.task_type), snapshot.now)
     if scene.count > 1 and any(not status.is_final for status in statuses):
         return Text(f"{statuses[scene.final_status]} of {scene.count} {scene.final_status}", "cyan")
     parts = [
@@ -253,7 +253,7 @@ def _scene_status(snapshot: _DemoState, scene: Scene) -> Text:
     return Text(", ").join(parts)
 
 
-def _pending_status(task: Task, now: datetime) -> Text:
+def _pending_status_text(task: Task, now: datetime) -> Text:
     text = show.status(task.status)
     if task.available_at > now:
         event = f"retry {task.retry_count}" if task.retry_count else "due"

@@ -31,13 +31,13 @@ from buquet.errors import BuquetError
 from buquet.process.exits import FAILED
 from buquet.version import VERSION
 
-OVERDUE_AFTER = timedelta(minutes=5)
+TASK_OVERDUE_AFTER = timedelta(minutes=5)
 """`doctor` warns about tasks that have been due for longer than this."""
 
 MAX_ENTRIES_CHECKED = 50
 """How many index entries are compared with their batches, oldest first."""
 
-MISSED_RING_WINDOW = timedelta(days=1)
+MISSED_RING_LOOKBACK = timedelta(days=1)
 """How far back `doctor` looks for tasks whose producer did not ring the doorbell."""
 
 _LEVEL_STYLES = {Level.OK: "green", Level.WARN: "yellow", Level.FAIL: "bold red"}
@@ -55,7 +55,7 @@ def doctor(session: Session) -> None:
     with session.queue(is_new=True) as queue:
         site = session.site
         site_findings = site.checks() if site and site.queue is queue else ()
-        for finding in chain(examine(queue), starmap(ok_or_problem, site_findings)):
+        for finding in chain(examine_queue(queue), starmap(ok_or_problem, site_findings)):
             found.append(finding)
             if not session.as_json:
                 _show_finding(finding)
@@ -73,11 +73,11 @@ def _show_finding(finding: Finding) -> None:
         show.say_fields(finding.level, finding.check, texts.clean(finding.text))
 
 
-def examine(queue: Queue) -> Iterator[Finding]:
+def examine_queue(queue: Queue) -> Iterator[Finding]:
     """Check the store and, if it works, its contents."""
     checks = {
         "workers": _check_workers,
-        "handlers": _check_unserved_types,
+        "handlers": _check_types_without_worker,
         "due tasks": _check_overdue_tasks,
         "doorbell": _check_doorbell,
         "index": _check_index,
@@ -114,12 +114,12 @@ def _check_workers(queue: Queue) -> Iterator[Finding]:
         yield ok_or_problem("versions", fault, "")
 
 
-def _served_types(queue: Queue) -> set[str]:
+def _types_with_live_workers(queue: Queue) -> set[str]:
     return {task_type for each in live_workers(queue) for task_type in each.task_types}
 
 
-def _check_unserved_types(queue: Queue) -> Iterator[Finding]:
-    if served := _served_types(queue):
+def _check_types_without_worker(queue: Queue) -> Iterator[Finding]:
+    if served := _types_with_live_workers(queue):
         unserved = ", ".join(sorted(queue.stats().unfinished.keys() - served))
         fault = f"No running worker handles {unserved}. Start one that does."
         fine = "Every waiting task has a handler."
@@ -136,7 +136,7 @@ def _check_overdue_tasks(queue: Queue) -> Iterator[Finding]:
         f"The oldest task, of type {task_type}, has been due since {texts.when(oldest, now)}. "
         "Start more workers that handle it."
     )
-    is_late = now - oldest > OVERDUE_AFTER
+    is_late = now - oldest > TASK_OVERDUE_AFTER
     yield ok_or_problem("due tasks", fault if is_late else "", "No task is long overdue.")
     if (late := total_late(found)).notice:
         yield ok_or_problem("deadlines", f"{late.notice} {late.advice('buquet sweep')}", "")
@@ -144,7 +144,7 @@ def _check_overdue_tasks(queue: Queue) -> Iterator[Finding]:
 
 def _check_doorbell(queue: Queue) -> Iterator[Finding]:
     now = queue.now()
-    unrung_at = queue.inspector.last_missed_ring_at((now - MISSED_RING_WINDOW).timestamp())
+    unrung_at = queue.inspector.last_missed_ring_at((now - MISSED_RING_LOOKBACK).timestamp())
     if unrung_at is None:
         return
     written = datetime.fromtimestamp(min(unrung_at, now.timestamp()), UTC)
@@ -176,7 +176,7 @@ def _check_schedules(queue: Queue) -> Iterator[Finding]:
     now, schedules = queue.now(), list(queue.schedules)
     if not schedules:
         return
-    faults, served = [], _served_types(queue)
+    faults, served = [], _types_with_live_workers(queue)
     if dropped := undeclared_schedules(queue, schedules):
         faults.append(describe_undeclared(dropped))
     unserved = [

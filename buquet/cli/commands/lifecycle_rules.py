@@ -19,7 +19,7 @@ FINISHED_TASK_PREFIXES = (keys.BATCHES, keys.PAYLOADS, keys.ENDED)
 """The key prefixes that hold the data of finished tasks. A lifecycle rule that deletes objects
 under one of them must do so under all, at the same age."""
 
-PERMANENT_PREFIXES = (keys.SCHEDULES, keys.CONTROL, MISSING_KEY)
+NEVER_EXPIRE_PREFIXES = (keys.SCHEDULES, keys.CONTROL, MISSING_KEY)
 """The keys that must never expire."""
 
 PREFIXES_WITH_DELETES = (keys.READY, *FINISHED_TASK_PREFIXES)
@@ -39,7 +39,7 @@ class LifecycleRules:
     rules: tuple[Rule, ...]
     prefix: str
 
-    def failures(self) -> Iterator[str]:
+    def failure_messages(self) -> Iterator[str]:
         """Yield a message for each rule that can keep tasks from ever starting."""
         if names := _rule_names(self._rules_affecting([keys.READY], _expires_objects)):
             yield f"A rule deletes tasks that have not started: {names}. Limit it to other keys."
@@ -50,8 +50,8 @@ class LifecycleRules:
 
         Rules that keep tasks from starting are more serious: `failures` reports those.
         """
-        yield from self._archiving_warnings([*PREFIXES_WITH_WRITES, *PERMANENT_PREFIXES])
-        for place in PERMANENT_PREFIXES:
+        yield from self._archiving_warnings([*PREFIXES_WITH_WRITES, *NEVER_EXPIRE_PREFIXES])
+        for place in NEVER_EXPIRE_PREFIXES:
             if names := _rule_names(self._rules_affecting([place], _expires_objects)):
                 yield f"A rule deletes {place}, which must stay: {names}. Limit it to other keys."
         ages = {place: self._expiry_days(place) for place in FINISHED_TASK_PREFIXES}
@@ -97,7 +97,7 @@ class LifecycleRules:
             rule
             for rule in self.rules
             if has_action(rule)
-            and _conditions(rule).get("ObjectSizeGreaterThan", 0) < LARGEST_OBJECT_BYTES
+            and _filter_conditions(rule).get("ObjectSizeGreaterThan", 0) < LARGEST_OBJECT_BYTES
             and (own := _rule_prefix(rule)) is not None
             and any(start.startswith(own) or own.startswith(start) for start in starts)
         ]
@@ -113,7 +113,7 @@ def _rule_names(rules: Iterable[Rule]) -> str:
     return ", ".join(str(rule.get("ID", "unnamed")) for rule in rules)
 
 
-def _conditions(rule: Rule) -> Any:
+def _filter_conditions(rule: Rule) -> Any:
     terms = rule.get("Filter") or {}
     return terms.get("And", terms)
 
@@ -123,14 +123,14 @@ def _rule_prefix(rule: Rule) -> str | None:
 
     buquet tags no objects, so such a rule never affects a queue.
     """
-    terms = _conditions(rule)
+    terms = _filter_conditions(rule)
     if terms.get("Tag") or terms.get("Tags"):
         return None
     return str(terms.get("Prefix", rule.get("Prefix", "")))
 
 
 def _filters_by_size(rule: Rule) -> bool:
-    return any(map(_conditions(rule).get, ("ObjectSizeGreaterThan", "ObjectSizeLessThan")))
+    return any(map(_filter_conditions(rule).get, ("ObjectSizeGreaterThan", "ObjectSizeLessThan")))
 
 
 def _expires_objects(rule: Rule) -> bool:

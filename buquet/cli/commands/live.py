@@ -23,7 +23,7 @@ from buquet.cli.commands.workers import append_if_room, running_task_line
 from buquet.cli.options import QueueNames, split_names
 from buquet.cli.output import show
 from buquet.cli.output.tables import status_cell, truncate, truncate_middle
-from buquet.cli.selection import Selector, find_ids, select, warn_about_unknown_queues
+from buquet.cli.selection import Selector, resolve_ids, select, warn_about_unknown_queues
 from buquet.cli.session import Session
 from buquet.client.query.selection import QueueFilter, Selection
 from buquet.client.query.stats import ended_per_minute, possible_task_types, total_late
@@ -47,13 +47,13 @@ REQUESTS_PER_MINUTE = 120
 MAX_REMEMBERED_TASKS = 100_000
 """For how many tasks `tail` remembers what it has shown. Others' changes may be shown twice."""
 
-BATCHES_READ_BEFORE_SHOWING = 20
+BATCHES_PER_OUTPUT_CHUNK = 20
 """How many changed batches are read before their changes are sorted and shown."""
 
 POLL_OVERLAP = timedelta(seconds=2)
 """How much consecutive polls overlap, since stores round modification times to seconds."""
 
-_EVENT_WIDTH = 20
+_EVENT_COLUMN_WIDTH = 20
 _MIN_WIDTH_FOR_EVENTS = 110
 
 
@@ -89,7 +89,7 @@ class ChangeFeed:
     since: datetime
     task_ids: tuple[str, ...] = ()
     """The tasks to follow; empty for all."""
-    _shown_versions: dict[str, int] = field(factory=dict, init=False)
+    _shown_version_by_task: dict[str, int] = field(factory=dict, init=False)
     """The last version of each task that has been shown."""
 
     def __iter__(self) -> Iterator[tuple[Task, Revision]]:
@@ -98,13 +98,13 @@ class ChangeFeed:
         while True:
             begun = self.queue.now()
             batch_ids = iter(self._changed_batches(earliest - POLL_OVERLAP))
-            while some := list(islice(batch_ids, BATCHES_READ_BEFORE_SHOWING)):
+            while some := list(islice(batch_ids, BATCHES_PER_OUTPUT_CHUNK)):
                 tasks = (task for batch_id in some for task in self._read_tasks(batch_id))
                 new = [(task, each) for task in tasks for each in self._new_revisions(task)]
                 yield from sorted(new, key=lambda change: change[1].at)
             earliest = begun
-            if len(self._shown_versions) > MAX_REMEMBERED_TASKS:
-                self._shown_versions.clear()
+            if len(self._shown_version_by_task) > MAX_REMEMBERED_TASKS:
+                self._shown_version_by_task.clear()
                 self.since = earliest
             if self.budget.pause(POLL_SECONDS):
                 return
@@ -131,8 +131,8 @@ class ChangeFeed:
         return batch.tasks if batch else ()
 
     def _new_revisions(self, task: Task) -> Iterator[Revision]:
-        shown_version = self._shown_versions.get(task.id, 0)
-        self._shown_versions[task.id] = task.version
+        shown_version = self._shown_version_by_task.get(task.id, 0)
+        self._shown_version_by_task[task.id] = task.version
         if self.task_ids and task.id not in self.task_ids:
             return
         for revision in task.history:
@@ -154,7 +154,7 @@ def tail(session: Session, *, selector: Selector) -> None:
     with stop_on_signal(clock, DONE) as stop:
         budget = RequestBudget(clock, stop.wait)
         with session.queue(on_request=budget.spend) as queue:
-            ids, errors = find_ids(queue, selector.task_ids or ())
+            ids, errors = resolve_ids(queue, selector.task_ids or ())
             code = show.report_errors(errors, has_no_success=not ids)
             if selector.task_ids and not ids:
                 raise typer.Exit(code)
@@ -184,7 +184,7 @@ def _change_row(task: Task, revision: Revision, width: int) -> Text:
     row = Text(f"{revision.at:%H:%M:%S}  {texts.clean(task.id)}  ")
     row.append(status_cell(revision.status))
     if width >= _MIN_WIDTH_FOR_EVENTS:
-        row.append(f"  {set_cell_size(texts.clean(revision.event), _EVENT_WIDTH)}")
+        row.append(f"  {set_cell_size(texts.clean(revision.event), _EVENT_COLUMN_WIDTH)}")
     return row.append(f"  {truncate_middle(texts.clean(task.name), width - len(row.plain) - 2)}")
 
 
@@ -194,7 +194,7 @@ def _change_row(task: Task, revision: Revision, width: int) -> Text:
 ENDED_TASKS_WINDOW_MINUTES = 5
 """How far back `top` counts ended tasks."""
 
-_COUNTED_STATUSES = ("completed", "failed", "expired")
+_ENDED_STATUSES_IN_TOP = ("completed", "failed", "expired")
 
 
 def top(session: Session, *, queue_name: QueueNames = None) -> None:
@@ -235,11 +235,11 @@ def _screen_lines(queue: Queue, width: int, names: tuple[str, ...] | None = None
     only = QueueFilter(names, queue.inspector.queue_by_type(workers)) if names else None
     found = queue.inspector.stats(workers, only)
     lately = ended_per_minute(workers, now, minutes=ENDED_TASKS_WINDOW_MINUTES)
-    sums = {name: sum(getattr(each, name) for each in lately) for name in _COUNTED_STATUSES}
+    sums = {name: sum(getattr(each, name) for each in lately) for name in _ENDED_STATUSES_IN_TOP}
     ended = ", ".join(f"{number:,} {name}" for name, number in sums.items())
     head = [
         (f"{url_of(queue.store)}  {texts.absolute(now)}  q: quit", "dim"),
-        (stats.headline(found), ""),
+        (stats.worker_summary_line(found), ""),
         (f"last {ENDED_TASKS_WINDOW_MINUTES} minutes: {ended}", ""),
         (f"  as live workers report{' for all queues' if names else ''}", "dim"),
     ]
@@ -262,13 +262,13 @@ def _screen_lines(queue: Queue, width: int, names: tuple[str, ...] | None = None
         *(Text(truncate(texts.clean(text), width), style) for text, style in head),
         Text(),
         *stats.table_lines(found, now, width),
-        *stats.limit_lines(found, width),
+        *stats.shared_limit_lines(found, width),
         Text(),
-        *_running_lines(running, width),
+        *_running_task_lines(running, width),
     ]
 
 
-def _running_lines(tasks: Iterable[tuple[str, WorkerRecord]], width: int) -> Iterator[Text]:
+def _running_task_lines(tasks: Iterable[tuple[str, WorkerRecord]], width: int) -> Iterator[Text]:
     """Yield a line for each running task and its worker. Tasks that report progress come first."""
     for task_id, record in sorted(tasks, key=lambda each: each[0] not in each[1].progress):
         line = append_if_room(

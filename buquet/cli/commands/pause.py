@@ -10,7 +10,7 @@ import typer
 
 from buquet.cli.options import QueueNames, split_names
 from buquet.cli.output import show
-from buquet.cli.selection import load_queue_names
+from buquet.cli.selection import import_app_for_queue_names
 from buquet.cli.session import Session
 from buquet.client.query.stats import old_workers_warning
 from buquet.client.queue import Queue
@@ -39,7 +39,7 @@ def pause(session: Session, *, task_type: TaskType = None, queue_name: QueueName
         served = {name for each in alive for name in each.task_types}
         queues = queue.inspector.queue_by_type(alive)
         is_unknown = {task_type, *(names or ())} - {None, ALL_TASK_TYPES, *served, *queues.values()}
-        if is_unknown and load_queue_names(session, queue):
+        if is_unknown and import_app_for_queue_names(session, queue):
             queues = queue.inspector.queue_by_type(alive)
         found = queue.inspector.stats(workers)
         waiting = {*found.unfinished, *(each.name for each in found.by_name)}
@@ -73,7 +73,11 @@ def resume(session: Session, *, task_type: TaskType = None, queue_name: QueueNam
         paused = queue.paused()
         queue.resume(task_type, queue_name=names)
         ends_all = task_type is None and names is None
-        left = [] if ends_all else _remaining_pauses(queue, paused.keys() - asked, task_type, names)
+        left = (
+            []
+            if ends_all
+            else _pauses_left_after_resume(queue, paused.keys() - asked, task_type, names)
+        )
     if ended := asked if ends_all and paused else [key for key in asked if key in paused]:
         _print_result(session, "resumed", ended)
     elif session.as_json:
@@ -85,7 +89,7 @@ def resume(session: Session, *, task_type: TaskType = None, queue_name: QueueNam
         show.warn(f"{key} is still paused. To end that, run: buquet resume {argument}")
 
 
-def _remaining_pauses(
+def _pauses_left_after_resume(
     queue: Queue, paused: Collection[str], task_type: str | None, names: Sequence[str] | None
 ) -> list[str]:
     """Return the pauses that still hold back a task type or named queues after `resume`.

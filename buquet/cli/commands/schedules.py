@@ -175,7 +175,7 @@ def delete(session: Session, *, name: ScheduleName) -> None:
 def sync(
     session: Session,
     *,
-    target: options.WorkerTarget = None,
+    target: options.WorkerPathArgument = None,
     prune: Annotated[
         bool, options.flag("--prune", "Delete schedules that are no longer declared.")
     ] = False,
@@ -186,7 +186,7 @@ def sync(
 
     Example: buquet schedule sync app.tasks:worker
     """
-    file = config_file_of(session.program)
+    file = config_file_of(session.root_context)
     in_file: list[OwnerAndSchedules] = []
     if file.path is not None:
         in_file.append(
@@ -194,15 +194,15 @@ def sync(
         )
     if in_file and (file.schedules or prune) and not (target or session.app):
         with session.queue(is_new=True) as queue:
-            _save_all(session, queue, in_file, prune=prune)
+            _sync_and_report(session, queue, in_file, prune=prune)
         return
-    session.export()
+    session.set_environment()
     with stdout.reserved_for_json(session.as_json):
         worker = load_worker(session.worker(target))
-    _save_all(session, worker.queue, [*in_file, *worker.declarations()], prune=prune)
+    _sync_and_report(session, worker.queue, [*in_file, *worker.declarations()], prune=prune)
 
 
-def _save_all(
+def _sync_and_report(
     session: Session, queue: Queue, given: list[OwnerAndSchedules], *, prune: bool
 ) -> None:
     report = sync_schedules(queue, given, prune=prune)

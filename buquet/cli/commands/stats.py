@@ -30,7 +30,7 @@ _HEADER = ("TYPE", *_UNFINISHED_HEADINGS, *(each.upper() for each in _ENDED_STAT
 _SHORT_HEADINGS = {"SCHEDULED": "SCHED", "CANCELLED": "CANCEL"}
 _MIN_NAME_WIDTH = 20
 """If the column of task names would be narrower than this, other headings are abbreviated."""
-_NUMBER_STYLES = (
+_NUMBER_COLUMN_STYLES = (
     *[""] * 7,
     *(show.STATUS_STYLES[each] for each in (TaskStatus.RUNNING, *_ENDED_STATUSES)),
 )
@@ -96,18 +96,18 @@ def show_stats(found: Stats, now: datetime) -> None:
     """Show the counts of a queue: as a table on a terminal, else one number per line."""
     console = show.terminal()
     if console is None:
-        for row in _rows_for_pipe(found):
+        for row in _tab_separated_rows(found):
             show.say_fields(*row)
         if found.is_estimate:
             show.note("The counts of unfinished tasks are estimates.")
         show.print_late_tasks_notice(total_late(found))
         return
-    console.print(headline(found))
+    console.print(worker_summary_line(found))
     print_pause_notice(found.paused)
     if lines := list(table_lines(found, now, console.width)):
         console.print(*lines, sep="\n")
         console.print(Text(_LEGEND, "dim"))
-        for line in limit_lines(found, console.width):
+        for line in shared_limit_lines(found, console.width):
             console.print(line)
         if found.unserved:
             show.note(no_handler_notice(found))
@@ -118,7 +118,7 @@ def show_stats(found: Stats, now: datetime) -> None:
         )
 
 
-def headline(found: Stats) -> str:
+def worker_summary_line(found: Stats) -> str:
     """Return a line with the numbers of workers and running tasks."""
     workers, tasks = texts.count(found.workers, "worker"), texts.count(found.running, "task")
     about = "about " if found.is_estimate and found.workers else ""
@@ -140,7 +140,7 @@ def print_pause_notice(paused: Collection[str]) -> None:
         show.note(f"Paused: {what}. Workers skip these tasks until you run `{command}`.")
 
 
-def _rows_for_pipe(found: Stats) -> Iterator[tuple[str, str, int]]:
+def _tab_separated_rows(found: Stats) -> Iterator[tuple[str, str, int]]:
     yield "workers", "-", found.workers
     for task_type in found.paused:
         yield "paused", texts.clean(task_type), 1
@@ -183,7 +183,7 @@ def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
         if not fits:
             yield Text(truncate_middle(row[0], width), "bold" if is_bold else "")
         line = Text(set_cell_size(name if fits else "", first), "bold" if is_bold else "")
-        for text, each, style in zip(row[1:], widths, _NUMBER_STYLES, strict=True):
+        for text, each, style in zip(row[1:], widths, _NUMBER_COLUMN_STYLES, strict=True):
             if each:
                 line.append(f"  {text:>{each}}", "" if row is rows[0] else style)
         yield line
@@ -235,7 +235,7 @@ def _shortened_name(name: str, width: int) -> str:
     return truncate_middle(name, width) if function + len("  ..") <= width else ""
 
 
-def limit_lines(found: Stats, width: int) -> Iterator[Text]:
+def shared_limit_lines(found: Stats, width: int) -> Iterator[Text]:
     """Yield a line for each shared limit in use, and one for the workers that hold its slots."""
     for each in found.limits:
         ready = f"{found.marked(each.ready, TaskStatus.PENDING)} ready"

@@ -31,7 +31,7 @@ from buquet.store.sqlite.library import has_wal_reset_bug, require_version
 MAX_CLOCK_OFFSET = timedelta(seconds=5)
 """`doctor` warns if the local clock differs from the store's by more than this."""
 
-LARGE_FILE_BYTES = 10 * 2**30
+SQLITE_SIZE_WARNING_BYTES = 10 * 2**30
 """`doctor` warns about a SQLite file that holds more bytes than this."""
 
 _SQLITE_HEADER_WAL_VERSION = 2
@@ -80,10 +80,10 @@ def examine_store(store: Store) -> Iterator[Finding]:
         setup = _check_sqlite_file(store)
     elif isinstance(store, S3Store):
         setup = chain(_check_clock(store), _check_permissions(store), _check_bucket_settings(store))
-    return chain_unless_failed(setup, _check_features(store))
+    return chain_unless_failed(setup, _check_required_features(store))
 
 
-def _check_features(store: Store) -> Iterator[Finding]:
+def _check_required_features(store: Store) -> Iterator[Finding]:
     check_store(store)
     yield Finding(Level.OK, "conditional writes", "The store supports them.")
     if isinstance(store, S3Store):
@@ -125,7 +125,7 @@ def _check_sqlite_file(store: SqliteStore) -> Iterator[Finding]:
     # Pruning does not shrink the file, but SQLite reuses the free pages that its header counts.
     free = int.from_bytes(header[16:18]) * int.from_bytes(header[36:40])
     fault = f"{text} Delete old tasks, so that their space is reused: buquet prune --older-than 30d"
-    yield ok_or_problem("file", fault if size - free > LARGE_FILE_BYTES else "", text)
+    yield ok_or_problem("file", fault if size - free > SQLITE_SIZE_WARNING_BYTES else "", text)
     may_write = os.access(path.parent, os.W_OK | os.X_OK) and os.access(path, os.W_OK)
     fault = (
         f"This user needs write permission for both the file and {str(path.parent)!r}. Grant it."
@@ -192,7 +192,7 @@ def _check_bucket_settings(store: S3Store) -> Iterator[Finding]:
         fault = _bucket_versioning_warning(found.versioning, rules)
         yield ok_or_problem("versions", fault, "No old versions or delete markers pile up.")
     if rules is not None:
-        failures = " ".join(rules.failures())
+        failures = " ".join(rules.failure_messages())
         fault = failures or " ".join(rules.warnings())
         level = Level.FAIL if failures else Level.WARN
         yield ok_or_problem("lifecycle", fault, "No rule harms this queue.", level)

@@ -25,7 +25,7 @@ from buquet.handlers.options import SubmitOptions
 from buquet.process.exits import INTERRUPTED, NOT_ALLOWED
 from buquet.process.stopping import stop_on_signal
 
-CHUNK_SIZE = 1000
+LINES_PER_CHUNK = 1000
 """How many lines one call of `Queue.submit_many` submits. Ctrl-C acts between these calls."""
 
 
@@ -110,20 +110,20 @@ def submit_many(
 
 MAX_ERRORS_SHOWN = 10
 
-_OPTIONAL_FIELDS: dict[str, tuple[str, Callable[[str], Any]]] = {
+_KEYWORD_AND_PARSER_BY_FIELD: dict[str, tuple[str, Callable[[str], Any]]] = {
     "key": ("idempotency_key", str),
     "ttl": ("ttl", options.parse_duration_option),
     "expires_at": ("expires_at", options.parse_time_option),
     "delay": ("delay", options.parse_duration_option),
     "schedule_at": ("schedule_at", options.parse_time_option),
-    "priority": ("priority", options.integer(-100, 100)),
-    "max_retries": ("max_retries", options.integer(0, 1_000_000)),
+    "priority": ("priority", options.integer_parser(-100, 100)),
+    "max_retries": ("max_retries", options.integer_parser(0, 1_000_000)),
     "timeout": ("timeout_seconds", options.parse_seconds),
     "on_dependency_failure": ("on_dependency_failure", str),
 }
 """The optional fields of a line, each with its keyword for `Queue.submit` and its parser."""
 
-_ALL_FIELDS = ("type", "input", "depends_on", *_OPTIONAL_FIELDS)
+_VALID_LINE_FIELDS = ("type", "input", "depends_on", *_KEYWORD_AND_PARSER_BY_FIELD)
 
 _TASK_INDEX_IN_ERROR = re.compile(r"^tasks\[0\](\.|: )")
 """Matches the `tasks[0]` with which `Queue.submit_many` starts an error message."""
@@ -154,7 +154,7 @@ class _TaskFile:
         for number, line in self._numbered_lines():
             lines[number] = line
             size += len(line)
-            if len(lines) == CHUNK_SIZE or size > MAX_BUFFERED_BYTES:
+            if len(lines) == LINES_PER_CHUNK or size > MAX_BUFFERED_BYTES:
                 yield self._parse_chunk(lines)
                 lines, size = {}, 0
         if lines:
@@ -215,9 +215,9 @@ class _TaskFile:
         first, last = min(tasks), max(tasks)
         with stop_on_signal(self.queue.store.clock, INTERRUPTED) as stop:
             try:
-                self._record_stored(self.queue.submit_many(tasks.values()))
+                self._record_and_print_ids(self.queue.submit_many(tasks.values()))
             except errors.SubmitManyError as error:
-                self._record_stored(error.stored)
+                self._record_and_print_ids(error.stored)
                 show.error(
                     f"Stored {len(error.stored):,} of {self.unit}s {first:,} to {last:,}. "
                     "Lines with a key can safely be submitted again."
@@ -230,7 +230,7 @@ class _TaskFile:
             show.note(f"Stored {self.unit}s up to {last:,}, and none after that.")
             raise typer.Exit(INTERRUPTED)
 
-    def _record_stored(self, tasks: Sequence[Task]) -> None:
+    def _record_and_print_ids(self, tasks: Sequence[Task]) -> None:
         ids = [task.id for task in tasks]
         self.stored_ids += ids
         if not self.session.as_json and show.terminal() is None:
@@ -255,14 +255,16 @@ def _parse_task(given: Any, find: Callable[[str], str]) -> Call:
         raise InvalidOptions('not an object with a "type"')
     found: dict[str, Any] = {}
     for name, value in given.items():
-        if name in _OPTIONAL_FIELDS and value is not None:
-            option, parse = _OPTIONAL_FIELDS[name]
+        if name in _KEYWORD_AND_PARSER_BY_FIELD and value is not None:
+            option, parse = _KEYWORD_AND_PARSER_BY_FIELD[name]
             try:
                 found[option] = parse(str(value))
             except typer.BadParameter as error:
                 raise InvalidOptions(f"{name}: {error.message}") from error
-        elif name not in _ALL_FIELDS:
-            raise InvalidOptions(f"unknown field {name!r}; valid fields: {', '.join(_ALL_FIELDS)}")
+        elif name not in _VALID_LINE_FIELDS:
+            raise InvalidOptions(
+                f"unknown field {name!r}; valid fields: {', '.join(_VALID_LINE_FIELDS)}"
+            )
     if (ids := given.get("depends_on")) is not None:
         found["depends_on"] = [
             find(str(each)) for each in (ids if isinstance(ids, list) else [ids])

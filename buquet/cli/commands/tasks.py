@@ -17,7 +17,7 @@ from buquet.cli.commands.stats import live_workers, print_pause_notice
 from buquet.cli.options import TaskIds, choice, duration, flag, option
 from buquet.cli.output import lists, show, tables
 from buquet.cli.output.lists import Layout, parse_fields
-from buquet.cli.selection import Selector, find_ids
+from buquet.cli.selection import Selector, resolve_ids
 from buquet.cli.session import Session
 from buquet.client.query.inspector import expand_batch_prefix_to_task_id
 from buquet.client.query.listing import (
@@ -37,7 +37,7 @@ from buquet.errors import InvalidOptions, TaskNotFound, WaitTimeout
 from buquet.process import stdout
 from buquet.process.exits import DONE, FAILED
 
-DEFAULT_LIMIT = 50
+DEFAULT_LIST_LIMIT = 50
 
 TaskId = Annotated[
     str, typer.Argument(metavar="ID", help="The id of a task, or at least its first 4 digits.")
@@ -59,7 +59,9 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
             is_one = len(task_ids) == 1 and task_ids != ["-"]
             show.say_json(documents[0] if is_one else documents)
         paused = cache(queue.paused)
-        load_queue_names = cache(partial(selection.load_queue_names, session, queue))
+        import_app_for_queue_names = cache(
+            partial(selection.import_app_for_queue_names, session, queue)
+        )
         for number, task in enumerate(() if session.as_json else tasks):
             if number:
                 show.say()
@@ -67,7 +69,11 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
             if task.status is TaskStatus.PENDING:
                 queues = queue.inspector.queue_by_type(alive())
                 may_be_paused = any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused())
-                if may_be_paused and not queue_of(task.task_type, queues) and load_queue_names():
+                if (
+                    may_be_paused
+                    and not queue_of(task.task_type, queues)
+                    and import_app_for_queue_names()
+                ):
                     queues = queue.inspector.queue_by_type(alive())
                 print_pause_notice(pauses_of(paused(), task.task_type, task.name, queues))
                 if not any(task.task_type in each.task_types for each in alive()):
@@ -87,7 +93,7 @@ def _status_as_json(queue: Queue, task: Task, alive: GetLiveWorkers) -> dict[str
         first["waits_for"] = limit
     return {
         **first,
-        **_with_renewed_lease(queue, task).to_dict(),
+        **_with_current_lease_expiry(queue, task).to_dict(),
         "progress": json_values(progress) if progress else None,
         "dependencies": tables.tree_as_json(queue.inspector.tree(task)),
     }
@@ -95,7 +101,7 @@ def _status_as_json(queue: Queue, task: Task, alive: GetLiveWorkers) -> dict[str
 
 def _show_status(queue: Queue, task: Task, alive: GetLiveWorkers) -> None:
     now, progress = timing.as_of(task, queue.now()), queue.inspector.progress(task)
-    task = _with_renewed_lease(queue, task)
+    task = _with_current_lease_expiry(queue, task)
     tables.show_task(task, now, progress, _describe_blocking_limit(queue, task, alive))
     tables.show_tree(queue.inspector.tree(task))
     if is_late(task, now, {}):
@@ -120,7 +126,7 @@ def _describe_blocking_limit(queue: Queue, task: Task, alive: GetLiveWorkers) ->
 
 def _read_tasks(queue: Queue, typed: Sequence[str]) -> tuple[list[Task], int]:
     """Return the tasks with these ids, and the command's exit code. Report ids that are missing."""
-    ids, errors = find_ids(queue, typed)
+    ids, errors = resolve_ids(queue, typed)
     tasks = []
     load = lru_cache(CACHED_BATCHES)(queue.inspector.batch)
     for task_id in ids:
@@ -132,7 +138,7 @@ def _read_tasks(queue: Queue, typed: Sequence[str]) -> tuple[list[Task], int]:
     return tasks, show.report_errors(errors, has_no_success=not tasks)
 
 
-def _with_renewed_lease(queue: Queue, task: Task) -> Task:
+def _with_current_lease_expiry(queue: Queue, task: Task) -> Task:
     """Return a task with the up-to-date end of its lease.
 
     Heartbeats renew a lease in the worker's record, so the time in the task itself may be old.
@@ -175,7 +181,7 @@ def wait(
     """
     documents = []
     with session.queue() as queue:
-        ids, errors = find_ids(queue, task_ids)
+        ids, errors = resolve_ids(queue, task_ids)
         code = show.report_errors(errors, has_no_success=not ids)
         clock = queue.store.clock
         end = math.inf if timeout is None else clock.monotonic() + timeout.total_seconds()
@@ -253,7 +259,7 @@ def list_tasks(
             tasks, code = _read_tasks(queue, selector.task_ids)
             lists.show_list(tasks, queue.now(), layout, names)
             raise typer.Exit(code)
-        limit = DEFAULT_LIMIT if selector.limit is None else selector.limit
+        limit = DEFAULT_LIST_LIMIT if selector.limit is None else selector.limit
         most = None if everything else limit
         wanted = selection.select(session, queue, selector.filters(queue.now()))
         # Running tasks seldom fill a page, and to rule out others takes a walk over all keys.

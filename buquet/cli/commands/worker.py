@@ -15,17 +15,17 @@ from buquet.cli.options import duration, flag, number, option, split_names
 from buquet.cli.session import Session
 from buquet.cli.settings import config_file_of
 from buquet.core.times import format_duration
-from buquet.process.loading import require_current_folder
-from buquet.process.service import LOOPBACK, Overrides, Service
+from buquet.process.loading import require_cwd_exists
+from buquet.process.service import LOOPBACK, Service, WorkerOverrides
 from buquet.worker.settings import DEFAULT_GRACE, DEFAULT_LEASE, DEFAULT_POLL_MAX, DEFAULT_THREADS
 
 MAX_PROCESSES = 256
 
-RELOAD_GRACE = timedelta(seconds=1)
+RELOAD_GRACE_PERIOD = timedelta(seconds=1)
 """The grace period with `--reload`. It is short, because a developer is waiting."""
 
 
-def _default_hint(value: int | timedelta) -> str:
+def _default_suffix(value: int | timedelta) -> str:
     """Return the "[default: …]" suffix of a help text."""
     shown = format_duration(value) if isinstance(value, timedelta) else value
     return f"  [default: {shown}]"
@@ -35,23 +35,23 @@ def _default_hint(value: int | timedelta) -> str:
 class WorkerOptions:
     """The options of `buquet worker`. An option that is None keeps the `Worker`'s setting."""
 
-    target: options.WorkerTarget = None
+    target: options.WorkerPathArgument = None
     threads: Annotated[
         int | None,
-        number(1, 1000, f"How many tasks run at a time.{_default_hint(DEFAULT_THREADS)}"),
+        number(1, 1000, f"How many tasks run at a time.{_default_suffix(DEFAULT_THREADS)}"),
     ] = None
     processes: Annotated[
         int | None, number(1, MAX_PROCESSES, "Run N processes, and replace those that die.")
     ] = None
     grace: Annotated[
         timedelta | None,
-        duration(f"Time for running tasks to finish.{_default_hint(DEFAULT_GRACE)}"),
+        duration(f"Time for running tasks to finish.{_default_suffix(DEFAULT_GRACE)}"),
     ] = None
     lease: Annotated[
         timedelta | None,
         duration(
             "How long the worker may be silent before others take over."
-            f"{_default_hint(DEFAULT_LEASE)}"
+            f"{_default_suffix(DEFAULT_LEASE)}"
         ),
     ] = None
     poll_min: Annotated[
@@ -60,7 +60,7 @@ class WorkerOptions:
     poll_max: Annotated[
         timedelta | None,
         duration(
-            f"Longest wait for a new task; longer is cheaper.{_default_hint(DEFAULT_POLL_MAX)}"
+            f"Longest wait for a new task; longer is cheaper.{_default_suffix(DEFAULT_POLL_MAX)}"
         ),
     ] = None
     prune_after: Annotated[
@@ -95,9 +95,9 @@ class WorkerOptions:
         """Whether the tasks run in processes that this one supervises."""
         return self.processes is not None or self.reload
 
-    def settings(self) -> Overrides:
+    def settings(self) -> WorkerOverrides:
         """Return the `Worker` settings that the options override."""
-        reload_grace = RELOAD_GRACE if self.reload else None
+        reload_grace = RELOAD_GRACE_PERIOD if self.reload else None
         every = {
             "threads": self.threads,
             "grace": reload_grace if self.grace is None else self.grace,
@@ -111,16 +111,18 @@ class WorkerOptions:
             "health_file": self.health_file,
             "check": False if self.no_check else None,
         }
-        return cast(Overrides, {name: value for name, value in every.items() if value is not None})
+        return cast(
+            WorkerOverrides, {name: value for name, value in every.items() if value is not None}
+        )
 
-    def service(self, session: Session) -> Service:
+    def to_service(self, session: Session) -> Service:
         """Validate the options, and return them as a `Service`."""
         if self.burst and self.reload:
             raise typer.BadParameter("--burst and --reload can't be combined: use one")
         target, settings = session.worker(self.target), self.settings()
         if self.health_file is not None:
             settings["health_file"] = _checked_health_file(self.health_file)
-        file = config_file_of(session.program).path if session.program else None
+        file = config_file_of(session.root_context).path if session.root_context else None
         return Service(
             target=target,
             folder=file.parent if file else None,
@@ -145,12 +147,12 @@ def worker(session: Session, *, given: WorkerOptions) -> None:
 
     Example: buquet worker app.tasks:worker --threads 8
     """
-    session.export()
-    process.serve(given.service(session))
+    session.set_environment()
+    process.serve(given.to_service(session))
 
 
 def _checked_health_file(given: Path) -> Path:
-    require_current_folder()
+    require_cwd_exists()
     path = given.absolute()  # a handler may change the current folder
     if path.is_dir():
         raise typer.BadParameter(f"--health-file must be a file, but {str(path)!r} is a directory")

@@ -53,10 +53,13 @@ def _as_json(record: WorkerRecord, now: datetime) -> dict[str, Any]:
     last: tuple[str, ...] = ()
     if record.is_lapsed_at(now):
         last, record = record.running, evolve(record, running=(), names={}, progress={})
-    return json_values(record, "recent") | {"state": _health(record, now), "last_running": last}
+    return json_values(record, "recent") | {
+        "state": _healthy_or_lapsed(record, now),
+        "last_running": last,
+    }
 
 
-def _health(record: WorkerRecord, now: datetime) -> str:
+def _healthy_or_lapsed(record: WorkerRecord, now: datetime) -> str:
     return "lapsed" if record.is_lapsed_at(now) else "healthy"
 
 
@@ -70,7 +73,7 @@ def _print_tab_separated_row(record: WorkerRecord, now: datetime) -> None:
         texts.clean(record.host),
         record.pid,
         record.threads,
-        _health(record, now),
+        _healthy_or_lapsed(record, now),
         texts.absolute(record.heartbeat_at),
         ",".join(tasks) or "-",
     )
@@ -84,7 +87,11 @@ def _show_table(found: list[WorkerRecord], now: datetime, width: int) -> None:
         running = 0 if is_lapsed else len(record.running)
         heartbeat = texts.relative(record.heartbeat_at, now, units=1)
         row = _aligned_cells(texts.clean(record.id), record.pid, record.threads, running, heartbeat)
-        show.say(Text.assemble(row, (_health(record, now), "bold red" if is_lapsed else "green")))
+        show.say(
+            Text.assemble(
+                row, (_healthy_or_lapsed(record, now), "bold red" if is_lapsed else "green")
+            )
+        )
         if not is_lapsed:
             _show_details(record, width)
         elif record.running:

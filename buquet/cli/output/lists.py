@@ -23,7 +23,7 @@ from buquet.core.times import format_duration, rfc3339
 _SENSITIVE_FIELDS = frozenset({"input", "output", "last_error", "last_traceback", "history"})
 """The task fields that may contain user data. Lists show them only if `--fields` names them."""
 
-_PIPE_FIELDS = (
+_DEFAULT_FIELDS_IF_PIPED = (
     "id",
     "status",
     "task_type",
@@ -37,7 +37,7 @@ name is added at the end, so that the other columns keep their positions."""
 
 _INTERNAL_FIELDS = ("extra", "function", "needs", "cursor")
 
-FIELDS = (
+SELECTABLE_FIELDS = (
     *(each.name for each in fields(Task) if each.init and each.name not in _INTERNAL_FIELDS),
     "ended_at",
     "name",
@@ -68,9 +68,13 @@ def parse_fields(text: str) -> tuple[str, ...]:
     """Parse a comma-separated list of field names."""
     names = tuple(name.strip() for name in text.split(","))
     for name in names:
-        if name not in FIELDS:
-            close = get_close_matches(name, FIELDS, n=1)
-            hint = f"Did you mean {close[0]!r}?" if close else f"Valid fields: {', '.join(FIELDS)}"
+        if name not in SELECTABLE_FIELDS:
+            close = get_close_matches(name, SELECTABLE_FIELDS, n=1)
+            hint = (
+                f"Did you mean {close[0]!r}?"
+                if close
+                else f"Valid fields: {', '.join(SELECTABLE_FIELDS)}"
+            )
             raise typer.BadParameter(f"Unknown task field {name!r}. {hint}")
     return names
 
@@ -101,7 +105,11 @@ def show_list(
         elif layout is Layout.JSONL:
             show.say_json(as_json(task, names), on_one_line=True)
         else:
-            usual = _PIPE_FIELDS if task.name == task.task_type else (*_PIPE_FIELDS, "name")
+            usual = (
+                _DEFAULT_FIELDS_IF_PIPED
+                if task.name == task.task_type
+                else (*_DEFAULT_FIELDS_IF_PIPED, "name")
+            )
             show.say_fields(*(_field_text(task, name) for name in names or usual))
     return number
 

@@ -20,7 +20,7 @@ from buquet.contrib.django.models import Task
 from buquet.contrib.django.site import get_queues
 from buquet.dashboard import Pages, Redirect, Request, Viewer
 from buquet.dashboard.markup import tag
-from buquet.dashboard.wsgi import SCRIPT, STATIC_FILES
+from buquet.dashboard.wsgi import REFRESH_SCRIPT, STATIC_FILES
 
 
 @admin.register(Task)
@@ -90,4 +90,4 @@ def _style_view(request: HttpRequest) -> HttpResponse:  # noqa: ARG001 -- as Dja
 
 
 def _script_view(request: HttpRequest) -> HttpResponse:  # noqa: ARG001 -- as Django calls it
-    return HttpResponse(SCRIPT, content_type="text/javascript; charset=utf-8")
+    return HttpResponse(REFRESH_SCRIPT, content_type="text/javascript; charset=utf-8")

@@ -14,7 +14,7 @@ from buquet.contrib.django.config import QueueConfig
 from buquet.contrib.django.loading import import_tasks, import_urls
 from buquet.contrib.django.queues import queue_opened, real_store_locations
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, backend_of, backend_settings, tasks
-from buquet.contrib.django.worker import prepare_queue
+from buquet.contrib.django.worker import register_site_with_queue
 
 
 class BuquetConfig(AppConfig):  # type: ignore[misc]  # Django has no types
@@ -27,7 +27,7 @@ class BuquetConfig(AppConfig):  # type: ignore[misc]  # Django has no types
         """Record the site's real stores before tests change the settings, and register checks."""
         real_store_locations()
         checks.register(check_time_zones)
-        queue_opened.connect(prepare_queue)
+        queue_opened.connect(register_site_with_queue)
         if HAS_DJANGO_TASKS:
             # Django checks TASKS only in a process that has imported its tasks.
             from buquet.contrib.django import compat  # noqa: F401, PLC0415 -- it needs django.tasks

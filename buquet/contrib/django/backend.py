@@ -11,8 +11,8 @@ from buquet.contrib.django import compat
 from buquet.contrib.django.compat import InvalidTask, Task, TaskResult, TaskResultDoesNotExist
 from buquet.contrib.django.config import QueueConfig, describe_bad_queue_name
 from buquet.contrib.django.handlers import handler_of_queue
-from buquet.contrib.django.queues import TYPE_PREFIX
-from buquet.contrib.django.results import find_task, is_django_task, result_of, task_of
+from buquet.contrib.django.queues import TASK_TYPE_PREFIX
+from buquet.contrib.django.results import django_task_of, find_task, is_django_task, result_of
 from buquet.contrib.django.task import BuquetTask, build_stored_call, split_options, with_options
 from buquet.errors import InvalidOptions, TaskNotFound
 from buquet.handlers import resolve
@@ -85,10 +85,12 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
             raise TaskResultDoesNotExist(
                 f"Task {result_id!r} was not enqueued by the backend {self.alias!r}."
             )
-        return result_of(stored, task_of(stored))
+        return result_of(stored, django_task_of(stored))
 
 
-def enqueue_prepared(task_type: str, input: Mapping[str, Any], options: SubmitOptions) -> None:
+def enqueue_through_backend(
+    task_type: str, input: Mapping[str, Any], options: SubmitOptions
+) -> None:
     """Enqueue the result of `prepare` by calling `enqueue` on the task's backend.
 
     This is for a backend that is not buquet's, or that overrides `enqueue`.
@@ -99,7 +101,7 @@ def enqueue_prepared(task_type: str, input: Mapping[str, Any], options: SubmitOp
         {
             **own,
             "backend": input["backend"],
-            "queue_name": task_type.removeprefix(TYPE_PREFIX),
+            "queue_name": task_type.removeprefix(TASK_TYPE_PREFIX),
             "priority": others.get("priority", 0),
             "run_after": others.get("schedule_at"),
         },

@@ -31,7 +31,7 @@ else:
     from django_tasks.signals import task_enqueued, task_finished, task_started
     from django_tasks.utils import normalize_json
 
-_PACKAGES = [name for name in ("django.tasks", "django_tasks") if find_spec(name)]
+_INSTALLED_TASK_PACKAGES = [name for name in ("django.tasks", "django_tasks") if find_spec(name)]
 
 
 def _import_from_each_package(module: str, *names: str) -> tuple[Any, ...]:
@@ -39,7 +39,7 @@ def _import_from_each_package(module: str, *names: str) -> tuple[Any, ...]:
 
     Missing names are skipped, since names differ between versions.
     """
-    modules = (f"{package}.{module}" for package in _PACKAGES)
+    modules = (f"{package}.{module}" for package in _INSTALLED_TASK_PACKAGES)
     found = (vars(import_module(each)) for each in modules if find_spec(each))
     return tuple(dict.fromkeys(each[name] for each in found for name in names if name in each))
 

@@ -15,12 +15,12 @@ from django.db import connections
 
 logger = logging.getLogger(__name__)
 
-_local = threading.local()
+_thread_state = threading.local()
 _savepoint_numbers = count()
 
 
 @contextmanager
-def usable_connections() -> Iterator[None]:
+def ensuring_usable_connections() -> Iterator[None]:
     """Give a block working database connections, as Django does for a request.
 
     Connections belong to threads, and a worker's threads are long-lived. A connection that is
@@ -42,7 +42,7 @@ def usable_connections() -> Iterator[None]:
         for each in _initialized_connections():
             if each.alias not in in_use:
                 _close_if_broken(each)
-                _connections_to_close()[each.alias] = each
+                _connections_of_thread()[each.alias] = each
 
 
 @contextmanager
@@ -130,16 +130,18 @@ def _close_if_obsolete(connection: Any) -> None:
         connection.close_if_unusable_or_obsolete()
 
 
-def _connections_to_close() -> dict[str, Any]:
+def _connections_of_thread() -> dict[str, Any]:
     """Return the connections to close when this thread ends, by alias."""
-    if not hasattr(_local, "kept"):
-        _local.kept, _local.sentinel = {}, _ThreadSentinel()
-        finalize(_local.sentinel, _close_at_thread_end, _local.kept, os.getpid()).atexit = False
-    kept: dict[str, Any] = _local.kept
+    if not hasattr(_thread_state, "kept"):
+        _thread_state.kept, _thread_state.sentinel = {}, _ThreadEndSentinel()
+        finalize(
+            _thread_state.sentinel, _close_at_thread_end, _thread_state.kept, os.getpid()
+        ).atexit = False
+    kept: dict[str, Any] = _thread_state.kept
     return kept
 
 
-class _ThreadSentinel:
+class _ThreadEndSentinel:
     """A thread-local object, whose finalizer runs when its thread ends."""
 
 

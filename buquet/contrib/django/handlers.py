@@ -23,8 +23,8 @@ from django.core.signals import setting_changed
 from buquet.client.queue import Queue
 from buquet.contrib.django import results
 from buquet.contrib.django.compat import InvalidTask, Task, TaskContext, normalize_json, send_signal
-from buquet.contrib.django.queues import TYPE_PREFIX, queue_handlers, site_hooks
-from buquet.contrib.django.results import result_of, task_of
+from buquet.contrib.django.queues import TASK_TYPE_PREFIX, handler_by_task_type, site_registry_hooks
+from buquet.contrib.django.results import django_task_of, result_of
 from buquet.core.model import Task as StoredTask
 from buquet.errors import HandlerOutdated, InvalidPayload
 from buquet.handlers import resolve
@@ -37,22 +37,22 @@ from buquet.worker import TaskContext as Attempt
 if TYPE_CHECKING:
     from buquet.worker import Worker
 
-TIMEOUT_MARGIN_SECONDS = 0.5
+COROUTINE_CANCEL_DELAY_SECONDS = 0.5
 """How long after its task's timeout a coroutine is cancelled. The delay lets the worker notice the
 timeout first."""
 
-LOOKUP_ERRORS = (ImportError, ImproperlyConfigured, InvalidTask, SuspiciousOperation)
-"""The errors of `task_of` for an unknown function, backend or queue name."""
+TASK_LOOKUP_ERRORS = (ImportError, ImproperlyConfigured, InvalidTask, SuspiciousOperation)
+"""The errors of `django_task_of` for an unknown function, backend or queue name."""
 
 _coroutine_cancellers: ContextVar[set[Callable[[], object]]] = ContextVar("cancels")
 """Thread-safe callbacks that cancel the current worker's running coroutines."""
 
-_function_handlers: dict[str, tuple[Task, Handler]] = {}
+_task_and_handler_by_path: dict[str, tuple[Task, Handler]] = {}
 _backend_by_limited_function: dict[str, str] = {}
 """For each function with a shared limit, the alias of its backend, by its import path."""
 
 # The handlers hold the site's defaults.
-setting_changed.connect(lambda **_: _function_handlers.clear(), weak=False)
+setting_changed.connect(lambda **_: _task_and_handler_by_path.clear(), weak=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,21 +73,23 @@ def handler_of_queue(name: str) -> Handler:
     Raises:
         InvalidOptions: if the name can't be part of a task type.
     """
-    task_type = TYPE_PREFIX + name
-    if task_type not in queue_handlers:
+    task_type = TASK_TYPE_PREFIX + name
+    if task_type not in handler_by_task_type:
         options: Any = {"queue_name": name}
-        new = Handler(task_type, _run_task, options, functions=function_handler, hooks=site_hooks)
-        queue_handlers.setdefault(task_type, new)
-    return queue_handlers[task_type]
+        new = Handler(
+            task_type, _run_task, options, functions=function_handler, hooks=site_registry_hooks
+        )
+        handler_by_task_type.setdefault(task_type, new)
+    return handler_by_task_type[task_type]
 
 
 def function_handler(path: str) -> Handler | None:
     """Return the handler of the function with this current or former import path, or None."""
     try:
         task = results.find_task(path)
-        known = _function_handlers.get(task.module_path)
+        known = _task_and_handler_by_path.get(task.module_path)
         if known is None or known[0] is not task:
-            known = _function_handlers[task.module_path] = task, make_handler(task)
+            known = _task_and_handler_by_path[task.module_path] = task, make_handler(task)
     except (Exception, SystemExit):  # noqa: BLE001 -- an import runs any code; the attempt reports it
         return None
     return known[1]
@@ -113,7 +115,7 @@ def make_handler(task: Task) -> Handler:
         task.func,
         options,
         takes_arguments=True,
-        hooks=site_hooks,
+        hooks=site_registry_hooks,
         parameters=DjangoParameters(task),
         defaults=submit_options(own) | priority,
     )
@@ -216,7 +218,9 @@ class DjangoParameters(Parameters):
         try:
             return normalize_json(round_trip.evaluate_lazy_strings(value, "output", losses)), ""
         except (TypeError, ValueError) as error:
-            raise InvalidPayload(results.RETURN_VALUE_LABEL, f"is not JSON: {error}") from error
+            raise InvalidPayload(
+                results.RETURN_VALUE_ERROR_SUBJECT, f"is not JSON: {error}"
+            ) from error
 
 
 def _run_task(input: Any, context: Attempt) -> Any:  # noqa: ARG001 -- the result has it
@@ -229,14 +233,16 @@ def _run_task(input: Any, context: Attempt) -> Any:  # noqa: ARG001 -- the resul
         handler = function_handler(task.module_path)
         usual = handler.timeout_seconds if handler else DEFAULT_TIMEOUT_SECONDS
         limit = context.task.timeout_seconds or usual
-        call = partial(async_to_sync(_await_with_timeout), limit + TIMEOUT_MARGIN_SECONDS, call)
+        call = partial(
+            async_to_sync(_await_with_timeout), limit + COROUTINE_CANCEL_DELAY_SECONDS, call
+        )
     return call()
 
 
 def _task_to_run(stored: StoredTask) -> Task:
     try:
-        return task_of(stored)
-    except LOOKUP_ERRORS as error:
+        return django_task_of(stored)
+    except TASK_LOOKUP_ERRORS as error:
         if not results.is_django_task(stored):
             raise
         raise HandlerOutdated(
@@ -277,17 +283,19 @@ def cancel_coroutines_on_shutdown(worker: Worker) -> None:
 
 def enable_task_finished_signal(queue: Queue) -> None:
     """Make a queue send Django's `task_finished` whenever it ends a task that has run."""
-    queue.reporter.finished[TYPE_PREFIX] = partial(_send_finished, queue)
+    queue.reporter.finished[TASK_TYPE_PREFIX] = partial(_send_task_finished_signal, queue)
 
 
-def _send_finished(queue: Queue, stored: StoredTask, error: BaseException | None) -> None:
+def _send_task_finished_signal(
+    queue: Queue, stored: StoredTask, error: BaseException | None
+) -> None:
     """Send Django's `task_finished` signal for a task whose final outcome has been stored."""
     stored = queue.get(stored.id) if stored.apart else stored
     try:
-        result = result_of(stored, task_of(stored))
-    except LOOKUP_ERRORS:
+        result = result_of(stored, django_task_of(stored))
+    except TASK_LOOKUP_ERRORS:
         return  # its attempts failed with the same error, which has been logged
-    problem = error or results.failure_of(stored)
+    problem = error or results.not_completed_error(stored)
     try:
         if problem is not None:
             raise problem

@@ -27,33 +27,35 @@ from buquet.handlers.hooks import Hook, TaskHooks
 from buquet.store.location import open_store, url_of
 from buquet.testing import sandbox
 
-DEFAULT_FILE = "queue.db"
+DEFAULT_SQLITE_FILE = "queue.db"
 """The default store: a file of this name in `BASE_DIR`."""
 
 DEFAULT_ALIAS = "default"
 """The alias of the default backend in `TASKS`."""
 
-TYPE_PREFIX = DJANGO_PREFIX
+TASK_TYPE_PREFIX = DJANGO_PREFIX
 """The prefix of the task types of `django.tasks`. The queue name follows it."""
 
 queue_opened = Signal()
 """The signal that `open_queue` sends for each new queue, as the argument `queue`."""
 
-queue_handlers: dict[str, Handler] = {}
+handler_by_task_type: dict[str, Handler] = {}
 """The handler of each `django.tasks` queue name seen so far, by its task type."""
 
-site_hooks = TaskHooks()
+site_registry_hooks = TaskHooks()
 """The hooks of the site's `tasks` registry. They also apply to `django.tasks` functions."""
 
 redirect = sandbox.Redirect()
 
 _queues_by_options: list[tuple[dict[str, Any], Queue]] = []
-_in_memory_queues: dict[Queue, Queue] = {}
+_test_queue_by_real_queue: dict[Queue, Queue] = {}
 """The in-memory queue that replaces each real queue in tests."""
 _backend_aliases_by_queue: WeakKeyDictionary[Queue, set[str]] = WeakKeyDictionary()
 """For each open queue, the aliases in `TASKS` for which it was opened. Backends that share a store
 all count as the first of them."""
-_site_wide_hooks: dict[str, dict[str, list[Hook]]] = defaultdict(lambda: defaultdict(list))
+_non_test_hooks_by_backend: dict[str, dict[str, list[Hook]]] = defaultdict(
+    lambda: defaultdict(list)
+)
 """The hooks registered outside tests, by backend alias and then "expired" or "middleware". Queues
 that are opened in tests inherit them."""
 _settings_override_count = 0
@@ -62,7 +64,7 @@ _lock = threading.RLock()
 renew_lock_after_fork(sys.modules[__name__], threading.RLock)
 
 
-class _HookList(list[Any]):
+class _TestAwareHookList(list[Any]):
     """A queue's list of expiry hooks or of middleware.
 
     A hook that is added in a test lasts only for that test. Any other is also recorded for the
@@ -79,7 +81,7 @@ class _HookList(list[Any]):
             sandbox.after_test(partial(self._discard, hook)) or _settings_override_count
         ):
             for alias in tuple(self._aliases):
-                _site_wide_hooks[alias][self._kind].append(hook)
+                _non_test_hooks_by_backend[alias][self._kind].append(hook)
 
     def _discard(self, hook: Hook) -> None:
         with suppress(ValueError):
@@ -102,13 +104,15 @@ def open_queue(options: Mapping[str, Any], alias: str = DEFAULT_ALIAS) -> Queue:
         queue = redirect.queue_to_use(queue)
         if is_new := queue not in _backend_aliases_by_queue:
             aliases = _backend_aliases_by_queue[queue] = set()
-            queue.hooks.expired = _HookList(queue.hooks.expired, "expired", aliases)
-            queue.intake.middleware = _HookList(queue.intake.middleware, "middleware", aliases)
-            queue.intake.handlers.maps.append(queue_handlers)
+            queue.hooks.expired = _TestAwareHookList(queue.hooks.expired, "expired", aliases)
+            queue.intake.middleware = _TestAwareHookList(
+                queue.intake.middleware, "middleware", aliases
+            )
+            queue.intake.handlers.maps.append(handler_by_task_type)
         alias = _first_backend_on_same_store(alias)
         _backend_aliases_by_queue[queue].add(alias)
         if is_test_run:
-            inherited = _site_wide_hooks[alias]
+            inherited = _non_test_hooks_by_backend[alias]
             sandbox.prepend_missing_hooks(inherited["expired"], queue.hooks.expired)
             sandbox.prepend_missing_hooks(inherited["middleware"], queue.intake.middleware)
         if is_new:
@@ -195,16 +199,16 @@ def _is_forbidden_in_tests(queue: Queue, options: Mapping[str, Any]) -> bool:
 
 
 def _in_memory_queue_for(real: Queue, options: Mapping[str, Any]) -> Queue:
-    if real not in _in_memory_queues:
+    if real not in _test_queue_by_real_queue:
         queue = connect(**sandbox.in_memory(options))
-        for other, known in _in_memory_queues.items():
+        for other, known in _test_queue_by_real_queue.items():
             if have_same_store(real, other):
                 queue = Queue(
                     known.store, by=real.ledger.by, immediate=options.get("immediate", False)
                 )
         sandbox.copy_hooks(real, queue)
-        _in_memory_queues[real] = queue
-    return _in_memory_queues[real]
+        _test_queue_by_real_queue[real] = queue
+    return _test_queue_by_real_queue[real]
 
 
 def have_same_store(one: Queue, other: Queue) -> bool:
@@ -216,7 +220,7 @@ def have_same_store(one: Queue, other: Queue) -> bool:
 def _default_store_options(options: Mapping[str, Any]) -> dict[str, Path]:
     is_named = {"url", "bucket", "path"} & options.keys() or os.environ.get("BUQUET_URL")
     base = getattr(settings, "BASE_DIR", None)
-    return {} if is_named or base is None else {"path": Path(base) / DEFAULT_FILE}
+    return {} if is_named or base is None else {"path": Path(base) / DEFAULT_SQLITE_FILE}
 
 
 def _reset_queues(*, setting: str, enter: bool = False, **_: Any) -> None:
@@ -227,10 +231,10 @@ def _reset_queues(*, setting: str, enter: bool = False, **_: Any) -> None:
             _settings_override_count = max(0, _settings_override_count + (1 if enter else -1))
             for _options, queue in _queues_by_options:
                 queue.close()
-            for queue in _in_memory_queues.values():
+            for queue in _test_queue_by_real_queue.values():
                 queue.close()
             _queues_by_options.clear()
-            _in_memory_queues.clear()
+            _test_queue_by_real_queue.clear()
 
 
 setting_changed.connect(_reset_queues)

@@ -17,7 +17,7 @@ from django.utils.module_loading import import_string
 
 from buquet.contrib.django.compat import TASK_CLASSES, Task, TaskError, TaskResult, TaskResultStatus
 from buquet.contrib.django.loading import load_site
-from buquet.contrib.django.queues import TYPE_PREFIX
+from buquet.contrib.django.queues import TASK_TYPE_PREFIX
 from buquet.core.calls import is_django_call
 from buquet.core.model import Task as StoredTask
 from buquet.core.model import TaskStatus
@@ -29,16 +29,16 @@ from buquet.errors import (
     TaskNotCompleted,
 )
 
-RETURN_VALUE_LABEL = "The return value"
+RETURN_VALUE_ERROR_SUBJECT = "The return value"
 _NON_JSON_RESULT_ERROR = re.compile(
-    f"(PermanentError|InvalidPayload): {RETURN_VALUE_LABEL} is not JSON"
+    f"(PermanentError|InvalidPayload): {RETURN_VALUE_ERROR_SUBJECT} is not JSON"
 )
 """Matches the error for a result that is not JSON. Workers up to 0.3 store `InvalidPayload`."""
 
 _ERROR_LOCATION = re.compile(r" \([^()]+\)\Z")
 """Matches the file and line at the end of a stored error."""
 
-_UNFINISHED_STATUSES = {
+_DJANGO_STATUS_IF_UNFINISHED = {
     TaskStatus.PENDING: TaskResultStatus.READY,
     TaskStatus.RUNNING: TaskResultStatus.RUNNING,
 }
@@ -47,7 +47,7 @@ _paths_by_alias: dict[str, str] = {}
 """The current import path of each renamed function, by its former paths."""
 
 
-def add_aliases(path: str, aliases: Iterable[str]) -> None:
+def register_former_paths(path: str, aliases: Iterable[str]) -> None:
     """Register a function's former paths. Raise if another function has one of them."""
     for alias in aliases:
         if _paths_by_alias.setdefault(alias, path) != path:
@@ -85,7 +85,7 @@ def is_django_task(stored: StoredTask) -> bool:
     return is_django_call(stored.task_type, stored.input)
 
 
-def task_of(stored: StoredTask) -> Task:
+def django_task_of(stored: StoredTask) -> Task:
     """Return the Django `Task` of a stored task, with the options that it was enqueued with.
 
     Raises:
@@ -98,7 +98,7 @@ def task_of(stored: StoredTask) -> Task:
     due = stored.history[0].details.get("schedule_at")
     return found.using(
         priority=stored.priority,
-        queue_name=stored.task_type.removeprefix(TYPE_PREFIX),
+        queue_name=stored.task_type.removeprefix(TASK_TYPE_PREFIX),
         run_after=_django_time(datetime.fromisoformat(due)) if due else None,
         backend=stored.input["backend"],
     )
@@ -107,12 +107,12 @@ def task_of(stored: StoredTask) -> Task:
 def result_of(stored: StoredTask, task: Task) -> TaskResult:
     """Return the `TaskResult` of a stored task."""
     claims = {each.details["attempt"]: each for each in stored.history if each.event == "claimed"}
-    problem = failure_of(stored)
+    problem = not_completed_error(stored)
     outcome = TaskResultStatus.FAILED if problem else TaskResultStatus.SUCCESSFUL
     result = TaskResult(
         task=task,
         id=stored.id,
-        status=_UNFINISHED_STATUSES.get(stored.status, outcome),
+        status=_DJANGO_STATUS_IF_UNFINISHED.get(stored.status, outcome),
         enqueued_at=_django_time(stored.created_at),
         started_at=_django_time(claims[1].at if 1 in claims else stored.started_at),
         last_attempted_at=_django_time(stored.started_at),
@@ -130,7 +130,7 @@ def result_of(stored: StoredTask, task: Task) -> TaskResult:
     return result
 
 
-def failure_of(stored: StoredTask) -> TaskNotCompleted | None:
+def not_completed_error(stored: StoredTask) -> TaskNotCompleted | None:
     """Return the error that explains why a task has no return value, if any."""
     try:
         stored.result()

@@ -21,7 +21,7 @@ from buquet.client.schedule_sync import OwnerAndSchedules
 from buquet.client.schedules import PeriodicOptions
 from buquet.contrib.django import queues
 from buquet.contrib.django.config import BACKEND_PATH, QueueConfig
-from buquet.contrib.django.queues import DEFAULT_ALIAS, TYPE_PREFIX, have_same_store
+from buquet.contrib.django.queues import DEFAULT_ALIAS, TASK_TYPE_PREFIX, have_same_store
 from buquet.core.calls import is_django_call
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import DEFAULT_QUEUE, Handler, HandlerOptions
@@ -46,7 +46,7 @@ def get_queue(alias: str = DEFAULT_ALIAS) -> Queue:
     Raises:
         ConfigurationError: if there is no such queue, or its settings are wrong.
     """
-    backends = _backends(alias)
+    backends = _buquet_backend_configs(alias)
     if alias in backends:
         return backends[alias].queue
     if alias != DEFAULT_ALIAS:
@@ -69,14 +69,14 @@ def get_queues() -> dict[str, Queue]:
 def usable_backends() -> dict[str, QueueConfig]:
     """Return buquet's backends in `TASKS` whose settings are valid, by alias."""
     found = {}
-    for alias, backend in _backends().items():
+    for alias, backend in _buquet_backend_configs().items():
         with suppress(ConfigurationError):  # the system checks report it, as does any use of it
             _ = backend.queue
             found[alias] = backend
     return found
 
 
-def _backends(required: str | None = None) -> dict[str, QueueConfig]:
+def _buquet_backend_configs(required: str | None = None) -> dict[str, QueueConfig]:
     """Return the buquet backends in `TASKS`, by alias.
 
     Backends with invalid settings are skipped, except that the error of the alias `required` is
@@ -156,7 +156,7 @@ def _with_site_defaults(queue: Queue, handler: Handler) -> Handler:
     return evolve(handler, options={**defaults, **handler.options}) if defaults else handler
 
 
-def _add_defaults(*, queue: Queue, **_: Any) -> None:
+def _add_site_defaults_to_queue(*, queue: Queue, **_: Any) -> None:
     queue.intake.site_defaults = lambda task_type, input: _backend_defaults(
         queue, str(input["backend"]) if is_django_call(task_type, input) else None
     )[0]
@@ -168,7 +168,7 @@ def _clear_cached_defaults(**_: Any) -> None:
     _with_site_defaults.cache_clear()
 
 
-queues.queue_opened.connect(_add_defaults)
+queues.queue_opened.connect(_add_site_defaults_to_queue)
 setting_changed.connect(_clear_cached_defaults)
 
 
@@ -195,7 +195,7 @@ class SiteRegistry(Registry):
 
     def __init__(self, *, name: str | None = None) -> None:
         super().__init__(name=name)
-        self._task_hooks = queues.site_hooks
+        self._task_hooks = queues.site_registry_hooks
         self._periodic_functions: set[Callable[..., Any]] = set()
 
     def declaration(self) -> OwnerAndSchedules:
@@ -203,7 +203,7 @@ class SiteRegistry(Registry):
         owner, schedules = super().declaration()
         name = self.name or f"django:{settings.SETTINGS_MODULE}"
         # A later deploy is recognized by a shared type, and a site may have no `@tasks.task`.
-        types = (*owner.task_types, TYPE_PREFIX + DEFAULT_QUEUE)
+        types = (*owner.task_types, TASK_TYPE_PREFIX + DEFAULT_QUEUE)
         folder = str(getattr(settings, "BASE_DIR", ""))
         return evolve(owner, name=name, folder=folder, task_types=types), schedules
 

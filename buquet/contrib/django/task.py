@@ -14,8 +14,8 @@ from buquet.client.registry import missing_attribute_error
 from buquet.contrib.django import compat
 from buquet.contrib.django.compat import InvalidTask, Task, TaskResult, TaskResultMismatch
 from buquet.contrib.django.handlers import make_handler
-from buquet.contrib.django.queues import TYPE_PREFIX
-from buquet.contrib.django.results import add_aliases
+from buquet.contrib.django.queues import TASK_TYPE_PREFIX
+from buquet.contrib.django.results import register_former_paths
 from buquet.core import payload
 from buquet.errors import ConfigurationError, InvalidOptions
 from buquet.handlers import resolve
@@ -33,7 +33,7 @@ DJANGO_OPTIONS = {each.name for each in fields(Task)}
 
 EXTRA_HANDLER_OPTIONS = HANDLER_ONLY_OPTIONS - DJANGO_OPTIONS
 
-_OPTION_HINTS = resolve.OPTION_HINTS | {
+_HINT_BY_UNKNOWN_OPTION = resolve.OPTION_HINTS | {
     "bind": "Write takes_context=True, or call current_context().",
     "name": "A task is named by its path. List former ones in aliases.",
     "eta": "Write run_after.",
@@ -64,7 +64,7 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
         Task.__init__(self, **others)
         if EXTRA_HANDLER_OPTIONS & own.keys():
             try:
-                add_aliases(self.module_path, make_handler(self).aliases)
+                register_former_paths(self.module_path, make_handler(self).aliases)
             except InvalidOptions as error:
                 raise InvalidTask(str(error)) from error
 
@@ -150,7 +150,7 @@ def build_stored_call(
         options["priority"] = int(task.priority)
     if options.get("unique") or options.get("idempotency_key"):
         options.setdefault("idempotency_scope", task.module_path)
-    return TYPE_PREFIX + task.queue_name, input, cast(SubmitOptions, options)
+    return TASK_TYPE_PREFIX + task.queue_name, input, cast(SubmitOptions, options)
 
 
 def split_options(
@@ -171,4 +171,4 @@ def require_known_options(given: Iterable[str], others: Collection[str]) -> None
         meant = "run_after" if name == "schedule_at" else name.lower()
         close = get_close_matches(meant, known, n=1)
         hint = f"Did you mean {close[0]!r}?" if close else f"Valid options: {', '.join(known)}."
-        raise TypeError(f"Unknown option {name!r}. {_OPTION_HINTS.get(name, hint)}")
+        raise TypeError(f"Unknown option {name!r}. {_HINT_BY_UNKNOWN_OPTION.get(name, hint)}")

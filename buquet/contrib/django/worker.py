@@ -24,10 +24,10 @@ from buquet.client.registry import Registry
 from buquet.client.schedule_sync import OwnerAndSchedules
 from buquet.client.schedules import Periodic
 from buquet.contrib.django import queues
-from buquet.contrib.django.connections import usable_connections, warn_of_small_pools
+from buquet.contrib.django.connections import ensuring_usable_connections, warn_of_small_pools
 from buquet.contrib.django.loading import load_site
 from buquet.contrib.django.outbox.backlog import Backlog
-from buquet.contrib.django.queues import DEFAULT_ALIAS, TYPE_PREFIX, have_same_store
+from buquet.contrib.django.queues import DEFAULT_ALIAS, TASK_TYPE_PREFIX, have_same_store
 from buquet.contrib.django.site import HAS_DJANGO_TASKS, get_queue, tasks, usable_backends
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler
@@ -73,7 +73,7 @@ def _avoid_duplicate_logs() -> None:
         logging.getLogger("django").propagate = False
 
 
-def prepare_queue(*, queue: Queue, **_: Any) -> None:
+def register_site_with_queue(*, queue: Queue, **_: Any) -> None:
     """Register the site's functions with a new queue. In immediate mode, add a worker too."""
     tasks.bind(queue, unless_bound=True)
     if HAS_DJANGO_TASKS:
@@ -91,8 +91,8 @@ def _make_site_worker(
     served = _WorkerRegistry(queue, queue_names)
     worker = SiteWorker(queue, served, queue_names=queue_names, **settings)
     worker.middleware(_run_like_a_request)
-    if usable_connections not in queue.hooks.contexts:
-        queue.hooks.contexts.append(usable_connections)
+    if ensuring_usable_connections not in queue.hooks.contexts:
+        queue.hooks.contexts.append(ensuring_usable_connections)
     if HAS_DJANGO_TASKS:
         from buquet.contrib.django import handlers  # noqa: PLC0415 -- it needs django.tasks
 
@@ -115,12 +115,12 @@ class SiteWorker(Worker):
     isolated handlers.
     """
 
-    _backlog: Backlog | None = None
+    _outbox_backlog: Backlog | None = None
 
     def run(self, *, burst: bool = False) -> RunReport:
         """Run tasks as `Worker.run` does, and meanwhile submit the rows in the outbox."""
         warn_of_small_pools(self.settings.threads)  # their number is final only now
-        self._backlog = backlog = Backlog(self.queue)
+        self._outbox_backlog = backlog = Backlog(self.queue)
         if burst:
             backlog.relay()
         with backlog.relaying():
@@ -134,8 +134,8 @@ class SiteWorker(Worker):
 
     def stop(self, *, at_once: bool = False) -> None:
         """Stop submitting outbox rows, and stop the worker as `Worker.stop` does."""
-        if self._backlog:
-            self._backlog.stopping.set()
+        if self._outbox_backlog:
+            self._outbox_backlog.stopping.set()
         super().stop(at_once=at_once)
 
 
@@ -144,7 +144,7 @@ class _WorkerRegistry(Registry):
 
     def __init__(self, queue: Queue, names: Collection[str] | None) -> None:
         super().__init__()
-        self._task_hooks = queues.site_hooks
+        self._task_hooks = queues.site_registry_hooks
         self._is_default_store = _is_default_store(queue)
         self.backends = {
             alias: each
@@ -152,7 +152,7 @@ class _WorkerRegistry(Registry):
             if have_same_store(each.queue, queue)
         }
         serves_all = queue.immediate and names is None
-        parts = [queues.queue_handlers if serves_all else self._handlers_of_queues(names)]
+        parts = [queues.handler_by_task_type if serves_all else self._handlers_of_queues(names)]
         if self._is_default_store:
             parts.append(tasks.handlers)
             self._included = tasks._included  # noqa: SLF001 -- for their startup and shutdown hooks
@@ -171,7 +171,7 @@ class _WorkerRegistry(Registry):
             known.update(wanted)
         from buquet.contrib.django.handlers import handler_of_queue  # noqa: PLC0415 -- it needs django.tasks
 
-        return {TYPE_PREFIX + name: handler_of_queue(name) for name in known}
+        return {TASK_TYPE_PREFIX + name: handler_of_queue(name) for name in known}
 
     def declaration(self) -> OwnerAndSchedules:
         """Return the owner of the site's schedules, and all of them that belong to this store.
@@ -208,7 +208,7 @@ def _run_like_a_request(context: TaskContext) -> Iterator[None]:  # noqa: ARG001
     with (
         translation.override(settings.LANGUAGE_CODE),
         timezone.override(None),
-        usable_connections(),
+        ensuring_usable_connections(),
     ):
         yield
 

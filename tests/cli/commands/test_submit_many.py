@@ -47,7 +47,7 @@ def test_each_line_becomes_a_task_with_its_options(
 def test_nothing_is_stored_if_one_line_of_a_file_is_wrong(
     cli: Cli, queue: Queue, write: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(submit, "CHUNK_SIZE", 2)
+    monkeypatch.setattr(submit, "LINES_PER_CHUNK", 2)
     good = {"type": "a"}
     file = write(good, good, good, {"type": "a", "ttl": "soon"}, {"type": "a", "color": 1})
 
@@ -95,7 +95,7 @@ def test_lines_from_a_pipe_are_submitted_in_portions(
     environment: dict[str, str], queue: Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reader, writer = os.pipe()
-    os.write(writer, b'{"type": "a"}\n' * submit.CHUNK_SIZE + b"{}\n")
+    os.write(writer, b'{"type": "a"}\n' * submit.LINES_PER_CHUNK + b"{}\n")
     os.close(writer)
     shown, told = io.StringIO(), io.StringIO()
 
@@ -105,7 +105,7 @@ def test_lines_from_a_pipe_are_submitted_in_portions(
 
     assert code == 2
     assert "from line 1,001 on" in told.getvalue()
-    assert len(shown.getvalue().split()) == len(list(queue.list())) == submit.CHUNK_SIZE
+    assert len(shown.getvalue().split()) == len(list(queue.list())) == submit.LINES_PER_CHUNK
 
 
 def test_a_terminal_shows_how_many_tasks_there_are(

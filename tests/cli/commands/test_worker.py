@@ -14,7 +14,7 @@ import pytest
 from buquet import Queue, TaskStatus, TooManyLostThreads
 from buquet.cli.commands.worker import WorkerOptions
 from buquet.cli.session import Session
-from buquet.process.exits import code_of
+from buquet.process.exits import exit_code_of
 from buquet.process.logs import LogFormat
 from buquet.process.service import Service
 from tests.cli.conftest import WORKER_MODULE
@@ -54,7 +54,7 @@ def test_each_of_several_processes_gets_the_options_and_its_own_health_file(tmp_
         health_file=tmp_path / "health",
     )
 
-    sent = options.service(Session()).for_process(2).to_json()
+    sent = options.to_service(Session()).for_process(2).to_json()
 
     assert Service.from_json(sent) == Service(
         target="a:b",
@@ -86,7 +86,7 @@ def test_every_setting_reaches_a_supervised_process() -> None:
         log_format=LogFormat.JSON,
         **spans,
     )
-    service = options.service(Session(debug=True, quiet=True))
+    service = options.to_service(Session(debug=True, quiet=True))
 
     received = Service.from_json(service.for_process(1).to_json())
 
@@ -207,7 +207,7 @@ def test_a_file_in_place_of_a_module_is_answered_with_the_module(
 
 
 def test_a_worker_whose_threads_are_stuck_has_its_own_exit_code() -> None:
-    assert code_of(TooManyLostThreads(3)) == 6
+    assert exit_code_of(TooManyLostThreads(3)) == 6
 
 
 @pytest.mark.parametrize(

@@ -52,7 +52,7 @@ def test_a_chain_named_from_its_end_runs_again(queue, ids, action):
 
 @pytest.mark.parametrize(("end", "action"), [("cancel", "replay"), ("expire", "resubmit")])
 def test_a_chain_may_span_the_portions_of_a_command(queue, url, ids, end, action, monkeypatch):
-    monkeypatch.setattr(changes, "CHUNK_SIZE", 2)
+    monkeypatch.setattr(changes, "TASKS_PER_CHUNK", 2)
     queue.change_many(end, ids[:1])
 
     for preview in (["--dry-run"], []):

@@ -23,7 +23,7 @@ from buquet.handlers.handler import DEFAULT_QUEUE
 from buquet.store.location import url_of
 from buquet.worker import Worker
 
-WORKER_TARGET = "buquet.contrib.django.worker:worker"
+WORKER_IMPORT_PATH = "buquet.contrib.django.worker:worker"
 
 
 class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
@@ -72,7 +72,7 @@ def set_worker_environment(given: Mapping[str, Any]) -> None:
     os.environ["BUQUET_QUEUE_NAMES"] = ",".join(given["queue_name"] or ())
 
 
-def worker_for_hooks(backend: str) -> Worker | None:
+def worker_for_sweep_hooks(backend: str) -> Worker | None:
     """Create the site's worker, so that a sweep can call its hooks; None if it has no tasks."""
     for queue_names in (None, [DEFAULT_QUEUE]):  # with `QUEUES: []`, a worker needs a name
         with suppress(ConfigurationError):

@@ -24,9 +24,9 @@ from django.utils import timezone
 
 from buquet.client.queue import Queue
 from buquet.clock import SystemClock
-from buquet.contrib.django.connections import usable_connections
+from buquet.contrib.django.connections import ensuring_usable_connections
 from buquet.contrib.django.outbox import table, threads
-from buquet.contrib.django.outbox.relay import Relay, describe_refusal
+from buquet.contrib.django.outbox.relay import Relay, describe_refused_row
 from buquet.contrib.django.queues import DEFAULT_ALIAS, have_same_store
 from buquet.contrib.django.site import get_queue, usable_backends
 from buquet.core import texts
@@ -36,16 +36,16 @@ from buquet.store.location import url_of
 logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 5.0
-OVERDUE_AFTER = timedelta(minutes=1)
+ROW_OVERDUE_AFTER = timedelta(minutes=1)
 MAX_ROWS_LISTED = 20
 """How many outbox rows with an error `doctor` lists per database."""
 
-ROWS_PER_ROUND = 16
+ROWS_SUBMITTED_TOGETHER = 16
 ROWS_PER_PAGE = 500
 """How many row ids one query reads. The rows themselves are read singly: inputs may be large."""
 
-CLAIM_RECHECK_SECONDS = 0.125
-CLAIM_TAKEOVER_SECONDS = 3.0
+CLAIMED_ROW_POLL_SECONDS = 0.125
+CLAIMED_ROW_TAKEOVER_SECONDS = 3.0
 """How long to wait for an outbox row that another process has claimed, before taking it over."""
 
 _clock = SystemClock()
@@ -54,7 +54,7 @@ _clock = SystemClock()
 class Backlog:
     """The outbox rows for one queue, in all databases."""
 
-    def __init__(self, queue: Queue, *, rows_per_round: int = ROWS_PER_ROUND) -> None:
+    def __init__(self, queue: Queue, *, rows_per_round: int = ROWS_SUBMITTED_TOGETHER) -> None:
         self.stopping = threading.Event()
         self._queue, self._rows_per_round = queue, rows_per_round
         # A queue in memory would take the rows of other processes, and lose them.
@@ -164,7 +164,7 @@ class Backlog:
 
     def _poll(self, database: str) -> None:
         while not self.stopping.is_set():
-            with suppress(DatabaseError), usable_connections():
+            with suppress(DatabaseError), ensuring_usable_connections():
                 self._relay_database(database, _due_rows_filter())
             self.stopping.wait(POLL_SECONDS)
 
@@ -215,24 +215,24 @@ class _RowPage:
         if claim is None:
             return True
         seen_at = self._claims_seen_at.setdefault((pk, claim), self._waited_seconds)
-        return self._waited_seconds - seen_at >= CLAIM_TAKEOVER_SECONDS
+        return self._waited_seconds - seen_at >= CLAIMED_ROW_TAKEOVER_SECONDS
 
     def _write_claim(self, pk: int, claim: datetime | None) -> bool:
-        unchanged = self._row_without_error(pk).filter(retry_at=claim)
+        unchanged = self._query_row_unless_failed(pk).filter(retry_at=claim)
         return bool(unchanged.update(retry_at=timezone.now()))
 
     def release(self, rows: list[Any]) -> None:
         """Give up the claims of rows that were not stored."""
         for row in rows:
-            self._row_without_error(row.pk).update(retry_at=None)
+            self._query_row_unless_failed(row.pk).update(retry_at=None)
 
-    def _row_without_error(self, pk: int) -> Any:
+    def _query_row_unless_failed(self, pk: int) -> Any:
         return table.rows(self._rows.db).filter(pk=pk, error="")
 
     def pause(self) -> None:
         """Sleep briefly, while other processes submit the rows that they have claimed."""
-        _clock.sleep(CLAIM_RECHECK_SECONDS)
-        self._waited_seconds += CLAIM_RECHECK_SECONDS
+        _clock.sleep(CLAIMED_ROW_POLL_SECONDS)
+        self._waited_seconds += CLAIMED_ROW_POLL_SECONDS
 
 
 def _due_rows_filter(*, retry_now: bool = False) -> Q:
@@ -267,10 +267,12 @@ def _describe_outbox_problems(database: str) -> Iterator[str]:
     rows = table.rows(database).defer("call")
     refused = rows.exclude(error="")
     for row in refused[:MAX_ROWS_LISTED]:
-        yield describe_refusal(database, row)
+        yield describe_refused_row(database, row)
     if (count := refused.count()) > MAX_ROWS_LISTED:
-        yield f"In all, {count:,} rows of {table.NAME} in database {database!r} have an error."
-    overdue = rows.filter(error="", created_at__lt=timezone.now() - OVERDUE_AFTER)
+        yield (
+            f"In all, {count:,} rows of {table.TABLE_NAME} in database {database!r} have an error."
+        )
+    overdue = rows.filter(error="", created_at__lt=timezone.now() - ROW_OVERDUE_AFTER)
     for backend, count in overdue.order_by("backend").values_list("backend").annotate(Count("pk")):
         yield (
             f"Database {database!r} has had {texts.count(count, 'row')} waiting for over a minute. "

@@ -43,7 +43,7 @@ from buquet.store.patience import with_shared_deadline
 
 logger = logging.getLogger(__name__)
 
-MAX_RECEIPTS = 16
+MAX_RECEIPTS_PER_BATCH = 16
 """How many receipts a batch keeps. A receipt is the token that shows an outbox row was stored."""
 
 MAX_RETRY_DELAY = timedelta(hours=1)
@@ -60,7 +60,7 @@ class Relay:
     database: str
     start: Callable[[Submit], Submit] = lambda submit: submit
     """Starts a call to the store, and returns a function that waits for its result."""
-    query_seconds: float | None = None
+    query_timeout_seconds: float | None = None
     """The timeout for querying another database's outbox for a task that a row depends on."""
 
     def submit(self, row: Any, *, raises: bool = False) -> Task | None:
@@ -151,7 +151,7 @@ class Relay:
         for other in set(table.databases()) - {self.database}:
             with suppress(Exception):  # it may be down, or closed to a test
                 answers.append(
-                    threads.start_query(other, partial(has_row, other), self.query_seconds)
+                    threads.start_query(other, partial(has_row, other), self.query_timeout_seconds)
                 )
         for answer in answers:
             with suppress(Exception):
@@ -187,14 +187,14 @@ class Relay:
         unchanged = table.rows(self.database).filter(pk=row.pk, error=row.error)
         if unchanged.update(error=text, retry_at=retry_at) and not row.error:
             row.error, row.retry_at = text, retry_at
-            logger.error("%s", describe_refusal(self.database, row))
+            logger.error("%s", describe_refused_row(self.database, row))
 
 
 class _AlreadyStored(Exception):
     """Raised if an outbox row's task has been stored before. The argument is its batch."""
 
 
-class _ReceiptMayBeDropped(Exception):
+class _UnknownIfAlreadyStored(Exception):
     """Raised if a batch can't show whether an outbox row's task has been stored before.
 
     A batch keeps the tokens (receipts) of only its latest rows, and its list is full.
@@ -226,7 +226,7 @@ class AtMostOnceSubmit:
             return insert.store(self._ledger, [self._item], guard=self._with_receipt)[0]
         except _AlreadyStored as found:
             return self._ledger.payloads.fill(found.args[0].tasks[-1])
-        except _ReceiptMayBeDropped:
+        except _UnknownIfAlreadyStored:
             return None
 
     def _with_receipt(self, edit: Edit) -> Edit:
@@ -242,11 +242,15 @@ class AtMostOnceSubmit:
             new = edit(batch, facts)
             if batch.id in self._dependencies and new.tasks == batch.tasks:  # only marked
                 return new
-            if len(receipts) >= MAX_RECEIPTS and self._newest_seen not in receipts:
+            if len(receipts) >= MAX_RECEIPTS_PER_BATCH and self._newest_seen not in receipts:
                 self._newest_seen = receipts[-1]
-                raise _ReceiptMayBeDropped
+                raise _UnknownIfAlreadyStored
             return changed(
-                new, extra={**new.extra, "receipts": [*receipts, self._receipt][-MAX_RECEIPTS:]}
+                new,
+                extra={
+                    **new.extra,
+                    "receipts": [*receipts, self._receipt][-MAX_RECEIPTS_PER_BATCH:],
+                },
             )
 
         return edit_once
@@ -258,12 +262,12 @@ def is_outage(error: Exception) -> bool:
     return isinstance(error, StoreError | SubmitUnclear | DatabaseError) and not is_of_row
 
 
-def describe_refusal(database: str, row: Any) -> str:
+def describe_refused_row(database: str, row: Any) -> str:
     """Return a message that says why a row was refused, and how to remove it."""
     return (
         f"Outbox row {row.pk} ({row.name}) was not submitted: {row.error.rstrip('.')}. It is kept, "  # noqa: S608 -- for people
         f"{'and' if row.retry_at else 'but not'} retried. To remove it, run this in manage.py "
-        f"dbshell --database {database}: DELETE FROM {table.NAME} WHERE id = {row.pk};"
+        f"dbshell --database {database}: DELETE FROM {table.TABLE_NAME} WHERE id = {row.pk};"
     )
 
 
@@ -272,6 +276,6 @@ def send_task_enqueued(task: Task) -> None:
     try:
         from buquet.contrib.django import compat, results  # noqa: PLC0415 -- they need django.tasks
 
-        compat.send_signal("task_enqueued", results.result_of(task, results.task_of(task)))
+        compat.send_signal("task_enqueued", results.result_of(task, results.django_task_of(task)))
     except Exception:
         logger.exception("Task %s is stored, but sending task_enqueued failed.", task.id)

@@ -24,19 +24,20 @@ from buquet.core import defaults, id_runs
 from buquet.core.retry import RetryPolicy
 from buquet.handlers import resolve
 
-NAME = "buquet_outbox"
+TABLE_NAME = "buquet_outbox"
 """The label of the outbox app, and the name of its table."""
 
-APP = "buquet.contrib.django.outbox"
+APP_MODULE = "buquet.contrib.django.outbox"
 
 PER_TENANT_WARNING = (
     "The outbox is not used, since no relay reads the tables of tenants. So a crash or an outage "
-    f"can lose tasks. List {APP} in SHARED_APPS only, and drop each tenant's table {NAME}."
+    f"can lose tasks. List {APP_MODULE} in SHARED_APPS only, and drop each tenant's "
+    f"table {TABLE_NAME}."
 )
 
 _DATETIME_CONVERTERS = (datetime.isoformat, datetime.fromisoformat)
 _TIMEDELTA_CONVERTERS = (timedelta.total_seconds, lambda seconds: timedelta(seconds=seconds))
-_CONVERTERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
+_JSON_CONVERTERS_BY_OPTION: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     "schedule_at": _DATETIME_CONVERTERS,
     "expires_at": _DATETIME_CONVERTERS,
     "unique_for": _TIMEDELTA_CONVERTERS,
@@ -52,7 +53,7 @@ _databases_with_table: set[tuple[str, str]] = set()
 
 def is_installed() -> bool:
     """Return whether the outbox app is in INSTALLED_APPS."""
-    return bool(apps.ready and apps.is_installed(APP))
+    return bool(apps.ready and apps.is_installed(APP_MODULE))
 
 
 def databases() -> list[str]:
@@ -78,7 +79,7 @@ def _router_allows(database: str) -> bool:
 
 def is_per_tenant() -> bool:
     """Return whether django-tenants gives each tenant an outbox table, hiding the shared table."""
-    return any(name.startswith(APP) for name in getattr(settings, "TENANT_APPS", ()))
+    return any(name.startswith(APP_MODULE) for name in getattr(settings, "TENANT_APPS", ()))
 
 
 def exists(database: str) -> bool:
@@ -90,7 +91,7 @@ def exists(database: str) -> bool:
             # A transaction that reads before it writes can't wait for SQLite's write lock.
             with suppress(OperationalError), transaction.atomic(database):
                 rows(database).filter(pk=0).update(error="")
-        if NAME in connection.introspection.table_names():
+        if TABLE_NAME in connection.introspection.table_names():
             _databases_with_table.add(place)
         elif not _router_allows(database):  # a tenant can use shared tables, but does not list them
             with suppress(DatabaseError), transaction.atomic(database):
@@ -109,7 +110,7 @@ def missing_table_warning(database: str) -> str:
 
 def rows(database: str) -> Any:
     """Return a queryset of a database's outbox rows, oldest first."""
-    return apps.get_model(NAME, "Row").objects.using(database).order_by("pk")
+    return apps.get_model(TABLE_NAME, "Row").objects.using(database).order_by("pk")
 
 
 def write(database: str, backend: str, item: Item, now: datetime) -> Any:
@@ -128,7 +129,7 @@ def write(database: str, backend: str, item: Item, now: datetime) -> Any:
         "idempotency_ttl": None,
     }
     written: dict[str, Any] = dict(resolve.merged(item.options, resolved))
-    for name, (convert, _) in _CONVERTERS.items():
+    for name, (convert, _) in _JSON_CONVERTERS_BY_OPTION.items():
         if written.get(name) is not None:
             written[name] = convert(written[name])
     call = {"type": item.task_type, "input": item.input, "note": item.note, "options": written}
@@ -153,7 +154,7 @@ def delete(database: str, pk: int) -> bool:
     transactions whose rows it meets.
     """
     with connections[database].cursor() as cursor:
-        cursor.execute(f"DELETE FROM {NAME} WHERE id = %s", [pk])  # noqa: S608 -- a constant
+        cursor.execute(f"DELETE FROM {TABLE_NAME} WHERE id = %s", [pk])  # noqa: S608 -- a constant
         return bool(cursor.rowcount)
 
 
@@ -168,7 +169,7 @@ def read(row: Any, intake: Intake) -> tuple[Item, str]:
     """Return the task in an outbox row, and the row's receipt: a token that detects repeats."""
     call = json.loads(row.call)
     options = call["options"]
-    for name, (_, convert) in _CONVERTERS.items():
+    for name, (_, convert) in _JSON_CONVERTERS_BY_OPTION.items():
         if options.get(name) is not None:
             options[name] = convert(options[name])
     input = defaults.flagged(call["input"], call["note"])

@@ -21,13 +21,13 @@ QUERY_TIMEOUT_SECONDS = 5.0
 """How long to wait for an outbox query, before skipping its database and going on with others."""
 
 _clock = SystemClock()
-_hanging_queries: dict[str, Future[Any]] = {}
+_timed_out_query_by_database: dict[str, Future[Any]] = {}
 """The last query that timed out in each database, by alias. It may still be running."""
 
 
 def start(function: Callable[[], T]) -> Future[T]:
     """Call a function in a daemon thread, with the caller's context."""
-    return _start(function, copy_context(), "buquet-submit")
+    return _start_in_thread(function, copy_context(), "buquet-submit")
 
 
 def start_query(
@@ -43,13 +43,16 @@ def start_query(
     is_in_memory = connection.vendor == "sqlite" and connection.is_in_memory_db()
     if is_in_memory or connection.in_atomic_block:  # another thread would not see the same rows
         return query
-    if database in _hanging_queries and not _hanging_queries[database].done():
+    if (
+        database in _timed_out_query_by_database
+        and not _timed_out_query_by_database[database].done()
+    ):
         raise timeout_error
     deadline, future = _clock.monotonic() + seconds, start_outside_of_request(query)
 
     def answer() -> T:
         if not wait([future], max(deadline - _clock.monotonic(), 0)).done:
-            _hanging_queries[database] = future
+            _timed_out_query_by_database[database] = future
             raise timeout_error
         return future.result()
 
@@ -65,10 +68,10 @@ def start_outside_of_request(function: Callable[[], T]) -> Future[T]:
         finally:
             connections.close_all()
 
-    return _start(run, Context(), "buquet-outbox")
+    return _start_in_thread(run, Context(), "buquet-outbox")
 
 
-def _start(function: Callable[[], T], context: Context, name: str) -> Future[T]:
+def _start_in_thread(function: Callable[[], T], context: Context, name: str) -> Future[T]:
     future: Future[T] = Future()
 
     def run() -> None:

@@ -74,10 +74,10 @@ class Command(base.QueueCommand):
             base.submit_outbox_before_prune(queue)
         site = Site(
             queue,
-            base.WORKER_TARGET,
+            base.WORKER_IMPORT_PATH,
             import_tasks=load_site,
-            export=lambda: base.set_worker_environment(given),
-            hooks=lambda: base.worker_for_hooks(given["backend"]),
+            set_environment=lambda: base.set_worker_environment(given),
+            hooks=lambda: base.worker_for_sweep_hooks(given["backend"]),
             relay=lambda: Backlog(queue).relay(retry_now=True),
             relaying=lambda: Backlog(queue).relaying(),
             checks=doctor_checks,

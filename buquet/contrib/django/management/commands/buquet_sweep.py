@@ -8,7 +8,7 @@ from attrs import asdict
 from django.core.management.base import CommandError, CommandParser
 
 from buquet.contrib.django.loading import load_site
-from buquet.contrib.django.management.base import QueueCommand, worker_for_hooks
+from buquet.contrib.django.management.base import QueueCommand, worker_for_sweep_hooks
 from buquet.contrib.django.outbox.backlog import Backlog
 from buquet.contrib.django.site import get_queue
 from buquet.sweeper import Sweeper
@@ -31,7 +31,7 @@ class Command(QueueCommand):
     def handle(self, **options: Any) -> None:
         """Relay the outbox, sweep the queue, and print the counts."""
         load_site()  # the sweep calls the site's hooks
-        _kept = worker_for_hooks(options["backend"])
+        _kept = worker_for_sweep_hooks(options["backend"])
         queue = get_queue(options["backend"])
         Backlog(queue).relay(retry_now=True)
         report = Sweeper(queue).sweep_once(full=options["full"])

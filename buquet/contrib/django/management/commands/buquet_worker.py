@@ -23,7 +23,9 @@ from buquet.process.exits import run_and_exit
 from buquet.store.location import url_of
 from buquet.testing.sandbox import children_confined_to, is_test_run
 
-_DEFAULTS = {each.name: each.default for each in fields(WorkerOptions) if each.name != "target"}
+_WORKER_OPTION_DEFAULTS = {
+    each.name: each.default for each in fields(WorkerOptions) if each.name != "target"
+}
 """The options of `buquet worker`, with their defaults."""
 
 
@@ -36,7 +38,7 @@ class Command(base.QueueCommand):
         """Declare the options of `buquet worker`, so that `call_command` takes them as keywords."""
         super().add_arguments(parser)
         hints = get_type_hints(WorkerOptions, include_extras=True)
-        for name, default in _DEFAULTS.items():
+        for name, default in _WORKER_OPTION_DEFAULTS.items():
             flag = f"--{name.replace('_', '-')}"
             option = hints[name].__metadata__[0]
             text = (option.help or "").replace("%", "%%")
@@ -55,7 +57,11 @@ class Command(base.QueueCommand):
     def handle(self, **given: Any) -> None:
         """Run a worker."""
         given["queue_name"] = split_names(given["queue_name"])
-        chosen = {name: given[name] for name in _DEFAULTS if given[name] != _DEFAULTS[name]}
+        chosen = {
+            name: given[name]
+            for name in _WORKER_OPTION_DEFAULTS
+            if given[name] != _WORKER_OPTION_DEFAULTS[name]
+        }
         if isinstance(given["types"], str):
             chosen["types"] = [given["types"]]
         if given["queue_name"] == ():  # `buquet worker` would refuse it
@@ -91,4 +97,4 @@ def _run_buquet_worker(flags: list[str], options: Mapping[str, Any]) -> None:
     command = program.commands["worker"]
     callback = command.callback
     command.callback = lambda **parsed: callback(**{**parsed, **options})
-    program(["worker", base.WORKER_TARGET, *flags])
+    program(["worker", base.WORKER_IMPORT_PATH, *flags])
