@@ -24,10 +24,10 @@ SKEW_WARNING_THRESHOLD = timedelta(seconds=10)
 STORE_TIME_PRECISION_SECONDS = 1.5
 """The best precision to expect of the store's time: a `Date` has whole seconds, plus latency."""
 
-MAX_UNDATED_RESPONSES = 3
+MAX_RESPONSES_WITHOUT_DATE = 3
 """After this many responses without a `Date`, the store is assumed never to send one."""
 
-MAX_RESPONSE_SECONDS = 30.0
+MAX_CLOCK_SYNC_RTT_SECONDS = 30.0
 """A response that took more seconds than this is not used to learn the store's time. Requests time
 out sooner, so the process must have been suspended meanwhile."""
 
@@ -140,7 +140,7 @@ class StoreClock:
     def is_synced(self) -> bool:
         """Whether the store's time has been learned, or can't be, for lack of `Date` headers."""
         self._detect_clock_jump()
-        return self._is_known or self._undated_count >= MAX_UNDATED_RESPONSES
+        return self._is_known or self._undated_count >= MAX_RESPONSES_WITHOUT_DATE
 
     def observe(self, date: datetime | None, sent: float, received: float) -> None:
         """Update the estimate of the store's time from the `Date` header of one response.
@@ -149,7 +149,7 @@ class StoreClock:
         """
         if date is None:
             self._undated_count += 1
-            if self._undated_count == MAX_UNDATED_RESPONSES and not self._is_known:
+            if self._undated_count == MAX_RESPONSES_WITHOUT_DATE and not self._is_known:
                 logger.warning(
                     "The store does not report its time (its responses have no Date header), so "
                     "this machine's clock is used. Keep the clocks of all machines in sync."
@@ -162,13 +162,13 @@ class StoreClock:
             if self.jumped_at is not None and sent < self.jumped_at:
                 return  # it may have been dated before the sleep
             if self._bounds is not None and self.jumped_at is None:
-                drift = self._drift()
+                drift = self._max_drift_seconds()
                 both = max(low, self._bounds[0] - drift), min(high, self._bounds[1] + drift)
                 if both[0] <= both[1]:
                     low, high = both
             self._bounds, self._bounds_at = (low, high), self._local.monotonic()
             self._wall_lead = self._wall_minus_monotonic()
-            self._is_known = self._is_known or high - low <= MAX_RESPONSE_SECONDS
+            self._is_known = self._is_known or high - low <= MAX_CLOCK_SYNC_RTT_SECONDS
             if self._is_known:
                 self.jumped_at = None
             if high - low <= STORE_TIME_PRECISION_SECONDS:
@@ -197,7 +197,7 @@ class StoreClock:
         if self._bounds is None:
             return self._local.now()
         with self._lock:
-            upper = self._local.monotonic() + self._bounds[1] + self._drift()
+            upper = self._local.monotonic() + self._bounds[1] + self._max_drift_seconds()
         return max(EPOCH + timedelta(seconds=upper), self.now())
 
     def _wall_minus_monotonic(self) -> float:
@@ -211,7 +211,7 @@ class StoreClock:
                 self._wall_lead, self.jumped_at = lead, self._local.monotonic()
                 self._is_known, self._undated_count = False, 0
 
-    def _drift(self) -> float:
+    def _max_drift_seconds(self) -> float:
         """Return the most seconds that the two clocks may have drifted since the last response."""
         return (self._local.monotonic() - self._bounds_at) * MAX_DRIFT_RATE
 

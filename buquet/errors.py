@@ -429,11 +429,11 @@ class PermanentError(HandlerSignal):
 
 
 def in_seconds(span: Any) -> Any:
-    """Return a timedelta as seconds, and any other value converted by `plain_number`."""
-    return span.total_seconds() if isinstance(span, timedelta) else plain_number(span)
+    """Return a timedelta as seconds, and any other value converted by `real_as_float`."""
+    return span.total_seconds() if isinstance(span, timedelta) else real_as_float(span)
 
 
-def plain_number(value: Any) -> Any:
+def real_as_float(value: Any) -> Any:
     """Return a `Decimal`, a `Fraction` or the like as a float, and any other value unchanged."""
     is_other = isinstance(value, Number) and not isinstance(value, int | float | complex)
     return float(value) if is_other else value

@@ -129,7 +129,7 @@ def copy_of_input(input: Any) -> Any:
     Other inputs need no copy: a converted value is a copy already, and a submit refuses the rest.
     """
     with suppress(InvalidPayload):
-        if payload.is_plain(input):
+        if payload.has_only_json_types(input):
             payload.size(input, "input")  # a list that contains itself has no copy
             return payload.copy(input)
     return input

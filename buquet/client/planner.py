@@ -205,7 +205,7 @@ class Planner:
         def edit(batch: Batch, facts: Facts) -> Batch:
             if not batch.tasks:
                 # An empty batch takes the place of a run that may be about to be stored.
-                return index.moved(batch, facts.now, facts.tail)
+                return index.with_entry_moved(batch, facts.now, facts.tail)
 
             def cancel(task: Task) -> Task:
                 if task.status is not TaskStatus.PENDING:

@@ -153,7 +153,7 @@ class Pruner:
 
         If every pass began at the first key, short-lived workers would never reach the last.
         """
-        store, start = self._ledger.store, f"{keys.BATCHES}{self._ledger.digits(8)}"
+        store, start = self._ledger.store, f"{keys.BATCHES}{self._ledger.random_hex(8)}"
         return chain(
             walk(store, keys.BATCHES, after=start),
             takewhile(lambda listed: listed.key <= start, walk(store, keys.BATCHES)),
@@ -190,7 +190,7 @@ class Pruner:
                 return None
             if kept := self._count_kept(loaded.batch, now):
                 return kept
-            first_key = index.first_key(loaded.batch)
+            first_key = index.first_entry_key(loaded.batch)
         except SINGLE_BATCH_ERRORS as error:
             self._ledger.log_skipped(key, error)
             return PruneReport(errors=1)
@@ -208,7 +208,9 @@ class Pruner:
         free = sum((now - ended_at(task)).total_seconds() > task.remembered_seconds for task in old)
         if free < len(batch.tasks):
             return PruneReport(kept=free, reserved=len(old) - free)
-        is_needed = any(self._ledger.dependencies.is_in_force(mark, now) for mark in batch.marks)
+        is_needed = any(
+            self._ledger.dependencies.mark_prevents_pruning(mark, now) for mark in batch.marks
+        )
         return PruneReport(needed=free) if is_needed else None
 
     def _is_old(self, task: Task, now: datetime) -> bool:

@@ -39,7 +39,7 @@ from buquet.events.reporter import Reporter
 from buquet.handlers import resolve
 from buquet.handlers.hooks import Hook, register, register_middleware
 from buquet.handlers.options import Deadline, SubmitOptions
-from buquet.ledger.control import pause_keys
+from buquet.ledger.control import pause_names
 from buquet.ledger.ledger import Ledger
 from buquet.store import Store, open_store
 from buquet.store.base import with_defaults
@@ -647,7 +647,7 @@ class Queue:
         Raises:
             InvalidOptions: if it is no task type or queue name, or if both are given.
         """
-        names = pause_keys(task_type, queue_name)
+        names = pause_names(task_type, queue_name)
         self.ledger.control.pause(names, Pause(self.now(), by or self.ledger.by))
 
     @with_shared_deadline
@@ -662,7 +662,7 @@ class Queue:
         if task_type is None and queue_name is None:
             self.ledger.control.resume_all()
         else:
-            self.ledger.control.resume(pause_keys(task_type, queue_name))
+            self.ledger.control.resume(pause_names(task_type, queue_name))
 
     def paused(self) -> Mapping[str, Pause]:
         """Read what is paused, by task type; `*` stands for all, `queue mail` for a named queue."""

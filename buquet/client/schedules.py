@@ -113,7 +113,7 @@ def make_schedule(
     payload.size(input, "input")  # refuses what is not JSON
     given = dict(resolve.check_option_names(options, ScheduleOptions))
     every, ttl = given.pop("every", None), given.pop("ttl", None)
-    given["cron"], given["timezone"] = cron.normalized(
+    given["cron"], given["timezone"] = cron.to_standard_cron(
         given.get("cron"), given.get("timezone", "UTC")
     )
     if every is not None and given["timezone"] != "UTC":

@@ -13,8 +13,8 @@ class Forkable:
     """An object that must prepare for forks of its process. Register it with `watch_forks`."""
 
     has_connections = False
-    """Whether the object holds connections. If so, `notice_fork` also resets it after a fork by C
-    code, which skips Python's fork hooks."""
+    """Whether the object holds connections. If so, `detect_unhooked_fork` also resets it after
+    a fork by C code, which skips Python's fork hooks."""
 
     def before_fork(self) -> None:
         """Run in the parent before the fork."""
@@ -26,7 +26,7 @@ class Forkable:
         """Reset the state that the child must not share."""
 
 
-class Forks:
+class ForkHooks:
     """Calls the methods of all `Forkable` objects around each fork of this process.
 
     While one thread prepares to fork, it may wait for connections to be returned. Other threads
@@ -66,7 +66,7 @@ class Forks:
             self._forking.clear()
             self._gate, self._pid = threading.RLock(), os.getpid()
 
-    def notice(self) -> None:
+    def detect_unhooked_fork(self) -> None:
         """Reset connections if C code has forked this process, as uWSGI does.
 
         Call this before using a connection. Other state is left alone, since the caller may be in
@@ -87,7 +87,7 @@ class Forks:
                 left.callback(getattr(forkable, method))
 
 
-_lock_owners: WeakKeyDictionary[object, Callable[[], object]] = WeakKeyDictionary()
+_lock_factory_by_owner: WeakKeyDictionary[object, Callable[[], object]] = WeakKeyDictionary()
 
 
 def renew_lock_after_fork(owner: object, make: Callable[[], object] = threading.Lock) -> None:
@@ -95,22 +95,22 @@ def renew_lock_after_fork(owner: object, make: Callable[[], object] = threading.
 
     The thread that held the old one does not exist there, and would never release it.
     """
-    _lock_owners[owner] = make
+    _lock_factory_by_owner[owner] = make
 
 
 def _renew_locks() -> None:
-    for owner, make in _lock_owners.items():
+    for owner, make in _lock_factory_by_owner.items():
         vars(owner)["_lock"] = make()
 
 
-_forks = Forks()
-watch_forks = _forks.watch
-notice_fork = _forks.notice
+_fork_hooks = ForkHooks()
+watch_forks = _fork_hooks.watch
+detect_unhooked_fork = _fork_hooks.detect_unhooked_fork
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_renew_locks)
     os.register_at_fork(
-        before=_forks.before,
-        after_in_parent=_forks.after_in_parent,
-        after_in_child=_forks.after_in_child,
+        before=_fork_hooks.before,
+        after_in_parent=_fork_hooks.after_in_parent,
+        after_in_child=_fork_hooks.after_in_child,
     )

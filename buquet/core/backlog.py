@@ -7,8 +7,8 @@ from datetime import datetime, timedelta
 
 from attrs import define
 
-from buquet.core.index import held_until
-from buquet.core.keys import Entry, is_derived_id, start_of
+from buquet.core.index import claim_expires_at
+from buquet.core.keys import Entry, is_derived_id, time_of_epoch_minute
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.timing import is_due
 
@@ -93,10 +93,10 @@ class Backlog:
             return
         self.add(
             max(entry.count - not_pending - late, 0),
-            start_of(entry.minute, entry.micros),
+            time_of_epoch_minute(entry.minute, entry.micros),
             now,
             is_near=is_near,
-            is_retry=is_likely_retry(entry),
+            is_retry=likely_awaits_retry(entry),
         )
 
     def count_batch(self, batch: Batch, now: datetime, leases: Mapping[str, datetime]) -> None:
@@ -112,7 +112,7 @@ class Backlog:
                 self.add_waiting(1, is_near=task.is_expired_at(now + NEAR_DEADLINE))
         for task in batch.active:
             is_claimed = task.status is TaskStatus.RUNNING
-            due_at = held_until(task, leases) if is_claimed else task.available_at
+            due_at = claim_expires_at(task, leases) if is_claimed else task.available_at
             if is_claimed and due_at > now:
                 self.running += 1
             elif not task.is_expired_at(now):
@@ -126,7 +126,7 @@ class Backlog:
 
 def is_late(task: Task, now: datetime, leases: Mapping[str, datetime]) -> bool:
     """Return whether an unfinished task is past its deadline, and no live worker holds it."""
-    is_lost = task.status is TaskStatus.RUNNING and held_until(task, leases) <= now
+    is_lost = task.status is TaskStatus.RUNNING and claim_expires_at(task, leases) <= now
     return (is_lost or task.status is TaskStatus.PENDING) and task.is_expired_at(now)
 
 
@@ -135,7 +135,7 @@ def is_retrying(task: Task) -> bool:
     return task.status is TaskStatus.PENDING and task.retry_count > 0
 
 
-def is_likely_retry(entry: Entry) -> bool:
+def likely_awaits_retry(entry: Entry) -> bool:
     """Guess whether an entry that is due in the future belongs to tasks that await a retry.
 
     The guess is yes if the entry has moved since the submit, since retries are the usual cause.

@@ -8,7 +8,7 @@ DJANGO_PREFIX = "django:"
 """The prefix of the task types of `django.tasks`. All functions of a Django queue share a type."""
 
 
-def function_of(task_type: str, input: Any) -> str:
+def django_function_of(task_type: str, input: Any) -> str:
     """Return the path of the Django function that an input calls; empty for other tasks."""
     is_django = task_type.startswith(DJANGO_PREFIX) and isinstance(input, dict)
     path = input.get("task") if is_django else ""

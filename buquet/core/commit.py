@@ -55,7 +55,7 @@ class Commit:
         cls, old: Batch | None, new: Batch, at: datetime, errors: Errors | None = None
     ) -> Commit:
         """Compute the commit between two states of a batch."""
-        added, dropped = index.difference(old, new)
+        added, dropped = index.keys_to_add_and_drop(old, new)
         return cls(old, new, at, _new_revisions(old, new), added, dropped, errors or {})
 
     @property

@@ -25,7 +25,7 @@ _NICKNAMES = {
 }
 
 _INTERVAL_ADVICE = "For a fixed interval, use every instead of cron."
-_LINE_WITH_ZONE = re.compile(r"""\s*(?:CRON_)?TZ=["']?([^\s"']+)["']?\s+(.*)""", re.DOTALL)
+_CRON_WITH_TZ_PREFIX = re.compile(r"""\s*(?:CRON_)?TZ=["']?([^\s"']+)["']?\s+(.*)""", re.DOTALL)
 
 
 @frozen
@@ -53,7 +53,7 @@ _FIELDS = (
 )
 
 
-def normalized(line: Any, timezone: Any) -> tuple[Any, Any]:
+def to_standard_cron(line: Any, timezone: Any) -> tuple[Any, Any]:
     """Rewrite a cron expression and time zone in standard syntax, which older workers can read.
 
     For example, `monday` becomes `mon`, and a `TZ=` prefix becomes the time zone. Invalid values
@@ -65,7 +65,7 @@ def normalized(line: Any, timezone: Any) -> tuple[Any, Any]:
     timezone = _zone_name(timezone)
     if not isinstance(line, str):
         return line, timezone
-    if found := _LINE_WITH_ZONE.fullmatch(line):
+    if found := _CRON_WITH_TZ_PREFIX.fullmatch(line):
         if timezone not in ("UTC", found[1]):
             raise InvalidOptions(f"Got two time zones, {found[1]!r} and {timezone!r}. Remove one.")
         timezone, line = _zone_name(found[1]), found[2]

@@ -1,9 +1,9 @@
 """Records which fields of a task's input or output were left to their defaults.
 
 The JSON always contains every field, so this is kept separately, as bit flags for each field:
-`UNSET`, `OPTIONAL`, `DERIVABLE` and `HAD_PYDANTIC_TYPES`. In memory, a `FlaggedDict` carries the
-flags of its fields. In the store, they are a note: a short string beside the payload, which
-compresses one byte for each field.
+`FIELD_UNSET_BIT`, `FIELD_IS_DEFAULT_BIT`, `FIELD_DERIVABLE_BIT` and `HAD_PYDANTIC_TYPES_BIT`. In
+memory, a `DictWithFieldFlags` carries the flags of its fields. In the store, they are a note: a
+short string beside the payload, which compresses one byte for each field.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from typing import Any
 from buquet.core import payload
 from buquet.core.model import Task
 
-UNSET = 1
+FIELD_UNSET_BIT = 1
 """A bit flag on a payload's field: it was not set explicitly, so it is not in its pydantic model's
 `model_fields_set`."""
-OPTIONAL = 2
+FIELD_IS_DEFAULT_BIT = 2
 """A bit flag on a payload's field: its value is just the default, so a version of the class that
 lacks the field may ignore it."""
-DERIVABLE = 4
+FIELD_DERIVABLE_BIT = 4
 """A bit flag on a payload's field: its value follows from the other fields, so it is left out when
 the key of a unique task is computed."""
-HAD_PYDANTIC_TYPES = 8
+HAD_PYDANTIC_TYPES_BIT = 8
 """A bit flag on a payload's field: before encoding, its value held instances of pydantic's URL or
 date types, rather than plain strings."""
 
@@ -35,7 +35,7 @@ MAX_NOTE_CHARS = 32 * 1024
 write of the batch includes it."""
 
 
-class FlaggedDict(dict[str, Any]):
+class DictWithFieldFlags(dict[str, Any]):
     """A JSON object with bit flags for its fields, such as "this value is just the default"."""
 
     __slots__ = ("flags",)
@@ -45,7 +45,7 @@ class FlaggedDict(dict[str, Any]):
         self.flags = flags or {}
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return FlaggedDict, (dict(self), self.flags)
+        return DictWithFieldFlags, (dict(self), self.flags)
 
     def __setitem__(self, key: str, value: Any) -> None:
         """Set a field, and clear its bit flags, such as "this value is just the default".
@@ -59,13 +59,13 @@ class FlaggedDict(dict[str, Any]):
 
 
 def members(value: Any, flag: int) -> set[str]:
-    """Return the keys of a JSON object for which a bit flag, such as `UNSET`, is set."""
-    flags = value.flags if type(value) is FlaggedDict else {}
+    """Return the keys of a JSON object for which a bit flag, such as `FIELD_UNSET_BIT`, is set."""
+    flags = value.flags if type(value) is DictWithFieldFlags else {}
     return {key for key, each in flags.items() if each & flag}
 
 
 def without(value: Any, flag: int) -> Any:
-    """Return a deep copy of a payload without the fields that have a bit flag, such as `UNSET`."""
+    """Return a deep copy of a payload without the fields for which a bit flag is set."""
     if isinstance(value, dict):
         gone = members(value, flag)
         return {key: without(each, flag) for key, each in value.items() if key not in gone}
@@ -75,37 +75,37 @@ def without(value: Any, flag: int) -> Any:
 def note_of(value: Any) -> str:
     """Return the note for a payload: a string that records which of its fields are defaults.
 
-    It is empty if the payload contains no `FlaggedDict`.
+    It is empty if the payload contains no `DictWithFieldFlags`.
     """
-    if payload.is_plain(value):
+    if payload.has_only_json_types(value):
         return ""
     objects = list(_walk_objects(value))
-    if FlaggedDict not in map(type, objects):
+    if DictWithFieldFlags not in map(type, objects):
         return ""
     flags = bytes(
-        each.flags.get(key, 0) if type(each) is FlaggedDict else 0
+        each.flags.get(key, 0) if type(each) is DictWithFieldFlags else 0
         for each in objects
         for key in sorted(each)
     )
     return f"{_digest(payload.copy(value))}:{b64encode(zlib.compress(flags)).decode()}"
 
 
-def flagged(value: Any, note: str) -> Any:
+def with_flags_from_note(value: Any, note: str) -> Any:
     """Return a copy of a payload whose objects know which fields are defaults, as `note` says.
 
-    The objects become `FlaggedDict`s. A note that was made for another payload is ignored.
+    The objects become `DictWithFieldFlags`s. A note that was made for another payload is ignored.
     """
     if not 0 < len(note) <= MAX_NOTE_CHARS or not note.startswith(f"{_digest(value)}:"):
         return payload.copy(value)
     try:
-        return _with_flags(value, iter(zlib.decompress(b64decode(note.split(":")[1]))))
+        return _with_field_flags(value, iter(zlib.decompress(b64decode(note.split(":")[1]))))
     except (ValueError, zlib.error):
         return payload.copy(value)
 
 
-def input_with_flags(task: Task) -> Any:
+def input_with_field_flags(task: Task) -> Any:
     """Return a copy of a task's input whose objects know which fields were left to defaults."""
-    return flagged(task.input, input_note(task))
+    return with_flags_from_note(task.input, input_note(task))
 
 
 def input_note(task: Task) -> str:
@@ -131,10 +131,10 @@ def _walk_objects(value: Any) -> Iterator[dict[str, Any]]:
             yield from _walk_objects(each)
 
 
-def _with_flags(value: Any, flags: Iterator[int]) -> Any:
+def _with_field_flags(value: Any, flags: Iterator[int]) -> Any:
     if isinstance(value, dict):
         own = dict(zip(sorted(value), flags, strict=False))
-        return FlaggedDict(
-            value | {key: _with_flags(value[key], flags) for key in sorted(value)}, own
+        return DictWithFieldFlags(
+            value | {key: _with_field_flags(value[key], flags) for key in sorted(value)}, own
         )
-    return [_with_flags(each, flags) for each in value] if isinstance(value, list) else value
+    return [_with_field_flags(each, flags) for each in value] if isinstance(value, list) else value

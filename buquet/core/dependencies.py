@@ -12,7 +12,7 @@ from buquet.core.transitions import Facts
 MAX_DEPENDENCIES = 100_000
 """How many dependencies a task may have."""
 
-RECHECK_EVERY = timedelta(minutes=3)
+DEPENDENCY_RECHECK_INTERVAL = timedelta(minutes=3)
 """How often the dependencies of a waiting task are checked again. Normally the process that ends a
 dependency checks them, but it may have died first."""
 
@@ -20,7 +20,7 @@ MARK_LIFETIME = timedelta(hours=1)
 """How long a mark keeps dependencies from being pruned while no unfinished task depends on them.
 Their dependent may be about to be stored or replayed."""
 
-SAVE_CURSOR_AFTER_BATCHES = 8
+MIN_BATCHES_TO_SAVE_PROGRESS = 8
 """A check of a task's dependencies saves its progress, in `Task.cursor`, only if it has found at
 least this many more batches whose dependencies have ended."""
 
@@ -63,7 +63,7 @@ def checked(
     """
     runs, is_strict = id_runs.by_batch(needs), task.on_dependency_failure != "run"
     order, cursor = list(runs), task.cursor or 0
-    end = len(order) * _passes_over_dependencies(is_strict)
+    end = len(order) * _check_rounds_needed(is_strict)
 
     def failure(batch_id: str) -> Task | None:
         awaited = tasks_in(read(batch_id, ()), runs[batch_id]) if is_strict else {}
@@ -83,7 +83,7 @@ def checked(
             return ended
         if not _have_ended(tasks_in(batch, runs[batch_id]).values()):
             rest = _later_batches_to_check(order, reached)
-            keeps_cursor = 0 <= reached - cursor < SAVE_CURSOR_AFTER_BATCHES
+            keeps_cursor = 0 <= reached - cursor < MIN_BATCHES_TO_SAVE_PROGRESS
             waiting = task if keeps_cursor else changed(task, cursor=reached)
             return next(filter(None, map(failure, rest)), waiting)
     if cursor + MAX_READS_PER_CHECK < end:
@@ -91,7 +91,7 @@ def checked(
     return transitions.unblock(task, facts)
 
 
-def _passes_over_dependencies(is_strict: bool) -> int:
+def _check_rounds_needed(is_strict: bool) -> int:
     # A failed task may be replayed after the cursor has passed it, so that takes a second round.
     return 1 if is_strict else 2
 
@@ -99,14 +99,14 @@ def _passes_over_dependencies(is_strict: bool) -> int:
 def _later_batches_to_check(order: Sequence[str], reached: int) -> Sequence[str]:
     # The wake-up after a failure can be lost, or come before the task is stored. A large join
     # waits until its cursor gets there, since reading all the rest each time would be quadratic.
-    return order[reached + 1 :] if len(order) - reached <= SAVE_CURSOR_AFTER_BATCHES else ()
+    return order[reached + 1 :] if len(order) - reached <= MIN_BATCHES_TO_SAVE_PROGRESS else ()
 
 
 def _have_ended(tasks: Iterable[Task | None]) -> bool:
     return all(task is None or task.status.is_final for task in tasks)
 
 
-def marked(batch: Batch, marks: Collection[Mark]) -> Batch:
+def with_marks(batch: Batch, marks: Collection[Mark]) -> Batch:
     """Return the batch with new marks, which replace older marks for the same tasks."""
     new = {(mark.batch_id, mark.tasks): mark for mark in (*batch.marks, *marks)}
     return changed(batch, marks=tuple(new.values()))

@@ -18,10 +18,10 @@ MAX_PAYLOAD_BYTES = 50 * 1024 * 1024
 MAX_DEPTH = 100
 """How deep the lists and objects of a payload may be nested."""
 
-MAX_DIGITS = 4300
+MAX_INTEGER_DIGITS = 4300
 """The most digits in an integer. Python itself refuses to parse more."""
 
-_INTEGER_BOUND = 10**MAX_DIGITS
+_INTEGER_BOUND = 10**MAX_INTEGER_DIGITS
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 _SCALAR_TYPES = frozenset({str, int, float, bool, type(None)})
@@ -63,7 +63,7 @@ def size(value: Any, path: str) -> int:
     """
     if value is None:  # what most handlers return
         return 4
-    length, _ = _measure(value, path, 0, {})
+    length, _ = _check_size_and_depth(value, path, 0, {})
     if length <= MAX_PAYLOAD_BYTES:
         length = len(dumps(value))
     if length > MAX_PAYLOAD_BYTES:
@@ -82,7 +82,7 @@ def copy(value: Any) -> Any:
     return json.loads(dumps(value))
 
 
-def is_plain(value: Any) -> bool:
+def has_only_json_types(value: Any) -> bool:
     """Return whether a value consists only of built-in JSON types, without any subclasses."""
     parts, seen = [value], set()
     while parts:
@@ -112,7 +112,7 @@ def order(value: Any) -> tuple[int, Any]:
     return (1, value) if isinstance(value, str) else (2, canonical(value))
 
 
-def _measure(value: Any, path: str, depth: int, known: _SizeCache) -> tuple[int, int]:
+def _check_size_and_depth(value: Any, path: str, depth: int, known: _SizeCache) -> tuple[int, int]:
     """Check a value; return a lower bound of its size as JSON, and its depth.
 
     Nested lists that share their items are small in memory and huge as JSON. So containers and long
@@ -128,8 +128,8 @@ def _measure(value: Any, path: str, depth: int, known: _SizeCache) -> tuple[int,
         return size, height
     if isinstance(value, (dict, list, tuple)):
         size = 2
-        for key_size, item, where in _members(value, path):
-            item_size, item_height = _measure(item, where, depth + 1, known)
+        for key_size, item, where in _members_with_key_sizes(value, path):
+            item_size, item_height = _check_size_and_depth(item, where, depth + 1, known)
             size, height = size + key_size + item_size, max(height, item_height + 1)
     else:
         size = scalar_size(value, path)
@@ -138,7 +138,7 @@ def _measure(value: Any, path: str, depth: int, known: _SizeCache) -> tuple[int,
     return size, height
 
 
-def _members(value: Any, path: str) -> Iterator[tuple[int, Any, str]]:
+def _members_with_key_sizes(value: Any, path: str) -> Iterator[tuple[int, Any, str]]:
     """For each member of a dict or list, yield the size of its key, its value, and its path."""
     if not isinstance(value, dict):
         yield from ((0, item, f"{path}[{index}]") for index, item in enumerate(value))
@@ -160,7 +160,9 @@ def scalar_size(value: Any, path: str) -> int:
             return 2 + len(value)
         case int():
             if abs(value) >= _INTEGER_BOUND:
-                raise InvalidPayload(path, f"is an integer of more than {MAX_DIGITS:,} digits")
+                raise InvalidPayload(
+                    path, f"is an integer of more than {MAX_INTEGER_DIGITS:,} digits"
+                )
             return 1 + (value.bit_length() - 1) // 4  # a digit takes 3.3 bits
         case float():
             if not math.isfinite(value):

@@ -11,7 +11,7 @@ from typing import Any
 from attrs import field, frozen
 
 from buquet.core.calls import DJANGO_PREFIX
-from buquet.core.times import aware, moment
+from buquet.core.times import moment, require_timezone
 from buquet.errors import InvalidOptions
 
 ALL_TASK_TYPES = "*"
@@ -31,7 +31,7 @@ class Progress:
     fraction: float
     """From 0 to 1."""
     text: str
-    at: datetime = field(validator=aware)
+    at: datetime = field(validator=require_timezone)
     """When the progress was reported."""
     data: Any = field(default=None, kw_only=True)
     """Any JSON value, for programs that read the progress."""
@@ -59,9 +59,9 @@ class WorkerRecord:
     pid: int
     threads: int
     task_types: tuple[str, ...]
-    started_at: datetime = field(validator=aware)
-    heartbeat_at: datetime = field(validator=aware)
-    lease_expires_at: datetime = field(validator=aware)
+    started_at: datetime = field(validator=require_timezone)
+    heartbeat_at: datetime = field(validator=require_timezone)
+    lease_expires_at: datetime = field(validator=require_timezone)
     """When its claims end without another heartbeat."""
     running: tuple[str, ...] = ()
     """The ids of the tasks that the worker has claimed."""
@@ -85,7 +85,7 @@ class WorkerRecord:
     queue_by_type: Mapping[str, str] = field(factory=dict, repr=False)
     """The named queue of each task type that the worker knows, even if it does not run that type.
     Workers of version 0.3 leave it empty."""
-    unrung_at: datetime | None = field(default=None, validator=aware, repr=False)
+    unrung_at: datetime | None = field(default=None, validator=require_timezone, repr=False)
     """The write time of the latest entry that the worker found although no doorbell ring had
     announced it. `buquet doctor` reports such missed rings."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
@@ -111,7 +111,7 @@ class WorkerRecord:
 class Pause:
     """When a task type or a named queue was paused, and by whom."""
 
-    since: datetime = field(validator=aware)
+    since: datetime = field(validator=require_timezone)
     by: str
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
@@ -142,7 +142,7 @@ def queue_names(given: Any) -> tuple[str, ...]:
     return tuple(dict.fromkeys(map("".join, names)))  # plain text, also for members of an enum
 
 
-def reported_queues(workers: Iterable[WorkerRecord]) -> dict[str, str]:
+def reported_queue_by_type(workers: Iterable[WorkerRecord]) -> dict[str, str]:
     """Return the queue name of each task type. If workers disagree, the newest one wins."""
     in_order = sorted(workers, key=attrgetter("started_at"))
     return {key: str(name) for each in in_order for key, name in each.queue_by_type.items()}
@@ -155,7 +155,7 @@ def queue_of(task_type: str, queue_by_type: Mapping[str, str]) -> str | None:
     return queue_by_type.get(task_type)
 
 
-def pauses_of(
+def pauses_that_apply(
     paused: Collection[str], task_type: str, name: str, queue_by_type: Mapping[str, str]
 ) -> list[str]:
     """Return the pauses that apply to tasks with this type and `Task.name`.

@@ -19,7 +19,7 @@ from attrs import Attribute, evolve, field, frozen
 from cronsim import CronSim
 
 from buquet.core import keys
-from buquet.core.calls import function_of
+from buquet.core.calls import django_function_of
 from buquet.core.cron import parse_cron, zone
 from buquet.core.retry import RetryPolicy
 from buquet.core.times import format_duration, rfc3339
@@ -173,7 +173,7 @@ class Schedule:
     @property
     def task_name(self) -> str:
         """The `Task.name` of its runs."""
-        return function_of(self.task_type, self.input) or self.task_type
+        return django_function_of(self.task_type, self.input) or self.task_type
 
     def next_run(self, now: datetime) -> datetime | None:
         """Return the time of the next run; None if the schedule is disabled or has ended."""
@@ -181,9 +181,9 @@ class Schedule:
 
     def after(self, moment: datetime) -> Iterator[datetime]:
         """Iterate over the due times after `moment`, in order and possibly without end."""
-        return takewhile(self._has_not_ended, self._due_times_after(moment))
+        return takewhile(self._is_before_end, self._due_times_after(moment))
 
-    def _has_not_ended(self, due: datetime) -> bool:
+    def _is_before_end(self, due: datetime) -> bool:
         return self.ends_at is None or due < self.ends_at
 
     def _due_times_after(self, moment: datetime) -> Iterator[datetime]:
@@ -207,7 +207,7 @@ class Schedule:
                 yield self.starts_at + number * step
             return
         # Cron looks for what comes before a time.
-        late = moment + timedelta(microseconds=1) + self._clock_shift(moment)
+        late = moment + timedelta(microseconds=1) + self._repeated_hour_shift(moment)
         past = dropwhile(lambda due: due > moment, self._cron_times(late, reverse=True))
         yield from takewhile(lambda due: due >= self.starts_at, past)
 
@@ -215,7 +215,7 @@ class Schedule:
         found = CronSim(parse_cron(self.cron or ""), moment.astimezone(self._zone), reverse=reverse)
         return (due.astimezone(UTC) for due in found)
 
-    def _clock_shift(self, moment: datetime) -> timedelta:
+    def _repeated_hour_shift(self, moment: datetime) -> timedelta:
         """Return the daylight saving shift if `moment` is in a repeated local hour; else zero.
 
         cronsim mistakes the second occurrence of that hour for the first.
@@ -253,5 +253,5 @@ class Schedule:
     def deadline(self, due: datetime) -> datetime | None:
         """Return the deadline of the run that is due at a time; None if it has none."""
         if self.expires_at_next:
-            return next(self.after(due), self.ends_at if self._has_not_ended(due) else None)
+            return next(self.after(due), self.ends_at if self._is_before_end(due) else None)
         return None if self.ttl_seconds is None else due + timedelta(seconds=self.ttl_seconds)

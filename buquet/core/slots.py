@@ -46,7 +46,7 @@ class LimitRecord:
     """Random digits, so that no two writes have the same etag."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
-    def slots_for(self, worker_id: str, concurrency: int) -> int:
+    def slots_allowed_for(self, worker_id: str, concurrency: int) -> int:
         """Return how many slots a worker may hold, leaving one for each worker that waits ahead."""
         held = sum(each.slots for each in self.holders if each.worker_id != worker_id)
         line = (each.worker_id for each in self.holders if not each.slots)
@@ -60,7 +60,7 @@ class LimitRecord:
         return evolve(self, holders=others + own)
 
 
-def is_renewed(key: str, record: WorkerRecord | None, now: datetime) -> bool:
+def worker_renews_slots(key: str, record: WorkerRecord | None, now: datetime) -> bool:
     """Return whether a worker is alive, and its heartbeat renews its slots of the limit `key`.
 
     The worker's record must list `key`. Otherwise an unclear write that the worker has given up on

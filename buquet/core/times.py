@@ -124,7 +124,7 @@ def format_duration(span: timedelta) -> str:
     return " ".join(part for part in parts[:2] if part[0] != "0")
 
 
-def aware(_: object, attribute: Attribute[Any], value: Any) -> None:
+def require_timezone(_: object, attribute: Attribute[Any], value: Any) -> None:
     """Raise `ValueError` for a naive datetime. This is an attrs validator."""
     if value is not None and value.tzinfo is None:
         raise ValueError(f"{attribute.name} must be an aware datetime, not {value!r}.")
@@ -148,7 +148,7 @@ def moment(value: Any, name: str = "now") -> datetime:
         raise InvalidOptions(f"{name}={value!r} can't be converted to UTC.") from error
 
 
-def json_values(value: Any, *but: str) -> dict[str, Any]:
+def fields_as_json(value: Any, *but: str) -> dict[str, Any]:
     """Return an attrs instance's fields as JSON values, except `extra` and the fields in `but`."""
     return asdict(
         value,

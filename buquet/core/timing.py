@@ -6,17 +6,22 @@ from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 
 from buquet.core.model import Task, TaskStatus
-from buquet.core.records import QUEUE_PAUSE_PREFIX, WorkerRecord, pauses_of, reported_queues
+from buquet.core.records import (
+    QUEUE_PAUSE_PREFIX,
+    WorkerRecord,
+    pauses_that_apply,
+    reported_queue_by_type,
+)
 
 
-def as_of(task: Task, now: datetime) -> datetime:
+def now_or_last_change(task: Task, now: datetime) -> datetime:
     """Return the later of `now` and the task's last change, whose writer's clock may be ahead."""
     return max(now, task.updated_at)
 
 
 def is_due(task: Task, now: datetime) -> bool:
     """Return whether a task is pending, and due by `now` or by the time of its last change."""
-    return task.status is TaskStatus.PENDING and task.available_at <= as_of(task, now)
+    return task.status is TaskStatus.PENDING and task.available_at <= now_or_last_change(task, now)
 
 
 def waited(task: Task, now: datetime) -> timedelta | None:
@@ -24,7 +29,9 @@ def waited(task: Task, now: datetime) -> timedelta | None:
 
     The wait lasts until the task started, or else until it ended, or else until `now`.
     """
-    span = (_last_start(task) or task.ended_at or now) - max(task.available_at, task.created_at)
+    span = (_last_attempt_started_at(task) or task.ended_at or now) - max(
+        task.available_at, task.created_at
+    )
     if span >= timedelta(0):
         return span
     # By a clock that is ahead, it came due before this one's now, or before its end.
@@ -33,11 +40,11 @@ def waited(task: Task, now: datetime) -> timedelta | None:
 
 def ran(task: Task, now: datetime) -> timedelta | None:
     """Return how long a task ran until its end or now; None if it has not started."""
-    start = _last_start(task)
+    start = _last_attempt_started_at(task)
     return max((task.ended_at or now) - start, timedelta(0)) if start else None
 
 
-def _last_start(task: Task) -> datetime | None:
+def _last_attempt_started_at(task: Task) -> datetime | None:
     """Return when the latest attempt started; None if none did, or the task was postponed since."""
     if task.status is TaskStatus.PENDING or task.started_at is None:
         return None
@@ -74,7 +81,7 @@ def why_late(
         for each in workers
         if task.task_type in each.task_types and each.started_at < deadline <= each.lease_expires_at
     ]
-    if not serving and pauses_of(paused, task.task_type, task.name, declared or {}):
+    if not serving and pauses_that_apply(paused, task.task_type, task.name, declared or {}):
         return "paused"
     if not serving or task.deferred_since:
         return "no worker"
@@ -94,4 +101,4 @@ def is_paused(
     """
     has_queues = any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused)
     alive = (each for each in workers if has_queues and at <= each.lease_expires_at)
-    return bool(pauses_of(paused, task_type, name, reported_queues(alive)))
+    return bool(pauses_that_apply(paused, task_type, name, reported_queue_by_type(alive)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from buquet.core import texts
-from buquet.core.keys import start_of
+from buquet.core.keys import time_of_epoch_minute
 from buquet.core.records import Ended
 from buquet.dashboard.markup import Markup, tag
 
@@ -74,7 +74,7 @@ def _stacked_bar(minute: Ended, left: int, most: int) -> Iterator[Markup]:
 
 
 def _time_label(minute: Ended) -> str:
-    return f"{start_of(minute.minute):%H:%M} UTC"
+    return f"{time_of_epoch_minute(minute.minute):%H:%M} UTC"
 
 
 def _tooltip(minute: Ended) -> str:

@@ -44,7 +44,7 @@ def task(view: View, task_id: str) -> Page:
     is_whole = "whole" in view.request.query
     batch = view.queue.inspector.batch(keys.batch_id_of_task(keys.check_task_id(task_id)))
     stored = task_in(batch, task_id)
-    now = timing.as_of(stored, view.queue.now())
+    now = timing.now_or_last_change(stored, view.queue.now())
     # Large payloads are stored apart, and read only on request.
     found = view.queue.get(task_id) if is_whole else without_unread_payloads(stored)
     needed_by = _dependents_section(view, stored) if batch and batch.marks else None

@@ -206,7 +206,7 @@ def _task_table(
             widgets.status_badge(task),
             view.link_to_task(task.id, widgets.with_wrap_points(view.request.name_of(task))),
             tag.code(short_id(task.id)),
-            ago(task.updated_at, timing.as_of(task, now)),
+            ago(task.updated_at, timing.now_or_last_change(task, now)),
             _duration_text(timing.waited(task, now)),
             _duration_text(timing.ran(task, now)),
             f"{task.attempt} of {task.max_retries + 1}",

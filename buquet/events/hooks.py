@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core import payload
-from buquet.core.model import PAYLOADS, Task, changed, unread_payloads
+from buquet.core.model import PAYLOAD_FIELDS, Task, changed, unread_payloads
 from buquet.errors import TaskTimeout
 from buquet.handlers.hooks import Hook, name_of
 
@@ -181,7 +181,9 @@ def _run_queued_calls(calls: deque[Call]) -> None:
 def copy_for_user(task: Task) -> Task:
     """Return a copy of a task for user code, whose changes must not reach the store."""
     lazy = unread_payloads(task)
-    copies = {name: payload.copy(getattr(task, name)) for name in PAYLOADS if name not in lazy}
+    copies = {
+        name: payload.copy(getattr(task, name)) for name in PAYLOAD_FIELDS if name not in lazy
+    }
     return changed(task, headers=dict(task.headers), **copies)
 
 

@@ -15,7 +15,7 @@ from attrs import field, frozen
 
 from buquet.clock import EPOCH
 from buquet.core import keys, payload
-from buquet.core.defaults import input_with_flags
+from buquet.core.defaults import input_with_field_flags
 from buquet.core.model import Task
 from buquet.errors import InvalidOptions, PermanentError, RetryableError, in_seconds
 from buquet.handlers import resolve
@@ -214,7 +214,7 @@ class Handler:
         defaults.
         """
         has_flags = task.input_defaults and self.parameters.are_typed
-        return input_with_flags(task) if has_flags else payload.copy(task.input)
+        return input_with_field_flags(task) if has_flags else payload.copy(task.input)
 
     def __call__(self, input: Any, context: Any) -> Any:
         """Run the function."""
@@ -239,7 +239,7 @@ class Handler:
         """
         losses: list[str] = []
         note = ""
-        if payload.is_plain(value):
+        if payload.has_only_json_types(value):
             payload.size(value, "output")
         else:
             value, note = self.parameters.output(value, losses)

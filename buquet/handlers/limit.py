@@ -22,7 +22,7 @@ from buquet.values.function import signature_of
 _RATE_PATTERN = re.compile(r"(\d{1,9})/([1-9]\d{0,5})?([smhd])", re.ASCII)
 _UNIT_SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
-MAX_NAME_CHARS = 128
+MAX_KIND_CHARS_IN_KEY = 128
 
 
 @frozen
@@ -62,9 +62,11 @@ class Limit:
     def __attrs_post_init__(self) -> None:
         """Refuse arguments that would otherwise fail only in a worker."""
         name, number = self.name, self.concurrency
-        if not (isinstance(name, str) and 0 < len(name) <= MAX_NAME_CHARS and name.isprintable()):
+        if not (
+            isinstance(name, str) and 0 < len(name) <= MAX_KIND_CHARS_IN_KEY and name.isprintable()
+        ):
             raise InvalidOptions(
-                f"The name of a Limit must be a string of 1 to {MAX_NAME_CHARS} printable "
+                f"The name of a Limit must be a string of 1 to {MAX_KIND_CHARS_IN_KEY} printable "
                 f"characters, not {name!r}."
             )
         if number is not None and (type(number) is not int or not 1 <= number <= 1_000_000):

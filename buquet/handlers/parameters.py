@@ -201,7 +201,7 @@ class Parameters(WholeInputParameters):
         """
         arguments = self.match(args, kwargs)
         is_untyped = schema is None and self.types.are_plain
-        if is_untyped and payload.is_plain(arguments):
+        if is_untyped and payload.has_only_json_types(arguments):
             return arguments
         with warn_of_losses(self._name) as losses:
             losses.extend(self.losses(arguments, "input"))

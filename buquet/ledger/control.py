@@ -11,7 +11,7 @@ from buquet.concurrency.shield import shielded
 from buquet.core import codec, keys
 from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, Control, Pause, queue_names
 from buquet.errors import DamagedObject, InvalidOptions, StoreUnavailable
-from buquet.ledger.compare_and_set import Lost, Tries, put_if_unchanged
+from buquet.ledger.compare_and_set import Lost, PacedTries, put_if_unchanged
 from buquet.store import Store
 
 logger = logging.getLogger(__name__)
@@ -25,7 +25,7 @@ MAX_TRIES = 10
 class ControlRecord:
     """Reads and changes `control.json`, which holds the queue's pauses and schedule settings."""
 
-    def __init__(self, store: Store, tries: Tries) -> None:
+    def __init__(self, store: Store, tries: PacedTries) -> None:
         self._store = store
         self._tries = tries
         self.last = Control()
@@ -95,7 +95,7 @@ class ControlRecord:
         return self.change(lambda control: evolve(control, has_schedules=True))
 
 
-def pause_keys(task_type: str | None, queue_name: str | Iterable[str] | None) -> list[str]:
+def pause_names(task_type: str | None, queue_name: str | Iterable[str] | None) -> list[str]:
     """Return the names under which to store a pause: a task type, `queue NAME`, or `*` for all.
 
     `task_type` may already be in any of these forms.

@@ -18,7 +18,7 @@ MAX_CACHED_DEPENDENCY_LISTS = 8
 """How many long lists of dependency ids a process caches. Each is stored as a separate object, and
 is needed every time that its task is checked."""
 
-BatchesRead = dict[str, Batch | None]
+BatchById = dict[str, Batch | None]
 
 
 class Dependencies:
@@ -47,7 +47,7 @@ class Dependencies:
         batch: Batch,
         facts: Facts,
         failures: Collection[str] = (),
-        read: BatchesRead | None = None,
+        read: BatchById | None = None,
     ) -> Batch:
         """Return the batch with each waiting task unblocked or ended if its dependencies allow.
 
@@ -71,7 +71,7 @@ class Dependencies:
             found.clear()
             return batch
 
-    def _read(self, found: BatchesRead, batch_id: str, ahead: Sequence[str]) -> Batch | None:
+    def _read(self, found: BatchById, batch_id: str, ahead: Sequence[str]) -> Batch | None:
         """Read a batch, unless it is in the cache `found`.
 
         On a remote store, the batches with the ids `ahead` are read into the cache in parallel.
@@ -103,7 +103,7 @@ class Dependencies:
         for batch in filter(None, map(self.batch, dict.fromkeys(marked))):
             yield from (task for task in batch.tasks if names_one(self.needs(task)))
 
-    def is_in_force(self, mark: Mark, now: datetime) -> bool:
+    def mark_prevents_pruning(self, mark: Mark, now: datetime) -> bool:
         """Return whether a mark still protects its tasks from pruning."""
         is_recent = now - mark.at < dependencies.MARK_LIFETIME
         try:

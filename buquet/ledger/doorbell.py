@@ -28,7 +28,7 @@ RING_TIMEOUT_SECONDS = 0.75
 combined write of concurrent submits first waits for a quarter of the time that this one took, and
 both waits should fit into a second."""
 
-QUIET_AFTER_SECONDS = 10.0
+QUEUE_QUIET_AFTER_SECONDS = 10.0
 """A writer treats the queue as quiet if the last ring's cover ended more than this long ago."""
 
 ASSUME_QUIET_FOR_SECONDS = 600.0
@@ -87,7 +87,7 @@ class Doorbell:
 
     def ring(self) -> None:
         """Ring for an entry that has just been written, unless the last ring covers it."""
-        if self.revision() or self._is_paused("ring") or self._is_covered():
+        if self.revision() or self._is_paused("ring") or self._last_ring_covers_now():
             return
         clock, limit = self._store.clock, self._store.give_up_after or math.inf
         # Writes that wait for this one need time too.
@@ -99,18 +99,18 @@ class Doorbell:
 
     def _ring(self) -> None:
         with self._lock:  # the ring of one thread may cover the others
-            if self._is_paused("ring") or self._is_covered():
+            if self._is_paused("ring") or self._last_ring_covers_now():
                 return
             self._try_request("ring", lambda: self._write(self._last_ring()))
 
     def _last_ring(self) -> Ring | None:
         """Read the last ring, or reuse the cached one on a quiet queue; None if unreadable."""
         now = self._now()
-        if self._last.until + QUIET_AFTER_SECONDS < now < self._quiet_until:
+        if self._last.until + QUEUE_QUIET_AFTER_SECONDS < now < self._quiet_until:
             return self._last
         reading = self._try_request("read", self._read)
         last = reading.ring if reading else None
-        is_quiet = last and last.until + QUIET_AFTER_SECONDS < now
+        is_quiet = last and last.until + QUEUE_QUIET_AFTER_SECONDS < now
         self._quiet_until = now + ASSUME_QUIET_FOR_SECONDS if is_quiet else 0.0
         return last
 
@@ -121,7 +121,7 @@ class Doorbell:
             self._store.put(keys.DOORBELL, doorbell.encode(last))
         self._last = last
 
-    def _is_covered(self) -> bool:
+    def _last_ring_covers_now(self) -> bool:
         try:
             return self._last.covers(self._now())
         except StoreError:  # the time is unknown after a jump of the clock

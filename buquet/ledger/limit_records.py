@@ -11,7 +11,7 @@ from buquet.concurrency.shield import shielded
 from buquet.core import codec, keys, slots
 from buquet.core.slots import LimitRecord
 from buquet.errors import DamagedObject
-from buquet.ledger.compare_and_set import Lost, Tries, put_if_unchanged
+from buquet.ledger.compare_and_set import Lost, PacedTries, put_if_unchanged
 from buquet.ledger.worker_records import WorkerRecords
 from buquet.store import Store, Stored
 
@@ -33,7 +33,7 @@ class LimitRecords:
 
     _store: Store
     _workers: WorkerRecords
-    _tries: Tries
+    _tries: PacedTries
 
     def read(self, key: str) -> SavedLimit:
         """Read a limit's record. Return an empty record if there is none."""
@@ -53,7 +53,8 @@ class LimitRecords:
         valid = (
             each
             for each in record.holders
-            if now < each.until or slots.is_renewed(key, self._workers.read(each.worker_id), now)
+            if now < each.until
+            or slots.worker_renews_slots(key, self._workers.read(each.worker_id), now)
         )
         return evolve(record, holders=tuple(valid))
 

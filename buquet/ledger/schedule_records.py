@@ -13,7 +13,7 @@ from buquet.core import codec, keys
 from buquet.core.owners import Owners
 from buquet.core.schedule import Schedule
 from buquet.errors import DamagedObject
-from buquet.ledger.compare_and_set import Lost, Tries, put_if_unchanged
+from buquet.ledger.compare_and_set import Lost, PacedTries, put_if_unchanged
 from buquet.store import Listed, Store, walk
 
 logger = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ class SavedSchedule:
 class ScheduleRecords:
     """Reads, caches and writes schedules, and the record of their owners."""
 
-    def __init__(self, store: Store, tries: Tries) -> None:
+    def __init__(self, store: Store, tries: PacedTries) -> None:
         self._store = store
         self._tries = tries
         self._cache: dict[str, tuple[datetime, SavedSchedule]] = {}

@@ -10,7 +10,7 @@ from buquet.clock import EPOCH
 from buquet.core import index, keys
 from buquet.core.keys import minute_of
 
-FULL_WALK_INTERVAL = timedelta(hours=1)
+FULL_SCAN_INTERVAL = timedelta(hours=1)
 """How often a scan lists the index from its beginning, instead of skipping old keys. A stalled
 process may have written an entry among them."""
 
@@ -29,7 +29,7 @@ class Watermark:
         """Return the key after which the next scan of the index starts listing."""
         # Once the clock has been set back, all new entries lie below the watermark.
         was_set_back = self._after > lowest_new_entry_key(now)
-        if was_set_back or now - self._last_full_scan_at >= FULL_WALK_INTERVAL:
+        if was_set_back or now - self._last_full_scan_at >= FULL_SCAN_INTERVAL:
             self._last_full_scan_at = now
             self._after = keys.ready_minute_prefix(0)
         return self._after

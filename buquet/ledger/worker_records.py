@@ -20,7 +20,7 @@ from buquet.core import codec, keys
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import Progress, WorkerRecord
 from buquet.errors import DamagedObject, StoreUnavailable
-from buquet.ledger.compare_and_set import Tries, put_if_unchanged
+from buquet.ledger.compare_and_set import PacedTries, put_if_unchanged
 from buquet.store import Listed, Store, walk
 
 logger = logging.getLogger(__name__)
@@ -28,10 +28,10 @@ logger = logging.getLogger(__name__)
 EXPIRED_LEASE_CACHE_TTL = timedelta(seconds=10)
 """How long an expired lease is cached before the worker's record is read again."""
 
-ALIVE_WITHIN = timedelta(seconds=30)
+ALIVE_IF_SEEN_WITHIN = timedelta(seconds=30)
 """A worker that wrote its record within this time is alive."""
 
-GONE_AFTER = timedelta(minutes=10)
+GONE_IF_SILENT_FOR = timedelta(minutes=10)
 """A worker that has been silent for this long counts as gone, without a read of its record."""
 
 MAX_TRIES = 5
@@ -41,7 +41,7 @@ MAX_TRIES = 5
 class WorkerRecords:
     """Reads and writes workers' records, and caches their leases."""
 
-    def __init__(self, store: Store, tries: Tries) -> None:
+    def __init__(self, store: Store, tries: PacedTries) -> None:
         self._store = store
         self._tries = tries
         self._leases: dict[str, tuple[datetime, datetime]] = {}
@@ -129,11 +129,11 @@ class WorkerRecords:
     ) -> Iterator[WorkerRecord]:
         """Read the records of all workers.
 
-        With `silent_at`, skip workers that wrote a heartbeat within `ALIVE_WITHIN` before that
-        time. `listing` saves a request if the records have just been listed.
+        With `silent_at`, skip workers that wrote a heartbeat within `ALIVE_IF_SEEN_WITHIN` before
+        that time. `listing` saves a request if the records have just been listed.
         """
         for listed in walk(self._store, keys.WORKERS) if listing is None else listing:
-            if silent_at is None or silent_at - listed.modified >= ALIVE_WITHIN:
+            if silent_at is None or silent_at - listed.modified >= ALIVE_IF_SEEN_WITHIN:
                 record = self.read(listed.key.removeprefix(keys.WORKERS).removesuffix(".json"))
                 if record is not None:
                     yield record
@@ -147,7 +147,7 @@ class WorkerRecords:
         for listed in walk(self._store, keys.WORKERS):
             name = listed.key.removeprefix(keys.WORKERS).removesuffix(".json")
             silence = now - listed.modified
-            if name != but and silence < GONE_AFTER:
+            if name != but and silence < GONE_IF_SILENT_FOR:
                 record = known[name] = self._cache[name] if name in self._cache else self.read(name)
                 if record and not record.is_lapsed_at(min(record.heartbeat_at, now) + silence):
                     live.append(record)
@@ -183,7 +183,7 @@ class WorkerRecords:
         return until
 
 
-def default_identity() -> str:
+def default_author() -> str:
     """Return `user@host`, the default author of changes."""
     try:
         user = getpass.getuser()

@@ -17,7 +17,7 @@ from attrs import frozen
 from buquet.clock import EPOCH
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys
-from buquet.core.dependencies import RECHECK_EVERY
+from buquet.core.dependencies import DEPENDENCY_RECHECK_INTERVAL
 from buquet.core.keys import EndedKey, Entry
 from buquet.core.model import Batch, TaskStatus
 from buquet.errors import BuquetError
@@ -105,7 +105,7 @@ class BlockedBatches:
         """Before a sweep, forget the batches that may have changed, or whose dependencies have."""
         self._by_key = {key: each for key, each in self._by_key.items() if key in self._listed_keys}
         self._listed_keys = set()
-        if self._reviewed_at <= now < self._reviewed_at + RECHECK_EVERY:
+        if self._reviewed_at <= now < self._reviewed_at + DEPENDENCY_RECHECK_INTERVAL:
             return
         since, self._reviewed_at = min(self._reviewed_at, now), now
         before, awaited = self._by_key, self._awaited

@@ -20,15 +20,15 @@ from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys, timing
 from buquet.core.backlog import Backlog, backlog_of
 from buquet.core.commit import Commit
-from buquet.core.dependencies import RECHECK_EVERY
+from buquet.core.dependencies import DEPENDENCY_RECHECK_INTERVAL
 from buquet.core.index import EntryState
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import Batch, Task, TaskStatus
-from buquet.core.records import WorkerRecord, pauses_of
+from buquet.core.records import WorkerRecord, pauses_that_apply
 from buquet.core.times import Duration, seconds
 from buquet.errors import BuquetError, DamagedObject, StoreError
 from buquet.events import lazy_metrics
-from buquet.ledger.dependencies import BatchesRead
+from buquet.ledger.dependencies import BatchById
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.lock import Lock
 from buquet.ledger.reader import ListedEntry, Loaded
@@ -271,7 +271,7 @@ class Sweeper:
             self._read_workers()  # now, or each visiting thread would read them
             return True
         if entry.is_waiting:
-            return now - found.modified >= RECHECK_EVERY
+            return now - found.modified >= DEPENDENCY_RECHECK_INTERVAL
         is_due = place <= OLDEST_BATCHES_READ_PER_SWEEP and entry.due <= now.timestamp()
         return is_due and not self._is_left_to_workers(entry)
 
@@ -348,7 +348,7 @@ class Sweeper:
         """
         for _ in self._ledger.tries(10):
             facts = self._ledger.facts()
-            awaited: BatchesRead = {}
+            awaited: BatchById = {}
             checked = self._ledger.dependencies.check(current.batch, facts, read=awaited)
             settled = self._ledger.settle(checked, facts, why_late=self._why_late)
             self._note_next_visit(settled, facts.now)
@@ -382,7 +382,7 @@ class Sweeper:
     def _is_unserved(self, entry: Entry) -> bool:
         """Return whether the tasks of an entry are paused, or no live worker has their type."""
         paused = self._ledger.control.last.paused
-        if pauses_of(paused, entry.task_type, entry.name, {}):  # without reading workers
+        if pauses_that_apply(paused, entry.task_type, entry.name, {}):  # without reading workers
             return True
         workers, now = self._read_workers(), self._sweep_began_at
         return timing.is_paused(entry.task_type, entry.name, paused, workers, now) or not any(
@@ -398,9 +398,9 @@ class Sweeper:
     def _note_next_visit(self, batch: Batch, now: datetime) -> None:
         """Remember when a batch next needs to be settled, so that sweeps skip it until then."""
         # Due tasks may be claimed at any moment by a worker that then dies, so always read them.
-        due = index.next_event(batch, self._ledger.workers.leases(batch, now))
+        due = index.next_attention_time(batch, self._ledger.workers.leases(batch, now))
         if batch.waiting:
-            due = min(due or now + RECHECK_EVERY, now + RECHECK_EVERY)
+            due = min(due or now + DEPENDENCY_RECHECK_INTERVAL, now + DEPENDENCY_RECHECK_INTERVAL)
         key = index.ready_key(batch)
         if key is not None and due is not None:
             # Running tasks may be pending again by their deadline, without a move of the entry.

@@ -10,7 +10,7 @@ from buquet.client.registry import TaskFunction
 from buquet.core.model import Task
 from buquet.values.encode import matches
 
-ANYTHING: Any = object()
+ANY_INPUT: Any = object()
 """A sentinel that matches any input."""
 
 
@@ -23,7 +23,7 @@ class DjangoTask(Protocol):
 
 
 def assert_submitted(
-    queue: Queue, task_type: str | TaskFunction[..., Any] | DjangoTask, input: Any = ANYTHING
+    queue: Queue, task_type: str | TaskFunction[..., Any] | DjangoTask, input: Any = ANY_INPUT
 ) -> Task:
     """Assert that a task was submitted, whatever its status. Return the latest one.
 
@@ -45,7 +45,7 @@ def assert_submitted(
         given = task.input if task.task_type == wanted else _arguments(queue, task)
         if wanted in (task.task_type, task.name) and _input_matches(given, input):
             return task
-    with_input = "" if input is ANYTHING else f" with the input {input!r}"
+    with_input = "" if input is ANY_INPUT else f" with the input {input!r}"
     there = "".join(f"\n  {task.name} {_arguments(queue, task)!r}" for task in found) or " none"
     is_elsewhere = isinstance(task_type, TaskFunction) and wanted not in queue.intake.handlers
     hint = (
@@ -65,4 +65,4 @@ def _arguments(queue: Queue, task: Task) -> Any:
 def _input_matches(found: Any, wanted: Any) -> bool:
     if isinstance(found, dict) and isinstance(wanted, dict):
         return all(name in found and matches(found[name], value) for name, value in wanted.items())
-    return wanted is ANYTHING or matches(found, wanted)
+    return wanted is ANY_INPUT or matches(found, wanted)

@@ -167,7 +167,9 @@ def _read_record(value: Any, hint: Any) -> Any:
     if not isinstance(value, dict):
         raise hints.invalid_value(hint)
     kind, kinds = hints.class_of(hint), hints.field_hints(hint)
-    if unknown := _unknown_keys(value, hint) - defaults.members(value, defaults.OPTIONAL):
+    if unknown := _unknown_keys(value, hint) - defaults.members(
+        value, defaults.FIELD_IS_DEFAULT_BIT
+    ):
         raise hints.unknown_field(min(unknown), hint)
     found, errors = [], []
     for field in hints.fields(kind):

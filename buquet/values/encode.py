@@ -15,7 +15,12 @@ from itertools import permutations
 from typing import Any, Literal, get_args, get_origin
 
 from buquet.core import payload
-from buquet.core.defaults import DERIVABLE, OPTIONAL, UNSET, FlaggedDict
+from buquet.core.defaults import (
+    FIELD_DERIVABLE_BIT,
+    FIELD_IS_DEFAULT_BIT,
+    FIELD_UNSET_BIT,
+    DictWithFieldFlags,
+)
 from buquet.errors import InvalidPayload, PayloadTooLarge
 from buquet.values import hints, models, scalars
 from buquet.values.hints import Form
@@ -84,7 +89,11 @@ class Encoder:
     def _convert(self, value: Any, path: str, depth: int) -> Any:
         if isinstance(value, dict):
             document = self._write_object(value, path, depth + 1)
-            return FlaggedDict(document, value.flags) if type(value) is FlaggedDict else document
+            return (
+                DictWithFieldFlags(document, value.flags)
+                if type(value) is DictWithFieldFlags
+                else document
+            )
         if isinstance(value, (list, tuple, deque, set, frozenset)):
             return self._write_list(value, path, depth + 1)
         form = hints.form_of(type(value))
@@ -92,7 +101,7 @@ class Encoder:
             document = self._write_object(hints.field_values(value), path, depth + 1)
             flags = _flags_of_defaulted_fields(value, self._hint)
             flags = self._flags.setdefault(tuple(flags.items()), flags)
-            return FlaggedDict(document, flags) if flags else document
+            return DictWithFieldFlags(document, flags) if flags else document
         if form is Form.MODEL:
             return self._write_model(value, path)
         if form is Form.ENUM:
@@ -148,7 +157,7 @@ def _flag_model_defaults(value: Any, stored: Any, hint: Any) -> Any:
             stored.pop(key, None)  # so that readers without flags tell "not given" from None
         elif key in stored:
             flags[key] = flag
-    return FlaggedDict(stored, flags)
+    return DictWithFieldFlags(stored, flags)
 
 
 def _flags_of_defaulted_fields(instance: Any, hint: Any) -> dict[str, int]:
@@ -165,16 +174,22 @@ def _flags_of_defaulted_fields(instance: Any, hint: Any) -> dict[str, int]:
         value = getattr(instance, name, dataclasses.MISSING)
         if _is_default(value, default):
             is_implied = (kind, name) not in _discriminating_fields(hint)
-            flags[name] = OPTIONAL | (DERIVABLE if is_implied else 0) | (UNSET if is_model else 0)
+            flags[name] = (
+                FIELD_IS_DEFAULT_BIT
+                | (FIELD_DERIVABLE_BIT if is_implied else 0)
+                | (FIELD_UNSET_BIT if is_model else 0)
+            )
         elif is_model:  # from a factory, such as an id, or changed in place
-            flags[name] = UNSET | (OPTIONAL if isinstance(value, Hashable) else 0)
+            flags[name] = FIELD_UNSET_BIT | (
+                FIELD_IS_DEFAULT_BIT if isinstance(value, Hashable) else 0
+            )
     return flags
 
 
 def _is_default(value: Any, default: Any) -> bool:
     if default is type(value) and hints.has_fields(value):  # its class is the factory
         flags = _flags_of_defaulted_fields(value, Any)
-        return all(flags.get(name, 0) & DERIVABLE for name in hints.field_values(value))
+        return all(flags.get(name, 0) & FIELD_DERIVABLE_BIT for name in hints.field_values(value))
     is_alike = type(value) is type(default) and hints.are_equal(value, default)
     return value is default or (is_alike and repr(value) == repr(default))
 

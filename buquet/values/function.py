@@ -10,7 +10,12 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, get_args, get_origin, get_type_hints
 
-from buquet.core.defaults import HAD_PYDANTIC_TYPES, FlaggedDict, flagged, members
+from buquet.core.defaults import (
+    HAD_PYDANTIC_TYPES_BIT,
+    DictWithFieldFlags,
+    members,
+    with_flags_from_note,
+)
 from buquet.errors import HandlerOutdated, InvalidPayload
 from buquet.values import hints, round_trip
 from buquet.values.decode import decode_as_sent
@@ -120,7 +125,7 @@ class Annotations:
                     f"is not JSON, and its annotation can't be resolved: {self._unresolved[name]}. "
                     "Define or import the type at the top level of the module",
                 ) from error
-        return FlaggedDict(document, flags) if any(flags.values()) else document
+        return DictWithFieldFlags(document, flags) if any(flags.values()) else document
 
     def lost_subclass_warnings(self, arguments: Mapping[str, Any], path: str) -> Iterator[str]:
         """Yield a warning for each container subclass that would arrive as a dict or list."""
@@ -154,7 +159,7 @@ class Annotations:
 
     def arguments(self, input: Mapping[str, Any]) -> dict[str, Any]:
         """Convert a stored input to the function's arguments, or raise `Misfit`."""
-        arguments, errors, with_scalars = {}, [], members(input, HAD_PYDANTIC_TYPES)
+        arguments, errors, with_scalars = {}, [], members(input, HAD_PYDANTIC_TYPES_BIT)
         for name, value in input.items():
             try:
                 arguments[name] = decode_as_sent(
@@ -171,8 +176,8 @@ class Annotations:
 
     def result(self, output: Any, note: str) -> Any:
         """Convert a stored output to the function's return type, or raise `InvalidPayload`."""
-        whole, hint = flagged({"output": output}, note), self._hints[_RETURN_KEY]
-        has_pydantic_scalars = bool(members(whole, HAD_PYDANTIC_TYPES))
+        whole, hint = with_flags_from_note({"output": output}, note), self._hints[_RETURN_KEY]
+        has_pydantic_scalars = bool(members(whole, HAD_PYDANTIC_TYPES_BIT))
         try:
             return decode_as_sent(
                 whole["output"], hint, "output", has_pydantic_scalars=has_pydantic_scalars

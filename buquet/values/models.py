@@ -10,7 +10,7 @@ from functools import lru_cache
 from typing import Any, get_args
 
 from buquet.core import defaults, payload
-from buquet.core.defaults import OPTIONAL, UNSET
+from buquet.core.defaults import FIELD_IS_DEFAULT_BIT, FIELD_UNSET_BIT
 from buquet.values import hints
 from buquet.values.hints import Form, Misfit, UnknownMember, error_to_report, unknown_field
 
@@ -27,7 +27,7 @@ def read(document: Any, kind: Any) -> Any:
     the model would silently drop.
     """
     readable = _to_validation_aliases(document, kind)
-    lean = _to_validation_aliases(document, kind, OPTIONAL)
+    lean = _to_validation_aliases(document, kind, FIELD_IS_DEFAULT_BIT)
     try:
         model = _validate(readable, kind)
     except Misfit:
@@ -41,13 +41,15 @@ def read(document: Any, kind: Any) -> Any:
     for value, stored, path in _nested_models(model, document, ""):
         own: Any = type(value)
         names = _field_names_by_key(own)
-        unknown = stored.keys() - names.keys() - defaults.members(stored, OPTIONAL)
+        unknown = stored.keys() - names.keys() - defaults.members(stored, FIELD_IS_DEFAULT_BIT)
         for key in () if own.model_config.get("extra") else sorted(unknown):
             if key not in own.model_computed_fields and (own, key) not in used:
                 if not _is_used_by_validator(stored, key, document, kind):
                     raise unknown_field(key, own).with_path_prefix(path)
                 used.add((own, key))
-        value.model_fields_set.difference_update(map(names.get, defaults.members(stored, UNSET)))
+        value.model_fields_set.difference_update(
+            map(names.get, defaults.members(stored, FIELD_UNSET_BIT))
+        )
     return model
 
 
@@ -79,7 +81,9 @@ def _is_used_by_validator(part: dict[str, Any], key: str, document: Any, kind: A
 
     def outcome(**options: Any) -> Any:
         with suppress(Exception):  # a validator may raise anything, and `extra` needs pydantic 2.12
-            model = _validate(_to_validation_aliases(document, kind, OPTIONAL), kind, **options)
+            model = _validate(
+                _to_validation_aliases(document, kind, FIELD_IS_DEFAULT_BIT), kind, **options
+            )
             return model.model_dump(exclude_unset=True, warnings=False)
         return None
 

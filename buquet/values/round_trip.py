@@ -73,19 +73,19 @@ def encode_result(value: Any, hint: Any, losses: list[str]) -> tuple[Any, str]:
     losses += (_describe_loss(each, hint, "output") for each in differences)
     whole = {"output": document}
     if flag := pydantic_scalars_flag(value, document, hint):
-        whole = defaults.FlaggedDict(whole, {"output": flag})
+        whole = defaults.DictWithFieldFlags(whole, {"output": flag})
     return document, defaults_note(whole, "output", losses)
 
 
 def pydantic_scalars_flag(value: Any, document: Any, hint: Any) -> int:
-    """Return `HAD_PYDANTIC_TYPES` if `value` holds pydantic URLs or dates to restore; else 0."""
+    """Return `HAD_PYDANTIC_TYPES_BIT` if `value` holds pydantic URLs or dates to restore, or 0."""
     if hints.Form.PYDANTIC_SCALAR not in map(hints.form_of, hints.nested_hints(hint)):
         return 0
     with suppress(Exception):  # the user's constructors run
         received = decode_as_sent(document, hint, "", has_pydantic_scalars=False)
         if all(isinstance(each, _Loss) for each in _differences(value, received, "")):
             return 0
-    return defaults.HAD_PYDANTIC_TYPES
+    return defaults.HAD_PYDANTIC_TYPES_BIT
 
 
 def evaluate_lazy_strings(value: Any, path: str, losses: list[str]) -> Any:
@@ -93,7 +93,7 @@ def evaluate_lazy_strings(value: Any, path: str, losses: list[str]) -> Any:
 
     Other parts that are not JSON are left for the caller to refuse.
     """
-    if payload.is_plain(value):
+    if payload.has_only_json_types(value):
         return value
     done: dict[int, tuple[Any, Any]] = {}  # shared parts could take endless time
 
@@ -115,8 +115,8 @@ def evaluate_lazy_strings(value: Any, path: str, losses: list[str]) -> Any:
             for key, each in part.items()
         }
         return (
-            defaults.FlaggedDict(found, part.flags)
-            if isinstance(part, defaults.FlaggedDict)
+            defaults.DictWithFieldFlags(found, part.flags)
+            if isinstance(part, defaults.DictWithFieldFlags)
             else found
         )
 
@@ -153,10 +153,10 @@ def normalized(stored: Any, hint: Any) -> Any:
         is_exact = found == stored or found == encode_argument(
             decode(stored, hint), hint, "", losses
         )
-        shortest = defaults.without(found, defaults.DERIVABLE)
+        shortest = defaults.without(found, defaults.FIELD_DERIVABLE_BIT)
         if is_exact and not losses and not _has_parts_missing_from_stored(shortest, stored):
             return shortest
-    return defaults.without(stored, defaults.DERIVABLE)
+    return defaults.without(stored, defaults.FIELD_DERIVABLE_BIT)
 
 
 def _has_parts_missing_from_stored(found: Any, stored: Any) -> bool:
@@ -175,7 +175,7 @@ def defaults_note(document: Any, path: str, losses: list[str]) -> str:
     found = defaults.note_of(document)
     if len(found) <= defaults.MAX_NOTE_CHARS:
         return found
-    if defaults.without(document, defaults.UNSET) != document:
+    if defaults.without(document, defaults.FIELD_UNSET_BIT) != document:
         losses.append(
             f"{path} has too many unset fields to record, so they arrive as set: split it"
         )

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from attrs import frozen
 
 from buquet.core import id_runs, keys
-from buquet.core.dependencies import RECHECK_EVERY
+from buquet.core.dependencies import DEPENDENCY_RECHECK_INTERVAL
 from buquet.core.model import Batch
 from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
@@ -77,11 +77,11 @@ class DependencyChecks:
         """
         within, now = math.inf, self._ledger.now()
         for listed in page if self._does_rechecks else ():
-            is_waiting = listed.key.endswith(keys.WAITING_LABEL)
+            is_waiting = listed.key.endswith(keys.AWAITS_DEPENDENCIES_SUFFIX)
             entry = keys.parse_entry(listed.key) if is_waiting else None
             if entry and entry.due <= now.timestamp():
-                within = RECHECK_EVERY.total_seconds()
-                if is_look_back and now - listed.modified >= RECHECK_EVERY:
+                within = DEPENDENCY_RECHECK_INTERVAL.total_seconds()
+                if is_look_back and now - listed.modified >= DEPENDENCY_RECHECK_INTERVAL:
                     check = DependencyCheck(
                         entry.batch_id, listed=ListedEntry(entry, listed.modified)
                     )

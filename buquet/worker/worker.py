@@ -400,7 +400,7 @@ class Worker(HookDecorators):
 
     def _new_id(self) -> str:
         self._pid = os.getpid()
-        return f"{host_name()}-{self._pid}-{self.queue.ledger.digits(6)}"
+        return f"{host_name()}-{self._pid}-{self.queue.ledger.random_hex(6)}"
 
     @contextmanager
     def _exclusive_run(self) -> Iterator[bool]:

@@ -303,7 +303,7 @@ def test_what_was_read_before_a_task_ended_and_was_pruned_does_not_bring_it_back
     queue.prune(older_than=DAY)
 
     facts = slow.ledger.facts()
-    new = index.moved(held.batch, facts.now, facts.tail)
+    new = index.with_entry_moved(held.batch, facts.now, facts.tail)
     outcome = slow.ledger.commit(held, new, facts)
 
     assert getattr(outcome, "current", outcome) is None
@@ -336,7 +336,7 @@ def test_the_first_entry_of_a_batch_is_known_from_its_object(options: dict[str, 
     world.worker().drain()
 
     (batch,) = world.batches()
-    assert index.first_key(batch) == first
+    assert index.first_entry_key(batch) == first
 
 
 def test_an_idempotency_key_is_remembered_for_as_long_as_was_said() -> None:

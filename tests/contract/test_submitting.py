@@ -285,7 +285,7 @@ def test_the_index_names_the_limit_so_that_workers_need_not_read_the_task(app):
     app.deploy(options="limit=Limit('api', concurrency=1, per='n')")
 
     def label(task):
-        return keys.limit_in(app.queue.ledger.load(task.batch_id).batch.labels)
+        return keys.limit_id_in_suffix(app.queue.ledger.load(task.batch_id).batch.labels)
 
     first, task = app.submit({"n": 1}, way="single"), app.submit({"n": 1})
     wanted, found = label(first), label(task)

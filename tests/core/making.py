@@ -49,7 +49,7 @@ def claimed(task: Task, at: float = 0) -> Task:
 
 def make_batch(*tasks: Task, **fields: Any) -> Batch:
     """A batch of these tasks whose entry is at the minute of the start."""
-    return index.moved(
+    return index.with_entry_moved(
         Batch(id=BATCH_ID, task_type="email", tasks=tasks, due=0, **fields), START, "00"
     )
 

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from buquet import DamagedObject, InvalidPayload, PayloadTooLarge, RetryPolicy, TaskStatus
 from buquet.core import codec, index, keys, payload, transitions
 from buquet.core.model import Batch, Revision, Task, changed
-from buquet.core.payload import MAX_DEPTH, MAX_DIGITS, MAX_PAYLOAD_BYTES
+from buquet.core.payload import MAX_DEPTH, MAX_INTEGER_DIGITS, MAX_PAYLOAD_BYTES
 from buquet.core.records import Ended, Progress, WorkerRecord
 from buquet.testing.clock import START
 from tests.core.making import (
@@ -172,7 +172,7 @@ def round_trip(batch: Batch) -> Batch:
 
 @given(PAYLOADS)
 @example({"": 0, "a.b": [1], "\u0000": "\u2028", "naïve": "\U0001f600", "__class__": None})
-@example([10**MAX_DIGITS - 1, -(10**MAX_DIGITS) + 1])
+@example([10**MAX_INTEGER_DIGITS - 1, -(10**MAX_INTEGER_DIGITS) + 1])
 @example([-0.0, 5e-324, 1.7976931348623157e308, 0.1, 1e22, 1.0, 1, True])
 def test_any_json_comes_back_equal_and_of_the_same_types(value: Any) -> None:
     payload.size(value, "input")
@@ -260,8 +260,8 @@ def endless() -> Any:
         ({b"k": 1}, "input", "has the key b'k'"),
         ({"a": "\ud800"}, "input.a", "lone surrogate"),
         ({"a": {"\udfff": 1}}, "input.a", "lone surrogate"),
-        ({"n": 10**MAX_DIGITS}, "input.n", "more than 4,300 digits"),
-        ([-(10**MAX_DIGITS)], "input[0]", "more than 4,300 digits"),
+        ({"n": 10**MAX_INTEGER_DIGITS}, "input.n", "more than 4,300 digits"),
+        ([-(10**MAX_INTEGER_DIGITS)], "input[0]", "more than 4,300 digits"),
         ([10**20000], "input[0]", "more than 4,300 digits"),
         (nested(MAX_DEPTH + 1), "input" + "[0]" * (MAX_DEPTH + 1), "nested deeper than 100"),
         (nested(100_000), "input" + "[0]" * (MAX_DEPTH + 1), "nested deeper than 100"),
@@ -568,7 +568,7 @@ DAMAGE: list[tuple[list[Any], Any]] = [
     (["tasks", 0, "timeout_seconds"], 10**400),
     (["tasks", 0, "attempt"], 1.5),
     (["tasks", 0, "attempt"], codec.MAX_INTEGER + 1),
-    (["tasks", 0, "version"], 10**MAX_DIGITS - 1),
+    (["tasks", 0, "version"], 10**MAX_INTEGER_DIGITS - 1),
     (["generation"], -codec.MAX_INTEGER - 1),
     (["tasks", 0, "cancel_requested"], 1),
     (["tasks", 0, "retry_policy"], []),
@@ -665,7 +665,7 @@ def test_whatever_is_wrong_with_a_batch_it_is_read_or_reported_as_damaged(docume
 
     assert codec.decode_batch(codec.encode_batch(batch), KEY) == batch
     index.entries(batch)
-    index.next_event(batch, {})
+    index.next_attention_time(batch, {})
     transitions.settle(batch, facts(100), {})
 
 

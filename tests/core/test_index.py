@@ -89,24 +89,24 @@ def test_tasks_that_end_in_the_same_minute_share_a_key_and_others_do_not() -> No
 def test_a_new_batch_adds_its_entry_and_drops_none() -> None:
     batch = make_batch(make_task())
 
-    assert index.difference(None, batch)[0] == (index.ready_key(batch),)
-    assert index.difference(None, batch)[1] == ()
+    assert index.keys_to_add_and_drop(None, batch)[0] == (index.ready_key(batch),)
+    assert index.keys_to_add_and_drop(None, batch)[1] == ()
 
 
 def test_a_claim_changes_no_entry() -> None:
     old = make_batch(make_task())
     new = put(old, claimed(old.tasks[0]))
 
-    assert index.difference(old, new)[0] == ()
-    assert index.difference(old, new)[1] == ()
+    assert index.keys_to_add_and_drop(old, new)[0] == ()
+    assert index.keys_to_add_and_drop(old, new)[1] == ()
 
 
 def test_a_batch_that_ends_drops_its_entry_and_lists_what_failed() -> None:
     old = make_batch(make_running())
     new = put(old, transitions.fail(old.tasks[0], facts(1), error="no"))
 
-    assert index.difference(old, new)[0] == tuple(index.ended_keys(new))
-    assert index.difference(old, new)[1] == (index.ready_key(old),)
+    assert index.keys_to_add_and_drop(old, new)[0] == tuple(index.ended_keys(new))
+    assert index.keys_to_add_and_drop(old, new)[1] == (index.ready_key(old),)
 
 
 def test_an_ended_key_is_never_dropped() -> None:
@@ -115,16 +115,16 @@ def test_an_ended_key_is_never_dropped() -> None:
 
     assert index.ended_keys(old)
     assert not index.ended_keys(new)
-    assert index.difference(old, new)[1] == ()
-    assert index.difference(old, new)[0] == (index.ready_key(new),)
+    assert index.keys_to_add_and_drop(old, new)[1] == ()
+    assert index.keys_to_add_and_drop(old, new)[0] == (index.ready_key(new),)
 
 
 def test_an_entry_that_moves_is_added_again_and_dropped_at_its_old_place() -> None:
     old = make_batch(make_running())
     new = put(old, transitions.retry(old.tasks[0], facts(1), error="no"), at=1)
 
-    assert index.difference(old, new)[0] == (index.ready_key(new),)
-    assert index.difference(old, new)[1] == (index.ready_key(old),)
+    assert index.keys_to_add_and_drop(old, new)[0] == (index.ready_key(new),)
+    assert index.keys_to_add_and_drop(old, new)[1] == (index.ready_key(old),)
     assert index.ready_key(new) != index.ready_key(old)
 
 
@@ -157,7 +157,7 @@ def test_an_entry_moves_to_the_earliest_of_what_is_for_later() -> None:
 
 def test_an_entry_that_stands_where_it_must_does_not_move() -> None:
     old = make_batch(make_task(0, delay=600), make_task(1, delay=600))
-    at_ten = index.moved(old, keys.start_of(MINUTE + 10), "01")
+    at_ten = index.with_entry_moved(old, keys.time_of_epoch_minute(MINUTE + 10), "01")
     ended = transitions.cancel(old.tasks[0], facts(5))
 
     new = put(at_ten, ended, old.tasks[1], at=5)
@@ -167,7 +167,7 @@ def test_an_entry_that_stands_where_it_must_does_not_move() -> None:
 
 def test_an_entry_moves_on_when_the_earliest_has_gone() -> None:
     old = make_batch(make_task(0, delay=600), make_task(1, delay=1200))
-    at_ten = index.moved(old, keys.start_of(MINUTE + 10), "01")
+    at_ten = index.with_entry_moved(old, keys.time_of_epoch_minute(MINUTE + 10), "01")
     ended = transitions.cancel(old.tasks[0], facts(5))
 
     assert wanted(put(at_ten, ended, old.tasks[1], at=5)).minute == MINUTE + 20
@@ -223,7 +223,9 @@ def test_an_entry_is_never_written_with_a_minute_in_the_past(at: float, delay: f
 
 
 def test_an_entry_beside_its_batch_is_wanted_stale_or_early() -> None:
-    batch = index.moved(make_batch(make_task()), keys.start_of(MINUTE + 1), "ab")
+    batch = index.with_entry_moved(
+        make_batch(make_task()), keys.time_of_epoch_minute(MINUTE + 1), "ab"
+    )
     entry = wanted(batch)
 
     assert index.entry_state(entry, batch) is EntryState.CURRENT
@@ -253,24 +255,24 @@ def test_an_entry_of_a_finished_batch_is_stale_unless_somebody_is_bringing_it_ba
 def test_a_claim_holds_as_long_as_it_says_or_its_worker_later_says() -> None:
     task = make_running(at=0)
 
-    assert index.held_until(task, {}) == after(60)
-    assert index.held_until(task, {"w1": after(90)}) == after(90)
-    assert index.held_until(task, {"w1": after(30)}) == after(60)
-    assert index.held_until(task, {"w2": after(90)}) == after(60)
+    assert index.claim_expires_at(task, {}) == after(60)
+    assert index.claim_expires_at(task, {"w1": after(90)}) == after(90)
+    assert index.claim_expires_at(task, {"w1": after(30)}) == after(60)
+    assert index.claim_expires_at(task, {"w2": after(90)}) == after(60)
 
 
 def test_a_claim_of_nobody_is_not_taken_for_one_that_holds_for_ever() -> None:
     task = evolve(make_running(at=0), worker_id=None)
 
-    assert index.held_until(task, {"": after(9999)}) == after(60)
+    assert index.claim_expires_at(task, {"": after(9999)}) == after(60)
 
 
 def test_the_next_event_is_when_a_task_is_due_or_a_claim_lapses() -> None:
     batch = make_batch(make_task(0, delay=100, ttl=50), make_running(1))
 
-    assert index.next_event(batch, {}) == after(60)
-    assert index.next_event(batch, {"w1": after(300)}) == after(100)
-    assert index.next_event(make_batch(make_any(TaskStatus.FAILED)), {}) is None
+    assert index.next_attention_time(batch, {}) == after(60)
+    assert index.next_attention_time(batch, {"w1": after(300)}) == after(100)
+    assert index.next_attention_time(make_batch(make_any(TaskStatus.FAILED)), {}) is None
 
 
 def test_the_next_settling_is_a_deadline_or_the_lapse_of_a_claim() -> None:
@@ -320,7 +322,9 @@ def test_an_entry_is_parked_again_before_its_minute_comes_and_not_earlier() -> N
 
 
 def parked_at(minute: int, *tasks: Task) -> Batch:
-    return index.moved(make_batch(*tasks), keys.start_of(MINUTE + minute), "01")
+    return index.with_entry_moved(
+        make_batch(*tasks), keys.time_of_epoch_minute(MINUTE + minute), "01"
+    )
 
 
 @pytest.mark.parametrize(("delay", "minute"), [(0, 5), (1, 5), (61, 6), (599, 14), (600, 15)])

@@ -254,7 +254,7 @@ def test_an_invalid_worker_id_makes_no_key(text: str) -> None:
 
 @given(MOMENTS)
 def test_a_moment_lies_in_its_minute(moment: datetime) -> None:
-    start = keys.start_of(keys.minute_of(moment))
+    start = keys.time_of_epoch_minute(keys.minute_of(moment))
 
     assert timedelta(0) <= moment - start < timedelta(minutes=1)
 

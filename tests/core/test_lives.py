@@ -51,7 +51,7 @@ class Lives(RuleBasedStateMachine):
             for n, ttl in enumerate(ttls)
         ]
         self.batch = make_batch(*tasks)
-        self.index = set(index.difference(None, self.batch)[0])
+        self.index = set(index.keys_to_add_and_drop(None, self.batch)[0])
         self.changes = {task.id: 1 for task in tasks}
 
     # --- what happens
@@ -179,7 +179,7 @@ class Lives(RuleBasedStateMachine):
         if new is old:
             return
         self.compare(old, new, may_move_deadline=may_move_deadline, may_revive=may_revive)
-        added, dropped = index.difference(old, new)
+        added, dropped = index.keys_to_add_and_drop(old, new)
         assert not self.left & set(added)
         self.index = (self.index | set(added)) - set(dropped)
         self.left |= set(dropped)
@@ -191,7 +191,7 @@ class Lives(RuleBasedStateMachine):
             if task.status is TaskStatus.PENDING:
                 assert not task.is_expired_at(self.now)
             else:
-                assert self.now < index.held_until(task, leases)
+                assert self.now < index.claim_expires_at(task, leases)
 
     def compare(self, old: Batch, new: Batch, *, may_move_deadline: bool, may_revive: bool) -> None:
         for before, after in zip(old.tasks, new.tasks, strict=True):
@@ -246,7 +246,7 @@ class Lives(RuleBasedStateMachine):
     @invariant()
     def the_entry_of_what_is_running_is_never_far_ahead(self) -> None:
         if any(task.status is TaskStatus.RUNNING for task in self.batch.tasks):
-            assert self.batch.due <= keys.minute_of(self.now + index.PARKED_FOR)
+            assert self.batch.due <= keys.minute_of(self.now + index.PARK_AHEAD_BY)
 
     @invariant()
     def the_entry_shows_a_deadline_no_later_than_any_that_can_pass(self) -> None:
@@ -266,7 +266,7 @@ class Lives(RuleBasedStateMachine):
         if deadlines:
             assert look is not None
             assert look <= min(deadlines)
-        assert (index.next_event(self.batch, {}) is None) == (not self.batch.unfinished)
+        assert (index.next_attention_time(self.batch, {}) is None) == (not self.batch.unfinished)
 
 
 @sizes(60)

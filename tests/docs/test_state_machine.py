@@ -75,7 +75,7 @@ def kinds_of_tasks() -> Iterator[Task]:
             status=status,
             expires_at=deadline,
             max_retries=retries,
-            deferred_since=None if retries else START - transitions.MAX_DEFERRAL,
+            deferred_since=None if retries else START - transitions.MAX_WAIT_FOR_NEWER_WORKER,
             max_reschedules=reschedules,
             cancel_requested=is_to_be_cancelled and status is TaskStatus.RUNNING,
             attempt=0 if status is TaskStatus.PENDING else 1,

@@ -181,7 +181,7 @@ FAULTS = [
     ),
     noticed(
         "a seek skips the keys of older formats",
-        "core.keys.seek",
+        "core.keys.next_list_after_key",
         _beyond_older_keys,
         test_scans.test_seeking_misses_no_entry_of_either_format,
     ),

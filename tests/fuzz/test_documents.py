@@ -55,7 +55,7 @@ def test_a_batch_that_can_be_read_can_be_settled_and_then_written(body: bytes, l
     assert batch is not None
 
     settled = transitions.settle(batch, facts(late), {})
-    changed = index.moved(settled, keys.start_of(settled.due + 1), "ab")
+    changed = index.with_entry_moved(settled, keys.time_of_epoch_minute(settled.due + 1), "ab")
 
     written = write_batch(changed)
     assert written is None or codec.decode_batch(written, BATCH_KEY) == changed

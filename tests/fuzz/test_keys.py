@@ -48,7 +48,7 @@ def test_the_key_of_an_entry_is_read_as_it_is_written_or_not_at_all(text: str) -
 
     assert entry is None or entry.key == text
     if entry is not None:
-        assert isinstance(keys.start_of(entry.minute), datetime)
+        assert isinstance(keys.time_of_epoch_minute(entry.minute), datetime)
 
 
 @for_examples(

@@ -18,7 +18,7 @@ import pytest
 from hypothesis import strategies as st
 
 from buquet import InvalidPayload, Queue, Worker, connect
-from buquet.core.payload import MAX_DIGITS
+from buquet.core.payload import MAX_INTEGER_DIGITS
 from buquet.testing.clock import START
 from tests.fuzz.documents import ODD_TEXTS, ODD_VALUES
 from tests.fuzz.effort import for_examples
@@ -57,7 +57,15 @@ STRANGE = st.sampled_from(
         *(b"x", bytearray(b"x"), {1}, frozenset(), 1j, object(), len, int, ..., range(3)),
         *(START, dt.date(2026, 1, 1), dt.timedelta(1), decimal.Decimal(1)),
         *(uuid.UUID(int=0), pathlib.PurePath("/"), deque([1]), UserDict(a=1), ValueError("x")),
-        *(Level.HIGH, Colour.RED, Text("x"), Number(1.5), True, -0.0, 10 ** (MAX_DIGITS - 1)),
+        *(
+            Level.HIGH,
+            Colour.RED,
+            Text("x"),
+            Number(1.5),
+            True,
+            -0.0,
+            10 ** (MAX_INTEGER_DIGITS - 1),
+        ),
         *(OrderedDict(a=1), defaultdict(list, a=[]), memoryview(b"x"), float("nan"), "\udc80"),
         Liar(a=1),
     ]

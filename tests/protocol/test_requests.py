@@ -338,7 +338,7 @@ def test_others_need_a_list_to_read_a_task_that_has_not_begun(meter: Meter) -> N
 
 
 def test_of_first_entries_the_oldest_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reader, "MAX_CACHED_FIRST_KEYS", 3)
+    monkeypatch.setattr(reader, "MAX_CACHED_FIRST_ENTRY_KEYS", 3)
     world = World()
     store = FaultyStore(world.store)
     queue = world.queue(store)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from buquet import PayloadTooLarge, TaskStatus
-from buquet.core.payload import _measure, size
+from buquet.core.payload import _check_size_and_depth, size
 from tests.support.helpers import World
 
 
@@ -63,6 +63,6 @@ def test_what_is_counted_is_never_more_than_the_size(value: int) -> None:
     """So nothing that fits is refused."""
     payload = [value] * 1000
 
-    least, _ = _measure(payload, "input", 0, {})
+    least, _ = _check_size_and_depth(payload, "input", 0, {})
 
     assert least <= len(json.dumps(payload, separators=(",", ":")))

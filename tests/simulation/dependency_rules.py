@@ -135,7 +135,9 @@ class DependencyRules(Rules):
             if server.calm_since == START and now - decided > WOKEN_WITHIN:
                 raise Violation(f"wake: nothing went wrong, and nobody has woken {task.id}")
             since = max(decided, server.calm_since, task.available_at, record.started_at)
-            is_overdue = now - since > 2 * dependencies.RECHECK_EVERY + TAKES_OVER_WITHIN
+            is_overdue = (
+                now - since > 2 * dependencies.DEPENDENCY_RECHECK_INTERVAL + TAKES_OVER_WITHIN
+            )
             if is_overdue and self._plan.actor(record.id).stops is None:
                 raise Violation(f"recheck: {task.id} still waits, {now - decided} too long")
 
@@ -146,7 +148,7 @@ class DependencyRules(Rules):
         times = [max(at for at, _ in states)] if all(outcome for _, outcome in states) else []
         # A large join that misses a failure finds it when the dependencies before it have ended.
         is_small = (
-            len({*map(keys.batch_id_of_task, needs)}) <= dependencies.SAVE_CURSOR_AFTER_BATCHES
+            len({*map(keys.batch_id_of_task, needs)}) <= dependencies.MIN_BATCHES_TO_SAVE_PROGRESS
         )
         for at, outcome in states if _is_strict(task) else ():
             is_told = at > since and self._server.calm_since == START

@@ -102,7 +102,7 @@ class Hearing(Rules):
         written_at = self._written[task.id][0]
         if delay := self.delay(task, worker):
             return worker.poll + delay
-        if _is_deaf(worker) or not self._is_rung(task) or self._is_covered(written_at):
+        if _is_deaf(worker) or not self._is_rung(task) or self._last_ring_covers_now(written_at):
             return worker.poll + RING * self._is_troubled(written_at)
         return self._read_period(worker)
 
@@ -124,7 +124,7 @@ class Hearing(Rules):
     def _is_troubled(self, moment: float) -> bool:
         return any(since < moment < until for since, until in self._troubles)
 
-    def _is_covered(self, moment: float) -> bool:
+    def _last_ring_covers_now(self, moment: float) -> bool:
         """Return whether the queue counts as busy. A first ring with the shortest cover is news."""
         return any(
             each.cover and each.written_at - RING * (each.cover > 1) < moment < each.until + RING

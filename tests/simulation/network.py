@@ -19,7 +19,7 @@ from buquet.ledger import control
 from buquet.store import Change, Conflict, Listed, Store, Stored
 from buquet.store.base import COMMIT_TIME_LIMIT, PAGE, commit_in_steps
 from buquet.store.check import PREFIX as CHECKS
-from buquet.store.s3.store import MISSING_KEY, PendingDeletes
+from buquet.store.s3.store import CLOCK_PROBE_KEY, PendingDeletes
 from buquet.testing import Crash
 from tests.simulation.engine import START, Fiber, Process, SimClock, current, sleep_until
 from tests.simulation.plan import Fate
@@ -86,7 +86,7 @@ class SimStore(Store):
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
         if key == DOORBELL:
             return self._call_doorbell("get", b"")
-        self.gets += key not in (MISSING_KEY, control.KEY)
+        self.gets += key not in (CLOCK_PROBE_KEY, control.KEY)
         self.last_look_at = key
         try:
             self.last_look = self._call("get", key, partial(self.server.get, key, unless=unless))
@@ -162,7 +162,7 @@ class SimStore(Store):
     def now(self) -> datetime:
         if self._told[0] != self.process.engine.time:
             while not self._store_clock.is_synced:
-                self.get(MISSING_KEY)
+                self.get(CLOCK_PROBE_KEY)
             self._told = self.process.engine.time, self._store_clock.now()
         return self._told[1]
 

@@ -575,7 +575,7 @@ def _wrong_with(batch: Batch, now: datetime) -> str:
     free = [task for task in free if not task.is_waiting] or free
     pending = [task.available_at for task in free if task.status is TaskStatus.PENDING]
     latest = max(min(pending), now + UNSURE) if pending else now + PARKED
-    if (due := keys.start_of(batch.due, batch.micros)) > latest:
+    if (due := keys.time_of_epoch_minute(batch.due, batch.micros)) > latest:
         return f"comes {due - latest} late"
     if deadlines and (batch.expires is None or batch.expires > math.ceil(min(deadlines))):
         return f"does not tell of the deadline at {min(deadlines)}"

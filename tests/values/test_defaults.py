@@ -113,8 +113,8 @@ def test_a_note_that_an_older_version_has_left_behind_is_ignored(tasks):
     other = changed(task, input={"value": task.input["value"] | {"active": False}})
 
     def unset(each):
-        input = defaults.input_with_flags(changed(each, input_defaults=task.input_defaults))
-        return defaults.members(input["value"], defaults.UNSET)
+        input = defaults.input_with_field_flags(changed(each, input_defaults=task.input_defaults))
+        return defaults.members(input["value"], defaults.FIELD_UNSET_BIT)
 
     assert [*map(unset, (task, replaced, other))] == [{"active", "tags"}, set(), set()]
 

@@ -13,7 +13,7 @@ import pytest
 
 from buquet import Queue, RetryPolicy, TaskContext, TaskStatus, Worker
 from buquet.core import transitions
-from buquet.core.index import PARKED_AFTER, PARKED_FOR
+from buquet.core.index import PARK_AFTER_RUNNING_FOR, PARK_AHEAD_BY
 from buquet.core.keys import batch_key, minute_of
 from buquet.core.model import Batch, Task
 from buquet.testing import FakeClock, FaultyStore
@@ -109,7 +109,7 @@ def test_a_cancel_request_is_seen_within_a_heartbeat_among_several_batches() -> 
 
 def test_parking_takes_two_puts_a_batch_every_nine_minutes() -> None:
     with LongWork(200) as work:
-        work.pass_time(seconds=PARKED_AFTER.total_seconds())
+        work.pass_time(seconds=PARK_AFTER_RUNNING_FOR.total_seconds())
         minutes = 27
 
         spent = work.pass_time(seconds=60 * minutes)
@@ -184,7 +184,7 @@ def parked(world: World, tasks: int = 1, **options: Any) -> tuple[Run, FaultySto
     submit(world, tasks, **options)
     store = FaultyStore(world.store)
     run = hold(world.queue(store, seed=2), tasks)
-    live(world, run, PARKED_AFTER)
+    live(world, run, PARK_AFTER_RUNNING_FOR)
     assert is_ahead(world)
     return run, store
 
@@ -279,7 +279,7 @@ def test_a_batch_with_a_task_that_is_still_to_come_is_not_parked(world: World) -
     submit(world, 2)
     run = hold(world.queue(seed=2))
 
-    live(world, run, 2 * PARKED_AFTER)
+    live(world, run, 2 * PARK_AFTER_RUNNING_FOR)
 
     assert only_batch(world).generation == 0
 
@@ -361,7 +361,7 @@ def test_a_worker_that_comes_back_and_dies_again_is_found_out_again(world: World
     assert run.claims.all() == []
     world.clock.advance(seconds=5)
     look_into_next(run)
-    live(world, run, PARKED_AFTER)
+    live(world, run, PARK_AFTER_RUNNING_FOR)
     assert is_ahead(world)
 
     world.clock.advance(seconds=60)
@@ -376,7 +376,7 @@ def test_without_a_sweeper_the_parked_tasks_of_a_dead_worker_wait_for_ten_minute
     other = world.worker(world.queue(seed=3))
     other.task("job")(world.run)
 
-    world.clock.advance(seconds=PARKED_FOR.total_seconds())
+    world.clock.advance(seconds=PARK_AHEAD_BY.total_seconds())
     other.drain()
     world.clock.advance(seconds=2)
     other.drain()
@@ -385,7 +385,7 @@ def test_without_a_sweeper_the_parked_tasks_of_a_dead_worker_wait_for_ten_minute
 
 
 def test_the_parked_task_of_a_dead_worker_expires_in_time(world: World) -> None:
-    parked(world, 1, ttl_seconds=PARKED_AFTER.total_seconds())
+    parked(world, 1, ttl_seconds=PARK_AFTER_RUNNING_FOR.total_seconds())
 
     world.clock.advance(seconds=60)
 

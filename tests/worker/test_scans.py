@@ -32,10 +32,10 @@ def test_seeking_misses_no_entry_of_either_format(store):
 
     ranges = [sorted(each.position for each in chance.sample(entries, 2)) for _ in range(5)]
     for since, until in [*ranges, [(300, ""), (301, "")]]:
-        after, listed = keys.seek("", since, until), []
+        after, listed = keys.next_list_after_key("", since, until), []
         while after is not None and (page := store.list(keys.READY, after=after, limit=3)):
             listed += [each.key for each in page]
-            after = keys.seek(listed[-1], since, until)
+            after = keys.next_list_after_key(listed[-1], since, until)
         assert {each.key for each in entries if since <= each.position <= until} <= set(listed)
         assert listed == sorted(set(listed))
         listed_in_all += len(listed)

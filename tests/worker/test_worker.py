@@ -30,7 +30,7 @@ from buquet import (
     Worker,
 )
 from buquet.core.codec import encode_batch
-from buquet.core.index import entry_of, moved
+from buquet.core.index import entry_of, with_entry_moved
 from buquet.core.keys import batch_key
 from buquet.core.payload import MAX_PAYLOAD_BYTES
 from buquet.store import MemoryStore
@@ -706,7 +706,7 @@ def test_an_entry_written_far_in_the_past_is_found_within_an_hour(world: World) 
     world.clock.advance(hours=0.5)
     task = world.queue().submit("ok", 1)
     (batch,) = world.batches()
-    old = moved(batch, world.clock.now() - timedelta(hours=2), "ab")
+    old = with_entry_moved(batch, world.clock.now() - timedelta(hours=2), "ab")
     world.store.delete(world.ready())
     world.store.put(batch_key(batch.id), encode_batch(old))
     world.store.put(entry_of(old).key, b"")

@@ -10,7 +10,7 @@ from attrs import frozen
 
 from buquet.core import keys
 from buquet.core.payload import MAX_PAYLOAD_BYTES
-from buquet.store.s3.store import MISSING_KEY
+from buquet.store.s3.store import CLOCK_PROBE_KEY
 
 Rule = dict[str, Any]
 RulePredicate = Callable[[Rule], object]
@@ -19,7 +19,7 @@ FINISHED_TASK_PREFIXES = (keys.BATCHES, keys.PAYLOADS, keys.ENDED)
 """The key prefixes that hold the data of finished tasks. A lifecycle rule that deletes objects
 under one of them must do so under all, at the same age."""
 
-NEVER_EXPIRE_PREFIXES = (keys.SCHEDULES, keys.CONTROL, MISSING_KEY)
+NEVER_EXPIRE_PREFIXES = (keys.SCHEDULES, keys.CONTROL, CLOCK_PROBE_KEY)
 """The keys that must never expire."""
 
 PREFIXES_WITH_DELETES = (keys.READY, *FINISHED_TASK_PREFIXES)

@@ -32,7 +32,7 @@ from buquet.clock import Clock, SystemClock
 from buquet.core import keys, texts
 from buquet.core.model import Revision, Task
 from buquet.core.records import WorkerRecord
-from buquet.core.times import json_values
+from buquet.core.times import fields_as_json
 from buquet.process import stdout
 from buquet.process.exits import DONE
 from buquet.process.stopping import stop_on_signal
@@ -172,7 +172,7 @@ def tail(session: Session, *, selector: Selector) -> None:
 def _show_change(session: Session, task: Task, revision: Revision) -> None:
     if session.as_json:
         identity = {"id": task.id, "task_type": task.task_type, "name": task.name}
-        show.say_json(identity | json_values(revision), on_one_line=True)
+        show.say_json(identity | fields_as_json(revision), on_one_line=True)
     elif console := show.terminal():
         show.say(_change_row(task, revision, console.width))
     else:

@@ -15,7 +15,7 @@ from buquet.cli.session import Session
 from buquet.client.query.stats import old_workers_warning
 from buquet.client.queue import Queue
 from buquet.core import texts
-from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, pauses_of, queue_of
+from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, pauses_that_apply, queue_of
 from buquet.errors import InvalidOptions
 from buquet.store.sqlite.pool import is_missing
 
@@ -102,7 +102,7 @@ def _pauses_left_after_resume(
     if task_type is None:
         return sorted(key for key in paused if queue_of(key, known) in (names or ()))
     same_name = {QUEUE_PAUSE_PREFIX + task_type}.intersection(paused)
-    return sorted(same_name.union(pauses_of(paused, task_type, task_type, known)))
+    return sorted(same_name.union(pauses_that_apply(paused, task_type, task_type, known)))
 
 
 def _names_of_pauses(task_type: str | None, names: Sequence[str] | None) -> list[str]:

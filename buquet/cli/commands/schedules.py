@@ -22,7 +22,7 @@ from buquet.core import texts
 from buquet.core.model import Task
 from buquet.core.owners import CONFIG_FILE_OWNER, Owner
 from buquet.core.schedule import CatchUp, Schedule
-from buquet.core.times import json_values, rfc3339
+from buquet.core.times import fields_as_json, rfc3339
 from buquet.core.timing import last_activity_at
 from buquet.process import stdout
 from buquet.process.loading import load_worker
@@ -218,7 +218,7 @@ def _sync_and_report(
 
 def _as_json(schedule: Schedule, now: datetime) -> dict[str, Any]:
     following = schedule.next_run(now)
-    stored = json_values(schedule, "withdrawn", "input_defaults")
+    stored = fields_as_json(schedule, "withdrawn", "input_defaults")
     return stored | {"next_run": rfc3339(following) if following else None}
 
 

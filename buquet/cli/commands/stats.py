@@ -22,7 +22,7 @@ from buquet.core.backlog import Backlog
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import TaskStatus
 from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, WorkerRecord
-from buquet.core.times import json_values
+from buquet.core.times import fields_as_json
 
 _ENDED_STATUSES = sorted(INDEXED_STATUSES)
 _UNFINISHED_HEADINGS = ("READY", "SCHEDULED", "RETRY", "WAIT", "NEAR", "LATE", "OLDEST", "RUN")
@@ -65,7 +65,9 @@ def live_workers(queue: Queue) -> list[WorkerRecord]:
 
 def backlog_as_json(found: Mapping[str, Backlog], *omitted: str) -> dict[str, Any]:
     """Return backlogs by task type as JSON values, without the fields in `omitted`."""
-    return {name: json_values(each, "task_type", *omitted) for name, each in sorted(found.items())}
+    return {
+        name: fields_as_json(each, "task_type", *omitted) for name, each in sorted(found.items())
+    }
 
 
 def _as_json(found: Stats) -> dict[str, Any]:
@@ -82,14 +84,14 @@ def _as_json(found: Stats) -> dict[str, Any]:
         ],
         "by_queue": [_counts_as_json(each, "task_type") for each in found.by_queue.values()],
         "unserved": list(found.unserved),
-        "limits": [json_values(each) for each in found.limits],
+        "limits": [fields_as_json(each) for each in found.limits],
         "other_limits": found.other_limits,
     }
 
 
 def _counts_as_json(counts: Counts, *omitted: str) -> dict[str, Any]:
     ended = {str(status): counts.ended[status] for status in _ENDED_STATUSES}
-    return {"name": counts.name} | json_values(counts.unfinished, *omitted) | ended
+    return {"name": counts.name} | fields_as_json(counts.unfinished, *omitted) | ended
 
 
 def show_stats(found: Stats, now: datetime) -> None:

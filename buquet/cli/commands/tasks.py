@@ -31,8 +31,8 @@ from buquet.core import keys, texts, timing
 from buquet.core.backlog import is_late
 from buquet.core.commit import task_in
 from buquet.core.model import Batch, Task, TaskStatus
-from buquet.core.records import QUEUE_PAUSE_PREFIX, WorkerRecord, pauses_of, queue_of
-from buquet.core.times import json_values
+from buquet.core.records import QUEUE_PAUSE_PREFIX, WorkerRecord, pauses_that_apply, queue_of
+from buquet.core.times import fields_as_json
 from buquet.errors import InvalidOptions, TaskNotFound, WaitTimeout
 from buquet.process import stdout
 from buquet.process.exits import DONE, FAILED
@@ -75,7 +75,7 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
                     and import_app_for_queue_names()
                 ):
                     queues = queue.inspector.queue_by_type(alive())
-                print_pause_notice(pauses_of(paused(), task.task_type, task.name, queues))
+                print_pause_notice(pauses_that_apply(paused(), task.task_type, task.name, queues))
                 if not any(task.task_type in each.task_types for each in alive()):
                     show.note(f"No running worker has a handler for {texts.clean(task.task_type)}.")
     if code:
@@ -94,13 +94,13 @@ def _status_as_json(queue: Queue, task: Task, alive: GetLiveWorkers) -> dict[str
     return {
         **first,
         **_with_current_lease_expiry(queue, task).to_dict(),
-        "progress": json_values(progress) if progress else None,
+        "progress": fields_as_json(progress) if progress else None,
         "dependencies": tables.tree_as_json(queue.inspector.tree(task)),
     }
 
 
 def _show_status(queue: Queue, task: Task, alive: GetLiveWorkers) -> None:
-    now, progress = timing.as_of(task, queue.now()), queue.inspector.progress(task)
+    now, progress = timing.now_or_last_change(task, queue.now()), queue.inspector.progress(task)
     task = _with_current_lease_expiry(queue, task)
     tables.show_task(task, now, progress, _describe_blocking_limit(queue, task, alive))
     tables.show_tree(queue.inspector.tree(task))
@@ -112,7 +112,7 @@ def _show_status(queue: Queue, task: Task, alive: GetLiveWorkers) -> None:
 
 def _describe_blocking_limit(queue: Queue, task: Task, alive: GetLiveWorkers) -> str:
     """Describe the limit that holds back a due task; empty if none is known."""
-    now = timing.as_of(task, queue.now())
+    now = timing.now_or_last_change(task, queue.now())
     is_due = task.status is TaskStatus.PENDING and timing.is_due(task, now)
     if not is_due or task.is_waiting or task.is_expired_at(now) or not alive():
         return ""
@@ -162,7 +162,7 @@ def history(session: Session, *, task_id: TaskId) -> None:
         if session.as_json:
             show.say_json(task.to_dict()["history"])
         else:
-            tables.show_history(task, timing.as_of(task, queue.now()))
+            tables.show_history(task, timing.now_or_last_change(task, queue.now()))
 
 
 def wait(

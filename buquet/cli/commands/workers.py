@@ -14,8 +14,8 @@ from buquet.cli.output import show
 from buquet.cli.output.tables import percent, truncate, truncate_middle
 from buquet.cli.session import Session
 from buquet.core import texts
-from buquet.core.records import DEFAULT_QUEUE, WorkerRecord, reported_queues
-from buquet.core.times import json_values
+from buquet.core.records import DEFAULT_QUEUE, WorkerRecord, reported_queue_by_type
+from buquet.core.times import fields_as_json
 
 _ID_WIDTH = 30
 _MAX_TASKS_SHOWN = 10
@@ -53,7 +53,7 @@ def _as_json(record: WorkerRecord, now: datetime) -> dict[str, Any]:
     last: tuple[str, ...] = ()
     if record.is_lapsed_at(now):
         last, record = record.running, evolve(record, running=(), names={}, progress={})
-    return json_values(record, "recent") | {
+    return fields_as_json(record, "recent") | {
         "state": _healthy_or_lapsed(record, now),
         "last_running": last,
     }
@@ -107,7 +107,7 @@ def _aligned_cells(name: str, pid: object, threads: object, running: object, hea
 
 def _show_details(record: WorkerRecord, width: int) -> None:
     """Show a live worker's named queues, stuck threads and running tasks."""
-    known = reported_queues([record])
+    known = reported_queue_by_type([record])
     if set(known.values()) - {DEFAULT_QUEUE}:
         served = sorted({known[each] for each in record.task_types if each in known})
         show.say(Text(f"  queues: {texts.clean(', '.join(served))}", "dim"), wrap=True)

@@ -101,7 +101,9 @@ def show_list(
         if console:
             if number == 1:
                 console.print(Text(_header(console.width).rstrip(), "bold"))
-            console.print(*_task_lines(task, timing.as_of(task, now), console.width), sep="\n")
+            console.print(
+                *_task_lines(task, timing.now_or_last_change(task, now), console.width), sep="\n"
+            )
         elif layout is Layout.JSONL:
             show.say_json(as_json(task, names), on_one_line=True)
         else:

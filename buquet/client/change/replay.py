@@ -140,7 +140,7 @@ def replay_with_dependents(change: Replay, ids: Sequence[str]) -> ChangeReport:
 def _was_cancelled_by_dependency(task: Task) -> bool:
     is_cancelled = task.status is TaskStatus.CANCELLED
     return is_cancelled and any(
-        transitions.DEPENDENCY_DETAIL in each.details for each in task.history[-1:]
+        transitions.DEPENDENCY_ID_KEY in each.details for each in task.history[-1:]
     )
 
 

@@ -105,7 +105,7 @@ def _archive_copied(
     def archive(task: Task, facts: Facts) -> Task:
         own = copy_of[task.id].id
         if task.version != versions[task.id]:
-            known = task.history[-1].details.get(transitions.RESUBMITTED_AS, own)
+            known = task.history[-1].details.get(transitions.RESUBMITTED_AS_KEY, own)
             if known != own:
                 raise CannotResubmit(task.id, task.status, "Somebody else has just resubmitted it.")
         return transitions.archive(task, facts, copy_id=own)
@@ -172,6 +172,6 @@ def _latest_copy(task_id: str, new: TaskOrErrorById, read: Callable[[str], Batch
         batch = read(keys.batch_id_of_task(task_id))
         task = dependencies.tasks_in(batch, task_id)[task_id]
         details = task.history[-1].details if task and task.history else {}
-        if keys.is_task_id(copy_id := str(details.get(transitions.RESUBMITTED_AS))):
+        if keys.is_task_id(copy_id := str(details.get(transitions.RESUBMITTED_AS_KEY))):
             task_id = copy_id
     return task_id

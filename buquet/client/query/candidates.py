@@ -17,8 +17,8 @@ from attrs import define, field, frozen
 from buquet.client.query.selection import Selection
 from buquet.clock import EPOCH
 from buquet.core import keys
-from buquet.core.backlog import is_likely_retry
-from buquet.core.index import PARKED_FOR
+from buquet.core.backlog import likely_awaits_retry
+from buquet.core.index import PARK_AHEAD_BY
 from buquet.core.keys import Entry
 from buquet.core.model import TaskStatus
 from buquet.core.records import WorkerRecord
@@ -96,7 +96,7 @@ class ListedCandidates:
         for each in _newest_first(listed):
             if each.entry is None or each.entry.due <= now.timestamp():
                 continue
-            if self._wanted.retrying in (None, is_likely_retry(each.entry)):
+            if self._wanted.retrying in (None, likely_awaits_retry(each.entry)):
                 yield each
 
     def _all_batches(self) -> Iterator[CandidateBatch]:
@@ -134,7 +134,7 @@ class ListedCandidates:
         start = keys.ready_minute_prefix(low)
         if start < first[0].key:
             return self._walk(keys.READY, first), EPOCH
-        return self._walk(keys.READY, after=start), keys.start_of(low)
+        return self._walk(keys.READY, after=start), keys.time_of_epoch_minute(low)
 
     def _recent_batches(self) -> tuple[list[CandidateBatch], datetime]:
         """Return the most recently written batches, and how far back that list goes.
@@ -181,7 +181,9 @@ class ListedCandidates:
             yield from self._likely_running(front)
         # The entry of a running task is due, or parked.
         latest = (
-            math.inf if self._wanted.retrying else (self._store.now() + 2 * PARKED_FOR).timestamp()
+            math.inf
+            if self._wanted.retrying
+            else (self._store.now() + 2 * PARK_AHEAD_BY).timestamp()
         )
         entries = (each.entry for each in self._walk(keys.READY, first))
         unfinished = {entry.batch_id for entry in entries if entry and entry.due <= latest}

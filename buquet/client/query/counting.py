@@ -26,7 +26,7 @@ from buquet.client.query.stats import (
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import keys, slots
 from buquet.core.backlog import Backlog, is_late
-from buquet.core.index import INDEXED_STATUSES, PARKED_FOR, entry_of
+from buquet.core.index import INDEXED_STATUSES, PARK_AHEAD_BY, entry_of
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import TaskStatus, changed
 from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, WorkerRecord
@@ -142,7 +142,7 @@ def count_late(ledger: Ledger, wanted: Selection) -> LateCount:
         return LateCount(
             number, has_workers=not all(each.is_lapsed_at(now) for each in census.workers)
         )
-    last = minute_of(now + PARKED_FOR)
+    last = minute_of(now + PARK_AHEAD_BY)
     due = takewhile(lambda each: each.entry.minute <= last, ledger.entries())
     entries = [each.entry for each in islice(due, QUICK_COUNT_DUE_KEYS)]
     reads = MAX_EXACT_BATCHES if len(entries) <= MAX_EXACT_BATCHES else LATE_SAMPLE_BATCHES
@@ -358,7 +358,7 @@ def read_busiest_limits(
         valid = (
             each
             for each in record.holders
-            if now < each.until or slots.is_renewed(key, workers.get(each.worker_id), now)
+            if now < each.until or slots.worker_renews_slots(key, workers.get(each.worker_id), now)
         )
         return LimitUse(
             key=key,

@@ -19,7 +19,7 @@ from buquet.client.query.tree import Node, TreeReader
 from buquet.core import doorbell, index, keys
 from buquet.core.index import EntryState
 from buquet.core.model import Batch, Task, TaskStatus
-from buquet.core.records import Progress, WorkerRecord, reported_queues
+from buquet.core.records import Progress, WorkerRecord, reported_queue_by_type
 from buquet.core.schedule import Schedule
 from buquet.errors import DamagedObject, InvalidOptions, TaskNotFound, shortened
 from buquet.ledger.ledger import Ledger
@@ -73,7 +73,11 @@ class Inspector:
         records = self._ledger.workers.all() if workers is None else workers
         alive = [each for each in records if not each.is_lapsed_at(now)]
         newer = (each for each in alive if (now - each.started_at).total_seconds() <= age)
-        return {**reported_queues(alive), **self.declared_queues(), **reported_queues(newer)}
+        return {
+            **reported_queue_by_type(alive),
+            **self.declared_queues(),
+            **reported_queue_by_type(newer),
+        }
 
     def select(
         self, given: Filters, default: Collection[TaskStatus] = tuple(TaskStatus)

@@ -30,7 +30,7 @@ from buquet.client.query.stats import Tally, may_be_late
 from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.backlog import NEAR_DEADLINE, Backlog
-from buquet.core.calls import DJANGO_PREFIX, function_of
+from buquet.core.calls import DJANGO_PREFIX, django_function_of
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import EndedKey, Entry
 from buquet.core.model import DEPENDENCIES, FLAT_KEYS, TaskStatus
@@ -196,7 +196,7 @@ def count_ended(store: SqlStore, tally: Tally, status: TaskStatus, since: int) -
         " AND json_extract(value, '$.status') = :status"
         " AND json_extract(value, '$.updated_at') >= :since GROUP BY 1",
         status=str(status),
-        since=rfc3339(keys.start_of(since)),
+        since=rfc3339(keys.time_of_epoch_minute(since)),
     )
     for names, number in rows:
         tally.counts_of(*_type_and_name(names)).ended[status] += number
@@ -308,7 +308,7 @@ def _count_pending(store: SqlStore, tally: Tally, now: datetime, batch_keys: lis
             backlog.add_waiting(number, is_near=bool(is_near))
         else:
             backlog.add(number, due_at, now, is_near=bool(is_near), is_retry=bool(is_retry))
-        tally.add(backlog, name, keys.limit_in(str(labels)))
+        tally.add(backlog, name, keys.limit_id_in_suffix(str(labels)))
 
 
 def _task_rows_clause(where: str) -> str:
@@ -322,4 +322,6 @@ def _task_rows_clause(where: str) -> str:
 
 def _type_and_name(names: str) -> tuple[str, str]:
     task_type, stored, called = json.loads(names)
-    return str(task_type), str(function_of(str(task_type), {"task": called}) or stored or task_type)
+    return str(task_type), str(
+        django_function_of(str(task_type), {"task": called}) or stored or task_type
+    )

@@ -22,7 +22,7 @@ from buquet.core.records import (
     QUEUE_PAUSE_PREFIX,
     Ended,
     WorkerRecord,
-    pauses_of,
+    pauses_that_apply,
     queue_of,
 )
 
@@ -66,7 +66,7 @@ class Stats:
 
     def is_paused(self, counts: Counts) -> bool:
         """Return whether the tasks in `counts` are paused by their type, name or queue."""
-        covering = pauses_of(self.paused, counts.task_type, counts.name, self.queue_by_type)
+        covering = pauses_that_apply(self.paused, counts.task_type, counts.name, self.queue_by_type)
         return bool({*covering} - {ALL_TASK_TYPES})
 
     @property

@@ -89,7 +89,7 @@ def _write_marks(
         for task_id, task in _marked_tasks(batch, marks).items():
             if task is None:
                 raise UnknownDependency(task_id)
-        return dependencies.marked(batch, marks)
+        return dependencies.with_marks(batch, marks)
 
     absent = index.new_batch(batch_id, "")
     try:

@@ -130,7 +130,7 @@ def build_stored_call(
     Raises:
         TypeError: if an argument is not JSON.
     """
-    if payload.is_plain((args, kwargs)):
+    if payload.has_only_json_types((args, kwargs)):
         args, kwargs = list(args), dict(kwargs)
     else:
         with warn_of_losses(task.name) as losses:

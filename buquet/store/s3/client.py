@@ -26,7 +26,7 @@ from buquet.store.s3.errors import ErrorKind, check_response, classify
 CONNECT_TIMEOUT_SECONDS = 5
 READ_TIMEOUT_SECONDS = 10
 
-STALL_SECONDS = 2.0
+RESEND_STALLED_AFTER_SECONDS = 2.0
 """A small request is sent again after this long without a response."""
 
 QUICK_RESPONSE_SECONDS = 1.0
@@ -115,9 +115,9 @@ class S3Client:
     def get(self, timeout: float | None = None, *, expects_quick: bool = False) -> Any:
         """Return a boto3 client. Unless the user gave it, it waits at most `timeout` seconds."""
         timeout = timeout or self._give_up_after
-        has_time_to_retry = timeout is None or timeout >= 2 * STALL_SECONDS
+        has_time_to_retry = timeout is None or timeout >= 2 * RESEND_STALLED_AFTER_SECONDS
         if expects_quick and has_time_to_retry and not self._is_exposed_to_user:
-            timeout = STALL_SECONDS
+            timeout = RESEND_STALLED_AFTER_SECONDS
         if self._user_client or (timeout and timeout >= self._longest_timeout()):
             timeout = None
         with self.lock:  # sessions are not thread-safe

@@ -236,7 +236,7 @@ def check_response(response: Any, operation: str) -> None:
     status, headers = response.status_code, response.headers
     is_stream = operation == "GetObject" and status < 300  # which is checked while it is read
     body = None if is_stream else response.content
-    if not _is_complete(operation, status, headers, body):
+    if not _is_response_complete(operation, status, headers, body):
         raise BadResponse(f"the connection was closed in the middle of the response to {operation}")
     if 200 <= status < 300 and not _is_from_s3(operation, status, headers, body or b""):
         content_type = headers.get("Content-Type", "no Content-Type")
@@ -249,7 +249,7 @@ def check_response(response: Any, operation: str) -> None:
         )
 
 
-def _is_complete(operation: str, status: int, headers: Any, body: bytes | None) -> bool:
+def _is_response_complete(operation: str, status: int, headers: Any, body: bytes | None) -> bool:
     length = headers.get("Content-Length", "")
     has_length = length.isdigit() and (body is None or len(body) == int(length))
     is_chunked = headers.get("Transfer-Encoding", "").lower() == "chunked"

@@ -12,7 +12,7 @@ from typing import Any
 from attrs import frozen
 
 from buquet.clock import Clock, SystemClock
-from buquet.concurrency.fork import Forkable, notice_fork, watch_forks
+from buquet.concurrency.fork import Forkable, detect_unhooked_fork, watch_forks
 from buquet.errors import (
     ConfigurationError,
     StoreError,
@@ -49,11 +49,11 @@ one, some are discarded under load."""
 MAX_KEYS_PER_DELETE = 1000
 """The limit of one DeleteObjects request."""
 
-MAX_SINGLE_DELETES = 3
+MAX_KEYS_DELETED_ONE_BY_ONE = 3
 """Up to this many keys are deleted one by one. AWS closes the connection after a DeleteObjects, and
 a new connection costs three round trips."""
 
-MISSING_KEY = "locks/none"
+CLOCK_PROBE_KEY = "locks/none"
 """A key that never exists. Reading it yields the store's time, and needs only read access."""
 
 CREDENTIAL_ERRORS = (ErrorKind.STALE_CREDENTIALS, ErrorKind.NO_CREDENTIALS)
@@ -145,7 +145,7 @@ class S3Store(Store, Forkable):
     @property
     def client(self) -> Any:
         """The boto3 client of this process; made on first use."""
-        notice_fork()
+        detect_unhooked_fork()
         return self._client.client_for_user()
 
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
@@ -195,7 +195,7 @@ class S3Store(Store, Forkable):
     def delete(self, keys: Iterable[str]) -> None:
         """Delete objects in bulk; missing ones are fine."""
         objects = [{"Key": self.prefix + key} for key in keys]
-        if len(objects) <= MAX_SINGLE_DELETES:
+        if len(objects) <= MAX_KEYS_DELETED_ONE_BY_ONE:
             for each in objects:
                 self._request("delete_object", each, expected=[ErrorKind.NO_SUCH_KEY])
             return
@@ -285,7 +285,7 @@ class S3Store(Store, Forkable):
                 raise self._sync_error  # another thread has just failed
             try:
                 while not self._client.hooks.store_clock.is_synced:
-                    self.get(MISSING_KEY)
+                    self.get(CLOCK_PROBE_KEY)
             except StoreError as error:
                 self._sync_error = error
                 raise
@@ -340,7 +340,7 @@ class S3Store(Store, Forkable):
 
     def _start_retry_timer(self) -> RetryTimer:
         """Start a call's retry timer. boto3 is loaded first, so that its import does not count."""
-        notice_fork()
+        detect_unhooked_fork()
         try:
             self._client.get(expects_quick=True)
         except StoreError:

@@ -21,7 +21,7 @@ UPGRADE_ADVICE = (
 )
 
 
-MAX_LOG_BYTES = 4 * 2**20
+CHECKPOINT_AT_WAL_BYTES = 4 * 2**20
 """The size of the write-ahead log at which a checkpoint is due: about SQLite's default."""
 
 
@@ -48,7 +48,7 @@ def take_over_checkpoints(connection: sqlite3.Connection) -> None:
     """
     # The log shrinks when it starts over. So it gives back the space of a large write, and its size
     # tells when the next checkpoint is due.
-    connection.execute(f"PRAGMA journal_size_limit = {MAX_LOG_BYTES}")
+    connection.execute(f"PRAGMA journal_size_limit = {CHECKPOINT_AT_WAL_BYTES}")
     if has_wal_reset_bug():
         connection.execute("PRAGMA wal_autocheckpoint = 0")
 
@@ -60,7 +60,7 @@ def checkpoint_if_due(connection: sqlite3.Connection, path: str, log: str) -> No
     after a checkpoint restarts the log.
     """
     try:
-        is_due = has_wal_reset_bug() and os.stat(log).st_size > MAX_LOG_BYTES  # noqa: PTH116 -- quick
+        is_due = has_wal_reset_bug() and os.stat(log).st_size > CHECKPOINT_AT_WAL_BYTES  # noqa: PTH116 -- quick
     except OSError:  # there is no log
         return
     if not is_due:

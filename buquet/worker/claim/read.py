@@ -180,7 +180,7 @@ def _note_peer_claims(context: ClaimContext, batch: Batch, now: datetime) -> flo
         for task in batch.unfinished
         if task.status is TaskStatus.RUNNING
         and task.worker_id != context.worker_id
-        and index.held_until(task, leases) > now
+        and index.claim_expires_at(task, leases) > now
     ]
     if not theirs:
         return 0.0

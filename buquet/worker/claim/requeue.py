@@ -86,7 +86,7 @@ def requeue(
     with context.dispatcher.scheduling() as scheduler:
         reasons = [scheduler.verdict(kind).reason for kind in {each.kind for each in batch.active}]
         served = [each not in (Reason.PAUSED, Reason.NO_HANDLER) for each in reasons]
-        next_time = index.next_event if all(served) else index.next_deadline_or_lease_end
+        next_time = index.next_attention_time if all(served) else index.next_deadline_or_lease_end
         moment = next_time(batch, leases)
         not_before = moment.timestamp() if moment else now.timestamp() + DAMAGED_REREAD_SECONDS
         if any(served) and not all(served):

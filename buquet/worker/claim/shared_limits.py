@@ -89,7 +89,7 @@ class SharedLimits:
                     fresh_until = ledger.store.clock.monotonic() + LIMIT_RECORD_CACHE_SECONDS
                     self._cache[key] = _CachedLimit(SavedLimit(record, saved.etag), fresh_until)
                 return True, None
-        new = evolve(write.record, write=ledger.digits(12))
+        new = evolve(write.record, write=ledger.random_hex(12))
         if ledger.limits.write(key, saved, new).record is not new:
             return False, None
         return True, write._replace(record=new)

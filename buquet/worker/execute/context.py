@@ -17,7 +17,7 @@ from buquet.errors import (
     InvalidOptions,
     InvalidPayload,
     PermanentError,
-    plain_number,
+    real_as_float,
 )
 from buquet.events.hooks import copy_for_user, current_task
 from buquet.handlers.handler import Handler, Output
@@ -122,7 +122,7 @@ class TaskContext:
             InvalidOptions: if the fraction is out of range, or the text is not a string.
             InvalidPayload: if the data is not JSON, or too large.
         """
-        part = plain_number(fraction)
+        part = real_as_float(fraction)
         is_number = isinstance(part, int | float) and not isinstance(part, bool)
         if (
             not is_number

@@ -237,7 +237,7 @@ class Grants:
         """Return whether `record` leaves this worker too few slots for `more` further tasks."""
         grant = self._grants[key]
         most = grant.concurrency or 0
-        return record.slots_for(self._worker_id, most) < min(grant.used + more, most)
+        return record.slots_allowed_for(self._worker_id, most) < min(grant.used + more, most)
 
     def decide(
         self,
@@ -251,7 +251,7 @@ class Grants:
         grant, limit = self._grants[request.key], request.limit
         if limit is None:
             return self._give_back(grant, record, now)
-        free = record.slots_for(self._worker_id, grant.concurrency or 0)
+        free = record.slots_allowed_for(self._worker_id, grant.concurrency or 0)
         grant.slots = min(grant.slots, free)
         if grant.concurrency and free <= grant.used:
             return self._wait_for_slot(request, record, chance, now)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from zlib import crc32
 
 from buquet.client.order import TaskSortKey
-from buquet.core.keys import Position
+from buquet.core.keys import EntrySortKey
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.roster import Roster
 
@@ -64,7 +64,7 @@ class _HeapItem(NamedTuple):
     """The sort key after the priority. In a heap by age, it is the candidate's tier, such as `OWN`.
     In a heap of tasks that may miss their deadlines, it is the deadline."""
     age: float | TaskSortKey
-    position: Position
+    position: EntrySortKey
     push_id: int
     candidate: Candidate
 

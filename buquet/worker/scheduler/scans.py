@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from attrs import define, field
 
 from buquet.core import index, keys
-from buquet.core.keys import Entry, Position
+from buquet.core.keys import Entry, EntrySortKey
 from buquet.ledger.reader import ListedEntry
-from buquet.ledger.watermark import FULL_WALK_INTERVAL
+from buquet.ledger.watermark import FULL_SCAN_INTERVAL
 from buquet.store import PAGE, Listed
 from buquet.worker.messages import Candidate, PageRequest, ScanKind
 from buquet.worker.scheduler.ready_queue import WAITING, LaneKey, ReadyQueue
@@ -38,8 +38,8 @@ time on parsing the rest."""
 class _Scan:
     """A listing under way, of the entries between two positions."""
 
-    since: Position
-    until: Position
+    since: EntrySortKey
+    until: EntrySortKey
     begun: float
     limit: int
     is_whole: bool = True
@@ -139,7 +139,7 @@ class Scans:
         scan = self._active[kind] = _Scan(min([(watermark, ""), *fronts]), (now, "z"), now, PAGE)
         if kind is ScanKind.LOOK_BACK:
             scan.since, scan.unseen = (0, ""), set(table.limits_of_cut_entries)
-            self._look_back_at = now + FULL_WALK_INTERVAL.total_seconds()
+            self._look_back_at = now + FULL_SCAN_INTERVAL.total_seconds()
         elif kind is ScanKind.REFILL:
             lanes, scan.since, scan.until = table.begin_refill(now)
             scan.lanes, scan.is_whole = frozenset(lanes), False
@@ -152,7 +152,7 @@ class Scans:
             self.poll_needed_at = math.inf
         entries = (row.candidate.entry for row in table.rows.values())
         scan.unseen |= {each.key for each in entries if each.position >= scan.since}
-        scan.after = keys.seek("", scan.since, scan.until)
+        scan.after = keys.next_list_after_key("", scan.since, scan.until)
 
     def ensure_look_back_by(self, moment: float) -> None:
         """Make the next scan of the whole index (look-back) happen no later than `moment`."""
@@ -174,7 +174,7 @@ class Scans:
                     break
                 continue
             scan.size += 1
-            is_wanted = not keys.waits_without_deadline(listed.key)
+            is_wanted = not keys.is_blocked_without_deadline(listed.key)
             if is_wanted and (entry := self._add_entry(scan, listed, polled_at, now)):
                 found.append(ListedEntry(entry, listed.modified))
         if len(page) >= scan.limit and page[-1].key < end:  # it may skip entries that are not due
@@ -225,7 +225,7 @@ class Scans:
             scan.after = None
             return
         first, last = page[0].key, page[-1].key
-        scan.after = keys.seek(last, scan.since, scan.until)
+        scan.after = keys.next_list_after_key(last, scan.since, scan.until)
         is_dense = keys.shard_of(last) - keys.shard_of(first) <= 1
         scan.limit = SHORT_PAGE_KEYS if is_dense and scan.after != last else PAGE
 

@@ -17,7 +17,7 @@ from zlib import crc32
 
 from attrs import define
 
-from buquet.core.keys import Position
+from buquet.core.keys import EntrySortKey
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.ready_queue import LATE, WAITING, LaneKey, ReadyQueue
 from buquet.worker.scheduler.roster import Roster
@@ -54,10 +54,10 @@ class TableRow:
 class Lane:
     """The range of the index that a lane's candidates cover, and when the lane needs a refill."""
 
-    first: Position | None = None
-    last: Position | None = None
+    first: EntrySortKey | None = None
+    last: EntrySortKey | None = None
     """The index position of the lane's last due candidate, when the table was last arranged."""
-    cut: Position | None = None
+    cut: EntrySortKey | None = None
     """The position from which the lane's entries may be missing from memory."""
     tasks: int = 0
     """About how many tasks the lane has, including those whose entries did not fit in memory."""
@@ -331,7 +331,7 @@ class Table:
 
     # --- Changes made by scans
 
-    def begin_refill(self, now: float) -> tuple[list[LaneKey], Position, Position]:
+    def begin_refill(self, now: float) -> tuple[list[LaneKey], EntrySortKey, EntrySortKey]:
         """Mark the lanes that need to be listed again as refilling. Return them, and the range.
 
         The lanes of limit keys are refilled together: they may be hundreds, in the same pages.
@@ -340,7 +340,7 @@ class Table:
         if any(name.limit for name in due):
             due += [name for name, lane in self.lanes.items() if name.limit and lane.cut]
         due = list(dict.fromkeys(due))
-        end: Position = (now, "z")
+        end: EntrySortKey = (now, "z")
         since, until = end, (0.0, "")
         for lane in (self.lanes[name] for name in due):
             first = lane.first if self._roster.peers else None  # only peers change what is kept
@@ -365,7 +365,7 @@ class Table:
             if name in refilled or (is_whole and not lane.is_partial):
                 lane.reads_until_refill, lane.is_refilling = math.inf, False
 
-    def remove_unlisted(self, keys: Collection[str], until: Position) -> None:
+    def remove_unlisted(self, keys: Collection[str], until: EntrySortKey) -> None:
         """Remove the candidates in `keys` that lie before `until`: a scan has not found them."""
         for key in keys:
             if key not in self.rows or self.rows[key].candidate.entry.position < until:

@@ -23,7 +23,7 @@ add, wrap = catalog.add, catalog.wrap
 GRANTS = "worker.scheduler.grants.Grants"
 SCHEDULER = "worker.scheduler.scheduler.Scheduler"
 LIMITS = "ledger.limit_records.LimitRecords"
-IS_RENEWED = "core.slots.is_renewed"
+IS_RENEWED = "core.slots.worker_renews_slots"
 CHECKED = "core.dependencies.checked"
 LEDGER = "ledger.ledger.Ledger"
 BLOCKED = "sweeper.blocked.BlockedBatches"
@@ -36,10 +36,12 @@ def _is_cut_short(old, new):
 # --- concurrency
 
 
-@wrap("concurrency", "the slots of others are not counted", "core.slots.LimitRecord.slots_for")
-def _(slots_for, record, *rest):
+@wrap(
+    "concurrency", "the slots of others are not counted", "core.slots.LimitRecord.slots_allowed_for"
+)
+def _(slots_allowed_for, record, *rest):
     in_line = tuple(each for each in record.holders if not each.slots)
-    return slots_for(evolve(record, holders=in_line), *rest)
+    return slots_allowed_for(evolve(record, holders=in_line), *rest)
 
 
 @wrap("concurrency", "a lost race for a slot counts as won", f"{LIMITS}.write")
@@ -174,7 +176,7 @@ def _(replay, *arguments, **options):
 add(
     "order",
     "a replay behind the cursor is missed",
-    "core.dependencies._passes_over_dependencies",
+    "core.dependencies._check_rounds_needed",
     returns(1),
 )
 
@@ -205,23 +207,23 @@ def _(secure, ledger, task, *, is_dry, already_replayed):
 @wrap(
     "needed",
     "a mark does not hold before its dependent is stored",
-    "ledger.dependencies.Dependencies.is_in_force",
+    "ledger.dependencies.Dependencies.mark_prevents_pruning",
 )
-def _(is_in_force, reader, mark, now):
-    return is_in_force(reader, evolve(mark, at=EPOCH), now)
+def _(mark_prevents_pruning, reader, mark, now):
+    return mark_prevents_pruning(reader, evolve(mark, at=EPOCH), now)
 
 
 add(
     "needed",
     "prune ignores marks",
     "client.prune.Pruner._count_kept",
-    with_altered("_ledger.dependencies.is_in_force", returns(False)),
+    with_altered("_ledger.dependencies.mark_prevents_pruning", returns(False)),
 )
 add(
     "needed",
     "a needed unique task is displaced",
     "client.submit.unique._drop_old_tasks",
-    with_altered("dependencies.is_in_force", returns(False)),
+    with_altered("dependencies.mark_prevents_pruning", returns(False)),
 )
 add(
     "needed",

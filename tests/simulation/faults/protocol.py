@@ -121,22 +121,22 @@ add(
 # --- the index
 
 
-@wrap("index", "no count in the key", "core.index.moved")
+@wrap("index", "no count in the key", "core.index.with_entry_moved")
 def _(moved, *arguments):
     return changed(moved(*arguments), generation=1)
 
 
-@wrap("index", "no random tail in the key", "core.index.moved")
+@wrap("index", "no random tail in the key", "core.index.with_entry_moved")
 def _(moved, batch, due, tail):
     return moved(batch, due, "0")
 
 
-@wrap("index", "what is put off lies five minutes too far ahead", "core.index.moved")
+@wrap("index", "what is put off lies five minutes too far ahead", "core.index.with_entry_moved")
 def _(moved, batch, due, tail):
     return moved(batch, due + timedelta(minutes=5), tail)
 
 
-@wrap("index", "the key that is wanted is dropped", "core.index.difference")
+@wrap("index", "the key that is wanted is dropped", "core.index.keys_to_add_and_drop")
 def _(difference, old, new):
     added, dropped = difference(old, new)
     if (key := index.ready_key(new)) and key == index.ready_key(old):
@@ -150,18 +150,20 @@ def _(with_tasks, batch, tasks, now, tail, wake=False):
     return with_tasks(never_finished, tasks, now, tail, wake=False)
 
 
-@wrap("index", "the key does not tell of deadlines", "core.index.placed")
+@wrap("index", "the key does not tell of deadlines", "core.index.with_entry_fields_for")
 def _(placed, batch, due):
     return changed(placed(batch, due), expires=None)
 
 
-@wrap("index", "a batch gets flat keys when its entry moves", "core.index.placed")
+@wrap("index", "a batch gets flat keys when its entry moves", "core.index.with_entry_fields_for")
 def _(placed, batch, due):
     new = placed(batch, due)
     return changed(new, micros=keys.split_minute(due)[1]) if batch.due else new
 
 
-@wrap("index", "a key has the end of its minute for its due time", "core.index.placed")
+@wrap(
+    "index", "a key has the end of its minute for its due time", "core.index.with_entry_fields_for"
+)
 def _(placed, batch, due):
     return placed(batch, due.replace(second=59, microsecond=999_999) if batch.due else due)
 
@@ -176,7 +178,9 @@ def _(entry_state, *arguments):
 def _(read_entry, reader, entry, modified, **options):
     if reader.now() - modified > index.ABANDONED_ENTRY_AGE:
         entry = altered(entry, "is_first", False)
-    return read_entry(altered(reader, "load", reader._load_object), entry, modified, **options)
+    return read_entry(
+        altered(reader, "load", reader._load_batch_object), entry, modified, **options
+    )
 
 
 @wrap("index", "strays are left", f"{READER}.read_entry")
@@ -186,7 +190,7 @@ def _(read_entry, *arguments, **options):
 
 @wrap("G2", "who finds neither object nor first entry does not look again", f"{READER}.load")
 def _(load, reader, batch_id, **options):
-    once = altered(reader, "_load_object", only_once(reader._load_object, then=None))
+    once = altered(reader, "_load_batch_object", only_once(reader._load_batch_object, then=None))
     return load(once, batch_id, **options)
 
 
@@ -210,7 +214,7 @@ add(
 add(
     "index",
     "a parked entry stays where it is when a retry is due before it",
-    "core.index._is_before_entry",
+    "core.index._is_before_entry_due_time",
     returns(False),
 )
 add(
@@ -246,9 +250,9 @@ def _(_original, store, key, body, **condition):
     return store.put(key, body)
 
 
-@wrap("G2", "a lapsed claim is believed for an hour more", "core.index.held_until")
-def _(held_until, task, leases):
-    return max(held_until(task, {}) + timedelta(hours=1), held_until(task, leases))
+@wrap("G2", "a lapsed claim is believed for an hour more", "core.index.claim_expires_at")
+def _(claim_expires_at, task, leases):
+    return max(claim_expires_at(task, {}) + timedelta(hours=1), claim_expires_at(task, leases))
 
 
 add("G5", "clocks are taken not to drift", "clock.MAX_DRIFT_RATE", 0.0)
@@ -479,7 +483,7 @@ def _(plan, planner, saved, now, until):
 
 @wrap("schedule", "each planner has its own id for a run", f"{PLANNER}._store_scheduled_run")
 def _(store, planner, schedule, *rest):
-    own_id = keys.derived_batch_id(planner._ledger.digits(8))
+    own_id = keys.derived_batch_id(planner._ledger.random_hex(8))
     return store(planner, altered(schedule, "batch_id", returns(own_id)), *rest)
 
 
@@ -561,9 +565,9 @@ def _(delete, pruner, batches, report):
     delete(pruner, [evolve(each, first_entry_key=None) for each in batches], report)
 
 
-@wrap("G2", "pruning takes a first entry for one of format 2", "core.index.first_key")
-def _(first_key, batch):
-    return first_key(_without(FLAT_KEYS, batch))
+@wrap("G2", "pruning takes a first entry for one of format 2", "core.index.first_entry_key")
+def _(first_entry_key, batch):
+    return first_entry_key(_without(FLAT_KEYS, batch))
 
 
 @wrap(

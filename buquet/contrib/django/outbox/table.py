@@ -172,5 +172,5 @@ def read(row: Any, intake: Intake) -> tuple[Item, str]:
     for name, (_, convert) in _JSON_CONVERTERS_BY_OPTION.items():
         if options.get(name) is not None:
             options[name] = convert(options[name])
-    input = defaults.flagged(call["input"], call["note"])
+    input = defaults.with_flags_from_note(call["input"], call["note"])
     return intake.item(call["type"], input, options), call["receipt"]
