@@ -24,7 +24,7 @@ from buquet.core.doorbell import BUSY_RING_GAP_SECONDS
 from buquet.core.keys import DOORBELL
 from buquet.store import Store, check_store, open_store
 from buquet.store.check import check_conditional_deletes, check_update_needs_object
-from buquet.testing.conformance import THREADS, StoreConformance, written
+from buquet.testing.conformance import THREADS, StoreConformance, assert_written
 from scripts.soak import Settings, soak
 from scripts.try_bucket.result import Result, say
 
@@ -102,7 +102,7 @@ class Trial:
             etag = timed("PUT", store.put, key, bytes(1000))
             timed("GET", store.get, key)
             with suppress(StoreUnclear):
-                written(timed("conditional PUT", store.put, key, b"1" * 1000, if_match=etag))
+                assert_written(timed("conditional PUT", store.put, key, b"1" * 1000, if_match=etag))
             timed("LIST", store.list, "latencies/")
             timed("DELETE", store.delete, [key])
         self.result.latencies = [_spread(name, each) for name, each in samples.items()]
