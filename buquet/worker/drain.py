@@ -73,7 +73,7 @@ class Drain(Run):
 
     @contextmanager
     def started(self) -> Iterator[Drain]:
-        """Register the worker and poll, and release its claims when the block ends.
+        """Register the worker, then poll once. When the block ends, release the worker's claims.
 
         A drain enforces no timeouts and makes no long waits.
 

@@ -247,7 +247,10 @@ class Grants:
         chance: float,
         now: float,
     ) -> LimitWrite | None:
-        """Return the write that a request needs, given the stored limit; None if it needs none."""
+        """Decide which slots and starts of a stored limit to take or give back.
+
+        Return the write that stores the change; None if nothing changes, or the worker must wait.
+        """
         grant, limit = self._grants[request.key], request.limit
         if limit is None:
             return self._give_back(grant, record, now)

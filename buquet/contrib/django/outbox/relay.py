@@ -217,10 +217,10 @@ class AtMostOnceSubmit:
     def submit(self) -> Task | None:
         """Store the task unless it has been stored before, and return it.
 
-        Return None if the batch can't show which, because it may have dropped this row's receipt
-        (the token that records a stored row). The caller then retries if the row still exists. That
-        is safe: a row is deleted before the next one with its unique key is submitted, so the
-        receipt of an existing row has not been dropped.
+        Return None if it is unknown whether the task was stored: a batch keeps only its latest
+        receipts. The caller then retries if the row still exists. That is safe, because a row is
+        deleted before the next row with its unique key is submitted, so nothing can have pushed
+        out the receipt of an existing row.
         """
         try:
             return insert.store(self._ledger, [self._item], guard=self._with_receipt)[0]
