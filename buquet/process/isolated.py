@@ -52,7 +52,7 @@ from buquet.worker.execute.isolation.channel import (
     name_of,
 )
 from buquet.worker.execute.isolation.results import AttemptResultMessage, PickledError
-from buquet.worker.execute.processes import current_folder, end_if_forked, flush_output
+from buquet.worker.execute.processes import current_folder, exit_if_forked, flush_output
 from buquet.worker.execute.tracebacks import describe
 from buquet.worker.jobs import Claim
 from buquet.worker.signals import signal_handlers
@@ -143,9 +143,9 @@ class _AttemptServer:
             finally:
                 self._is_interruptible = False
         except BaseException as error:  # noqa: BLE001 -- SystemExit is the handler's failure too
-            end_if_forked(self._pid, error)
+            exit_if_forked(self._pid, error)
             return AttemptResultMessage(failure=PickledError.of(error, handler))
-        end_if_forked(self._pid)
+        exit_if_forked(self._pid)
         return AttemptResultMessage(output)
 
     def _interrupt(self, *_: object) -> None:

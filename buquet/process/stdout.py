@@ -12,7 +12,7 @@ from typing import Any
 from buquet.core import codec
 
 
-def say_fields(*fields: Any) -> None:
+def print_fields(*fields: Any) -> None:
     """Write a line of fields to stdout, with tabs between them.
 
     Raises:
@@ -26,7 +26,7 @@ def say_fields(*fields: Any) -> None:
 
 def say_json(value: Any, *, on_one_line: bool = False) -> None:
     """Write a JSON document to stdout."""
-    say_fields(codec.to_json(value, on_one_line=on_one_line))
+    print_fields(codec.to_json(value, on_one_line=on_one_line))
 
 
 @contextmanager

@@ -23,7 +23,7 @@ from buquet.values.encode import encode
 from buquet.values.hints import Misfit, UnknownMember, error_to_report
 
 # Keys that stand beside the names of parameters, for the result and for `**kwargs`.
-_RETURN_KEY = "->"
+_RETURN_HINT_KEY = "->"
 _KWARGS_KEY = "**"
 
 if sys.version_info >= (3, 14):
@@ -76,7 +76,7 @@ class Annotations:
             self._add(name, each.annotation, function)
         self.are_plain = all(each is Any for each in self._hints.values())
         """Whether no argument needs conversion."""
-        self._add(_RETURN_KEY, signature.return_annotation, function)
+        self._add(_RETURN_HINT_KEY, signature.return_annotation, function)
         self._declares_return = signature.return_annotation not in (signature.empty, Any, "Any")
 
     def _add(self, name: str, annotation: Any, function: Callable[..., Any]) -> None:
@@ -138,12 +138,12 @@ class Annotations:
 
         Warnings about parts that would be lost are added to `losses`.
         """
-        hint = self._hints[_RETURN_KEY]
-        if hint is Any and self._declares_return and _RETURN_KEY not in self._unresolved:
+        hint = self._hints[_RETURN_HINT_KEY]
+        if hint is Any and self._declares_return and _RETURN_HINT_KEY not in self._unresolved:
             hint = object  # a JSON type promises an equal value, while `Any` promises only JSON
         stored = round_trip.encode_result(value, hint, losses)
         losses += round_trip.lost_subclass_warnings(
-            value, self._declared.get(_RETURN_KEY, Any), "output"
+            value, self._declared.get(_RETURN_HINT_KEY, Any), "output"
         )
         return stored
 
@@ -176,7 +176,7 @@ class Annotations:
 
     def result(self, output: Any, note: str) -> Any:
         """Convert a stored output to the function's return type, or raise `InvalidPayload`."""
-        whole, hint = with_flags_from_note({"output": output}, note), self._hints[_RETURN_KEY]
+        whole, hint = with_flags_from_note({"output": output}, note), self._hints[_RETURN_HINT_KEY]
         has_pydantic_scalars = bool(members(whole, HAD_PYDANTIC_TYPES_BIT))
         try:
             return decode_as_sent(

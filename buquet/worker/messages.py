@@ -21,7 +21,7 @@ REREAD_PAUSE_SECONDS = 5.0
 """The pause before a batch or a limit is read again, after a read that failed or found nothing."""
 
 
-class Reason(Enum):
+class WaitReason(Enum):
     """Why a task that is due may not start."""
 
     DEPENDENCIES = auto()
@@ -37,7 +37,7 @@ class Reason(Enum):
 class MayStartVerdict(NamedTuple):
     """The answer to whether a task may start. It may if `reason` is None."""
 
-    reason: Reason | None = None
+    reason: WaitReason | None = None
     until: float = math.inf
     """When the task may start, or should be checked again. Infinite if no such time is known, as
     when it waits for another task to end."""
@@ -79,7 +79,7 @@ class Candidate(NamedTuple):
     """Whether the tasks are claimed only for free threads, and never prefetched."""
     was_dropped: bool = False
     """Whether the entry has been found stale before, and is still listed."""
-    waits_for: Reason | None = None
+    waits_for: WaitReason | None = None
     """Why the batch waits until `not_before`. It is set only if the batch's tasks have several
     limit keys, and none of those has room."""
 

@@ -32,7 +32,7 @@ from buquet.worker.claim.shared_limits import SharedLimits
 from buquet.worker.claim.write import write_waiting_results
 from buquet.worker.dispatcher import Chore, Dispatcher, Job
 from buquet.worker.execute.isolation.children import ChildPool
-from buquet.worker.execute.processes import end_if_forked
+from buquet.worker.execute.processes import exit_if_forked
 from buquet.worker.execute.runner import Runner
 from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
 from buquet.worker.expiry import Expiry
@@ -312,7 +312,7 @@ class Run(Forkable):
         if interval is not None and not self._burst:
             start("sweeper", partial(self._sweep, stop_sweeps, interval), stop_sweeps.set)
             start("expiry", self._expiry.run, self._expiry.stop)
-            serve = partial(self._hook_threads.serve, partial(end_if_forked, self._pid))
+            serve = partial(self._hook_threads.serve, partial(exit_if_forked, self._pid))
             for number in range(hook_threads.THREAD_COUNT):
                 self.threads.start_in_pool(serve, f"hooks-{number + 1}")
 
@@ -378,7 +378,7 @@ class Run(Forkable):
             for hook in hooks:
                 call(hook)
         finally:
-            end_if_forked(self._pid, sys.exception())
+            exit_if_forked(self._pid, sys.exception())
 
     # --- threads
 
@@ -388,7 +388,7 @@ class Run(Forkable):
             try:
                 self._queue.hooks.run_pending()
             finally:
-                end_if_forked(self._pid)
+                exit_if_forked(self._pid)
 
     def _do_next_job(self) -> bool:
         """Do the next job; return whether there may be more for this thread.

@@ -18,7 +18,7 @@ from buquet.core.slots import Holder, LimitRecord
 from buquet.handlers.handler import Handler
 from buquet.store import Listed
 from buquet.worker.jobs import Claim
-from buquet.worker.messages import LimitRequest, Reason, ScanKind
+from buquet.worker.messages import LimitRequest, ScanKind, WaitReason
 from buquet.worker.scheduler import RunMode, Scheduler, Usage, table
 from buquet.worker.settings import Settings
 from tests.support.helpers import World
@@ -118,21 +118,21 @@ class Driver:
     ("events", "kind", "key", "reason", "seconds", "expiry"),
     [
         ([], "plain", "", None, NEVER, "backlog"),
-        ([], "other", "", Reason.NO_HANDLER, NEVER, "no worker"),
-        ([("pause", "plain")], "plain", "", Reason.PAUSED, NEVER, "paused"),
-        ([("pause", "*")], "other", "", Reason.PAUSED, NEVER, "paused"),
+        ([], "other", "", WaitReason.NO_HANDLER, NEVER, "no worker"),
+        ([("pause", "plain")], "plain", "", WaitReason.PAUSED, NEVER, "paused"),
+        ([("pause", "*")], "other", "", WaitReason.PAUSED, NEVER, "paused"),
         ([("pause", "plain"), ("pause",)], "plain", "", None, NEVER, "backlog"),
-        ([("at", 0, False)], "plain", "", Reason.NOT_CLAIMING, NEVER, "backlog"),
-        ([("claim", "single")], "single", "", Reason.LOCAL_LIMIT, NEVER, "at its limit"),
+        ([("at", 0, False)], "plain", "", WaitReason.NOT_CLAIMING, NEVER, "backlog"),
+        ([("claim", "single")], "single", "", WaitReason.LOCAL_LIMIT, NEVER, "at its limit"),
         ([("claim", "single"), ("finish",)], "single", "", None, NEVER, "backlog"),
-        ([("claim", "slow"), ("finish",)], "slow", "", Reason.LOCAL_LIMIT, 60, "at its limit"),
+        ([("claim", "slow"), ("finish",)], "slow", "", WaitReason.LOCAL_LIMIT, 60, "at its limit"),
         ([("claim", "slow"), ("at", 60)], "slow", "", None, NEVER, "backlog"),
         ([("lose", "slow")], "slow", "", None, NEVER, "backlog"),
         (
             [("claim", "locked", "a")],
             "locked",
             "a",
-            Reason.SHARED_CONCURRENCY,
+            WaitReason.SHARED_CONCURRENCY,
             NEVER,
             "at its limit",
         ),
@@ -141,12 +141,19 @@ class Driver:
             [("ask", "locked", "a", HELD)],
             "locked",
             "a",
-            Reason.SHARED_CONCURRENCY,
+            WaitReason.SHARED_CONCURRENCY,
             0.25,
             "at its limit",
         ),
-        ([("claim", "hourly", "a")], "hourly", "a", Reason.SHARED_RATE, 3599, "at its limit"),
-        ([("ask", "hourly", "a", SPENT)], "hourly", "a", Reason.SHARED_RATE, 2999, "at its limit"),
+        ([("claim", "hourly", "a")], "hourly", "a", WaitReason.SHARED_RATE, 3599, "at its limit"),
+        (
+            [("ask", "hourly", "a", SPENT)],
+            "hourly",
+            "a",
+            WaitReason.SHARED_RATE,
+            2999,
+            "at its limit",
+        ),
         ([("ask", "hourly", "a", SPENT), ("at", 2999)], "hourly", "a", None, NEVER, "backlog"),
         ([("lose", "hourly", "a")], "hourly", "a", None, NEVER, "backlog"),
     ],

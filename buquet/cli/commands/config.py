@@ -29,7 +29,7 @@ def show_config(session: Session) -> None:
         show_columns(("SETTING", "VALUE", "FROM"), plain)
     else:
         for row in plain:
-            show.say_fields(*row)
+            show.print_fields(*row)
 
 
 def show_path(session: Session) -> None:

@@ -70,7 +70,7 @@ def _show_finding(finding: Finding) -> None:
         line = Text(f"{finding.level:<4}  ", _LEVEL_STYLES[finding.level])
         show.say(line.append(f"{finding.check}: {texts.clean(finding.text)}", "default"), wrap=True)
     else:
-        show.say_fields(finding.level, finding.check, texts.clean(finding.text))
+        show.print_fields(finding.level, finding.check, texts.clean(finding.text))
 
 
 def examine_queue(queue: Queue) -> Iterator[Finding]:

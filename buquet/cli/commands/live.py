@@ -177,7 +177,7 @@ def _show_change(session: Session, task: Task, revision: Revision) -> None:
         show.say(_change_row(task, revision, console.width))
     else:
         names = (task.id, revision.status, task.task_type, revision.event, revision.by)
-        show.say_fields(texts.absolute(revision.at), *map(texts.clean, names))
+        show.print_fields(texts.absolute(revision.at), *map(texts.clean, names))
 
 
 def _change_row(task: Task, revision: Revision, width: int) -> Text:

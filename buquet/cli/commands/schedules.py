@@ -54,7 +54,7 @@ def list_schedules(session: Session) -> None:
         show_columns(("SCHEDULE", "WHEN", "NEXT", "TYPE", "LAST STATUS"), rows)
     else:
         for schedule in found:
-            show.say_fields(*_list_row(schedule, now))
+            show.print_fields(*_list_row(schedule, now))
 
 
 def show_schedule(session: Session, *, name: ScheduleName) -> None:
@@ -213,7 +213,7 @@ def _sync_and_report(
         show.say_json([_as_json(schedule, now) for schedule in saved])
     else:
         for schedule in saved:
-            show.say_fields(*_list_row(schedule, now))
+            show.print_fields(*_list_row(schedule, now))
 
 
 def _as_json(schedule: Schedule, now: datetime) -> dict[str, Any]:

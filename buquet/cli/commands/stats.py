@@ -99,7 +99,7 @@ def show_stats(found: Stats, now: datetime) -> None:
     console = show.terminal()
     if console is None:
         for row in _tab_separated_rows(found):
-            show.say_fields(*row)
+            show.print_fields(*row)
         if found.is_estimate:
             show.note("The counts of unfinished tasks are estimates.")
         show.print_late_tasks_notice(total_late(found))

@@ -68,7 +68,7 @@ def _print_tab_separated_row(record: WorkerRecord, now: datetime) -> None:
     for task_id in () if record.is_lapsed_at(now) else record.running:
         progress = record.progress.get(task_id)
         tasks.append(texts.clean(task_id) + (f"={percent(progress)}%" if progress else ""))
-    show.say_fields(
+    show.print_fields(
         texts.clean(record.id),
         texts.clean(record.host),
         record.pid,

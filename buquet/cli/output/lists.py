@@ -112,7 +112,7 @@ def show_list(
                 if task.name == task.task_type
                 else (*_DEFAULT_FIELDS_IF_PIPED, "name")
             )
-            show.say_fields(*(_field_text(task, name) for name in names or usual))
+            show.print_fields(*(_field_text(task, name) for name in names or usual))
     return number
 
 

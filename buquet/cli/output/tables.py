@@ -104,7 +104,7 @@ def show_result(task: Task) -> None:
         result = f"  {clean(result or '-')}"
         show.say(Text.assemble(f"{clean(task.id)}  ", status_cell(task.status), result))
     else:
-        show.say_fields(clean(task.id), task.status, clean(result or "-"))
+        show.print_fields(clean(task.id), task.status, clean(result or "-"))
 
 
 def _show_field(name: str, value: Any) -> None:
@@ -142,7 +142,7 @@ def _show_revision(revision: Revision, now: datetime) -> None:
         show.say(line, wrap=True)
         show.say(Text(f"    {when(revision.at, now)} by {clean(revision.by)}", "dim"))
     else:
-        show.say_fields(line.plain, absolute(revision.at), clean(revision.by))
+        show.print_fields(line.plain, absolute(revision.at), clean(revision.by))
 
 
 def format_value(value: Any, now: datetime) -> str:

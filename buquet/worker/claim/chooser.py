@@ -19,7 +19,7 @@ from buquet.handlers.limit import LimitKey
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.jobs import Claim
-from buquet.worker.messages import Candidate, DrainOrder, Reason
+from buquet.worker.messages import Candidate, DrainOrder, WaitReason
 from buquet.worker.scheduler import Scheduler
 
 MIXED_BATCH_REREAD_SECONDS = 1.0
@@ -118,4 +118,4 @@ class TaskChooser:
 
 
 def _is_paused(scheduler: Scheduler, task: Task) -> bool:
-    return scheduler.verdict(task.kind).reason is Reason.PAUSED
+    return scheduler.verdict(task.kind).reason is WaitReason.PAUSED

@@ -11,7 +11,7 @@ from buquet.errors import BuquetError
 from buquet.ledger.reader import Loaded
 from buquet.worker.claim.chooser import TaskChooser
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatch
-from buquet.worker.messages import REREAD_PAUSE_SECONDS, Candidate, Reason
+from buquet.worker.messages import REREAD_PAUSE_SECONDS, Candidate, WaitReason
 from buquet.worker.scheduler import Scheduler
 
 DAMAGED_REREAD_SECONDS = 600.0
@@ -85,7 +85,7 @@ def requeue(
         return
     with context.dispatcher.scheduling() as scheduler:
         reasons = [scheduler.verdict(kind).reason for kind in {each.kind for each in batch.active}]
-        served = [each not in (Reason.PAUSED, Reason.NO_HANDLER) for each in reasons]
+        served = [each not in (WaitReason.PAUSED, WaitReason.NO_HANDLER) for each in reasons]
         next_time = index.next_attention_time if all(served) else index.next_deadline_or_lease_end
         moment = next_time(batch, leases)
         not_before = moment.timestamp() if moment else now.timestamp() + DAMAGED_REREAD_SECONDS
@@ -94,7 +94,7 @@ def requeue(
         contended_until = 0.0 if candidate.is_fully_claimed else contended_until
         candidate = candidate._replace(not_before=not_before, contended_until=contended_until)
         candidate = chooser.with_pending_task_details(scheduler, candidate, batch)
-        kept_for = RATE_RESERVATION_SECONDS if candidate.waits_for is Reason.SHARED_RATE else 0
+        kept_for = RATE_RESERVATION_SECONDS if candidate.waits_for is WaitReason.SHARED_RATE else 0
         if candidate.not_before <= now.timestamp() + kept_for:
             candidate = candidate._replace(loaded=loaded)
         offer(context, candidate)

@@ -45,7 +45,7 @@ def current_folder() -> Path:
         return Path()
 
 
-def end_if_forked(pid: int, error: BaseException | None = None) -> None:
+def exit_if_forked(pid: int, error: BaseException | None = None) -> None:
     """If this is not process `pid` but a handler's fork, exit at once, without exit handlers.
 
     The fork is a copy of the worker, and must not carry on as a second one. `error` is the

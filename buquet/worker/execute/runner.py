@@ -33,12 +33,12 @@ from buquet.values.round_trip import warn
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.execute.context import call_handler
 from buquet.worker.execute.isolation.children import Child, ChildKilledOnShutdown, ChildPool
-from buquet.worker.execute.processes import end_if_forked
+from buquet.worker.execute.processes import exit_if_forked
 from buquet.worker.execute.tracebacks import describe, exc_info, traceback_of
 from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.jobs import Claim, Lease, Outcome, released
-from buquet.worker.messages import Reason
+from buquet.worker.messages import WaitReason
 
 logger = logging.getLogger(__name__)
 
@@ -76,7 +76,7 @@ class Runner:
         try:
             return self._prepare_and_attempt(claim)
         except BaseException as error:
-            end_if_forked(self._pid, error)
+            exit_if_forked(self._pid, error)
             if is_ctrl_c(error):
                 raise
             retry = partial(transitions.retry, error=describe(error), trace=traceback_of(error))
@@ -130,7 +130,7 @@ class Runner:
         if not self._queue.ledger.control.last.paused:
             return False
         with self._dispatcher.scheduling() as scheduler:
-            return scheduler.verdict(claim.kind).reason is Reason.PAUSED
+            return scheduler.verdict(claim.kind).reason is WaitReason.PAUSED
 
     def _outcome_of_call(
         self, attempt: TimedAttempt, result: Transition | BaseException, seconds: float
@@ -138,7 +138,7 @@ class Runner:
         """Return the outcome for a task, given its transition or what its handler raised."""
         claim, task = attempt.claim, attempt.claim.task
         problem = result if isinstance(result, BaseException) else None
-        end_if_forked(self._pid, problem)
+        exit_if_forked(self._pid, problem)
         if problem is not None and is_ctrl_c(problem):
             raise problem
         if isinstance(problem, ChildKilledOnShutdown):

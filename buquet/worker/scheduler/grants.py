@@ -21,7 +21,7 @@ from buquet.worker.messages import (
     LimitRequest,
     LimitWrite,
     MayStartVerdict,
-    Reason,
+    WaitReason,
 )
 from buquet.worker.scheduler.roster import Roster
 from buquet.worker.settings import Settings
@@ -163,8 +163,8 @@ class Grants:
         start_at = grant.starts[come] if come < len(grant.starts) else grant.ask_for_starts_at
         slot_at = grant.ask_for_slots_at if grant.ask_for_slots_at > now else math.inf
         if start_at > now:
-            return MayStartVerdict(Reason.SHARED_RATE, start_at)
-        return MayStartVerdict(Reason.SHARED_CONCURRENCY, slot_at)
+            return MayStartVerdict(WaitReason.SHARED_RATE, start_at)
+        return MayStartVerdict(WaitReason.SHARED_CONCURRENCY, slot_at)
 
     def held(self) -> tuple[str, ...]:
         """Return the keys whose slots the next heartbeat renews."""
@@ -201,10 +201,10 @@ class Grants:
         grant = self._grants[key]
         if not (grant.starts or grant.is_busy) and len(self._closed) < MAX_REMEMBERED_FULL_LIMITS:
             self._close(
-                key, Reason.SHARED_RATE, start + grant.spacing - RATE_RESERVATION_SECONDS, now
+                key, WaitReason.SHARED_RATE, start + grant.spacing - RATE_RESERVATION_SECONDS, now
             )
 
-    def _close(self, key: str, reason: Reason, until: float, now: float) -> None:
+    def _close(self, key: str, reason: WaitReason, until: float, now: float) -> None:
         if until > now + RATE_RESERVATION_SECONDS:
             self._closed[key] = MayStartVerdict(reason, until, is_long_wait=True)
 
@@ -264,7 +264,7 @@ class Grants:
             grant.ask_for_starts_at = next_start - RATE_RESERVATION_SECONDS * (1 - chance * 0.75)
             if now < record.last_start + REREAD_PAUSE_SECONDS:  # that start may yet be given back
                 grant.ask_for_starts_at = min(grant.ask_for_starts_at, now + REREAD_PAUSE_SECONDS)
-            self._close(request.key, Reason.SHARED_RATE, grant.ask_for_starts_at, now)
+            self._close(request.key, WaitReason.SHARED_RATE, grant.ask_for_starts_at, now)
             return None
         if not request.tasks:
             return None
@@ -296,7 +296,7 @@ class Grants:
         grant.slots_refused_since = min(grant.slots_refused_since, now)
         if len(reads) >= MAX_LIMIT_READS_PER_POLL and grant.stored is None:
             grant.ask_for_slots_at = now + len(reads) / MAX_LIMIT_READS_PER_POLL * self._poll_max
-            self._close(request.key, Reason.SHARED_CONCURRENCY, grant.ask_for_slots_at, now)
+            self._close(request.key, WaitReason.SHARED_CONCURRENCY, grant.ask_for_slots_at, now)
             insort(reads, grant.ask_for_slots_at)
             return None
         longest = self._poll_max * (0.8 if self._is_remote and grant.stored != 0 else 0.1)

@@ -15,7 +15,7 @@ from buquet.worker.jobs import (
     Claim,
     must_run_alone,
 )
-from buquet.worker.messages import Candidate, MayStartVerdict, Reason
+from buquet.worker.messages import Candidate, MayStartVerdict, WaitReason
 from buquet.worker.scheduler.grants import Grants
 from buquet.worker.scheduler.ready_queue import DEADLINE_RISK_MARGIN_SECONDS, OccupiedSeconds
 from buquet.worker.scheduler.roster import Roster
@@ -76,11 +76,11 @@ class Rules:
             at: the time that its claim will carry, if that is not the present.
         """
         if is_waiting:
-            return MayStartVerdict(Reason.DEPENDENCIES, is_long_wait=True)
+            return MayStartVerdict(WaitReason.DEPENDENCIES, is_long_wait=True)
         if self.paused and self._is_paused(kind):
-            return MayStartVerdict(Reason.PAUSED, is_long_wait=True)
+            return MayStartVerdict(WaitReason.PAUSED, is_long_wait=True)
         if kind not in self.handlers and kind.partition(" ")[0] not in self.handlers:
-            return MayStartVerdict(Reason.NO_HANDLER, is_long_wait=True)
+            return MayStartVerdict(WaitReason.NO_HANDLER, is_long_wait=True)
         verdict = _UNLIMITED
         if limit:
             freed = [each.limit for each in ending].count(limit)
@@ -94,11 +94,11 @@ class Rules:
             room = local.room(self._monotonic, freed) - needed
             if room <= 0:
                 return MayStartVerdict(
-                    Reason.LOCAL_LIMIT, self._now + local.opens_in(self._monotonic)
+                    WaitReason.LOCAL_LIMIT, self._now + local.opens_in(self._monotonic)
                 )
             verdict = MayStartVerdict(room=min(room, verdict.room))
         may_claim = self._may_claim and not self._exclusive_task_id
-        return verdict if may_claim else MayStartVerdict(Reason.NOT_CLAIMING)
+        return verdict if may_claim else MayStartVerdict(WaitReason.NOT_CLAIMING)
 
     def _is_paused(self, kind: str) -> bool:
         """Return whether tasks of a kind are paused: by type, function, alias, queue or `*`."""
