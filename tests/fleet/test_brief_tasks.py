@@ -31,6 +31,22 @@ def test_one_thread_runs_them(fleet, threads):
     assert len({name for name, _ in threads}) == 1
 
 
+def test_one_thread_goes_on_after_a_pause_outside_the_handler(fleet, threads):
+    pauses = [0.06]
+
+    def pause_once(store, operation, *_, **__):  # as a long garbage collection would
+        if operation == "put" and threads and pauses:
+            store.clock.sleep(pauses.pop())
+
+    fleet.on_request = pause_once
+    for _ in range(15):
+        fleet.submit_batch([0.0002] * 100)
+    fleet.finish()
+
+    assert not pauses
+    assert len({name for name, _ in threads[-200:]}) == 1
+
+
 @pytest.mark.parametrize("are_single", [False, True])
 def test_all_threads_are_at_work_soon_when_they_block(fleet, threads, are_single):
     for _ in range(20 * are_single):

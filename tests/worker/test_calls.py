@@ -42,7 +42,7 @@ def test_a_submit(url):
     with connect(url) as queue:
         queue.submit("job")
 
-        assert calls_per_task(lambda: submit_all(queue)) <= 265
+        assert calls_per_task(lambda: submit_all(queue)) <= 200
 
 
 def test_a_run(url, monkeypatch):
@@ -66,4 +66,4 @@ def test_a_run(url, monkeypatch):
             calls = calls_per_task(work)
 
         assert len(list(queue.list("completed"))) == TASKS
-        assert calls <= 765
+        assert calls <= 675
