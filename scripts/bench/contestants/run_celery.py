@@ -38,6 +38,8 @@ def drain(redis: Redis, ready: Path) -> float:
                     raise RuntimeError("The worker has left.")
                 watch.wait(TICK)
             ended = perf_counter()
+            # The last task is under neither key while the worker moves it to the second.
+            watch.wait(0.5)
         finally:
             worker.terminate()
     return ended - float(ready.read_text("utf-8"))
