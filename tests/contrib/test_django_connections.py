@@ -207,6 +207,26 @@ def test_async_queries_under_asyncio_run_recover_from_a_restart(queue, worker, p
         postgres.control("restart")
 
 
+def test_tasks_under_asyncio_run_share_one_thread_and_so_one_connection(queue, worker):
+    threads = set()
+    note = sync_to_async(lambda: threads.add(threading.current_thread()))
+    worker.task("note")(lambda _: asyncio.run(note()))
+    queue.submit_many([("note", None)] * 4)
+
+    worker.run(burst=True)
+
+    assert len(threads) == 1
+
+
+def test_a_nested_asyncio_run_that_would_deadlock_fails_at_once(queue, worker):
+    inner = sync_to_async(lambda: asyncio.run(asyncio.wait_for(sync_to_async(int)(), 5)))
+    worker.task("nest")(lambda _: asyncio.run(inner()))
+    queue.submit("nest")
+
+    with pytest.raises(RuntimeError, match="would deadlock"):
+        worker.drain(raise_errors=True)
+
+
 TENANTS = """
 import asyncio, sys, django
 from asgiref.sync import sync_to_async

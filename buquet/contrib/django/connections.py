@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -18,6 +19,7 @@ logger = logging.getLogger(__name__)
 
 _thread_state = threading.local()
 _savepoint_numbers = count()
+_queued_check = threading.Lock()
 
 
 @contextmanager
@@ -33,9 +35,13 @@ def ensuring_usable_connections() -> Iterator[None]:
         if not each.force_debug_cursor:  # as in `assertNumQueries`
             each.queries_log.clear()
         if each.alias not in in_use:
-            _close_if_stale(each)
+            _close_if_obsolete(each)
+            _close_if_dropped(each)
+    _check_async_connections()
     try:
-        with _restoring_tenants(), _own_thread_for_coroutines(), ExitStack() as stack:
+        with _restoring_tenants(), ExitStack() as stack:
+            if "django_tenants" in sys.modules:
+                stack.enter_context(_own_thread_for_coroutines())
             for alias in in_use:
                 stack.enter_context(_in_savepoint(connections[alias]))
             yield
@@ -44,6 +50,24 @@ def ensuring_usable_connections() -> Iterator[None]:
             if each.alias not in in_use:
                 _close_if_broken(each)
                 _connections_of_thread()[each.alias] = each
+
+
+def _check_async_connections() -> None:
+    """Queue a check in the one thread that runs all async queries under `asyncio.run`.
+
+    Connections that work stay open however old they are, since other tasks may be using them.
+    """
+
+    def check() -> None:
+        _queued_check.release()
+        for each in _initialized_connections():
+            _close_if_dropped(each)
+
+    executor = SyncToAsync.single_thread_executor
+    # Never start that thread: after a fork, its executor would hang.
+    if getattr(executor, "_threads", True) and _queued_check.acquire(blocking=False):
+        with suppress(RuntimeError):  # the main thread has ended
+            executor.submit(check)
 
 
 @contextmanager
@@ -72,8 +96,8 @@ def _restoring_tenants() -> Iterator[None]:
 def _own_thread_for_coroutines() -> Iterator[None]:
     """Run the block's async queries in a thread of their own, as Django does for an ASGI request.
 
-    Under `asyncio.run`, all tasks would share one thread, whose connections nothing checks or
-    resets. asgiref starts the thread on demand. Its own way to do this needs a running loop.
+    Under `asyncio.run`, all tasks would share one connection, and so one tenant's schema.
+    asgiref starts the thread on demand. Its own way to do this needs a running loop.
     """
     token = SyncToAsync.thread_sensitive_context.set(owner := ThreadSensitiveContext())
     try:
@@ -163,10 +187,9 @@ def _initialized_connections() -> list[Any]:
     return list(connections.all(initialized_only=True))
 
 
-def _close_if_stale(connection: Any) -> None:
-    """Close a connection that is too old, or whose database has been restarted."""
-    _close_if_obsolete(connection)
-    if connection.connection is not None and not connection.is_usable():
+def _close_if_dropped(connection: Any) -> None:
+    """Close a connection whose database has been restarted, unless it is in a transaction."""
+    if not (connection.connection is None or connection.in_atomic_block or connection.is_usable()):
         connection.close()
 
 
