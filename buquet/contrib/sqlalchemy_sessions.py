@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import Any, TypeVar
@@ -16,6 +17,7 @@ from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
 
 from buquet.contrib.sqlalchemy import connections_of
+from buquet.events.hooks import current_task, submit_scope
 
 T = TypeVar("T")
 
@@ -37,12 +39,17 @@ class ScopedSessions:
         A task or a hook may run in a view's thread, and so in the scope of the view's session. It
         gets a new session, unless both would use one connection. Then it borrows the caller's, as
         the end of its own would roll back the caller's work.
+
+        In a worker there is no caller, and the app's teardown decides how long a session lasts.
         """
-        callers = [(each, _current_session(each)) for each in self._all]
+        is_in_worker = current_task.get() or threading.current_thread().name.startswith("buquet-")
+        has_caller = submit_scope.get() or not is_in_worker
+        callers = [(each, _current_session(each)) for each in self._all if has_caller]
         with ExitStack() as after_teardown, app_context, ExitStack() as before_teardown:
             for scoped, session in callers:
-                if session is None:  # or the next task would take this task's for its caller's
-                    after_teardown.callback(_end_other_session, scoped, None)
+                if session is None:
+                    if submit_scope.get():  # or the next task would take it for its caller's
+                        after_teardown.callback(_end_session, scoped)
                     continue
                 is_in_scope = _current_session(scoped) is session
                 if is_in_scope:
@@ -55,7 +62,8 @@ class ScopedSessions:
                     before_teardown.callback(scoped.registry.clear)
                 elif is_in_scope:
                     scoped.registry.clear()
-                    after_teardown.callback(_end_other_session, scoped, session)
+                    before_teardown.callback(_show_changes, scoped, session)
+                    after_teardown.callback(_end_session, scoped)
             yield
 
 
@@ -74,14 +82,15 @@ def _holds_only_connection(session: Session) -> bool:
     )
 
 
-def _end_other_session(scoped: scoped_session[Any], callers: Session | None) -> None:
-    """Close the session of a task or a hook, and let the caller's objects show its changes."""
-    if _current_session(scoped) is not callers:
+def _end_session(scoped: scoped_session[Any]) -> None:
+    if _current_session(scoped) is not None:
         scoped.remove()
-    if callers is None:
-        return
+
+
+def _show_changes(scoped: scoped_session[Any], callers: Session) -> None:
+    """If a task or a hook has used a session, let the caller's objects show its changes."""
     changed = callers.new | callers.dirty | callers.deleted
-    for each in callers.identity_map.values():
+    for each in callers.identity_map.values() if scoped.registry.has() else ():
         # Expiry cascades to children, and would drop their changes.
         children = inspect(each).mapper.cascade_iterator("refresh-expire", inspect(each))
         if each not in changed and not any(child in changed for child, *_ in children):

@@ -77,3 +77,14 @@ def test_options_may_be_completed_by_those_of_submit_many(shop, declared, own, s
     [task] = shop.queue.submit_many([call], **shared)
 
     assert task.headers == {"tenant": "acme"}
+
+
+def test_a_shared_header_that_middleware_removes_reaches_no_prepared_call(shop):
+    @shop.queue.middleware
+    def scrub(submission):
+        submission.headers.pop("secret", None)
+        yield
+
+    [task] = shop.queue.submit_many([shop.declare().prepare()], headers={"secret": "1", "run": "7"})
+
+    assert task.headers == {"run": "7"}

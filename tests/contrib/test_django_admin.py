@@ -59,6 +59,11 @@ def test_the_index_of_the_admin_site_leads_to_the_tasks(queue: Queue) -> None:
     assert browser.get(f"{HOME}style.css")["Content-Type"].startswith("text/css")
 
 
+@pytest.mark.parametrize("page", ["", "style.css", "script.js"])
+def test_each_view_has_a_name_for_middleware_to_read(page) -> None:
+    assert client("view_task").get(HOME + page).resolver_match.func.__name__
+
+
 def test_tasks_are_shown_by_the_functions_that_they_call() -> None:
     result = add.enqueue(1, 2)
     browser = client("view_task")

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from django.core.checks import run_checks
 from django.core.exceptions import ImproperlyConfigured, SuspiciousOperation
+from django.core.management import call_command
 from django.test import override_settings
 
 from buquet import ConfigurationError, Queue, TaskStatus, Worker, connect
@@ -423,3 +424,10 @@ def test_the_queue_is_a_file_beside_the_site_unless_told_otherwise(
 
         with connect(path=tmp_path / "queue.db") as queue:
             assert queue.get(result.id).task_type == "django:default"
+
+
+def test_the_worker_command_writes_to_a_file(tmp_path) -> None:
+    with (tmp_path / "log").open("w") as log:
+        call_command("buquet_worker", burst=True, stdout=log)
+
+    assert "Serving" in (tmp_path / "log").read_text()

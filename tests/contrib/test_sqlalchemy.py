@@ -338,6 +338,33 @@ def test_sessions_without_a_teardown_or_a_scope_fail_no_task(tmp_path):
     assert (done["completed"], held) == (1, 0)
 
 
+def test_a_worker_leaves_the_end_of_a_session_to_the_app(sqlite):
+    session, seen = scoped_session(sessionmaker(sqlite)), []
+    app = Flask("shop")
+    app.config["BUQUET_URL"] = "memory:"
+    buquet = Buquet(app)
+    note = buquet.task("note")(lambda: seen.append(session()))
+    buquet.on_startup(lambda: session.add(Row(id=1)))
+
+    with app.app_context():
+        buquet.queue.submit_many([note.prepare()] * 3)
+    buquet.worker(app, threads=1).run(burst=True)
+
+    assert seen == [seen[0]] * 3
+    assert len(session.new) == 1
+
+
+def test_a_task_that_uses_no_session_expires_no_row_of_its_caller(site):
+    site = site("scoped", BUQUET_IMMEDIATE="eager")
+
+    with site.app.app_context():
+        site.job.submit(2)
+        row = site.session.get(Row, 2)
+        site.buquet.task("nothing")(lambda: None).submit()
+
+    assert row.id == 2
+
+
 def test_a_task_keeps_its_callers_change_to_a_child_row(sqlite, site):
     class Order(declarative_base()):
         __tablename__ = "orders"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import cache, lru_cache, partial
+from functools import cache, lru_cache
 from typing import Any
 
 from django.contrib import admin
@@ -42,12 +42,12 @@ class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django has no types
             path("", page, name="buquet_task_changelist"),
             path(
                 "style.css",
-                partial(_file_view, *STATIC_FILES["style.css"]),
+                lambda _: _file_response(*STATIC_FILES["style.css"]),
                 name="buquet_task_style",
             ),
             path(
                 "script.js",
-                partial(_file_view, "text/javascript; charset=utf-8", REFRESH_SCRIPT),
+                lambda _: _file_response("text/javascript; charset=utf-8", REFRESH_SCRIPT),
                 name="buquet_task_script",
             ),
             path("<path:page>", page, name="buquet_task_page"),
@@ -92,5 +92,5 @@ def _dashboard_pages(*queues: tuple[str, Queue]) -> Pages:
     return Pages(dict(queues))
 
 
-def _file_view(kind: str, content: str | bytes, _: HttpRequest) -> HttpResponse:
+def _file_response(kind: str, content: str | bytes) -> HttpResponse:
     return HttpResponse(content, content_type=kind)

@@ -26,6 +26,9 @@ _SELECT_UNUSED_BYTES = (
 )
 
 
+F_OFD_SETLKW = 38
+"""Linux's value. `fcntl` lacks it in a Python that was built with old headers."""
+
 MOUNTS = Path("/proc/mounts")
 
 NETWORK_FILESYSTEMS = frozenset(
@@ -143,7 +146,7 @@ def locked_by_reader(path: str) -> Iterator[None]:
 
     with Path(path).open("rb") as file:
         if sys.platform == "linux":
-            fcntl.fcntl(file, fcntl.F_OFD_SETLKW, struct.pack("hhqqi", fcntl.F_RDLCK, 0, 0, 0, 0))
+            fcntl.fcntl(file, F_OFD_SETLKW, struct.pack("hhqqi", fcntl.F_RDLCK, 0, 0, 0, 0))
         else:  # on macOS and the BSDs, this kind of lock conflicts with SQLite's
             fcntl.flock(file, fcntl.LOCK_SH)
         yield

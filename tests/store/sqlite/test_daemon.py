@@ -12,10 +12,11 @@ import pytest
 from buquet.store import open_store
 
 DAEMON = """
-import ctypes, os, sys
+import ctypes, fcntl, os, sys
 from buquet.store import open_store
 
 fork = ctypes.PyDLL(None).fork
+vars(fcntl).pop("F_OFD_SETLKW", None)  # as in some builds of Python
 store = open_store(sys.argv[1])
 store.put("written/at-import", b"")
 parent_is_gone, held_by_parent = os.pipe()

@@ -18,7 +18,7 @@ from buquet.contrib.django.management import base
 from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
 from buquet.core import texts
-from buquet.core.iterables import read_iterators
+from buquet.core.iterables import as_tuple
 from buquet.process import exporter
 from buquet.process.exits import run_and_exit
 from buquet.store.location import url_of
@@ -57,14 +57,13 @@ class Command(base.QueueCommand):
 
     def handle(self, **given: Any) -> None:
         """Run a worker."""
-        given["queue_name"] = split_names(read_iterators(given)["queue_name"])
+        given["queue_name"] = split_names(given["queue_name"])
+        given["types"] = as_tuple(given["types"])
         chosen = {
             name: given[name]
             for name in _WORKER_OPTION_DEFAULTS
             if given[name] != _WORKER_OPTION_DEFAULTS[name]
         }
-        if isinstance(given["types"], str):
-            chosen["types"] = [given["types"]]
         if given["queue_name"] == ():  # `buquet worker` would refuse it
             del chosen["queue_name"]
         options = WorkerOptions(**chosen)
