@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from weakref import WeakKeyDictionary, WeakSet
 
 
@@ -43,6 +43,10 @@ class ForkHooks:
         """Call an object's fork methods around each fork, for as long as the object lives."""
         with self._gate:
             self._forkables.add(forkable)
+
+    def holding_off_forks(self) -> AbstractContextManager[object]:
+        """Return a context during which no other thread forks."""
+        return self._gate
 
     def before(self) -> None:
         """Call `before_fork` on all watched objects, and keep other threads from forking."""
@@ -107,6 +111,7 @@ def _renew_locks() -> None:
 
 _fork_hooks = ForkHooks()
 watch_forks = _fork_hooks.watch
+holding_off_forks = _fork_hooks.holding_off_forks
 detect_unhooked_fork = _fork_hooks.detect_unhooked_fork
 
 if hasattr(os, "register_at_fork"):

@@ -8,6 +8,8 @@ from contextlib import suppress
 from contextvars import Context, copy_context
 from typing import Any
 
+from buquet.concurrency.fork import holding_off_forks
+
 
 def own_context() -> Context:
     """Return a copy of the current context, from which nothing that is set gets back.
@@ -32,7 +34,8 @@ def flush_output(*, patience: float = 0) -> None:
         with suppress(Exception):  # closed, or its disk is full
             # A reader that stalls would hold up every task. A file has none.
             if getattr(stream, "seekable", bool)() or has_room(stream, patience):
-                stream.flush()
+                with holding_off_forks():  # a child would inherit the stream's lock, and hang
+                    stream.flush()
 
 
 def has_room(stream: Any, timeout: float) -> bool:

@@ -60,6 +60,7 @@ class ScopedSessions:
                 ):
                     scoped.registry.set(session)
                     before_teardown.callback(scoped.registry.clear)
+                    before_teardown.enter_context(_dropping_uncommitted_work(session))
                 elif is_in_scope:
                     scoped.registry.clear()
                     before_teardown.callback(_show_changes, scoped, session)
@@ -79,6 +80,38 @@ def _holds_only_connection(session: Session) -> bool:
         isinstance(each.engine.pool, StaticPool | SingletonThreadPool)
         and getattr(each.connection.dbapi_connection, "in_transaction", False)
         for each in connections_of(session)
+    )
+
+
+@contextmanager
+def _dropping_uncommitted_work(session: Session) -> Iterator[None]:
+    """Undo what a block leaves uncommitted in its caller's session, as a teardown would."""
+    rows, callers = list(session), session.get_transaction()
+    savepoint = session.begin_nested() if callers and _allows_savepoint(session) else None
+    try:
+        yield
+    finally:
+        if savepoint and savepoint is session.get_nested_transaction():
+            savepoint.rollback()
+        elif session.get_transaction() not in (None, callers):
+            rows = [each for each in rows if each in session]
+            session.expire_all()
+            session.close()  # a rollback could end the transaction of a fixture
+            session.add_all(rows)
+
+
+def _allows_savepoint(session: Session) -> bool:
+    """Return whether a savepoint would have no side effect.
+
+    Its start flushes, and in SQLAlchemy 1.4 a commit would end only the savepoint. Its end commits
+    if `sqlite3` has not begun the transaction yet.
+    """
+    drivers = (each.connection.dbapi_connection for each in connections_of(session))
+    return (
+        hasattr(session, "join_transaction_mode")
+        and session.is_active
+        and not (session.new or session.dirty or session.deleted)
+        and any(getattr(each, "in_transaction", True) for each in drivers)
     )
 
 

@@ -1,5 +1,6 @@
 import io
 import os
+import subprocess
 import sys
 from contextlib import suppress
 
@@ -36,3 +37,27 @@ def test_a_pipe_that_nobody_reads_is_not_flushed_but_other_streams_are(monkeypat
     os.close(writer)
 
     assert (stalled.flushes, other.flushes) == (1, 2)
+
+
+FORKS_DURING_A_FLUSH = """
+import io, os, sys, threading, time
+from buquet.concurrency.user_code import flush_output
+
+is_flushing = threading.Event()
+
+class Slow(io.StringIO):
+    def flush(self):
+        is_flushing.set()
+        time.sleep(0.3)
+        is_flushing.clear()
+
+sys.stdout = Slow()
+threading.Thread(target=flush_output).start()
+is_flushing.wait(5)
+os._exit(os.waitstatus_to_exitcode(os.wait()[1]) if os.fork() else is_flushing.is_set())
+"""
+
+
+@pytest.mark.no_wine
+def test_no_child_is_forked_in_the_middle_of_a_flush():
+    assert subprocess.call([sys.executable, "-c", FORKS_DURING_A_FLUSH], timeout=60) == 0

@@ -441,6 +441,35 @@ def test_a_task_stays_within_the_transaction_of_a_fixture(sqlite, site):
     assert saved(sqlite) == set()
 
 
+if hasattr(Session(), "join_transaction_mode"):
+
+    @pytest.mark.parametrize("before", ["flush", "commit"])
+    @pytest.mark.parametrize("number", [1, 2], ids=["its flush fails", "it raises"])
+    def test_a_borrowed_session_drops_the_work_of_a_failed_attempt(
+        sqlite_with_savepoints, site, before, number
+    ):
+        site = site("scoped")
+        session = site.session
+
+        @site.buquet.task("fail", max_retries=0)
+        def fail():
+            session.bulk_save_objects([Row(id=number)])
+            session.add(Row(id=3))
+            raise ValueError
+
+        with sqlite_with_savepoints.connect() as connection, site.app.app_context():
+            connection.begin()
+            session(bind=connection, join_transaction_mode="create_savepoint")
+            session.add(row := Row(id=1))
+            getattr(session, before)()
+            fail.submit()
+            site.job.submit(4)
+            site.buquet.worker(site.app).drain()
+
+            assert row in session
+            assert {each.id for each in session.query(Row)} == {1, 4}
+
+
 def test_the_objects_of_a_caller_show_what_a_task_has_committed(site):
     site = site("scoped", BUQUET_IMMEDIATE="eager")
     delete = site.buquet.task("delete")(

@@ -304,8 +304,17 @@ class _World:
                 continue
             since = max(calm_since, self.server.switched_at)
             late = self._overdue(since) if self.engine.time < end else self._left()
+            orphans = self._orphans()
+            late = [each for each in late if each not in orphans]
             if late and any(not process.is_dead for process in working):
                 raise Violation(f"G2: {late[0]} was forgotten by the workers that live")
+
+    def _orphans(self) -> set[str]:
+        """The tasks of the types whose workers have all died. The closing must finish them."""
+        workers = [part for part in self.parts if part.plan.kind == "worker"]
+        lost = {name for part in workers for name in part.plan.types}
+        lost -= {name for part in workers if not part.process.is_dead for name in part.plan.types}
+        return {task.id for task in self.server.tasks() if task.task_type in lost}
 
     def _are_paused(self) -> bool:
         now = self.engine.time
