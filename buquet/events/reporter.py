@@ -17,7 +17,7 @@ from buquet.core.commit import AttemptError, Commit
 from buquet.core.model import Revision, Task, changed, expiry_error
 from buquet.core.times import format_duration
 from buquet.errors import HandlerOutdated
-from buquet.events.hooks import Call, HookRunner
+from buquet.events.hooks import Call, HookCall, HookRunner
 from buquet.handlers.handler import Handler
 from buquet.handlers.hooks import Hook, TaskHooks
 
@@ -55,11 +55,7 @@ class Reporter:
         for task, revision in commit.revisions:
             if errors or revision.event in _END_EVENTS:
                 # An outcome is its task's first change in a commit. A new claim may follow.
-                calls = self._report(task, revision, errors.pop(task.id, None))
-                if calls and (revision.event == "expired" or revision.by != task.worker_id):
-                    self._hooks.call_outside_pool(calls, revision.by)
-                elif calls:
-                    self._hooks.call_later(calls)
+                self._report(task, revision, errors.pop(task.id, None))
 
     def has_expiry_hooks(self, task_type: str) -> bool:
         """Return whether this process calls a hook when a task of this type expires."""
@@ -67,19 +63,27 @@ class Reporter:
         handlers = (each.get(task_type) for each in (self._handlers, *running))
         return bool(self._hooks.expired) or any(each and each.hooks.expired for each in handlers)
 
-    def _report(self, task: Task, revision: Revision, error: AttemptError | None) -> list[Call]:
+    def _report(self, task: Task, revision: Revision, error: AttemptError | None) -> None:
         event, calls_of = revision.event, self._hooks.calls_of
         author = self.running.get(revision.by, _NO_HOOKS)
-        calls = self._log_error(task, revision, error) if error else []
+        first = self._log_error(task, revision, error) if error else []
         if error and error.is_failure:
             hooks = author.error + self._registry_hooks(task, author).error
-            calls += calls_of(hooks, error.task, error.exception)
+            first += calls_of(hooks, error.task, error.exception)
         if event == "retried":
             hooks = author.retry + self._registry_hooks(task, author).retry
-            calls += calls_of(hooks, _state_after_retry(task, revision, error))
-        elif event in _END_EVENTS:
-            calls += self._report_end(task, revision, author, error)
-        return calls
+            first += calls_of(hooks, _state_after_retry(task, revision, error))
+        last = self._report_end(task, revision, author, error) if event in _END_EVENTS else []
+        if not (first or last):
+            return
+        if event != "expired" and revision.by == task.worker_id:
+            self._hooks.call_later(first + last)
+        elif error and any(isinstance(each, HookCall) for each in first):
+            # `on_error` stays in the pool, since it may share a connection with its handler.
+            hand_over = partial(self._hooks.call_outside_pool, last, revision.by)
+            self._hooks.call_later([*first, hand_over] if last else first)
+        else:
+            self._hooks.call_outside_pool(first + last, revision.by)
 
     def _report_end(
         self, task: Task, revision: Revision, author: TaskHooks, error: AttemptError | None

@@ -201,10 +201,10 @@ class Run:
             finally:
                 self._stop()
                 self.is_stoppable = False
-        if self.threads.error is not None:
-            raise self.threads.error
-        if self._burst or self._ends_at < math.inf:
-            return self._report(is_stopped=should_stop() if self._burst else stop.is_set())
+            if self.threads.error is not None:
+                raise self.threads.error
+            if self._burst or self._ends_at < math.inf:  # before a shutdown hook closes the store
+                return self._report(is_stopped=should_stop() if self._burst else stop.is_set())
         return self.registration.report(has_done_enough=self._is_at_max_tasks)
 
     def _report(self, *, is_stopped: bool) -> RunReport:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
@@ -13,7 +13,15 @@ from unittest import mock
 
 import pytest
 
-from buquet import StoreMisconfigured, StoreUnavailable, TaskStatus, Worker
+from buquet import (
+    Limit,
+    Queue,
+    StoreMisconfigured,
+    StoreUnavailable,
+    StoreUnclear,
+    TaskStatus,
+    Worker,
+)
 from buquet.core import transitions
 from buquet.core.keys import BATCHES, WORKERS, batch_key
 from buquet.core.model import Task
@@ -469,3 +477,24 @@ def test_after_a_year_of_idling_a_poll_comes_as_soon_as_ever(world, store):
     run.poller.step()
 
     assert run.dispatcher.next(block=False).entry.batch_id == task.id
+
+
+@pytest.mark.parametrize("options", [{}, {"limit": Limit("one", concurrency=1)}])
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_a_drain_that_returns_after_a_failed_request_has_run_every_task(options, is_applied):
+    runs_by_drain = []
+    for number in range(1, 40):
+        queue, runs = Queue(store := FaultyStore(World().store)), []
+        worker = Worker(queue, check=False)
+        worker.task("job", **options)(runs.append)
+        queue.submit_many([("job", each) for each in range(4)])
+        if is_applied:
+            store.fail_after(len(store.calls) + number, StoreUnclear("timeout"))
+        else:
+            store.fail_before(len(store.calls) + number, StoreUnavailable("refused"))
+        with suppress(StoreUnavailable):
+            worker.drain()
+            runs_by_drain.append(tuple(runs))
+
+    assert set(runs_by_drain) == {(0, 1, 2, 3)}
+    assert len(runs_by_drain) > 30

@@ -1,9 +1,12 @@
 """What attempts and hooks leave behind on the thread that they share."""
 
 import contextlib
+import threading
 from contextvars import ContextVar
 
-from buquet import Worker, connect
+from buquet import Queue, RetryableError, Worker, connect
+from buquet.store import MemoryStore
+from buquet.testing import FaultyStore
 
 
 def test_no_task_or_hook_sees_what_another_has_set_in_its_context():
@@ -34,3 +37,32 @@ def test_what_they_print_is_in_the_file_when_they_have_ended(tmp_path):
         worker.run(burst=True)
 
     assert seen == ["started ", "started hello"]
+
+
+def test_a_burst_makes_no_request_after_its_shutdown_hooks():
+    store = FaultyStore(MemoryStore())
+    worker = Worker(Queue(store))
+    worker.task("job")(lambda _: None)
+    worker.on_shutdown(store.calls.clear)
+
+    worker.run(burst=True)
+
+    assert store.calls == []
+
+
+def test_on_error_shares_the_handlers_thread_even_if_the_task_then_expires():
+    worker, threads = Worker(Queue(MemoryStore()), threads=1), []
+
+    @worker.task("job")
+    def job(_):
+        threads.append(threading.current_thread())
+        raise RetryableError("busy", delay=600)
+
+    worker.on_error(lambda *_: threads.append(threading.current_thread()))
+    worker.on_expired(lambda _: (threads.append(threading.current_thread()), worker.stop()))
+    worker.queue.submit("job", ttl=60)
+
+    worker.run()
+
+    of_handler, of_on_error, of_on_expired = threads
+    assert of_handler is of_on_error is not of_on_expired

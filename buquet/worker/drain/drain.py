@@ -23,7 +23,7 @@ from buquet.core.index import EntryState
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.slots import RATE_RESERVATION_SECONDS
 from buquet.core.transitions import Facts
-from buquet.errors import BuquetError
+from buquet.errors import BuquetError, StoreUnavailable
 from buquet.events.hooks import HookCallers
 from buquet.handlers.hooks import TaskHooks
 from buquet.ledger.reader import ListedEntry, Loaded
@@ -86,6 +86,7 @@ class Drain:
         self._known_types = set(self._record.queue_by_type)
         self._known_entries: set[str] = set()
         self._skipped: set[str] = set()
+        self._failed_step: Step | None = None  # it gets one more try
         self._cache: OrderedDict[str, Loaded] = OrderedDict()
         self._commits: deque[Commit] = deque()  # any thread may add to them
         self._unplanned: dict[str, Batch] = {}
@@ -162,12 +163,17 @@ class Drain:
         try:
             if step.batch_id not in self._skipped and not self._holds_back(step):
                 self._take(step)
+        except StoreUnavailable:
+            if self.claims.all() or step == self._failed_step:
+                raise
+            self._failed_step = step
+            self._agenda.add(step)
         except BuquetError as error:
             if self.claims.all():  # its result is not stored
                 raise
             self._ledger.log_skipped(step.batch_id, error)
             self._skipped.add(step.batch_id)
-            self._has_worked = True  # the next poll raises if the whole store is down
+            self._has_worked = True  # the next poll raises if the whole store is at fault
         self._queue.hooks.run_pending()
 
     def poll_again(self) -> bool:
