@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from itertools import islice
 
-from buquet.client.query.report import STATUSES, TypeReport, report_on
+from buquet.client.query.report import STATUSES, UNIQUE_KEY_CAVEAT, TypeReport, report_on
 from buquet.core import texts
 from buquet.dashboard import filters, tasks
 from buquet.dashboard.markup import Markup, markup, tag
@@ -84,6 +84,7 @@ def _tables(view: View, reports: Mapping[str, TypeReport], chosen: Mapping[str, 
         )
         if types
         else None,
+        note(UNIQUE_KEY_CAVEAT) if any(each.lacks_tasks for each in reports.values()) else None,
         _section("Expiries", ("Type", "Reason", "Tasks"), expiries),
         _section("Failures", ("Type", "Error", "Place", "Tasks"), failures),
     )

@@ -320,8 +320,9 @@ class Run:
             self._children.close,  # before the release, or a peer could start their tasks too
             self._release_remaining_claims,
             partial(self.threads.join, Group.SWEEPS, at_least=MIN_STOP_STEP_SECONDS),
-            self._finish_hooks,  # after all writes that can end a task
-            self._stop_guards,  # last, since they protect running tasks and watch hooks
+            self._finish_hooks,  # after the writes that end tasks
+            self._stop_guards,  # late, since they protect running tasks and watch hooks
+            self._finish_late_hooks,  # the heartbeat may have been writing a result
         ]
         with ExitStack() as stack:
             for step in reversed(steps):
@@ -380,6 +381,11 @@ class Run:
                 skipped,
                 ", ".join(running) or "none",
             )
+
+    def _finish_late_hooks(self) -> None:
+        if calls := self._queue.hooks.take_pending():
+            self._queue.hooks.call_later(calls)
+            self._finish_hooks()
 
     def _stop_guards(self) -> None:
         self.heartbeat.stop()

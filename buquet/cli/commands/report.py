@@ -12,7 +12,7 @@ from buquet.cli.commands.tasks import read_tasks
 from buquet.cli.output import show
 from buquet.cli.selection import Selector
 from buquet.cli.session import Session
-from buquet.client.query.report import STATUSES, TypeReport, report_on
+from buquet.client.query.report import STATUSES, UNIQUE_KEY_CAVEAT, TypeReport, report_on
 from buquet.client.queue import Queue
 from buquet.core.texts import clean
 from buquet.process.exits import DONE
@@ -71,6 +71,8 @@ def _report_on_matches(session: Session, queue: Queue, selector: Selector) -> di
         )
     with show.progress(batches or None) as advance:
         reports = report_on(queue.inspector.tasks(wanted, advance=advance), now)
+    if any(each.lacks_tasks for each in reports.values()):
+        show.note(UNIQUE_KEY_CAVEAT)
     selection.warn_about_unknown_queues(wanted)
     return reports
 

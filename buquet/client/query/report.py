@@ -12,7 +12,8 @@ from typing import Any
 
 from attrs import define, field
 
-from buquet.core import timing
+from buquet.client.submit.unique import KEPT_TASKS_PER_KEY
+from buquet.core import keys, timing
 from buquet.core.model import Task, TaskStatus
 from buquet.core.times import format_duration
 
@@ -23,6 +24,8 @@ MAX_CAUSES = 100
 """How many kinds of failure, and of expiry, a type keeps apart. Further kinds count as `OTHER`."""
 
 OTHER = "other"
+
+UNIQUE_KEY_CAVEAT = f"Only the last {KEPT_TASKS_PER_KEY} tasks of each unique key are counted."
 
 _ERROR = re.compile(r"(worker lost|\w{1,200})(?:: .*?)?(?: \(([^()]{1,200})\))?", re.DOTALL)
 """Finds the class and the place in a `last_error`. The message may be confidential."""
@@ -74,11 +77,15 @@ class TypeReport:
     """The number of expired tasks by reason."""
     failures: Counter[tuple[str, str]] = field(factory=Counter)
     """The number of failed tasks by the class and the place of their error."""
+    lacks_tasks: bool = False
+    """Whether newer tasks with a unique key have displaced older ones."""
 
     def add(self, task: Task, now: datetime) -> None:
         """Count a task."""
         status = task.outcome or task.status
         self.tasks[status] += 1
+        if keys.is_derived_id(task.id) and keys.task_number(task.id) >= KEPT_TASKS_PER_KEY:
+            self.lacks_tasks = True
         if status.is_final and (ran := timing.ran(task, now)) is not None:
             self.waited.add(timing.waited(task, now) or timedelta(0))
             self.ran.add(ran)

@@ -212,6 +212,15 @@ def test_progress_is_shown_even_if_nothing_matches(environment: dict[str, str]) 
     assert "5/?" in without_colours(on_terminal(environment, "report", "--error", "x!"))
 
 
+@pytest.mark.parametrize(("count", "is_noted"), [(10, False), (11, True)])
+def test_a_report_says_that_it_lacks_the_older_tasks_of_a_key(cli, queue, count, is_noted):
+    queue.submit_many([("sync", None)] * 20)
+    for _ in range(count):
+        queue.cancel(queue.submit("sync", unique=True).id)
+
+    assert ("last 10 tasks of each unique key" in cli("report").stderr) == is_noted
+
+
 def test_arg_selects_by_exact_value(cli: Callable[..., Any], queue: Queue) -> None:
     orders = (1234, 12345, "1234", "a=b,c")
     ids = [queue.submit("ship", {"order": each, "to": "ann"}).id for each in orders]
