@@ -498,3 +498,23 @@ def test_a_drain_that_returns_after_a_failed_request_has_run_every_task(options,
 
     assert set(runs_by_drain) == {(0, 1, 2, 3)}
     assert len(runs_by_drain) > 30
+
+
+def test_an_unclear_claim_ends_though_its_deadline_passes_before_the_next_read(world, store):
+    def lose_the_answer(call):
+        if call.op == "put" and call.key.startswith(BATCHES):
+            store.fail_after(len(store.calls) + 1, StoreUnclear("timeout"))
+            store.before = away
+
+    worker = worker_on(world, store, sweep_interval=60)
+    worker.on_expired(lambda _: None)
+    task = world.queue().submit("job", ttl=2)
+    store.before = lose_the_answer
+    run, claims = claim_all(worker)
+    assert (claims, world.queue().get(task.id).status) == ({}, "running")
+
+    store.before = well
+    world.clock.advance(15)
+    look(run)
+
+    assert world.queue().get(task.id).status == "expired"

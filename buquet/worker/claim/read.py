@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from datetime import datetime
 
 from buquet.core import index, timing
+from buquet.core.keys import Entry
 from buquet.core.model import Batch, TaskStatus
 from buquet.errors import BuquetError
 from buquet.ledger.compare_and_set import Lost
@@ -106,7 +107,7 @@ def _read_claimable_batch(
     claimed tasks in it, or it is left to the expiry thread.
     """
     entry = candidate.entry
-    leaves_expiry = entry.expires and context.is_left_to_expiry_thread(entry.task_type)
+    leaves_expiry = entry.expires and _leaves_expiry(context, entry)
     if leaves_expiry and candidate.tasks == 1 and candidate.deadline <= now.timestamp():
         postpone(context, candidate, REREAD_PAUSE_SECONDS)
         return None
@@ -131,6 +132,12 @@ def _read_claimable_batch(
     held = context.batches.open(context, loaded)
     held.contended_until = contended_until
     return held
+
+
+def _leaves_expiry(context: ClaimContext, entry: Entry) -> bool:
+    """Return whether a late batch is left to the expiry thread, which releases no unknown claim."""
+    has_hooks = context.is_left_to_expiry_thread(entry.task_type)
+    return has_hooks and entry.batch_id not in context.batches.failed_writes
 
 
 def _has_only_late_tasks_due(batch: Batch, now: datetime) -> bool:

@@ -335,6 +335,7 @@ def _handle_error(context: ClaimContext, write: Write) -> None:
     """
     held, backoff = write.held, context.dispatcher.backoff
     if write.error:
+        context.batches.failed_writes.append(held.batch.id)
         context.on_write_error(write.error)
     if isinstance(write.error, StoreRefused):
         write.error = _bisect_refused_results(
