@@ -137,11 +137,6 @@ class Poller:
         if ScanKind.POLL in self.problems:
             raise self.problems[ScanKind.POLL]
 
-    def raise_problem(self) -> None:
-        """Raise the error of a failed scan, if any, since it may have missed due tasks."""
-        for problem in tuple(self.problems.values()):
-            raise problem
-
     def _is_burst_done(self) -> bool:
         """Return whether a burst is over: a poll between two idle moments has found nothing."""
         is_idle = self._dispatcher.is_idle()
@@ -153,7 +148,8 @@ class Poller:
         self.poll_once()
         if self._dispatcher.reads != reads or not self._has_nothing_to_do():
             return False
-        self.raise_problem()
+        for problem in tuple(self.problems.values()):
+            raise problem  # a failed scan may have missed due tasks
         return not self._just_submitted.wait()
 
     def _has_nothing_to_do(self) -> bool:

@@ -28,7 +28,7 @@ from buquet.core.schedule import Schedule
 from buquet.core.times import Duration
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler, HandlerOptions
-from buquet.handlers.hooks import HookDecorators, TaskHooks, hooks_of, register
+from buquet.handlers.hooks import HookDecorators, TaskHooks, hooks_of, name_of, register
 from buquet.ledger.worker_records import host_name
 from buquet.store.check import check_store
 from buquet.worker.drain.drain import Drain
@@ -165,9 +165,8 @@ class Worker(HookDecorators):
                 arguments.
         """
         if callable(task_type):
-            name = getattr(task_type, "__qualname__", repr(task_type))
             raise ConfigurationError(
-                f"@worker.task needs the task type that {name} handles. "
+                f"@worker.task needs the task type that {name_of(task_type)} handles. "
                 f'Write @worker.task("{getattr(task_type, "__name__", "a_type")}").'
             )
 

@@ -26,6 +26,7 @@ from buquet.core.model import Batch, Task
 from buquet.core.transitions import Facts
 from buquet.store import Listed, MemoryStore, Store, walk
 from buquet.testing import FakeClock
+from buquet.worker.messages import ScanKind
 
 CRASH_POINTS = "crash points"
 """The property of a test that says at how many points an act was broken; the summary lists them."""
@@ -212,7 +213,8 @@ def work(worker: Worker) -> None:
             run.heartbeat.beat()
         if not run.dispatcher.next_claim():
             run.claims.write_due_results(at_once=True)
-        if run.dispatcher._scheduler._needs_refill():
+        scheduler = run.dispatcher._scheduler
+        if scheduler._scans.due_at(ScanKind.REFILL) <= scheduler._now:
             run.poller.step()
         return run.dispatcher.next(block=False) or run.dispatcher.take_chore(math.inf)
 

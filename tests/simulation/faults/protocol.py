@@ -364,7 +364,8 @@ def _(work, run, stop):
 @wrap("G2", "a poll that fails ends the worker", "worker.poller.Poller._run_scan")
 def _(scan, poller, *rest):
     scan(poller, *rest)
-    poller.raise_problem()
+    for problem in tuple(poller.problems.values()):
+        raise problem
 
 
 @wrap("G7", "a poll lists twice", "worker.drain.drain.Drain.poll")
