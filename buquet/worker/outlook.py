@@ -58,6 +58,7 @@ class Outlook:
 
     def _soonest(self) -> float:
         ledger = self._context.ledger
+        ledger.store.flush()  # or the entries of finished batches would be read
         at, control = ledger.now(), ledger.control.read()
         with self._context.dispatcher.scheduling() as scheduler:
             scheduler.pauses_read(control.paused)

@@ -5,6 +5,7 @@ from collections import Counter
 from datetime import timedelta
 
 import pytest
+from attrs import evolve
 
 from buquet import (
     ConfigurationError,
@@ -319,7 +320,9 @@ def test_after_a_failed_listing_the_next_burst_is_due_at_once(fleet, cron):
     def refuse(*_, **__):
         raise StoreUnavailable("The store is down.")
 
-    cron.worker.on_shutdown(lambda: setattr(fleet, "on_request", refuse))
+    cron.worker.settings = evolve(
+        cron.worker.settings, on_ending=lambda: setattr(fleet, "on_request", refuse)
+    )
 
     assert cron.run().next_due_at <= fleet.bucket.now()
 
