@@ -12,6 +12,7 @@ import logging
 from collections import deque
 from contextlib import ExitStack
 from typing import Any
+from weakref import WeakSet
 
 from attrs import define, field
 from sqlalchemy import event
@@ -29,6 +30,9 @@ logger = logging.getLogger(__name__)
 
 POSTGRESQL_IN_FAILED_TRANSACTION = 3
 """libpq's `PQTRANS_INERROR`, as psycopg and psycopg2 report it."""
+
+committers: WeakSet[Session] = WeakSet()
+"""The sessions that have ever committed."""
 
 
 @define
@@ -122,6 +126,7 @@ def _has_failed(connection: Connection) -> bool:
 @event.listens_for(Session, "after_commit", insert=True)
 def _note_commit(session: Session) -> None:
     _state_of(session, _innermost(session)).is_committed = True
+    committers.add(session)
 
 
 @event.listens_for(Session, "after_transaction_end")

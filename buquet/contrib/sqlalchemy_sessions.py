@@ -16,7 +16,7 @@ from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
 
-from buquet.contrib.sqlalchemy import connections_of
+from buquet.contrib.sqlalchemy import committers, connections_of
 from buquet.events.hooks import current_task, submit_scope
 
 T = TypeVar("T")
@@ -60,7 +60,7 @@ class ScopedSessions:
                 ):
                     scoped.registry.set(session)
                     before_teardown.callback(scoped.registry.clear)
-                    before_teardown.enter_context(_dropping_uncommitted_work(session))
+                    before_teardown.enter_context(_dropping_failed_work(session))
                 elif is_in_scope:
                     scoped.registry.clear()
                     before_teardown.callback(_show_changes, scoped, session)
@@ -84,35 +84,24 @@ def _holds_only_connection(session: Session) -> bool:
 
 
 @contextmanager
-def _dropping_uncommitted_work(session: Session) -> Iterator[None]:
-    """Undo what a block leaves uncommitted in its caller's session, as a teardown would."""
-    rows, callers = list(session), session.get_transaction()
-    savepoint = session.begin_nested() if callers and _allows_savepoint(session) else None
+def _dropping_failed_work(session: Session) -> Iterator[None]:
+    """If a block fails, take its work out of the caller's session, or a retry would double it.
+
+    Within the caller's transaction, only unflushed rows can go. A savepoint would flush, and fire
+    the app's listeners.
+    """
+    rows, pending, callers = list(session), session.new, session.get_transaction()
     try:
         yield
-    finally:
-        if savepoint and savepoint is session.get_nested_transaction():
-            savepoint.rollback()
-        elif session.get_transaction() not in (None, callers):
+    except BaseException:
+        for each in filter(session.__contains__, session.new - pending):  # expunging cascades
+            session.expunge(each)
+        if session.get_transaction() not in (None, callers):
             rows = [each for each in rows if each in session]
             session.expire_all()
             session.close()  # a rollback could end the transaction of a fixture
             session.add_all(rows)
-
-
-def _allows_savepoint(session: Session) -> bool:
-    """Return whether a savepoint would have no side effect.
-
-    Its start flushes, and in SQLAlchemy 1.4 a commit would end only the savepoint. Its end commits
-    if `sqlite3` has not begun the transaction yet.
-    """
-    drivers = (each.connection.dbapi_connection for each in connections_of(session))
-    return (
-        hasattr(session, "join_transaction_mode")
-        and session.is_active
-        and not (session.new or session.dirty or session.deleted)
-        and any(getattr(each, "in_transaction", True) for each in drivers)
-    )
+        raise
 
 
 def _end_session(scoped: scoped_session[Any]) -> None:
@@ -121,9 +110,9 @@ def _end_session(scoped: scoped_session[Any]) -> None:
 
 
 def _show_changes(scoped: scoped_session[Any], callers: Session) -> None:
-    """If a task or a hook has used a session, let the caller's objects show its changes."""
+    """If a task or a hook has committed, let the caller's objects show its changes."""
     changed = callers.new | callers.dirty | callers.deleted
-    for each in callers.identity_map.values() if scoped.registry.has() else ():
+    for each in callers.identity_map.values() if _current_session(scoped) in committers else ():
         # Expiry cascades to children, and would drop their changes.
         children = inspect(each).mapper.cascade_iterator("refresh-expire", inspect(each))
         if each not in changed and not any(child in changed for child, *_ in children):

@@ -354,13 +354,13 @@ def test_a_worker_leaves_the_end_of_a_session_to_the_app(sqlite):
     assert len(session.new) == 1
 
 
-def test_a_task_that_uses_no_session_expires_no_row_of_its_caller(site):
+def test_a_task_that_only_reads_expires_no_row_of_its_caller(site):
     site = site("scoped", BUQUET_IMMEDIATE="eager")
 
     with site.app.app_context():
         site.job.submit(2)
         row = site.session.get(Row, 2)
-        site.buquet.task("nothing")(lambda: None).submit()
+        site.buquet.task("count")(lambda: site.session.query(Row).count()).submit()
 
     assert row.id == 2
 
@@ -443,17 +443,18 @@ def test_a_task_stays_within_the_transaction_of_a_fixture(sqlite, site):
 
 if hasattr(Session(), "join_transaction_mode"):
 
-    @pytest.mark.parametrize("before", ["flush", "commit"])
-    @pytest.mark.parametrize("number", [1, 2], ids=["its flush fails", "it raises"])
+    @pytest.mark.parametrize(
+        ("before", "flushed"), [("flush", []), ("commit", [1]), ("commit", [2])]
+    )
     def test_a_borrowed_session_drops_the_work_of_a_failed_attempt(
-        sqlite_with_savepoints, site, before, number
+        sqlite_with_savepoints, site, before, flushed
     ):
         site = site("scoped")
         session = site.session
 
         @site.buquet.task("fail", max_retries=0)
         def fail():
-            session.bulk_save_objects([Row(id=number)])
+            session.bulk_save_objects([Row(id=number) for number in flushed])
             session.add(Row(id=3))
             raise ValueError
 
@@ -468,6 +469,17 @@ if hasattr(Session(), "join_transaction_mode"):
 
             assert row in session
             assert {each.id for each in session.query(Row)} == {1, 4}
+
+
+def test_a_borrowed_session_keeps_a_tasks_row_for_a_later_commit(sqlite, site):
+    site = site("scoped", BUQUET_IMMEDIATE="eager")
+
+    with sqlite.connect() as connection, site.app.app_context():
+        site.session(bind=connection)
+        site.buquet.task("add")(lambda: site.session.add(Row(id=2))).submit()
+        site.session.commit()
+
+    assert saved(sqlite) == {2}
 
 
 def test_the_objects_of_a_caller_show_what_a_task_has_committed(site):

@@ -518,3 +518,14 @@ def test_an_unclear_claim_ends_though_its_deadline_passes_before_the_next_read(w
     look(run)
 
     assert world.queue().get(task.id).status == "expired"
+
+
+def test_a_drain_runs_the_other_batches_if_one_stays_unavailable(world, store):
+    first, *_ = map(partial(world.queue().submit, "job"), range(3))
+    store.before = lambda call: away(call) if first.batch_id in call.key else None
+    worker, runs = worker_on(world, store), []
+    worker.task("job")(runs.append)
+
+    worker.drain()
+
+    assert runs == [1, 2]

@@ -163,17 +163,16 @@ class Drain:
         try:
             if step.batch_id not in self._skipped and not self._holds_back(step):
                 self._take(step)
-        except StoreUnavailable:
-            if self.claims.all() or step == self._failed_step:
-                raise
-            self._failed_step = step
-            self._agenda.add(step)
         except BuquetError as error:
             if self.claims.all():  # its result is not stored
                 raise
-            self._ledger.log_skipped(step.batch_id, error)
-            self._skipped.add(step.batch_id)
-            self._has_worked = True  # the next poll raises if the whole store is at fault
+            if isinstance(error, StoreUnavailable) and step != self._failed_step:
+                self._failed_step = step
+                self._agenda.add(step)
+            else:
+                self._ledger.log_skipped(step.batch_id, error)
+                self._skipped.add(step.batch_id)
+            self._has_worked = True  # the next poll raises if the whole store is down
         self._queue.hooks.run_pending()
 
     def poll_again(self) -> bool:
