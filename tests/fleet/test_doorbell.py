@@ -158,6 +158,17 @@ def test_delayed_tasks_and_retries_start_on_time(quiet, workers, poll_max, delay
     assert max(fleet.waits.get(each, 99) for each in ids) <= 0.2
 
 
+@LONG
+def test_delayed_tasks_of_a_producer_that_does_not_ring_start_on_time(quiet):
+    fleet = quiet(4)
+    fleet.add_producers(doorbell=False)
+
+    ids = fleet.traffic(0.02, 900, takes=0, delay=timedelta(seconds=2 * POLL_MAX))
+    fleet.finish()
+
+    assert max(fleet.waits[each] for each in ids) <= 0.2
+
+
 def test_the_runs_of_a_schedule_start_on_time(quiet):
     fleet = quiet()
     before = len(fleet.waits)

@@ -76,6 +76,8 @@ class Scans:
     left out of the table."""
     newest_due: float = 0.0
     """The due time of the newest listed entry that was due and unread."""
+    newest_left_at: float = 0.0
+    """The write time of the newest delayed entry that was left to the owner of its share."""
     keys_in_last_poll: int = 0
     _active: dict[ScanKind, _Scan] = field(factory=dict)
     _last_whole_scan_at: float = math.inf
@@ -162,7 +164,8 @@ class Scans:
 
     def reset_clock(self, now: float) -> None:
         """Make a poll and a scan of the whole index due, after the store's clock was set back."""
-        self.polled_at, self._look_back_at, self.newest_due = now - self._poll_max, 0, 0
+        self.polled_at = now - self._poll_max
+        self._look_back_at = self.newest_due = self.newest_left_at = 0
 
     def merge(self, kind: ScanKind, page: Sequence[Listed], now: float) -> list[ListedEntry]:
         """Add a page of keys to the candidates, and advance the scan. Return the due entries."""
@@ -215,7 +218,8 @@ class Scans:
         entry = keys.parse_entry(listed.key)
         if entry is None or entry.due <= now or _only_seems_delayed(entry, listed, now):
             return entry
-        is_for_others = self._is_remote and not self._roster.owns(entry)
+        if is_for_others := self._is_remote and not self._roster.owns(entry):
+            self.newest_left_at = max(self.newest_left_at, listed.modified.timestamp())
         if is_for_others or entry.due > now + self._poll_max or len(self._table.rows) > 2 * PAGE:
             self.ensure_poll_before(entry.due)
             return None
