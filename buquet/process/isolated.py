@@ -64,6 +64,18 @@ from buquet.worker.signals import signal_handlers
 from buquet.worker.worker import Worker, worker_parts_of
 
 
+class _BypassingException(type):
+    """Makes a subclass that `except Exception` lets pass, although it catches its base."""
+
+    def mro(cls) -> list[type]:
+        return [each for each in super().mro() if each is not Exception]
+
+
+_CancelInterrupt = _BypassingException("CancelledError", (CancelledError,), {})
+"""It strikes anywhere. A handler that skips failed items would swallow an `Exception`, and commit
+partial work. A database driver would keep a connection that is in the middle of a query."""
+
+
 def main() -> None:
     """Run attempts for the parent worker. The first argument is the descriptor of its socket."""
     end = socket.socket(fileno=int(sys.argv[1]))
@@ -156,7 +168,7 @@ class _AttemptServer:
     def _interrupt(self, *_: object) -> None:
         if self._is_interruptible and (claim := self._claim):
             self._is_interruptible = False
-            raise CancelledError(claim.task.id) if claim.cancel_requested else TaskTimeout
+            raise _CancelInterrupt(claim.task.id) if claim.cancel_requested else TaskTimeout
 
     def _listen(self) -> None:
         """Receive the worker's messages, and send the latest progress in between."""

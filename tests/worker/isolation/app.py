@@ -135,7 +135,8 @@ def query() -> None:
     """Block without ever looking for a cancel request, and swallow its exception."""
     note("pids", os.getpid())
     try:
-        time.sleep(170)
+        with suppress(Exception):  # as a handler that skips a failed item
+            time.sleep(170)
     except CancelledError:
         note("cleaned", 1)
 
