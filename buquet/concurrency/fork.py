@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from weakref import WeakKeyDictionary, WeakSet
+
+MAX_HOLD_SECONDS = 1.0
+"""How long a fork is held off. The other thread may be stuck, or need a lock of the forking one."""
 
 
 class Forkable:
@@ -37,6 +40,7 @@ class ForkHooks:
         self._forkables: WeakSet[Forkable] = WeakSet()
         self._forking: list[Forkable] = []  # keeps them alive until they have resumed
         self._gate = threading.RLock()  # a signal handler may fork, too
+        self._holds: set[threading.Lock] = set()
         self._pid = os.getpid()
 
     def watch(self, forkable: Forkable) -> None:
@@ -44,13 +48,23 @@ class ForkHooks:
         with self._gate:
             self._forkables.add(forkable)
 
-    def holding_off_forks(self) -> AbstractContextManager[object]:
-        """Return a context during which no other thread forks."""
-        return self._gate
+    @contextmanager
+    def holding_off_forks(self) -> Iterator[None]:
+        """Make other threads' forks wait for a block, for a while. Blocks may run side by side."""
+        with (hold := threading.Lock()):
+            try:
+                with self._gate:
+                    self._holds.add(hold)
+                yield
+            finally:
+                self._holds.discard(hold)
 
     def before(self) -> None:
         """Call `before_fork` on all watched objects, and keep other threads from forking."""
         self._gate.acquire()
+        holds, self._holds = tuple(self._holds), set()
+        for each in holds:
+            each.acquire(timeout=MAX_HOLD_SECONDS / len(holds))
         self._forking.extend(self._forkables)
         self._call_each("before_fork")
 

@@ -6,6 +6,7 @@ import select
 import sys
 from contextlib import suppress
 from contextvars import Context, copy_context
+from io import IOBase
 from typing import Any
 
 from buquet.concurrency.fork import holding_off_forks
@@ -28,9 +29,11 @@ def own_context() -> Context:
 def flush_output(*, patience: float = 0) -> None:
     """Flush stdout and stderr. To a file or a pipe, Python holds output back until it exits.
 
-    A stream that has no room within `patience` seconds is skipped.
+    A stream that has no room within `patience` seconds is skipped. Without patience, so is an
+    adapter, as for a logger: it may need a lock that a waiting fork holds.
     """
-    for stream in (sys.stdout, sys.stderr):
+    for current, original in ((sys.stdout, sys.__stdout__), (sys.stderr, sys.__stderr__)):
+        stream: Any = current if patience or isinstance(current, IOBase) else original
         with suppress(Exception):  # closed, or its disk is full
             # A reader that stalls would hold up every task. A file has none.
             if getattr(stream, "seekable", bool)() or has_room(stream, patience):

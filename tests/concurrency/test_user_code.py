@@ -3,6 +3,7 @@ import os
 import subprocess
 import sys
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -39,6 +40,16 @@ def test_a_pipe_that_nobody_reads_is_not_flushed_but_other_streams_are(monkeypat
     assert (stalled.flushes, other.flushes) == (1, 2)
 
 
+def test_the_stream_behind_an_adapter_is_flushed_in_its_place(monkeypatch):
+    original, log = Stream(), Stream()
+    monkeypatch.setattr(sys, "__stdout__", original)
+    monkeypatch.setattr(sys, "stdout", SimpleNamespace(flush=log.flush))
+
+    flush_output()
+
+    assert (original.flushes, log.flushes) == (1, 0)
+
+
 FORKS_DURING_A_FLUSH = """
 import io, os, sys, threading, time
 from buquet.concurrency.user_code import flush_output
@@ -61,3 +72,30 @@ os._exit(os.waitstatus_to_exitcode(os.wait()[1]) if os.fork() else is_flushing.i
 @pytest.mark.no_wine
 def test_no_child_is_forked_in_the_middle_of_a_flush():
     assert subprocess.call([sys.executable, "-c", FORKS_DURING_A_FLUSH], timeout=60) == 0
+
+
+STUCK_FLUSH = """
+import io, os, sys, threading
+from buquet.concurrency.user_code import flush_output
+
+is_stuck = threading.Event()
+
+class Stuck(io.StringIO):
+    def flush(self):
+        is_stuck.set()
+        threading.Event().wait()
+
+sys.stdout = Stuck()
+threading.Thread(target=flush_output).start()
+is_stuck.wait()
+sys.stdout = sys.__stdout__
+flush_output()
+os.fork()
+os._exit(0)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.no_wine
+def test_a_flush_that_is_stuck_stops_no_other_flush_and_no_fork():
+    assert subprocess.call([sys.executable, "-c", STUCK_FLUSH], timeout=30) == 0
