@@ -9,10 +9,10 @@ session.commit()
 from __future__ import annotations
 
 import logging
+import threading
 from collections import deque
 from contextlib import ExitStack
 from typing import Any
-from weakref import WeakSet
 
 from attrs import define, field
 from sqlalchemy import event
@@ -31,8 +31,8 @@ logger = logging.getLogger(__name__)
 POSTGRESQL_IN_FAILED_TRANSACTION = 3
 """libpq's `PQTRANS_INERROR`, as psycopg and psycopg2 report it."""
 
-committers: WeakSet[Session] = WeakSet()
-"""The sessions that have ever committed."""
+this_thread = threading.local()
+"""Its `commits` counts the commits of all sessions in the current thread."""
 
 
 @define
@@ -41,6 +41,8 @@ class _Transaction:
 
     calls: list[tuple[Queue, Captured]] = field(factory=list)
     connections: list[Connection] = field(factory=list)
+    sessions_to_close: list[Session] = field(factory=list)
+    has_flushed: bool = False
     is_committed: bool = False
 
 
@@ -80,9 +82,9 @@ def submit_on_commit(
     return call.task_id
 
 
-def connections_of(session: Session) -> list[Connection]:
-    """Return the connections that a session's transaction has used."""
-    return _state_of(session, session.get_transaction()).connections
+def transaction_of(session: Session) -> _Transaction:
+    """Return the state of a session's outermost transaction."""
+    return _state_of(session, session.get_transaction())
 
 
 def _innermost(session: Session) -> SessionTransaction | None:
@@ -101,14 +103,19 @@ def _state_of(session: Session, transaction: SessionTransaction | None) -> _Tran
 
 @event.listens_for(Session, "after_begin")
 def _note_connection(session: Session, _: SessionTransaction, connection: Connection) -> None:
-    connections_of(session).append(connection)
+    transaction_of(session).connections.append(connection)
+
+
+@event.listens_for(Session, "after_flush", insert=True)
+def _note_flush(session: Session, _: object) -> None:
+    transaction_of(session).has_flushed = True
 
 
 @event.listens_for(Session, "before_commit")
 def _drop_calls_of_failed_transaction(session: Session) -> None:
     """After a failed statement, PostgreSQL takes a commit for a rollback, and reports no error."""
     state = _state_of(session, _innermost(session))
-    if state.calls and any(map(_has_failed, connections_of(session))):
+    if state.calls and any(map(_has_failed, transaction_of(session).connections)):
         logger.warning(
             "A statement has failed, so PostgreSQL rolls this transaction back instead of "
             "committing it. These tasks were not submitted: %s.",
@@ -126,16 +133,18 @@ def _has_failed(connection: Connection) -> bool:
 @event.listens_for(Session, "after_commit", insert=True)
 def _note_commit(session: Session) -> None:
     _state_of(session, _innermost(session)).is_committed = True
-    committers.add(session)
+    this_thread.commits = getattr(this_thread, "commits", 0) + 1
 
 
 @event.listens_for(Session, "after_transaction_end")
 def _submit_or_drop(session: Session, transaction: SessionTransaction) -> None:
     """Act on the end of a transaction. Only from now on can the session be used again."""
-    state = vars(session).get("_buquet", {}).pop(transaction, None)
-    if state and state.is_committed and transaction.parent is None:
+    state = vars(session).get("_buquet", {}).pop(transaction, None) or _Transaction()
+    for each in state.sessions_to_close:
+        each.close()
+    if state.is_committed and transaction.parent is None:
         _store_all(deque(state.calls))
-    elif state and state.is_committed:
+    elif state.is_committed:
         _state_of(session, _innermost(session)).calls += state.calls
 
 

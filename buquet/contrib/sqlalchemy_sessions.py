@@ -16,7 +16,7 @@ from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
 
-from buquet.contrib.sqlalchemy import committers, connections_of
+from buquet.contrib.sqlalchemy import this_thread, transaction_of
 from buquet.events.hooks import current_task, submit_scope
 
 T = TypeVar("T")
@@ -37,34 +37,35 @@ class ScopedSessions:
         """Enter an application context, whose code and teardown leave the caller's sessions alone.
 
         A task or a hook may run in a view's thread, and so in the scope of the view's session. It
-        gets a new session, unless both would use one connection. Then it borrows the caller's, as
-        the end of its own would roll back the caller's work.
+        gets a new session, unless the caller has uncommitted writes. Then it borrows the caller's,
+        as its own could wait forever for the caller's locks, or roll back a shared connection.
 
         In a worker there is no caller, and the app's teardown decides how long a session lasts.
         """
         is_in_worker = current_task.get() or threading.current_thread().name.startswith("buquet-")
         has_caller = submit_scope.get() or not is_in_worker
         callers = [(each, _current_session(each)) for each in self._all if has_caller]
+        commits = getattr(this_thread, "commits", 0)
         with ExitStack() as after_teardown, app_context, ExitStack() as before_teardown:
             for scoped, session in callers:
                 if session is None:
                     if submit_scope.get():  # or the next task would take it for its caller's
                         after_teardown.callback(_end_session, scoped)
-                    continue
-                is_in_scope = _current_session(scoped) is session
-                if is_in_scope:
+                elif _current_session(scoped) is not session:  # each app context has its own
+                    before_teardown.enter_context(_sparing_flushed_rows(scoped, session))
+                else:
                     after_teardown.callback(scoped.registry.set, session)
-                # A fixture binds the session to the connection of its test's transaction.
-                if _holds_only_connection(session) or (
-                    is_in_scope and isinstance(session.bind, Connection)
-                ):
-                    scoped.registry.set(session)
-                    before_teardown.callback(scoped.registry.clear)
-                    before_teardown.enter_context(_dropping_failed_work(session))
-                elif is_in_scope:
-                    scoped.registry.clear()
-                    before_teardown.callback(_show_changes, scoped, session)
-                    after_teardown.callback(_end_session, scoped)
+                    if (
+                        transaction_of(session).has_flushed
+                        or _writes_in_memory(session)
+                        or isinstance(session.bind, Connection)  # a fixture's transaction
+                    ):
+                        before_teardown.callback(scoped.registry.clear)
+                        before_teardown.enter_context(_dropping_failed_work(session))
+                    else:
+                        scoped.registry.clear()
+                        after_teardown.callback(_show_changes, session, commits)
+                        after_teardown.callback(_end_session, scoped)
             yield
 
 
@@ -74,13 +75,34 @@ def _current_session(scoped: scoped_session[Any]) -> Session | None:
     return None
 
 
-def _holds_only_connection(session: Session) -> bool:
-    """Return whether a session has uncommitted writes in a SQLite database in memory."""
-    return session.in_transaction() and any(
-        isinstance(each.engine.pool, StaticPool | SingletonThreadPool)
-        and getattr(each.connection.dbapi_connection, "in_transaction", False)
-        for each in connections_of(session)
-    )
+def _writes_in_memory(session: Session) -> list[int]:
+    """Return the change counters of the SQLite databases in memory that a session must commit.
+
+    All sessions share one connection to such a database.
+    """
+    shared: list[Any] = [
+        each.connection.dbapi_connection
+        for each in transaction_of(session).connections
+        if isinstance(each.engine.pool, StaticPool | SingletonThreadPool)
+        and each.dialect.driver == "pysqlite"
+    ]
+    return [each.total_changes for each in shared if each.in_transaction]
+
+
+@contextmanager
+def _sparing_flushed_rows(scoped: scoped_session[Any], callers: Session) -> Iterator[None]:
+    """If a block only reads in memory, keep its session open until the caller's transaction ends.
+
+    Closing it would roll back the caller's work.
+    """
+    writes = _writes_in_memory(callers)
+    try:
+        yield
+    finally:
+        are_only_callers = writes and writes == _writes_in_memory(callers)
+        if are_only_callers and not (scoped.new or scoped.dirty or scoped.deleted):
+            transaction_of(callers).sessions_to_close.append(scoped())
+            scoped.registry.clear()
 
 
 @contextmanager
@@ -109,10 +131,11 @@ def _end_session(scoped: scoped_session[Any]) -> None:
         scoped.remove()
 
 
-def _show_changes(scoped: scoped_session[Any], callers: Session) -> None:
+def _show_changes(callers: Session, commits_before: int) -> None:
     """If a task or a hook has committed, let the caller's objects show its changes."""
     changed = callers.new | callers.dirty | callers.deleted
-    for each in callers.identity_map.values() if _current_session(scoped) in committers else ():
+    has_committed = getattr(this_thread, "commits", 0) > commits_before
+    for each in callers.identity_map.values() if has_committed else ():
         # Expiry cascades to children, and would drop their changes.
         children = inspect(each).mapper.cascade_iterator("refresh-expire", inspect(each))
         if each not in changed and not any(child in changed for child, *_ in children):

@@ -429,6 +429,38 @@ def test_a_task_does_not_roll_back_its_caller_in_a_database_in_memory(kind):
     engine.dispose()
 
 
+@pytest.mark.parametrize(("end", "rows"), [("commit", {1, 2}), ("flush", set())])
+def test_a_task_has_its_own_session_of_the_extension_in_a_database_in_memory(end, rows):
+    site = Site(create_engine("sqlite://"), "extension", BUQUET_IMMEDIATE="eager")
+
+    @site.buquet.task("add")
+    def add():
+        site.session.begin()
+        site.session.add(Row(id=2))
+        getattr(site.session, end)()
+
+    with site.app.app_context():
+        Base.metadata.create_all(engine := site.session.get_bind())
+        with site.session.begin():
+            site.session.add(Row(id=1))
+            site.session.flush()
+            add.submit()
+        assert saved(engine) == rows
+    engine.dispose()
+
+
+def test_a_task_does_not_wait_for_the_lock_of_its_callers_flush(sqlite, site):
+    site = site("scoped", BUQUET_IMMEDIATE="eager")
+
+    with site.app.app_context():
+        site.session.add(Row(id=1))
+        site.session.flush()
+        site.job.submit(2)
+        site.session.commit()
+
+    assert saved(sqlite) == {1, 2}
+
+
 def test_a_task_stays_within_the_transaction_of_a_fixture(sqlite, site):
     site = site("scoped", BUQUET_IMMEDIATE="eager")
 
@@ -482,11 +514,17 @@ def test_a_borrowed_session_keeps_a_tasks_row_for_a_later_commit(sqlite, site):
     assert saved(sqlite) == {2}
 
 
-def test_the_objects_of_a_caller_show_what_a_task_has_committed(site):
+@pytest.mark.parametrize("steps", [["commit"], ["commit", "remove"], []])
+def test_the_objects_of_a_caller_show_what_a_task_has_committed(site, steps):
     site = site("scoped", BUQUET_IMMEDIATE="eager")
-    delete = site.buquet.task("delete")(
-        lambda: (site.session.query(Row).delete(), site.session.commit())
-    )
+    if not steps:
+        site.app.teardown_appcontext(lambda _: site.session.commit())
+
+    @site.buquet.task("delete")
+    def delete():
+        site.session.query(Row).delete()
+        for step in steps:
+            getattr(site.session, step)()
 
     with site.app.app_context():
         site.job.submit(2)
