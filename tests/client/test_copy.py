@@ -311,7 +311,7 @@ def test_pauses_and_schedules_follow_the_side_that_has_changed_them(source, targ
         "pause of resumed-there",
         "schedules/disabled-there.json",
     ]
-    assert report.conflicts == ["schedules/both.json"]
+    assert report.conflicts == copy().conflicts == ["schedules/both.json"]
 
 
 def test_a_rate_goes_on_and_slots_and_workers_stay_behind(source, target, copy):

@@ -70,11 +70,11 @@ def copy_queue(
     report, record = _copy_once(source, target, last, on_progress, is_dry=is_dry)
     if not is_dry:
         # After a problem, the next copy looks at the same objects again.
-        saved = (
-            evolve(last, versions=record.versions, attempts=())
-            if report.conflicts or report.errors
-            else record
-        )
+        problems = {*report.conflicts, *report.errors}
+        versions = {key: each for key, each in record.versions.items() if key not in problems} | {
+            key: each for key, each in last.versions.items() if key in problems
+        }
+        saved = evolve(last, versions=versions, attempts=()) if problems else record
         target.store.put(keys.LAST_COPY, codec.encode_record(saved))
         target.control.request_rescan()
         report.behind = _copy_once(source, target, record, int, is_dry=True)[0].objects
