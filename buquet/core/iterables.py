@@ -24,6 +24,7 @@ def read_iterators(options: Any) -> Any:
 
     It works in place, since whoever has them may use them again, and would find the iterator empty.
     """
-    for name in [name for name, value in options.items() if isinstance(value, Iterator)]:
+    # `isinstance` would evaluate a lazy object.
+    for name in [name for name, value in options.items() if issubclass(type(value), Iterator)]:
         options[name] = tuple(options[name])
     return options

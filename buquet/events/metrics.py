@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 from collections import Counter as Count
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import cache
 from typing import Literal, TypeVar, get_args
@@ -248,7 +249,7 @@ def _set_gauge(gauge: Gauge, found: Mapping[str, float]) -> None:
     """Set a gauge to the values in `found`, by label. Labels of earlier calls fall back to 0."""
     labels = _seen_labels_by_gauge.setdefault(gauge, set())
     labels.update(found)
-    with _fork_guard.lock:
+    with _fork_guard.lock, suppress(OSError):  # PROMETHEUS_MULTIPROC_DIR is gone; commits log that
         for label in tuple(labels):
             gauge.labels(label).set(found.get(label, 0))
 

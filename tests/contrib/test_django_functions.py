@@ -18,12 +18,14 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import transaction
 from django.test import override_settings
+from django.utils.functional import SimpleLazyObject
 
 from buquet import ConfigurationError, Limit, Queue
 from buquet.client.schedule_sync import sync_schedules
 from buquet.contrib.django import get_queue, results, submit_on_commit, tasks
 from buquet.contrib.django.compat import BaseTaskBackend, InvalidTask
 from buquet.contrib.django.worker import make_worker
+from buquet.core.iterables import read_iterators
 from buquet.testing import FakeClock, assert_submitted
 from tests.contrib.django_site.settings import BACKEND
 from tests.contrib.django_site.shop.tasks import add, note, task, thumbnail
@@ -88,6 +90,14 @@ def test_options_and_settings_take_iterators(deploy: Deploy) -> None:
 
         found = [(list(each.depends_on), each.attempt) for each in map(get_queue().get, ids)]
     assert found == [([first.id], 0), ([first.id], 0), ([], 2)]
+
+
+def test_a_lazy_option_stays_lazy():
+    calls = []
+
+    read_iterators({"session": SimpleLazyObject(lambda: calls.append(1))})
+
+    assert not calls
 
 
 def test_the_context_reports_progress_and_sees_a_cancel(deploy: Deploy) -> None:

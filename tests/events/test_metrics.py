@@ -195,3 +195,16 @@ def test_a_lost_race_is_counted(world: World) -> None:
 
     assert sample("commit_conflicts_total", "ok") - before == 1
     assert meter.changes() == {"submitted": 1, "cancelled": 1}
+
+
+def test_a_worker_outlives_the_folder_of_its_gauges(buquet_queue, monkeypatch):
+    def fail(_):
+        raise FileNotFoundError
+
+    worker = Worker(buquet_queue)
+    worker.task("job")(lambda _: None)
+    buquet_queue.submit("job")
+    monkeypatch.setitem(metrics._seen_labels_by_gauge, metrics._RUNNING, {"job"})
+    monkeypatch.setattr(metrics._RUNNING, "labels", fail)
+
+    assert worker.run(burst=True).done["completed"] == 1
