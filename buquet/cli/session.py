@@ -250,9 +250,11 @@ def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable
         function(session, **given)  # type: ignore[call-arg]  # typer has parsed the arguments
 
     *common, _ = _parameters(run)
-    options: list[inspect.Parameter] = []
-    for each in own:
-        options += _parameters(each.annotation) if each.name in groups else [each]
+    options = [
+        option
+        for each in own
+        for option in (_parameters(each.annotation) if each.name in groups else [each])
+    ]
     update_wrapper(run, function)
     run.__signature__ = inspect.Signature([*options, *common])  # type: ignore[attr-defined]
     run.__annotations__ = {each.name: each.annotation for each in (*options, *common)}

@@ -6,6 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import count
 from typing import NamedTuple, Protocol
 
+from attrs import define, field
+
 from buquet.client import order
 from buquet.client.order import TaskSortKey
 from buquet.core.commit import AttemptError, Commit
@@ -42,6 +44,7 @@ class _TrackedTask(NamedTuple):
     False if an older task, which was already in the queue, led to it."""
 
 
+@define(eq=False)
 class Eager:
     """Tracks the tasks that one loop has submitted to eager queues.
 
@@ -49,17 +52,16 @@ class Eager:
     jumps to the next due time. So they run in a worker's order, however long the handlers take.
     """
 
-    def __init__(self) -> None:
-        self.is_running_outer_submit = True
-        """Whether the task that started last stems from the outermost submit."""
-        self.is_behind = False
-        """Whether a task is due by eager time, but not yet by the store's."""
-        self._now = 0  # in epoch microseconds, like the due times
-        self._tracked: dict[str, _TrackedTask] = {}
-        self._due: dict[str, int] = {}
-        self._postponed: dict[str, Task] = {}
-        self._last_changed_id = ""
-        self._errors: list[BaseException] = []
+    is_running_outer_submit: bool = True
+    """Whether the task that started last stems from the outermost submit."""
+    is_behind: bool = False
+    """Whether a task is due by eager time, but not yet by the store's."""
+    _now: int = 0  # in epoch microseconds, like the due times
+    _tracked: dict[str, _TrackedTask] = field(factory=dict)
+    _due: dict[str, int] = field(factory=dict)
+    _postponed: dict[str, Task] = field(factory=dict)
+    _last_changed_id: str = ""
+    _errors: list[BaseException] = field(factory=list)
 
     def add(self, queue: ImmediateModeQueue, submitted: Sequence[Task]) -> None:
         """Track submitted tasks."""
@@ -100,12 +102,11 @@ class Eager:
     def _record_task_end(self, task: Task, revision: Revision, error: AttemptError | None) -> None:
         self._postponed.pop(task.id, None)
         self._due.pop(task.id, None)
-        if not self._is_caused_by_callers_submit(task):
-            return
-        if error and error.is_failure:
-            self._errors.append(error.exception)
-        elif revision.event == "failed":
-            self._errors.append(TaskFailed(task.id, task.last_error or ""))
+        if self._is_caused_by_callers_submit(task):
+            if error and error.is_failure:
+                self._errors.append(error.exception)
+            elif revision.event == "failed":
+                self._errors.append(TaskFailed(task.id, task.last_error or ""))
 
     def _is_caused_by_callers_submit(self, task: Task) -> bool:
         return task.id in self._tracked and self._tracked[task.id].is_caused_by_callers_submit

@@ -86,11 +86,11 @@ class _SubmittedBatch(NamedTuple):
 _UNKNOWN = _SubmittedBatch(Submit(serial=0, owner=None), None)
 
 
+@define(eq=False)
 class SubmitOrder:
     """The latest submits of this process to one store."""
 
-    def __init__(self) -> None:
-        self._batches: OrderedDict[str, _SubmittedBatch] = OrderedDict()
+    _batches: OrderedDict[str, _SubmittedBatch] = field(factory=OrderedDict)
 
     def remember(
         self, submit: Submit, batch_id: str, items: Sequence[_NumberedItem], created_at: datetime

@@ -6,12 +6,11 @@ import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Sized
 from concurrent.futures import Future, wait
-from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
 from buquet.concurrency.shield import shielded
-from buquet.concurrency.threads import call_for, start_thread
+from buquet.concurrency.threads import call_for, start_thread, take_each
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -75,9 +74,8 @@ def _add_thread(calls: deque[Callable[[], None]], free: threading.Semaphore, nam
     """Start a thread for the calls, if one is free. It never idles, so nobody need stop it."""
 
     def work() -> None:
-        with suppress(IndexError):
-            while True:
-                calls.popleft()()
+        for call in take_each(calls):
+            call()
         free.release()
         _add_thread(calls, free, name)  # for a call that came just before the release
 

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import os
 import threading
+from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -59,3 +60,10 @@ def taking_turns(owner: object) -> Iterator[None]:
         if _turns.get(key) is own:
             del _turns[key]
         own.set()
+
+
+def take_each(items: deque[T]) -> Iterator[T]:
+    """Remove and yield items until none is left. Several threads may do so at once."""
+    with suppress(IndexError):
+        while True:
+            yield items.popleft()

@@ -45,7 +45,9 @@ def instrument(target: Queue | Worker) -> None:
 def _trace_submit(submission: Submission) -> Iterator[None]:
     attributes = _span_attributes("submit", "send", submission.task_type)
     with _tracer.start_as_current_span(
-        _span_name("submit", submission.task_type), kind=SpanKind.PRODUCER, attributes=attributes
+        f"submit {submission.task_type}" if submission.task_type else "submit",
+        kind=SpanKind.PRODUCER,
+        attributes=attributes,
     ) as span:
         propagate.inject(submission.headers)
         try:
@@ -66,7 +68,7 @@ def _trace_attempt(context: TaskContext) -> Iterator[None]:
     origin = trace.get_current_span(submitted).get_span_context()
     attributes = _span_attributes("run", "process", task.task_type)
     with _tracer.start_as_current_span(
-        _span_name("run", task.task_type),
+        f"run {task.task_type}",
         context=submitted,
         kind=SpanKind.CONSUMER,
         attributes={
@@ -89,10 +91,6 @@ def _trace_attempt(context: TaskContext) -> Iterator[None]:
             span.set_status(StatusCode.ERROR, str(error))
             span.set_attribute("error.type", type(error).__qualname__)
             raise
-
-
-def _span_name(operation: str, task_type: str | None) -> str:
-    return f"{operation} {task_type}" if task_type else operation
 
 
 def _span_attributes(name: str, kind: str, task_type: str | None) -> Mapping[str, AttributeValue]:

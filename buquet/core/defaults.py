@@ -113,9 +113,8 @@ def input_note(task: Task) -> str:
     note = task.input_defaults
     # Version 0.2 keeps the note when it replaces the input, perhaps by equal JSON that means more.
     replaced = note and [each.version for each in task.history if each.event == "replaced"]
-    if replaced and not note.endswith(f":{replaced[-1]}"):
-        return ""
-    return ":".join(note.split(":")[:2])
+    is_outdated = replaced and not note.endswith(f":{replaced[-1]}")
+    return "" if is_outdated else ":".join(note.split(":")[:2])
 
 
 def _digest(value: Any) -> str:

@@ -67,5 +67,4 @@ class RetryPolicy:
             grown = self.initial_seconds * float(self.factor) ** max(retry - 1, 0)
         except OverflowError:
             grown = self.max_seconds
-        wait = min(grown, self.max_seconds)
-        return wait * (1 - self.jitter * chance)
+        return min(grown, self.max_seconds) * (1 - self.jitter * chance)

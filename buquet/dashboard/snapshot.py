@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from datetime import datetime, timedelta
 from typing import cast
 
-from attrs import frozen
+from attrs import define, field, frozen
 
 from buquet.client.query import stats
 from buquet.client.query.listing import MeteredStore
@@ -40,15 +40,15 @@ class QueueSnapshot:
     stats: Stats
 
 
+@define(eq=False)
 class SnapshotCache:
     """The latest snapshot of a queue. Concurrent threads share one read."""
 
-    def __init__(self, queue: Queue) -> None:
-        self._queue = queue
-        self._cached: QueueSnapshot | BuquetError | None = None
-        self._expires_at = 0.0
-        self._records: dict[str, WorkerRecord] = {}
-        """The worker records seen in the last hour, including workers that have stopped."""
+    _queue: Queue
+    _cached: QueueSnapshot | BuquetError | None = None
+    _expires_at: float = 0.0
+    _records: dict[str, WorkerRecord] = field(factory=dict)
+    """The worker records seen in the last hour, including workers that have stopped."""
 
     def snapshot(self, *, after: datetime | None = None) -> QueueSnapshot:
         """Return the cached snapshot, or a new one if it is stale or was taken before `after`.

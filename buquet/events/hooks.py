@@ -11,8 +11,8 @@ from __future__ import annotations
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, suppress
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack
 from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol
 
@@ -20,6 +20,7 @@ from attrs import define
 
 from buquet.clock import Clock
 from buquet.concurrency.fork import Forkable, watch_forks
+from buquet.concurrency.threads import take_each
 from buquet.concurrency.user_code import flush_output, own_context
 from buquet.core import payload
 from buquet.core.model import PAYLOAD_FIELDS, Task, changed, unread_payloads
@@ -140,7 +141,7 @@ class HookRunner(Forkable, AbstractContextManager[object]):
 
     def take_pending(self) -> list[Call]:
         """Remove and return the pending calls, unless a running worker will make them."""
-        return [] if self.workers else list(_take_each(self._pending))
+        return [] if self.workers else list(take_each(self._pending))
 
     def running_pending_on_exit(self) -> HookRunner:
         """Return a context that runs the pending hook calls when it exits, even after an error."""
@@ -156,9 +157,9 @@ class HookRunner(Forkable, AbstractContextManager[object]):
             if not loop.is_open:
                 self._pending_by_loop.pop(loop, None)
             if not loop.is_open or loop is submit_scope.get():
-                for call in _take_each(calls):
+                for call in take_each(calls):
                     call()
-        for call in _take_each(self._pending) if self._pending else ():
+        for call in take_each(self._pending) if self._pending else ():
             call()
 
     def call(self, hook: Hook, *arguments: Any) -> None:
@@ -210,13 +211,6 @@ class HookRunner(Forkable, AbstractContextManager[object]):
 
 def _on_task(arguments: Sequence[Any]) -> str:
     return next((f" on task {each.id}" for each in arguments if isinstance(each, Task)), "")
-
-
-def _take_each(calls: deque[Call]) -> Iterator[Call]:
-    """Remove and yield calls until none is left. Several threads may do so at once."""
-    with suppress(IndexError):
-        while True:
-            yield calls.popleft()
 
 
 def copy_for_user(task: Task) -> Task:

@@ -234,8 +234,8 @@ def observe_sweep(
     _set_gauge(_READY, {name: each.ready for name, each in found})
     _set_gauge(_STARTABLE, dict.fromkeys(backlog, 0) | dict(startable))
     _set_gauge(_NEAR_EXPIRATION, {name: each.near_expiration for name, each in found})
-    ages = {name: _seconds_since(each.oldest_due_at, now) for name, each in found}
-    _set_gauge(_OLDEST_READY_AGE, ages)
+    ages = {name: (now - (each.oldest_due_at or now)).total_seconds() for name, each in found}
+    _set_gauge(_OLDEST_READY_AGE, {name: max(age, 0) for name, age in ages.items()})
     _set_gauge(_LAPSED_WORKERS, Count(record.host for record in lapsed))
 
 
@@ -256,7 +256,3 @@ def _set_gauge(gauge: Gauge, found: Mapping[str, float]) -> None:
 
 _seen_labels_by_gauge: dict[Gauge, set[str]] = {}
 _claims_by_worker: dict[str, Count[str]] = {}
-
-
-def _seconds_since(moment: datetime | None, now: datetime) -> float:
-    return max((now - moment).total_seconds(), 0) if moment else 0

@@ -110,16 +110,14 @@ def merged(defaults: SubmitOptions, given: SubmitOptions) -> SubmitOptions:
     replaced = {name for names in _EXCLUSIVE_OPTIONS if names & given.keys() for name in names}
     kept = {name: value for name, value in defaults.items() if name not in replaced}
     if kept.get("headers") and given.get("headers"):
-        both = {**headers(kept["headers"]), **headers(given["headers"])}
-        given = {**given, "headers": both}
+        given = {**given, "headers": {**headers(kept["headers"]), **headers(given["headers"])}}
     return cast(SubmitOptions, kept | given)
 
 
 def split(options: Mapping[str, Any], names: Collection[str]) -> tuple[Any, dict[str, Any]]:
     """Split options into those in `names` and the rest."""
     own = {name: each for name, each in options.items() if name in names}
-    others = {name: each for name, each in options.items() if name not in names}
-    return own, others
+    return own, {name: each for name, each in options.items() if name not in names}
 
 
 def headers(value: Any) -> dict[str, str]:

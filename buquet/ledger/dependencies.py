@@ -7,6 +7,8 @@ from contextlib import suppress
 from datetime import datetime
 from functools import cache, partial
 
+from attrs import define, field
+
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import dependencies, id_runs, keys, transitions
 from buquet.core.model import Batch, Mark, Task, unread_payloads
@@ -21,12 +23,12 @@ is needed every time that its task is checked."""
 BatchById = dict[str, Batch | None]
 
 
+@define(eq=False)
 class Dependencies:
     """Reads the dependencies and the dependents of tasks."""
 
-    def __init__(self, reader: BatchReader) -> None:
-        self._reader = reader
-        self._cached_lists: dict[str, str] = {}
+    _reader: BatchReader
+    _cached_lists: dict[str, str] = field(factory=dict)
 
     def needs(self, task: Task) -> str:
         """Return the ids of a task's dependencies, as one string from `id_runs.pack`."""

@@ -149,8 +149,10 @@ class Doorbell:
 
     def _pause_after_failure(self, action: str, error: Exception, seconds: float) -> None:
         may_pass = isinstance(error, StoreUnavailable)
-        pause = PAUSE_AFTER_FAILURE_FACTOR * seconds if may_pass else PAUSE_AFTER_REFUSAL_SECONDS
-        pause = min(pause, PAUSE_AFTER_REFUSAL_SECONDS)
+        pause = min(
+            PAUSE_AFTER_FAILURE_FACTOR * seconds if may_pass else math.inf,
+            PAUSE_AFTER_REFUSAL_SECONDS,
+        )
         self._paused_until[action] = self._store.clock.monotonic() + pause
         # A producer needs no right to read it.
         level = logging.WARNING if action == "ring" and not may_pass else logging.DEBUG

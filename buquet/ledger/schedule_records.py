@@ -6,7 +6,7 @@ import logging
 from datetime import datetime, timedelta
 from functools import partial
 
-from attrs import frozen
+from attrs import define, field, frozen
 
 from buquet.concurrency.shield import shielded
 from buquet.core import codec, keys
@@ -34,14 +34,14 @@ class SavedSchedule:
     etag: str
 
 
+@define(eq=False)
 class ScheduleRecords:
     """Reads, caches and writes schedules, and the record of their owners."""
 
-    def __init__(self, store: Store, tries: PacedTries) -> None:
-        self._store = store
-        self._tries = tries
-        self._cache: dict[str, tuple[datetime, SavedSchedule]] = {}
-        """Cached schedules by key, each with the modification time of its object."""
+    _store: Store
+    _tries: PacedTries
+    _cache: dict[str, tuple[datetime, SavedSchedule]] = field(factory=dict)
+    """Cached schedules by key, each with the modification time of its object."""
 
     def read(self, name: str) -> SavedSchedule | None:
         """Read a schedule; None if there is none.

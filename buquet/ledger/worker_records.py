@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 from operator import itemgetter
 
-from attrs import evolve
+from attrs import define, evolve, field
 
 from buquet.clock import EPOCH
 from buquet.concurrency.shield import shielded
@@ -39,14 +39,14 @@ MAX_TRIES = 5
 """How often a worker tries to write its own record if the conditional write keeps conflicting."""
 
 
+@define(eq=False)
 class WorkerRecords:
     """Reads and writes workers' records, and caches their leases."""
 
-    def __init__(self, store: Store, tries: PacedTries) -> None:
-        self._store = store
-        self._tries = tries
-        self._leases: dict[str, tuple[datetime, datetime]] = {}
-        self._cache: dict[str, WorkerRecord | None] = {}
+    _store: Store
+    _tries: PacedTries
+    _leases: dict[str, tuple[datetime, datetime]] = field(factory=dict)
+    _cache: dict[str, WorkerRecord | None] = field(factory=dict)
 
     # --- one worker
 

@@ -73,8 +73,7 @@ def files_in_traceback(error: BaseException) -> set[Path]:
     while cause is not None:
         if isinstance(cause, SyntaxError) and cause.filename:
             found.add(Path(cause.filename))
-        frames = traceback.extract_tb(cause.__traceback__)
-        found |= {Path(frame.filename) for frame in frames}
+        found |= {Path(frame.filename) for frame in traceback.extract_tb(cause.__traceback__)}
         cause = cause.__cause__ or cause.__context__
     return {path for path in found if path.is_file() and not is_library_file(str(path))}
 

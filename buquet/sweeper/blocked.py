@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable
 from datetime import datetime, timedelta
 
-from attrs import frozen
+from attrs import define, field, frozen
 
 from buquet.client.query.listing import EndedIndex
 from buquet.clock import EPOCH
@@ -57,6 +57,7 @@ class _Snapshot:
         return not self.is_running and self.at <= now < self.at + SNAPSHOT_LIFETIME
 
 
+@define(eq=False)
 class BlockedBatches:
     """Remembers the batches that can't make progress, so that sweeps need not read them again.
 
@@ -65,16 +66,15 @@ class BlockedBatches:
     `is_unserved` tells whether an entry's tasks are paused, or have no live worker.
     """
 
-    def __init__(self, ledger: Ledger, is_unserved: Callable[[Entry], bool], threads: int) -> None:
-        self._ledger = ledger
-        self._is_unserved = is_unserved
-        self._threads = threads
-        self._by_key: dict[str, tuple[_Snapshot, dict[str, int]]] = {}
-        """By entry key: the snapshot of a blocked batch, and a map from the id of each batch that
-        it waits for to a hash of that batch's unfinished tasks."""
-        self._awaited: dict[str, _Snapshot] = {}
-        self._listed_keys: set[str] = set()
-        self._reviewed_at = EPOCH
+    _ledger: Ledger
+    _is_unserved: Callable[[Entry], bool]
+    _threads: int
+    _by_key: dict[str, tuple[_Snapshot, dict[str, int]]] = field(factory=dict)
+    """By entry key: the snapshot of a blocked batch, and a map from the id of each batch that
+    it waits for to a hash of that batch's unfinished tasks."""
+    _awaited: dict[str, _Snapshot] = field(factory=dict)
+    _listed_keys: set[str] = field(factory=set)
+    _reviewed_at: datetime = EPOCH
 
     def remember(self, batch: Batch, awaited: Iterable[Batch | None], now: datetime) -> None:
         """Remember a batch that needed no change, and the batches that it waits for."""

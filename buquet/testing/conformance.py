@@ -85,9 +85,7 @@ class StoreConformance:
         key = new_key()
         store.put(key, b"mine", if_absent=True)
 
-        outcome = store.put(key, b"theirs", if_absent=True)
-
-        assert outcome == Conflict()
+        assert store.put(key, b"theirs", if_absent=True) == Conflict()
         assert body_of(store, key) == b"mine"
 
     def test_what_was_deleted_can_be_created(self, store: Store) -> None:
@@ -111,9 +109,7 @@ class StoreConformance:
         first = assert_written(store.put(key, b"1"))
         store.put(key, b"2", if_match=first)
 
-        outcome = store.put(key, b"3", if_match=first)
-
-        assert outcome == Conflict()
+        assert store.put(key, b"3", if_match=first) == Conflict()
         assert body_of(store, key) == b"2"
 
     def test_updating_what_is_gone_is_a_lost_race(self, store: Store) -> None:
@@ -121,9 +117,7 @@ class StoreConformance:
         etag = assert_written(store.put(key, b"1"))
         store.delete([key])
 
-        outcome = store.put(key, b"2", if_match=etag)
-
-        assert outcome == Conflict()
+        assert store.put(key, b"2", if_match=etag) == Conflict()
         assert store.get(key) is None
 
     def test_writing_without_a_condition_replaces(self, store: Store) -> None:
@@ -317,9 +311,7 @@ class StoreConformance:
         key = new_key()
         begun = store.clock.monotonic() - COMMIT_TIME_LIMIT - 1
 
-        outcome = store.commit(Change(key, b"late", None, begun=begun))
-
-        assert outcome == Conflict()
+        assert store.commit(Change(key, b"late", None, begun=begun)) == Conflict()
         assert store.get(key) is None
 
     def test_the_time_is_aware_and_close_to_the_clock(self, store: Store) -> None:

@@ -48,11 +48,11 @@ _memory_stores: WeakSet[MemoryStore] = WeakSet()
 _lock = threading.RLock()
 
 
+@define(eq=False)
 class Redirect:
     """Replaces a Django or Flask app's configured queue with one from `bind` or a test fixture."""
 
-    def __init__(self) -> None:
-        self._bound: Queue | None = None
+    _bound: Queue | None = None
 
     def bind(self, queue: Queue) -> None:
         """Use this queue until the current test ends, or permanently if no test is running."""

@@ -36,10 +36,8 @@ def assert_submitted(
     Raises:
         AssertionError: if there is none. It lists the tasks that were submitted.
     """
-    if isinstance(task_type, TaskFunction):
-        wanted = task_type.task_type
-    else:
-        wanted = task_type if isinstance(task_type, str) else task_type.module_path
+    named = task_type.task_type if isinstance(task_type, TaskFunction) else task_type
+    wanted = named if isinstance(named, str) else named.module_path
     found = sorted(queue.list(), key=order_of(queue.store).submitted, reverse=True)
     for task in found:
         given = task.input if task.task_type == wanted else _arguments(queue, task)

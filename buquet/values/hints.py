@@ -123,8 +123,7 @@ def pydantic_scalar_class(kind: Any) -> Any:
     """Return the runtime class of a pydantic URL or date type; None for any other type."""
     if not any(each.__module__.startswith("pydantic") for each in getattr(kind, "__mro__", ())):
         return None
-    named = re.fullmatch("(?:Aware|Naive|Past|Future)Date(time)?", kind.__name__)
-    if named:
+    if named := re.fullmatch("(?:Aware|Naive|Past|Future)Date(time)?", kind.__name__):
         return datetime if named[1] else date
     return kind if hasattr(kind, "unicode_string") else None
 

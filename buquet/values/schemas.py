@@ -77,9 +77,8 @@ def _format_error(error: BaseException, kind: type | None) -> str:
     if isinstance(error, AttributeError) and error.name == "keys":
         return "expected an object"
     reason = format_exception(error, kind)
-    if reason.endswith("expected Union"):  # from Python 3.14 on, every union has that name
-        return f"{reason.removesuffix('Union')}{kind}"
-    return reason
+    # From Python 3.14 on, every union has that name.
+    return f"{reason.removesuffix('Union')}{kind}" if reason.endswith("expected Union") else reason
 
 
 def _exact_type_hook(*allowed: type) -> Callable[[Any, Any], Any]:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from buquet.clock import Clock
+from buquet.concurrency.threads import take_each
 from buquet.events.hooks import HUNG_HOOK_SECONDS, MAX_TASKS_AWAITING_HOOKS, Call
 
 THREAD_COUNT = 2
@@ -104,5 +105,4 @@ class HookThreads:
     def take_remaining(self) -> list[Call]:
         """Remove and return the calls of the tasks that no thread has begun."""
         with self._changed:
-            rest, self._tasks = self._tasks, deque()
-            return [call for calls in rest for call in calls]
+            return [call for calls in take_each(self._tasks) for call in calls]

@@ -128,25 +128,24 @@ class Registration(Forkable):
 
     def _count(self, commit: Commit) -> None:
         """Count the task changes in a commit that this worker has made."""
-        own = [each.event for _, each in commit.revisions if each.by == self._id]
         # Unlike +=, this misses none if another thread counts at the same time.
-        self._heartbeat.counters.update(own)
+        self._heartbeat.counters.update(
+            [each.event for _, each in commit.revisions if each.by == self._id]
+        )
         for task, revision in commit.revisions:
-            if revision.by == self._id:
+            if revision.status.is_final and self._counts_writes_of(revision.by):
                 self._heartbeat.count_end(task, revision)
-                is_postponed = task.available_at > commit.at and revision.event != "unblocked"
-                if self._keeps_postponed and is_postponed:
-                    self.postponed[task.id] = task.available_at
-            elif revision.status.is_final and self._counts_writes_of(revision.by):
-                self._heartbeat.count_end(task, revision)
+            is_postponed = task.available_at > commit.at and revision.event != "unblocked"
             if task.status is not TaskStatus.PENDING:
                 self.postponed.pop(task.id, None)
+            elif self._keeps_postponed and is_postponed and revision.by == self._id:
+                self.postponed[task.id] = task.available_at
 
     def _counts_writes_of(self, author: str) -> bool:
         """Return whether this worker counts the tasks that `author` has ended.
 
-        It does if `author` is not a running worker of this process, as with a sweeper or an
-        operator. Only the first running worker counts them, so that none is counted twice.
+        Each worker counts its own. Only the first running worker of this process counts those of
+        a sweeper or an operator, so that none is counted twice.
         """
         running = list(self._queue.reporter.running)
-        return author not in running and running[:1] == [self._id]
+        return author == self._id or (author not in running and running[:1] == [self._id])

@@ -165,8 +165,9 @@ class Run:
             queue, self._settings, hooks, self.heartbeat, keeps_postponed=self._burst
         )
         self._hook_threads, self._stop_sweeps = HookThreads(clock), clock.event()
-        has_hooks = queue.reporter.has_expiry_hooks
-        self._expiry = Expiry(ledger, self.dispatcher, self._hook_threads, has_hooks, record)
+        self._expiry = Expiry(
+            ledger, self.dispatcher, self._hook_threads, queue.reporter.has_expiry_hooks, record
+        )
 
     def work(self, stop: Event) -> RunReport:
         """Work on threads until `stop` is set, the time is up or, in a burst, nothing is due.
@@ -216,9 +217,12 @@ class Run:
         report = self.registration.report(
             max(sum(put_off.values()) - twice, 0), has_done_enough=self._is_at_max_tasks
         )
-        outlook = Outlook(self._context, self._queue.schedules)
         # A burst that was cut short may have left work, and has no time for more requests.
-        due_at = self._ledger.now() if is_stopped else outlook.next_due_at()
+        due_at = (
+            self._ledger.now()
+            if is_stopped
+            else Outlook(self._context, self._queue.schedules).next_due_at()
+        )
         return evolve(report, next_due_at=due_at)
 
     def _prune(self, age: timedelta, should_stop: Callable[[], bool]) -> None:

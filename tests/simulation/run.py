@@ -32,6 +32,7 @@ from tests.simulation.engine import (
     SimEvent,
     SimFuture,
     SimLocal,
+    SimLock,
     SimRLock,
     SimThread,
     SimThreading,
@@ -77,6 +78,8 @@ STAND_INS = {
     ),
     "concurrency.group_commit.InterruptibleLock": SimRLock,
     "concurrency.shield._raise_in": Fiber.interrupt,
+    # Only a fork waits for the lock of a flush, and no run forks.
+    "concurrency.fork.threading": SimpleNamespace(Lock=SimLock, RLock=threading.RLock),
     # A shield holds its lock for a few statements, none of which can wait.
     "concurrency.shield.threading": SimpleNamespace(
         Lock=threading.Lock, get_ident=current, local=SimLocal

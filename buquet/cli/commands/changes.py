@@ -232,10 +232,9 @@ class _BulkCommand:
                 show.say_json([task.to_dict() for task in tasks])
             show.report_new_tasks(tasks, queue.now(), as_json=as_json)
             return
-        if self.action == "cancel" and not self.is_dry_run:
-            for task in tasks:
-                if task.status is TaskStatus.RUNNING:
-                    show.note(f"{task.id} is running: its handler was asked to stop.")
+        for task in tasks if self.action == "cancel" and not self.is_dry_run else ():
+            if task.status is TaskStatus.RUNNING:
+                show.note(f"{task.id} is running: its handler was asked to stop.")
         lists.show_list(tasks, queue.now(), lists.Layout.JSON if as_json else None)
 
     def print_summary(self, outcome: _JsonReport) -> None:

@@ -160,21 +160,21 @@ def demo(session: Session) -> None:
 
     Example: buquet demo
     """
-    with tempfile.TemporaryDirectory(prefix="buquet-demo-") as folder:
-        url = f"sqlite:///{Path(folder) / 'queue.db'}"
-        with _silence_log(), connect(url) as queue:
-            if session.as_json:
-                last = _run_scenes(queue, lambda _: None)
-                counts = {scene.task_type: dict(last.status_counts(scene)) for scene in SCENES}
-                expired = [task.id for task in queue.list(TaskStatus.EXPIRED)]
-                show.say_json(
-                    {"seconds": round(last.seconds, 3), "tasks": counts, "expired": expired}
-                )
-            else:
-                _print_introduction()
-                with _progress_display() as update:
-                    last = _run_scenes(queue, update)
-                _show_sample_commands(queue, last.first_task("upload"))
+    with (
+        tempfile.TemporaryDirectory(prefix="buquet-demo-") as folder,
+        _silence_log(),
+        connect(f"sqlite:///{Path(folder) / 'queue.db'}") as queue,
+    ):
+        if session.as_json:
+            last = _run_scenes(queue, lambda _: None)
+            counts = {scene.task_type: dict(last.status_counts(scene)) for scene in SCENES}
+            expired = [task.id for task in queue.list(TaskStatus.EXPIRED)]
+            show.say_json({"seconds": round(last.seconds, 3), "tasks": counts, "expired": expired})
+        else:
+            _print_introduction()
+            with _progress_display() as update:
+                last = _run_scenes(queue, update)
+            _show_sample_commands(queue, last.first_task("upload"))
     if any(last.status_counts(scene) != {scene.final_status: scene.count} for scene in SCENES):
         show.error("Some demo tasks did not end as expected.")
         raise typer.Exit(FAILED)

@@ -64,10 +64,8 @@ def _healthy_or_lapsed(record: WorkerRecord, now: datetime) -> str:
 
 
 def _print_tab_separated_row(record: WorkerRecord, now: datetime) -> None:
-    tasks = []
-    for task_id in () if record.is_lapsed_at(now) else record.running:
-        progress = record.progress.get(task_id)
-        tasks.append(texts.clean(task_id) + (f"={percent(progress)}%" if progress else ""))
+    progress = {task_id: f"={percent(each)}%" for task_id, each in record.progress.items()}
+    running = () if record.is_lapsed_at(now) else record.running
     show.print_fields(
         texts.clean(record.id),
         texts.clean(record.host),
@@ -75,7 +73,7 @@ def _print_tab_separated_row(record: WorkerRecord, now: datetime) -> None:
         record.threads,
         _healthy_or_lapsed(record, now),
         texts.absolute(record.heartbeat_at),
-        ",".join(tasks) or "-",
+        ",".join(texts.clean(each) + progress.get(each, "") for each in running) or "-",
     )
 
 

@@ -169,8 +169,7 @@ def _latest_copy(task_id: str, new: TaskOrErrorById, read: Callable[[str], Batch
         passed.add(task_id)
         if isinstance(copy := new.get(task_id), Task):
             return copy.id
-        batch = read(keys.batch_id_of_task(task_id))
-        task = dependencies.tasks_in(batch, task_id)[task_id]
+        task = dependencies.tasks_in(read(keys.batch_id_of_task(task_id)), task_id)[task_id]
         details = task.history[-1].details if task and task.history else {}
         if keys.is_task_id(copy_id := str(details.get(transitions.RESUBMITTED_AS_KEY))):
             task_id = copy_id

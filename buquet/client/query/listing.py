@@ -13,7 +13,7 @@ from itertools import chain, groupby, islice
 from operator import attrgetter, itemgetter
 from typing import Any, cast
 
-from attrs import evolve
+from attrs import define, evolve, field
 
 from buquet.client.query import sql
 from buquet.client.query.candidates import CandidateBatch, ListedCandidates
@@ -203,11 +203,11 @@ class Search:
                 self._ledger.log_skipped(task.batch_id, error)
 
 
+@define(eq=False)
 class _SortBuffer:
     """Holds the tasks that have been read until they can be yielded in order."""
 
-    def __init__(self) -> None:
-        self._batches: list[list[Task]] = []
+    _batches: list[list[Task]] = field(factory=list)
 
     def add(self, tasks: Iterable[Task]) -> None:
         if found := sorted(tasks, key=attrgetter("updated_at")):

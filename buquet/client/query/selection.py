@@ -156,8 +156,7 @@ class Selection:
 
         `queue_by_type` is called only if a filter needs the queue names of types.
         """
-        unknown = given.keys() - Filters.__annotations__.keys()
-        if unknown:
+        if unknown := given.keys() - Filters.__annotations__.keys():
             names = ", ".join(Filters.__annotations__)
             raise TypeError(f"Unknown filter {min(unknown)!r}. Valid filters: {names}.")
         limit, status = given.get("limit"), given.get("status")
@@ -200,10 +199,9 @@ class Selection:
 
         Older entries don't name their Django function, so those may match any function name.
         """
-        if self.waiting and entry.count == 1 and not entry.is_waiting:
-            return False
         # A single task is due within the minute of its entry, or earlier.
-        if self.due_after and entry.count == 1 and entry.minute < minute_of(self.due_after):
+        is_too_early = self.due_after and entry.minute < minute_of(self.due_after)
+        if entry.count == 1 and (is_too_early or (self.waiting and not entry.is_waiting)):
             return False
         may_match_name = self.matches_name(entry.task_type, entry.name) or entry.name.startswith(
             DJANGO_PREFIX

@@ -235,8 +235,7 @@ def count_unfinished(store: SqlStore, tally: Tally, now: datetime) -> set[str]:
             unclear.update({key: unclear.get(key, can_parse) for key in alike})
     is_plain |= unclear
     for entry, alike in groups:
-        clear = [key for key in alike if key not in unclear]
-        if clear:
+        if clear := [key for key in alike if key not in unclear]:
             same_minute = takewhile(methodcaller("startswith", clear[0][_KEY_MINUTE]), clear)
             oldest = keys.parse_entry(min(same_minute, key=itemgetter(_KEY_MICROS))) or entry
             backlog = Backlog(entry.task_type)

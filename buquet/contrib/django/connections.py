@@ -129,8 +129,12 @@ def _in_savepoint(connection: Any) -> Iterator[None]:
         return connection.connection is not None and not connection.closed_in_transaction
 
     ops, may_save = connection.ops, connection.features.uses_savepoints
-    is_saved = may_save and is_open() and not connection.needs_rollback
-    is_saved = is_saved and execute(ops.savepoint_create_sql)
+    is_saved = (
+        may_save
+        and is_open()
+        and not connection.needs_rollback
+        and execute(ops.savepoint_create_sql)
+    )
     try:
         yield
     finally:
@@ -222,9 +226,8 @@ class _ThreadEndSentinel:
 
 
 def _close_at_thread_end(kept: dict[str, Any], pid: int) -> None:
-    if os.getpid() != pid:  # a fork ends the other threads, whose connections the parent still uses
-        return
-    for each in kept.values():
+    # A fork ends the other threads, whose connections the parent still uses.
+    for each in kept.values() if os.getpid() == pid else ():
         if each.connection is not None and not each.allow_thread_sharing:
             with suppress(each.Database.Error):
                 each.connection.close()  # Django's own `close` skips a SQLite database in memory

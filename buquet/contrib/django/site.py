@@ -286,9 +286,10 @@ class SiteRegistry(Registry):
         """Send all tasks of the site to a queue. In a test, this lasts until the test ends."""
         super()._bind(queue, unless_bound=False)
         # Bound to its own queue at startup, the site would keep that queue in its tests.
-        if unless_bound or (queues.is_site_queue(queue) and [*get_queues().values()] == [queue]):
-            return
-        queues.redirect.bind(queue)
+        if not (
+            unless_bound or (queues.is_site_queue(queue) and [*get_queues().values()] == [queue])
+        ):
+            queues.redirect.bind(queue)
 
 
 tasks = SiteRegistry()

@@ -160,8 +160,7 @@ _BAD_SETTINGS_PATTERN = re.compile(r"CERTIFICATE|WRONG_VERSION_NUMBER|\[Errno 2\
 
 def classify(error: Exception, *, is_sent: bool = False) -> ErrorKind:
     """Classify an exception from boto3. If the request `is_sent`, it may have taken effect."""
-    response = _response_of(error)
-    if response:
+    if response := _response_of(error):
         code = _code_of(error) or ""
         status = response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
         if "quota" in code.lower():

@@ -112,10 +112,9 @@ def are_on_same_disk(one: Path, other: Path) -> bool:
 def temporary_directory() -> Path:
     """Return the directory that SQLite uses (https://sqlite.org/tempfiles.html), not Python's."""
     chosen = [os.environ.get(name, "") for name in SQLITE_TMPDIR_VARIABLES]
-    for name in (*chosen, "/var/tmp", "/usr/tmp", "/tmp"):  # noqa: S108 -- only measured
-        if os.access(name, os.W_OK | os.X_OK) and Path(name).is_dir():
-            return Path(name)
-    return Path.cwd()
+    names = (*chosen, "/var/tmp", "/usr/tmp", "/tmp")  # noqa: S108 -- only measured
+    writable = (Path(name) for name in names if os.access(name, os.W_OK | os.X_OK))
+    return next(filter(Path.is_dir, writable), None) or Path.cwd()
 
 
 def _megabytes(size: float) -> str:

@@ -148,10 +148,10 @@ def _has_only_late_tasks_due(batch: Batch, now: datetime) -> bool:
 def _limit_has_room(context: ClaimContext, candidate: Candidate, now: float) -> bool:
     """Return whether a candidate's shared limit has room, so that its batch is worth a read."""
     handler = context.registry.find(candidate.kind)
-    if not (handler and handler.limit) or candidate.deadline <= now:
+    # A burst's own tasks may be filling the limit, and then nothing is left to wait for.
+    must_read = candidate.deadline <= now or (context.is_burst and candidate.is_unread)
+    if must_read or not (handler and handler.limit):
         return True
-    if context.is_burst and candidate.is_unread:
-        return True  # its own tasks may be filling the limit, and then nothing is left to wait for
     context.limits.ask(LimitRequest(candidate.limit, handler.limit, candidate.kind))
     with context.dispatcher.scheduling() as scheduler:
         return not scheduler.verdict(candidate.kind, candidate.limit).reason

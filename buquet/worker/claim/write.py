@@ -259,10 +259,8 @@ def _reserve(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
         # `Batch.taken` tells peers which other entries have nothing left to claim.
         if draft.reserved.tasks:
             batch, taken = _claim_reserved(draft, context.lease), hints
-        elif has_ended:  # nobody will read the batch for a claim again
-            taken = ""
-        else:  # new hints alone are not worth a write
-            taken = batch.taken
+        else:  # new hints alone are not worth a write, and nobody reads those of an ended batch
+            taken = "" if has_ended else batch.taken
         draft.batch = batch if taken == batch.taken else changed(batch, taken=taken)
 
 

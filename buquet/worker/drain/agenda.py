@@ -6,6 +6,8 @@ import math
 from heapq import heappop, heappush
 from typing import NamedTuple
 
+from attrs import define, field
+
 from buquet.client.order import TaskSortKey
 from buquet.core import keys
 from buquet.ledger.reader import ListedEntry
@@ -30,6 +32,7 @@ class Step(NamedTuple):
     """The entry with that key, if only a listing has shown the batch so far."""
 
 
+@define(eq=False)
 class Agenda:
     """Orders the steps that are due, and sets aside those that are delayed or held back.
 
@@ -37,12 +40,11 @@ class Agenda:
     a lane is tried again, so a long wait costs no reads.
     """
 
-    def __init__(self) -> None:
-        self._steps: set[Step] = set()
-        self._due: list[Step] = []
-        self._delayed: list[tuple[float, Step]] = []
-        self._lanes: dict[str, list[Step]] = {}
-        self._verdicts: dict[str, MayStartVerdict] = {}
+    _steps: set[Step] = field(factory=set)
+    _due: list[Step] = field(factory=list)
+    _delayed: list[tuple[float, Step]] = field(factory=list)
+    _lanes: dict[str, list[Step]] = field(factory=dict)
+    _verdicts: dict[str, MayStartVerdict] = field(factory=dict)
 
     def add(self, step: Step) -> None:
         """Add a step, unless it is there already."""

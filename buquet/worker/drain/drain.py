@@ -253,11 +253,10 @@ class Drain:
     ) -> None:
         due = listed.entry.due if listed and listed.entry.is_first else 0
         sort_key = self._order.earliest_sort_key(batch_id, negated_priority, due)
-        sort_key, entry_key = (
-            self._loop.eager.virtual_sort_key(sort_key),
-            listed and listed.entry.key,
+        sort_key = self._loop.eager.virtual_sort_key(sort_key)
+        self._agenda.add(
+            Step(sort_key, batch_id, at, "", kind, listed.entry.key if listed else "", listed)
         )
-        self._agenda.add(Step(sort_key, batch_id, at, "", kind, entry_key or "", listed))
 
     def _plan_batch(self, batch: Batch) -> None:
         """Plan a step for each pending task of a batch, and for its next deadline or lease end."""

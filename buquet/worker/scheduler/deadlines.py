@@ -67,8 +67,7 @@ class Deadlines:
         """Forget the entries that lie in the range of `page` but are missing from it."""
         if self._tracked:
             last = page[-1].key if len(page) >= request.limit else "~"
-            unlisted = self._tracked.keys() - {each.key for each in page}
-            for key in unlisted:
+            for key in self._tracked.keys() - {each.key for each in page}:
                 if request.after < key <= last:
                     del self._tracked[key]
 

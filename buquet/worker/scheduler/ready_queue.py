@@ -9,6 +9,8 @@ from heapq import heapify, heappop, heappush
 from typing import NamedTuple
 from zlib import crc32
 
+from attrs import define, field
+
 from buquet.core.keys import EntrySortKey
 from buquet.worker.messages import Candidate
 from buquet.worker.scheduler.roster import Roster
@@ -72,20 +74,20 @@ _Heaps = dict[LaneKey, list[_HeapItem]]
 MayStart = Callable[[Candidate], bool]
 
 
+@define(eq=False)
 class ReadyQueue:
     """The due candidates, in a worker's order, with a heap for each lane."""
 
-    def __init__(self, roster: Roster, salt: int) -> None:
-        self._roster = roster
-        self._salt = salt
-        self._last_push_id = 0
-        self._push_ids: dict[str, int] = {}  # a heap item with another push_id is outdated
-        self._by_age: _Heaps = {}
-        self._at_risk: _Heaps = {}
-        self._latest_at_risk: dict[int, float] = {}  # deadlines, by priority
-        self._urgent_starts = 0
-        # The due time reached in this worker's share, by priority: now, and 1 and 2 listings ago.
-        self._reached: list[dict[int, float]] = [{}, {}, {}]
+    _roster: Roster
+    _salt: int
+    _last_push_id: int = 0
+    _push_ids: dict[str, int] = field(factory=dict)  # a heap item with another push_id is outdated
+    _by_age: _Heaps = field(factory=dict)
+    _at_risk: _Heaps = field(factory=dict)
+    _latest_at_risk: dict[int, float] = field(factory=dict)  # deadlines, by priority
+    _urgent_starts: int = 0
+    # The due time reached in this worker's share, by priority: now, and 1 and 2 listings ago.
+    _reached: list[dict[int, float]] = field(factory=lambda: [{}, {}, {}])
 
     def __contains__(self, key: str) -> bool:
         return key in self._push_ids

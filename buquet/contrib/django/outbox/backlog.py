@@ -276,8 +276,7 @@ def _describe_outbox_problems(database: str) -> Iterator[str]:
         return
     rows = table.rows(database).defer("call")
     refused = rows.exclude(error="")
-    for row in refused[:MAX_ROWS_LISTED]:
-        yield describe_refused_row(database, row)
+    yield from (describe_refused_row(database, row) for row in refused[:MAX_ROWS_LISTED])
     if (count := refused.count()) > MAX_ROWS_LISTED:
         yield (
             f"In all, {count:,} rows of {table.TABLE_NAME} in database {database!r} have an error."

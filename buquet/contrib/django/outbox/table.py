@@ -144,9 +144,8 @@ def write(database: str, backend: str, item: Item, now: datetime) -> Any:
         call=json.dumps(call | {"receipt": receipt}),
     )
     rows(database).bulk_create([row])
-    if row.pk is None:  # MySQL does not return it
-        return rows(database).get(batch_id=key.batch_id, call__contains=receipt)
-    return row
+    # MySQL does not return the primary key.
+    return row if row.pk else rows(database).get(batch_id=key.batch_id, call__contains=receipt)
 
 
 def delete(database: str, pk: int) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import traceback
 from contextlib import suppress
+from itertools import compress
 from typing import Any
 
 from attrs import evolve, fields_dict, frozen
@@ -73,9 +74,8 @@ class ErrorClass:
         name = f"{self.module}.{self.qualname}"
         listed = _retry_classes_named(name, handler)
         # A child lacks the options that a main block gives, so then the name has to do.
-        for each, is_same in zip(listed, self.retry_class_matches or [True], strict=False):
-            if is_same:
-                return each
+        if same := next(compress(listed, self.retry_class_matches or [True]), None):
+            return same
         bases = [each.find(handler) for each in self.bases]
         alike = [
             each
