@@ -71,9 +71,9 @@ class _BypassingException(type):
         return [each for each in super().mro() if each is not Exception]
 
 
-_CancelInterrupt = _BypassingException("CancelledError", (CancelledError,), {})
+_CancelInterrupt = _BypassingException("CancelledError", (CancelledError, KeyboardInterrupt), {})
 """It strikes anywhere. A handler that skips failed items would swallow an `Exception`, and commit
-partial work. A database driver would keep a connection that is in the middle of a query."""
+partial work. asyncio would keep any error but Ctrl-C and an exit as the result of one coroutine."""
 
 
 def main() -> None:

@@ -1,5 +1,6 @@
 """Isolated handlers, most of which misbehave."""
 
+import asyncio
 import ctypes
 import logging
 import os
@@ -133,10 +134,17 @@ def convert(context: TaskContext) -> list[int]:
 @tasks.task("query", isolate=True)
 def query() -> None:
     """Block without ever looking for a cancel request, and swallow its exception."""
-    note("pids", os.getpid())
+
+    async def block():
+        note("pids", os.getpid())
+        threading.Event().wait(170)
+
+    async def skip_failures():
+        await asyncio.gather(block(), return_exceptions=True)
+
     try:
-        with suppress(Exception):  # as a handler that skips a failed item
-            time.sleep(170)
+        with suppress(Exception):
+            asyncio.run(skip_failures())
     except CancelledError:
         note("cleaned", 1)
 
