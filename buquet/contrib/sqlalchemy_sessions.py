@@ -14,7 +14,7 @@ from attrs import define, field
 from sqlalchemy import inspect
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.orm import Session, scoped_session
-from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
+from sqlalchemy.pool import Pool, QueuePool, SingletonThreadPool, StaticPool
 
 from buquet.contrib.sqlalchemy import this_thread, transaction_of
 from buquet.events.hooks import current_task, submit_scope
@@ -56,8 +56,8 @@ class ScopedSessions:
                 else:
                     after_teardown.callback(scoped.registry.set, session)
                     if (
-                        transaction_of(session).has_flushed
-                        or _writes_in_memory(session)
+                        (session.is_active and transaction_of(session).has_flushed)
+                        or _sqlite_writes(session, Pool)
                         or isinstance(session.bind, Connection)  # a fixture's transaction
                     ):
                         before_teardown.callback(scoped.registry.clear)
@@ -75,18 +75,19 @@ def _current_session(scoped: scoped_session[Any]) -> Session | None:
     return None
 
 
-def _writes_in_memory(session: Session) -> list[int]:
-    """Return the change counters of the SQLite databases in memory that a session must commit.
+def _sqlite_writes(session: Session, pools: Any = StaticPool | SingletonThreadPool) -> list[int]:
+    """Return the change counters of the SQLite connections that a session must commit.
 
-    All sessions share one connection to such a database.
+    The default `pools` are those of databases in memory, where all sessions share one connection.
     """
-    shared: list[Any] = [
+    used: list[Any] = [
         each.connection.dbapi_connection
         for each in transaction_of(session).connections
-        if isinstance(each.engine.pool, StaticPool | SingletonThreadPool)
+        if isinstance(each.engine.pool, pools)
+        and not (each.closed or each.invalidated)
         and each.dialect.driver == "pysqlite"
     ]
-    return [each.total_changes for each in shared if each.in_transaction]
+    return [each.total_changes for each in used if each.in_transaction]
 
 
 @contextmanager
@@ -95,11 +96,11 @@ def _sparing_flushed_rows(scoped: scoped_session[Any], callers: Session) -> Iter
 
     Closing it would roll back the caller's work.
     """
-    writes = _writes_in_memory(callers)
+    writes = _sqlite_writes(callers)
     try:
         yield
     finally:
-        are_only_callers = writes and writes == _writes_in_memory(callers)
+        are_only_callers = writes and writes == _sqlite_writes(callers)
         if are_only_callers and not (scoped.new or scoped.dirty or scoped.deleted):
             transaction_of(callers).sessions_to_close.append(scoped())
             scoped.registry.clear()
@@ -118,7 +119,7 @@ def _dropping_failed_work(session: Session) -> Iterator[None]:
     except BaseException:
         for each in filter(session.__contains__, session.new - pending):  # expunging cascades
             session.expunge(each)
-        if session.get_transaction() not in (None, callers):
+        if not session.is_active or session.get_transaction() not in (None, callers):
             rows = [each for each in rows if each in session]
             session.expire_all()
             session.close()  # a rollback could end the transaction of a fixture

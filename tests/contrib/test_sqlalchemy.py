@@ -449,16 +449,30 @@ def test_a_task_has_its_own_session_of_the_extension_in_a_database_in_memory(end
     engine.dispose()
 
 
-def test_a_task_does_not_wait_for_the_lock_of_its_callers_flush(sqlite, site):
+@pytest.mark.parametrize("write", ["add_all", "bulk_save_objects"])
+def test_a_task_does_not_wait_for_the_lock_of_its_caller(sqlite, site, write):
     site = site("scoped", BUQUET_IMMEDIATE="eager")
 
     with site.app.app_context():
-        site.session.add(Row(id=1))
+        getattr(site.session, write)([Row(id=1)])
         site.session.flush()
         site.job.submit(2)
         site.session.commit()
 
     assert saved(sqlite) == {1, 2}
+
+
+def test_a_failed_flush_in_a_borrowed_session_fails_no_later_task(sqlite, site):
+    site = site("scoped", BUQUET_IMMEDIATE=True)
+
+    with site.app.app_context():
+        site.job.submit(2)
+        site.session.add(Row(id=1))
+        site.session.flush()
+        site.job.using(max_retries=0).submit(2)
+        site.job.submit(3)
+
+    assert saved(sqlite) == {2, 3}
 
 
 def test_a_task_stays_within_the_transaction_of_a_fixture(sqlite, site):
