@@ -260,8 +260,11 @@ class Grants:
             return self._wait_for_slot(request, record, chance, now)
         grant.slots_refused_since, next_start = math.inf, record.last_start + grant.spacing
         if grant.lacks_starts(now) and next_start > now + RATE_RESERVATION_SECONDS:
-            # Spread out, so that few workers race.
-            grant.ask_for_starts_at = next_start - RATE_RESERVATION_SECONDS * (1 - chance * 0.75)
+            # Spread out, so that few workers race. A lapsed start is about to be given back.
+            grant.ask_for_starts_at = min(
+                next_start - RATE_RESERVATION_SECONDS * (1 - chance * 0.75),
+                now + RATE_RESERVATION_SECONDS if grant.starts else math.inf,
+            )
             if now < record.last_start + REREAD_PAUSE_SECONDS:  # that start may yet be given back
                 grant.ask_for_starts_at = min(grant.ask_for_starts_at, now + REREAD_PAUSE_SECONDS)
             self._close(request.key, WaitReason.SHARED_RATE, grant.ask_for_starts_at, now)
