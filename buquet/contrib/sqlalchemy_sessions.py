@@ -13,6 +13,7 @@ from weakref import WeakSet
 from attrs import define, field
 from sqlalchemy import inspect
 from sqlalchemy.engine import Connection, Engine
+from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.pool import Pool, QueuePool, SingletonThreadPool, StaticPool
 
@@ -55,11 +56,7 @@ class ScopedSessions:
                     before_teardown.enter_context(_sparing_flushed_rows(scoped, session))
                 else:
                     after_teardown.callback(scoped.registry.set, session)
-                    if (
-                        (session.is_active and transaction_of(session).has_flushed)
-                        or _sqlite_writes(session, Pool)
-                        or isinstance(session.bind, Connection)  # a fixture's transaction
-                    ):
+                    if _must_be_lent(session):
                         before_teardown.callback(scoped.registry.clear)
                         before_teardown.enter_context(_dropping_failed_work(session))
                     else:
@@ -73,6 +70,23 @@ def _current_session(scoped: scoped_session[Any]) -> Session | None:
     with suppress(Exception):  # its scope is a context that this thread lacks
         return scoped() if scoped.registry.has() else None
     return None
+
+
+def _must_be_lent(session: Session) -> bool:
+    """Return whether a session may hold locks, or is bound to the transaction of a fixture."""
+    with suppress(SQLAlchemyError):  # the transaction has failed, and lost its locks
+        return bool(
+            isinstance(session.bind, Connection)
+            or (session.is_active and transaction_of(session).has_flushed)
+            or _sqlite_writes(session, Pool)
+            or any(
+                # A transaction gets an id when it first writes or locks a row.
+                each.exec_driver_sql("SELECT txid_current_if_assigned()").scalar()
+                for each in transaction_of(session).connections
+                if each.dialect.name == "postgresql" and each.in_transaction()
+            )
+        )
+    return False
 
 
 def _sqlite_writes(session: Session, pools: Any = StaticPool | SingletonThreadPool) -> list[int]:

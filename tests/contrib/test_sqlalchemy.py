@@ -10,7 +10,7 @@ import sqlalchemy
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import Column, Integer, create_engine, event, text
-from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+from sqlalchemy.exc import DataError, DBAPIError, SQLAlchemyError
 from sqlalchemy.orm import Session, declarative_base, relationship, scoped_session, sessionmaker
 from sqlalchemy.pool import QueuePool
 
@@ -460,6 +460,39 @@ def test_a_task_does_not_wait_for_the_lock_of_its_caller(sqlite, site, write):
         site.session.commit()
 
     assert saved(sqlite) == {1, 2}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("statement", "rows"),
+    [
+        ("UPDATE rows SET id = 1", {2, 3}),
+        ("SELECT id FROM rows FOR UPDATE", {2, 3}),
+        ("SELECT id FROM rows", {2}),
+        ("SELECT 1 / 0", {2}),
+    ],
+)
+def test_a_task_borrows_a_session_on_postgresql_only_if_it_has_locked_rows(
+    postgres, statement, rows
+):
+    site = Site(postgres, "scoped", BUQUET_IMMEDIATE="eager")
+    with postgres.begin() as connection:
+        connection.execute(text("DELETE FROM rows"))
+        connection.execute(text("INSERT INTO rows VALUES (1)"))
+
+    @site.buquet.task("renumber", max_retries=0)
+    def renumber():
+        site.session.execute(text("SET LOCAL lock_timeout = '1s'"))
+        site.session.execute(text("UPDATE rows SET id = 2 WHERE id = 1"))
+        site.session.commit()
+
+    with site.app.app_context():
+        with suppress(DataError):
+            site.session.execute(text(statement))
+        site.session.add(Row(id=3))
+        renumber.submit()
+
+    assert saved(postgres) == rows
 
 
 def test_a_failed_flush_in_a_borrowed_session_fails_no_later_task(sqlite, site):
