@@ -71,9 +71,10 @@ class _BypassingException(type):
         return [each for each in super().mro() if each is not Exception]
 
 
-_CancelInterrupt = _BypassingException("CancelledError", (CancelledError, KeyboardInterrupt), {})
+_CancelInterrupt = _BypassingException("CancelledError", (CancelledError, SystemExit), {})
 """It strikes anywhere. A handler that skips failed items would swallow an `Exception`, and commit
-partial work. asyncio would keep any error but Ctrl-C and an exit as the result of one coroutine."""
+partial work. asyncio would keep any error but Ctrl-C and an exit as the result of one coroutine,
+and libraries such as scikit-learn answer Ctrl-C by returning early."""
 
 
 def main() -> None:
@@ -139,8 +140,7 @@ class _AttemptServer:
         self._restore_process_state()
         with self._lock:
             self._claim = None
-        has_leftovers = _group_has_processes(self._pid)
-        self._channel.send(evolve(finished, has_leftover_processes=has_leftovers))
+        self._channel.send(evolve(finished, has_leftover_processes=_group_has_processes(self._pid)))
         return True
 
     def _restore_process_state(self) -> None:

@@ -143,7 +143,7 @@ def query() -> None:
         await asyncio.gather(block(), return_exceptions=True)
 
     try:
-        with suppress(Exception):
+        with suppress(Exception, KeyboardInterrupt):
             asyncio.run(skip_failures())
     except CancelledError:
         note("cleaned", 1)
