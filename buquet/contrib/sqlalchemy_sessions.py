@@ -133,7 +133,10 @@ def _dropping_failed_work(session: Session) -> Iterator[None]:
     except BaseException:
         for each in filter(session.__contains__, session.new - pending):  # expunging cascades
             session.expunge(each)
-        if not session.is_active or session.get_transaction() not in (None, callers):
+        if session.get_transaction() not in (None, callers) or (
+            # Later tasks need a fixture's session. Any other must refuse to commit half its work.
+            not session.is_active and isinstance(session.bind, Connection)
+        ):
             rows = [each for each in rows if each in session]
             session.expire_all()
             session.close()  # a rollback could end the transaction of a fixture

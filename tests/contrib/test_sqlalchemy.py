@@ -10,7 +10,7 @@ import sqlalchemy
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import Column, Integer, create_engine, event, text
-from sqlalchemy.exc import DataError, DBAPIError, SQLAlchemyError
+from sqlalchemy.exc import DataError, DBAPIError, PendingRollbackError, SQLAlchemyError
 from sqlalchemy.orm import Session, declarative_base, relationship, scoped_session, sessionmaker
 from sqlalchemy.pool import QueuePool
 
@@ -495,7 +495,7 @@ def test_a_task_borrows_a_session_on_postgresql_only_if_it_has_locked_rows(
     assert saved(postgres) == rows
 
 
-def test_a_failed_flush_in_a_borrowed_session_fails_no_later_task(sqlite, site):
+def test_a_failed_flush_in_a_borrowed_session_fails_the_caller_but_no_later_task(sqlite, site):
     site = site("scoped", BUQUET_IMMEDIATE=True)
 
     with site.app.app_context():
@@ -504,6 +504,8 @@ def test_a_failed_flush_in_a_borrowed_session_fails_no_later_task(sqlite, site):
         site.session.flush()
         site.job.using(max_retries=0).submit(2)
         site.job.submit(3)
+        with pytest.raises(PendingRollbackError):  # row 1 is lost
+            site.session.commit()
 
     assert saved(sqlite) == {2, 3}
 
