@@ -153,10 +153,10 @@ class Planner:
         def is_stored(due: datetime) -> bool:
             return bool(self._ledger.store.list(keys.batch_key(schedule.batch_id(due))))
 
-        def is_planned(due: datetime) -> bool:
-            return due <= until or is_stored(due)
-
-        coming = takewhile(is_planned, schedule.after(now) if schedule.is_enabled else ())
+        coming = takewhile(
+            lambda due: due <= until or is_stored(due),
+            schedule.after(now) if schedule.is_enabled else (),
+        )
         far = takewhile(is_stored, schedule.planned_last() if is_misplanned else ())
         return [schedule.batch_id(due) for due in (*schedule.to_plan(now, now), *coming, *far)]
 
