@@ -264,6 +264,22 @@ def test_the_waiting_lane_is_refilled_when_an_entry_beyond_its_cut_may_start(
     assert driver.order() == [27]
 
 
+def test_a_lower_priority_waits_for_a_refill_although_a_pause_ends_meanwhile(monkeypatch):
+    monkeypatch.setattr(table, "MAX_CANDIDATES", 4)
+    driver = Driver(("pause", "slow"))
+    for priority in [1, 1, 1, 1, 0]:
+        driver.submit(priority=priority)
+    driver.scan()
+    assert driver.order() == [0, 1, 2]
+
+    driver.scheduler.scan_begun(ScanKind.REFILL)
+    driver.pause()
+
+    assert driver.order() == []
+    driver.scan(ScanKind.REFILL)
+    assert driver.order() == [3, 4]
+
+
 def test_queries_change_nothing():
     driver = Driver(("claim", "slow"), ("claim", "locked", "a"), ("claim", "hourly", "b"))
     for kind, labels in [("slow", ""), ("locked", ",l=a"), ("hourly", ",l=b"), ("plain", "")]:

@@ -293,7 +293,9 @@ class Table:
         lane.last = kept[-1].entry.position if kept else None
         if not (kept or lane.is_partial):
             del self.lanes[name]
-        elif name is not WAITING and (lane.cut or len(kept) - own > 4 * LISTING_COST_IN_READS):
+        elif name is not WAITING and (
+            lane.is_partial or len(kept) - own > 4 * LISTING_COST_IN_READS
+        ):
             # Before the worker's share runs out: peers have taken much of the rest by then.
             reads = min(max(own, LISTING_COST_IN_READS), len(kept))
             lane.reads_until_refill = min(lane.reads_until_refill, math.ceil(reads * 0.75))
