@@ -9,4 +9,5 @@ RELEASES = (
     "0c7f0d2",  # 0.2.0, format 3
     "3a1502c",  # 0.3.0, format 3 with notes on defaults and receipts
     "93a8907c",  # 0.4.0, format 3 with a doorbell and pauses of named queues
+    "85f78b7e",  # 0.5.0, format 3 with cancel notes and the record of a copy
 )

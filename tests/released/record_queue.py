@@ -247,6 +247,14 @@ def ring_the_doorbell():
     ids["rung"] = ringing.submit("mail", {"name": "rung"}).id
 
 
+def receive_a_copy():
+    source = Queue(open_store("memory:", clock=clock), by="ann@host", chance=random.Random(2))
+    daily = RetryPolicy(initial_seconds=86400, jitter=0)  # which 0.5 caps at an hour
+    ids["copied"] = source.submit("telex", {"name": "copied"}, retry_policy=daily).id
+    source.pause("telex")
+    source.copy_to(queue)
+
+
 def crash_halfway():
     """Leave what only a bucket can hold, since it has no transactions: entries without a use."""
 
@@ -298,6 +306,8 @@ def main():
     if "doorbell" in signature(Queue).parameters:  # both came with 0.4
         pause_a_named_queue()
         ring_the_doorbell()
+    if hasattr(queue, "copy_to"):  # it came with 0.5
+        receive_a_copy()
     crash_halfway()
     text = dumps(snapshot() | outbox)
     for folder in sorted(filter(None, sys.path), key=len, reverse=True):

@@ -42,6 +42,7 @@ PATHS = (
     "buquet.contrib.django.worker.make_worker",
     "buquet.contrib.flask.Buquet",
     "buquet.contrib.otel.instrument",
+    "buquet.contrib.sqlalchemy.submit_on_commit",
     "buquet.errors",
     "buquet.process",
     "buquet.store.base.Store",
@@ -242,12 +243,14 @@ list
 list --status failed --limit 1
 list --fields id,input
 list --format json
+list --arg order=1234
 list --no-such-option
 list --url sqlite:///lines.jsonl
 wait COMPLETED
 wait FAILED
 tail --since 1h --limit 1
 stats
+report
 top
 workers
 doctor
@@ -283,9 +286,13 @@ sweep --full
 sweep jobs:worker
 compact
 compact --url sqlite:///idle.db
+copy sqlite:///idle.db sqlite:///copy.db --dry-run
+copy sqlite:///idle.db sqlite:///copy.db
+copy sqlite:///idle.db sqlite:///idle.db
 worker jobs:worker --burst --types good --log-format json
 worker jobs:worker --burst --types flaky
 worker jobs:worker --burst --types good --queue-name default
+worker jobs:worker --burst --types good --max-time 1m
 """
 """Command lines, run in this order. A word in capitals stands for the id of such a task."""
 
@@ -397,8 +404,10 @@ GET /queue/tasks
 GET /queue/tasks?status=pending&type=good&page=1
 GET /queue/tasks?status=pending&only=scheduled&sort=priority&refresh=off
 GET /queue/tasks?task=ID
+GET /queue/tasks?arg=order%3D1234
 GET /queue/tasks/ID
 GET /queue/tasks/{UNKNOWN}
+GET /queue/report
 GET /queue/schedules
 GET /queue/change?do=cancel&id=ID
 POST /queue/change do=run_now&id=LATER

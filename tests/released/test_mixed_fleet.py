@@ -1,4 +1,4 @@
-"""Real processes of the last release beside new ones: they skip or refuse what is new to them."""
+"""Real processes of earlier releases beside new ones: they skip or refuse what is new to them."""
 
 import json
 import os

@@ -18,8 +18,9 @@ from django.test import modify_settings, override_settings
 from pydantic import BaseModel, Field
 
 from buquet import Queue, Registry, Sweeper, TaskStatus, UniqueConflict, Worker
-from buquet.core.keys import DOORBELL
-from buquet.store import walk
+from buquet.core.keys import DOORBELL, LAST_COPY
+from buquet.core.records import Control
+from buquet.store import MemoryStore, walk
 from buquet.store.sqlite import SqliteStore
 from tests.released import RELEASES, restore, typed_app
 from tests.released.snapshots import load, plain, without_additions
@@ -28,6 +29,7 @@ since_format_2 = pytest.mark.parametrize("release", RELEASES[1:])
 since_format_3 = pytest.mark.parametrize("release", RELEASES[2:])
 since_0_3 = pytest.mark.parametrize("release", RELEASES[3:])
 since_0_4 = pytest.mark.parametrize("release", RELEASES[4:])
+since_0_5 = pytest.mark.parametrize("release", RELEASES[5:])
 # Four tests list, write conditionally and delete. The others show nothing more of a store.
 STORES = ["memory", "sqlite", "seaweed"]
 on_real_stores = pytest.mark.parametrize("old", STORES[1:], indirect=True)
@@ -213,7 +215,7 @@ def test_prune_leaves_nothing_behind(old):
     report = old.queue.prune(older_than=timedelta(days=1))
 
     assert (report.tasks, report.errors) == (len(old.tasks), 0)
-    lasting = ("locks/", "control.json", DOORBELL)
+    lasting = ("locks/", "control.json", DOORBELL, LAST_COPY)
     assert [key for key in old.stored_keys() if not key.startswith(lasting)] == []
 
 
@@ -280,6 +282,33 @@ def test_its_doorbell_is_read_and_rung_again(old):
     old.queue.submit("mail")
 
     assert doorbell.read().version != rung.version
+
+
+@since_0_5
+def test_its_cancel_notes_are_read_and_continued(old):
+    def noted_since(earlier):
+        control = old.queue.ledger.control.read()
+        running = old.queue.list("running")
+        return [task.id for task in running if control.may_have_noted(task.batch_id, since=earlier)]
+
+    recorded = old.queue.ledger.control.read()
+    assert noted_since(Control()) == [old.id("asked to stop")]
+
+    old.queue.cancel(old.id("running"))
+
+    assert noted_since(recorded) == [old.id("running")]
+    assert set(noted_since(Control())) == {old.id("asked to stop"), old.id("running")}
+
+
+@since_0_5
+def test_the_record_of_a_copy_tells_the_pauses_of_the_source_from_its_own(old):
+    old.assert_runs("telex", set())
+    source_without_pauses = Queue(MemoryStore(old.clock))
+
+    source_without_pauses.copy_to(old.queue)
+
+    assert old.queue.paused().keys() == {"fax", "queue post"}
+    old.assert_runs("telex", {"copied"})
 
 
 @pytest.fixture
