@@ -14,6 +14,7 @@ from scripts.bench import (
     scale,
     site,
     sqlite,
+    urgent,
     workflows,
 )
 from scripts.bench.figures import Figure
@@ -27,6 +28,7 @@ GROUPS: dict[str, Measure] = {
     "prompt": prompt.measure,
     "sqlite": sqlite.measure,
     "site": site.measure,
+    "urgent": urgent.measure,
     "s3": s3.measure,
     "scale": scale.measure,
     "process": process.measure,

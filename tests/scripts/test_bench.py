@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
-from scripts.bench import scale, site
+from scripts.bench import scale, site, urgent
 from scripts.bench.figures import Aim, Beside, Figure, at_least, at_most
 from scripts.bench.report import console, show
 from scripts.bench.settings import FAR_AWAY_MS
@@ -60,6 +60,32 @@ def test_a_site_does_all_its_tasks_and_gives_each_figure() -> None:
     figures = ours.run(20)
 
     assert all(figures[name] > 0 for name in site.FIGURES)
+
+
+@pytest.mark.long
+def test_tasks_of_a_higher_priority_all_start_and_give_their_waits() -> None:
+    ours = urgent.buquet("--backlog=900", "--takes=0.3", "--settling=0", urgent.PRIORITY)
+
+    figures = ours.run(3)
+
+    assert 0 < figures["p50"] <= figures["p95"]
+    assert figures["cpu"] > 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("options", "met"),
+    [
+        pytest.param(["--backlog=1", "--ttl=100"], 100, id="free threads"),
+        pytest.param(["--backlog=8", "--ttl=1", "--priority=-1"], 0, id="no free thread"),
+    ],
+)
+def test_only_a_task_that_starts_has_met_its_deadline(options: list[str], met: int) -> None:
+    ours = urgent.buquet("--takes=1000", "--settling=0", *options)
+
+    figures = ours.run(2)
+
+    assert (figures["met"], figures["bulk"]) == (met, 0)
 
 
 def test_a_table_shows_which_aims_are_met_and_fits_80_columns(
