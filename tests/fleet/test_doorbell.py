@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from buquet import RetryPolicy
+from buquet import Queue, RetryPolicy
 from tests.fleet.fleet import measure
 from tests.fleet.test_order import CLAIM, POLL_MAX
 
@@ -165,6 +165,19 @@ def test_delayed_tasks_of_a_producer_that_does_not_ring_start_on_time(quiet):
 
     ids = fleet.traffic(0.02, 900, takes=0, delay=timedelta(seconds=2 * POLL_MAX))
     fleet.finish()
+
+    assert max(fleet.waits[each] for each in ids) <= 0.2
+
+
+def test_the_worker_on_watch_rings_for_a_delayed_task_that_it_leaves_to_a_peer(quiet):
+    fleet = quiet(4)
+    fleet.queue = Queue(fleet.queue.store, chance=fleet.chance, doorbell=False)
+    ids = []
+
+    # Each is due before all workers have had their watch, and most are not in the finder's share.
+    for _ in range(8):
+        ids.append(fleet.submit(0, delay=timedelta(seconds=1.5 * POLL_MAX)))
+        fleet.run(41)
 
     assert max(fleet.waits[each] for each in ids) <= 0.2
 

@@ -1,4 +1,4 @@
-"""The rules of cost and order break no guarantee when they fail, so these tests must notice."""
+"""Faults that direct tests must notice: those of cost and order, and those that few seeds find."""
 
 import inspect
 import math
@@ -18,10 +18,11 @@ from tests.fleet import (
     test_missing_rings,
     test_order,
     test_shared_limits,
+    test_slow_writes,
     test_waiting,
 )
-from tests.simulation.faults.planting import Fault, altered, returns, with_altered
-from tests.worker import test_scans
+from tests.simulation.faults.planting import Fault, altered, returns, skip, with_altered
+from tests.worker import test_scans, test_scheduler
 
 ROSTER = "worker.scheduler.roster"
 QUEUE = "worker.scheduler.ready_queue"
@@ -296,6 +297,42 @@ FAULTS = [
         "handlers.handler.Handler.limit",
         returns(None),
         test_shared_limits.test_limits_work_on_a_store_that_takes_a_second,
+    ),
+    noticed(
+        "a batch that has lost a race is passed",
+        f"{SCHEDULER}.Scheduler.claimed",
+        with_altered("_make_lower_priorities_wait", skip),
+        test_scheduler.test_a_lower_priority_waits_a_moment_for_a_claim_that_has_lost_a_race,
+    ),
+    noticed(
+        "a batch that another thread is writing is passed",
+        f"{SCHEDULER}.Scheduler.reads_ended",
+        with_altered("_make_lower_priorities_wait", skip),
+        test_scheduler.test_a_lower_priority_waits_for_a_batch_that_another_thread_is_writing,
+    ),
+    noticed(
+        "a batch that is being read is passed under its limit",
+        f"{SCHEDULER}.Scheduler.reserve",
+        with_altered("_make_lower_priorities_wait", skip),
+        test_scheduler.test_a_lower_priority_leaves_the_slot_to_a_batch_that_is_being_read,
+    ),
+    noticed(
+        "a delayed task is left to a peer that has not heard of it",
+        f"{RINGS}.Rings.is_silent_since",
+        returns(False),
+        test_doorbell.test_the_worker_on_watch_rings_for_a_delayed_task_that_it_leaves_to_a_peer,
+    ),
+    noticed(
+        "the heartbeat's last result gets no hook",
+        "worker.run.Run._finish_late_hooks",
+        skip,
+        test_slow_writes.test_a_result_that_the_heartbeat_writes_during_a_stop_gets_its_hook,
+    ),
+    noticed(
+        "an unknown claim is left to the expiry thread",
+        "worker.claim.read._leaves_expiry",
+        with_altered("batches.failed_writes", ()),
+        test_slow_writes.test_a_task_expires_whose_claim_stays_unclear_until_its_deadline,
     ),
 ]
 

@@ -39,7 +39,7 @@ def _renew(asked: argparse.Namespace) -> int:
     for name in missing:
         print(f"No seed finds: {name}")
     print(
-        "Try more --seeds, or see with --fault what the runs do instead."
+        "See with --fault what the runs do instead. Aim a plan at it, or give it a direct test."
         if missing
         else f"All seeds in {asked.renew} work."
     )

@@ -111,4 +111,4 @@ def test_renewing_keeps_good_seeds_replaces_others_and_names_what_is_not_found(
 
     assert Seeds.read(path) == Seeds([0], {"kept": good[1], "new": good[0], "stale": good[0]})
     assert status == 1
-    assert capsys.readouterr().out.startswith("No seed finds: harmless\nTry more")
+    assert capsys.readouterr().out.startswith("No seed finds: harmless\nSee with --fault")

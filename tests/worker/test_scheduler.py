@@ -20,6 +20,7 @@ from buquet.store import Listed
 from buquet.worker.jobs import Claim
 from buquet.worker.messages import LimitRequest, ScanKind, WaitReason
 from buquet.worker.scheduler import Scheduler, Usage, table
+from buquet.worker.scheduler.scheduler import LOWER_PRIORITY_WAIT_SECONDS
 from buquet.worker.settings import Settings
 from tests.support.helpers import World
 
@@ -278,6 +279,50 @@ def test_a_lower_priority_waits_for_a_refill_although_a_pause_ends_meanwhile(mon
     assert driver.order() == []
     driver.scan(ScanKind.REFILL)
     assert driver.order() == [3, 4]
+
+
+def reading_the_higher_of_two_priorities(kind="plain", labels=""):
+    """Return a driver, and the candidate that one of its threads has begun to read."""
+    driver = Driver(("submit", kind, labels, 1), ("submit", kind), ("scan",))
+    higher = driver.scheduler.first()
+    driver.scheduler.read_begun(higher)
+    return driver, higher
+
+
+def test_a_lower_priority_waits_a_moment_for_a_claim_that_has_lost_a_race():
+    driver, higher = reading_the_higher_of_two_priorities()
+    reserved = driver.scheduler.reserve(higher.entry.key, [task("plain", priority=1)], is_next=True)
+
+    driver.scheduler.claimed(reserved, 0)
+
+    assert driver.order() == []
+    driver.at(LOWER_PRIORITY_WAIT_SECONDS)
+    assert driver.order() == [1]
+
+
+def test_a_lower_priority_waits_for_a_batch_that_another_thread_is_writing():
+    driver, higher = reading_the_higher_of_two_priorities()
+
+    driver.scheduler.reads_ended([higher])  # without news of the batch, which its writer will bring
+
+    assert driver.order() == []
+    driver.scheduler.batch_seen(higher)
+    assert driver.order() == [0, 1]
+
+
+def test_a_lower_priority_leaves_the_slot_to_a_batch_that_is_being_read():
+    driver, higher = reading_the_higher_of_two_priorities("locked", ",l=a")
+    scheduler = driver.scheduler
+    lower = scheduler.first()  # its entry does not name the limit, so only its read shows the rival
+    scheduler.read_begun(lower)
+    driver.ask("locked", "a", LimitRecord())
+
+    for_lower = scheduler.reserve(lower.entry.key, [task("locked")], "a", is_next=True)
+    urgent = task("locked", priority=1)
+    for_higher = scheduler.reserve(higher.entry.key, [urgent], "a", is_next=True)
+
+    assert not for_lower.tasks
+    assert for_higher.tasks == [urgent]
 
 
 def test_queries_change_nothing():

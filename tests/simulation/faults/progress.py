@@ -4,7 +4,7 @@ from buquet.core.model import TaskStatus
 from buquet.errors import DamagedObject
 from buquet.worker.scheduler.ready_queue import LATE, WAITING, LaneKey
 from buquet.worker.scheduler.table import TableRow
-from tests.simulation.faults.planting import Catalog, altered, skip, with_altered
+from tests.simulation.faults.planting import Catalog, altered
 
 catalog = Catalog("progress")
 add, wrap = catalog.add, catalog.wrap
@@ -32,23 +32,6 @@ def _(close, grants, key, reason, until, now):
 @wrap("priority", "a freed slot counts only for its own batch", f"{SCHEDULER}.reserve")
 def _(reserve, scheduler, *rest, **options):
     return reserve(altered(scheduler, "first", lambda ending: scheduler.first()), *rest, **options)
-
-
-_without_waiting = with_altered("_make_lower_priorities_wait", skip)
-add("priority", "a batch that has lost a race is passed", f"{SCHEDULER}.claimed", _without_waiting)
-# Rare: it takes a batch whose tasks last as long as its rate's spacing, and a lower priority.
-add(
-    "priority",
-    "a batch that another thread is writing is passed",
-    f"{SCHEDULER}.reads_ended",
-    _without_waiting,
-)
-add(
-    "priority",
-    "a batch that is being read is passed under its limit",
-    f"{SCHEDULER}.reserve",
-    _without_waiting,
-)
 
 
 @wrap(

@@ -79,12 +79,6 @@ add(
 add("prompt", "each worker keeps only one watch", f"{ROSTER}._watches", returns([0]))
 add("prompt", "a busy worker rings for nobody", "worker.poller.Poller._ring_for_peers", skip)
 add(
-    "punctual",
-    "a delayed task is left to a peer that has not heard of it",
-    "worker.scheduler.rings.Rings.is_silent_since",
-    returns(False),
-)
-add(
     "prompt",
     "a doorbell that can't be read is relied on",
     "worker.scheduler.pace.Pace._idle_poll_times",

@@ -1,0 +1,59 @@
+"""A slow or unclear write at the worst moment. Requests set off each step, whenever they come."""
+
+from buquet import StoreUnavailable
+from buquet.worker.run import FINAL_WRITES_SECONDS
+
+
+def test_a_result_that_the_heartbeat_writes_during_a_stop_gets_its_hook(fleet):
+    clock = fleet.bucket.clock
+    may_end = clock.event()
+    succeeded = []
+
+    def slow_down(store, operation, key, *_, **__):
+        if not str(key).startswith("tasks/"):
+            return
+        if operation == "get":  # the heartbeat has the batch now, so the result is left to it
+            may_end.set()
+            store.clock.sleep(1)
+        elif operation == "put":
+            worker.stop()
+            store.clock.sleep(FINAL_WRITES_SECONDS + 2)
+
+    def handle(_input):
+        fleet.on_request = slow_down
+        may_end.wait(3600)
+
+    fleet.handler = handle
+    task_id = fleet.submit(0)
+    fleet.start(sweep_interval=None)
+    [worker] = fleet.workers
+    worker.on_success(lambda task: succeeded.append(task.id))
+
+    fleet.run(60)
+
+    assert succeeded == [task_id]
+
+
+def test_a_task_expires_whose_claim_stays_unclear_until_its_deadline(fleet):
+    expired = []
+
+    def lose_the_answer(_store, operation, key, *arguments, **options):
+        if operation == "put" and key.startswith("tasks/"):
+            fleet.bucket.put(key, *arguments, **options)
+            fleet.on_request = fail_until_the_deadline
+            raise StoreUnavailable("The answer is lost.")
+
+    def fail_until_the_deadline(store, _operation, key, *_, **__):
+        if str(key).startswith("tasks/") and store.now() < task.expires_at:
+            raise StoreUnavailable("The store is down.")
+
+    task = fleet.queue.submit("work", 0, ttl_seconds=10)
+    fleet.on_request = lose_the_answer
+    fleet.start()
+    fleet.workers[0].on_expired(lambda late: expired.append(late.id))
+
+    fleet.run(60)
+
+    events = [revision.event for revision in fleet.queue.get(task.id).history]
+    assert "claimed" in events
+    assert expired == [task.id]
