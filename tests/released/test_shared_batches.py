@@ -75,3 +75,16 @@ def test_a_release_reads_and_changes_pauses_beside_cancel_notes(queue, old, comm
 
     assert old(commit, "queue.pause('report') or sorted(queue.paused())") == "['mail', 'report']"
     assert queue.ledger.control.read().cancel_notes == notes != ()
+
+
+def test_0_5_reads_a_kept_failure_and_displaces_it_with_its_next_submit(queue, old):
+    failure = queue.mark_expired(queue.submit("sync", unique=True).id)
+    for _ in range(12):
+        queue.cancel(queue.submit("sync", unique=True).id)
+
+    printed = old(
+        "85f78b7e", "next(queue.list('expired')).id, queue.submit('sync', unique=True).id"
+    )
+
+    assert printed.split() == [failure.id, queue.submit("sync", unique=True).id]
+    assert list(queue.list("expired")) == []

@@ -72,6 +72,9 @@ PRUNED_AFTER = timedelta(days=1)
 KEPT = 10
 """How many tasks are kept of one key, at the least."""
 
+FAILURES = (TaskStatus.FAILED, TaskStatus.EXPIRED)
+"""The statuses of which a key keeps as many tasks again."""
+
 IN_CIRCLES = 20
 """After how many claims and releases in a row a task gets nowhere. It is two without trouble."""
 
@@ -383,6 +386,7 @@ class Witness(MemoryStore):
         is_larger = old is not None and len(ids) > len(old.tasks)
         if (gone and not may_go) or (is_larger and not has_key):
             raise Violation(f"G2: the tasks of batch {new.id} are others than before")
+        self._check_displaced_failures(gone, new)
         self._see_deleted(gone, "displaced")
         for key in filter(None, map(_key_of, new.tasks)):
             left = [
@@ -390,6 +394,13 @@ class Witness(MemoryStore):
             ]
             if len(left) > 1 and not _is_followed_up(old, new, left):
                 raise Violation(f"unique: {left[0].id} and {left[1].id} have the key {key}")
+
+    def _check_displaced_failures(self, gone: Collection[Task], new: Batch) -> None:
+        """See that a failed or expired task makes room only for enough later ones of that kind."""
+        ends = [task.ended_at for task in new.tasks if task.status in FAILURES]
+        for task in gone:
+            if task.status in FAILURES and sum(end >= task.ended_at for end in ends) < self.kept:
+                raise Violation(f"unique: {task.id} was among its key's last failures, and is gone")
 
     # --- schedules
 

@@ -25,7 +25,10 @@ MAX_CAUSES = 100
 
 OTHER = "other"
 
-UNIQUE_KEY_CAVEAT = f"Only the last {KEPT_TASKS_PER_KEY} tasks of each unique key are counted."
+UNIQUE_KEY_CAVEAT = (
+    f"Only the last {KEPT_TASKS_PER_KEY} tasks of each unique key are counted, "
+    f"and its last {KEPT_TASKS_PER_KEY} failed or expired ones."
+)
 
 _ERROR = re.compile(r"(worker lost|\w{1,200})(?:: .*?)?(?: \(([^()]{1,200})\))?", re.DOTALL)
 """Finds the class and the place in a `last_error`. The message may be confidential."""
@@ -78,7 +81,7 @@ class TypeReport:
     failures: Counter[tuple[str, str]] = field(factory=Counter)
     """The number of failed tasks by the class and the place of their error."""
     lacks_tasks: bool = False
-    """Whether newer tasks with a unique key have displaced older ones."""
+    """Whether newer tasks with a unique key may have displaced older ones."""
 
     def add(self, task: Task, now: datetime) -> None:
         """Count a task."""

@@ -18,6 +18,7 @@ from buquet import (
     Queue,
     StoreUnclear,
     SubmitUnclear,
+    Task,
     TaskNotFound,
     TaskStatus,
     UniqueConflict,
@@ -27,7 +28,7 @@ from buquet import (
 from buquet.client.submit.unique import KEPT_TASKS_PER_KEY
 from buquet.core import transitions
 from buquet.core.keys import parse_entry
-from buquet.testing import Crash, FaultyStore
+from buquet.testing import Crash, FakeClock, FaultyStore
 from tests.support.helpers import World, change_task
 
 HOUR = timedelta(hours=1)
@@ -289,6 +290,96 @@ def test_the_latest_tasks_with_a_key_are_kept() -> None:
     )
     with pytest.raises(TaskNotFound):
         queue.get(tasks[2].id)
+
+
+def run_syncs(queue: Queue) -> None:
+    worker = Worker(queue, check=False)
+    worker.task("sync")(lambda input: 1 / 0 if input == "failed" else None)
+    worker.drain()
+
+
+def end_syncs(queue: Queue, status: str, count: int = 1) -> list[Task]:
+    """Let tasks with one key end in a status, ten minutes apart."""
+    tasks = []
+    for _ in range(count):
+        task = queue.submit("sync", status, unique="key", max_retries=0)
+        if status == "expired":
+            queue.mark_expired(task.id)
+        run_syncs(queue)
+        tasks.append(queue.get(task.id))
+        queue.store.clock.advance(minutes=10)
+    return tasks
+
+
+@pytest.mark.parametrize("status", ["failed", "expired"])
+@pytest.mark.parametrize("url", ["memory:", "sqlite:///{}/queue.db"])
+def test_later_runs_do_not_erase_a_failure(status: str, url: str, tmp_path: Path) -> None:
+    clock = FakeClock()
+    backup = connect("memory:", clock=clock)
+    with connect(url.format(tmp_path), clock=clock) as queue:
+        [failure] = end_syncs(queue, status)
+        queue.copy_to(backup)
+
+        end_syncs(queue, "completed", 12)
+        assert queue.stats().ended[status] == {"sync": 1}
+
+        clock.advance(days=2)
+        end_syncs(queue, "completed")
+        queue.prune(older_than=timedelta(days=1))
+        queue.copy_to(backup)
+
+        for side in (queue, backup):
+            assert side.get(failure.id) == failure
+            assert list(side.list(status)) == [failure]
+            assert len(list(side.list("completed"))) == 10
+
+
+def test_an_old_failure_that_is_replayed_takes_its_key_and_runs() -> None:
+    queue = World().queue()
+    [failure] = end_syncs(queue, "failed")
+    end_syncs(queue, "completed", 12)
+
+    queue.replay(failure.id)
+
+    assert queue.submit("sync", "failed", unique="key").id == failure.id
+    run_syncs(queue)
+    assert queue.get(failure.id).started_at == queue.now()
+
+
+def test_a_key_keeps_the_ten_failures_that_ended_last() -> None:
+    queue = World().queue()
+    replayed, _displaced, *failed = end_syncs(queue, "failed", 6)
+    queue.replay(replayed.id)
+    run_syncs(queue)
+    expired = end_syncs(queue, "expired", 5)
+
+    completed = end_syncs(queue, "completed", 10)
+
+    kept = [replayed, *failed, *expired, *completed]
+    assert {task.id for task in queue.list()} == {task.id for task in kept}
+
+
+def test_a_failure_is_kept_only_until_it_is_archived() -> None:
+    queue = World().queue()
+    [failure] = end_syncs(queue, "failed")
+    end_syncs(queue, "completed", 10)
+
+    queue.archive(failure.id)
+    end_syncs(queue, "completed")
+
+    with pytest.raises(TaskNotFound):
+        queue.get(failure.id)
+
+
+def test_ids_that_wrap_around_skip_the_kept_failures(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("buquet.client.submit.unique.MAX_BATCH_TASKS", 16)
+    queue = World().queue()
+    failures = end_syncs(queue, "failed", 2)
+
+    later = end_syncs(queue, "completed", 20)
+
+    assert [queue.get(task.id) for task in failures] == failures
+    assert {task.status for task in later} == {"completed"}
 
 
 def test_replaying_does_not_make_a_second_unfinished_task_of_a_key() -> None:

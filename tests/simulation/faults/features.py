@@ -227,6 +227,12 @@ add(
     with_altered("dependencies.mark_prevents_pruning", returns(False)),
 )
 add(
+    "unique",
+    "later runs displace a key's failure",
+    "client.submit.unique._last_failure_ids",
+    returns(set()),
+)
+add(
     "needed",
     "a submit trusts marks of any age",
     "client.submit.marks.MarkingResult.require_fresh_marks",
