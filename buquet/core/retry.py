@@ -15,6 +15,10 @@ from buquet.pickles import public
 MAX_WAIT_SECONDS = 366 * 86400
 """The longest wait that a retry policy may have: a year."""
 
+_DEFAULT_MAX_SECONDS = timedelta(hours=1).total_seconds()
+"""Its identity tells it from an hour that the caller gave, also after `evolve`. It is computed,
+since Python may share equal literals."""
+
 
 def _number_validator(is_allowed: Callable[[float], bool], allowed: str) -> Any:
     """Return an attrs validator that accepts the numbers for which `is_allowed` is true."""
@@ -49,13 +53,19 @@ class RetryPolicy:
     """The wait before the first retry."""
     factor: float = field(default=2.0, validator=_check_factor)
     """By which factor each wait is longer than the previous one."""
-    max_seconds: float = field(default=3600.0, converter=_to_seconds, validator=_check_wait)
-    """No wait is longer than this."""
+    max_seconds: float = field(
+        default=_DEFAULT_MAX_SECONDS, converter=_to_seconds, validator=_check_wait
+    )
+    """No wait is longer than this. By default an hour, or `initial_seconds` if that is longer."""
     jitter: float = field(default=0.5, validator=_check_fraction)
     """The fraction of a wait that is random: 0 for none of it, 1 for all."""
 
     extra: Mapping[str, Any] = field(factory=dict, kw_only=True, repr=False)
     """Stored fields that this version of buquet does not know. They are written back unchanged."""
+
+    def __attrs_post_init__(self) -> None:
+        if self.max_seconds is _DEFAULT_MAX_SECONDS and self.initial_seconds > self.max_seconds:
+            object.__setattr__(self, "max_seconds", float(self.initial_seconds))
 
     def delay_seconds(self, retry: int, chance: float) -> float:
         """Return the seconds to wait before retry number `retry`, counted from 1.

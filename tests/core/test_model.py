@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pickle
 from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
@@ -16,7 +17,7 @@ from buquet import (
     TaskStatus,
     TaskUnfinished,
 )
-from buquet.core import transitions
+from buquet.core import codec, transitions
 from buquet.core.model import Task, changed
 from buquet.core.retry import MAX_WAIT_SECONDS
 from buquet.core.times import moment, rfc3339
@@ -46,6 +47,28 @@ def test_waits_grow_by_the_factor_up_to_the_cap() -> None:
     policy = RetryPolicy(initial_seconds=1, factor=2, max_seconds=10, jitter=0)
 
     assert [policy.delay_seconds(n, 0.7) for n in (1, 2, 3, 4, 5, 99)] == [1, 2, 4, 8, 10, 10]
+
+
+@pytest.mark.parametrize(
+    ("policy", "waits"),
+    [
+        (RetryPolicy(1000), [1000, 2000, 3600]),
+        (RetryPolicy(86400), [86400] * 3),
+        (RetryPolicy(timedelta(days=1)), [86400] * 3),
+        (evolve(RetryPolicy(jitter=0), initial_seconds=86400), [86400] * 3),
+        (evolve(RetryPolicy(86400), jitter=0), [86400] * 3),
+        (RetryPolicy(86400, max_seconds=3600.0), [3600] * 3),
+        (RetryPolicy(86400, max_seconds=timedelta(hours=1)), [3600] * 3),
+        (evolve(RetryPolicy(max_seconds=3600.0), initial_seconds=86400), [3600] * 3),
+        (RetryPolicy(86400, max_seconds=200_000), [86400, 172_800, 200_000]),
+    ],
+)
+def test_only_a_given_cap_shortens_the_first_wait(policy: RetryPolicy, waits: list[int]) -> None:
+    stored = codec.encode_task(make_task(retry_policy=policy))
+
+    assert [policy.delay_seconds(retry, 0) for retry in (1, 2, 3)] == waits
+    assert codec.decode(stored, "key", Task).retry_policy == policy
+    assert pickle.loads(pickle.dumps(policy)) == policy
 
 
 @given(POLICIES, st.integers(0, 10**6), st.floats(0, 1, exclude_max=True))

@@ -311,6 +311,19 @@ def test_the_record_of_a_copy_tells_the_pauses_of_the_source_from_its_own(old):
     old.assert_runs("telex", {"copied"})
 
 
+@since_0_5
+def test_a_stored_retry_policy_keeps_its_cap_of_an_hour(old):
+    old.queue.resume("telex")
+    worker = Worker(old.queue, check=False)
+    worker.task("telex")(lambda input: 1 / 0)
+
+    worker.drain()
+
+    task = old.get("copied")
+    assert task.retry_policy.initial_seconds == 86400
+    assert task.available_at == old.clock.now() + HOUR
+
+
 @pytest.fixture
 def site(old, monkeypatch):
     django.setup()

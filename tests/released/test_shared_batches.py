@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from buquet import Worker, connect
+from buquet import RetryPolicy, Worker, connect
 from tests.released.code import released_package
 
 
@@ -88,3 +88,9 @@ def test_0_5_reads_a_kept_failure_and_displaces_it_with_its_next_submit(queue, o
 
     assert printed.split() == [failure.id, queue.submit("sync", unique=True).id]
     assert list(queue.list("expired")) == []
+
+
+def test_0_5_waits_a_day_for_a_policy_of_this_code(queue, old):
+    task = queue.submit("sync", retry_policy=RetryPolicy(initial_seconds=86400))
+
+    assert old("85f78b7e", f"queue.get({task.id!r}).retry_policy.delay_seconds(1, 0)") == "86400.0"
