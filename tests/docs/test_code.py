@@ -10,7 +10,7 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -263,6 +263,26 @@ ELSEWHERE = (
 OTHERS = [path for path in DOCUMENTS if path not in ELSEWHERE and blocks(path, "python")]
 
 
+@contextmanager
+def closing_databases() -> Iterator[None]:
+    """Close the SQLite connections that an example opens, as the end of its script would.
+
+    Since Python 3.13 an open one warns when it is collected, which fails whichever test runs then.
+    """
+    plain_connect = sqlite3.connect
+
+    def connect_until_exit(*arguments: Any, **options: Any) -> sqlite3.Connection:
+        connection = plain_connect(*arguments, **options)
+        if type(connection) is sqlite3.Connection:  # buquet has a subclass, and must close its own
+            stack.callback(connection.close)
+        return connection
+
+    with ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sqlite3, "connect", connect_until_exit)
+        patch.setattr(sqlite3.dbapi2, "connect", connect_until_exit)  # which SQLAlchemy calls
+        yield
+
+
 @pytest.mark.parametrize("path", OTHERS, ids=name_of)
 def test_the_code_of_a_document_runs_and_prints_what_it_says(
     path: Path,
@@ -276,10 +296,7 @@ def test_the_code_of_a_document_runs_and_prints_what_it_says(
     monkeypatch.setenv("BUQUET_ENDPOINT_URL", moto.endpoint)
     code = "\n".join(blocks(path, "python"))
 
-    exec(compile(code, name_of(path), "exec", dont_inherit=True), names := {"__name__": "__main__"})
-
-    for value in names.values():
-        if isinstance(value, sqlite3.Connection):
-            value.close()  # as the end of a script would
+    with closing_databases():
+        exec(compile(code, name_of(path), "exec", dont_inherit=True), {"__name__": "__main__"})
 
     assert capsys.readouterr().out.splitlines() == shown(code)
