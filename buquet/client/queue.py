@@ -17,8 +17,8 @@ from buquet.client.change.actions import ACTIONS, action_named, bulk_change
 from buquet.client.change.replay import Replay, replay_with_dependents
 from buquet.client.change.update import CancelReport, ChangeReport
 from buquet.client.copy.passes import CopyReport, copy_queue
+from buquet.client.draining.loop import ImmediateMode
 from buquet.client.intake import Intake, NewTask
-from buquet.client.loop import ImmediateMode
 from buquet.client.prune import ALL_ENDED, Pruner, PruneReport
 from buquet.client.query import waiting
 from buquet.client.query.inspector import Inspector

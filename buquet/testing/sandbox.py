@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from attrs import define, evolve, field
 
-from buquet.client.loop import ImmediateMode, WorkerStarter
+from buquet.client.draining.loop import ImmediateMode, WorkerStarter
 from buquet.client.queue import Queue
 from buquet.errors import ConfigurationError
 from buquet.handlers.hooks import Hook

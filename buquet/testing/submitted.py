@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
-from buquet.client.order import order_of
+from buquet.client.draining.order import order_of
 from buquet.client.queue import Queue
 from buquet.client.registry import TaskFunction
 from buquet.core.model import Task

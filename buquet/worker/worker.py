@@ -18,7 +18,7 @@ from typing import Any, TypeVar, Unpack
 
 from attrs import evolve
 
-from buquet.client.loop import ImmediateMode, Loop, WorkerStarter
+from buquet.client.draining.loop import ImmediateMode, Loop, WorkerStarter
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry, with_included
 from buquet.client.schedule_sync import OwnerAndSchedules, sync_schedules

@@ -20,7 +20,7 @@ HOUR = timedelta(hours=1)
 
 @pytest.fixture
 def tasks(monkeypatch):
-    monkeypatch.setattr("buquet.client.eager.MAX_EAGER_REPEATS", 20)
+    monkeypatch.setattr("buquet.client.draining.eager.MAX_EAGER_REPEATS", 20)
     registry = Registry()
     Worker(connect("memory:", immediate="eager"), registry)
     return registry

@@ -13,8 +13,8 @@ from functools import partial
 
 from attrs import evolve
 
-from buquet.client.loop import Loop
-from buquet.client.order import AFTER_ALL, BEFORE_ALL, TaskSortKey, order_of
+from buquet.client.draining.loop import Loop
+from buquet.client.draining.order import AFTER_ALL, BEFORE_ALL, TaskSortKey, order_of
 from buquet.client.queue import Queue
 from buquet.core import dependencies, index, keys, timing
 from buquet.core.calls import kind_of

@@ -13,8 +13,8 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import Context, copy_context
 from typing import Protocol
 
-from buquet.client.eager import Eager, ImmediateModeQueue
-from buquet.client.order import TaskSortKey
+from buquet.client.draining.eager import Eager, ImmediateModeQueue
+from buquet.client.draining.order import TaskSortKey
 from buquet.core.commit import Commit
 from buquet.core.model import Task, changed
 from buquet.errors import ConfigurationError
