@@ -39,6 +39,7 @@ from buquet.store import Listed, walk
 from buquet.store.check import PREFIX as CHECK_PREFIX
 from buquet.store.patience import without_retries
 from buquet.sweeper.blocked import BlockedBatches
+from buquet.sweeper.repair import repair_index
 
 logger = logging.getLogger("buquet.sweeper")  # users filter their logs by this name
 
@@ -183,7 +184,7 @@ class Sweeper:
         if self._should_stop():  # the counts of the backlog are incomplete
             return
         if full:
-            self._reindex(report)
+            report.add(repair_index(self._ledger))
             self._delete_old_store_test_objects(now, report)
             if report.visited:
                 self._ledger.control.request_rescan()
@@ -480,35 +481,6 @@ class Sweeper:
             )
 
     # --- full sweeps
-
-    def _reindex(self, report: SweepReport) -> None:
-        """Restore the missing entries of batches."""
-        there = {
-            listed.key
-            for prefix in (keys.READY, keys.ENDED)
-            for listed in walk(self._ledger.store, prefix)
-        }
-        for listed in walk(self._ledger.store, keys.BATCHES):
-            try:
-                report.tidied += self._restore_entries(listed, there)
-            except (StoreError, DamagedObject) as error:
-                self._ledger.log_skipped(listed.key, error)
-                report.errors += 1
-
-    def _restore_entries(self, listed: Listed, there: set[str]) -> int:
-        batch_id = keys.batch_id_of(listed.key)
-        loaded = self._ledger.load(batch_id) if batch_id else None
-        if loaded is None:
-            return 0
-        unseen = sorted(index.entries(loaded.batch) - there)
-        # Some may have been written in the meantime.
-        missing = [key for key in unseen if not self._ledger.store.list(key)]
-        for key in missing:
-            if key == index.ready_key(loaded.batch):
-                self._ledger.move_entry_to_now(loaded)
-            else:
-                self._ledger.store.put(key, b"")
-        return len(missing)
 
     def _delete_old_store_test_objects(self, now: datetime, report: SweepReport) -> None:
         """Delete the test objects of workers that died while testing the store at startup."""

@@ -13,6 +13,7 @@ from buquet.core.model import FLAT_KEYS, FOLLOW_UP, TaskStatus, changed
 from buquet.errors import StoreError, StoreUnclear
 from buquet.ledger.compare_and_set import Lost
 from buquet.ledger.worker_records import EXPIRED_LEASE_CACHE_TTL
+from buquet.sweeper.repair import repair_index
 from buquet.worker.scheduler.ready_queue import LATE, OWN
 from tests.simulation.faults.planting import (
     Catalog,
@@ -415,7 +416,7 @@ add(
 def _(visit_due, sweeper, report, ahead, *, full):
     ready = visit_due(sweeper, report, ahead, full=full)
     if not full:
-        sweeper._reindex(report)
+        report.add(repair_index(sweeper._ledger))
     return ready
 
 
