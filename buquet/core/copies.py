@@ -1,16 +1,18 @@
-"""Decides whether a copy between two queues may replace an object of the target."""
+"""The rules by which a copy between two queues decides what to write to the target."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import UTC, datetime
 from enum import Enum, auto
 from typing import Any
 
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from buquet.core.index import MIN_PRUNE_AGE
 from buquet.core.model import Batch, Task
+from buquet.core.records import Control
+from buquet.core.schedule import Schedule
 from buquet.core.times import require_timezone
 
 
@@ -52,37 +54,104 @@ class CopyRecord:
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
 
+def record_to_save(last: CopyRecord, new: CopyRecord, uncopied: Collection[str]) -> CopyRecord:
+    """Return the record that a copy leaves, so that the next looks at the `uncopied` keys again."""
+    if not uncopied:
+        return new
+    copied = {key: version for key, version in new.versions.items() if key not in uncopied}
+    unchanged = {key: version for key, version in last.versions.items() if key in uncopied}
+    return evolve(last, versions=copied | unchanged, attempts=())
+
+
+# --- pauses and schedules
+
+
 def compare_versions(key: str, source: str | None, target: str | None, last: CopyRecord) -> Verdict:
     """Compare two versions of a pause or a schedule with those copied last. None means absent."""
     if source == target:
         return Verdict.SAME
-    if any(each.get(key) == target for each in (last.versions, *last.attempts)):
+    left_by_copies = [versions.get(key) for versions in (last.versions, *last.attempts)]
+    if target in left_by_copies:
         return Verdict.COPY
-    return Verdict.NEWER if source == last.versions.get(key) else Verdict.CONFLICT
+    if source == last.versions.get(key):
+        return Verdict.NEWER
+    return Verdict.CONFLICT
+
+
+def merge_control(source: Control, target: Control, names: Collection[str]) -> Control:
+    """Return the target's control record, with `names` paused or resumed as in the source."""
+    kept = {name: pause for name, pause in target.paused.items() if name not in names}
+    copied = {name: pause for name, pause in source.paused.items() if name in names}
+    return evolve(
+        target,
+        paused=kept | copied,
+        has_schedules=target.has_schedules or source.has_schedules,
+        plan_ahead_seconds=target.plan_ahead_seconds or source.plan_ahead_seconds,
+    )
+
+
+def is_planned_further(source: Schedule, target: Schedule) -> bool:
+    """Return whether the source has stored more runs of the same version of a schedule."""
+    return source.changed_at == target.changed_at and source.planned_until > target.planned_until
+
+
+# --- batches
 
 
 def compare_batches(source: Batch, target: Batch) -> Verdict:
     """Compare two states of a batch by the histories of their tasks."""
-    is_ahead, is_behind = _follows(source, target), _follows(target, source)
-    if is_ahead and is_behind:  # a mark, a receipt or the entry may still differ
-        if source.writes == target.writes:
-            return Verdict.SAME
-        is_ahead = not set(source.writes[-1:]) <= set(target.writes)
-    return Verdict.COPY if is_ahead else Verdict.NEWER if is_behind else Verdict.CONFLICT
+    source_has_all = _has_all_changes(source, of=target)
+    target_has_all = _has_all_changes(target, of=source)
+    if source_has_all and target_has_all:
+        return _compare_writes(source, target)
+    if source_has_all:
+        return Verdict.COPY
+    if target_has_all:
+        return Verdict.NEWER
+    return Verdict.CONFLICT
 
 
-def _follows(new: Batch, old: Batch) -> bool:
-    """Return whether `new` has every change that `old` has."""
-    by_id = {task.id: task for task in new.tasks}
+def _compare_writes(source: Batch, target: Batch) -> Verdict:
+    """Compare two states with the same tasks. A mark, a receipt or the entry may still differ."""
+    if source.writes == target.writes:
+        return Verdict.SAME
+    if source.writes and source.writes[-1] not in target.writes:
+        return Verdict.COPY
+    return Verdict.NEWER
 
-    def has_changes_of(task: Task) -> bool:
-        later, last = by_id.get(task.id), new.tasks[-1]
-        if later is None:  # newer tasks with its unique key may have displaced it
-            return (task.updated_at, task.id) < (last.created_at, last.id)
-        if later.created_at != task.created_at:  # its id may have been reused after a prune
-            return task.status.is_final and later.created_at - task.updated_at > MIN_PRUNE_AGE
-        is_omitted = 1 < task.version <= later.history_omitted + 1
-        return is_omitted or task.history[-1] in later.history
 
-    # A batch without tasks keeps a withdrawn run of a schedule from being stored.
-    return bool(new.tasks) == bool(old.tasks) and all(map(has_changes_of, old.tasks))
+def _has_all_changes(batch: Batch, *, of: Batch) -> bool:
+    """Return whether a batch has been through every change of another state of it."""
+    if not batch.tasks or not of.tasks:
+        # A batch without tasks keeps a withdrawn run of a schedule from being stored.
+        return batch.tasks == of.tasks
+    tasks_by_id = {task.id: task for task in batch.tasks}
+    for task in of.tasks:
+        counterpart = tasks_by_id.get(task.id)
+        if counterpart is None:
+            is_covered = _may_have_displaced(batch, task)
+        elif counterpart.created_at != task.created_at:
+            is_covered = _may_follow_prune(counterpart, task)
+        else:
+            is_covered = _continues_history(counterpart, task)
+        if not is_covered:
+            return False
+    return True
+
+
+def _continues_history(later: Task, earlier: Task) -> bool:
+    """Return whether a task has been through an earlier state, as far as its history tells."""
+    # A long history omits the revisions that follow its first.
+    is_omitted = 1 < earlier.version <= later.history_omitted + 1
+    return is_omitted or earlier.history[-1] in later.history
+
+
+def _may_have_displaced(batch: Batch, task: Task) -> bool:
+    """Return whether a unique key's batch may have dropped a task to make room for newer ones."""
+    newest = batch.tasks[-1]
+    return (task.updated_at, task.id) < (newest.created_at, newest.id)
+
+
+def _may_follow_prune(new: Task, old: Task) -> bool:
+    """Return whether an old task may have been pruned before a new one was submitted."""
+    return old.status.is_final and new.created_at - old.updated_at > MIN_PRUNE_AGE

@@ -43,27 +43,28 @@ def copy(
     requests: Counter[str] = Counter()
     options: dict[str, Any] = {"is_new": True, "on_request": lambda name: requests.update([name])}
     with (
-        evolve(session, url=source).queue(**options) as ours,
-        evolve(session, url=target).queue(**options) as theirs,
+        evolve(session, url=source).queue(**options) as source_queue,
+        evolve(session, url=target).queue(**options) as target_queue,
     ):
-        if not has_queue(ours.store):  # or a typo would pass for a backup
+        if not has_queue(source_queue.store):  # or a typo would pass for a backup
             raise StoreNotFound(
                 f"No queue found at {source}, so nothing was copied. Check the URL."
             )
-        if live_workers(theirs):
+        if live_workers(target_queue):
             show.warn("The target has live workers, so they will run the copied tasks.")
         with show.progress(None) as advance:
-            report = ours.copy_to(theirs, dry_run=dry_run, on_progress=advance)
-        is_in_use = report.behind or live_workers(ours)
-        print_pause_notice(theirs.paused())  # a restore may bring back an old one
+            report = source_queue.copy_to(target_queue, dry_run=dry_run, on_progress=advance)
+        is_in_use = report.behind or live_workers(source_queue)
+        print_pause_notice(target_queue.paused())  # a restore may bring back an old one
     document = asdict(report)
     lines = [f"objects: {report.objects}", f"bytes: {report.bytes}"]
     if dry_run:
-        document["dollars"] = price_of(
-            {**requests, "put": report.objects * target.startswith("s3:")}
-        )
+        requests["put"] = report.objects if target.startswith("s3:") else 0
+        document["dollars"] = price_of(requests)
         lines.append(f"price: about ${document['dollars']:.2f} for requests on AWS")
-    session.print_result(document, *lines, *[f"behind: {report.behind}"] * (not dry_run))
+    else:
+        lines.append(f"behind: {report.behind}")
+    session.print_result(document, *lines)
     for name, explanation in _EXPLANATIONS.items():
         if found := document[name]:
             show.warn(f"{explanation}: {texts.count(len(found), 'object')}, {texts.some(found)}.")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import chain
 
 from attrs import define, evolve, field
 
@@ -19,7 +18,7 @@ from buquet.errors import Contention, DamagedObject, StoreUnclear
 from buquet.ledger.ledger import MAX_TRIES, Ledger
 from buquet.ledger.payloads import payload_keys
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS, ListedEntry, Loaded
-from buquet.store import Change
+from buquet.store import Change, Conflict
 
 
 @define
@@ -28,8 +27,8 @@ class BatchCopier:
 
     _source: Ledger
     _target: Ledger
-    _is_dry: bool
-    """Whether nothing is written. Then the order does not matter, and dependencies are skipped."""
+    _follows_dependencies: bool
+    """Whether a batch's dependencies are copied before it."""
     _complete: set[str] = field(factory=set, init=False)
     """The ids of the batches that have dependencies, and have been copied after them."""
 
@@ -39,65 +38,95 @@ class BatchCopier:
         With `may_be_pruned`, an earlier copy has brought it. If the target lacks it all the same,
         its tasks have ended there, and must not run again.
         """
-        # Not recursive, since a chain of dependencies can be long.
+        # Not recursive, since a chain of dependencies can be long. A batch is on the stack twice:
+        # first to be read, and then, beneath its dependencies, to be written.
         stack: list[tuple[str, Loaded | None]] = [(batch_id, None)]
         expanded: set[str] = set()
         while stack:
-            each, loaded = stack.pop()
+            current_id, loaded = stack.pop()
             try:
                 if loaded:
                     yield from self._replace(loaded)
-                    self._complete |= expanded & {each}
-                elif loaded := self._source.load(each):
-                    would_run = may_be_pruned and each == batch_id and loaded.batch.unfinished
-                    if would_run and self._target.load(each) is None:
-                        yield keys.batch_key(each), Verdict.CONFLICT
-                        return
-                    stack.append((each, loaded))
+                    if current_id in expanded:
+                        self._complete.add(current_id)
+                    continue
+                loaded = self._source.load(current_id)
+                if loaded is None:
+                    yield from self._check_target_only(current_id)
+                elif may_be_pruned and current_id == batch_id and self._would_revive(loaded.batch):
+                    yield keys.batch_key(current_id), Verdict.CONFLICT
+                    return
+                else:
+                    stack.append((current_id, loaded))
                     # Dependencies are read after their dependent, which may have seen them end.
-                    is_new = not (self._is_dry or each in expanded or each in self._complete)
-                    if is_new and (needs := self._dependencies(loaded.batch)):
-                        expanded.add(each)
-                        stack += ((other, None) for other in needs)
-                elif (own := self._target.batch(each)) and own.unfinished:
-                    yield keys.batch_key(each), Verdict.NEWER
+                    for dependency_id in self._dependencies(loaded.batch, expanded):
+                        expanded.add(current_id)
+                        stack.append((dependency_id, None))
             except SINGLE_BATCH_ERRORS as error:
-                self._source.log_skipped(each, error)
-                yield keys.batch_key(each), Verdict.ERROR
+                self._source.log_skipped(current_id, error)
+                yield keys.batch_key(current_id), Verdict.ERROR
 
     def delete_if_stale(self, listed: ListedEntry) -> None:
         """Delete an entry of the target that its batch no longer wants."""
         with suppress(*SINGLE_BATCH_ERRORS):  # `copy` has reported them
             self._target.read_entry(*listed)
 
-    def _dependencies(self, batch: Batch) -> list[str]:
-        needs = map(self._source.dependencies.needs, batch.unfinished)
-        return sorted(set(chain.from_iterable(map(id_runs.by_batch, needs))) - {batch.id})
+    def _check_target_only(self, batch_id: str) -> Iterator[Difference]:
+        """Report a batch that the source lacks, if it is unfinished in the target."""
+        loaded = self._target.load(batch_id)
+        if loaded and loaded.batch.unfinished:
+            yield keys.batch_key(batch_id), Verdict.NEWER
+
+    def _would_revive(self, batch: Batch) -> bool:
+        return bool(batch.unfinished) and self._target.load(batch.id) is None
+
+    def _dependencies(self, batch: Batch, expanded: set[str]) -> list[str]:
+        """Return the ids of the batches to copy before this one, unless that has been seen to."""
+        if not self._follows_dependencies or batch.id in expanded or batch.id in self._complete:
+            return []
+        batch_ids: set[str] = set()
+        for task in batch.unfinished:
+            needs = self._source.dependencies.needs(task)
+            batch_ids.update(id_runs.by_batch(needs))
+        return sorted(batch_ids - {batch.id})
 
     def _replace(self, loaded: Loaded) -> Iterator[Difference]:
+        """Decide on a batch of the source, and write it. After a lost race, decide again."""
         batch = loaded.batch
         for _ in self._target.tries(MAX_TRIES):
             old = self._target.load_object(batch.id)
-            verdict = compare_batches(batch, old.batch) if old else Verdict.COPY
-            if not (old or loaded.etag) and self._target.store.get(index.entry_of(batch).key):
-                verdict = Verdict.SAME  # both sides have only its first entry
-            if verdict is Verdict.NEWER and self._has_changed(loaded):
-                verdict = Verdict.SAME  # another thread may have copied the later state
+            verdict = self._decide(loaded, old)
+            if verdict is not Verdict.COPY:
+                break
             with suppress(StoreUnclear):  # the next comparison tells
-                if verdict is Verdict.COPY:
-                    yield from self._copy_payloads(batch, old)
-                if verdict is not Verdict.COPY or self._write(loaded, old):
-                    yield keys.batch_key(batch.id), verdict
-                    return
-        raise Contention(batch.id, MAX_TRIES)
+                yield from self._copy_payloads(batch, old)
+                if self._write(loaded, old):
+                    break
+        else:
+            raise Contention(batch.id, MAX_TRIES)
+        yield keys.batch_key(batch.id), verdict
 
-    def _has_changed(self, loaded: Loaded) -> bool:
+    def _decide(self, loaded: Loaded, old: Loaded | None) -> Verdict:
+        """Compare a batch of the source with the target's object, if there is one."""
+        if old is None:
+            is_only_first_entry = loaded.etag is None
+            if is_only_first_entry and self._target.store.get(index.entry_of(loaded.batch).key):
+                return Verdict.SAME
+            return Verdict.COPY
+        verdict = compare_batches(loaded.batch, old.batch)
+        if verdict is Verdict.NEWER and self._has_changed_in_source(loaded):
+            return Verdict.SAME  # another thread may have copied the later state
+        return verdict
+
+    def _has_changed_in_source(self, loaded: Loaded) -> bool:
         current = self._source.load(loaded.batch.id)
         return current is None or current.etag != loaded.etag
 
     def _copy_payloads(self, batch: Batch, old: Loaded | None) -> Iterator[Difference]:
-        there = set(chain(*map(payload_keys, old.batch.tasks if old else ())))
-        for key in sorted(set(chain(*map(payload_keys, batch.tasks))) - there):
+        missing = _payload_keys(batch)
+        if old:
+            missing -= _payload_keys(old.batch)
+        for key in sorted(missing):
             if stored := self._source.store.get(key):
                 self._target.store.put(key, stored.body)
             else:  # the batch's other tasks are still worth copying
@@ -106,19 +135,31 @@ class BatchCopier:
 
     def _write(self, loaded: Loaded, old: Loaded | None) -> bool:
         """Write a batch and its entries. Return False if another writer came first."""
-        batch, store = loaded.batch, self._target.store
-        added = index.entries(batch) - index.entries(old.batch if old else None)
-        first = added & {index.entry_of(batch).key} if batch.generation == 0 else frozenset()
+        batch = loaded.batch
+        store = self._target.store
+        new_entries = index.entries(batch) - index.entries(old.batch if old else None)
+        entry_key = index.entry_of(batch).key
+        needs_first_entry = batch.generation == 0 and entry_key in new_entries
+        if needs_first_entry:
+            new_entries -= {entry_key}
         change = Change(
             keys.batch_key(batch.id),
             codec.encode_batch(batch),
             old.etag if old else None,
-            add=tuple(sorted(added - first)),
+            add=tuple(sorted(new_entries)),
             is_durable=False,  # the copy's last write waits for the disk
             begun=store.clock.monotonic(),
             modified=max((task.updated_at for task in batch.tasks), default=None),
         )
-        for key in first:  # it holds the batch, since workers read it before any object
-            if isinstance(store.commit(evolve(change, key=key, if_match=None)), str):
+        if needs_first_entry:  # it holds the batch, since workers read it before any object
+            answer = store.commit(evolve(change, key=entry_key, if_match=None))
+            if not isinstance(answer, Conflict):
                 change = evolve(change, add=())
-        return loaded.etag is None or isinstance(store.commit(change), str)
+        if loaded.etag is None:  # the source has no object either
+            return True
+        answer = store.commit(change)
+        return not isinstance(answer, Conflict)
+
+
+def _payload_keys(batch: Batch) -> set[str]:
+    return {key for task in batch.tasks for key in payload_keys(task)}

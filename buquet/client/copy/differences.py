@@ -32,30 +32,38 @@ class Differences:
         """Yield batch ids, each with whether the target has had the time to run and prune it."""
         seen: set[str] = set()
         # The index first: a batch that loses its first entry meanwhile has an object by then.
-        for each, in_source, in_target in self._list_both(keys.READY):
-            if in_source != in_target and (entry := keys.parse_entry(each.key)):
-                self.leftovers.extend([ListedEntry(entry, each.modified)] if in_target else ())
-                if entry.batch_id not in seen:
-                    seen.add(entry.batch_id)
-                    yield entry.batch_id, self._may_be_pruned(each)
-        for each in self.objects(keys.BATCHES):
-            if (batch_id := keys.batch_id_of(each.key)) and batch_id not in seen:
-                yield batch_id, self._may_be_pruned(each)
+        for listed, in_source, in_target in self._list_both(keys.READY):
+            if in_source and in_target:
+                continue
+            entry = keys.parse_entry(listed.key)
+            if entry is None:
+                continue
+            if in_target:
+                self.leftovers.append(ListedEntry(entry, listed.modified))
+            if entry.batch_id not in seen:
+                seen.add(entry.batch_id)
+                yield entry.batch_id, self._may_be_pruned(listed)
+        for listed in self.objects(keys.BATCHES):
+            batch_id = keys.batch_id_of(listed.key)
+            if batch_id and batch_id not in seen:
+                yield batch_id, self._may_be_pruned(listed)
 
     def objects(self, prefix: str) -> Iterator[Listed]:
         """Yield the source's objects that the target lacks, or that changed since the last copy."""
-        for each, in_source, in_target in self._list_both(prefix):
+        for listed, in_source, in_target in self._list_both(prefix):
             # Not by the time of its copy: it may have changed between the copy's read and write.
-            if in_source and not (in_target and each.modified < self._copied_until):
-                yield each
+            is_copied = in_target and listed.modified < self._copied_until
+            if in_source and not is_copied:
+                yield listed
 
     def _may_be_pruned(self, listed: Listed) -> bool:
         return listed.modified < min(self._copied_until, self._now - MIN_PRUNE_AGE)
 
     def _list_both(self, prefix: str) -> Iterator[tuple[Listed, bool, bool]]:
         """Yield each key of either side, and whether the source and the target have it."""
-        ours = ((each.key, "source", each) for each in walk(self._source, prefix))
-        theirs = ((each.key, "target", each) for each in walk(self._target, prefix))
-        for _, group in groupby(heapq.merge(ours, theirs), itemgetter(0)):
-            _, sides, listed = zip(*group, strict=True)
-            yield listed[0], "source" in sides, "target" in sides
+        source_rows = ((listed.key, "source", listed) for listed in walk(self._source, prefix))
+        target_rows = ((listed.key, "target", listed) for listed in walk(self._target, prefix))
+        for _, rows in groupby(heapq.merge(source_rows, target_rows), itemgetter(0)):
+            by_side = {side: listed for _, side, listed in rows}
+            listed = by_side.get("source") or by_side["target"]
+            yield listed, "source" in by_side, "target" in by_side

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from functools import partial
-from itertools import chain
 from typing import Any, cast
 
 from attrs import define, evolve, field
@@ -18,7 +18,7 @@ from buquet.client.copy.records import RecordCopier
 from buquet.clock import EPOCH
 from buquet.concurrency.fan_out import act_on_each
 from buquet.core import codec, keys
-from buquet.core.copies import CopyRecord, Verdict
+from buquet.core.copies import CopyRecord, Difference, Verdict, record_to_save
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.shared_records import read_record
 from buquet.pickles import public
@@ -57,8 +57,36 @@ def copy_queue(
 ) -> CopyReport:
     """Copy a queue, and then compare both sides. See `Queue.copy_to`."""
     require_separate(source.store, target.store)
-    if not is_dry:
-        check_store(target.store)
+    if is_dry:
+        last = _read_last_copy(source, target)
+        return _rehearse(source, target, last, on_progress)
+
+    check_store(target.store)
+    last = _read_last_copy(source, target)
+    copy = _Pass(source, target, last, follows_dependencies=True)
+    if copy.record.versions != last.versions:
+        # If this copy dies, the next must not take its writes for the target's own.
+        attempts = (*last.attempts, copy.record.versions)
+        _write_last_copy(target, evolve(last, attempts=attempts))
+    report = copy.run(on_progress)
+    uncopied = {*report.conflicts, *report.errors}
+    _write_last_copy(target, record_to_save(last, copy.record, uncopied))
+    target.control.request_rescan()
+    report.behind = _rehearse(source, target, copy.record, lambda _: None).objects
+    return report
+
+
+def _rehearse(
+    source: Ledger, target: Ledger, last: CopyRecord, on_progress: Callable[[int], object]
+) -> CopyReport:
+    """Report what a copy would write."""
+    stand_in = _with_store(target, _DiscardingStore(target.store))
+    # A dependency that is never written would be counted again for each dependent.
+    return _Pass(source, stand_in, last, follows_dependencies=False).run(on_progress)
+
+
+def _read_last_copy(source: Ledger, target: Ledger) -> CopyRecord:
+    """Read the target's record of the last copy. It is blank unless that came from this source."""
     last, _ = read_record(
         target.store,
         keys.LAST_COPY,
@@ -66,91 +94,106 @@ def copy_queue(
         partial(logger.warning, "The copy compares every object: %s"),
     )
     if last is None or last.source != url_of(source.store):
-        last = CopyRecord(source=url_of(source.store))
-    report, record = _copy_once(source, target, last, on_progress, is_dry=is_dry)
-    if not is_dry:
-        # After a problem, the next copy looks at the same objects again.
-        problems = {*report.conflicts, *report.errors}
-        versions = {key: each for key, each in record.versions.items() if key not in problems} | {
-            key: each for key, each in last.versions.items() if key in problems
-        }
-        saved = evolve(last, versions=versions, attempts=()) if problems else record
-        target.store.put(keys.LAST_COPY, codec.encode_record(saved))
-        target.control.request_rescan()
-        report.behind = _copy_once(source, target, record, int, is_dry=True)[0].objects
-    return report
+        return CopyRecord(source=url_of(source.store))
+    return last
 
 
-def _copy_once(
-    source: Ledger,
-    target: Ledger,
-    last: CopyRecord,
-    on_progress: Callable[[int], object],
-    *,
-    is_dry: bool,
-) -> tuple[CopyReport, CopyRecord]:
-    """Copy whatever differs. Return the report, and the record for the next copy."""
-    report, now = CopyReport(), source.now()
-    counted = cast(Store, _CountingStore(target.store, report, is_dry))
-    store, target = target.store, Ledger(counted, by=target.by, chance=target.rng)
-    records = RecordCopier(source, target, last)
-    if not is_dry and records.versions != last.versions:
-        attempts = (*last.attempts, records.versions)
-        store.put(keys.LAST_COPY, codec.encode_record(evolve(last, attempts=attempts)))
-    rescans = records.control.rescans
-    copied_until = last.complete_until if last.rescans == rescans else EPOCH
-    differences = Differences(source.store, target.store, now, copied_until)
-    is_local = source.store.shares_commits and target.store.shares_commits
-    in_parallel = partial(act_on_each, name="copy", threads=1 if is_local else REMOTE_THREADS)
-    batches = BatchCopier(source, target, is_dry)
-    found: dict[Verdict, set[str]] = {
-        Verdict.NEWER: set(),
-        Verdict.CONFLICT: set(),
-        Verdict.ERROR: set(),
-    }
-    for key, verdict in chain(
-        records.copy_control(),  # first, so that no paused task starts in the target
-        in_parallel(records.copy_limit, differences.objects(keys.LIMITS)),
-        chain.from_iterable(
-            in_parallel(lambda each: [*batches.copy(*each)], differences.batches())
-        ),
-        records.copy_schedules(),  # last, since a schedule says up to when its runs are stored
-    ):
-        found.get(verdict, set()).add(key)
-        on_progress(1)
-    list(in_parallel(batches.delete_if_stale, differences.leftovers))
-    report.newer, report.conflicts, report.errors = map(sorted, found.values())
-    return report, CopyRecord(
-        source=last.source,
-        rescans=rescans,
-        complete_until=now - WRITE_TIME_TOLERANCE,
-        versions=records.versions,
-    )
+def _write_last_copy(target: Ledger, record: CopyRecord) -> None:
+    target.store.put(keys.LAST_COPY, codec.encode_record(record))
+
+
+def _with_store(ledger: Ledger, store: StoreProxy) -> Ledger:
+    return Ledger(cast(Store, store), by=ledger.by, chance=ledger.rng)
+
+
+class _Pass:
+    """One walk over both queues, which copies whatever differs."""
+
+    def __init__(
+        self, source: Ledger, target: Ledger, last: CopyRecord, *, follows_dependencies: bool
+    ) -> None:
+        now = source.now()
+        self._written = _CountingStore(target.store)
+        target = _with_store(target, self._written)
+        self._records = RecordCopier(source, target, last)
+        self._batches = BatchCopier(source, target, follows_dependencies)
+        self.record = CopyRecord(
+            source=last.source,
+            rescans=self._records.control.rescans,
+            complete_until=now - WRITE_TIME_TOLERANCE,
+            versions=self._records.versions,
+        )
+        """What the target has once this pass has copied everything."""
+        copied_until = last.complete_until if last.rescans == self.record.rescans else EPOCH
+        self._differences = Differences(source.store, target.store, now, copied_until)
+        is_local = source.store.shares_commits and target.store.shares_commits
+        self._threads = 1 if is_local else REMOTE_THREADS
+
+    def run(self, on_progress: Callable[[int], object]) -> CopyReport:
+        keys_by_verdict: dict[Verdict, set[str]] = defaultdict(set)
+        for key, verdict in self._copy_in_order():
+            if verdict not in (Verdict.SAME, Verdict.COPY):  # those may be millions
+                keys_by_verdict[verdict].add(key)
+            on_progress(1)
+        return CopyReport(
+            objects=self._written.objects,
+            bytes=self._written.size,
+            newer=sorted(keys_by_verdict[Verdict.NEWER]),
+            conflicts=sorted(keys_by_verdict[Verdict.CONFLICT]),
+            errors=sorted(keys_by_verdict[Verdict.ERROR]),
+        )
+
+    def _copy_in_order(self) -> Iterator[Difference]:
+        in_parallel = partial(act_on_each, name="copy", threads=self._threads)
+        # Pauses come first, so that no paused task starts in the target.
+        yield from self._records.copy_control()
+        yield from in_parallel(self._records.copy_limit, self._differences.objects(keys.LIMITS))
+        for differences in in_parallel(self._copy_batch, self._differences.batches()):
+            yield from differences
+        # Schedules follow the batches, since each says up to when its runs are stored.
+        yield from self._records.copy_schedules()
+        list(in_parallel(self._batches.delete_if_stale, self._differences.leftovers))
+
+    def _copy_batch(self, candidate: tuple[str, bool]) -> list[Difference]:
+        batch_id, may_be_pruned = candidate
+        return list(self._batches.copy(batch_id, may_be_pruned))
+
+
+class _DiscardingStore(StoreProxy):
+    """Reads a store, and only pretends to write to it."""
+
+    def put(self, *_: Any, **__: Any) -> str:
+        return "discarded"
+
+    def commit(self, _: Change) -> str:
+        return "discarded"
+
+    def delete(self, _: Iterable[str]) -> None:
+        pass
 
 
 @define
 class _CountingStore(StoreProxy):
-    """Counts the writes to a store in a report. If it is dry, it does not make them."""
+    """Counts the objects that are written to a store, and their size in bytes."""
 
     _store: Store
-    _report: CopyReport
-    _is_dry: bool
+    objects: int = 0
+    size: int = 0
     _lock: threading.Lock = field(factory=threading.Lock)
 
     def put(self, key: str, body: bytes, **conditions: Any) -> str | Conflict:
-        return self._count(self._is_dry or self._store.put(key, body, **conditions), 1, body)
+        answer = self._store.put(key, body, **conditions)
+        if not isinstance(answer, Conflict):
+            self._count(1, body)
+        return answer
 
     def commit(self, change: Change) -> str | Conflict:
-        answer = self._is_dry or self._store.commit(change)
-        return self._count(answer, 1 + len(change.add), change.body)
+        answer = self._store.commit(change)
+        if not isinstance(answer, Conflict):
+            self._count(1 + len(change.add), change.body)
+        return answer
 
-    def delete(self, keys: Iterable[str]) -> None:
-        self._store.delete([] if self._is_dry else keys)
-
-    def _count(self, answer: str | Conflict | bool, objects: int, body: bytes) -> str | Conflict:
-        if isinstance(answer, Conflict):
-            return answer
+    def _count(self, objects: int, body: bytes) -> None:
         with self._lock:
-            self._report.objects += objects
-            self._report.bytes += len(body)
-        return str(answer)
+            self.objects += objects
+            self.size += len(body)

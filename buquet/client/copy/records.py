@@ -7,7 +7,14 @@ from collections.abc import Iterator, Mapping
 from attrs import evolve
 
 from buquet.core import keys
-from buquet.core.copies import CopyRecord, Difference, Verdict, compare_versions
+from buquet.core.copies import (
+    CopyRecord,
+    Difference,
+    Verdict,
+    compare_versions,
+    is_planned_further,
+    merge_control,
+)
 from buquet.core.records import Control
 from buquet.core.times import rfc3339
 from buquet.ledger.ledger import Ledger
@@ -28,69 +35,79 @@ class RecordCopier:
     """
 
     def __init__(self, source: Ledger, target: Ledger, last: CopyRecord) -> None:
-        self._source, self._target, self._last = source, target, last
-        self._records = ScheduleRecords(source.store, source.tries)
+        self._source = source
+        self._target = target
+        self._last = last
+        self._source_records = ScheduleRecords(source.store, source.tries)
+        self._target_records = ScheduleRecords(target.store, target.tries)
         self.control = source.control.read()
-        self._schedules = _read_all(self._records)
+        self._schedules = _read_all(self._source_records)
         self.versions = _pause_versions(self.control) | _schedule_versions(self._schedules)
-
-    def _verdicts(self, theirs: Mapping[str, str], prefix: str) -> dict[str, Verdict]:
-        return {
-            key: compare_versions(key, self.versions.get(key), theirs.get(key), self._last)
-            for key in sorted({*self.versions, *theirs})
-            if key.startswith(prefix)
-        }
 
     def copy_control(self) -> Iterator[Difference]:
         """Pause and resume the target as the source, and let it look for schedules."""
-        ours = self.control
-        verdicts = self._verdicts(_pause_versions(self._target.control.read()), _PAUSE_PREFIX)
-
-        taken = {
-            key.removeprefix(_PAUSE_PREFIX) for key in verdicts if verdicts[key] is Verdict.COPY
+        target_versions = _pause_versions(self._target.control.read())
+        verdicts = self._compare(target_versions, _PAUSE_PREFIX)
+        names = {
+            key.removeprefix(_PAUSE_PREFIX)
+            for key, verdict in verdicts.items()
+            if verdict is Verdict.COPY
         }
-        self._target.control.change(
-            lambda old: evolve(
-                old,
-                paused={name: each for name, each in old.paused.items() if name not in taken}
-                | {name: each for name, each in ours.paused.items() if name in taken},
-                has_schedules=old.has_schedules or ours.has_schedules,
-                plan_ahead_seconds=old.plan_ahead_seconds or ours.plan_ahead_seconds,
-            )
-        )
+        self._target.control.change(lambda old: merge_control(self.control, old, names))
         yield from verdicts.items()
 
     def copy_limit(self, listed: Listed) -> Difference:
         """Copy the last start under a shared rate. Slots stay with the source's workers."""
         name = listed.key.removeprefix(keys.LIMITS).removesuffix(".json")
-        ours, theirs = self._source.limits.read(name).record, self._target.limits.read(name)
-        if ours.last_start > theirs.record.last_start:
-            self._target.limits.write(name, theirs, evolve(ours, holders=theirs.record.holders))
+        new = self._source.limits.read(name).record
+        old = self._target.limits.read(name)
+        if new.last_start > old.record.last_start:
+            self._target.limits.write(name, old, evolve(new, holders=old.record.holders))
         return listed.key, Verdict.COPY
 
     def copy_schedules(self) -> Iterator[Difference]:
         """Add, update and delete schedules, unless the target has changed them."""
-        records = ScheduleRecords(self._target.store, self._target.tries)
-        stored = _read_all(records)
-        damaged = {key for each in (self._schedules, stored) for key in each if not each[key]}
-        verdicts = self._verdicts(_schedule_versions(stored), keys.SCHEDULES)
-        for key, verdict in (verdicts | dict.fromkeys(damaged, Verdict.ERROR)).items():
-            ours, theirs = self._schedules.get(key), stored.get(key)
-            planned = [each.schedule.planned_until for each in (ours, theirs) if each]
-            if ours and (
-                verdict is Verdict.COPY or (verdict is Verdict.SAME and planned[0] > planned[1])
-            ):
-                records.write(ours.schedule, theirs.etag if theirs else None)
+        target_schedules = _read_all(self._target_records)
+        for key, verdict in self._compare_schedules(target_schedules).items():
+            new = self._schedules.get(key)
+            old = target_schedules.get(key)
+            if verdict is Verdict.COPY and new:
+                self._target_records.write(new.schedule, old.etag if old else None)
             elif verdict is Verdict.COPY:
                 self._target.store.delete([key])
             yield key, verdict
-        owners = self._records.read_owners()[0]
-        if owners.owners and records.read_owners()[1] is None:
-            records.write_owners(owners, None)
+        self._copy_owners()
+
+    def _copy_owners(self) -> None:
+        """Copy the record of who declares the schedules, unless the target has one."""
+        record, _ = self._source_records.read_owners()
+        if not record.owners:
+            return
+        _, target_etag = self._target_records.read_owners()
+        if target_etag is None:
+            self._target_records.write_owners(record, None)
+
+    def _compare(self, target_versions: Mapping[str, str], prefix: str) -> dict[str, Verdict]:
+        return {
+            key: compare_versions(key, self.versions.get(key), target_versions.get(key), self._last)
+            for key in sorted({*self.versions, *target_versions})
+            if key.startswith(prefix)
+        }
+
+    def _compare_schedules(self, target_schedules: _Schedules) -> dict[str, Verdict]:
+        verdicts = self._compare(_schedule_versions(target_schedules), keys.SCHEDULES)
+        for key, new in self._schedules.items():
+            old = target_schedules.get(key)
+            if new and old and is_planned_further(new.schedule, old.schedule):
+                verdicts[key] = Verdict.COPY
+        for key, saved in (*self._schedules.items(), *target_schedules.items()):
+            if saved is None:
+                verdicts[key] = Verdict.ERROR
+        return verdicts
 
 
 def _read_all(records: ScheduleRecords) -> _Schedules:
-    return {each.key: records.current(each) for each in records.listed()}
+    return {listed.key: records.current(listed) for listed in records.listed()}
 
 
 def _pause_versions(control: Control) -> dict[str, str]:
@@ -98,4 +115,4 @@ def _pause_versions(control: Control) -> dict[str, str]:
 
 
 def _schedule_versions(schedules: _Schedules) -> dict[str, str]:
-    return {key: rfc3339(each.schedule.changed_at) for key, each in schedules.items() if each}
+    return {key: rfc3339(saved.schedule.changed_at) for key, saved in schedules.items() if saved}
