@@ -158,7 +158,7 @@ class Store(Protocol):
     def revision(self) -> object:
         """Return a value that changes whenever anybody writes; None if that needs a request.
 
-        It takes the place of the doorbell: an idle worker asks forty times a second, and polls
+        It takes the place of the doorbell: a worker asks forty times a second, and looks for tasks
         when it has changed. It never raises.
         """
         return None

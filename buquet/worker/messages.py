@@ -147,6 +147,8 @@ class Reservation(NamedTuple):
     lease_lapse_count: int = 0
     is_limited: bool = False
     """Whether the tasks have a shared limit, or a limit per process."""
+    is_old: bool = True
+    """Whether the tasks count toward the threads that old tasks keep beside urgent ones."""
 
 
 class ScanKind(Enum):
@@ -161,6 +163,12 @@ class ScanKind(Enum):
     """Lists the entries of a long lane that were left out of the table to save memory."""
     POLL = auto()
     """Lists the recent entries, to find new tasks."""
+    PEEK = auto()
+    """Lists only the entries of the last seconds, to find urgent tasks between two polls."""
+
+
+BACKGROUND_SCANS = (ScanKind.LOOK_BACK, ScanKind.REVIEW, ScanKind.REFILL)
+"""The scans that have threads of their own, so that they delay no new task."""
 
 
 class PageRequest(NamedTuple):
@@ -168,6 +176,8 @@ class PageRequest(NamedTuple):
 
     after: str
     limit: int
+    due_between: tuple[float, float] | None = None
+    """If this is given, the page may leave out the entries that are due at other times."""
 
 
 class PageResult(NamedTuple):

@@ -14,13 +14,15 @@ from buquet.core.records import WorkerRecord
 from buquet.errors import BuquetError
 from buquet.events import metrics
 from buquet.ledger.doorbell import DoorbellReading
+from buquet.ledger.due_entries import select_due_entries
 from buquet.ledger.ledger import Ledger
+from buquet.store.base import SqlStore
 from buquet.system import MAX_MAIN_THREAD_WAIT_SECONDS
 from buquet.worker.claim.claims import Claims
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.health import HealthFile
 from buquet.worker.just_submitted import JustSubmitted
-from buquet.worker.messages import PageRequest, PollPlan, ScanKind
+from buquet.worker.messages import BACKGROUND_SCANS, PageRequest, PollPlan, ScanKind
 
 logger = logging.getLogger(__name__)
 
@@ -82,8 +84,7 @@ class Poller:
             self._read_doorbell()
         pause = min(seconds_until_flush, self._dispatcher.backoff.left() or math.inf)
         wake_at = self._ledger.now().timestamp() + pause
-        with self._dispatcher.scheduling() as scheduler:
-            plan = scheduler.plan()
+        plan = self._peek_and_plan()
         self._read_doorbell_at = (
             0 if plan.revision_check_interval < math.inf else plan.read_doorbell_at
         )
@@ -94,13 +95,27 @@ class Poller:
                 if self._doorbell_reading and self._doorbell_reading.ring is None:
                     self._read_doorbell()  # this poll covers all writes up to that revision
                 self._run_scan(kind, self._begin_scan(kind))
-            else:
+            elif kind in BACKGROUND_SCANS:
                 spawn(partial(self._run_scan, kind, self._begin_scan(kind)))
         if plan.ring_since not in (0, self._rung_since):
             self._ring_for_peers(plan.ring_since)
         if plan.read_roster:
             self._read_roster()
         return plan._replace(wake_at=min(plan.wake_at, wake_at))
+
+    def _peek_and_plan(self) -> PollPlan:
+        """Return the scheduler's plan. A due peek comes first, which saves a round of the loop."""
+        with self._dispatcher.scheduling() as scheduler:
+            plan = scheduler.plan()
+        if ScanKind.PEEK not in plan.scans:
+            return plan
+        try:
+            self._list_pages(ScanKind.PEEK, self._begin_scan(ScanKind.PEEK))
+        except BuquetError as error:
+            logger.debug("Could not list the newest tasks: %s", error)
+            metrics.count_store_error("poll")
+        with self._dispatcher.scheduling() as scheduler:
+            return scheduler.plan()
 
     def _read_doorbell(self) -> None:
         doorbell, begun = self._ledger.doorbell, self._ledger.now().timestamp()
@@ -164,8 +179,7 @@ class Poller:
 
     def _run_scan(self, kind: ScanKind, request: PageRequest | None) -> None:
         try:
-            while request and not (self._dispatcher.is_closed or self._should_stop()):
-                request = self._list_page(kind, request)
+            self._list_pages(kind, request)
         except BuquetError as error:
             logger.warning("A poll failed; trying again: %s", error)
             metrics.count_store_error("poll")
@@ -178,10 +192,18 @@ class Poller:
             scheduler.scan_ended(kind, has_failed=kind in self.problems)
         self._dispatcher.timer.wake()
 
+    def _list_pages(self, kind: ScanKind, request: PageRequest | None) -> None:
+        while request and not (self._dispatcher.is_closed or self._should_stop()):
+            request = self._list_page(kind, request)
+
     def _list_page(self, kind: ScanKind, request: PageRequest) -> PageRequest | None:
         """List one page of a scan, and return the request for the next page."""
         dispatcher = self._dispatcher
-        page = self._ledger.store.list(keys.READY, after=request.after, limit=request.limit)
+        store = self._ledger.store
+        if request.due_between and isinstance(store, SqlStore):
+            page = select_due_entries(store, *request.due_between, after=request.after)
+        else:
+            page = store.list(keys.READY, after=request.after, limit=request.limit)
         self._just_submitted.note_page(page)
         is_look_back = kind is ScanKind.LOOK_BACK
         look_back_in = dispatcher.dependency_checks.note_page(page, is_look_back=is_look_back)

@@ -279,13 +279,15 @@ class Run:
         return True
 
     def _finish(self, outcome: Outcome) -> None:
+        if not must_run_alone(outcome.claim.task):
+            self.dispatcher.end_attempt(outcome.claim)  # first: the write claims for this thread
+            self.claims.finish(outcome)
+            return
         try:
             self.claims.finish(outcome)
-        finally:
-            if must_run_alone(outcome.claim.task):
-                with self.dispatcher.scheduling() as scheduler:
-                    scheduler.attempt_ended(outcome.claim.task)
-                self.timer.wake()
+        finally:  # other tasks may start only now
+            self.dispatcher.end_attempt(outcome.claim)
+            self.timer.wake()
 
     # --- begin and end
 

@@ -134,9 +134,9 @@ class Fleet:
         self.run(0.0005)
         return task.id
 
-    def submit_batch(self, durations, **options):
+    def submit_batch(self, durations, task_type="work", **options):
         self.submitted += len(durations)
-        items = [build.item(n, "work", each, options) for n, each in enumerate(durations)]
+        items = [build.item(n, task_type, each, options) for n, each in enumerate(durations)]
         tasks = insert.store(self.queue.ledger, items)
         self.run(0.0005)
         return [task.id for task in tasks]

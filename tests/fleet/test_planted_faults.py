@@ -19,6 +19,7 @@ from tests.fleet import (
     test_order,
     test_shared_limits,
     test_slow_writes,
+    test_urgent,
     test_waiting,
 )
 from tests.simulation.faults.planting import Fault, altered, returns, skip, with_altered
@@ -28,6 +29,8 @@ ROSTER = "worker.scheduler.roster"
 QUEUE = "worker.scheduler.ready_queue"
 TABLE = "worker.scheduler.table.Table"
 SCANS = "worker.scheduler.scans.Scans"
+FAIRNESS = "worker.scheduler.fairness"
+RULES = "worker.scheduler.rules.Rules"
 RINGS = "worker.scheduler.rings"
 SCHEDULER = "worker.scheduler.scheduler"
 
@@ -124,9 +127,71 @@ FAULTS = [
     ),
     noticed(
         "tasks at risk take every start",
-        f"{QUEUE}.MAX_URGENT_QUEUE_JUMPS",
+        f"{FAIRNESS}.URGENT_PER_OLD",
         300,
         test_order.test_tasks_at_risk_run_by_deadline_and_leave_every_fourth_start,
+    ),
+    noticed(
+        "only starts are shared",
+        f"{FAIRNESS}.Fairness.shares_threads",
+        returns(False),
+        test_urgent.test_deadlines_beside_a_backlog,
+        takes=60,
+    ),
+    noticed(
+        "threads are shared under one limit",
+        f"{FAIRNESS}.Fairness.shares_threads",
+        returns(True),
+        test_urgent.test_under_a_limit_they_keep_every_fourth_start_beside_long_tasks,
+    ),
+    noticed(
+        "old tasks are owed no time",
+        f"{FAIRNESS}.Fairness.count_time",
+        returns(None),
+        test_urgent.test_old_tasks_keep_a_quarter_of_the_threads,
+    ),
+    noticed(
+        "brief old tasks never catch up",
+        f"{FAIRNESS}.Fairness.room_for_old",
+        with_altered("_owes_time", False),
+        test_urgent.test_old_tasks_keep_a_quarter_of_the_threads,
+        batch=50,
+    ),
+    noticed(
+        "a backlog that runs by deadline counts as urgent",
+        f"{QUEUE}._is_same_backlog",
+        returns(False),
+        test_urgent.test_a_backlog_that_runs_by_deadline_is_owed_no_further_thread,
+    ),
+    noticed(
+        "an old batch takes every free thread",
+        f"{SCHEDULER}.Scheduler._leave_threads_to_urgent",
+        lambda _original, scheduler, chosen, *_: chosen,
+        test_urgent.test_the_turn_of_an_old_batch_takes_only_its_quarter,
+    ),
+    noticed(
+        "a new deadline is assessed only by a poll",
+        f"{QUEUE}.ReadyQueue.assess_arrival",
+        returns(None),
+        test_urgent.test_a_new_deadline_is_at_risk_at_once_though_no_task_has_ended_yet,
+    ),
+    noticed(
+        "running tasks tell nothing of durations",
+        f"{RULES}.measure_running_tasks",
+        returns(None),
+        test_urgent.test_a_new_deadline_is_at_risk_at_once_though_no_task_has_ended_yet,
+    ),
+    noticed(
+        "a new deadline passes earlier ones",
+        f"{QUEUE}.ReadyQueue._note_if_safe",
+        returns(None),
+        test_urgent.test_a_new_deadline_passes_no_earlier_one,
+    ),
+    noticed(
+        "a busy worker does not peek under a cover",
+        f"{RINGS}.Rings.covered_until",
+        returns(0.0),
+        test_urgent.test_a_higher_priority_starts_within_a_second_at_little_cost,
     ),
     noticed(
         "tasks beyond a cut put no deadline at risk",

@@ -11,8 +11,11 @@ from tests.simulation.plan import Plan
 
 CONSTANTS = {
     "table": ["worker.scheduler.table.MAX_CANDIDATES"],
-    "page": ["worker.scheduler.scans.PAGE"],
-    "short page": ["worker.scheduler.scans.SHORT_PAGE_KEYS"],
+    "page": ["worker.scheduler.scans.PAGE", "worker.scheduler.peeks.PAGE"],
+    "short page": [
+        "worker.scheduler.scans.SHORT_PAGE_KEYS",
+        "worker.scheduler.peeks.SHORT_PAGE_KEYS",
+    ],
     "watch": ["worker.scheduler.pace.REVISION_CHECK_SECONDS"],
     "full keys": ["worker.scheduler.grants.MAX_LIMIT_READS_PER_POLL"],
     "spent keys": ["worker.scheduler.grants.MAX_REMEMBERED_FULL_LIMITS"],

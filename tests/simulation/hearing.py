@@ -1,4 +1,4 @@
-"""How soon an idle worker must hear of a task, given what the plan does to the doorbell.
+"""How soon a worker must hear of a task, given what the plan does to the doorbell.
 
 Whether a writer rings follows from the plan, and not from what it sends: so a ring that is left
 out by mistake earns no more time. Times are seconds since the start of the run.
@@ -90,6 +90,14 @@ class Hearing(Rules):
         if _is_deaf(worker) or not self._is_rung(task) or self._last_ring_covers_now(written_at):
             return worker.poll + RING * self._is_troubled(written_at)
         return self._read_period(worker)
+
+    def while_busy(self, task: Task, worker: Actor) -> float:
+        """Return the same for a worker with a backlog; infinite if only a poll must find it."""
+        if self._plan.store == "sqlite":
+            return 0.2
+        if _is_deaf(worker) or not self._is_rung(task):
+            return math.inf
+        return worker.poll * len(self._plan.workers) / self._plan.reads
 
     def delay(self, task: Task, worker: Actor) -> float:
         """Return by how much that may be later than `poll_max`, since a ring is missing."""

@@ -39,6 +39,12 @@ HELD_BY_PEER = 1.0
 ROSTERS_AGREE_AT = 5.0
 """From when on workers that have begun together know each other."""
 
+AT_RISK = 9.0
+"""A task this near to its deadline is at risk, whatever waits and however the clocks differ."""
+
+BRIEF = 2.0
+"""Old tasks that take no longer may have half of the threads for a while."""
+
 HORIZON = 15.0
 """A run does not wait for what is further ahead."""
 
@@ -82,6 +88,11 @@ class ProgressRules(Rules):
     _ends: dict[str, list[float]] = field(factory=lambda: defaultdict(list))
     _busy_until: dict[str, float] = field(factory=lambda: defaultdict(float))
     _passed: list[tuple[float, Task, _Limit | None, str]] = field(factory=list)
+    _in_order: dict[str, Task] = field(factory=dict)
+    """The running tasks that have passed no older task."""
+    _jumps: set[str] = field(factory=set)
+    """The batches that have passed an older task since one of those ran."""
+    _brief_types: set[str] = field(factory=set)
     _leavers: list[Actor] = field(init=False)
     _backlog: int = 0
     """The most batches that were pending at once."""
@@ -188,12 +199,15 @@ class ProgressRules(Rules):
             self._await_hook(new, old if new.id in self._pending else None)
         self._pending.pop(new.id, None)
         self._claims.pop(new.id, None)
+        self._in_order.pop(new.id, None)
         if new.status is TaskStatus.PENDING:
             self._pending[new.id], self._stored_at[new.id] = new, self._now
         elif new.status is TaskStatus.RUNNING:
             worker = self._plan.actor(new.worker_id)
             limit = self._claims[new.id] = self._limit(new, worker)
             self._note_passed(new, worker, limit)
+            self._note_crowded(new, worker)
+            self._check_starved(new, worker)
             self._server.counts["starts after a pause"] += new.task_type in self._paused_until
             if limit and limit.rate:
                 self._close(limit, self._now + limit.spacing)
@@ -308,18 +322,74 @@ class ProgressRules(Rules):
                 )
 
     def _note_passed(self, claimed: Task, worker: Actor, limit: _Limit | None) -> None:
-        """A higher priority takes the next thread or slot after at most `poll_max`."""
+        """A higher priority takes the next thread or slot, once the worker can have heard of it."""
         # Among several workers, the tasks of one key may start in any order.
         granted = None if limit and limit.has_peers else limit
         for task in self._pending.values():
             if task.priority > claimed.priority:
                 waited = self._now - self._may_start_at(task, worker, granted)
                 is_alive = _seconds(task.expires_at) > self._now + self._slack()
-                if is_alive and waited > worker.poll + self._slack():
+                if is_alive and waited > self._hears_within(task, worker) + self._slack():
                     own = self._limit(task, worker)
-                    text = f"{worker.name} took {_name(claimed)} before {_name(task)}"
-                    text += f", which had waited {waited:.1f} s"
+                    text = f"priority: at {self._now:.1f} s, {worker.name} took {_name(claimed)}"
+                    text += f" before {_name(task)}, which had waited {waited:.1f} s"
                     self._passed.append((self._now, task, None if own == granted else own, text))
+
+    def _hears_within(self, task: Task, worker: Actor) -> float:
+        """Return how soon a busy worker finds a task: a plain submit at once, others by a poll."""
+        is_new = task.version == 1 and task.available_at <= task.updated_at
+        is_free = not self._limit(task, worker) and task.task_type not in self._paused_until
+        is_calm = self._stored_at[task.id] > self._calm_since(worker) + worker.poll
+        if is_new and is_free and is_calm and self._backlog < self._plan.page:
+            return min(self.hearing.while_busy(task, worker), worker.poll)
+        return worker.poll
+
+    def _rivals(self, claimed: Task, worker: Actor) -> Iterator[Task]:
+        """Yield the known tasks of the same priority that lack nothing but a thread."""
+        for task in self._pending.values():
+            if task.priority != claimed.priority or self._limit(task, worker):
+                continue
+            waited = self._now - self._may_start_at(task, worker)
+            if waited > self._hears_within(task, worker) + self._slack() + self._refills():
+                yield task
+
+    def _note_crowded(self, claimed: Task, worker: Actor) -> None:
+        """Long tasks without a deadline take no more than a quarter from tasks at risk."""
+        if any(seconds <= BRIEF for _, seconds in claimed.input["script"]):
+            self._brief_types.add(claimed.task_type)
+        if claimed.expires_at or claimed.task_type in self._brief_types or worker.threads == 1:
+            return
+        beside = [
+            task
+            for task in self._in_order.values()
+            if (task.worker_id, task.priority) == (worker.name, claimed.priority)
+            and task.expires_at is None
+            and _seconds(task.started_at) + task.input["script"][0][1] > self._now + self._slack()
+        ]
+        if len(beside) < worker.threads / 4:
+            return
+        for task in self._rivals(claimed, worker):
+            is_at_risk = _seconds(task.expires_at) < self._stored_at[task.id] + AT_RISK
+            if is_at_risk and _seconds(task.expires_at) > self._now + self._slack():
+                text = f"crowded: {worker.name} took {_name(claimed)} before {_name(task)}"
+                self._passed.append((self._now, task, None, text))
+
+    def _check_starved(self, claimed: Task, worker: Actor) -> None:
+        """While a lone worker runs no old task, only three batches in a row pass the oldest."""
+        has_jumped = claimed.expires_at and any(
+            task.expires_at is None and task.available_at < claimed.available_at
+            for task in self._rivals(claimed, worker)
+        )
+        if has_jumped:
+            self._server.counts["jumps"] += 1
+            self._jumps.add(claimed.batch_id)
+        else:
+            self._in_order[claimed.id] = claimed
+        if self._in_order or len(self._plan.workers) > 1:
+            self._jumps.clear()
+        # The claims of other threads may overtake that of the oldest.
+        if len(self._jumps) > 3 + 2 * (worker.threads - 1):
+            raise Violation(f"starved: {len(self._jumps)} batches have passed an older task")
 
     def _check_passed(self) -> None:
         """Report a passed task, unless a claim for it or for its limit was already under way."""
@@ -330,7 +400,7 @@ class ProgressRules(Rules):
                 each.started_at and _seconds(each.started_at) > at - 0.5 for each in batch
             )
             if not (is_served or (limit and self._closed_until[limit] >= at)):
-                raise Violation(f"priority: at {at:.1f} s, {text}")
+                raise Violation(text)
 
     def _expires_by(self, task: Task) -> float:
         """Return by when a pending task must have expired, whatever holds it back.

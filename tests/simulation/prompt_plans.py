@@ -1,4 +1,4 @@
-"""Plans of a quiet queue whose workers poll and sweep rarely, so that a missed signal shows."""
+"""Plans whose workers poll and sweep rarely, so that a missed signal shows."""
 
 from __future__ import annotations
 
@@ -36,6 +36,8 @@ def make(seed: int) -> Plan:
         return _newcomers(plan, chance)
     if seed % (4 * len(SCENES)) in (6, 11):
         return _switches(plan, chance)
+    if seed % (4 * len(SCENES)) in (4, 9, 19):
+        return _busy_day(plan, chance)
     return SCENES[seed % len(SCENES)](plan, chance)
 
 
@@ -136,6 +138,26 @@ def _switches(plan: Plan, chance: Random) -> Plan:
     fates = [Fate("canceller", n, kind, 15.0, "put control.json") for n in range(1, 6) if kind]
     plan = evolve(plan, fates=tuple(fates), constants={"cancel notes": chance.choice([1, 20])})
     return _with(_with(plan, canceller), _client(chance, "producer", tasks))
+
+
+def _busy_day(plan: Plan, chance: Random) -> Plan:
+    """Higher priorities or near deadlines arrive beside a backlog of single or batched tasks."""
+    workers = plan.workers[: chance.choice([1, 1, 2])]
+    threads = chance.choice([1, 2, 4]) if len(workers) == 1 else 2
+    plan = evolve(plan, actors=tuple(evolve(each, threads=threads) for each in workers))
+    threads *= len(workers)
+    if chance.random() < 0.5:
+        takes = 0.6 * threads
+        times = _times(chance, 3, 2) + [chance.uniform(6, 9)] * chance.choice([0, 2])
+        urgent = [_task(3 + at, priority=9) for at in sorted(times)]
+    else:
+        takes = chance.uniform(3, 5)
+        seconds = chance.choice([0.1, 0.3]) * threads
+        urgent = [_task(5 + n / 8, seconds=seconds, ttl=8.0) for n in range(14)]
+    old = _task(0.5, seconds=takes, task_type="mail")
+    count = round(14 * threads / takes)
+    backlog = chance.choice([[old] * count, [evolve(old, scripts=old.scripts * count)]])
+    return _with(plan, _client(chance, "producer", [*backlog, *urgent]))
 
 
 SCENES = (_trickle, _deadlines, _second_writes, _silence, _deadlines)

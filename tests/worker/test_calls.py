@@ -49,11 +49,13 @@ def test_a_run(url, monkeypatch):
     monkeypatch.setattr("buquet.worker.claim.claimed_batch.RESULT_DELAY_SECONDS", 60)
     monkeypatch.delitem(sys.modules, "sentry_sdk", raising=False)  # its scopes would be copied
     with connect(url) as producer, connect(url) as queue:
-        submit_all(producer)
         worker = Worker(queue, check=False, threads=2)
         worker.task("job")(lambda number: None)
+        producer.submit("job", 0)
+        worker.drain()  # a process's first task also makes the codecs
+        submit_all(producer)
         run = worker._new_run()
-        worker._registry.usage.note_duration("job", 0.0001)
+        worker._registry.usage.durations["job"] = 0.0001
         monkeypatch.setattr(worker._registry.usage, "note_duration", lambda *_: None)
 
         def work():
@@ -65,5 +67,5 @@ def test_a_run(url, monkeypatch):
         with run.registration.registered(run.heartbeat.beat, run.claims.observe):
             calls = calls_per_task(work)
 
-        assert len(list(queue.list("completed"))) == TASKS
+        assert len(list(queue.list("completed"))) == 1 + TASKS
         assert calls <= 675

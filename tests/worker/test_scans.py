@@ -8,6 +8,7 @@ import pytest
 
 from buquet import Queue, Worker, connect
 from buquet.core import keys
+from buquet.ledger.due_entries import IN_EACH_SHARD, select_due_entries
 from buquet.store.sqlite import SqliteStore
 from buquet.worker.scheduler import table
 from tests.support.helpers import World, wait_until, work
@@ -41,6 +42,63 @@ def test_seeking_misses_no_entry_of_either_format(store):
         listed_in_all += len(listed)
 
     assert listed_in_all < 5 * len(entries)
+
+
+def test_sql_selects_the_entries_of_a_time_by_seeking(sqlite_store):
+    chance, entries = random.Random(1), []
+    for _ in range(150):
+        batch_id = keys.new_batch_id(chance.getrandbits(128), 0)
+        micros = chance.choice([0, 59_999_999, *chance.sample(range(60_000_000), 4)])
+        entries.append(keys.Entry(chance.randint(5, 7), batch_id, 1, "a", 0, 1, None, "t", micros))
+        sqlite_store.put(entries[-1].key, b"")
+    listed = sqlite_store.list(keys.READY)
+
+    for after in ["", listed[75].key] * 20:
+        since, until = sorted(each.due for each in chance.sample(entries, 2))
+        due = {each.key for each in entries if since <= each.due < until and each.key > after}
+        found = select_due_entries(sqlite_store, since, until, after=after)
+        assert found == [each for each in listed if each.key in due]
+
+    values = dict.fromkeys(["after", "minute", "first", "end"], "")
+    plan = sqlite_store.select(f"EXPLAIN QUERY PLAN {IN_EACH_SHARD}", **values)
+    assert "(key>? AND key<?)" in plan[-1][-1]
+
+
+@pytest.mark.parametrize("limits", [{}, {"concurrency": 1}])
+def test_on_sqlite_a_busy_worker_finds_a_priority_without_listing_the_backlog(tmp_path, limits):
+    world, listings = World(), []
+
+    class Watched(SqliteStore):
+        def list(self, prefix, **options):
+            listings.append(prefix)
+            return super().list(prefix, **options)
+
+    path = tmp_path / "q.db"
+    with (
+        Queue(Watched(path, clock=world.clock)) as queue,
+        connect(path=path, clock=world.clock) as producer,
+    ):
+        for _ in range(300):
+            producer.submit("video")
+        worker = Worker(queue, check=False)
+        worker.task("video", **limits)(lambda input: None)
+        worker.task("code")(lambda input: None)
+        run = worker._new_run()
+        run.heartbeat.beat()
+        world.clock.advance(10)
+        run.poller.step()
+        run.do(run.dispatcher.next(block=False))
+        assert run.dispatcher.next(block=False).kind == "video"
+        run.dispatcher.begin_claiming()  # a thread is free
+        run.poller.step()
+        listings.clear()
+
+        code = producer.submit("code", priority=1)
+        world.clock.advance(0.03)
+        run.poller.step()
+
+        assert run.dispatcher.next(block=False).entry.batch_id == code.batch_id
+        assert keys.READY not in listings
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 2))])

@@ -274,9 +274,10 @@ def _claim_reserved(draft: _Draft, lease: Lease) -> Batch:
 
 def _commit_arguments(draft: _Draft) -> tuple[Loaded, Batch, Facts, Errors]:
     held, outcomes = draft.write.held, draft.write.outcomes
-    has_errors = any(each.error for each in outcomes)
-    stored = _outcomes_by_task(held.still_claimed(outcomes)) if has_errors else {}
-    errors = {task_id: each.error for task_id, each in stored.items() if each.error}
+    errors = {}
+    if outcomes and any(each.error for each in outcomes):
+        stored = _outcomes_by_task(held.still_claimed(outcomes))
+        errors = {task_id: each.error for task_id, each in stored.items() if each.error}
     return held.loaded, draft.batch, draft.facts, errors
 
 
@@ -294,7 +295,8 @@ def _apply_commit_result(
         held.adopt_stored_batch(answer.current)
         draft.has_lost_race = answer.current is not None
     else:
-        held.forget(draft.ending)
+        if draft.ending:
+            held.forget(draft.ending)
         if answer is not None:
             for batch_id, failures in dependencies.batches_to_wake(held.batch, draft.batch).items():
                 context.dispatcher.dependency_checks.add(batch_id, failures)

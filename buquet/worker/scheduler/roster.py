@@ -50,6 +50,10 @@ class FleetPosition:
         # Not by the first digits: those order the batches that are due at the same time.
         return (self.rank - int(batch_id[4:8], 16)) % self.size
 
+    def next_turn(self, moment: float, period: float) -> float:
+        """Return this worker's first turn after `moment`, if each worker has one per `period`."""
+        return _next_periodic_time(moment, period, self.rank / self.size * period)
+
     def next_turn_to_poll(self, polled_at: float, pause: float, poll_max: float) -> float:
         """Return when this worker polls next, given that workers take turns.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Collection, Mapping
 
 from buquet.core.model import Task
@@ -35,6 +36,9 @@ class Rules:
         self.handlers: Mapping[str, Handler] = {}
         """The handlers by kind. A Django function is added when a task first names it."""
         self.paused: frozenset[str] = frozenset()
+        self.claims: Collection[Claim] = ()
+        """The claims that run on a thread, or wait for one."""
+        self._running_seconds: defaultdict[str, float] = defaultdict(float)  # by kind
         self._threads, self._is_remote = threads, is_remote
         self._usage, self._roster, self._grants = usage, roster, grants
         self._local_limits: dict[str, LocalLimit] = {}
@@ -100,11 +104,15 @@ class Rules:
         limits = self._local_limits
         return limits.get(kind) or limits.get(kind.partition(" ")[0]) if limits else None
 
+    def is_brief(self, kind: str) -> bool:
+        """Return whether tasks of a kind are known to free their thread within moments."""
+        return self._usage.durations.get(kind, math.inf) <= MAX_RESULT_WRITE_DELAY_SECONDS
+
     def prefetch_count(self, kind: str, left: int = 1) -> int:
         """Return how many of the tasks `left` in a batch may be claimed before a thread is free."""
         seconds = max(self._usage.durations.get(kind, math.inf), 1e-6)
         is_large = self._is_remote and left > 2 * self._threads
-        at_least = 1 if is_large and seconds <= MAX_RESULT_WRITE_DELAY_SECONDS else 0
+        at_least = 1 if is_large and self.is_brief(kind) else 0
         per_thread = int(min(PREFETCHED_WORK_SECONDS / seconds, MAX_PREFETCH_PER_THREAD))
         return self._threads * max(per_thread, at_least)
 
@@ -126,6 +134,7 @@ class Rules:
         kind, workers = candidate.kind, self._roster.fleet_position(candidate.entry.task_type).size
         # A second for a type that has not run yet, and something for the requests of a batch.
         seconds = self._usage.durations.get(kind, 1.0)
+        seconds = max(seconds, self._running_seconds.get(kind, 0) / self._threads)
         seconds += (0.1 if self._is_remote else 0.01) / max(candidate.entry.count, 1)
         local, handler = self.local_limit(kind), self.handlers.get(kind)
         spacing = local.spacing(seconds) / workers if local else 0.0
@@ -138,6 +147,13 @@ class Rules:
     def set_time(self, now: float, monotonic: float, *, may_claim: bool) -> None:
         """Set the time, and whether the worker's lease and state allow claims."""
         self._now, self._monotonic, self._may_claim = now, monotonic, may_claim
+
+    def measure_running_tasks(self) -> None:
+        """Note how long the running tasks have taken, since durations lag behind long tasks."""
+        self._running_seconds.clear()
+        for claim in self.claims:
+            if claim.started_at is not None:
+                self._running_seconds[claim.kind] += self._monotonic - claim.started_at
 
     def set_handlers(self, handlers: Mapping[str, Handler]) -> None:
         """Set the handlers, by kind, and derive their limits."""

@@ -155,8 +155,13 @@ class Table:
 
     def offer(self, candidate: Candidate, now: float) -> TableRow | None:
         """Add or replace a candidate, and queue it without waiting for `arrange`."""
+        is_new = candidate.entry.key not in self.rows
         row = self.add(candidate, now)
-        if row and candidate.entry.key in self.rows:
+        if row is None:
+            return None
+        if is_new and row.lane is not LATE and not candidate.is_fully_claimed:
+            self._queue.assess_arrival(candidate, self._rules.occupied_seconds, now)
+        if candidate.entry.key in self.rows:
             self._enqueue(row, now)
         return row
 

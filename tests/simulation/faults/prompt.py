@@ -97,6 +97,32 @@ add(
     returns(False),
 )
 
+# --- urgent tasks beside a backlog
+
+PACE = "worker.scheduler.pace.Pace"
+FAIRNESS = "worker.scheduler.fairness.Fairness"
+
+add(
+    "priority",
+    "a busy worker ignores the revision",
+    f"{PACE}._local_peek_times",
+    with_altered("_rings.needs_peek", False),
+)
+add(
+    "priority",
+    "a busy worker ignores rings",
+    f"{PACE}._remote_peek_times",
+    with_altered("_rings.needs_peek", False),
+)
+add(
+    "priority",
+    "a peek skips the first moments after the last",
+    "worker.scheduler.peeks.PEEK_OVERLAP_SECONDS",
+    -0.2,
+)
+add("crowded", "old tasks get every fourth start", f"{FAIRNESS}.shares_threads", returns(False))
+add("starved", "old tasks keep no thread", f"{FAIRNESS}.room_for_old", returns(0))
+
 # --- expiry
 
 add("overdue", "no expiry thread", "worker.expiry.Expiry.run", skip)

@@ -1,0 +1,111 @@
+"""Divides a worker between its old tasks and the urgent ones, whose deadlines are at risk.
+
+Urgent tasks jump the queue, and so come to owe the old tasks starts and time. The oldest batch goes
+first while either is owed, but only until old tasks have a quarter of the threads. Without that
+bound, long old tasks would come to hold every thread.
+"""
+
+from __future__ import annotations
+
+import math
+
+from attrs import define, field
+
+from buquet.worker.messages import Candidate
+from buquet.worker.scheduler.ready_queue import Choice
+from buquet.worker.scheduler.rules import Rules
+
+URGENT_PER_OLD = 3
+"""How many starts, seconds or threads urgent tasks get for each that old tasks get."""
+
+TOLERATED_DEBT_SECONDS = 2.0
+"""How much time old tasks may be owed without effect, so that a few urgent tasks pass at once."""
+
+
+@define(eq=False)
+class Fairness:
+    """What a worker owes its old tasks, and how many threads they have."""
+
+    _threads: int
+    _rules: Rules
+    _jumps: int = 0
+    _owed_seconds: float = 0.0
+    _old_reads: set[str] = field(factory=set)  # the keys of their entries, as in the next
+    _urgent_reads: set[str] = field(factory=set)
+    _old_reserved: int = 0
+
+    def may_jump(self, urgent: Candidate, oldest: Candidate) -> bool:
+        """Return whether an urgent batch goes before the oldest batch of its priority."""
+        owes_start = self._jumps >= URGENT_PER_OLD
+        if not self.shares_threads(urgent, oldest.kind, oldest.limit):
+            return not owes_start
+        if owes_start or self._owes_time:
+            return self.room_for_old(oldest.kind, oldest.entry.priority) <= 0
+        return True
+
+    @property
+    def _owes_time(self) -> bool:
+        return self._owed_seconds > TOLERATED_DEBT_SECONDS
+
+    def shares_threads(self, urgent: Candidate, kind: str, limit: str) -> bool:
+        """Return whether threads can be divided between an urgent batch and old tasks of a kind.
+
+        With one thread, or under the same limit, only starts can.
+        """
+        if self._threads == 1:
+            return False
+        if limit and limit == urgent.limit:
+            return False
+        local_limit = self._rules.local_limit(kind)
+        return local_limit is None or local_limit is not self._rules.local_limit(urgent.kind)
+
+    def room_for_old(self, kind: str, priority: int) -> int:
+        """Return how many more old tasks of a kind fit into their quarter of the threads."""
+        threads = math.ceil(self._threads / (URGENT_PER_OLD + 1))
+        if self._owes_time and self._rules.is_brief(kind):
+            threads *= 2  # they make up for the threads that prefetched urgent tasks have taken
+        unstarted = len(self._old_reads) + self._old_reserved
+        for claim in self._rules.claims:
+            if not claim.is_old or claim.task.priority > priority:
+                continue
+            if claim.started_at is None:
+                unstarted += 1
+            else:
+                threads -= 1
+        tasks_per_thread = 1 + self._rules.prefetch_count(kind) // self._threads
+        return threads * tasks_per_thread - unstarted
+
+    # --- events
+
+    def count_starts(self, tasks: int, choice: Choice) -> None:
+        """Count tasks that are about to start."""
+        if not choice.has_jumped:
+            self._jumps = max(self._jumps - URGENT_PER_OLD * tasks, 0)
+        elif self._jumps < URGENT_PER_OLD:
+            self._jumps += tasks
+
+    def count_time(self, seconds: float, *, is_old: bool) -> None:
+        """Count the time for which an attempt has had a thread."""
+        if is_old:
+            self._owed_seconds = max(self._owed_seconds - seconds, 0)
+        else:
+            self._owed_seconds += seconds / URGENT_PER_OLD
+
+    def begin_read(self, key: str, choice: Choice) -> None:
+        """Record that a batch is being read. An old batch counts as one task meanwhile."""
+        reads = self._old_reads if choice.is_old else self._urgent_reads
+        reads.add(key)
+
+    def begin_claim(self, key: str) -> bool:
+        """Stop counting the read of a batch as a task. Return whether the batch is old."""
+        self._old_reads.discard(key)
+        return key not in self._urgent_reads
+
+    def count_old_reservation(self, tasks: int) -> None:
+        """Count old tasks while their claims are written. A negative count ends that."""
+        self._old_reserved += tasks
+
+    def end_read(self, key: str) -> None:
+        """Forget the read of a batch."""
+        self._old_reads.discard(key)
+        self._urgent_reads.discard(key)

@@ -1,0 +1,106 @@
+"""Lists the newest entries between two polls, so that a busy worker finds urgent tasks soon.
+
+A peek only adds candidates, so its work does not grow with the table. Polls do the rest: they find
+delayed entries and slow writes, remove what is gone, and sort the table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from attrs import define, field
+
+from buquet.core import keys
+from buquet.ledger.reader import ListedEntry
+from buquet.store import PAGE, Listed
+from buquet.worker.messages import Candidate, PageRequest
+from buquet.worker.scheduler.scans import (
+    CLOCK_ERROR_SECONDS,
+    SHORT_PAGE_KEYS,
+    skips_through_long_shards,
+)
+from buquet.worker.scheduler.table import Table
+
+PEEK_OVERLAP_SECONDS = 2.0
+"""A peek lists the entries due since the last poll or peek, and this much earlier, because an entry
+appears in the store a little after its due time."""
+
+MAX_PEEK_SECONDS = 60.0
+"""How far back a peek looks at most, after a long time without a poll."""
+
+
+@define(eq=False)
+class Peeks:
+    """A worker's current or last peek."""
+
+    _table: Table
+    begun_at: float = 0.0
+    next_page: PageRequest | None = None
+    request_count: int = 1
+    _since: float = 0.0
+    _listed: dict[str, Listed] = field(factory=dict)
+    """The entries in the range of this peek, by key."""
+    _last_keys: frozenset[str] = frozenset()
+    """The keys in the range of the last peek that was completed."""
+
+    @property
+    def key_count(self) -> int:
+        """How many entries were in the range of the last peek."""
+        return len(self._last_keys)
+
+    def has_failed_since(self, moment: float) -> bool:
+        """Return whether a peek has begun since `moment`, and was not completed."""
+        return self.next_page is not None and self.begun_at > moment
+
+    def reset_clock(self, now: float) -> None:
+        """Forget a time that is now in the future, after the store's clock was set back."""
+        self.begun_at = now
+
+    def begin(self, now: float, polled_at: float) -> PageRequest | None:
+        """Begin a peek, and return its first page."""
+        self._since = max(self.begun_at, polled_at, now - MAX_PEEK_SECONDS) - PEEK_OVERLAP_SECONDS
+        self.begun_at = now
+        self.request_count = 0
+        self._listed = {}
+        self._advance([])
+        return self.next_page
+
+    def merge(self, page: Sequence[Listed], now: float) -> list[ListedEntry]:
+        """Take a page of keys. After the last page, queue the new entries and return them."""
+        self.request_count += 1
+        for listed in page:
+            due = keys.due_time_of(listed.key)
+            if due is not None and self._since <= due <= self._until:
+                self._listed[listed.key] = listed
+        if self.next_page and len(page) >= self.next_page.limit:
+            self._advance(page)
+        else:
+            self.next_page = None
+        # Pages come by shard, so a thread that took from the first might pass an older entry.
+        return [] if self.next_page else self._queue_new_entries(now)
+
+    @property
+    def _until(self) -> float:
+        return self.begun_at + CLOCK_ERROR_SECONDS
+
+    def _advance(self, page: Sequence[Listed]) -> None:
+        last = page[-1].key if page else ""
+        after = keys.next_list_after_key(last, (self._since, ""), (self._until, "z"))
+        if after is None:
+            self.next_page = None
+            return
+        limit = SHORT_PAGE_KEYS if page and skips_through_long_shards(page, after) else PAGE
+        self.next_page = PageRequest(after, limit, due_between=(self._since, self._until))
+
+    def _queue_new_entries(self, now: float) -> list[ListedEntry]:
+        found = []
+        for key, listed in self._listed.items():
+            if key in self._last_keys or key in self._table.rows:
+                continue
+            if entry := keys.parse_entry(key):
+                found.append(ListedEntry(entry, listed.modified))
+        found.sort(key=lambda each: each.entry.position)
+        for new in found:
+            self._table.offer(Candidate.listed(new.entry, new.modified, self.begun_at), now)
+        self._last_keys = frozenset(self._listed)
+        return found
