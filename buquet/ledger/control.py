@@ -30,7 +30,8 @@ class ControlRecord:
         self._store = store
         self._tries = tries
         self.last = Control()
-        """The result of the latest `read`."""
+        """The result of the latest `read`, by any thread. A worker may not have acted on it yet:
+        what it has acted on is `Heartbeat.control`."""
         self._warn_once = cache(logger.warning)  # a busy worker reads several times a second
 
     def read(self) -> Control:

@@ -76,7 +76,7 @@ class Heartbeat:
     _claims: ClaimHolder
     _on_write_error: Callable[[BuquetError], None] = lambda _: None
     control: Control = field(factory=Control, init=False)
-    """The queue's control record, as it was last read."""
+    """The queue's control record, as this heartbeat last read it and told the scheduler."""
     counters: Counter[str] = field(factory=Counter, init=False)
     """How many tasks the worker has completed, failed and so on. Each beat publishes the counts."""
     _ended_by_minute_and_status: Counter[tuple[int, TaskStatus]] = field(
@@ -238,7 +238,7 @@ class Heartbeat:
                     self.read_control(math.inf)
                     claims.refresh()
                     read_at = begun + interval
-                elif claims.has_work():
+                elif claims.has_work(self.control.paused):
                     self.read_control(begun)
                     claims.refresh(everything=False)
             except BuquetError as error:

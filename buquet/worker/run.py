@@ -247,7 +247,7 @@ class Run:
             self.threads.fail(unsuitable)
 
     def _is_paused(self, kind: str) -> bool:
-        if not self._ledger.control.last.paused:
+        if not self.heartbeat.control.paused:
             return False
         with self.dispatcher.scheduling() as scheduler:
             return scheduler.verdict(kind).reason is WaitReason.PAUSED

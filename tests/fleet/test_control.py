@@ -35,6 +35,10 @@ def count_requests(fleet, key):
     return found
 
 
+def read_pauses_beside_the_worker(fleet):
+    fleet.engine.start(fleet.processes[0], "view", fleet.workers[0].queue.paused)
+
+
 @pytest.mark.parametrize("after", [1.0, 2.3, 3.6, 4.9])
 def test_a_handler_soon_sees_a_cancel_and_no_other_batch_is_read(fleet, within, after):
     fleet.handler = partial(until_cancelled, fleet)
@@ -81,6 +85,63 @@ def test_no_task_starts_soon_after_a_pause_and_all_do_after_a_resume(fleet, with
     fleet.queue.resume()
     fleet.run(within)
     assert len(fleet.waits) > started
+
+
+def test_a_resume_is_as_prompt_if_the_process_of_the_worker_reads_it_first(fleet, within):
+    fleet.queue.pause("work")
+    fleet.submit(0)
+    fleet.start()
+    fleet.run(2.6)
+
+    fleet.queue.resume()
+    read_pauses_beside_the_worker(fleet)
+    fleet.run(within)
+
+    assert fleet.ended == 1
+
+
+def test_a_cancel_is_as_prompt_if_the_process_of_the_worker_reads_its_note_first(fleet, within):
+    fleet.handler = partial(until_cancelled, fleet)
+    task_id = fleet.submit(0)
+    fleet.start()
+    fleet.run(2.6)
+
+    fleet.queue.cancel(task_id)
+    read_pauses_beside_the_worker(fleet)
+    fleet.run(within)
+
+    assert fleet.ended == 1
+
+
+def test_a_slow_read_from_before_a_pause_lets_no_prefetched_task_start(fleet, monkeypatch):
+    monkeypatch.setattr(Remote, "shares_commits", True)
+    fleet.latency = 0
+    prefetched = set()
+
+    def get_slowly(key, **options):
+        del queue.store.get  # the worker's own reads stay quick
+        before_the_pause = queue.store.get(key, **options)
+        fleet.queue.pause("work")
+        fleet.bucket.clock.sleep(0.3)
+        return before_the_pause
+
+    def handle(seconds, context):
+        fleet.handle(seconds, context)
+        if fleet.ended == 10:
+            queue.store.get = get_slowly
+            queue.paused()
+            claimed = {task.id for task in fleet.queue.list("running")}
+            prefetched.update(claimed - fleet.waits.keys())
+
+    fleet.handler = handle
+    fleet.submit_batch([0.001] * 100)
+    fleet.start(threads=1)
+    queue = fleet.workers[0].queue
+
+    fleet.run(5)
+
+    assert prefetched
+    assert fleet.ended == 10
 
 
 @pytest.mark.parametrize(

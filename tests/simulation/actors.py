@@ -309,6 +309,8 @@ class Part:
             stop_rules.watch(self.queue, worker)
             engine = self.process.engine
             engine.start(self.process, "stop", lambda: self._stop(worker))
+        if self.plan.reads_pauses is not None:
+            self.process.engine.start(self.process, "view", self._read_pauses)
         self.is_at_work = True
         try:
             worker.run()
@@ -327,6 +329,11 @@ class Part:
         for task in self.server.tasks():
             if task.status is TaskStatus.RUNNING and task.worker_id == self.plan.name:
                 report(f"G3: {task.id} is still claimed by {self.plan.name}, which has stopped")
+
+    def _read_pauses(self) -> None:
+        sleep_until(self.plan.reads_pauses)
+        with suppress(StoreUnavailable):
+            self.queue.paused()
 
     def _stop(self, worker: Worker) -> None:
         assert self.plan.stops is not None

@@ -142,6 +142,8 @@ class Actor:
     doorbell: bool = True
     denied: tuple[str, ...] = ()
     """Which of `get` and `put` the store refuses it for the doorbell."""
+    reads_pauses: float | None = None
+    """When another thread in a worker's process asks what is paused; None if never."""
 
     @property
     def leaves(self) -> float:

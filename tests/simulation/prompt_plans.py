@@ -129,6 +129,9 @@ def _switches(plan: Plan, chance: Random) -> Plan:
     if chance.random() < 0.4:
         busy = [_task(1, seconds=at + 5, task_type="mail")] * chance.randint(0, 1)
         resume = Act(at + chance.uniform(6, 8), "resume")
+        # With a long lease, no heartbeat comes in time to make up for a missed resume.
+        workers = (evolve(each, lease=90.0, reads_pauses=resume.at + 0.1) for each in plan.workers)
+        plan = evolve(plan, actors=tuple(workers))
         return _with(
             plan, _client(chance, "producer", [*busy, Act(at, "pause"), _task(at + 4), resume])
         )

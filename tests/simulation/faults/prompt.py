@@ -184,5 +184,10 @@ add(
     "idle|prompt",
     "a paused worker hears of a resume only with its heartbeat",
     f"{CLAIMS}.has_work",
-    lambda _, claims: bool(claims.all()),
+    lambda _, claims, _paused: bool(claims.all()),
 )
+
+
+@wrap("idle|prompt", "a resume that another thread has read counts as heard", f"{CLAIMS}.has_work")
+def _(has_work, claims, _paused):
+    return has_work(claims, claims._context.ledger.control.last.paused)
