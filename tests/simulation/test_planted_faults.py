@@ -12,7 +12,7 @@ from tests.simulation.__main__ import main
 from tests.simulation.faults import CATALOGS, FAULTS
 from tests.simulation.faults.planting import Fault, SimulatedFault, altered, returns
 from tests.simulation.run import run_seed
-from tests.simulation.seeds import RENEW, Seeds, is_found, run_planted
+from tests.simulation.seeds import RENEW, SEARCHED, Seeds, is_found, run_planted
 
 SEEDS = Seeds.read().faults
 QUICK = {
@@ -45,6 +45,12 @@ def test_every_fault_can_be_planted_and_has_a_seed():
 
     assert sorted(fault.name for fault in faults) == sorted(SEEDS), RENEW
     assert FAULTS.keys() >= QUICK
+
+
+def test_no_fault_needs_a_long_search():
+    rare = [name for name, seed in SEEDS.items() if seed >= SEARCHED[FAULTS[name].family]]
+
+    assert not rare, "Aim a plan at each of these faults, or give it a direct test."
 
 
 @pytest.mark.parametrize("target", ["core.index.gone", "core.model.Batch.gone", "core.gone.name"])

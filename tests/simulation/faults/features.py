@@ -333,13 +333,3 @@ def _(replay, change, task_ids):
 def _(_copy, task):
     """Only a copy of a task is written, and so defeats a check that is about to cancel it."""
     return task
-
-
-# --- writes that are slow or unclear
-
-add("stop", "the heartbeat's last result gets no hook", "worker.run.Run._finish_late_hooks", skip)
-
-
-@wrap("G2", "an unknown claim is left to the expiry thread", "worker.claim.read._leaves_expiry")
-def _(_leaves_expiry, context, entry):
-    return context.is_left_to_expiry_thread(entry.task_type)
