@@ -19,7 +19,7 @@ from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys, transitions
 from buquet.core.index import MIN_PRUNE_AGE
 from buquet.core.model import Batch, Task, TaskStatus
-from buquet.core.schedule import MAX_PLAN_AHEAD, Schedule
+from buquet.core.schedule import MAX_PLAN_AHEAD, RUN_AUTHOR_PREFIX, Schedule
 from buquet.core.transitions import Facts
 from buquet.errors import DamagedObject, StoreUnavailable
 from buquet.events.hooks import HookRunner
@@ -162,7 +162,7 @@ class Planner:
 
     def _store_scheduled_run(self, schedule: Schedule, due: datetime, read_at: datetime) -> bool:
         """Store one run, unless another planner has. Return whether it was new."""
-        facts = self._ledger.facts(f"schedule {schedule.name}")
+        facts = self._ledger.facts(RUN_AUTHOR_PREFIX + schedule.name)
         if facts.now - read_at > MIN_PRUNE_AGE / 2:  # it may have been stored, run and pruned since
             raise _process_suspended_error(schedule)
         item = build.item(0, schedule.task_type, schedule.input, note=schedule.input_defaults)

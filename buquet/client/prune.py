@@ -10,7 +10,7 @@ when a newer task with the same unique key displaces an old one. The next pass d
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from functools import cache, partial
 from itertools import chain, compress, islice, takewhile
@@ -23,6 +23,7 @@ from buquet.concurrency.fan_out import act_on_each
 from buquet.core import index, keys
 from buquet.core.index import MIN_PRUNE_AGE
 from buquet.core.model import Batch, Task, TaskStatus
+from buquet.core.schedule import Schedule
 from buquet.core.times import Duration, format_duration
 from buquet.core.timing import ended_at
 from buquet.errors import BuquetError, InvalidOptions
@@ -112,8 +113,18 @@ class Pruner:
         self._check_store = cache(partial(check_deleting, ledger.store))
         self._remaining_keys: Iterator[Listed] = iter(())
         self._next_pass_at = EPOCH
+        self._spared_keys: set[str] = set()
         # One lock per age, so that workers that keep tasks for longer don't block this one.
         self._lock = Lock(ledger, f"prune-{format_duration(older_than)}")
+
+    def spare_unrecorded_runs(self, schedules: Iterable[Schedule]) -> None:
+        """Keep the runs that a planner would store again if they were gone.
+
+        Workers and sweepers plan first instead. Others must not, since the queue may be a backup.
+        """
+        now = self._ledger.now()
+        for schedule in schedules:
+            self._spared_keys.update(map(keys.batch_key, schedule.unrecorded_batch_ids(now)))
 
     def prune(self) -> PruneReport:
         """Prune the whole queue, a page at a time.
@@ -183,7 +194,9 @@ class Pruner:
         if limits and not self._is_dry:
             self._check_store()
             list(act_on_each(partial(self._delete_limit_if_idle, now), limits, name="prune"))
-        keys_of_batches = list(filter(keys.batch_id_of, old))
+        keys_of_batches = [
+            key for key in old if keys.batch_id_of(key) and key not in self._spared_keys
+        ]
         batches = list(act_on_each(partial(self._read, now), keys_of_batches, name="prune"))
         for each in batches:
             if isinstance(each, PruneReport):

@@ -713,8 +713,8 @@ class Queue:
             {"status": status, "task_type": task_type, "queue_name": queue_name}, ALL_ENDED.statuses
         )
         pruner = Pruner(self.ledger, older_than, selection, is_dry=dry_run)
-        if not dry_run:
-            self.schedules.plan()  # a run that is not noted yet would be stored again
+        if self.ledger.control.read().has_schedules:
+            pruner.spare_unrecorded_runs(self.schedules)
         report = pruner.prune()
         if selection.queues and not report.tasks:
             selection.queues.require_known()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
 from enum import Enum, auto
 from typing import Any
@@ -12,7 +12,7 @@ from attrs import evolve, field, frozen
 from buquet.core.index import MIN_PRUNE_AGE
 from buquet.core.model import Batch, Task
 from buquet.core.records import Control
-from buquet.core.schedule import Schedule
+from buquet.core.schedule import RUN_AUTHOR_PREFIX, Schedule
 from buquet.core.times import require_timezone
 
 
@@ -108,7 +108,36 @@ def compare_batches(source: Batch, target: Batch) -> Verdict:
         return Verdict.COPY
     if target_has_all:
         return Verdict.NEWER
-    return Verdict.CONFLICT
+    return _compare_unrelated(source, target)
+
+
+def _compare_unrelated(source: Batch, target: Batch) -> Verdict:
+    """Compare two states of which neither follows from the other.
+
+    Both sides may have planned the same run of a schedule. That alone is no work worth keeping.
+    """
+    if not _is_only_planned(target):
+        return Verdict.CONFLICT
+    return Verdict.SAME if _is_only_planned(source) else Verdict.COPY
+
+
+def is_past_run(batch: Batch, source_schedules: Iterable[Schedule]) -> bool:
+    """Return whether a batch that the source lacks is a run that it has pruned or skipped."""
+    if not _is_only_planned(batch):
+        return False
+    due = batch.tasks[0].available_at
+    return any(
+        due <= schedule.planned_until and schedule.batch_id(due) == batch.id
+        for schedule in source_schedules
+    )
+
+
+def _is_only_planned(batch: Batch) -> bool:
+    """Return whether a batch is a run of a schedule that nobody has changed or depends on."""
+    if len(batch.tasks) != 1 or batch.marks:
+        return False
+    task = batch.tasks[0]
+    return task.version == 1 and task.history[0].by.startswith(RUN_AUTHOR_PREFIX)
 
 
 def _compare_writes(source: Batch, target: Batch) -> Verdict:

@@ -35,6 +35,9 @@ MAX_PLAN_AHEAD = timedelta(days=7)
 """If a schedule's tasks were created further ahead than this, a clock was wrong. Even a worker that
 sweeps only once a day creates them just three days ahead."""
 
+RUN_AUTHOR_PREFIX = "schedule "
+"""With a schedule's name, this is the author of the first revision of its runs."""
+
 _SCHEDULE_NAME = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 
 
@@ -232,6 +235,12 @@ class Schedule:
         missed = takewhile(lambda due: due > self.planned_until, self.back_from(now))
         coming = takewhile(lambda due: due <= until, self.after(max(now, self.planned_until)))
         return [*reversed(list(islice(missed, _CATCH_UP_RUNS[self.catch_up]))), *coming]
+
+    def unrecorded_batch_ids(self, now: datetime) -> list[str]:
+        """Return the batch ids of the past runs that a planner may still store or withdraw."""
+        # A planner that began earlier may take an earlier run for the latest.
+        missed = evolve(self, catch_up=CatchUp.ALL).to_plan(now, now)
+        return [*map(self.batch_id, missed), *self.withdrawn]
 
     def inherited(self, old: Schedule, now: datetime) -> list[datetime]:
         """Return the due times that `old` missed, and that this replacement of it makes up for."""

@@ -465,3 +465,63 @@ def test_a_live_sweeper_expires_copied_tasks(source, target, copy, clock):
     sweeper.sweep_once()
 
     assert target.main.get(task.id).status == "expired"
+
+
+def test_pruning_a_backup_stores_no_runs(source, target, copy, clock):
+    source.main.schedules.save("tick", "ok", cron="@hourly")
+    copy()
+    clock.advance(hours=2)
+    before = target.state()
+
+    target.main.prune(older_than=timedelta(days=1))
+
+    assert target.state() == before
+
+
+@pytest.mark.parametrize("fate", ["completed", "pruned", "pending", "withdrawn"])
+def test_a_copy_mends_a_backup_that_has_planned_its_own_runs(source, target, copy, clock, fate):
+    start = clock.now() + timedelta(minutes=5)
+    source.main.schedules.save("tick", "ok", every=timedelta(days=7), starts_at=start)
+    copy()
+    for side in (source, target):
+        clock.advance(seconds=90)
+        assert side.main.schedules.plan() == 1  # as the prune of 0.5 did
+    if fate == "withdrawn":
+        source.main.schedules.disable("tick")
+    clock.advance(minutes=5)
+    if fate != "pending":
+        source.drain()
+    if fate == "pruned":
+        clock.advance(days=2)
+        assert source.main.prune(older_than=timedelta(days=1)).tasks == 1
+    before = target.tasks()
+    copy(dry_run=True)
+    assert target.tasks() == before
+
+    assert problems(copy()) == CopyReport()
+    target.drain()
+    assert len(target.runs) == (1 if fate == "pending" else 0)
+
+
+@pytest.mark.parametrize("reason", ["not planned", "other version", "replayed", "needed"])
+def test_a_run_that_the_source_may_not_have_made_stays_pending(source, target, copy, clock, reason):
+    start = clock.now() + timedelta(minutes=5)
+    source.main.schedules.save("tick", "ok", every=timedelta(days=7), starts_at=start)
+    copy()
+    target.main.schedules.plan(timedelta(hours=1))
+    [run] = target.main.list()
+    if reason == "other version":
+        source.main.schedules.save("tick", "ok", 2, every=timedelta(days=7), starts_at=start)
+    elif reason == "replayed":
+        target.main.replay(target.main.cancel(run.id).id)
+    elif reason == "needed":
+        target.main.submit("ok", depends_on=run)
+    clock.advance(hours=1)
+    if reason != "not planned":
+        source.main.schedules.plan()
+        source.drain()
+    clock.advance(days=2)
+    source.main.prune(older_than=timedelta(days=1))
+
+    assert keys.batch_key(run.batch_id) in copy().newer
+    assert target.main.get(run.id).status == "pending"

@@ -1,6 +1,7 @@
 """Copies a plan's live queue at random moments, and kills the copier at random."""
 
 import random
+from datetime import timedelta
 
 from buquet import Queue, Sweeper, Worker
 from buquet.store import Store, walk
@@ -73,6 +74,8 @@ def run_copies(seed, family):
                     states.append((_snapshot(target, engine.now()), is_whole))
         finally:
             engine.end()
+    if whole := [snapshot for snapshot, is_whole in states if is_whole]:
+        _plan_on_both_sides(whole[0], chance)
     for snapshot, _ in states:
         _finish(snapshot, world.server)
     return sum(is_whole for _, is_whole in states), sum(not is_whole for _, is_whole in states)
@@ -105,6 +108,37 @@ def _snapshot(target, now):
     for each in walk(target.store, ""):
         snapshot.store.put(each.key, target.store.get(each.key).body)
     return snapshot
+
+
+def _backup_of(side):
+    backup = World(side.clock)
+    side.queue().copy_to(backup.queue())
+    return backup
+
+
+def _unfinished_ids(side):
+    return {task.id for batch in side.batches() for task in batch.unfinished}
+
+
+def _plan_on_both_sides(snapshot, chance):
+    """Go on from a copy, with a backup that plans runs, as the prune of 0.5 made it do."""
+    live = _snapshot(snapshot, snapshot.clock.now())
+    start = live.clock.now() + timedelta(minutes=5)
+    live.queue().schedules.save("daily", "job", every=timedelta(days=1), starts_at=start)
+    backup = _backup_of(live)
+    earlier = live.statuses().keys()
+    for side in (backup, live):
+        side.clock.advance(seconds=1)
+        side.queue().schedules.plan(timedelta(minutes=10))
+    ended = sorted(live.statuses().keys() - earlier)
+    for task_id in ended:
+        live.queue().cancel(task_id)
+    if chance.random() < 0.5:
+        live.clock.advance(days=2)
+        live.queue().prune(older_than=timedelta(days=1))
+    live.queue().copy_to(backup.queue())
+    if repeated := _unfinished_ids(backup).intersection(ended):
+        raise Violation(f"copy: a restore would repeat {min(repeated)}")
 
 
 def _finish(snapshot, source):

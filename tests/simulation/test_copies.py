@@ -3,7 +3,7 @@
 import pytest
 
 from buquet.client.copy import batches, differences, records
-from buquet.core import keys
+from buquet.core import copies, keys
 from tests.simulation.copies import run_copies
 from tests.simulation.witness import Violation
 
@@ -61,6 +61,14 @@ def schedules_first(patch):
     )
 
 
+def planned_runs_conflict(patch):
+    patch.setattr(copies, "_compare_unrelated", lambda *_: copies.Verdict.CONFLICT)
+
+
+def past_runs_stay(patch):
+    patch.setattr(batches, "is_past_run", lambda *_: False)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("plant", "family", "message"),
@@ -69,6 +77,8 @@ def schedules_first(patch):
         (only_new_objects, "seed", "older than the copy"),
         (no_later_entries, "seed", "no worker can finish"),
         (schedules_first, "seed", "as planned"),
+        (planned_runs_conflict, "seed", "would repeat"),
+        (past_runs_stay, "seed", "would repeat"),
         (dependents_first, "features", "lacks a dependency"),
     ],
 )

@@ -6,14 +6,16 @@ target at any moment.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 
 from attrs import define, evolve, field
 
-from buquet.core import codec, id_runs, index, keys
-from buquet.core.copies import Difference, Verdict, compare_batches
+from buquet.core import codec, id_runs, index, keys, transitions
+from buquet.core.copies import Difference, Verdict, compare_batches, is_past_run
 from buquet.core.model import Batch
+from buquet.core.schedule import Schedule
 from buquet.errors import Contention, DamagedObject, StoreUnclear
 from buquet.ledger.ledger import MAX_TRIES, Ledger
 from buquet.ledger.payloads import payload_keys
@@ -27,6 +29,8 @@ class BatchCopier:
 
     _source: Ledger
     _target: Ledger
+    _schedules: Sequence[Schedule]
+    """The source's schedules, as they were before any batch was read."""
     _follows_dependencies: bool
     """Whether a batch's dependencies are copied before it."""
     _complete: set[str] = field(factory=set, init=False)
@@ -52,7 +56,7 @@ class BatchCopier:
                     continue
                 loaded = self._source.load(current_id)
                 if loaded is None:
-                    yield from self._check_target_only(current_id)
+                    yield from self._settle_target_only(current_id)
                 elif may_be_pruned and current_id == batch_id and self._would_revive(loaded.batch):
                     yield keys.batch_key(current_id), Verdict.CONFLICT
                     return
@@ -71,11 +75,22 @@ class BatchCopier:
         with suppress(*SINGLE_BATCH_ERRORS):  # `copy` has reported them
             self._target.read_entry(*listed)
 
-    def _check_target_only(self, batch_id: str) -> Iterator[Difference]:
-        """Report a batch that the source lacks, if it is unfinished in the target."""
+    def _settle_target_only(self, batch_id: str) -> Iterator[Difference]:
+        """Report an unfinished batch that the source lacks, or cancel it if it is a past run."""
         loaded = self._target.load(batch_id)
-        if loaded and loaded.batch.unfinished:
+        if loaded is None or not loaded.batch.unfinished:
+            return
+        if is_past_run(loaded.batch, self._schedules):  # a restore would repeat it
+            self._cancel_past_run(loaded)
+        else:
             yield keys.batch_key(batch_id), Verdict.NEWER
+
+    def _cancel_past_run(self, loaded: Loaded) -> None:
+        """Cancel a run in the target, unless another writer comes first."""
+        facts = self._target.facts()
+        reason = "the source of a copy had already made or skipped this run"
+        cancel = partial(transitions.cancel, facts=facts, reason=reason)
+        self._target.commit(loaded, transitions.change_tasks(loaded.batch, facts, cancel), facts)
 
     def _would_revive(self, batch: Batch) -> bool:
         return bool(batch.unfinished) and self._target.load(batch.id) is None

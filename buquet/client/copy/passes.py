@@ -116,7 +116,7 @@ class _Pass:
         self._written = _CountingStore(target.store)
         target = _with_store(target, self._written)
         self._records = RecordCopier(source, target, last)
-        self._batches = BatchCopier(source, target, follows_dependencies)
+        self._batches = BatchCopier(source, target, self._records.schedules, follows_dependencies)
         self.record = CopyRecord(
             source=last.source,
             rescans=self._records.control.rescans,

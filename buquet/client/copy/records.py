@@ -16,6 +16,7 @@ from buquet.core.copies import (
     merge_control,
 )
 from buquet.core.records import Control
+from buquet.core.schedule import Schedule
 from buquet.core.times import rfc3339
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.schedule_records import SavedSchedule, ScheduleRecords
@@ -43,6 +44,11 @@ class RecordCopier:
         self.control = source.control.read()
         self._schedules = _read_all(self._source_records)
         self.versions = _pause_versions(self.control) | _schedule_versions(self._schedules)
+
+    @property
+    def schedules(self) -> list[Schedule]:
+        """The source's schedules, without the damaged ones."""
+        return [saved.schedule for saved in self._schedules.values() if saved]
 
     def copy_control(self) -> Iterator[Difference]:
         """Pause and resume the target as the source, and let it look for schedules."""
