@@ -10,7 +10,7 @@ from typing import Any
 from attrs import evolve, field, frozen
 
 from buquet.core.index import MIN_PRUNE_AGE
-from buquet.core.model import Batch, Task
+from buquet.core.model import KEPT_TASKS_PER_KEY, Batch, Task
 from buquet.core.records import Control
 from buquet.core.schedule import RUN_AUTHOR_PREFIX, Schedule
 from buquet.core.times import require_timezone
@@ -22,6 +22,8 @@ class Verdict(Enum):
     SAME = auto()
     COPY = auto()
     """Only the source has changed it."""
+    DELETE = auto()
+    """The source has deleted this pause or schedule, and the target has not changed it."""
     NEWER = auto()
     """Only the target has changed it."""
     CONFLICT = auto()
@@ -72,7 +74,7 @@ def compare_versions(key: str, source: str | None, target: str | None, last: Cop
         return Verdict.SAME
     left_by_copies = [versions.get(key) for versions in (last.versions, *last.attempts)]
     if target in left_by_copies:
-        return Verdict.COPY
+        return Verdict.DELETE if source is None else Verdict.COPY
     if source == last.versions.get(key):
         return Verdict.NEWER
     return Verdict.CONFLICT
@@ -158,9 +160,9 @@ def _has_all_changes(batch: Batch, *, of: Batch) -> bool:
     for task in of.tasks:
         counterpart = tasks_by_id.get(task.id)
         if counterpart is None:
-            is_covered = _may_have_displaced(batch, task)
+            is_covered = _may_have_displaced(batch, task, of) or _may_have_pruned(batch, task)
         elif counterpart.created_at != task.created_at:
-            is_covered = _may_follow_prune(counterpart, task)
+            is_covered = _may_have_pruned(batch, task)
         else:
             is_covered = _continues_history(counterpart, task)
         if not is_covered:
@@ -175,12 +177,20 @@ def _continues_history(later: Task, earlier: Task) -> bool:
     return is_omitted or earlier.history[-1] in later.history
 
 
-def _may_have_displaced(batch: Batch, task: Task) -> bool:
-    """Return whether a unique key's batch may have dropped a task to make room for newer ones."""
+def _may_have_displaced(batch: Batch, task: Task, old_batch: Batch) -> bool:
+    """Return whether a unique key's batch may have dropped a task to make room for newer ones.
+
+    A later task alone proves nothing, since a new queue may have taken the place of a lost one.
+    """
+    if len(batch.tasks) < KEPT_TASKS_PER_KEY:
+        return False
+    if batch.generation <= old_batch.generation:  # each new task moves the entry
+        return False
     newest = batch.tasks[-1]
     return (task.updated_at, task.id) < (newest.created_at, newest.id)
 
 
-def _may_follow_prune(new: Task, old: Task) -> bool:
-    """Return whether an old task may have been pruned before a new one was submitted."""
-    return old.status.is_final and new.created_at - old.updated_at > MIN_PRUNE_AGE
+def _may_have_pruned(batch: Batch, task: Task) -> bool:
+    """Return whether a unique key's batch may have begun anew, after a task was pruned."""
+    oldest = batch.tasks[0]
+    return task.status.is_final and oldest.created_at - task.updated_at > MIN_PRUNE_AGE

@@ -311,6 +311,7 @@ def test_pauses_and_schedules_follow_the_side_that_has_changed_them(source, targ
         "pause of resumed-there",
         "schedules/disabled-there.json",
     ]
+    assert report.deleted == ["pause of resumed", "schedules/deleted.json"]
     assert report.conflicts == copy().conflicts == ["schedules/both.json"]
 
 
@@ -525,3 +526,24 @@ def test_a_run_that_the_source_may_not_have_made_stays_pending(source, target, c
 
     assert keys.batch_key(run.batch_id) in copy().newer
     assert target.main.get(run.id).status == "pending"
+
+
+@pytest.mark.parametrize(
+    ("old_runs", "new_runs", "replays"), [(1, 1, 0), (1, 1, 5), (25, 1, 0), (25, 12, 0)]
+)
+def test_a_new_queue_does_not_displace_an_unfinished_task_of_the_lost_one(
+    source, target, copy, clock, old_runs, new_runs, replays
+):
+    for _ in range(old_runs):
+        source.main.cancel(source.main.submit("ok", unique="key").id)
+    waiting = source.main.submit("ok", "waiting", unique="key")
+    copy()
+    source.store.delete([listed.key for listed in walk(source.store, "")])
+    clock.advance(days=2)
+    for _ in range(new_runs):
+        task = source.main.cancel(source.main.submit("ok", unique="key").id)
+    for _ in range(replays):
+        source.main.cancel(source.main.replay(task.id).id)
+
+    assert copy().conflicts == [keys.batch_key(waiting.batch_id)]
+    assert target.main.get(waiting.id) == waiting

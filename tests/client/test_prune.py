@@ -22,11 +22,10 @@ from buquet import (
 )
 from buquet.client import prune
 from buquet.client.prune import Pruner, PruneReport
-from buquet.client.submit.unique import KEPT_TASKS_PER_KEY
 from buquet.core import index, keys
 from buquet.core.index import MIN_PRUNE_AGE
 from buquet.core.keys import PAYLOADS
-from buquet.core.model import Task
+from buquet.core.model import KEPT_TASKS_PER_KEY, Task
 from buquet.store import PAGE, Listed, MemoryStore, Stored
 from buquet.testing import Crash, FaultyStore
 from tests.support.helpers import World

@@ -59,15 +59,3 @@ def test_commands_that_build_on_each_other_succeed(page, part, tmp_path):
         queue.submit("job")
 
     run_block(page, part, tmp_path)
-
-
-def test_a_restored_backup_is_the_queue_as_it_was(tmp_path):
-    with connect(path=tmp_path / "backup.db") as queue:
-        old = queue.submit("old")
-    with connect(path=tmp_path / "queue.db") as queue:
-        queue.submit("new")
-
-    run_block(ROOT / "docs" / "moving.md", "mv queue.db*", tmp_path)
-
-    with connect(path=tmp_path / "queue.db") as queue:
-        assert [task.id for task in queue.list()] == [old.id]

@@ -33,7 +33,7 @@ CONSTANTS = {
     "paced join": ["worker.dependency_checks.LARGE_JOIN_BATCHES"],
     "small join": ["core.dependencies.MIN_BATCHES_TO_SAVE_PROGRESS"],
     "join reads": ["core.dependencies.MAX_READS_PER_CHECK"],
-    "tasks per key": ["client.submit.unique.KEPT_TASKS_PER_KEY"],
+    "tasks per key": ["client.submit.unique.KEPT_TASKS_PER_KEY", "core.copies.KEPT_TASKS_PER_KEY"],
     "reads": ["worker.scheduler.pace.DOORBELL_READS_PER_POLL"],
     "cover": ["core.doorbell.MAX_COVER_SECONDS"],
     "deadlines": ["worker.scheduler.deadlines.MAX_TRACKED_ENTRIES"],

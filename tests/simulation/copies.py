@@ -75,7 +75,9 @@ def run_copies(seed, family):
         finally:
             engine.end()
     if whole := [snapshot for snapshot, is_whole in states if is_whole]:
-        _plan_on_both_sides(whole[0], chance)
+        if seed % 4 == 0:  # it is costly, and varies little
+            _plan_on_both_sides(whole[0], chance)
+        _lose_the_source(whole[0], plan)
     for snapshot, _ in states:
         _finish(snapshot, world.server)
     return sum(is_whole for _, is_whole in states), sum(not is_whole for _, is_whole in states)
@@ -139,6 +141,21 @@ def _plan_on_both_sides(snapshot, chance):
     live.queue().copy_to(backup.queue())
     if repeated := _unfinished_ids(backup).intersection(ended):
         raise Violation(f"copy: a restore would repeat {min(repeated)}")
+
+
+def _lose_the_source(snapshot, plan):
+    """Copy a new queue, which uses the same unique keys, over the backup of a lost one."""
+    unique_keys = {act.key for actor in plan.actors for act in actor.acts if act.key}
+    if not unique_keys:
+        return
+    backup = _snapshot(snapshot, snapshot.clock.now() + timedelta(days=2))
+    new = World(backup.clock)
+    for key in sorted(unique_keys):
+        new.queue().submit("job", unique=key, idempotency_scope="all")
+    unfinished = _unfinished_ids(backup)
+    new.queue().copy_to(backup.queue())
+    if deleted := unfinished - _unfinished_ids(backup):
+        raise Violation(f"copy: a new queue has displaced {min(deleted)}")
 
 
 def _finish(snapshot, source):

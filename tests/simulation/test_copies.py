@@ -69,6 +69,13 @@ def past_runs_stay(patch):
     patch.setattr(batches, "is_past_run", lambda *_: False)
 
 
+def any_later_task_displaces(patch):
+    def has_later_task(batch, task, _):
+        return task.updated_at < batch.tasks[-1].created_at
+
+    patch.setattr(copies, "_may_have_displaced", has_later_task)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("plant", "family", "message"),
@@ -79,6 +86,7 @@ def past_runs_stay(patch):
         (schedules_first, "seed", "as planned"),
         (planned_runs_conflict, "seed", "would repeat"),
         (past_runs_stay, "seed", "would repeat"),
+        (any_later_task_displaces, "seed", "has displaced"),
         (dependents_first, "features", "lacks a dependency"),
     ],
 )

@@ -68,6 +68,9 @@ def copy(
     for name, explanation in _EXPLANATIONS.items():
         if found := document[name]:
             show.warn(f"{explanation}: {texts.count(len(found), 'object')}, {texts.some(found)}.")
+    if report.deleted:  # all of them, since no later copy can tell
+        verb = "Would delete" if dry_run else "Deleted"
+        show.warn(f"{verb} what the source no longer has: {', '.join(report.deleted)}.")
     if is_in_use:
         show.note("The source is in use. To move it, stop its processes, and copy again.")
     if report.conflicts or report.errors:

@@ -46,6 +46,8 @@ class CopyReport:
     """How many objects the source has changed during the copy. The next copy brings them."""
     newer: list[str] = field(factory=list)
     """The target has changed or added these, or the source has pruned them. They stay."""
+    deleted: list[str] = field(factory=list)
+    """The source no longer has these pauses and schedules, so the copy has deleted them."""
     conflicts: list[str] = field(factory=list)
     """Both sides have changed these. The target keeps its version, and lacks the source's."""
     errors: list[str] = field(factory=list)
@@ -139,6 +141,7 @@ class _Pass:
             objects=self._written.objects,
             bytes=self._written.size,
             newer=sorted(keys_by_verdict[Verdict.NEWER]),
+            deleted=sorted(keys_by_verdict[Verdict.DELETE]),
             conflicts=sorted(keys_by_verdict[Verdict.CONFLICT]),
             errors=sorted(keys_by_verdict[Verdict.ERROR]),
         )

@@ -57,7 +57,7 @@ class RecordCopier:
         names = {
             key.removeprefix(_PAUSE_PREFIX)
             for key, verdict in verdicts.items()
-            if verdict is Verdict.COPY
+            if verdict in (Verdict.COPY, Verdict.DELETE)
         }
         self._target.control.change(lambda old: merge_control(self.control, old, names))
         yield from verdicts.items()
@@ -79,7 +79,7 @@ class RecordCopier:
             old = target_schedules.get(key)
             if verdict is Verdict.COPY and new:
                 self._target_records.write(new.schedule, old.etag if old else None)
-            elif verdict is Verdict.COPY:
+            elif verdict is Verdict.DELETE:
                 self._target.store.delete([key])
             yield key, verdict
         self._copy_owners()

@@ -12,9 +12,8 @@ from typing import Any
 
 from attrs import define, field
 
-from buquet.client.submit.unique import KEPT_TASKS_PER_KEY
 from buquet.core import keys, timing
-from buquet.core.model import Task, TaskStatus
+from buquet.core.model import KEPT_TASKS_PER_KEY, Task, TaskStatus
 from buquet.core.times import format_duration
 
 STATUSES = ("completed", "failed", "expired", "cancelled", "running", "pending")

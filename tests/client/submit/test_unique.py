@@ -25,9 +25,9 @@ from buquet import (
     Worker,
     connect,
 )
-from buquet.client.submit.unique import KEPT_TASKS_PER_KEY
 from buquet.core import transitions
 from buquet.core.keys import parse_entry
+from buquet.core.model import KEPT_TASKS_PER_KEY
 from buquet.testing import Crash, FakeClock, FaultyStore
 from tests.support.helpers import World, change_task
 
