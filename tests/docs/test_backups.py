@@ -1,8 +1,12 @@
 """The recipes of the page on backups work as they are written."""
 
+import re
 import shlex
+import sqlite3
+import stat
 import subprocess
 from collections import Counter
+from contextlib import closing
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -99,3 +103,21 @@ def test_a_week_of_backups_survives_the_loss_of_the_file(clock):
         assert queue.get(invoice.id).status == "completed"
     assert set(runs.values()) == {1}
     assert follow("--older-than") == ({0}, "")
+
+
+def test_a_read_only_snapshot_is_restored_and_stays_as_it_was(clock):
+    with connect("sqlite:///queue.db", clock=clock) as queue:
+        task = queue.submit("invoice")
+    [statement] = re.findall('"(VACUUM INTO .*)"', MOVING.read_text())
+    with closing(sqlite3.connect("queue.db")) as connection:
+        connection.execute(statement)
+    snapshot = Path("snapshot.db")
+    snapshot.chmod(0o444)
+    content = snapshot.read_bytes()
+
+    assert follow("snapshot.db") == ({0}, "")
+
+    assert Path("writable.db").stat().st_mode & stat.S_IWUSR  # root could restore it without
+    assert snapshot.read_bytes() == content
+    with connect("sqlite:///restored.db", clock=clock) as queue:
+        assert queue.get(task.id) == task
