@@ -121,3 +121,10 @@ def test_a_read_only_snapshot_is_restored_and_stays_as_it_was(clock):
     assert snapshot.read_bytes() == content
     with connect("sqlite:///restored.db", clock=clock) as queue:
         assert queue.get(task.id) == task
+
+
+@pytest.mark.parametrize("page", ["docs/moving.md", "examples/lambda/README.md"])
+def test_a_move_to_lambda_begins_by_holding_its_workers(page):
+    words = (ROOT / page).read_text().split()
+
+    assert "reserved concurrency to 0 before" in " ".join(words)
