@@ -21,7 +21,8 @@ import os
 import sys
 import threading
 from functools import cache
-from typing import Any
+
+from buquet.concurrency import hosts
 
 
 class Shield:
@@ -30,7 +31,7 @@ class Shield:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._thread = threading.get_ident()
-        self._greenlet: Any = green_library() and sys.modules["greenlet"].getcurrent()
+        self._greenlet = hosts.current_greenlet()
         self._depth = 0
         self._deferred: type[BaseException] | None = None
         self._in_flight: type[BaseException] | None = None
@@ -70,10 +71,8 @@ class Shield:
 
         if self._greenlet is None:
             _raise_in(self._thread, error)
-        elif green_library() == "gevent":
-            sys.modules["gevent"].get_hub().loop.run_callback(throw)
         else:
-            sys.modules["eventlet.hubs"].get_hub().schedule_call_global(0, throw)
+            hosts.call_in_event_loop(throw)
 
     def clear(self) -> None:
         """Cancel any pending interruption. Call this in the shield's thread, outside the shield."""
@@ -114,16 +113,7 @@ def _raise_in(thread: int, error: type[BaseException] | None) -> None:
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), raised)
 
 
-def green_library() -> str | None:
-    """Return "gevent" or "eventlet", if its patch has turned threads into greenlets."""
-    name = threading.get_ident.__module__.partition(".")[0]
-    return name if name in ("gevent", "eventlet") else None
-
-
 _instance_of = cache(lambda kind: kind())
-
-GREEN_LIBRARY_AT_IMPORT = green_library()
-"""If the patch comes later, a greenlet that waits for an older lock blocks all others."""
 
 if hasattr(os, "register_at_fork"):  # the watchdog may hold the lock of the thread that forks
     os.register_at_fork(after_in_child=lambda: setattr(shielded(), "_lock", threading.Lock()))

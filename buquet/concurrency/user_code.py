@@ -10,19 +10,13 @@ from io import IOBase
 from typing import Any
 
 from buquet.concurrency.fork import holding_off_forks
+from buquet.concurrency.hosts import fork_sentry_scopes
 
 
 def own_context() -> Context:
-    """Return a copy of the current context, from which nothing that is set gets back.
-
-    Sentry changes its scopes in place, so those are copied too. Their breadcrumbs are left out,
-    since they tell of the thread's earlier work.
-    """
-    context, scope = copy_context(), getattr(sys.modules.get("sentry_sdk"), "Scope", None)
-    if scope is not None and hasattr(scope, "set_isolation_scope"):  # since sentry-sdk 2
-        context.run(lambda: scope.set_current_scope(scope.get_current_scope().fork()))
-        context.run(lambda: scope.set_isolation_scope(scope.get_isolation_scope().fork()))
-        context.run(scope.get_isolation_scope).clear_breadcrumbs()
+    """Return a copy of the current context, from which nothing that is set gets back."""
+    context = copy_context()
+    context.run(fork_sentry_scopes)
     return context
 
 

@@ -16,7 +16,7 @@ from attrs import evolve
 from buquet.client.prune import Pruner
 from buquet.client.queue import Queue
 from buquet.clock import Clock, Event
-from buquet.concurrency.shield import GREEN_LIBRARY_AT_IMPORT, green_library
+from buquet.concurrency.hosts import GREEN_LIBRARY_AT_IMPORT, green_library
 from buquet.core.keys import batch_id_of_task
 from buquet.errors import BuquetError, StoreError, StoreUnavailable, TooManyLostThreads
 from buquet.events import metrics
@@ -296,7 +296,7 @@ class Run:
             logger.warning(
                 "%s has patched threads after buquet was imported, so this worker may hang, or "
                 "crash when it stops. Apply the patch before all imports, or only in the web "
-                "server, or leave threads out of it with thread=False.",
+                "server.",
                 green_library(),
             )
         metrics.initialize_counters(self._registry.handlers)

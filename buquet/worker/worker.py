@@ -7,7 +7,6 @@ import logging
 import math
 import os
 import signal
-import sys
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -22,6 +21,7 @@ from buquet.client.draining.loop import ImmediateMode, Loop, WorkerStarter
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry, with_included
 from buquet.client.schedule_sync import OwnerAndSchedules, sync_schedules
+from buquet.concurrency import hosts
 from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.core.model import TaskStatus
 from buquet.core.schedule import Schedule
@@ -311,7 +311,7 @@ class Worker(HookDecorators):
         if type(self._lock) is _thread.RLock:  # the worker's locks are older than any patch
             refuse_threads_patched_by("gevent")
         is_main = threading.current_thread() is threading.main_thread()
-        if not (burst or is_main or getattr(sys.modules.get("uwsgi"), "has_threads", True)):
+        if not (burst or is_main or hosts.runs_threads_between_requests()):
             raise ConfigurationError(
                 "uWSGI runs this thread only during requests, so tasks would wait. Run the worker "
                 "as a service of its own, or start uWSGI with --enable-threads."
@@ -470,8 +470,7 @@ class Worker(HookDecorators):
 
     def _stopping_on_signals(self) -> AbstractContextManager[None]:
         """Stop on SIGTERM and SIGINT, and at once on a second one, if this is the main thread."""
-        thread = threading.current_thread()  # under eventlet, never the one of `main_thread`
-        is_main = thread is threading.main_thread() or getattr(thread, "name", "") == "MainThread"
+        is_main = hosts.is_main_thread(threading.current_thread())
         numbers = (
             (signal.SIGTERM, signal.SIGINT) if is_main and self.settings.handles_signals else ()
         )

@@ -64,6 +64,7 @@ def run(tmp_path):
 def assert_refused(done, library):
     assert done.returncode != 0
     assert f"{library} has patched the threads of this process" in done.stderr
+    assert "thread=False" not in done.stderr  # it breaks the requests to S3
 
 
 def test_after_an_early_patch_a_worker_runs_and_its_timeouts_reach_handlers(run, library):
@@ -82,7 +83,7 @@ def test_sigterm_lets_a_running_task_finish(run, library):
     assert (done.returncode, "'completed': 1" in done.stdout) == (0, True), done.stderr
 
 
-def test_a_late_patch_that_leaves_threads_out_does_no_harm(run, library):
+def test_a_late_patch_that_leaves_threads_out_does_no_harm_on_sqlite(run, library):
     done = run(later=PATCH[library].format("thread=False"))
 
     assert done.stdout == "interrupted by TaskTimeout\n1 failed\n", done.stderr
@@ -93,6 +94,7 @@ def test_after_a_late_patch_a_worker_warns_and_its_timeouts_reach_handlers(run, 
 
     assert done.stdout == "interrupted by TaskTimeout\n1 failed\n", done.stderr
     assert f"{library} has patched threads after buquet was imported" in done.stderr
+    assert "thread=False" not in done.stderr
 
 
 def test_a_worker_that_is_older_than_the_patch_is_refused_only_under_gevent(run):

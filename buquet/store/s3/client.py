@@ -21,6 +21,7 @@ from weakref import finalize
 from attrs import define, field
 
 from buquet.clock import Clock, StoreClock
+from buquet.concurrency.hosts import use_patched_ssl_in
 from buquet.errors import ConfigurationError, StoreMisconfigured
 from buquet.store.s3.errors import ErrorKind, check_response, classify
 
@@ -140,16 +141,11 @@ class S3Client:
         return float(max(READ_TIMEOUT_SECONDS, *(each or math.inf for each in given)))
 
     def _create(self, timeout: float | None) -> Any:
-        import ssl
-
         import boto3
         from botocore import httpsession
         from botocore.config import Config
 
-        if ssl.SSLContext.__module__.startswith(("gevent.", "eventlet.")):
-            # If a submit has imported botocore before that patch, as under gunicorn's --preload,
-            # it still has the replaced class, with which every new client recurses without end.
-            vars(httpsession)["SSLContext"] = ssl.SSLContext
+        use_patched_ssl_in(httpsession)
         if not self._clients:  # not the default session: it is the caller's, and not thread-safe
             self._session = self._user_session or boto3.Session()
         ours = Config(

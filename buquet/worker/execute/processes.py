@@ -8,7 +8,7 @@ import sys
 from contextvars import ContextVar
 from pathlib import Path
 
-from buquet.concurrency.shield import green_library
+from buquet.concurrency.hosts import green_library
 from buquet.concurrency.user_code import flush_output
 from buquet.errors import ConfigurationError
 
@@ -72,9 +72,8 @@ def refuse_threads_patched_by(*libraries: str) -> None:
     if (library := green_library()) in libraries:
         raise ConfigurationError(
             f"{library} has patched the threads of this process, so buquet would hang. Apply the "
-            "patch only in the web server, or leave threads out of it with thread=False. To run "
-            "tasks in greenlets, patch before buquet is imported, call worker.run() yourself, and "
-            "isolate no handler."
+            "patch only in the web server. To run tasks in greenlets, patch before buquet is "
+            "imported, call worker.run() yourself, and isolate no handler."
         )
 
 

@@ -1,0 +1,77 @@
+"""What buquet knows of gevent, eventlet, uWSGI and Sentry. It imports none of them."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import threading
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+
+def green_library() -> str | None:
+    """Return "gevent" or "eventlet", if its patch has turned threads into greenlets."""
+    name = threading.get_ident.__module__.partition(".")[0]
+    return name if name in ("gevent", "eventlet") else None
+
+
+GREEN_LIBRARY_AT_IMPORT = green_library()
+"""If the patch comes later, a greenlet that waits for an older lock blocks all others."""
+
+
+def current_greenlet() -> Any:
+    """Return the greenlet that stands for this thread; None if threads are real."""
+    return sys.modules["greenlet"].getcurrent() if green_library() else None
+
+
+def is_main_thread(thread: threading.Thread) -> bool:
+    """Return whether a thread is the main one. Under eventlet, only its name shows that."""
+    return thread is threading.main_thread() or getattr(thread, "name", "") == "MainThread"
+
+
+def frame_of_first_greenlet() -> FrameType | None:
+    """Return the innermost frame of the greenlet in which this real thread began."""
+    if "greenlet" not in sys.modules:
+        return inspect.currentframe()
+    greenlet = sys.modules["greenlet"].getcurrent()
+    while greenlet.parent is not None:
+        greenlet = greenlet.parent
+    return greenlet.gr_frame or inspect.currentframe()  # it has none while it runs
+
+
+def call_in_event_loop(function: Callable[[], None]) -> None:
+    """Let the event loop of gevent or eventlet call a function soon."""
+    if green_library() == "gevent":
+        sys.modules["gevent"].get_hub().loop.run_callback(function)
+    else:
+        sys.modules["eventlet.hubs"].get_hub().schedule_call_global(0, function)
+
+
+def use_patched_ssl_in(httpsession: object) -> None:
+    """Give botocore's module `httpsession` the `SSLContext` of gevent or eventlet.
+
+    If a submit has imported it before their patch, as under gunicorn's `--preload`, it still has
+    the replaced class, with which every new client recurses without end.
+    """
+    import ssl  # noqa: PLC0415 -- it is slow to import, and only S3 needs it
+
+    if ssl.SSLContext.__module__.startswith(("gevent.", "eventlet.")):
+        vars(httpsession)["SSLContext"] = ssl.SSLContext
+
+
+def runs_threads_between_requests() -> bool:
+    """Return False under uWSGI without `--enable-threads`."""
+    return getattr(sys.modules.get("uwsgi"), "has_threads", True)
+
+
+def fork_sentry_scopes() -> None:
+    """Give the current context its own scopes, since Sentry changes them in place.
+
+    Their breadcrumbs are left out, since they tell of the thread's earlier work.
+    """
+    scope = getattr(sys.modules.get("sentry_sdk"), "Scope", None)
+    if scope is not None and hasattr(scope, "set_isolation_scope"):  # since sentry-sdk 2
+        scope.set_current_scope(scope.get_current_scope().fork())
+        scope.set_isolation_scope(scope.get_isolation_scope().fork())
+        scope.get_isolation_scope().clear_breadcrumbs()
