@@ -18,6 +18,7 @@ from attrs import define, evolve, field
 
 from buquet.client.draining.loop import ImmediateMode, WorkerStarter
 from buquet.client.queue import Queue
+from buquet.concurrency import hosts
 from buquet.errors import ConfigurationError
 from buquet.handlers.hooks import Hook
 from buquet.store import MemoryStore
@@ -219,7 +220,24 @@ def _main_stack() -> Iterator[FrameType]:
     """
     if "unittest" not in sys.modules and "pytest" not in sys.modules:
         return iter(())
+    is_main = hosts.is_main_thread(threading.current_thread())
+    if not _has_test_runner_started():
+        # Many servers import unittest, and a look at other threads can deadlock before 3.11.12.
+        return _stack(inspect.currentframe() if is_main else None)
+    if is_main or hosts.green_library():
+        return _stack(hosts.frame_of_first_greenlet())
     return _stack(sys._current_frames().get(threading.main_thread().ident or 0))  # noqa: SLF001 -- documented
+
+
+def _has_test_runner_started() -> bool:
+    """Return whether a test runner has left a trace that a mere import of it does not leave."""
+    django_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
+    return bool(
+        "_pytest.helpconfig" in sys.modules  # a plugin that every run loads
+        or getattr(sys.modules.get("unittest.signals"), "_results", None)  # of `registerResult`
+        or hasattr(django_state, "saved_data")  # of `setup_test_environment`
+        or _unittest_sandboxes  # under any other runner, once the main thread has used a queue
+    )
 
 
 def _stack(frame: FrameType | None) -> Iterator[FrameType]:

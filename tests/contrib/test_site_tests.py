@@ -234,6 +234,66 @@ def test_the_real_queue_is_used(tmp_path: Path, arguments: list[str], settings: 
         assert [task.input["args"] for task in queue.list()] == [[0, 0]], output
 
 
+SERVER = """
+import sys
+import pytest
+from test_cases import *
+
+def view():
+    with create_app().app_context():
+        return [paint.submit(), add.enqueue(1, 2), thumbnail.submit(1)]
+
+del sys._current_frames
+print(len(view() + ThreadPoolExecutor().submit(view).result()), "submits")
+"""
+
+
+def test_outside_of_tests_no_submit_reads_the_frames_of_other_threads(tmp_path: Path) -> None:
+    assert python(tmp_path, "-c", SERVER) == "6 submits\n"
+
+
+IN_A_THREAD = """
+from concurrent.futures import ThreadPoolExecutor
+from unittest import TestCase
+
+import django
+
+django.setup()
+
+from tests.contrib.django_site.shop.tasks import thumbnail
+
+
+class Test(TestCase):
+    def test(self):
+        with ThreadPoolExecutor() as pool:
+            pool.submit(thumbnail.submit, 1).result()
+        print("Submitted:", thumbnail.submit(1).status)
+"""
+
+MANAGE = "from django.core.management import execute_from_command_line as run; run(['', 'test'])"
+RUNNERS = {
+    "gevent": f"from gevent import monkey; monkey.patch_all(); {MANAGE}",
+    "eventlet": f"import eventlet; eventlet.monkey_patch(); {MANAGE}",
+    "unittest": "import unittest; unittest.main('test_cases')",
+    "pytest without the plugin": "import pytest; pytest.main(['-s'])",
+    "another runner in Django's environment": (
+        "import django.test.utils, test_cases, unittest; "
+        "django.test.utils.setup_test_environment(); "
+        "unittest.TestSuite([test_cases.Test('test')]).debug()"
+    ),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("runner", RUNNERS)
+def test_the_first_submit_of_a_test_may_come_from_a_thread(tmp_path: Path, runner: str) -> None:
+    settings = "BUQUET_REAL_QUEUE_IN_TESTS = False"
+    output = python(tmp_path, "-c", RUNNERS[runner], settings=settings, cases=IN_A_THREAD)
+
+    assert "Submitted: pending" in output, output
+    assert list(tmp_path.glob("*.db")) == []
+
+
 PROCESSES = """
 from django.core.management import CommandError, call_command
 from django.test import SimpleTestCase, override_settings
