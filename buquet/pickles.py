@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import inspect
-from typing import ForwardRef, TypeVar
+from typing import TypeVar
 
 C = TypeVar("C", bound=type)
 
@@ -24,14 +23,6 @@ FORMER_MODULES = (
 
 
 def public(kind: C) -> C:
-    """Make the pickles of a class of values name the package that exports it."""
-    if "__setstate__" in vars(kind):  # attrs' own would not give missing fields their defaults
-        kind.__setstate__ = lambda self, state: kind.__init__(self, **state)  # type: ignore[attr-defined, misc]
-    # `get_type_hints` would look for their names in the package.
-    kind.__annotations__ = {
-        name: ForwardRef(text, module=kind.__module__, is_class=True)
-        for name, text in inspect.get_annotations(kind).items()
-    }
-    packages = ("buquet.dashboard", "buquet.store", "buquet.testing", "buquet")
-    kind.__module__ = next(filter(kind.__module__.startswith, packages))
+    """Let an attrs class with slots load older pickles: fields that they lack get defaults."""
+    kind.__setstate__ = lambda self, state: kind.__init__(self, **state)  # type: ignore[attr-defined, misc]
     return kind

@@ -41,7 +41,6 @@ RUN_AUTHOR_PREFIX = "schedule "
 _SCHEDULE_NAME = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 
 
-@public
 class CatchUp(StrEnum):
     """Which missed runs to make up for after a time without a sweeper."""
 

@@ -6,13 +6,11 @@ import html
 from collections.abc import Callable, Iterable
 
 from buquet.core.texts import clean
-from buquet.pickles import public
 
 _VOID_ELEMENTS = frozenset({"br", "hr", "input", "link", "meta"})
 """Elements that have no content, and no end tag."""
 
 
-@public
 class Markup(str):
     """Trusted HTML, which is not escaped."""
 

@@ -10,7 +10,6 @@ from uuid import UUID
 
 from buquet.core.retry import RetryPolicy
 from buquet.core.times import Duration
-from buquet.pickles import public
 
 
 class HasId(Protocol):
@@ -74,7 +73,6 @@ class SubmitOptions(Deadline, total=False):
     task's type."""
 
 
-@public
 class OnConflict(StrEnum):
     """What a unique submit does if the task with its key has a different input."""
 

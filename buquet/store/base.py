@@ -50,7 +50,6 @@ class Conflict:
     """A conditional write was refused: the object is not as the writer expected."""
 
 
-@public
 @frozen(slots=False)
 class Change:
     """One commit: the index entries to add, one object to put, and the entries to delete."""

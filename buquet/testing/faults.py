@@ -10,14 +10,12 @@ from attrs import frozen
 
 from buquet.clock import Clock
 from buquet.core.keys import DOORBELL
-from buquet.pickles import public
 from buquet.store import Change, Conflict, Listed, Store, Stored
 from buquet.store.base import PAGE, commit_in_steps, with_defaults
 
 T = TypeVar("T")
 
 
-@public
 class Crash(BaseException):
     """Simulates the death of the process, so no `except Exception` catches it."""
 
@@ -54,7 +52,7 @@ class FaultyStore(Store):
         >>> store.die_after(1)
         >>> store.put("key", b"")
         Traceback (most recent call last):
-        buquet.testing.Crash
+        buquet.testing.faults.Crash
         >>> store.calls
         [Call(op='put', key='key')]
     """

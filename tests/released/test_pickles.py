@@ -1,6 +1,6 @@
 """What a release has pickled, as into a site's cache, loads with this code."""
 
-import io
+import inspect
 import pickle
 import subprocess
 import sys
@@ -11,7 +11,8 @@ import attrs
 import pytest
 
 from tests.released import RELEASES
-from tests.released.record_pickles import MODULES, classes, values
+from tests.released.code import released_package
+from tests.released.record_pickles import classes, values
 from tests.released.snapshots import load, plain, without_additions
 
 
@@ -35,21 +36,31 @@ def test_a_pickle_loads_before_buquet_is_imported():
     subprocess.run([sys.executable, "-c", program], input=pickled, check=True)
 
 
-def test_a_pickle_names_only_public_paths():
-    class Noting(pickle.Unpickler):
-        def find_class(self, module, name):
-            named.add(module)
-            return super().find_class(module, name)
+def test_0_5_loads_our_pickle_of_a_task():
+    task = values()["Task"]
+    program = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
 
-    named, made = set(), values()
+    returned = subprocess.check_output(
+        [sys.executable, "-c", program], input=pickle.dumps(task), cwd=released_package("85f78b7e")
+    )
 
-    copies = Noting(io.BytesIO(pickle.dumps(made))).load()
+    assert b"buquet.core" not in returned  # so 0.5 has written it
+    assert pickle.loads(returned) == task
 
-    assert plain(copies) == plain(made)
-    assert {each for each in named if each.startswith("buquet")} <= {*MODULES, "buquet.errors"}
+
+def test_a_value_of_each_public_class_survives_a_pickle():
+    made = values()
+
+    assert plain(pickle.loads(pickle.dumps(made))) == plain(made)
     assert {each.__name__ for each in classes().values() if attrs.has(each)} <= made.keys()
 
 
 def test_the_annotations_of_a_public_class_can_be_resolved():
     for kind in filter(attrs.has, classes().values()):
         assert get_type_hints(kind).keys() >= attrs.fields_dict(kind).keys()
+
+
+def test_tools_find_the_source_and_the_annotations_of_a_public_class():
+    for kind in filter(attrs.has, classes().values()):
+        assert f"class {kind.__name__}" in inspect.getsource(inspect.getmodule(kind))
+        assert all(isinstance(text, str) for text in inspect.get_annotations(kind).values())
