@@ -151,7 +151,8 @@ def log_to_stderr(
 ) -> None:
     """Set up logging to stderr.
 
-    If the user's program has set up logging itself, that is kept, unless `log_format` is given.
+    If the user's program has set up logging itself, that is kept. A `log_format` replaces only
+    the handlers that write to the console.
 
     buquet's own loggers stay enabled in any case.
     """
@@ -162,10 +163,14 @@ def log_to_stderr(
     root = logging.getLogger()
     if root.handlers and log_format is None:
         return
-    root.handlers = [_make_handler(log_format, with_pid=with_pid)]
+    console = _make_handler(log_format, with_pid=with_pid)
+    _remove_console_handlers(root)
+    root.addHandler(console)
     root.setLevel(logging.INFO)
     if log_format is not None:
-        ours.handlers, ours.propagate = [], True
+        _remove_console_handlers(ours)
+        if not ours.propagate:
+            ours.addHandler(console)
     for chatty in ("boto3", "botocore"):
         logging.getLogger(chatty).setLevel(logging.WARNING)
     # urllib3 logs tracebacks for truncated responses, which the store reports itself.
@@ -207,13 +212,24 @@ def _make_handler(log_format: LogFormat | None, *, with_pid: bool) -> logging.Ha
     return handler
 
 
+def _remove_console_handlers(logger: logging.Logger) -> None:
+    for handler in tuple(logger.handlers):
+        is_of_rich = hasattr(handler, "console")
+        if isinstance(handler, StderrHandler) or is_of_rich or _has_console_stream(handler):
+            logger.removeHandler(handler)
+
+
+def _has_console_stream(handler: logging.Handler) -> bool:
+    stream = getattr(handler, "stream", None)
+    return stream is not None and stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
+
+
 def _was_written_to_console(record: logging.LogRecord) -> bool:
     """Return whether a non-root logger's handler has written a record to stdout or stderr."""
-    streams = [each for each in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__) if each]
     logger = logging.getLogger(record.name)
     while logger.parent is not None:
         for handler in logger.handlers:
-            is_console = getattr(handler, "stream", False) in streams
+            is_console = _has_console_stream(handler)
             if is_console and record.levelno >= handler.level and handler.filter(record):
                 return True
         logger = logger.parent

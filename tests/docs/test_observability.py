@@ -157,6 +157,42 @@ def test_each_event_has_what_its_own_attempt_or_hook_has_set_and_nothing_else(tm
         assert [each["message"] for each in event["breadcrumbs"]["values"]] == [name]
 
 
+ON_DJANGO = """
+import django
+from django.conf import settings
+
+backend = {"BACKEND": "buquet.contrib.django.backend.BuquetBackend", "OPTIONS": {"max_retries": 0}}
+settings.configure(INSTALLED_APPS=["buquet.contrib.django"], TASKS={"default": backend})
+django.setup()
+
+from buquet.contrib.django.worker import make_worker
+from shop import fail
+
+for name in ("ann", "bob"):
+    fail.enqueue(name)
+make_worker().run(burst=True)
+"""
+
+SHOP = """
+import django, sentry_sdk
+from importlib import import_module
+
+@import_module("django.tasks" if django.VERSION >= (6, 0) else "django_tasks").task
+def fail(name):
+    sentry_sdk.set_user({"id": name})
+    raise ValueError(name)
+"""
+
+
+@pytest.mark.long
+def test_a_failed_task_of_django_is_one_event_with_its_user(tmp_path):
+    (tmp_path / "shop.py").write_text(SHOP)
+
+    _, events = run_with_sentry(tmp_path, ON_DJANGO)
+
+    assert sorted(event.get("user", {}).get("id", "") for event in events) == ["ann", "bob"]
+
+
 def test_sentry_has_the_option_that_the_page_names_for_its_version():
     page = (ROOT / "docs" / "observability.md").read_text("utf-8")
     options = {major: name for name, major in re.findall(r"`(\w+)=.*?` in sentry-sdk (\d)", page)}

@@ -4,8 +4,10 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from io import StringIO
+from logging.handlers import BufferingHandler
 
 import pytest
+from rich.logging import RichHandler
 
 from buquet.process.logs import JsonFormatter, LogFormat, TaskFilter, TextFormatter, log_to_stderr
 from tests.support.helpers import World
@@ -85,7 +87,7 @@ def test_logging_that_the_program_has_set_up_is_left_alone_unless_a_format_is_as
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sys, "stderr", stream := StringIO())
-    mine = logging.NullHandler()
+    mine = logging.StreamHandler()
     with root_logger() as root:
         root.addHandler(mine)
         log_to_stderr(debug=False)
@@ -98,6 +100,22 @@ def test_logging_that_the_program_has_set_up_is_left_alone_unless_a_format_is_as
     assert before == [mine]
     assert mine not in after
     assert json.loads(stream.getvalue())["message"] == "here"
+
+
+@pytest.mark.parametrize(("name", "propagate"), [("", True), ("buquet", True), ("buquet", False)])
+def test_a_format_replaces_only_the_handlers_of_the_console(name, propagate, capfd, monkeypatch):
+    ours = logging.getLogger("buquet")
+    monkeypatch.setattr(ours, "propagate", propagate)
+    monkeypatch.setattr(ours, "handlers", [])
+    mail = BufferingHandler(10)
+    with root_logger():
+        logging.getLogger(name).handlers = [logging.StreamHandler(), RichHandler(), mail]
+        for _ in range(2):
+            log_to_stderr(debug=False, log_format=LogFormat.JSON)
+        ours.error("failed")
+
+    assert json.loads("".join(capfd.readouterr()))["message"] == "failed"
+    assert [record.msg for record in mail.buffer] == ["failed"]
 
 
 def test_what_other_libraries_say_of_answers_that_were_cut_short_is_not_shown(
