@@ -20,10 +20,10 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
-from typing import Any, Unpack, cast
+from typing import TYPE_CHECKING, Any, Unpack, cast
 from weakref import ReferenceType, WeakKeyDictionary, WeakSet, ref
 
 import click
@@ -36,12 +36,16 @@ from buquet.client.queue import Queue, connect
 from buquet.client.registry import Registry
 from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.errors import ConfigurationError
+from buquet.events.hooks import as_worker_thread, has_caller
 from buquet.handlers.handler import HandlerOptions
 from buquet.store.location import OPTIONS, QUEUE_OPTIONS, url_of
 from buquet.testing import sandbox
 from buquet.worker import RunReport, Worker
 from buquet.worker.run import count_user_threads
 from buquet.worker.worker import drain_starter_of
+
+if TYPE_CHECKING:
+    from buquet.contrib.sqlalchemy_sessions import ScopedSessions
 
 logger = logging.getLogger(__name__)
 
@@ -50,8 +54,6 @@ CONFIG_PREFIX = "BUQUET_"
 
 WORKER_IMPORT_PATH = "buquet.contrib.flask:worker"
 
-_ContextWrapper = Callable[[AbstractContextManager[object]], AbstractContextManager[object]]
-
 
 class _AppQueueCache:
     """Holds a Flask app's queue, and replaces it when the app's configuration changes.
@@ -59,13 +61,13 @@ class _AppQueueCache:
     Tests often change the configuration after `init_app`.
     """
 
-    def __init__(self, app: Flask) -> None:
+    def __init__(self, app: Flask, sessions: Iterable[Any] | None) -> None:
         self.options = self._initial_options = app.config.get_namespace(CONFIG_PREFIX)
         self._was_testing = app.testing
         self._queue = _connect(self.options)
         self.prepared: WeakSet[Queue] = WeakSet()
         """The queues that have been set up for the app."""
-        self.sessions = cache(_find_sessions)
+        self.sessions = cache(partial(_scoped_sessions, sessions))
 
     def queue(self, app: Flask) -> Queue:
         """Return the app's queue. Open a new one if the app's configuration has changed."""
@@ -117,18 +119,26 @@ class Buquet(Registry):
         if app is not None:
             self.init_app(app)
 
-    def init_app(self, app: Flask) -> None:
+    def init_app(self, app: Flask, *, sessions: Iterable[Any] | None = None) -> None:
         """Open the queue that an app's configuration names, and add `flask buquet`.
 
         `BUQUET_URL` is its URL, and any other `BUQUET_…` an option of `connect`. Nothing is sent to
         the store yet, so a server may fork after this.
 
+        Args:
+            app: the app.
+            sessions: all its `scoped_session` objects, apart from that of Flask-SQLAlchemy. Without
+                this, they are searched for when a task or a hook runs in its caller's thread.
+
         Raises:
+            TypeError: if `sessions` is not a list of `scoped_session` objects.
             ConfigurationError: if the configuration names no store, or the app has a queue already.
         """
         if "buquet" in app.extensions:
             raise ConfigurationError("init_app was called twice for this app. Call it once.")
-        self._app_queues[app] = _AppQueueCache(app)
+        if sessions is not None:
+            sessions = _checked_sessions(sessions)
+        self._app_queues[app] = _AppQueueCache(app, sessions)
         app.extensions["buquet"] = self
         app.cli.add_command(_command)
         if _has_sqlalchemy():  # now, since its listeners can't be added while other threads commit
@@ -148,13 +158,13 @@ class Buquet(Registry):
             ConfigurationError: if there is no session, and the app has no Flask-SQLAlchemy.
         """
         if session is None:
-            extension = current_app.extensions.get("sqlalchemy")
-            if extension is None:
+            db = _db_of(current_app)
+            if db is None:
                 raise ConfigurationError(
                     f"App {current_app.name!r} has no Flask-SQLAlchemy. Pass your own session, as "
                     "in submit_on_commit(call, session=session)."
                 )
-            session = (extension if hasattr(extension, "session") else extension.db).session  # 2.x
+            session = db.session
         from buquet.contrib.sqlalchemy import submit_on_commit  # noqa: PLC0415 -- it is optional
 
         return submit_on_commit(task, session=session, queue=self.queue)
@@ -210,20 +220,29 @@ class Buquet(Registry):
         return self._make_worker_for_queue(self._queue_of(app), app, **settings)
 
     def _make_worker_for_queue(self, queue: Queue, app: Flask, **settings: Any) -> Worker:
-        worker, sessions = _AppWorker(queue, self, **settings), self._app_queues[app].sessions
+        worker = _AppWorker(queue, self, **settings)
+        sessions = self._app_queues[app].sessions
         sessions.cache_clear()  # each test has a new worker, and may have new sessions
+        worker.engines = lambda: sessions().engines(_db_of(app), app)
         worker.middleware(lambda _: _app_context(ref(app), sessions))
         worker.settings = evolve(worker.settings, factory=partial(_make_app_worker, app))
         return worker
 
 
 class _AppWorker(Worker):
+    engines: Callable[[], Iterable[Any]]
+
     def _run_until(self, ends_at: float, *, burst: bool) -> RunReport:
         if _has_sqlalchemy():
-            from buquet.contrib.sqlalchemy_sessions import warn_of_small_pools  # noqa: PLC0415
+            from buquet.contrib import sqlalchemy_sessions  # noqa: PLC0415 -- it is optional
 
-            warn_of_small_pools(count_user_threads(self.settings, burst=burst))
-        return super()._run_until(ends_at, burst=burst)
+            threads = count_user_threads(self.settings, burst=burst)
+            sqlalchemy_sessions.warn_of_small_pools(self.engines(), threads)
+            if sqlalchemy_sessions.is_any_session_in_use():
+                # It may be the caller's, in whose thread the startup and shutdown hooks run.
+                return super()._run_until(ends_at, burst=burst)
+        with as_worker_thread():
+            return super()._run_until(ends_at, burst=burst)
 
 
 def _has_sqlalchemy() -> bool:
@@ -231,13 +250,25 @@ def _has_sqlalchemy() -> bool:
     return hasattr(getattr(sys.modules.get("sqlalchemy.orm"), "Session", None), "get_transaction")
 
 
-def _find_sessions() -> _ContextWrapper:
-    """Return a function that keeps an app context apart from its caller's SQLAlchemy sessions."""
-    if not _has_sqlalchemy():
-        return lambda context: context
+def _db_of(app: Flask) -> Any:
+    """Return the app's Flask-SQLAlchemy; None if it has none."""
+    extension = app.extensions.get("sqlalchemy")
+    return extension if hasattr(extension, "session") else getattr(extension, "db", None)  # 2.x
+
+
+def _checked_sessions(sessions: Iterable[Any]) -> list[Any]:
+    scoped_session = getattr(sys.modules.get("sqlalchemy.orm"), "scoped_session", ())
+    if not isinstance(sessions, scoped_session):  # a bare one would yield its rows
+        named = list(sessions)
+        if all(isinstance(session, scoped_session) for session in named):
+            return named
+    raise TypeError(f"sessions must be a list of scoped_session objects, not {sessions!r}.")
+
+
+def _scoped_sessions(named: Iterable[Any] | None) -> ScopedSessions:
     from buquet.contrib.sqlalchemy_sessions import ScopedSessions  # noqa: PLC0415 -- it is optional
 
-    return ScopedSessions().keeping_apart
+    return ScopedSessions(named)
 
 
 def __getattr__(name: str) -> Worker:
@@ -276,10 +307,15 @@ def _make_app_worker(app: Flask) -> Worker:
 
 
 def _app_context(
-    app: ReferenceType[Flask], sessions: Callable[[], _ContextWrapper]
+    reference: ReferenceType[Flask], sessions: Callable[[], ScopedSessions]
 ) -> AbstractContextManager[object]:
     """Return an app context for a task or a hook. The weak reference lets the app be freed."""
-    return sessions()(alive.app_context()) if (alive := app()) else nullcontext()
+    app = reference()
+    if app is None:
+        return nullcontext()
+    if has_caller() and _has_sqlalchemy():
+        return sessions().keeping_apart(app.app_context(), _db_of(app))
+    return app.app_context()
 
 
 def _current_app() -> Flask:

@@ -43,6 +43,8 @@ class _Transaction:
     connections: list[Connection] = field(factory=list)
     sessions_to_close: list[Session] = field(factory=list)
     has_flushed: bool = False
+    had_changes: bool = False
+    """Whether the session had rows to flush at a call of `submit_on_commit`."""
     is_committed: bool = False
 
 
@@ -79,6 +81,9 @@ def submit_on_commit(
         store(queue, call.item)
     else:
         _state_of(own, _innermost(own) or own.begin()).calls.append((queue, call))
+        outermost = transaction_of(own)
+        if not outermost.had_changes:
+            outermost.had_changes = bool(own.new or own.dirty or own.deleted)
     return call.task_id
 
 
@@ -146,6 +151,18 @@ def _submit_or_drop(session: Session, transaction: SessionTransaction) -> None:
         _store_all(deque(state.calls))
     elif state.is_committed:
         _state_of(session, _innermost(session)).calls += state.calls
+    elif state.calls and transaction.parent is None:
+        _warn_if_dropped_without_rows(state)
+
+
+def _warn_if_dropped_without_rows(state: _Transaction) -> None:
+    """Calls that have no rows beside them were probably meant for the commit before."""
+    if not (state.has_flushed or state.had_changes):
+        logger.warning(
+            "These tasks were not submitted, since their transaction ended without a commit: %s. "
+            "Call submit_on_commit before the commit, or submit after it.",
+            ", ".join(call.name for _, call in state.calls),
+        )
 
 
 def _store_all(calls: deque[tuple[Queue, Captured]]) -> None:

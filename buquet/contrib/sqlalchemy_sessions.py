@@ -1,58 +1,90 @@
-"""Keeps a Flask app's tasks apart from the sessions of SQLAlchemy that their callers have."""
+"""Keeps a Flask app's tasks apart from the sessions of SQLAlchemy that their callers have.
+
+These rules are frozen: programs depend on each of them, and each new case would change some.
+"""
 
 from __future__ import annotations
 
 import gc
 import logging
-import threading
-from collections.abc import Iterator
+import sys
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
-from attrs import define, field
-from sqlalchemy import inspect
+from attrs import define
+from sqlalchemy import inspect, orm
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.pool import Pool, QueuePool, SingletonThreadPool, StaticPool
 
 from buquet.contrib.sqlalchemy import this_thread, transaction_of
-from buquet.events.hooks import current_task, submit_scope
-
-T = TypeVar("T")
+from buquet.events.hooks import submit_scope
 
 logger = logging.getLogger("buquet.contrib.sqlalchemy")
+
+_spared: WeakSet[Session] = WeakSet()
+"""Sessions that have left their scope, but stay open until their caller's transaction ends."""
 
 
 @define
 class ScopedSessions:
-    """The `scoped_session` objects that exist when this object is created."""
+    """The `scoped_session` objects of an app. Its methods take its Flask-SQLAlchemy as `db`."""
 
-    _all: WeakSet[scoped_session[Any]] = field(
-        factory=lambda: WeakSet(_instances_of(scoped_session))
-    )
+    _named: Iterable[scoped_session[Any]] | None
+    """Those that `init_app` was given."""
+    _found: WeakSet[scoped_session[Any]] | None = None
+    """Those that the search of the heap has found, if it was needed."""
+
+    def _known(self, db: Any) -> set[scoped_session[Any]]:
+        known = set(self._named or ())
+        if db is not None and isinstance(db.session, scoped_session):  # a fixture may replace it
+            known.add(db.session)
+        return known
+
+    def _all(self, db: Any) -> set[scoped_session[Any]]:
+        known = self._known(db)
+        if self._named is None and self._found is None and _may_have_others_than(known):
+            self._found = _search_heap()
+        return known.union(self._found or ())
+
+    def engines(self, db: Any, app: object) -> set[Engine]:
+        """Return the engines of Flask-SQLAlchemy 3, and of the named sessions."""
+        # `db.engines` needs an app context, whose teardown would close the caller's sessions.
+        engines_by_app = getattr(db, "_app_engines", {})
+        binds = list(engines_by_app.get(app, {}).values())
+        for scoped in self._known(db):
+            options = getattr(scoped.session_factory, "kw", {})
+            binds.append(options.get("bind"))
+            if options.get("binds"):
+                binds.extend(options["binds"].values())
+        return {bind for bind in binds if isinstance(bind, Engine)}
 
     @contextmanager
-    def keeping_apart(self, app_context: AbstractContextManager[object]) -> Iterator[None]:
+    def keeping_apart(self, app_context: AbstractContextManager[object], db: Any) -> Iterator[None]:
         """Enter an application context, whose code and teardown leave the caller's sessions alone.
 
         A task or a hook may run in a view's thread, and so in the scope of the view's session. It
         gets a new session, unless the caller has uncommitted writes. Then it borrows the caller's,
         as its own could wait forever for the caller's locks, or roll back a shared connection.
-
-        In a worker there is no caller, and the app's teardown decides how long a session lasts.
         """
-        is_in_worker = current_task.get() or threading.current_thread().name.startswith("buquet-")
-        has_caller = submit_scope.get() or not is_in_worker
-        callers = [(each, _current_session(each)) for each in self._all if has_caller]
+        callers = {}
+        for scoped in self._all(db):
+            if (session := _current_session(scoped)) is not None:
+                callers[scoped] = session
+
+        def end_new_sessions() -> None:
+            for scoped in self._all(db) - callers.keys():
+                _end_session(scoped)
+
         commits = getattr(this_thread, "commits", 0)
         with ExitStack() as after_teardown, app_context, ExitStack() as before_teardown:
-            for scoped, session in callers:
-                if session is None:
-                    if submit_scope.get():  # or the next task would take it for its caller's
-                        after_teardown.callback(_end_session, scoped)
-                elif _current_session(scoped) is not session:  # each app context has its own
+            if submit_scope.get():  # or the next task would take them for its caller's
+                after_teardown.callback(end_new_sessions)
+            for scoped, session in callers.items():
+                if _current_session(scoped) is not session:  # each app context has its own
                     before_teardown.enter_context(_sparing_flushed_rows(scoped, session))
                 else:
                     after_teardown.callback(scoped.registry.set, session)
@@ -117,6 +149,7 @@ def _sparing_flushed_rows(scoped: scoped_session[Any], callers: Session) -> Iter
         are_only_callers = writes and writes == _sqlite_writes(callers)
         if are_only_callers and not (scoped.new or scoped.dirty or scoped.deleted):
             transaction_of(callers).sessions_to_close.append(scoped())
+            _spared.add(scoped())
             scoped.registry.clear()
 
 
@@ -160,9 +193,9 @@ def _show_changes(callers: Session, commits_before: int) -> None:
             callers.expire(each)
 
 
-def warn_of_small_pools(needed: int) -> None:
+def warn_of_small_pools(engines: Iterable[Engine], needed: int) -> None:
     """Warn of each engine whose pool has fewer connections than a worker's threads may need."""
-    for engine in _instances_of(Engine):
+    for engine in engines:
         overflow = getattr(engine.pool, "_max_overflow", -1)  # it has no accessor; -1 is no limit
         if isinstance(engine.pool, QueuePool) and 0 <= overflow < needed - engine.pool.size():
             logger.warning(
@@ -175,7 +208,40 @@ def warn_of_small_pools(needed: int) -> None:
             )
 
 
-def _instances_of(kind: type[T]) -> list[T]:
-    """Find the instances of a class. SQLAlchemy lists none, and apps keep them anywhere."""
-    kinds = (kind, *kind.__subclasses__())
-    return [each for each in gc.get_referrers(*kinds) if type(each) in kinds]
+def is_any_session_in_use() -> bool:
+    """Return whether any session of this process has something that its removal would lose."""
+    return any(map(_is_in_use, _live_sessions()))
+
+
+def _is_in_use(session: Session) -> bool:
+    is_of_fixture = isinstance(session.bind, Connection)
+    return is_of_fixture or session.in_transaction() or bool(session.identity_map)
+
+
+def _live_sessions() -> list[Session]:
+    references = orm.session._sessions.valuerefs()  # noqa: SLF001 -- the list of `close_all_sessions`
+    sessions = [reference() for reference in references]
+    return [session for session in sessions if session is not None]
+
+
+def _may_have_others_than(known: Iterable[scoped_session[Any]]) -> bool:
+    """Return whether a session exists that may belong to another `scoped_session` than these."""
+    extension_class = getattr(sys.modules.get("flask_sqlalchemy.session"), "Session", ())
+    others = set(_live_sessions())
+    for scoped in known:
+        session_by_scope = scoped.registry.registry
+        if isinstance(session_by_scope, dict):
+            others.difference_update(session_by_scope.copy().values())
+    for session in others:
+        if not isinstance(session, extension_class):
+            return True
+        # The closed sessions of earlier requests live until they are collected.
+        if _is_in_use(session) and session not in _spared:
+            return True
+    return False
+
+
+def _search_heap() -> WeakSet[scoped_session[Any]]:
+    """Find every `scoped_session`. SQLAlchemy lists none, and apps keep them anywhere."""
+    kinds = (scoped_session, *scoped_session.__subclasses__())
+    return WeakSet(each for each in gc.get_referrers(*kinds) if type(each) in kinds)

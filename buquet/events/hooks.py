@@ -11,8 +11,8 @@ from __future__ import annotations
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol
 
@@ -85,6 +85,25 @@ class HookCallers(NamedTuple):
 
 submit_scope: ContextVar[SubmitScope | None] = ContextVar("buquet_loop", default=None)
 """The drain or immediate-mode loop that will run the tasks submitted in this context."""
+
+_is_worker_thread = ContextVar("buquet_worker_thread", default=False)
+
+
+@contextmanager
+def as_worker_thread() -> Iterator[None]:
+    """Note that this thread belongs to a worker within the block."""
+    token = _is_worker_thread.set(True)
+    try:
+        yield
+    finally:
+        _is_worker_thread.reset(token)
+
+
+def has_caller() -> bool:
+    """Return whether a task or a hook that starts now interrupts other code, such as a view."""
+    if submit_scope.get():
+        return True
+    return current_task.get() is None and not _is_worker_thread.get()
 
 
 class HookRunner(Forkable, AbstractContextManager[object]):

@@ -33,6 +33,8 @@ def serve(service: Service) -> None:
 
         supervise(service)
     else:
+        from buquet.events.hooks import as_worker_thread
         from buquet.process.worker_process import WorkerProcess
 
-        WorkerProcess(service, supervisor).run()
+        with as_worker_thread():
+            WorkerProcess(service, supervisor).run()

@@ -30,6 +30,7 @@ from buquet.concurrency.user_code import own_context
 from buquet.core.model import Task
 from buquet.core.records import Progress
 from buquet.errors import BuquetError, CancelledError, ConfigurationError, TaskTimeout
+from buquet.events.hooks import as_worker_thread
 from buquet.handlers.handler import Handler
 from buquet.handlers.hooks import Hook
 from buquet.process.loading import explaining_import_errors
@@ -77,6 +78,7 @@ partial work. asyncio would keep any error but Ctrl-C and an exit as the result 
 and libraries such as scikit-learn answer Ctrl-C by returning early."""
 
 
+@as_worker_thread()
 def main() -> None:
     """Run attempts for the parent worker. The first argument is the descriptor of its socket."""
     end = socket.socket(fileno=int(sys.argv[1]))

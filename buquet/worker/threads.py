@@ -10,6 +10,7 @@ from enum import Enum
 from itertools import count
 
 from buquet.clock import Clock
+from buquet.events.hooks import as_worker_thread
 from buquet.worker.timer import Timer
 
 THREAD_JOIN_STEP_SECONDS = 1.0
@@ -62,7 +63,8 @@ class Threads:
 
         def run_or_fail() -> None:
             try:
-                run()
+                with as_worker_thread():
+                    run()
             except BaseException as error:  # noqa: BLE001 -- the run raises it again
                 self.fail(error)
             self._forget(threading.current_thread())

@@ -1,9 +1,14 @@
 """A task is stored if and only if the row beside it is committed."""
 
+import gc
 import random
+import subprocess
+import sys
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
+from unittest.mock import Mock
 
 import pytest
 import sqlalchemy
@@ -231,6 +236,20 @@ def test_eager_tasks_may_use_the_session_and_are_all_stored_though_one_fails(sql
     assert (stored(queue), saved(sqlite)) == ({0, 1}, {10})
 
 
+@pytest.mark.parametrize("end", ["close", "rollback"])
+@pytest.mark.parametrize("before", ["commit", "flush", None])
+def test_a_call_that_is_dropped_without_rows_is_warned_of(sqlite, caplog, before, end):
+    session = Session(sqlite)
+    session.add(row := Row(id=1))
+    if before:
+        getattr(session, before)()
+    task_id = submit_on_commit(("job", row.id), session=session, queue=connect("memory:"))
+
+    getattr(session, end)()
+
+    assert (f"without a commit: {task_id} (job)" in caplog.text) == (before == "commit")
+
+
 def test_wrong_arguments_are_refused_at_the_call(sqlite):
     queue = connect("memory:")
 
@@ -277,12 +296,14 @@ class Site:
     def __init__(self, engine, kind, **config):
         self.app = Flask("shop")
         self.app.config.update(BUQUET_URL="memory:", SQLALCHEMY_DATABASE_URI=engine.url, **config)
-        self.buquet = Buquet(self.app)
         if kind == "extension":
             self.session = SQLAlchemy(self.app).session
         else:
             self.session = scoped_session(sessionmaker(engine))
             self.app.teardown_appcontext(lambda _: self.session.remove())
+        self.buquet = Buquet()
+        named = {"sessions": [self.session]} if kind == "named" else {}
+        self.buquet.init_app(self.app, **named)
         self.job = self.buquet.task("job")(self._job)
 
     def _job(self, number):
@@ -427,6 +448,12 @@ def test_a_task_does_not_roll_back_its_caller_in_a_database_in_memory(kind):
         site.session.commit()
         assert saved(engine) == {1}
     engine.dispose()
+
+
+def test_tasks_beside_flushed_rows_in_memory_prompt_no_search(heap_search):
+    test_a_task_does_not_roll_back_its_caller_in_a_database_in_memory("extension")
+
+    assert not heap_search.called
 
 
 @pytest.mark.parametrize(("end", "rows"), [("commit", {1, 2}), ("flush", set())])
@@ -590,11 +617,135 @@ def test_an_app_without_the_extension_is_told_to_pass_its_session(site):
 
 
 @pytest.mark.parametrize(("overflow", "is_warned"), [(0, True), (9, False), (-1, False)])
-def test_a_worker_warns_of_a_pool_that_is_too_small(site, tmp_path, caplog, overflow, is_warned):
-    url = f"sqlite:///{tmp_path}/small.db"
-    engine = create_engine(url, poolclass=QueuePool, pool_size=2, max_overflow=overflow)
-    site = site("scoped")
+@pytest.mark.parametrize("kind", ["extension", "named"])
+def test_a_worker_warns_of_a_small_pool_of_its_app(tmp_path, caplog, kind, overflow, is_warned):
+    pool = {"poolclass": QueuePool, "pool_size": 2, "max_overflow": overflow}
+    engine = create_engine(f"sqlite:///{tmp_path}/small.db", **pool)
+    unused = create_engine(f"sqlite:///{tmp_path}/unused.db", **pool)
+    site = Site(engine, kind, SQLALCHEMY_ENGINE_OPTIONS=pool)
 
     site.buquet.worker(site.app, threads=8).run(burst=True)
 
-    assert (f"pool of {engine.url!r} holds at most" in caplog.text) == is_warned
+    assert caplog.text.count(f"pool of {engine.url!r} holds at most") == is_warned
+    assert repr(unused.url) not in caplog.text
+
+
+@pytest.fixture
+def heap_search(monkeypatch):
+    """A search that finds nothing, as after `gc.freeze`."""
+    sqlalchemy.orm.session._sessions.clear()  # those that earlier tests have left
+    monkeypatch.setattr(gc, "get_referrers", Mock(return_value=[]))
+    return gc.get_referrers
+
+
+def view_with_hook(site, number):
+    """Add a row, cause a hook in this thread, and commit. Return the request's session."""
+    expired = []
+    site.buquet.on_expired(expired.append)
+    with site.app.test_request_context():
+        site.session.add(Row(id=number))
+        site.buquet.queue.mark_expired(site.job.submit(0).id)
+        assert expired
+        site.session.commit()
+        return site.session()
+
+
+@pytest.mark.parametrize("kind", ["extension", "named"])
+def test_a_view_keeps_its_rows_without_a_search_of_the_heap(sqlite, site, heap_search, kind):
+    site = site(kind)
+
+    _not_yet_collected = view_with_hook(site, 1)
+    view_with_hook(site, 2)
+
+    assert (saved(sqlite), heap_search.call_count) == ({1, 2}, 0)
+
+
+def test_a_view_keeps_its_rows_after_the_session_of_the_extension_is_replaced(sqlite, site):
+    site = site("extension")
+    view_with_hook(site, 1)
+    with site.app.app_context():
+        site.session = scoped_session(sessionmaker(site.session.get_bind()))
+    site.app.extensions["sqlalchemy"].session = site.session
+
+    view_with_hook(site, 2)
+
+    assert saved(sqlite) == {1, 2}
+
+
+def test_a_view_keeps_its_rows_in_an_unnamed_session_from_the_extensions_factory(sqlite, site):
+    sqlalchemy.orm.session._sessions.clear()  # those of earlier tests would prompt the search
+    site = site("extension")
+    site.session = scoped_session(site.session.session_factory)
+    site.app.teardown_appcontext(lambda _: site.session.remove())
+
+    view_with_hook(site, 1)
+
+    assert saved(sqlite) == {1}
+
+
+def test_a_view_keeps_its_rows_in_a_thread_that_is_named_like_a_workers(sqlite, site):
+    with ThreadPoolExecutor(thread_name_prefix="buquet-cleanup") as pool:
+        pool.submit(view_with_hook, site("scoped"), 1).result()
+
+    assert saved(sqlite) == {1}
+
+
+def test_a_worker_does_not_search_the_heap(site, heap_search):
+    site = site("scoped")
+    sessions = []
+    for register in (site.buquet.on_startup, site.buquet.on_failed, site.buquet.on_shutdown):
+        register(lambda *_: sessions.append(site.session()))
+    with site.app.app_context():
+        site.buquet.queue.submit_many([site.job.prepare(1)] * 2, max_retries=0)
+
+    site.buquet.worker(site.app, threads=1).run(burst=True)
+
+    assert (len(sessions), heap_search.call_count) == (3, 0)
+
+
+APP_WITHOUT_SEARCH = """
+import gc
+from flask import Flask
+from sqlalchemy.orm import scoped_session, sessionmaker
+from buquet.contrib.flask import Buquet
+
+del gc.get_referrers
+session = scoped_session(sessionmaker())
+session.begin()
+app = Flask("shop")
+app.config["BUQUET_PATH"] = "queue.db"
+buquet = Buquet(app)
+buquet.on_startup(lambda: None)
+
+@buquet.task("job", isolate=True)
+def job(): ...
+"""
+
+
+@pytest.mark.long
+def test_the_processes_of_a_command_do_not_search_the_heap(tmp_path):
+    (tmp_path / "app.py").write_text(APP_WITHOUT_SEARCH)
+    command = [sys.executable, "-m", "flask", "buquet", "worker", "--burst"]
+    with connect(path=tmp_path / "queue.db") as queue:
+        task = queue.submit("job", {})
+
+        subprocess.run(command, cwd=tmp_path, check=True, timeout=60)
+
+        assert queue.get(task.id).status == "completed"
+
+
+def test_a_startup_hook_keeps_the_rows_of_the_program_that_runs_the_worker(sqlite, site):
+    site = site("scoped")
+    site.buquet.on_startup(lambda: None)
+
+    site.session.add(Row(id=1))
+    site.buquet.worker(site.app).run(burst=True)
+    site.session.commit()
+
+    assert saved(sqlite) == {1}
+
+
+@pytest.mark.parametrize("sessions", [scoped_session(sessionmaker()), [sessionmaker()]])
+def test_only_scoped_sessions_can_be_named(sessions):
+    with pytest.raises(TypeError, match="must be a list of scoped_session"):
+        Buquet().init_app(Flask("shop"), sessions=sessions)
