@@ -238,8 +238,8 @@ class _AppWorker(Worker):
 
             threads = count_user_threads(self.settings, burst=burst)
             sqlalchemy_sessions.warn_of_small_pools(self.engines(), threads)
-            if sqlalchemy_sessions.is_any_session_in_use():
-                # It may be the caller's, in whose thread the startup and shutdown hooks run.
+            if sqlalchemy_sessions.live_sessions():
+                # One may be the caller's, in whose thread the startup and shutdown hooks run.
                 return super()._run_until(ends_at, burst=burst)
         with as_worker_thread():
             return super()._run_until(ends_at, burst=burst)

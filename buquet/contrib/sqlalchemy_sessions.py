@@ -208,17 +208,13 @@ def warn_of_small_pools(engines: Iterable[Engine], needed: int) -> None:
             )
 
 
-def is_any_session_in_use() -> bool:
-    """Return whether any session of this process has something that its removal would lose."""
-    return any(map(_is_in_use, _live_sessions()))
-
-
 def _is_in_use(session: Session) -> bool:
     is_of_fixture = isinstance(session.bind, Connection)
     return is_of_fixture or session.in_transaction() or bool(session.identity_map)
 
 
-def _live_sessions() -> list[Session]:
+def live_sessions() -> list[Session]:
+    """Return the sessions of all threads."""
     references = orm.session._sessions.valuerefs()  # noqa: SLF001 -- the list of `close_all_sessions`
     sessions = [reference() for reference in references]
     return [session for session in sessions if session is not None]
@@ -227,7 +223,7 @@ def _live_sessions() -> list[Session]:
 def _may_have_others_than(known: Iterable[scoped_session[Any]]) -> bool:
     """Return whether a session exists that may belong to another `scoped_session` than these."""
     extension_class = getattr(sys.modules.get("flask_sqlalchemy.session"), "Session", ())
-    others = set(_live_sessions())
+    others = set(live_sessions())
     for scoped in known:
         session_by_scope = scoped.registry.registry
         if isinstance(session_by_scope, dict):

@@ -734,12 +734,13 @@ def test_the_processes_of_a_command_do_not_search_the_heap(tmp_path):
         assert queue.get(task.id).status == "completed"
 
 
-def test_a_startup_hook_keeps_the_rows_of_the_program_that_runs_the_worker(sqlite, site):
+def test_a_startup_hook_keeps_the_session_of_the_program_that_runs_the_worker(sqlite, site):
     site = site("scoped")
     site.buquet.on_startup(lambda: None)
 
-    site.session.add(Row(id=1))
+    session = site.session()
     site.buquet.worker(site.app).run(burst=True)
+    session.add(Row(id=1))
     site.session.commit()
 
     assert saved(sqlite) == {1}
