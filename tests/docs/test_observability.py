@@ -168,6 +168,7 @@ django.setup()
 from buquet.contrib.django.worker import make_worker
 from shop import fail
 
+del sentry_sdk.get_client().integrations["dedupe"]  # in sentry-sdk 3, it drops one of the two
 for name in ("ann", "bob"):
     fail.enqueue(name)
 make_worker().run(burst=True)
