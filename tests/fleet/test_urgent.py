@@ -142,7 +142,8 @@ def test_the_turn_of_an_old_batch_takes_only_its_quarter(fleet):
 
 
 def test_a_backlog_that_runs_by_deadline_is_owed_no_further_thread(fleet):
-    ids = [fleet.submit(fleet.vary(2), ttl_seconds=34 - number / 2) for number in range(20)]
+    ids = [fleet.submit(fleet.vary(2), ttl_seconds=40 - number) for number in range(20)]
+    fleet.submit_batch([0] * 100, ttl_seconds=41)  # its long wait puts all of them at risk
     fleet.run(15)
 
     fleet.start(threads=4)
