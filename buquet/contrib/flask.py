@@ -41,7 +41,7 @@ from buquet.handlers.handler import HandlerOptions
 from buquet.store.location import OPTIONS, QUEUE_OPTIONS, url_of
 from buquet.testing import sandbox
 from buquet.worker import RunReport, Worker
-from buquet.worker.run import count_user_threads
+from buquet.worker.run.run import count_user_threads
 from buquet.worker.worker import drain_starter_of
 
 if TYPE_CHECKING:

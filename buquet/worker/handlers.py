@@ -17,6 +17,7 @@ from buquet.handlers.naming import aliases
 from buquet.worker.scheduler import Usage
 
 logger = logging.getLogger(__name__)
+_poller_logger = logging.getLogger("buquet.worker.poller")  # users filter their logs by this name
 
 
 @define(eq=False)
@@ -149,6 +150,17 @@ class HandlerRegistry(Forkable):
         except (Exception, SystemExit):  # its producer lacked the code, and could not refuse it
             logger.debug("Task %s has no key for limit %r.", task.id, limit.name, exc_info=True)
             return LimitKey(limit, "(no key)")
+
+
+def warn_of_unhandled(types: set[str], known: set[str]) -> None:
+    """Log each of these types without a handler unless it is `known`, and add it there."""
+    for task_type in sorted(types - known):
+        known.add(task_type)
+        _poller_logger.warning(
+            "Found tasks of type %r, for which this worker has no handler. Leaving them to "
+            "other workers. To run them here, import the module that defines their handler.",
+            task_type,
+        )
 
 
 def _declared_names(handler: Handler) -> tuple[str, ...]:

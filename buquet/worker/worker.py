@@ -37,7 +37,7 @@ from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.execute.processes import importing, refuse_threads_patched_by
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.report import RunReport
-from buquet.worker.run import Run, retry_until_available
+from buquet.worker.run.run import Run, retry_until_available
 from buquet.worker.settings import (
     DEFAULT_GRACE,
     DEFAULT_LEASE,

@@ -19,7 +19,7 @@ from buquet.store.sqlite import SqliteStore
 from buquet.testing import FakeClock
 from buquet.worker import Worker
 from buquet.worker.jobs import Claim
-from buquet.worker.run import Run
+from buquet.worker.run.run import Run
 from scripts.bench.counting import CountingStore
 from scripts.bench.figures import Beside, Figure, at_most, ratios
 from scripts.bench.settings import Settings, folder

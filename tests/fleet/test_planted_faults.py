@@ -238,7 +238,7 @@ FAULTS = [
     ),
     noticed(
         "scans run in the poll loop",
-        "worker.threads.Threads.start_scan",
+        "worker.run.threads.Threads.start_scan",
         lambda _original, threads, scan: scan(),
         test_finding.test_recent_tasks_run_whatever_becomes_of_the_look_back,
         seconds=25,
@@ -389,7 +389,7 @@ FAULTS = [
     ),
     noticed(
         "the heartbeat's last result gets no hook",
-        "worker.run.Run._finish_late_hooks",
+        "worker.run.run.Run._finish_late_hooks",
         skip,
         test_slow_writes.test_a_result_that_the_heartbeat_writes_during_a_stop_gets_its_hook,
     ),

@@ -16,7 +16,7 @@ from buquet.store import MemoryStore
 from buquet.testing import FaultyStore
 from buquet.worker.claim.claimed_batch import RESULT_DELAY_SECONDS
 from buquet.worker.jobs import Claim, Outcome
-from buquet.worker.run import Run
+from buquet.worker.run.run import Run
 from tests.support.helpers import World, change_task, work
 
 

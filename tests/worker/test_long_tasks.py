@@ -19,7 +19,7 @@ from buquet.core.model import Batch, Task
 from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.claim.claimed_batch import RESULT_DELAY_SECONDS
 from buquet.worker.jobs import Claim, Outcome
-from buquet.worker.run import Run
+from buquet.worker.run.run import Run
 from tests.support.helpers import World, work
 
 LOOPS = 3

@@ -11,7 +11,7 @@ import pytest
 
 from buquet import StoreNotFound, StoreUnavailable, TaskStatus, Worker
 from buquet.testing import FaultyStore
-from buquet.worker.run import STORE_WAIT_SECONDS
+from buquet.worker.run.run import STORE_WAIT_SECONDS
 from tests.support.helpers import World
 
 AWAY = StoreUnavailable("queue.db is locked by others.")

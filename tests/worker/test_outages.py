@@ -29,7 +29,7 @@ from buquet.testing import FakeClock, FaultyStore
 from buquet.testing.faults import Call
 from buquet.worker.jobs import Claim, Outcome
 from buquet.worker.messages import Candidate
-from buquet.worker.run import Run
+from buquet.worker.run.run import Run
 from tests.support.helpers import World
 
 LOOPS = 3

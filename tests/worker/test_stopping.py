@@ -20,7 +20,7 @@ from buquet.core.keys import BATCHES
 from buquet.store import Conflict, MemoryStore, Stored
 from buquet.testing import FakeClock, FaultyStore
 from buquet.worker.jobs import Claim
-from buquet.worker.threads import Group
+from buquet.worker.run.threads import Group
 from tests.support.helpers import World, wait_until
 
 

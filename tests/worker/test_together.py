@@ -13,7 +13,7 @@ from buquet.store import Change, Conflict, MemoryStore
 from buquet.worker.claim.write import write_waiting_results
 from buquet.worker.jobs import Claim
 from buquet.worker.messages import Candidate
-from buquet.worker.run import Run
+from buquet.worker.run.run import Run
 from tests.support.helpers import World
 
 

@@ -38,7 +38,7 @@ from buquet.testing.sandbox import add_worker_per_test, require_store_of_test
 from buquet.worker import RunReport, TaskContext, Worker
 from buquet.worker.execute.processes import importing
 from buquet.worker.handlers import require_same_limits
-from buquet.worker.run import count_user_threads
+from buquet.worker.run.run import count_user_threads
 from buquet.worker.worker import drain_starter_of, worker_parts_of
 
 logger = logging.getLogger(__name__)

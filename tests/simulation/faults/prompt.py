@@ -77,7 +77,7 @@ add(
     0.0,
 )
 add("prompt", "each worker keeps only one watch", f"{ROSTER}._watches", returns([0]))
-add("prompt", "a busy worker rings for nobody", "worker.poller.Poller._ring_for_peers", skip)
+add("prompt", "a busy worker rings for nobody", "worker.run.poller.Poller._ring_for_peers", skip)
 add(
     "prompt",
     "a doorbell that can't be read is relied on",
@@ -93,7 +93,7 @@ add(
 add(
     "prompt",
     "the revision is not watched",
-    "worker.poller.Poller._has_new_revision",
+    "worker.run.poller.Poller._has_new_revision",
     returns(False),
 )
 
@@ -125,13 +125,13 @@ add("starved", "old tasks keep no thread", f"{FAIRNESS}.room_for_old", returns(0
 
 # --- expiry
 
-add("overdue", "no expiry thread", "worker.expiry.Expiry.run", skip)
+add("overdue", "no expiry thread", "worker.run.expiry.Expiry.run", skip)
 add("overdue", "only the first in line ever expires", f"{DEADLINES}.MAX_EXPIRING_WORKERS", 1)
 add("hook", "hooks wait for the pool", "events.hooks.HookRunner._call_queue", skip)
 add(
     "overdue",
     "a batch's later deadlines are forgotten",
-    "worker.expiry._next_deadline",
+    "worker.run.expiry._next_deadline",
     returns(math.inf),
 )
 
@@ -177,7 +177,7 @@ add(
 add(
     "pause",
     "an idle worker claims by an old copy of the pauses",
-    "worker.run.Run.do",
+    "worker.run.run.Run.do",
     with_altered("heartbeat.read_control", skip),
 )
 add(

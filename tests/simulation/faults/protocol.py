@@ -339,12 +339,12 @@ def _(attempt, runner, claim, *rest):
 
 # --- stops
 
-add("stop", "a stop does not wait for hooks", "worker.run.Run._finish_hooks", skip)
-add("stop", "expiry runs ahead of hooks", "worker.hook_threads.MAX_TASKS_AWAITING_HOOKS", 10**6)
+add("stop", "a stop does not wait for hooks", "worker.run.run.Run._finish_hooks", skip)
+add("stop", "expiry runs ahead of hooks", "worker.run.hook_threads.MAX_TASKS_AWAITING_HOOKS", 10**6)
 add(
     "stop",
     "skipped hooks are not logged",
-    "worker.hook_threads.HookThreads.take_remaining",
+    "worker.run.hook_threads.HookThreads.take_remaining",
     returns([]),
 )
 
@@ -357,12 +357,12 @@ def _(run, sweeper, stop, **options):
 # --- polls and pauses
 
 
-@wrap("G2", "a worker goes on that was told to stop", "worker.run.Run.work")
+@wrap("G2", "a worker goes on that was told to stop", "worker.run.run.Run.work")
 def _(work, run, stop):
     return work(run, altered(stop, "is_set", returns(False)))
 
 
-@wrap("G2", "a poll that fails ends the worker", "worker.poller.Poller._run_scan")
+@wrap("G2", "a poll that fails ends the worker", "worker.run.poller.Poller._run_scan")
 def _(scan, poller, *rest):
     scan(poller, *rest)
     for problem in tuple(poller.problems.values()):

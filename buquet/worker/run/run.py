@@ -25,7 +25,6 @@ from buquet.handlers.hooks import TaskHooks
 from buquet.ledger.compare_and_set import FALSE_CONFLICT
 from buquet.store.check import recheck_conditions
 from buquet.sweeper import Sweeper
-from buquet.worker import hook_threads
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatches
 from buquet.worker.claim.claims import Claims
 from buquet.worker.claim.read import read_and_claim
@@ -36,22 +35,23 @@ from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.execute.processes import exit_if_forked
 from buquet.worker.execute.runner import Runner
 from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
-from buquet.worker.expiry import Expiry
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.health import HealthFile
 from buquet.worker.heartbeat import Heartbeat
-from buquet.worker.hook_threads import HookThreads
 from buquet.worker.jobs import Claim, Lease, Outcome, must_run_alone, released
 from buquet.worker.just_submitted import JustSubmitted
 from buquet.worker.messages import Candidate, WaitReason
-from buquet.worker.outlook import Outlook
-from buquet.worker.poller import Poller
 from buquet.worker.registration import Registration, first_record
 from buquet.worker.report import RunReport
+from buquet.worker.run import hook_threads
+from buquet.worker.run.expiry import Expiry
+from buquet.worker.run.hook_threads import HookThreads
+from buquet.worker.run.outlook import Outlook
+from buquet.worker.run.poller import Poller
+from buquet.worker.run.threads import Group, Threads
 from buquet.worker.settings import Settings
-from buquet.worker.threads import Group, Threads
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("buquet.worker.run")  # users filter their logs by this name
 
 STORE_WAIT_SECONDS = 30.0
 """How long a starting worker waits for an unavailable store: long enough for a server to restart,

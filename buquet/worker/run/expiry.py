@@ -19,9 +19,9 @@ from buquet.errors import BuquetError
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS, ListedEntry, Loaded
 from buquet.worker.dispatcher import Dispatcher
-from buquet.worker.hook_threads import HookThreads
+from buquet.worker.run.hook_threads import HookThreads
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("buquet.worker.expiry")  # users filter their logs by this name
 
 REMOTE_STORE_EXPIRY_THREADS = 32
 """How many batches are expired at a time on S3: a thousand then take under three seconds."""

@@ -23,7 +23,7 @@ from buquet.store.patience import without_retries
 from buquet.worker.claim.claimed_batch import ClaimContext
 from buquet.worker.messages import Candidate
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("buquet.worker.outlook")  # users filter their logs by this name
 
 PLANNING_LEAD = PLAN_AHEAD * 2 / 3
 """How long before a schedule's next run a burst should come to plan it. A run that nobody has

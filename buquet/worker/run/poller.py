@@ -20,11 +20,12 @@ from buquet.store.base import SqlStore
 from buquet.system import MAX_MAIN_THREAD_WAIT_SECONDS
 from buquet.worker.claim.claims import Claims
 from buquet.worker.dispatcher import Dispatcher
+from buquet.worker.handlers import warn_of_unhandled
 from buquet.worker.health import HealthFile
 from buquet.worker.just_submitted import JustSubmitted
 from buquet.worker.messages import BACKGROUND_SCANS, PageRequest, PollPlan, ScanKind
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("buquet.worker.poller")  # users filter their logs by this name
 
 Spawn = Callable[[Callable[[], None]], None]
 """A function that runs a scan in the background."""
@@ -223,14 +224,3 @@ class Poller:
             )
         with self._dispatcher.scheduling() as scheduler:
             scheduler.roster_read(self._record, live)
-
-
-def warn_of_unhandled(types: set[str], known: set[str]) -> None:
-    """Log each of these types without a handler unless it is `known`, and add it there."""
-    for task_type in sorted(types - known):
-        known.add(task_type)
-        logger.warning(
-            "Found tasks of type %r, for which this worker has no handler. Leaving them to "
-            "other workers. To run them here, import the module that defines their handler.",
-            task_type,
-        )
