@@ -153,7 +153,7 @@ def claim(queue: Queue) -> Callable[[], object]:
 
     def act() -> None:
         while (job := run.dispatcher.next(block=False)) is not None:
-            run.do(job)
+            run.pool.do(job)
             if isinstance(job, Claim):
                 return
         raise RuntimeError("There was no task to claim, though one had just been submitted.")

@@ -568,7 +568,7 @@ def test_figures_take_a_lost_task_for_ready_and_a_late_one_for_neither(
     run = world.worker(world.queue(seed=2), threads=3, lease=timedelta(seconds=60))._new_run()
     run.heartbeat.beat()
     run.poller.poll_once()
-    run.do(run.dispatcher.next(block=False))
+    run.pool.do(run.dispatcher.next(block=False))
     assert queue.stats().running == 1
 
     world.clock.advance(seconds=61)
@@ -588,7 +588,7 @@ def test_figures_of_many_batches_are_an_estimate_that_reads_none(
     for _ in range(6):
         job = run.dispatcher.next(block=False)
         if isinstance(job, Candidate):
-            run.do(job)
+            run.pool.do(job)
     running = len(run.claims.all())
     run.heartbeat.beat()
     store = FaultyStore(world.store)

@@ -389,7 +389,7 @@ FAULTS = [
     ),
     noticed(
         "the heartbeat's last result gets no hook",
-        "worker.run.run.Run._finish_late_hooks",
+        "worker.run.stopping.Stopper._finish_late_hooks",
         skip,
         test_slow_writes.test_a_result_that_the_heartbeat_writes_during_a_stop_gets_its_hook,
     ),

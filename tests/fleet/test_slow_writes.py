@@ -1,7 +1,7 @@
 """A slow or unclear write at the worst moment. Requests set off each step, whenever they come."""
 
 from buquet import StoreUnavailable
-from buquet.worker.run.run import FINAL_WRITES_SECONDS
+from buquet.worker.run.stopping import FINAL_WRITES_SECONDS
 
 
 def test_a_result_that_the_heartbeat_writes_during_a_stop_gets_its_hook(fleet):

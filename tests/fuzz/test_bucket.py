@@ -148,7 +148,7 @@ class Bucket(RuleBasedStateMachine):
         run.poller.poll_once()
         while isinstance(job := run.dispatcher.next(block=False), Candidate):
             if job.entry.batch_id == batch_id:
-                run.do(job)
+                run.pool.do(job)
             else:
                 with run.dispatcher.scheduling() as scheduler:
                     scheduler.reads_ended([job])

@@ -84,7 +84,7 @@ def test_the_late_result_of_a_lost_claim_leaves_the_new_claim_of_the_same_worker
             for _ in ("it claims the task once more", "and another of its threads runs it"):
                 job = run.dispatcher.next(block=False)
                 assert job is not None
-                run.do(job)
+                run.pool.do(job)
             return "late"
         first = claims[0]
         run.claims.finish(Outcome(first, partial(transitions.complete, output="late")))

@@ -58,7 +58,7 @@ def run_copies(seed, family):
     plan, chance = FAMILIES[family](seed), random.Random(seed)
     moments = sorted(act.at for each in plan.actors for act in each.acts if act.at < 150)
     backup, states = World(), []
-    log = mock.patch("buquet.worker.run.run.logger.error", stop_rules.note_error)
+    log = mock.patch("buquet.worker.run.stopping.logger.error", stop_rules.note_error)
     with simulated() as engine, shrunk(plan), log:
         world = _World(plan, engine)
         backup.store.now = world.server.now

@@ -127,7 +127,7 @@ class Outcome:
 
 def run(plan: Plan) -> Outcome:
     """Run a plan to its end, or to the first thing that is wrong."""
-    log = mock.patch("buquet.worker.run.run.logger.error", stop_rules.note_error)
+    log = mock.patch("buquet.worker.run.stopping.logger.error", stop_rules.note_error)
     with simulated() as engine, shrunk(plan), log:
         world = _World(plan, engine)
         violation = None

@@ -222,7 +222,7 @@ def work(worker: Worker) -> None:
         try:
             run.poller.poll_once()
             while job := next_job():
-                run.do(job)
+                run.pool.do(job)
                 worker.queue.hooks.run_pending()
                 while any(held.backoff.failures for held in run._context.batches.all()):
                     if problem := run.claims.problem(only_persistent=True):
@@ -232,4 +232,4 @@ def work(worker: Worker) -> None:
                 if not (run.dispatcher.next_claim() or run.dispatcher._scheduler.first()):
                     run.poller.poll_once()
         finally:
-            run._release_remaining_claims()
+            run.stopper.release_remaining_claims()

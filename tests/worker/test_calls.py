@@ -62,7 +62,7 @@ def test_a_run(url, monkeypatch):
             run.poller.poll_once()
             while job := run.dispatcher.next(block=False):
                 assert not isinstance(job, CallHooks)
-                run.do(job)
+                run.pool.do(job)
 
         with run.registration.registered(run.heartbeat.beat, run.claims.observe):
             calls = calls_per_task(work)

@@ -27,7 +27,7 @@ class Ceph(MemoryStore):
 
 
 def test_a_worker_stops_at_the_first_result_that_is_refused(monkeypatch):
-    monkeypatch.setattr("buquet.worker.run.run.FINAL_WRITES_SECONDS", 0)
+    monkeypatch.setattr("buquet.worker.run.stopping.FINAL_WRITES_SECONDS", 0)
     store, runs = Ceph(), []
     queue = Queue(store)
     worker = Worker(queue, lease=timedelta(hours=1), sweep_interval=None)

@@ -68,7 +68,7 @@ def claimed(world: World, count: int) -> tuple[Run, list[Claim]]:
     run.poller.poll_once()
     candidate = run.dispatcher.next(block=False)
     assert candidate is not None
-    run.do(candidate)
+    run.pool.do(candidate)
     first = run.dispatcher.next(block=False)
     assert isinstance(first, Claim)
     return run, [first]
@@ -119,7 +119,7 @@ def test_a_worker_that_stops_writes_results_that_wait_for_tasks_which_still_run(
     end(run, first)
     others = [run.dispatcher.next(block=False) for _ in range(2)]  # each has a thread, for long
 
-    run._stop()
+    run.stopper.stop()
 
     assert None not in others
     statuses = world.statuses()
@@ -206,7 +206,7 @@ def test_results_of_two_batches_that_begin_to_wait_in_turn_are_both_written_in_t
     run.poller.poll_once()
     with run.dispatcher.scheduling() as scheduler:
         scheduler.read_begun(other := scheduler.first())
-    run.do(other)
+    run.pool.do(other)
     second = next(each for each in run.claims.all() if each.task.batch_id == other.entry.batch_id)
     end(run, first)
     world.clock.advance(seconds=0.6 * RESULT_DELAY_SECONDS)

@@ -145,15 +145,15 @@ def test_what_waits_for_a_limit_in_a_batch_that_is_held_is_offered_when_it_opens
         if isinstance(job, Claim):
             claimed.append(job)
         elif job is not None:
-            run.do(job)
+            run.pool.do(job)
     assert [job.task.id for job in claimed] == [single.id, several[0].id]
     run.poller.poll_once()
     assert run.dispatcher.next(block=False) is None
-    run.do(claimed[0])
+    run.pool.do(claimed[0])
 
     offered = run.dispatcher.next(block=False)
     assert offered.entry.batch_id == several[0].batch_id
-    run.do(offered)
+    run.pool.do(offered)
     assert world.statuses()[several[1].id] is TaskStatus.RUNNING
 
 
@@ -361,7 +361,7 @@ def test_a_type_at_its_limit_is_passed_over_without_a_read(world: World) -> None
     for _ in range(100):  # for ten seconds
         run.poller.poll_once()
         while (job := run.dispatcher.next(block=False)) is not None:
-            run.do(job)
+            run.pool.do(job)
         world.clock.advance(seconds=0.1)
 
     assert 20 <= len(begun) <= 22

@@ -144,7 +144,7 @@ def look_into_next(run: Run) -> None:
     run.dispatcher._claimed.clear()
     candidate = run.dispatcher.next(block=False)
     assert candidate is not None
-    run.do(candidate)
+    run.pool.do(candidate)
     run.dispatcher._claimed.extendleft(reversed(claimed))
 
 
@@ -159,7 +159,7 @@ def live(world: World, run: Run, span: timedelta) -> None:
 def finish_one(run: Run) -> None:
     job = run.dispatcher.next(block=False)
     assert isinstance(job, Claim)
-    run.do(job)
+    run.pool.do(job)
 
 
 def submit(world: World, tasks: int, **options: Any) -> list[Task]:

@@ -101,7 +101,7 @@ def look(run: Run) -> None:
     run.poller.poll_once()
     while (job := run.dispatcher.next(block=False)) is not None:
         if isinstance(job, Candidate):
-            run.do(job)
+            run.pool.do(job)
 
 
 def end(run: Run, claim: Claim) -> None:
@@ -226,7 +226,7 @@ def test_a_batch_that_was_deleted_under_its_worker_is_let_go_of(
     run = worker._new_run()
     run.heartbeat.beat()
     run.poller.poll_once()
-    run.do(run.dispatcher.next(block=False))
+    run.pool.do(run.dispatcher.next(block=False))
     claim = run.dispatcher.next(block=False)  # the others are claimed one by one
     key = batch_key(claim.task.batch_id)
     world.store.delete([key, *world.ready()])
@@ -235,7 +235,7 @@ def test_a_batch_that_was_deleted_under_its_worker_is_let_go_of(
     end(run, claim)
     for _ in range(20):
         if (job := run.dispatcher.next(block=False)) is not None:
-            run.do(job)
+            run.pool.do(job)
 
     assert [call.op for call in store.calls if call.key == key] == ["put", "get", "get"]
     assert not run._context.batches.get(claim.task.batch_id)
@@ -417,7 +417,7 @@ def test_a_stop_while_each_call_takes_long_and_fails_does_not_take_long_for_each
     store.before = time_out
     begun = world.clock.monotonic()
     run.claims.release(run.dispatcher.close())
-    run._release_remaining_claims()
+    run.stopper.release_remaining_claims()
 
     assert world.clock.monotonic() - begun <= 4 * 15
     assert run.claims.count_batches_with_unwritten_results() == 20

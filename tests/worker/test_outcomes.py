@@ -208,12 +208,12 @@ def test_no_handler_begins_under_a_lease_that_has_lapsed(world: World) -> None:
     for _ in range(2):
         job = run.dispatcher.next(block=False)
         assert job is not None
-        run.do(job)
+        run.pool.do(job)
     world.clock.advance(seconds=31)
 
     job = run.dispatcher.next(block=False)
     assert job is not None
-    run.do(job)
+    run.pool.do(job)
 
     assert len(world.runs) == 1
     assert TaskStatus.RUNNING not in world.statuses().values()

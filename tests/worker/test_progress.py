@@ -145,7 +145,7 @@ def test_a_new_attempt_does_not_show_the_progress_of_the_one_before(world: World
     for _ in range(4):
         run.poller.poll_once()
         while (job := run.dispatcher.next(block=False)) is not None:
-            run.do(job)
+            run.pool.do(job)
         world.clock.advance(seconds=10)
 
     assert world.queue().get(task.id).attempt == 2

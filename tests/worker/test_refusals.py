@@ -63,7 +63,7 @@ def test_a_worker_whose_claims_are_refused_says_so_once_and_waits(
     for _ in range(60):
         run.poller.poll_once()
         while (job := run.dispatcher.next(block=False)) is not None:
-            run.do(job)
+            run.pool.do(job)
         world.clock.advance(seconds=0.5)
     run.heartbeat.beat()
 
@@ -76,7 +76,7 @@ def test_a_worker_whose_claims_are_refused_says_so_once_and_waits(
     world.clock.advance(seconds=11)
     run.poller.poll_once()
     while (job := run.dispatcher.next(block=False)) is not None:
-        run.do(job)
+        run.pool.do(job)
     assert len(world.runs) == 40
 
 
@@ -107,7 +107,7 @@ def test_a_result_waits_for_as_long_as_the_store_refuses_it(world: World, store:
     run.heartbeat.beat()
     run.poller.poll_once()
     while (job := run.dispatcher.next(block=False)) is not None:
-        run.do(job)
+        run.pool.do(job)
     for _ in range(600):  # for ten minutes
         world.clock.advance(seconds=1)
         run.claims.flush()

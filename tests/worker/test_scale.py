@@ -178,7 +178,7 @@ def test_an_old_task_that_another_worker_runs_hides_no_others_behind_a_backlog()
     for _ in range(6):
         run.poller.poll_once()
         while (job := run.dispatcher.next(block=False)) is not None:
-            run.do(job)
+            run.pool.do(job)
 
     assert world.runs == [own.id]
 
@@ -225,7 +225,7 @@ def test_a_backlog_that_is_always_full_starves_nobody() -> None:
         polls += 1
         run.poller.poll_once()
         while (job := run.dispatcher.next(block=False)) is not None:
-            run.do(job)
+            run.pool.do(job)
 
     assert set(world.runs) == set(others)
 

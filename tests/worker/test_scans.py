@@ -87,7 +87,7 @@ def test_on_sqlite_a_busy_worker_finds_a_priority_without_listing_the_backlog(tm
         run.heartbeat.beat()
         world.clock.advance(10)
         run.poller.step()
-        run.do(run.dispatcher.next(block=False))
+        run.pool.do(run.dispatcher.next(block=False))
         assert run.dispatcher.next(block=False).kind == "video"
         run.dispatcher.begin_claiming()  # a thread is free
         run.poller.step()

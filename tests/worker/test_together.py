@@ -67,7 +67,7 @@ def read_one(run: Run) -> None:
     run.poller.poll_once()
     job = run.dispatcher.next(block=False)
     assert isinstance(job, Candidate)
-    run.do(job)
+    run.pool.do(job)
 
 
 def next_claim(run: Run) -> Claim:
@@ -83,7 +83,7 @@ def test_single_short_tasks_are_claimed_with_one_call_and_ended_with_one(world: 
     read_one(run)
     assert world.shared.sizes == [20]
     for _ in range(20):
-        run.do(next_claim(run))
+        run.pool.do(next_claim(run))
 
     assert world.shared.sizes == [20, 20]
     assert set(world.statuses().values()) == {TaskStatus.COMPLETED}
@@ -123,7 +123,7 @@ def test_a_result_does_not_wait_behind_a_task_that_hangs(world: Shop) -> None:
     ids = submit(world, 3)
     run = running(world, lambda input: input)
     read_one(run)
-    run.do(next_claim(run))
+    run.pool.do(next_claim(run))
     hanging = next_claim(run)
     assert run.claims.count_batches_with_unwritten_results() == 1
 
@@ -141,7 +141,7 @@ def test_the_poll_loop_is_woken_in_time_for_a_result_that_waits(world: Shop) -> 
     read_one(run)
     run.timer.wait(0)
 
-    run.do(next_claim(run))
+    run.pool.do(next_claim(run))
 
     assert run.timer._woken.is_set()
     assert 0 < run.poller.step().wake_at - world.clock.now().timestamp() <= 0.1
@@ -153,12 +153,12 @@ def test_a_thread_writes_what_was_collected_before_it_does_anything_but_a_task(
     submit(world, 3)
     run = running(world, lambda input: input)
     read_one(run)
-    run.do(next_claim(run))
+    run.pool.do(next_claim(run))
     others = [next_claim(run), next_claim(run)]  # other threads have them
     assert run.claims.count_batches_with_unwritten_results() == 1
     run.dispatcher.call_hooks()
 
-    run._next_job()
+    run.pool._next_job()
 
     assert run.claims.count_batches_with_unwritten_results() == 0
     assert {each.task.id for each in run.claims.all()} == {each.task.id for each in others}
@@ -173,7 +173,7 @@ def test_a_claim_that_another_was_faster_with_costs_the_others_nothing(world: Sh
     read_one(run)
     world.shared.before = len
     while isinstance(job := run.dispatcher.next(block=False), Claim):
-        run.do(job)
+        run.pool.do(job)
 
     statuses = world.statuses()
     assert statuses.pop(cancelled) is TaskStatus.CANCELLED
@@ -203,7 +203,7 @@ def test_whatever_interrupts_it_each_batch_is_left_as_it_was(world: Shop) -> Non
     run.heartbeat.beat()
     read_one(run)
     for _ in range(5):
-        run.do(next_claim(run))
+        run.pool.do(next_claim(run))
 
     assert set(world.statuses().values()) == {TaskStatus.COMPLETED}
 
@@ -213,11 +213,11 @@ def test_results_whose_write_is_interrupted_are_written_later(world: Shop) -> No
     run = running(world, lambda input: input)
     read_one(run)
     for _ in range(2):
-        run.do(next_claim(run))
+        run.pool.do(next_claim(run))
     world.shared.before = lambda changes: (_ for _ in ()).throw(KeyboardInterrupt)
 
     with pytest.raises(KeyboardInterrupt):
-        run.do(next_claim(run))
+        run.pool.do(next_claim(run))
     world.shared.before = len
     assert run.claims.count_batches_with_unwritten_results() == 3
     world.clock.advance(seconds=2)
@@ -237,7 +237,7 @@ def test_an_error_of_the_store_puts_results_off_with_growing_pauses(
         patch.setattr(world.shared, "commit_many", lambda changes: [full for _ in changes])
         patch.setattr(world.shared, "commit", failing(full))
         for _ in range(2):
-            run.do(next_claim(run))
+            run.pool.do(next_claim(run))
         for _ in range(100):
             write_waiting_results(run._context)
             run.claims.write_due_results()

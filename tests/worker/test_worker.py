@@ -690,7 +690,7 @@ def test_a_claim_that_fails_keeps_no_result_of_its_batch_back(world: World) -> N
             candidate = run.dispatcher._scheduler.first()
             store.fail_before(len(store.calls) + 1, StoreUnavailable("No route."))
             run.dispatcher._scheduler.read_begun(candidate)
-            run.do(candidate)
+            run.pool.do(candidate)
         return input
 
     work(worker)

@@ -1,4 +1,4 @@
-"""One run of a worker: creates its parts, starts its threads, and stops them in order."""
+"""One run of a worker: creates its parts, starts its threads, and polls until it ends."""
 
 from __future__ import annotations
 
@@ -6,48 +6,40 @@ import logging
 import math
 import os
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
-from datetime import timedelta
 from functools import partial
-from itertools import count
 
 from attrs import evolve
 
-from buquet.client.prune import Pruner
 from buquet.client.queue import Queue
 from buquet.clock import Clock, Event
 from buquet.concurrency.hosts import GREEN_LIBRARY_AT_IMPORT, green_library
-from buquet.core.keys import batch_id_of_task
-from buquet.errors import BuquetError, StoreError, StoreUnavailable, TooManyLostThreads
+from buquet.errors import BuquetError, StoreError, StoreUnavailable
 from buquet.events import metrics
-from buquet.events.hooks import HookCall, HookCallers
+from buquet.events.hooks import HookCallers
 from buquet.handlers.hooks import TaskHooks
 from buquet.ledger.compare_and_set import FALSE_CONFLICT
 from buquet.store.check import recheck_conditions
 from buquet.sweeper import Sweeper
 from buquet.worker.claim.claimed_batch import ClaimContext, ClaimedBatches
 from buquet.worker.claim.claims import Claims
-from buquet.worker.claim.read import read_and_claim
 from buquet.worker.claim.shared_limits import SharedLimits
-from buquet.worker.claim.write import write_waiting_results
-from buquet.worker.dispatcher import Chore, Dispatcher, Job
+from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.execute.processes import exit_if_forked
-from buquet.worker.execute.runner import Runner
-from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
 from buquet.worker.handlers import HandlerRegistry
 from buquet.worker.health import HealthFile
 from buquet.worker.heartbeat import Heartbeat
-from buquet.worker.jobs import Claim, Lease, Outcome, must_run_alone, released
+from buquet.worker.jobs import Lease
 from buquet.worker.just_submitted import JustSubmitted
-from buquet.worker.messages import Candidate, WaitReason
 from buquet.worker.registration import Registration, first_record
 from buquet.worker.report import RunReport
 from buquet.worker.run import hook_threads
+from buquet.worker.run.burst import Burst
 from buquet.worker.run.expiry import Expiry
 from buquet.worker.run.hook_threads import HookThreads
-from buquet.worker.run.outlook import Outlook
 from buquet.worker.run.poller import Poller
+from buquet.worker.run.pool import Pool
+from buquet.worker.run.stopping import Stopper
 from buquet.worker.run.threads import Group, Threads
 from buquet.worker.settings import Settings
 
@@ -59,16 +51,6 @@ and short enough to report a mistyped endpoint soon."""
 
 STORE_RETRY_SECONDS = 1.0
 """The pause between two tries to reach the store."""
-
-FINAL_WRITES_SECONDS = 5.0
-"""How long a stopping worker tries to write its last results."""
-
-FINAL_WRITE_RETRY_SECONDS = 0.25
-"""The pause between two tries to write the last results."""
-
-MIN_STOP_STEP_SECONDS = 2.0
-"""How long a stopping worker waits for a sweep, for hooks and for its heartbeat, each, even if the
-grace period is over."""
 
 
 class Run:
@@ -91,19 +73,24 @@ class Run:
         ends_at: float,
         children: ChildPool,
     ) -> None:
-        self._queue, self._settings, self._children, self._burst = queue, settings, children, burst
-        self._ledger, self._registry = queue.ledger, registry.only(settings.task_types)
+        self._queue = queue
+        self._ledger = queue.ledger
+        self._settings = settings
+        self._registry = registry.only(settings.task_types)
+        self._children = children
+        self._burst = burst
         self._sweep_interval = None if burst else settings.sweep_interval
-        self._pid, self._ends_at = os.getpid(), ends_at
-        self._task_numbers = count(1)
-        self._is_at_max_tasks = False
+        self._ends_at = ends_at
+        self._pid = os.getpid()
         self.is_stoppable = False
         """Whether the run reacts to `stop`. It does not during startup and shutdown hooks."""
         self._set_up_claiming(registry)
         self._set_up_threads(hooks)
 
     def _set_up_claiming(self, full_registry: HandlerRegistry) -> None:
-        ledger, settings, sweeps = self._ledger, self._settings, bool(self._sweep_interval)
+        ledger = self._ledger
+        settings = self._settings
+        sweeps = bool(self._sweep_interval)
         # This lease has lapsed, so there are no claims before the first heartbeat.
         self.lease = Lease(settings.lease, ledger.now())
         self.dispatcher = Dispatcher(
@@ -145,28 +132,43 @@ class Run:
         )
 
     def _set_up_threads(self, hooks: TaskHooks) -> None:
-        queue, ledger, record = self._queue, self._ledger, self._context.record
+        queue = self._queue
+        ledger = self._ledger
+        record = self._context.record
         clock = ledger.store.clock
         self.threads = Threads(
             clock, self.timer, self._ends_at + self._settings.grace.total_seconds()
-        )
-        self.watchdog = Watchdog(clock, self._abandon)
-        self._runner = Runner(
-            queue=queue,
-            registry=self._registry,
-            lease=self.lease,
-            watchdog=self.watchdog,
-            hooks=hooks,
-            children=self._children,
-            is_paused=self._is_paused,
         )
         self.heartbeat = Heartbeat(ledger, record, self.lease, self.claims, self._recheck_store)
         self.registration = Registration(
             queue, self._settings, hooks, self.heartbeat, keeps_postponed=self._burst
         )
-        self._hook_threads, self._stop_sweeps = HookThreads(clock), clock.event()
+        self.pool = Pool(
+            queue=queue,
+            settings=self._settings,
+            context=self._context,
+            claims=self.claims,
+            heartbeat=self.heartbeat,
+            threads=self.threads,
+            hooks=hooks,
+            children=self._children,
+        )
+        self._hook_threads = HookThreads(clock)
+        self._stop_sweeps = clock.event()
         self._expiry = Expiry(
             ledger, self.dispatcher, self._hook_threads, queue.reporter.has_expiry_hooks, record
+        )
+        self.stopper = Stopper(
+            queue=queue,
+            settings=self._settings,
+            dispatcher=self.dispatcher,
+            claims=self.claims,
+            heartbeat=self.heartbeat,
+            threads=self.threads,
+            pool=self.pool,
+            hook_threads=self._hook_threads,
+            children=self._children,
+            stop_sweeps=self._stop_sweeps,
         )
 
     def work(self, stop: Event) -> RunReport:
@@ -179,7 +181,7 @@ class Run:
         """
 
         def should_stop() -> bool:
-            is_over = self._is_at_max_tasks or not self.dispatcher.seconds_left()
+            is_over = self.pool.is_at_max_tasks or not self.dispatcher.seconds_left()
             return stop.is_set() or is_over or self.threads.error is not None
 
         def first_beat() -> None:
@@ -187,54 +189,27 @@ class Run:
             clock = self._ledger.store.clock
             retry_until_available(self.heartbeat.beat, clock, stop, self._ends_at)
 
+        burst = Burst(self._queue, self._context, self.poller, self.registration)
         with self._children, self.registration.registered(first_beat, self.claims.observe):
             try:
                 self.is_stoppable = True
                 self._start_threads()
                 if self.heartbeat.control.has_schedules:  # this worker may end before it sweeps
                     self._plan_schedules()
-                if self._burst and (age := self._settings.prune_after):
-                    self.poller.is_pruning = True
-                    self.threads.start(
-                        Group.SWEEPS, partial(self._prune, age, should_stop), "prune"
-                    )
+                if self._burst and self._settings.prune_after:
+                    burst.start_pruning(self.threads, self._settings.prune_after, should_stop)
                 self.poller.run(should_stop, self.threads.start_scan, burst=self._burst)
             finally:
-                self._stop()
+                self.stopper.stop()
                 self.is_stoppable = False
             if self.threads.error is not None:
                 raise self.threads.error
             if self._burst or self._ends_at < math.inf:  # before a shutdown hook closes the store
-                return self._report(is_stopped=should_stop() if self._burst else stop.is_set())
-        return self.registration.report(has_done_enough=self._is_at_max_tasks)
-
-    def _report(self, *, is_stopped: bool) -> RunReport:
-        """Return the report of a burst, or of a run with a time limit."""
-        with self.dispatcher.scheduling() as scheduler:
-            put_off = scheduler.burst_status().put_off
-        # Those that this run has postponed are counted already.
-        twice = sum(batch_id_of_task(each) in put_off for each in self.registration.postponed)
-        report = self.registration.report(
-            max(sum(put_off.values()) - twice, 0), has_done_enough=self._is_at_max_tasks
-        )
-        # A burst that was cut short may have left work, and has no time for more requests.
-        due_at = (
-            self._ledger.now()
-            if is_stopped
-            else Outlook(self._context, self._queue.schedules).next_due_at()
-        )
-        return evolve(report, next_due_at=due_at)
-
-    def _prune(self, age: timedelta, should_stop: Callable[[], bool]) -> None:
-        """Prune among a few thousand objects, unless some worker has done so within an hour."""
-        try:
-            Pruner(self._ledger, age).prune_in_turn(
-                self._queue.schedules.plan, lambda: should_stop() or self.dispatcher.is_closed
-            )
-        except BuquetError as error:
-            logger.warning("Could not prune; a later burst will retry: %s", error)
-        self.poller.is_pruning = False
-        self.timer.wake()
+                is_stopped = should_stop() if self._burst else stop.is_set()
+                return burst.report(
+                    is_stopped=is_stopped, has_done_enough=self.pool.is_at_max_tasks
+                )
+        return self.registration.report(has_done_enough=self.pool.is_at_max_tasks)
 
     def _recheck_store(self, error: BuquetError) -> None:
         """After a conflict on an unchanged object, end the run if the store has become unsafe.
@@ -242,54 +217,10 @@ class Run:
         That happens on Ceph when versioning is turned on.
         """
         is_suspect = isinstance(error, StoreError) and error.code == FALSE_CONFLICT
-        needs_check = is_suspect and self._settings.check and not self.threads.error
-        if needs_check and (unsuitable := recheck_conditions(self._ledger.store)):
-            self.threads.fail(unsuitable)
-
-    def _is_paused(self, kind: str) -> bool:
-        if not self.heartbeat.control.paused:
-            return False
-        with self.dispatcher.scheduling() as scheduler:
-            return scheduler.verdict(kind).reason is WaitReason.PAUSED
-
-    def do(self, job: Job) -> bool:
-        """Do a job. Return False if this thread was abandoned meanwhile, and must end."""
-        if isinstance(job, Claim):
-            return self._run_task(job)
-        self.heartbeat.read_control(self._ledger.store.clock.monotonic())  # before any claim
-        if isinstance(job, Candidate):
-            read_and_claim(self._context, job)
-        elif isinstance(job, Chore):
-            self.claims.chores.do(job, may_claim=True)
-        return True
-
-    def _run_task(self, claim: Claim) -> bool:
-        number, most = next(self._task_numbers), self._settings.max_tasks
-        if number == most:
-            self._is_at_max_tasks = True
-            self.timer.wake()
-        claim.on_new_progress = self.heartbeat.wake
-        is_one_too_many = most is not None and number > most
-        outcome = released(claim) if is_one_too_many else self._runner.run(claim)
-        if outcome is None:
-            self.threads.note_abandoned_thread_ended()
-            return False
-        self._finish(outcome)
-        del outcome  # its traceback leads back to this frame, and the cycle would keep both
-        return True
-
-    def _finish(self, outcome: Outcome) -> None:
-        if not must_run_alone(outcome.claim.task):
-            self.dispatcher.end_attempt(outcome.claim)  # first: the write claims for this thread
-            self.claims.finish(outcome)
+        if not is_suspect or not self._settings.check or self.threads.error:
             return
-        try:
-            self.claims.finish(outcome)
-        finally:  # other tasks may start only now
-            self.dispatcher.end_attempt(outcome.claim)
-            self.timer.wake()
-
-    # --- begin and end
+        if unsuitable := recheck_conditions(self._ledger.store):
+            self.threads.fail(unsuitable)
 
     def _start_threads(self) -> None:
         if green_library() != GREEN_LIBRARY_AT_IMPORT:  # a startup hook may have patched them
@@ -300,13 +231,15 @@ class Run:
                 green_library(),
             )
         metrics.initialize_counters(self._registry.handlers)
-        start, hooks, interval = self.threads.start, self._queue.hooks, self._sweep_interval
+        start = self.threads.start
+        hooks = self._queue.hooks
+        interval = self._sweep_interval
         outside_pool = self._hook_threads if interval else None
         hooks.workers[self._settings.id] = HookCallers(self.dispatcher.call_hooks, outside_pool)
         for _ in range(self._settings.threads):
-            start(Group.POOL, self._do_jobs_until_closed)
+            start(Group.POOL, self.pool.do_jobs_until_closed)
         start(Group.GUARDS, partial(self.heartbeat.run, self.claims), "heartbeat")
-        start(Group.GUARDS, partial(self.watchdog.run, hooks.warn_of_hung_hooks), "watchdog")
+        start(Group.GUARDS, partial(self.pool.watchdog.run, hooks.warn_of_hung_hooks), "watchdog")
         if interval:
             sweeper = Sweeper(self._queue, threads=1, prune_after=self._settings.prune_after)
             sweep = partial(sweeper.run, self._stop_sweeps, interval=interval)
@@ -315,143 +248,6 @@ class Run:
             serve = partial(self._hook_threads.serve, partial(exit_if_forked, self._pid))
             for _ in range(hook_threads.THREAD_COUNT):
                 start(Group.HOOKS, serve)
-
-    def _stop(self) -> None:
-        """Stop the worker. All steps share one grace period, and each runs even if one raises."""
-        self.threads.begin_grace(self._settings.grace)
-        steps: list[Callable[[], object]] = [
-            self._settings.on_ending,
-            self._stop_new_work,
-            self._wait_for_running_tasks,
-            self._children.close,  # before the release, or a peer could start their tasks too
-            self._release_remaining_claims,
-            partial(self.threads.join, Group.SWEEPS, at_least=MIN_STOP_STEP_SECONDS),
-            self._finish_hooks,  # after the writes that end tasks
-            self._stop_guards,  # late, since they protect running tasks and watch hooks
-            self._finish_late_hooks,  # the heartbeat may have been writing a result
-        ]
-        with ExitStack() as stack:
-            for step in reversed(steps):
-                stack.callback(step)
-
-    def _stop_new_work(self) -> None:
-        """Stop claims, expiry and sweeps, and release the tasks that no thread has started."""
-        unstarted = self.dispatcher.close()
-        self._stop_sweeps.set()
-        self._hook_threads.release_writers()
-        self.claims.release(unstarted)
-
-    def _wait_for_running_tasks(self) -> None:
-        if not self.threads.join(Group.POOL) and (running := len(self.claims.all())):
-            logger.warning("No longer waiting for running tasks. Released: %d.", running)
-
-    def _release_remaining_claims(self) -> None:
-        """Release all remaining claims, and wait a moment for writes in progress."""
-        left = self.claims.all()
-        for claim in left:
-            claim.lease_lost = True
-        clock = self._ledger.store.clock
-        end = clock.monotonic() + FINAL_WRITES_SECONDS
-        self.claims.release(left)
-        while self.claims.count_batches_with_unwritten_results() and clock.monotonic() < end:
-            clock.sleep(FINAL_WRITE_RETRY_SECONDS)
-            self.claims.write_due_results(at_once=True)
-        unwritten = self.claims.count_batches_with_unwritten_results()
-        self.claims.forget()
-        if not unwritten:
-            self.claims.chores.finish()
-        else:  # the store is unavailable, so chores would fail too
-            logger.error(
-                "Worker %s stopped with unsaved results; those tasks may run again after its "
-                "lease expires. Batches left: %d.",
-                self._settings.id,
-                unwritten,
-            )
-
-    def _finish_hooks(self) -> None:
-        """Wait for the remaining hook calls, and log how many the grace period has no time for."""
-        hooks = self._queue.hooks
-        hooks.workers.pop(self._settings.id, None)  # a hook that writes now calls its own hooks
-        self._hook_threads.close()
-        self.threads.start_or_call(Group.HOOKS, self._call_pending_hooks)
-        self.threads.join(Group.HOOKS, at_least=MIN_STOP_STEP_SECONDS)
-        left = [*self._hook_threads.take_remaining(), *hooks.take_pending()]
-        log_lines = [call for call in left if not isinstance(call, HookCall)]
-        for log in log_lines:
-            log()
-        skipped, running = len(left) - len(log_lines), hooks.running_hooks()
-        if skipped or running:
-            logger.error(
-                "The grace period is over, and hooks are not done. Calls skipped: %d. Still "
-                "running: %s. Make the hooks quicker, or the grace period longer.",
-                skipped,
-                ", ".join(running) or "none",
-            )
-
-    def _finish_late_hooks(self) -> None:
-        if calls := self._queue.hooks.take_pending():
-            self._queue.hooks.call_later(calls)
-            self._finish_hooks()
-
-    def _stop_guards(self) -> None:
-        self.heartbeat.stop()
-        self.watchdog.stop()
-        self.threads.join(Group.GUARDS, at_least=MIN_STOP_STEP_SECONDS)
-        metrics.observe_claims(self._settings.id, ())
-        with suppress(StoreError):  # the list is only a hint
-            if not self._ledger.store.shares_commits:
-                self.heartbeat.save_recent_batches()
-
-    # --- threads
-
-    def _do_jobs_until_closed(self) -> None:
-        """Do jobs until the dispatcher closes. Each pool thread runs this."""
-        while self._do_next_job():
-            self._call_pending_hooks()
-
-    def _call_pending_hooks(self) -> None:
-        try:
-            self._queue.hooks.run_pending()
-        finally:
-            exit_if_forked(self._pid)
-
-    def _do_next_job(self) -> bool:
-        """Do the next job; return whether there may be more for this thread.
-
-        This is a separate method so that no variable keeps a task's input alive while the thread
-        waits for its next job.
-        """
-        job = self._next_job()
-        return job is not None and self.do(job)
-
-    def _next_job(self) -> Job | None:
-        """Take the next job. Unless it is a claimed task, first write pending results."""
-        if not self._ledger.store.shares_commits:
-            return self.dispatcher.next()
-        job = self.dispatcher.next(block=False)
-        if not isinstance(job, Claim):
-            write_waiting_results(self._context)
-        return job or self.dispatcher.next()
-
-    def _abandon(self, attempt: TimedAttempt) -> None:
-        """Replace a thread that ignores its timeout. The new thread writes the attempt's result."""
-        task = attempt.claim.task
-        logger.warning(
-            "The thread of task %s (%s) is not responding and was abandoned; it may still be "
-            "running.",
-            task.id,
-            task.task_type,
-        )
-        attempt.claim.lease_lost = True
-
-        def serve() -> None:
-            self.heartbeat.counters["lost_threads"] += 1
-            self._finish(self._runner.timed_out(attempt.claim))
-            self._do_jobs_until_closed()
-
-        self.threads.replace(attempt.thread, serve)
-        if self.threads.lost > self._settings.threads:
-            self.threads.fail(TooManyLostThreads(self.threads.lost))
 
     def _plan_schedules(self) -> None:
         if self._settings.sweep_interval is None and not self._burst:

@@ -43,11 +43,11 @@ def running(world: World, number: int) -> Iterator[list[Task]]:
     run.poller.poll_once()
     candidate = run.dispatcher.next(block=False)
     assert candidate is not None
-    run.do(candidate)
+    run.pool.do(candidate)
     yield tasks
     job = run.dispatcher.next(block=False)
     assert job is not None
-    run.do(job)
+    run.pool.do(job)
 
 
 def counted(world: World) -> tuple[FaultyStore, Queue]:

@@ -177,8 +177,8 @@ add(
 add(
     "pause",
     "an idle worker claims by an old copy of the pauses",
-    "worker.run.run.Run.do",
-    with_altered("heartbeat.read_control", skip),
+    "worker.run.pool.Pool.do",
+    with_altered("_heartbeat.read_control", skip),
 )
 add(
     "idle|prompt",

@@ -339,7 +339,7 @@ def _(attempt, runner, claim, *rest):
 
 # --- stops
 
-add("stop", "a stop does not wait for hooks", "worker.run.run.Run._finish_hooks", skip)
+add("stop", "a stop does not wait for hooks", "worker.run.stopping.Stopper._finish_hooks", skip)
 add("stop", "expiry runs ahead of hooks", "worker.run.hook_threads.MAX_TASKS_AWAITING_HOOKS", 10**6)
 add(
     "stop",

@@ -1,0 +1,159 @@
+"""The loop of a pool thread: take a job from the dispatcher, do it, and call pending hooks."""
+
+from __future__ import annotations
+
+import logging
+import os
+from itertools import count
+
+from buquet.client.queue import Queue
+from buquet.errors import TooManyLostThreads
+from buquet.handlers.hooks import TaskHooks
+from buquet.worker.claim.claimed_batch import ClaimContext
+from buquet.worker.claim.claims import Claims
+from buquet.worker.claim.read import read_and_claim
+from buquet.worker.claim.write import write_waiting_results
+from buquet.worker.dispatcher import Chore, Job
+from buquet.worker.execute.isolation.children import ChildPool
+from buquet.worker.execute.processes import exit_if_forked
+from buquet.worker.execute.runner import Runner
+from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
+from buquet.worker.heartbeat import Heartbeat
+from buquet.worker.jobs import Claim, Outcome, must_run_alone, released
+from buquet.worker.messages import Candidate, WaitReason
+from buquet.worker.run.threads import Threads
+from buquet.worker.settings import Settings
+
+logger = logging.getLogger("buquet.worker.run")  # users filter their logs by this name
+
+
+class Pool:
+    """Does the jobs of a run, in the threads that call `do_jobs_until_closed`."""
+
+    def __init__(
+        self,
+        *,
+        queue: Queue,
+        settings: Settings,
+        context: ClaimContext,
+        claims: Claims,
+        heartbeat: Heartbeat,
+        threads: Threads,
+        hooks: TaskHooks,
+        children: ChildPool,
+    ) -> None:
+        self._queue = queue
+        self._settings = settings
+        self._context = context
+        self._ledger = context.ledger
+        self._dispatcher = context.dispatcher
+        self._claims = claims
+        self._heartbeat = heartbeat
+        self._threads = threads
+        self._pid = os.getpid()
+        self._task_numbers = count(1)
+        self.is_at_max_tasks = False
+        self.watchdog = Watchdog(context.ledger.store.clock, self._abandon)
+        self._runner = Runner(
+            queue=queue,
+            registry=context.registry,
+            lease=context.lease,
+            watchdog=self.watchdog,
+            hooks=hooks,
+            children=children,
+            is_paused=self._is_paused,
+        )
+
+    def do_jobs_until_closed(self) -> None:
+        """Do jobs until the dispatcher closes. Each pool thread runs this."""
+        while self._do_next_job():
+            self.call_pending_hooks()
+
+    def call_pending_hooks(self) -> None:
+        """Call the queued hooks. If one of them forks, the copy of this process exits."""
+        try:
+            self._queue.hooks.run_pending()
+        finally:
+            exit_if_forked(self._pid)
+
+    def _do_next_job(self) -> bool:
+        """Do the next job; return whether there may be more for this thread.
+
+        This is a separate method so that no variable keeps a task's input alive while the thread
+        waits for its next job.
+        """
+        job = self._next_job()
+        return job is not None and self.do(job)
+
+    def _next_job(self) -> Job | None:
+        """Take the next job. Unless it is a claimed task, first write pending results."""
+        if not self._ledger.store.shares_commits:
+            return self._dispatcher.next()
+        job = self._dispatcher.next(block=False)
+        if not isinstance(job, Claim):
+            write_waiting_results(self._context)
+        return job or self._dispatcher.next()
+
+    def do(self, job: Job) -> bool:
+        """Do a job. Return False if this thread was abandoned meanwhile, and must end."""
+        if isinstance(job, Claim):
+            return self._run_task(job)
+        self._heartbeat.read_control(self._ledger.store.clock.monotonic())  # before any claim
+        if isinstance(job, Candidate):
+            read_and_claim(self._context, job)
+        elif isinstance(job, Chore):
+            self._claims.chores.do(job, may_claim=True)
+        return True
+
+    def _run_task(self, claim: Claim) -> bool:
+        number = next(self._task_numbers)
+        max_tasks = self._settings.max_tasks
+        if number == max_tasks:
+            self.is_at_max_tasks = True
+            self._dispatcher.timer.wake()
+        claim.on_new_progress = self._heartbeat.wake
+        is_one_too_many = max_tasks is not None and number > max_tasks
+        outcome = released(claim) if is_one_too_many else self._runner.run(claim)
+        if outcome is None:
+            self._threads.note_abandoned_thread_ended()
+            return False
+        self._finish(outcome)
+        del outcome  # its traceback leads back to this frame, and the cycle would keep both
+        return True
+
+    def _finish(self, outcome: Outcome) -> None:
+        if not must_run_alone(outcome.claim.task):
+            self._dispatcher.end_attempt(outcome.claim)  # first: the write claims for this thread
+            self._claims.finish(outcome)
+            return
+        try:
+            self._claims.finish(outcome)
+        finally:  # other tasks may start only now
+            self._dispatcher.end_attempt(outcome.claim)
+            self._dispatcher.timer.wake()
+
+    def _is_paused(self, kind: str) -> bool:
+        if not self._heartbeat.control.paused:
+            return False
+        with self._dispatcher.scheduling() as scheduler:
+            return scheduler.verdict(kind).reason is WaitReason.PAUSED
+
+    def _abandon(self, attempt: TimedAttempt) -> None:
+        """Replace a thread that ignores its timeout. The new thread writes the attempt's result."""
+        task = attempt.claim.task
+        logger.warning(
+            "The thread of task %s (%s) is not responding and was abandoned; it may still be "
+            "running.",
+            task.id,
+            task.task_type,
+        )
+        attempt.claim.lease_lost = True
+
+        def serve() -> None:
+            self._heartbeat.counters["lost_threads"] += 1
+            self._finish(self._runner.timed_out(attempt.claim))
+            self.do_jobs_until_closed()
+
+        self._threads.replace(attempt.thread, serve)
+        if self._threads.lost > self._settings.threads:
+            self._threads.fail(TooManyLostThreads(self._threads.lost))
