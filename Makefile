@@ -3,6 +3,8 @@ PYTHON ?= python3
 BIN := .venv/bin
 INSTALLED := .venv/.installed
 READY := .venv/.ready
+# A venv that works is kept. Made again by another Python, it would run the old interpreter on the new one's library.
+ENSURE_VENV := { $(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear .venv; }
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 # One more than there are cores, since many tests wait for other processes.
 PROCESSES := $(shell $(PYTHON) -c 'import os; print(min(1 + (os.cpu_count() or 1), 4))')
@@ -17,7 +19,7 @@ help: ## Show this help
 # buquet alone, so that the demo does not wait for the development tools.
 $(INSTALLED): pyproject.toml constraints.txt buquet/version.py
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "buquet needs Python 3.11 or newer, this is " + sys.version.split()[0] + ": try make PYTHON=python3.12")'
-	$(PYTHON) -m venv .venv
+	$(ENSURE_VENV)
 	$(INSTALL) --editable .
 	@touch $@
 
@@ -33,7 +35,7 @@ venv: $(READY) ## Create .venv with everything that development needs
 # Does not depend on $(READY), which can't be built while a pin contradicts pyproject.toml.
 .PHONY: constraints
 constraints: ## Update constraints.txt from pyproject.toml; UPGRADE=1 renews every pin
-	test -x $(BIN)/uv || { $(PYTHON) -m venv .venv && $(INSTALL) uv; }
+	test -x $(BIN)/uv || { $(ENSURE_VENV) && $(INSTALL) uv; }
 	$(BIN)/uv pip compile --quiet pyproject.toml --all-extras --group dev $(if $(UPGRADE),--upgrade) \
 		--universal --python-version 3.11 --fork-strategy fewest --no-annotate \
 		--custom-compile-command 'make constraints' --output-file constraints.txt
