@@ -50,7 +50,8 @@ class Captured:
 def prepare(queue: Queue | None, call: TypeInputOptions) -> TypeInputOptions:
     """Return a copy of a call, with the headers that the queue's middleware gives it now."""
     task_type, input, given = call
-    input, options = copy_of_input(input), PreparedOptions(_copy_of_options(given))
+    input = copy_of_input(input)
+    options = PreparedOptions(_copy_of_options(given))
     if (own := getattr(given, "own", None)) is not None:
         options.own = _copy_of_options(own)
     copy = task_type, input, cast(SubmitOptions, options)
@@ -60,15 +61,23 @@ def prepare(queue: Queue | None, call: TypeInputOptions) -> TypeInputOptions:
         before = options.get("headers") or {}
         if headers != before:
             options["headers"] = headers
-            if options.own is not None:  # the changes count as its own, over those of `submit_many`
-                own = options.own.pop("headers", None) or {}
-                kept = {
-                    key: it for key, it in headers.items() if key in own or before.get(key) != it
-                }
-                options.own.update({"headers": kept} if kept else {})
+            if options.own is not None:
+                _adopt_changed_headers(options.own, before, headers)
         options.intake_id = id(queue.intake)
         options.unique_key_by_queue = {id(queue): key} if key else {}
     return copy
+
+
+def _adopt_changed_headers(
+    own: SubmitOptions, before: Mapping[str, str], after: Mapping[str, str]
+) -> None:
+    """Make the middleware's changes a call's own, so that they override those of `submit_many`."""
+    passed = own.pop("headers", None) or {}
+    kept = {
+        name: value for name, value in after.items() if name in passed or before.get(name) != value
+    }
+    if kept:
+        own["headers"] = kept
 
 
 def require_prepared(task: object) -> None:
@@ -93,9 +102,9 @@ def capture(queue: Queue, task: NewTask) -> Captured:
     key = getattr(options, "unique_key_by_queue", {}).pop(id(queue), None)
     is_prepared = getattr(options, "intake_id", 0) == id(queue.intake)
     skips = bool(key) if queue.intake.promises_ids else is_prepared
-    return _capture(queue, (task_type, input, options), key or uuid4().hex, skips_middleware=skips)[
-        0
-    ]
+    call = task_type, input, options
+    captured, _ = _capture(queue, call, key or uuid4().hex, skips_middleware=skips)
+    return captured
 
 
 def store(queue: Queue, item: Item, on_stored: Callable[[Task], None] = lambda _: None) -> None:
@@ -126,21 +135,24 @@ def _capture(
     is_complete: bool = True,
 ) -> tuple[Captured, dict[str, str]]:
     task_type, input, given = call
-    intake, own = queue.intake, _copy_of_options(given)
+    intake = queue.intake
+    own = _copy_of_options(given)
     surround = (
         nullcontext(Submission(None, {})) if skips_middleware else intake.submission(own, task_type)
     )
     with surround as submission:
         options = _copy_of_options(intake.options(task_type, input, own))
-        now, task_id = queue.store.clock.now(), None  # the store's own time may take a request
+        now = queue.store.clock.now()  # the store's own time may take a request
         try:
             terms = resolve.terms(options, now)
         except InvalidOptions:
             if is_complete:
                 raise
             # Those of `submit_many` may complete them, as with a key. If not, it refuses them.
-            terms = resolve.terms(options := {"headers": submission.headers}, now)
+            options = {"headers": submission.headers}
+            terms = resolve.terms(options, now)
         item = intake.item(task_type, input, options)
+        task_id = None
         if item.is_unique and _sets_unique_key(queue, task_type, input, own):
             unique.key_of(item)
         elif key:
@@ -189,7 +201,8 @@ def copy_of_input(input: Any) -> Any:
 
 def _copy_of_options(options: Mapping[str, Any]) -> SubmitOptions:
     copy = dict(options)
-    if isinstance(headers := copy.get("headers"), Mapping):
+    headers = copy.get("headers")
+    if isinstance(headers, Mapping):
         copy["headers"] = dict(headers)
     needs = copy.get("depends_on")
     if isinstance(needs, Collection) and not isinstance(needs, str | bytes | tuple | Mapping):

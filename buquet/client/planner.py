@@ -73,13 +73,12 @@ class Planner:
         if old is not None:
             new = self._store_missed_runs(new, old, now)
         # From now on, sweepers look for schedules.
-        seconds = self._ledger.control.change(
-            partial(evolve, has_schedules=True)
-        ).plan_ahead_seconds
+        control = self._ledger.control.change(partial(evolve, has_schedules=True))
         written = self._records.write(new, saved.etag if saved else None)
         if written is not None:
             written = self.withdraw(written)
-            seconds = min(max(seconds, PLAN_AHEAD.total_seconds()), MAX_PLAN_AHEAD.total_seconds())
+            seconds = max(control.plan_ahead_seconds, PLAN_AHEAD.total_seconds())
+            seconds = min(seconds, MAX_PLAN_AHEAD.total_seconds())
             self._plan(written, now, now + timedelta(seconds=seconds))
         return written
 
@@ -153,12 +152,12 @@ class Planner:
         def is_stored(due: datetime) -> bool:
             return bool(self._ledger.store.list(keys.batch_key(schedule.batch_id(due))))
 
-        coming = takewhile(
-            lambda due: due <= until or is_stored(due),
-            schedule.after(now) if schedule.is_enabled else (),
-        )
-        far = takewhile(is_stored, schedule.planned_last() if is_misplanned else ())
-        return [schedule.batch_id(due) for due in (*schedule.to_plan(now, now), *coming, *far)]
+        due_times = list(schedule.to_plan(now, now))
+        if schedule.is_enabled:
+            due_times += takewhile(lambda due: due <= until or is_stored(due), schedule.after(now))
+        if is_misplanned:
+            due_times += takewhile(is_stored, schedule.planned_last())
+        return [schedule.batch_id(due) for due in due_times]
 
     def _store_scheduled_run(self, schedule: Schedule, due: datetime, read_at: datetime) -> bool:
         """Store one run, unless another planner has. Return whether it was new."""

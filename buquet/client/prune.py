@@ -150,12 +150,13 @@ class Pruner:
             plan()
             self.prune_some(should_stop)
 
-    def prune_some(self, should_stop: Callable[[], bool] = bool) -> PruneReport:
+    def prune_some(self, should_stop: Callable[[], bool] = lambda: False) -> PruneReport:
         """Examine the next few thousand keys, and prune what is old enough.
 
         Once all keys have been examined, do nothing until a day after that pass began.
         """
-        report, now = PruneReport(), self._ledger.now()
+        report = PruneReport()
+        now = self._ledger.now()
         try:
             page = list(islice(self._remaining_keys, KEYS_EXAMINED_PER_SWEEP))
             if not page and now >= self._next_pass_at:
@@ -164,7 +165,8 @@ class Pruner:
                 page = list(islice(self._remaining_keys, KEYS_EXAMINED_PER_SWEEP))
         except BuquetError:
             # After a failure, this generator would continue behind keys that it has not seen.
-            self._remaining_keys, self._next_pass_at = iter(()), now
+            self._remaining_keys = iter(())
+            self._next_pass_at = now
             raise
         for start in range(0, len(page), KEYS_BETWEEN_STOP_CHECKS):
             if not should_stop():
@@ -176,7 +178,8 @@ class Pruner:
 
         If every pass began at the first key, short-lived workers would never reach the last.
         """
-        store, start = self._ledger.store, f"{keys.BATCHES}{self._ledger.random_hex(8)}"
+        store = self._ledger.store
+        start = f"{keys.BATCHES}{self._ledger.random_hex(8)}"
         return chain(
             walk(store, keys.BATCHES, after=start),
             takewhile(lambda listed: listed.key <= start, walk(store, keys.BATCHES)),
@@ -189,7 +192,8 @@ class Pruner:
         owned = list(filter(_owning_batch_id, old))
         orphans = list(compress(owned, act_on_each(self._belongs_to_no_task, owned, name="prune")))
         report.payloads += sum(key.startswith(keys.PAYLOADS) for key in orphans)
-        self._ledger.store.delete([] if self._is_dry else orphans)
+        if not self._is_dry:
+            self._ledger.store.delete(orphans)
         limits = [key for key in old if key.startswith(keys.LIMITS)]
         if limits and not self._is_dry:
             self._check_store()
@@ -197,14 +201,14 @@ class Pruner:
         keys_of_batches = [
             key for key in old if keys.batch_id_of(key) and key not in self._spared_keys
         ]
-        batches = list(act_on_each(partial(self._read, now), keys_of_batches, name="prune"))
-        for each in batches:
-            if isinstance(each, PruneReport):
-                report.errors += each.errors
-                report.kept += each.kept
-                report.reserved += each.reserved
-                report.needed += each.needed
-        self._delete([each for each in batches if isinstance(each, _PrunableBatch)], report)
+        results = list(act_on_each(partial(self._read, now), keys_of_batches, name="prune"))
+        for result in results:
+            if isinstance(result, PruneReport):
+                report.errors += result.errors
+                report.kept += result.kept
+                report.reserved += result.reserved
+                report.needed += result.needed
+        self._delete([each for each in results if isinstance(each, _PrunableBatch)], report)
 
     def _read(self, now: datetime, key: str) -> _PrunableBatch | PruneReport | None:
         """Read a batch. Return the keys to delete with it, or the counts of its kept tasks."""
@@ -272,8 +276,10 @@ class Pruner:
             batch = self._ledger.batch(_owning_batch_id(key) or "")
         except SINGLE_BATCH_ERRORS:
             return False
-        wanted = index.ended_keys(batch).union(*map(payload_keys, batch.tasks)) if batch else ()
-        return key not in wanted
+        if batch is None:
+            return True
+        owned = index.ended_keys(batch).union(*map(payload_keys, batch.tasks))
+        return key not in owned
 
 
 def _walk_auxiliary_keys(store: Store) -> Iterator[Listed]:
@@ -283,5 +289,8 @@ def _walk_auxiliary_keys(store: Store) -> Iterator[Listed]:
 
 def _owning_batch_id(key: str) -> str | None:
     """Return the batch id in a key of a payload or of the ended-tasks index; else None."""
-    ended, task_id = keys.parse_ended(key), keys.task_id_of_payload(key)
-    return ended.batch_id if ended else task_id and keys.batch_id_of_task(task_id)
+    if ended := keys.parse_ended(key):
+        return ended.batch_id
+    if task_id := keys.task_id_of_payload(key):
+        return keys.batch_id_of_task(task_id)
+    return None

@@ -212,9 +212,10 @@ class Queue:
         resolve.check_batch_size(batch_size)
         now = self.now()
         resolve.terms(options, now)
+        shared = options.copy()
         with self._deferring_runs():
             with (
-                self.intake.submission(shared := options.copy()) as submission,
+                self.intake.submission(shared) as submission,
                 self.hooks.running_pending_on_exit(),
             ):
                 items = list(self.intake.items(tasks, shared, now, options))
@@ -243,7 +244,8 @@ class Queue:
         resolve.check_batch_size(batch_size)
         now = self.now()
         resolve.terms(options, now)
-        with self.intake.submission(shared := options.copy()):  # it ends before a task is stored
+        shared = options.copy()
+        with self.intake.submission(shared):  # it ends before a task is stored
             items = self.intake.items(tasks, shared, now, options)
         if self.immediate is not None:
             return self._store_and_run_each(items)
@@ -792,7 +794,9 @@ class Queue:
     ) -> Sequence[str]:
         """Return the given ids, or those of the tasks that match the filters."""
         given = {name for name, value in filters.items() if value is not None}
-        if given if task_ids is not None else not given - {"limit"}:
+        has_both = task_ids is not None and bool(given)
+        has_neither = task_ids is None and given <= {"limit"}
+        if has_both or has_neither:
             raise InvalidOptions(
                 "Specify the tasks: pass their ids, or filters such as status=, but not both. "
                 "A limit alone is not enough."
@@ -837,9 +841,10 @@ def connect(
     """
     switches = {"coalesce": coalesce, "doorbell": doorbell, "immediate": immediate}
     for name, given in switches.items():
-        hint = " It may also be 'eager'." if name == "immediate" else ""
+        may_be_eager = name == "immediate"
         # "False", from the environment, would count as true.
-        if not isinstance(given, bool) and not (hint and given == "eager"):
+        if not isinstance(given, bool) and not (may_be_eager and given == "eager"):
+            hint = " It may also be 'eager'." if may_be_eager else ""
             raise ConfigurationError(f"{name} must be True or False, not {given!r}.{hint}")
     if metrics := lazy_metrics.load():
         options.setdefault("on_request", metrics.count_request)

@@ -56,7 +56,8 @@ class Registry(HookDecorators):
             raise InvalidOptions(f"{min(single)} can't be a default for all functions. Remove it.")
         # Validate the defaults now. `unique_for` and others need a key, which a function may set.
         Handler("defaults", lambda _: None, {"unique": None, **read_iterators(defaults)})
-        self._task_defaults, self._task_hooks = defaults, TaskHooks()
+        self._task_defaults = defaults
+        self._task_hooks = TaskHooks()
         self.name = name
         frame = inspect.currentframe()
         while frame is not None and frame.f_code.co_name == "__init__":
@@ -108,14 +109,14 @@ class Registry(HookDecorators):
 
         If a name is taken in any of them, raise `ConfigurationError` and add nothing.
         """
-        registries = _reachable([self], lambda each: each._includers)  # noqa: SLF001
-        for each in registries:
-            each._require_free_names(handlers, schedules)  # noqa: SLF001
+        registries = _reachable([self], lambda registry: registry._includers)  # noqa: SLF001
+        for registry in registries:
+            registry._require_free_names(handlers, schedules)  # noqa: SLF001
         aliases = {alias: handler for handler in handlers for alias in handler.aliases}
-        for each in registries:
-            each.handlers.update({handler.task_type: handler for handler in handlers})
-            each._aliases.update(aliases)  # noqa: SLF001
-            each.schedules.update({schedule.name: schedule for schedule in schedules})
+        for registry in registries:
+            registry.handlers.update({handler.task_type: handler for handler in handlers})
+            registry._aliases.update(aliases)  # noqa: SLF001
+            registry.schedules.update({schedule.name: schedule for schedule in schedules})
 
     def _require_free_names(
         self, handlers: Iterable[Handler], schedules: Iterable[Periodic]
@@ -130,10 +131,10 @@ class Registry(HookDecorators):
                         f"{handler.path} another name or, if both are one function, import its "
                         "module by only one path."
                     )
-        for each in schedules:
-            if self.schedules.get(each.name, each) is not each:
+        for schedule in schedules:
+            if self.schedules.get(schedule.name, schedule) is not schedule:
                 raise ConfigurationError(
-                    f"Two schedules are named {each.name!r}. Give one a name=."
+                    f"Two schedules are named {schedule.name!r}. Give one a name=."
                 )
 
     @property
@@ -170,11 +171,15 @@ class Registry(HookDecorators):
 
     def declaration(self) -> OwnerAndSchedules:
         """Return an `Owner` that identifies this registry across deploys, and its schedules."""
-        name, folder = self.name, ""
+        name = self.name
+        folder = ""
         if name is None:
-            file, spec = Path(self._globals.get("__file__") or ""), self._globals.get("__spec__")
+            file = Path(self._globals.get("__file__") or "")
+            spec = self._globals.get("__spec__")
             variable = next((key for key, each in self._globals.copy().items() if each is self), "")
-            name, folder = f"{spec.name if spec else file.stem}:{variable}", str(file.parent)
+            module = spec.name if spec else file.stem
+            name = f"{module}:{variable}"
+            folder = str(file.parent)
         # Two apps may include the same library, so its types do not tell them apart.
         known = self.handlers | self._aliases
         own = [key for key, each in known.items() if each.hooks is self._task_hooks]
@@ -446,7 +451,7 @@ def missing_attribute_error(function: object, name: str, verb: str) -> Attribute
 
 def with_included(registries: Iterable[Registry]) -> list[Registry]:
     """Return these registries, followed by all that they include, without duplicates."""
-    return _reachable(registries, lambda each: each._included)  # noqa: SLF001
+    return _reachable(registries, lambda registry: registry._included)  # noqa: SLF001
 
 
 def _reachable(

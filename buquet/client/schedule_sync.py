@@ -93,16 +93,18 @@ def _record_owners(queue: Queue, owners: Sequence[Owner], saved: Sequence[Schedu
     """
     if not owners or not (saved or queue.ledger.control.read().has_schedules):
         return []
-    records, known = _schedule_records(queue), {keys.schedule_key(each.name) for each in saved}
+    records = _schedule_records(queue)
+    known = {keys.schedule_key(schedule.name) for schedule in saved}
     unknown = [each for each in records.listed() if each.key not in known]
     others = [each.schedule for each in act_on_each(records.current, unknown, name="sync") if each]
-    live = (
-        [each for each in queue.workers() if not each.is_lapsed_at(queue.now())] if others else []
-    )
-    served = {task_type for each in live for task_type in each.task_types}
+    served: set[str] = set()
+    if others:
+        live = [record for record in queue.workers() if not record.is_lapsed_at(queue.now())]
+        served = {task_type for record in live for task_type in record.task_types}
     for _ in queue.ledger.tries(MAX_SCHEDULE_WRITE_TRIES):
         old, etag = records.read_owners()
-        new, found = old, set[str]()
+        new = old
+        found: set[str] = set()
         for owner in _merge_by_name(owners):
             new, recorded = new.with_deploy(owner, others, served)
             found.update(recorded.dropped)
@@ -114,11 +116,11 @@ def _record_owners(queue: Queue, owners: Sequence[Owner], saved: Sequence[Schedu
 def _merge_by_name(owners: Iterable[Owner]) -> Iterable[Owner]:
     """Merge the owners that have the same name, since only one per name can be stored."""
     found: dict[str, Owner] = {}
-    for each in owners:
-        first = found.get(each.name, each)
-        types = tuple(sorted({*first.task_types, *each.task_types}))
-        declared = {**first.declared, **each.declared}
-        found[each.name] = evolve(first, task_types=types, declared=declared)
+    for owner in owners:
+        first = found.get(owner.name, owner)
+        types = tuple(sorted({*first.task_types, *owner.task_types}))
+        declared = {**first.declared, **owner.declared}
+        found[owner.name] = evolve(first, task_types=types, declared=declared)
     return found.values()
 
 

@@ -114,7 +114,8 @@ def make_schedule(
     """Create a schedule from its options. A schedule that has begun keeps its start time."""
     payload.size(input, "input")  # refuses what is not JSON
     given = dict(resolve.check_option_names(options, ScheduleOptions))
-    every, ttl = given.pop("every", None), given.pop("ttl", None)
+    every = given.pop("every", None)
+    ttl = given.pop("ttl", None)
     given["cron"], given["timezone"] = cron.to_standard_cron(
         given.get("cron"), given.get("timezone", "UTC")
     )
@@ -123,28 +124,23 @@ def make_schedule(
             f"Schedule {name!r} runs at a fixed interval, which has no time zone. "
             "Omit timezone, or use cron instead of every."
         )
-    starts_at, ends_at = (
-        None if (value := given.pop(field, None)) is None else moment(value, field)
-        for field in ("starts_at", "ends_at")
-    )
+    starts_at = _moment_or_none(given.pop("starts_at", None), "starts_at")
+    ends_at = _moment_or_none(given.pop("ends_at", None), "ends_at")
     if starts_at is None:  # use the later clock, or workers would keep correcting each other
         starts_at = min(old.starts_at, max(now, old.changed_at)) if old else now
         if ends_at is not None:  # an ended schedule may still be in the code, and is accepted
             starts_at = min(starts_at, ends_at - timedelta.resolution)
-    terms = resolve.terms({key: given.pop(key) for key in INHERITED_OPTIONS if key in given}, now)
+    inherited = {key: given.pop(key) for key in INHERITED_OPTIONS if key in given}
+    terms = resolve.terms(inherited, now)
     return Schedule(
         name=name,
         task_type=keys.check_task_type(task_type),
         input=payload.copy(input),
         input_defaults=note_of(input),
-        every_seconds=None
-        if every is None
-        else resolve.non_negative_timedelta(every, "every").total_seconds(),
+        every_seconds=_seconds_or_none(every, "every"),
         starts_at=starts_at,
         ends_at=ends_at,
-        ttl_seconds=None
-        if ttl in (None, "next")
-        else resolve.non_negative_timedelta(ttl, "ttl").total_seconds(),
+        ttl_seconds=None if ttl == "next" else _seconds_or_none(ttl, "ttl"),
         expires_at_next=ttl == "next",
         is_enabled=old.is_enabled if old else True,
         changed_at=now,
@@ -152,6 +148,14 @@ def make_schedule(
         **{key: getattr(terms, key) for key in INHERITED_OPTIONS},
         **given,
     )
+
+
+def _moment_or_none(value: Any, option: str) -> datetime | None:
+    return None if value is None else moment(value, option)
+
+
+def _seconds_or_none(value: Any, option: str) -> float | None:
+    return None if value is None else resolve.non_negative_timedelta(value, option).total_seconds()
 
 
 class Schedules:
@@ -315,6 +319,7 @@ class Schedules:
 
 
 def _log_cron_warnings(schedule: Schedule) -> Schedule:
-    for warning in cron.pitfall_warnings(schedule.cron, schedule.timezone) if schedule.cron else ():
-        logger.warning("Schedule %s: %s", schedule.name, warning)
+    if schedule.cron:
+        for warning in cron.pitfall_warnings(schedule.cron, schedule.timezone):
+            logger.warning("Schedule %s: %s", schedule.name, warning)
     return schedule

@@ -72,14 +72,16 @@ class Replay(BulkChange):
                 return new
             if has_unfinished and keys.is_derived_id(batch.id):
                 raise CannotReplay(task.id, task.status, "Another task with its key is unfinished.")
-            if (
-                new.is_waiting
-                and (terms := (task.needs, task.on_dependency_failure)) not in secured
-            ):
-                mark_dependencies_again(
-                    self.ledger, task, is_dry=self.is_dry, already_replayed=self.already_replayed
-                )
-                secured.add(terms)
+            if new.is_waiting:
+                terms = (task.needs, task.on_dependency_failure)
+                if terms not in secured:
+                    mark_dependencies_again(
+                        self.ledger,
+                        task,
+                        is_dry=self.is_dry,
+                        already_replayed=self.already_replayed,
+                    )
+                    secured.add(terms)
             has_unfinished = True
             return new
 
@@ -102,7 +104,8 @@ def replay_with_dependents(change: Replay, ids: Sequence[str]) -> ChangeReport:
         # This write defeats a check that saw the failure, and is about to cancel the task.
         return changed(task) if task.is_waiting else task
 
-    level, passed = list(filter(keys.is_task_id, ids)), set(ids)
+    level = list(filter(keys.is_task_id, ids))
+    passed = set(ids)
     while level:
         found = {task.id: task for task in change.ledger.dependencies.on(level)}
         chosen = [
@@ -110,17 +113,17 @@ def replay_with_dependents(change: Replay, ids: Sequence[str]) -> ChangeReport:
             for key, task in found.items()
             if task.is_waiting or _was_cancelled_by_dependency(task)
         ]
-        results = evolve(change, transition=revive, already_replayed=already_replayed).try_apply(
-            chosen
-        )
-        report = ChangeReport.of(chosen, results)
+        revival = evolve(change, transition=revive, already_replayed=already_replayed)
+        report = ChangeReport.of(chosen, revival.try_apply(chosen))
         new = {
             task.id: task
             for task in report.changed
             if task.history[-1].event == "replayed" and task.version > found[task.id].version
         }
         # A cascade that is still spreading may cancel a task again, so its last result counts.
-        again = new.keys() - (already_replayed.keys() if change.is_dry else ())
+        again = set(new)
+        if change.is_dry:
+            again -= already_replayed.keys()
         level = [key for key in found if key not in passed or key in again]
         passed |= found.keys()
         already_replayed |= new
@@ -132,16 +135,17 @@ def replay_with_dependents(change: Replay, ids: Sequence[str]) -> ChangeReport:
         for key, error in first.errors.items()
         if isinstance(error, CannotReplay) and error.status in ("pending", "running", "completed")
     }
-    done = already_replayed.keys() | (resumed if len(already_replayed) > len(first.changed) else ())
+    done = set(already_replayed)
+    if len(already_replayed) > len(first.changed):
+        done |= resumed
     left = {key: error for key, error in errors.items() if key not in done}
     return ChangeReport(changed=tuple(already_replayed.values()), errors=left)
 
 
 def _was_cancelled_by_dependency(task: Task) -> bool:
-    is_cancelled = task.status is TaskStatus.CANCELLED
-    return is_cancelled and any(
-        transitions.DEPENDENCY_ID_KEY in each.details for each in task.history[-1:]
-    )
+    if task.status is not TaskStatus.CANCELLED or not task.history:
+        return False
+    return transitions.DEPENDENCY_ID_KEY in task.history[-1].details
 
 
 def mark_dependencies_again(
@@ -159,19 +163,21 @@ def mark_dependencies_again(
         batch = ledger.batch(batch_id)
         # After a prune, another unique task may have the same id. It has no mark.
         is_same = batch and any(mark.batch_id == task.batch_id for mark in batch.marks)
-        for task_id, each in tasks_in(batch if is_same else None, own).items():
-            if each is None:
+        for task_id, dependency in tasks_in(batch if is_same else None, own).items():
+            if dependency is None:
                 raise _deleted_dependency_error(task, task_id)
-            is_failed = has_failed(each) and not (is_dry and task_id in already_replayed)
+            is_failed = has_failed(dependency) and not (is_dry and task_id in already_replayed)
             if is_failed and task.on_dependency_failure != "run":
-                can_replay = each.status in ("failed", "cancelled")
+                can_replay = dependency.status in ("failed", "cancelled")
                 advice = "Replay that one with its dependents." if can_replay else "Resubmit both."
-                reason = f"Its dependency {task_id} is {each.status}. {advice}"
+                reason = f"Its dependency {task_id} is {dependency.status}. {advice}"
                 raise CannotReplay(task.id, task.status, reason)
+    if is_dry:
+        return
     # Its own batch is about to be written anyway, and a mark would make that write lose.
     others = " ".join(own for batch_id, own in runs.items() if batch_id != task.batch_id)
     try:
-        marks.mark(ledger, [] if is_dry else [(task.batch_id, others)])
+        marks.mark(ledger, [(task.batch_id, others)])
     except UnknownDependency as error:
         raise _deleted_dependency_error(task, error.task_id) from None
 

@@ -167,10 +167,12 @@ def _latest_copy(task_id: str, new: TaskOrErrorById, read: Callable[[str], Batch
     passed = set()
     while task_id not in passed:
         passed.add(task_id)
-        if isinstance(copy := new.get(task_id), Task):
+        copy = new.get(task_id)
+        if isinstance(copy, Task):
             return copy.id
         task = dependencies.tasks_in(read(keys.batch_id_of_task(task_id)), task_id)[task_id]
         details = task.history[-1].details if task and task.history else {}
-        if keys.is_task_id(copy_id := str(details.get(transitions.RESUBMITTED_AS_KEY))):
+        copy_id = str(details.get(transitions.RESUBMITTED_AS_KEY))
+        if keys.is_task_id(copy_id):
             task_id = copy_id
     return task_id

@@ -85,9 +85,9 @@ class CancelReport:
             ended=tuple(task_id for task_id, each in errors if isinstance(each, CannotCancel)),
             not_found=tuple(task_id for task_id, each in errors if isinstance(each, TaskNotFound)),
             errors={
-                keys.batch_id_of_task(task_id): str(each)
-                for task_id, each in errors
-                if not isinstance(each, TaskError)
+                keys.batch_id_of_task(task_id): str(error)
+                for task_id, error in errors
+                if not isinstance(error, TaskError)
             },
         )
 
@@ -172,7 +172,9 @@ class BulkChange:
 
     def _note_cancels(self, results: Iterable[Task | BuquetError]) -> None:
         """Tell workers of the running tasks among `results`, which only a cancel returns."""
-        tasks = (each for each in results if isinstance(each, Task) and not self.is_dry)
+        if self.is_dry:
+            return
+        tasks = (result for result in results if isinstance(result, Task))
         if batch_ids := {task.batch_id for task in tasks if task.status is TaskStatus.RUNNING}:
             self.ledger.control.note_cancels(sorted(batch_ids))
 
@@ -230,8 +232,8 @@ def normalize_ids(task_ids: Iterable[str]) -> list[str]:
     """Return one id or many as a list, in lower case and without duplicates."""
     return list(
         dict.fromkeys(
-            each.strip().lower() if isinstance(each, str) else keys.check_task_id(each)
-            for each in keys.as_id_iterable(task_ids)
+            task_id.strip().lower() if isinstance(task_id, str) else keys.check_task_id(task_id)
+            for task_id in keys.as_id_iterable(task_ids)
         )
     )
 
@@ -264,4 +266,9 @@ def dependency_levels(needs: Mapping[str, str]) -> Iterator[list[str]]:
     while sharing:
         ready = sorter.get_ready()
         sorter.done(*ready)
-        yield [task_id for runs in ready or list(sharing) for task_id in sharing.pop(runs)]
+        if not ready:  # the rest are in a cycle, or wait for one
+            ready = tuple(sharing)
+        level = []
+        for runs in ready:
+            level += sharing.pop(runs)
+        yield level

@@ -65,14 +65,18 @@ class Loop:
     @contextmanager
     def collecting_submits(self) -> Iterator[None]:
         """Make this the current loop within the block, so that submits add their tasks to it."""
-        token, self.is_open = submit_scope.set(self), True
+        token = submit_scope.set(self)
+        self.is_open = True
         try:
             yield
         finally:
             self.is_open = False
             submit_scope.reset(token)
             # Free the memory: `order` keeps a reference to this loop long after its end.
-            self.eager, self._queues, self._outer, self.batches = Eager(), {}, None, []
+            self.eager = Eager()
+            self._queues = {}
+            self._outer = None
+            self.batches = []
 
     def add_queue(self, queue: ImmediateMode) -> None:
         """Add a queue's workers to the loop, since a task has been submitted to that queue."""
@@ -88,7 +92,8 @@ class Loop:
 
     def drain(self, join: WorkerStarter, member: LoopWorker) -> None:
         """Run the due tasks of `member`, a started worker, and any tasks that they submit."""
-        self.eager.is_running_outer_submit, self._has_new_work = False, True
+        self.eager.is_running_outer_submit = False
+        self._has_new_work = True
         self.run({join: member})
 
     def run(self, started: Mapping[WorkerStarter, LoopWorker] | None = None) -> None:
@@ -98,8 +103,9 @@ class Loop:
         """
         self.has_begun = True
         while self._has_new_work or self.eager.advance_time():
+            self._has_new_work = False
             # Workers restart, and so learn of the handlers and pauses that tasks have added.
-            self._has_new_work, members = False, dict(started or {})
+            members = dict(started or {})
             for member in members.values():
                 member.poll()
             with ExitStack() as stack:
@@ -122,7 +128,8 @@ class Loop:
             self.eager.bring_delayed_tasks_forward()
         bids = [(key, rank) for rank, each in enumerate(members) if (key := each.next_sort_key())]
         if bids:
-            self._fresh_context().run(members[min(bids)[1]].step)
+            _, rank = min(bids)
+            self._fresh_context().run(members[rank].step)
             return True
         have_polled = [each.poll_again() for each in members]
         return any(have_polled) or any(each.wait() for each in members)

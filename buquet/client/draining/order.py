@@ -122,7 +122,8 @@ class SubmitOrder:
 
     def submitted(self, task: Task) -> tuple[int, int, int]:
         """Return when a task was submitted, and the last two fields of its `TaskSortKey`."""
-        known, created = self._batches.get(task.batch_id, _UNKNOWN), epoch_micros(task.created_at)
+        known = self._batches.get(task.batch_id, _UNKNOWN)
+        created = epoch_micros(task.created_at)
         if known.submit.at is None:
             return created, 0, created
         number = known.numbers[known.position(task)]
@@ -153,7 +154,7 @@ class SubmitOrder:
     def waits_for_schedule_at(self, task: Task) -> bool:
         """Return whether a task waits for the `schedule_at` of its submit, and not for a delay."""
         known = self._batches.get(task.batch_id, _UNKNOWN)
-        is_first_wait = not task.attempt + task.reschedule_count
+        is_first_wait = task.attempt + task.reschedule_count == 0
         is_waiting = is_first_wait and task.available_at > task.created_at
         return is_waiting and known.position(task) in known.schedule_at_positions
 

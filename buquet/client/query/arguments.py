@@ -67,7 +67,9 @@ class ArgumentFilter:
     def notice(self) -> str:
         """A warning that tasks were left out because their function is unknown; or else empty."""
         names = texts.some(sorted(self._unknown_functions))
-        return names and (
+        if not names:
+            return ""
+        return (
             f"Can't tell the names of the positional arguments of {names}, so those tasks are "
             "left out. Run this where the functions are known, as with manage.py buquet."
         )
@@ -77,11 +79,9 @@ def _comparable(value: Any) -> Any:
     """Return JSON in a form in which `true` differs from 1, though 1.0 does not."""
     if isinstance(value, dict):
         return {name: _comparable(each) for name, each in value.items()}
-    return (
-        list(map(_comparable, value))
-        if isinstance(value, list)
-        else (value is True, value is False, value)
-    )
+    if isinstance(value, list):
+        return list(map(_comparable, value))
+    return value is True, value is False, value
 
 
 def parse_input_filter(text: str | None, arguments: Iterable[str]) -> str | dict[str, Any] | None:
@@ -91,10 +91,12 @@ def parse_input_filter(text: str | None, arguments: Iterable[str]) -> str | dict
     {'order': 1234, 'to': 'ann', 'code': '7'}
     """
     values: dict[str, Any] = {}
-    for each in arguments:
-        name, equals, value = each.partition("=")
+    for argument in arguments:
+        name, equals, value = argument.partition("=")
         if not (name and equals):
-            raise InvalidOptions(f"{each!r} is not an argument. Write NAME=VALUE, e.g. order=1234.")
+            raise InvalidOptions(
+                f"{argument!r} is not an argument. Write NAME=VALUE, e.g. order=1234."
+            )
         if name in values:
             raise InvalidOptions(f"The argument {name!r} is given twice. Search for one value.")
         try:

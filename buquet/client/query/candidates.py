@@ -55,12 +55,14 @@ class CandidateBatch:
 def candidates_of(listed: Iterable[Listed], wanted: Selection) -> Iterator[CandidateBatch]:
     """Yield a `CandidateBatch` for each listed entry or batch key that may match `wanted`."""
     earliest = wanted.since - MODIFIED_TIME_TOLERANCE if wanted.since else EPOCH
-    for each in listed:
-        if entry := keys.parse_entry(each.key):
+    for found in listed:
+        if entry := keys.parse_entry(found.key):
             if wanted.may_match(entry):
-                yield CandidateBatch(entry.batch_id, each.modified, entry)
-        elif each.modified >= earliest and (batch_id := keys.batch_id_of(each.key)):
-            yield CandidateBatch(batch_id, each.modified)
+                yield CandidateBatch(entry.batch_id, found.modified, entry)
+        elif found.modified >= earliest:
+            batch_id = keys.batch_id_of(found.key)
+            if batch_id:
+                yield CandidateBatch(batch_id, found.modified)
 
 
 @define
@@ -94,13 +96,13 @@ class ListedCandidates:
         """
         now = self._store.now()
         listed = self._walk(keys.READY, after=keys.ready_minute_prefix(keys.minute_of(now)))
-        for each in _newest_first(listed):
+        for candidate in _newest_first(listed):
             if (
-                each.entry is not None
-                and each.entry.due > now.timestamp()
-                and self._wanted.retrying in (None, likely_awaits_retry(each.entry))
+                candidate.entry is not None
+                and candidate.entry.due > now.timestamp()
+                and self._wanted.retrying in (None, likely_awaits_retry(candidate.entry))
             ):
-                yield each
+                yield candidate
 
     def _all_batches(self) -> Iterator[Iterable[CandidateBatch]]:
         are_final = [each.is_final for each in self._wanted.statuses]
@@ -112,7 +114,8 @@ class ListedCandidates:
         if entries_since > EPOCH:
             entries += self._walk(keys.READY)
         if since > EPOCH:
-            objects += self._walk(keys.BATCHES) if any(are_final) else ()
+            if any(are_final):
+                objects += self._walk(keys.BATCHES)
             yield _newest_first(entries + objects)
 
     def _recent_entries(self) -> tuple[list[CandidateBatch], datetime]:
@@ -125,7 +128,8 @@ class ListedCandidates:
         first = self._store.list(keys.READY)
         if len(first) < PAGE:
             return list(candidates_of(first, self._wanted)), EPOCH
-        low, high = keys.shard_of(first[0].key) // 16, keys.minute_of(self._store.now()) + 1
+        low = keys.shard_of(first[0].key) // 16
+        high = keys.minute_of(self._store.now()) + 1
         later = keys.ready_minute_prefix(high)
         while high - low > 1:
             middle = (low + high) // 2
@@ -133,7 +137,10 @@ class ListedCandidates:
                 keys.READY, after=keys.ready_minute_prefix(middle), limit=RECENT_TASKS_TO_LIST
             )
             has_enough = len(page) == RECENT_TASKS_TO_LIST and page[-1].key < later
-            low, high = (middle, high) if has_enough else (low, middle)
+            if has_enough:
+                low = middle
+            else:
+                high = middle
         start = keys.ready_minute_prefix(low)
         if start < first[0].key:
             return self._walk(keys.READY, first), EPOCH
@@ -153,9 +160,8 @@ class ListedCandidates:
             reported = _newest_first(chain.from_iterable(map(self._from_heartbeat, records)))
             # What an idle worker did long ago is not recent if others, now gone, have worked since.
             floor = sorted(each.modified for each in first)[-MAX_BATCHES_READ_UNFILTERED]
-            if recent := [
-                each for each in reported[:RECENT_TASKS_TO_LIST] if each.modified >= floor
-            ]:
+            recent = [each for each in reported[:RECENT_TASKS_TO_LIST] if each.modified >= floor]
+            if recent:
                 self.is_from_heartbeats = True
                 return recent, recent[-1].modified
         return self._walk(keys.BATCHES, first), EPOCH

@@ -112,12 +112,15 @@ def _restricted_to_queues(found: Stats, only: QueueFilter, alive: Iterable[Worke
         *found.queue_by_type,
         *(QUEUE_PAUSE_PREFIX + name for name in only.names),
     }
+    serving = [
+        record
+        for record in alive
+        if any(found.queue_of(task_type) in only.names for task_type in record.task_types)
+    ]
     return evolve(
         found,
         running=sum(each.running for each in found.unfinished.values()),
-        workers=sum(
-            any(found.queue_of(key) in only.names for key in each.task_types) for each in alive
-        ),
+        workers=len(serving),
         paused=tuple(key for key in found.paused if key in keys),
         limits=tuple(each for each in found.limits if each.task_name),
     )
@@ -127,26 +130,31 @@ def count_late(ledger: Ledger, wanted: Selection) -> LateCount:
     """Count the tasks past their deadline that will match `wanted` once a sweep expires them."""
     if TaskStatus.EXPIRED not in wanted.statuses or TaskStatus.PENDING in wanted.statuses:
         return LateCount()
-    now, is_sql = ledger.now(), isinstance(ledger.store, SqlStore)
+    now = ledger.now()
+    is_sql = isinstance(ledger.store, SqlStore)
     by_name = Selection(statuses=wanted.statuses, task_type=wanted.task_type, queues=wanted.queues)
     if is_sql and wanted == by_name:
         census = _TaskCounter(ledger, now, tuple(ledger.workers.all()), is_quick=True)
         census.count_unfinished()
         number = sum(
-            each.unfinished.late
-            for each in census.tally.by_name()
-            if each.unfinished.late
-            and wanted.matches_name(each.task_type, each.name)
-            and wanted.matches_queue(each.task_type)
+            counts.unfinished.late
+            for counts in census.tally.by_name()
+            if counts.unfinished.late
+            and wanted.matches_name(counts.task_type, counts.name)
+            and wanted.matches_queue(counts.task_type)
         )
         return LateCount(
             number, has_workers=not all(each.is_lapsed_at(now) for each in census.workers)
         )
     last = minute_of(now + PARK_AHEAD_BY)
-    due = takewhile(lambda each: each.entry.minute <= last, ledger.entries())
+    due = takewhile(lambda listed: listed.entry.minute <= last, ledger.entries())
     entries = [each.entry for each in islice(due, QUICK_COUNT_DUE_KEYS)]
-    reads = MAX_EXACT_BATCHES if len(entries) <= MAX_EXACT_BATCHES else LATE_SAMPLE_BATCHES
-    reads = PAGE if is_sql else reads
+    if is_sql:
+        reads = PAGE
+    elif len(entries) <= MAX_EXACT_BATCHES:
+        reads = MAX_EXACT_BATCHES
+    else:
+        reads = LATE_SAMPLE_BATCHES
     found = _count_late_by_batch(ledger, now, entries, wanted, reads)
     return LateCount(found.total(), len(found) > reads, len(entries) == QUICK_COUNT_DUE_KEYS)
 
@@ -213,11 +221,13 @@ class _TaskCounter:
         everything = Selection.of({})
         found = _count_late_by_batch(self.ledger, self.now, past, everything, LATE_SAMPLE_BATCHES)
         self.late_sample_requests = 2 * min(len(found), LATE_SAMPLE_BATCHES)
-        yield from ((entry, found.pop(entry.batch_id, 0)) for entry in past)
+        for entry in past:
+            yield entry, found.pop(entry.batch_id, 0)  # once, though a batch may have two entries
 
     def _estimate_from_index(self, entries: Iterable[Entry]) -> None:
         """Count from the index, and take the running tasks from live workers' heartbeats."""
-        self.is_estimate, now = True, self.now
+        self.is_estimate = True
+        now = self.now
         alive = (each for each in self.workers if not each.is_lapsed_at(now))
         reported = {task_id: each for each in alive for task_id in each.running}
         running = Counter(map(keys.batch_id_of_task, reported))
@@ -251,8 +261,10 @@ class _TaskCounter:
                 counts.unfinished.running += 1
 
     def count_ended(self, requests: int) -> None:
-        store, index = self.ledger.store, EndedIndex(self.ledger)
-        since, found = minute_of(self.now - ENDED_COUNT_WINDOW), {}
+        store = self.ledger.store
+        index = EndedIndex(self.ledger)
+        since = minute_of(self.now - ENDED_COUNT_WINDOW)
+        found = {}
         for status in INDEXED_STATUSES:
             if isinstance(store, SqlStore) and sql.has_more_keys_than(
                 store, keys.ended_prefix(status), MAX_EXACT_BATCHES
@@ -261,18 +273,20 @@ class _TaskCounter:
             else:
                 most = QUICK_COUNT_ENDED_KEYS if self.is_quick else None
                 found[status] = list(islice(index.walk(status, since), most))
-                self.cut += [status] if len(found[status]) == most else []
+                if len(found[status]) == most:
+                    self.cut.append(status)
         reads = requests - (self.listed_keys + sum(map(len, found.values()))) // PAGE
         # The rarest status first: what it does not need of its share is left for the others.
-        for number, status in enumerate(sorted(found, key=lambda each: len(found[each]))):
+        rarest_first = sorted(found, key=lambda status: len(found[status]))
+        for number, status in enumerate(rarest_first):
             listed = found[status]
-            size = (
-                min(len(listed), reads // (len(found) - number)) if self.is_quick else len(listed)
-            )
+            share = reads // (len(found) - number)
+            size = min(len(listed), share) if self.is_quick else len(listed)
             reads -= size
-            self.sampled += [status] if size < len(listed) else []
-            sample = (listed[each * len(listed) // size] for each in range(size))
-            tasks = chain.from_iterable(index.tasks_of(*each) for each in sample)
+            if size < len(listed):
+                self.sampled.append(status)
+            sample = (listed[step * len(listed) // size] for step in range(size))
+            tasks = chain.from_iterable(index.tasks_of(key, modified) for key, modified in sample)
             for names, seen in Counter((task.task_type, task.name) for task in tasks).items():
                 self.tally.counts_of(*names).ended[status] += round(seen * len(listed) / size)
 
@@ -317,16 +331,19 @@ def _extrapolate_late(
     for entry in sorted(entries, key=attrgetter("batch_id")):  # ids start with random digits
         groups[entry.name, entry.count.bit_length()].append(entry)
     largest_first = sorted(groups.values(), key=lambda group: -len(group) * group[0].count)
-    sample = islice(filter(None, chain.from_iterable(zip_longest(*largest_first))), reads)
-    read = dict(act_on_each(lambda each: (each.batch_id, count(each)), sample, name="stats"))
+    from_groups_in_turn = filter(None, chain.from_iterable(zip_longest(*largest_first)))
+    sample = islice(from_groups_in_turn, reads)
+    read = dict(act_on_each(lambda entry: (entry.batch_id, count(entry)), sample, name="stats"))
 
     def share_in(group: list[Entry], default: float) -> float:
         size = sum(each.count for each in group if each.batch_id in read)
         return sum(read.get(each.batch_id, 0) for each in group) / size if size else default
 
-    found, overall = Counter(read), share_in([*chain(*largest_first)], 0)
+    found = Counter(read)
+    overall = share_in([*chain(*largest_first)], 0)
     for group in largest_first:
-        share, remainder = share_in(group, overall), 0.5
+        share = share_in(group, overall)
+        remainder = 0.5  # rounds the group's total to the nearest task
         for entry in group:
             if entry.batch_id not in read:
                 number, remainder = divmod(remainder + share * entry.count, 1)
@@ -356,9 +373,10 @@ def read_busiest_limits(
     def read(key: str) -> LimitUse:
         record = ledger.limits.read(key).record
         valid = (
-            each
-            for each in record.holders
-            if now < each.until or slots.worker_renews_slots(key, workers.get(each.worker_id), now)
+            holder
+            for holder in record.holders
+            if now < holder.until
+            or slots.worker_renews_slots(key, workers.get(holder.worker_id), now)
         )
         return LimitUse(
             key=key,

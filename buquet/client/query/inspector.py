@@ -67,7 +67,8 @@ class Inspector:
         declared_queues: Callable[[], Mapping[str, str]],
         handler_of: HandlerLookup,
     ) -> None:
-        self._ledger, self._handler_of = ledger, handler_of
+        self._ledger = ledger
+        self._handler_of = handler_of
         self.declared_queues = declared_queues
         """Returns the queue names of the types whose functions this process knows."""
         self._opened_at = ledger.store.clock.monotonic()
@@ -171,8 +172,8 @@ class Inspector:
         """Count how many of the first `limit` entries are outdated: their batch has moved on."""
         entries = (each.entry for each in islice(self._ledger.entries(), limit))
         return sum(
-            index.entry_state(each, self.batch(each.batch_id)) is EntryState.STALE
-            for each in entries
+            index.entry_state(entry, self.batch(entry.batch_id)) is EntryState.STALE
+            for entry in entries
         )
 
     def count_unindexed(self, limit: int) -> int:
@@ -185,24 +186,23 @@ class Inspector:
             return bool(key and not store.get(key) and key == index.ready_key(self.batch(batch_id)))
 
         sample = sorted(store.list(keys.BATCHES), key=attrgetter("modified"))[-limit:]
-        return sum(map(lacks_entry, filter(None, (keys.batch_id_of(each.key) for each in sample))))
+        batch_ids = (keys.batch_id_of(listed.key) for listed in sample)
+        return sum(lacks_entry(batch_id) for batch_id in batch_ids if batch_id)
 
     def tasks(
         self,
         wanted: Selection,
         most_requests: float = math.inf,
-        advance: Callable[[int], object] = int,
+        advance: Callable[[int], object] = lambda _: None,
     ) -> listing.Search:
         """Search for the selected tasks, last changed first. `advance` counts the batches read."""
         return listing.Search(self._ledger, wanted, most_requests, advance)
 
     def estimate_list(self, wanted: Selection) -> tuple[int, dict[str, int]]:
         """Estimate the batches and requests of a whole list; none on SQLite, where it is free."""
-        return (
-            (0, {})
-            if isinstance(self._ledger.store, SqlStore)
-            else estimate_list(self._ledger, wanted)
-        )
+        if isinstance(self._ledger.store, SqlStore):
+            return 0, {}
+        return estimate_list(self._ledger, wanted)
 
     def count_late(self, wanted: Selection) -> LateCount:
         """Count the late tasks that will match a selection once a sweep has expired them."""
@@ -243,15 +243,22 @@ class Inspector:
     def with_task_names(self, workers: Collection[WorkerRecord]) -> tuple[WorkerRecord, ...]:
         """Return workers' records, with the task names that older workers omit filled in."""
         now = self._ledger.now()
-        live = (each for each in workers if not each.is_lapsed_at(now))
-        unnamed = (one for each in live for one in each.running if one not in each.names)
+        live = (record for record in workers if not record.is_lapsed_at(now))
+        unnamed = (
+            task_id for record in live for task_id in record.running if task_id not in record.names
+        )
         batch_ids = dict.fromkeys(map(keys.batch_id_of_task, unnamed))
         batches = map(self.readable_batch, islice(batch_ids, MAX_READS_FOR_TASK_NAMES))
         names = {task.id: task.name for batch in batches if batch for task in batch.tasks}
-        names |= {one: str(name) for each in workers for one, name in each.names.items()}
+        names |= {
+            task_id: str(name) for record in workers for task_id, name in record.names.items()
+        }
         return tuple(
-            evolve(each, names={one: names[one] for one in each.running if one in names})
-            for each in workers
+            evolve(
+                record,
+                names={task_id: names[task_id] for task_id in record.running if task_id in names},
+            )
+            for record in workers
         )
 
     def stats(
@@ -271,7 +278,10 @@ class Inspector:
         Raises:
             InvalidOptions: if the types of a wanted queue are not known, unless the count is quick.
         """
-        known = only.queue_by_type if only else known or self.queue_by_type(workers)
+        if only:
+            known = only.queue_by_type
+        elif not known:
+            known = self.queue_by_type(workers)
         found = counting.count_tasks(self._ledger, workers, known, only, is_quick=is_quick)
         if only and not is_quick:
             only.require_known()

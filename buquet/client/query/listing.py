@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from functools import lru_cache
 from itertools import chain, groupby, islice
 from operator import attrgetter, itemgetter
-from typing import Any, cast
+from typing import cast
 
 from attrs import define, evolve, field
 
@@ -96,7 +96,7 @@ class Search:
         ledger: Ledger,
         wanted: Selection,
         most_requests: float = math.inf,
-        advance: Callable[[int], object] = int,
+        advance: Callable[[int], object] = lambda _: None,
     ) -> None:
         self._wanted = wanted
         self._workers = ledger.workers
@@ -146,7 +146,8 @@ class Search:
             wanted.queues.require_known()
 
     def _ended_tasks(self, status: TaskStatus) -> Iterator[Task]:
-        wanted, store = evolve(self._wanted, statuses=[status]), self._ledger.store
+        wanted = evolve(self._wanted, statuses=[status])
+        store = self._ledger.store
         if isinstance(store, SqlStore) and sql.has_more_keys_than(
             store, keys.ended_prefix(status), MAX_SORTED_BATCHES
         ):
@@ -162,32 +163,45 @@ class Search:
 
         A task is held back until no unread batch can have a newer one.
         """
-        store, held = self._ledger.store, _SortBuffer()
+
+        def read(candidate: CandidateBatch) -> Batch | None:
+            return read_batch(self._ledger, candidate.batch_id, candidate.entry)
+
+        store = self._ledger.store
+        held = _SortBuffer()
         found: Iterable[Iterable[CandidateBatch]]
         if isinstance(store, SqlStore):
-            found, precision = [sql.candidates(store, wanted)], timedelta.resolution
+            found = [sql.candidates(store, wanted)]
+            precision = timedelta.resolution
         else:
             found = self._listed = ListedCandidates(store, wanted, self._workers, self._pages_left)
             precision = timedelta(seconds=1)
         try:
-            for some in self._rounds(found):
-                yield from held.release(after=some[0].modified - precision)
-                for each, batch in self._ahead.read(
-                    lambda it: (it, read_batch(self._ledger, it.batch_id, it.entry)), some
-                ):
-                    held.add(self._matching(batch.tasks if batch else (), wanted))
-                    yield from held.release(after=each.modified - precision)
+            for candidates in self._rounds(found):
+                yield from held.release(after=candidates[0].modified - precision)
+                batches = self._ahead.read(read, candidates)
+                for candidate, batch in zip(candidates, batches, strict=True):
+                    if batch:
+                        held.add(self._matching(batch.tasks, wanted))
+                    yield from held.release(after=candidate.modified - precision)
         except BudgetExhausted:
             self._is_exhausted = True
         yield from held.release(after=None)
 
     def _rounds(self, groups: Iterable[Iterable[CandidateBatch]]) -> Iterator[list[CandidateBatch]]:
         """Yield each batch once, in lists of those to read together."""
-        seen: Any = set()
+        seen: set[str] = set()
+
+        def unseen(group: Iterable[CandidateBatch]) -> Iterator[CandidateBatch]:
+            for candidate in group:
+                if candidate.batch_id not in seen:
+                    seen.add(candidate.batch_id)
+                    yield candidate
+
         for group in groups:
-            unread = (it for it in group if not (it.batch_id in seen or seen.add(it.batch_id)))
-            while some := list(islice(unread, self._ahead.size)):
-                yield some
+            unread = unseen(group)
+            while candidates := list(islice(unread, self._ahead.size)):
+                yield candidates
 
     def _pages_left(self) -> float:
         reads = 2 if TaskStatus.PENDING in self._wanted.statuses else 1
@@ -257,12 +271,13 @@ class EndedIndex:
 
         def read() -> list[Task]:
             found = ahead.read(
-                lambda each: self.tasks_of(*each), unread, lambda each: each[0].batch_id
+                lambda listed: self.tasks_of(*listed), unread, lambda listed: listed[0].batch_id
             )
             unread.clear()
             return sorted(chain.from_iterable(found), key=ended_at, reverse=True)
 
-        for _, found in groupby(self.walk(status, since, until), key=lambda each: each[0].minute):
+        by_minute = groupby(self.walk(status, since, until), key=lambda listed: listed[0].minute)
+        for _, found in by_minute:
             # The time of a key is that of its first task, so some are read and sorted together.
             entries = iter(sorted(found, key=itemgetter(1), reverse=True))
             while some := list(islice(entries, MAX_SORTED_BATCHES)):
@@ -278,10 +293,11 @@ class EndedIndex:
         after = "" if until is None else EndedKey(status, until, "").key
         for listed in walk(self._ledger.store, keys.ended_prefix(status), after=after):
             key = keys.parse_ended(listed.key)
-            if key is not None and key.minute < since:
+            if key is None:
+                continue
+            if key.minute < since:
                 return
-            if key is not None:
-                yield key, listed.modified
+            yield key, listed.modified
 
     def tasks_of(self, key: EndedKey, modified: datetime) -> list[Task]:
         """Return the tasks that a key in the index of ended tasks refers to.

@@ -6,7 +6,6 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
-from itertools import accumulate
 from operator import attrgetter
 from typing import Any
 
@@ -45,14 +44,16 @@ class Durations:
 
     def percentiles(self) -> dict[str, float | None]:
         """Return the seconds that half and 95 % of the durations do not exceed; None if empty."""
-        seconds, total = sorted(self._counts), self._counts.total()
-        ranks = list(zip(seconds, accumulate(map(self._counts.__getitem__, seconds)), strict=True))
-        return {
-            f"p{percent}": next(
-                (each for each, rank in ranks if 100 * rank >= percent * total), None
-            )
-            for percent in (50, 95)
-        }
+        return {"p50": self._percentile(50), "p95": self._percentile(95)}
+
+    def _percentile(self, percent: int) -> float | None:
+        total = self._counts.total()
+        rank = 0
+        for seconds, count in sorted(self._counts.items()):
+            rank += count
+            if 100 * rank >= percent * total:
+                return seconds
+        return None
 
     def __str__(self) -> str:
         found = self.percentiles().items()
@@ -88,7 +89,8 @@ class TypeReport:
         self.tasks[status] += 1
         if keys.is_derived_id(task.id) and keys.task_number(task.id) >= KEPT_TASKS_PER_KEY:
             self.lacks_tasks = True
-        if status.is_final and (ran := timing.ran(task, now)) is not None:
+        ran = timing.ran(task, now) if status.is_final else None
+        if ran is not None:
             self.waited.add(timing.waited(task, now) or timedelta(0))
             self.ran.add(ran)
         # While no worker runs, nothing marks late tasks as expired.
@@ -102,7 +104,9 @@ class TypeReport:
             _count(self.expiries, reason[:200] or "unknown", OTHER)
         elif status is TaskStatus.FAILED:
             found = _ERROR.fullmatch(task.last_error or "")
-            _count(self.failures, (found[1], found[2] or "") if found else (OTHER, ""), (OTHER, ""))
+            other = (OTHER, "")
+            cause = (found[1], found[2] or "") if found else other
+            _count(self.failures, cause, other)
 
     @property
     def deadline_text(self) -> str:
@@ -129,7 +133,8 @@ class TypeReport:
 
 
 def _count(counts: Counter[Any], cause: object, other: object) -> None:
-    counts[cause if cause in counts or len(counts) < MAX_CAUSES else other] += 1
+    has_room = cause in counts or len(counts) < MAX_CAUSES
+    counts[cause if has_room else other] += 1
 
 
 def report_on(

@@ -159,23 +159,24 @@ class Selection:
         if unknown := given.keys() - Filters.__annotations__.keys():
             names = ", ".join(Filters.__annotations__)
             raise TypeError(f"Unknown filter {min(unknown)!r}. Valid filters: {names}.")
-        limit, status = given.get("limit"), given.get("status")
-        if limit is not None and (
-            isinstance(limit, bool) or not isinstance(limit, int) or not 0 <= limit <= sys.maxsize
-        ):
-            raise InvalidOptions(f"limit must be an integer, 0 or more, not {limit!r}.")
+        limit = _checked_limit(given)
         since, until = _checked_time(given, "since"), _checked_time(given, "until")
         if since is not None and until is not None and since > until:
             raise InvalidOptions(
                 f"since ({rfc3339(since)}) is after until ({rfc3339(until)}). Swap them."
             )
-        retrying, waiting = _checked_flag(given, "retrying"), _checked_flag(given, "waiting")
+        retrying = _checked_flag(given, "retrying")
+        waiting = _checked_flag(given, "waiting")
+        status = given.get("status")
         statuses = frozenset(default if status is None else map(_checked_status, as_tuple(status)))
-        queues, input = given.get("queue_name"), given.get("input")
+        if retrying or waiting:
+            statuses &= {TaskStatus.PENDING}
+        queues = given.get("queue_name")
+        input = given.get("input")
         arguments = ArgumentFilter.of(input, handler_of) if isinstance(input, Mapping) else None
         return cls(
             queues=None if queues is None else QueueFilter(queue_names(queues), queue_by_type()),
-            statuses=statuses & {TaskStatus.PENDING} if retrying or waiting else statuses,
+            statuses=statuses,
             retrying=retrying,
             waiting=waiting,
             due_after=_checked_time(given, "due_after"),
@@ -201,11 +202,11 @@ class Selection:
         """
         # A single task is due within the minute of its entry, or earlier.
         is_too_early = self.due_after and entry.minute < minute_of(self.due_after)
-        if entry.count == 1 and (is_too_early or (self.waiting and not entry.is_waiting)):
+        lacks_waiting = self.waiting and not entry.is_waiting
+        if entry.count == 1 and (is_too_early or lacks_waiting):
             return False
-        may_match_name = self.matches_name(entry.task_type, entry.name) or entry.name.startswith(
-            DJANGO_PREFIX
-        )
+        is_unnamed = entry.name.startswith(DJANGO_PREFIX)
+        may_match_name = is_unnamed or self.matches_name(entry.task_type, entry.name)
         return may_match_name and self.matches_queue(entry.task_type)
 
     def matches_queue(self, task_type: str) -> bool:
@@ -248,6 +249,15 @@ def _json_contains(value: Any, wanted: str) -> bool:
     if wanted.lstrip().startswith(('"', "{", "[")):  # otherwise it may start within a string
         wanted = _STRING_OR_SPACE.sub(r"\1", wanted)
     return wanted in json.dumps(value, ensure_ascii="\\u" in wanted, separators=(",", ":")).lower()
+
+
+def _checked_limit(given: Filters) -> int | None:
+    limit = given.get("limit")
+    if limit is None:
+        return None
+    if isinstance(limit, bool) or not isinstance(limit, int) or not 0 <= limit <= sys.maxsize:
+        raise InvalidOptions(f"limit must be an integer, 0 or more, not {limit!r}.")
+    return limit
 
 
 def _checked_status(given: StatusName) -> TaskStatus:

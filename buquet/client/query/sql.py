@@ -82,8 +82,8 @@ def candidates(store: SqlStore, wanted: Selection) -> Iterator[CandidateBatch]:
     """Iterate over the batches that may match, last changed first. Batches may repeat."""
     filters = "".join(f" AND {each}" for each in _filter_conditions(wanted))
     query = " UNION ALL ".join(
-        f"SELECT key, modified FROM buquet_objects WHERE {each}{filters}"
-        for each in _row_conditions(store, wanted)
+        f"SELECT key, modified FROM buquet_objects WHERE {condition}{filters}"
+        for condition in _row_conditions(store, wanted)
     )
     # The second query starts over: a cursor would miss batches that have changed in between.
     for limit in (RECENT_TASKS_TO_LIST, -1):
@@ -146,12 +146,13 @@ def _filter_conditions(wanted: Selection) -> Iterator[str]:
 def _text_in_input(wanted: Selection) -> str:
     """Return a text whose words occur in the stored input of every match."""
     if wanted.arguments is None:
-        return "" if "\\" in (wanted.input or "") else wanted.input or ""
+        text = wanted.input or ""
+        return "" if "\\" in text else text
     # Django's positional arguments have no names, and a large number may equal one such as 1e16.
     return " ".join(
-        str(each)
-        for each in wanted.arguments.values.values()
-        if isinstance(each, str) or (isinstance(each, int) and abs(each) < 10**15)
+        str(value)
+        for value in wanted.arguments.values.values()
+        if isinstance(value, str) or (isinstance(value, int) and abs(value) < 10**15)
     )
 
 
@@ -174,7 +175,8 @@ def _unfinished_batches_condition(store: SqlStore) -> str:
 
 def _ended_batches_condition(store: SqlStore, status: TaskStatus, since: int) -> str:
     """Return a condition for the batches with tasks that ended in a status since a minute."""
-    prefix, last = keys.ended_prefix(status), EndedKey(status, since, "~").key
+    prefix = keys.ended_prefix(status)
+    last = EndedKey(status, since, "~").key
     return _batches_condition(store, "substr(key, -36)", f"key > '{prefix}' AND key < '{last}'")
 
 
@@ -263,7 +265,8 @@ def _group_first_entries(
     query = f"SELECT key FROM buquet_objects WHERE {_IS_ENTRY_ROW} AND length(body) ORDER BY key"
     for (key,) in store.select(query):
         if key[_KEY_BATCH_ID] not in but:
-            groups[key[_KEY_SUFFIX], key[_KEY_MINUTE] + key[_KEY_MICROS] > present].append(key)
+            is_future = key[_KEY_MINUTE] + key[_KEY_MICROS] > present
+            groups[key[_KEY_SUFFIX], is_future].append(key)
     for alike in groups.values():
         if entry := next(filter(None, map(keys.parse_entry, alike)), None):
             yield entry, alike
@@ -287,7 +290,8 @@ def _entries_with_mixed_times(store: SqlStore, entry_keys: list[str]) -> dict[st
 
 
 def _count_pending(store: SqlStore, tally: Tally, now: datetime, batch_keys: list[str]) -> None:
-    due, deadline = "json_extract(value, '$.available_at')", "json_extract(value, '$.expires_at')"
+    due = "json_extract(value, '$.available_at')"
+    deadline = "json_extract(value, '$.expires_at')"
     rows = store.select(
         f"""
         SELECT {_NAME_FIELDS}, {deadline} <= :near, json_extract(value, '$.retry_count') > 0,
@@ -328,6 +332,5 @@ def _task_rows_clause(where: str) -> str:
 
 def _type_and_name(names: str) -> tuple[str, str]:
     task_type, stored, called = json.loads(names)
-    return str(task_type), str(
-        django_function_of(str(task_type), {"task": called}) or stored or task_type
-    )
+    name = django_function_of(str(task_type), {"task": called}) or stored or task_type
+    return str(task_type), str(name)

@@ -85,9 +85,9 @@ class Stats:
         parts: dict[str, list[Counts]] = {
             key: [] for key in (*self.queue_by_type.values(), *paused)
         }
-        for each in self.by_name:
-            if (name := self.queue_of(each.task_type)) is not None:
-                parts.setdefault(name, []).append(each)
+        for counts in self.by_name:
+            if (name := self.queue_of(counts.task_type)) is not None:
+                parts.setdefault(name, []).append(counts)
         return {name: total(name, parts[name]) for name in sorted(parts)}
 
     @cached_property
@@ -177,13 +177,16 @@ class LateCount:
         if not self.number:
             unsure = "Some tasks may be waiting for a sweep, though a sample had none."
             return unsure if self.is_estimate else ""
-        about = "At least " if self.is_truncated else "About " if self.is_estimate else ""
         tasks = texts.count(
             self.number,
             "task is past its deadline and waits",
             "tasks are past their deadline and wait",
         )
-        return f"{about}{tasks} for a sweep."
+        if self.is_truncated:
+            return f"At least {tasks} for a sweep."
+        if self.is_estimate:
+            return f"About {tasks} for a sweep."
+        return f"{tasks} for a sweep."
 
 
 @define
@@ -221,37 +224,35 @@ class Tally:
     def unfinished_by_type(self) -> dict[str, Backlog]:
         """Add up the unfinished tasks of each type that has been counted so far."""
         found: dict[str, Backlog] = {}
-        for each in self._counts.values():
-            backlog_of(found, each.task_type).merge(each.unfinished)
+        for counts in self._counts.values():
+            backlog_of(found, counts.task_type).merge(counts.unfinished)
         return found
 
     def ended_by_type(self) -> dict[TaskStatus, dict[str, int]]:
         """Add up the tasks that ended, by status and type."""
         found: dict[TaskStatus, dict[str, int]] = {status: {} for status in INDEXED_STATUSES}
-        for each in self._counts.values():
-            for status, number in each.ended.items():
-                found[status][each.task_type] = found[status].get(each.task_type, 0) + number
+        for counts in self._counts.values():
+            for status, number in counts.ended.items():
+                found[status][counts.task_type] = found[status].get(counts.task_type, 0) + number
         return found
 
 
 def total(name: str, parts: Iterable[Counts]) -> Counts:
     """Return the sum of several counts, under a new name."""
     found = Counts("", name, Backlog(""))
-    for each in parts:
-        found.unfinished.merge(each.unfinished)
-        found.ended.update(each.ended)
+    for counts in parts:
+        found.unfinished.merge(counts.unfinished)
+        found.ended.update(counts.ended)
     return found
 
 
 def total_late(found: Stats) -> LateCount:
     """Return the number of late tasks of all types."""
     number = sum(each.late for each in found.unfinished.values())
+    if not number:
+        return LateCount()
     is_truncated = TaskStatus.PENDING in found.cut
-    return (
-        LateCount(number, found.is_estimate, is_truncated, bool(found.workers))
-        if number
-        else LateCount()
-    )
+    return LateCount(number, found.is_estimate, is_truncated, bool(found.workers))
 
 
 def may_be_late(entry: Entry, now: datetime) -> bool:
@@ -268,13 +269,13 @@ def ended_per_minute(
     """Add up how many tasks ended in each of the last minutes, the oldest first."""
     last = minute_of(now)
     found = {minute: Ended(minute) for minute in range(last - minutes + 1, last + 1)}
-    for each in chain.from_iterable(record.ended for record in workers):
-        if sum_ := found.get(each.minute):
-            found[each.minute] = Ended(
-                each.minute,
-                sum_.completed + each.completed,
-                sum_.failed + each.failed,
-                sum_.expired + each.expired,
+    for ended in chain.from_iterable(record.ended for record in workers):
+        if sum_ := found.get(ended.minute):
+            found[ended.minute] = Ended(
+                ended.minute,
+                sum_.completed + ended.completed,
+                sum_.failed + ended.failed,
+                sum_.expired + ended.expired,
             )
     return tuple(found.values())
 

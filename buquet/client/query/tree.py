@@ -72,7 +72,8 @@ class TreeReader:
         for batch_id, own in runs[start : start + reads]:
             found |= tasks_in(self._read(batch_id), own)
         order = sorted(
-            found, key=lambda each: (not has_failed(found[each]), _has_completed(found[each]))
+            found,
+            key=lambda task_id: (not has_failed(found[task_id]), _has_completed(found[task_id])),
         )
         shown = list(islice(order, min(MAX_DEPENDENCIES_SHOWN, self._nodes_left)))
         self._nodes_left -= len(shown)
@@ -87,9 +88,9 @@ class TreeReader:
         )
 
     def _child(self, task_id: str, task: Task | None, depth: int) -> Node:
-        return (
-            Node(task_id, task) if task is None or _has_completed(task) else self.node(task, depth)
-        )
+        if task is None or _has_completed(task):
+            return Node(task_id, task)
+        return self.node(task, depth)
 
 
 def _has_completed(task: Task | None) -> bool:

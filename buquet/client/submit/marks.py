@@ -61,11 +61,10 @@ def mark(
         if any(map(dependencies.has_failed, _marked_tasks(batch, marks[batch_id]).values())):
             done.batches_with_failures.add(batch_id)
         own, *more = marks[batch_id]
-        if (
-            not more
-            and sum(each.tasks == own.tasks for each in batch.marks) > DEPENDENTS_WARNING_THRESHOLD
-        ):
-            _warn_of_many_dependents(next(iter(id_runs.unpack(own.tasks))))
+        if not more:
+            submits = sum(each.tasks == own.tasks for each in batch.marks)
+            if submits > DEPENDENTS_WARNING_THRESHOLD:
+                _warn_of_many_dependents(next(iter(id_runs.unpack(own.tasks))))
 
     list(act_on_each(write, marks, name="submit"))
     return done
