@@ -115,9 +115,9 @@ class Handler:
     @parameters.default
     def _parameters(self) -> WholeInputParameters:
         keys.check_task_type(self.task_type)
-        return (Parameters if self.takes_arguments else WholeInputParameters)(
-            self.function, self.name
-        )
+        if self.takes_arguments:
+            return Parameters(self.function, self.name)
+        return WholeInputParameters(self.function, self.name)
 
     @defaults.default
     def _defaults(self) -> SubmitOptions:

@@ -63,7 +63,8 @@ class Limit:
 
     def __attrs_post_init__(self) -> None:
         """Refuse arguments that would otherwise fail only in a worker."""
-        name, number = self.name, self.concurrency
+        name = self.name
+        number = self.concurrency
         if not (
             isinstance(name, str) and 0 < len(name) <= MAX_KIND_CHARS_IN_KEY and name.isprintable()
         ):

@@ -34,7 +34,8 @@ class WholeInputParameters:
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         require_plain_function(function)
-        self._function, self._name = function, name
+        self._function = function
+        self._name = name
         self._wants_context = _takes_context(function, name)
 
     @property
@@ -120,7 +121,9 @@ class Parameters(WholeInputParameters):
         self, function: Callable[..., Any], name: str, signature: inspect.Signature
     ) -> None:
         """Set the function, and the signature that submitters see."""
-        self._function, self._name, self._signature = function, name, signature
+        self._function = function
+        self._name = name
+        self._signature = signature
         kinds = {each.kind: each.name for each in signature.parameters.values()}
         self._kwargs_name = kinds.get(inspect.Parameter.VAR_KEYWORD, "")
         self._types: Annotations | None = None
@@ -165,7 +168,8 @@ class Parameters(WholeInputParameters):
         The first omits the arguments that equal their defaults. Others are the input as it was
         passed, and the input with all defaults filled in.
         """
-        given, defaults = {} if input is None else input, self.stored_defaults
+        given = {} if input is None else input
+        defaults = self.stored_defaults
         if not isinstance(given, dict):
             return [input]
         shortest = as_stored = _without_defaults(given, defaults)
@@ -173,7 +177,10 @@ class Parameters(WholeInputParameters):
             shortest = _without_defaults(
                 self.types.normalized(given), self.types.normalized(defaults)
             )
-        return [shortest, input, defaults | given, as_stored, *([] if shortest else [None])]
+        forms = [shortest, input, defaults | given, as_stored]
+        if not shortest:
+            forms.append(None)
+        return forms
 
     def stored(self, input: Any, path: str, schema: Any) -> Any:
         """Return the arguments as JSON, converted according to their annotations."""
@@ -184,9 +191,9 @@ class Parameters(WholeInputParameters):
 
     def losses(self, input: Any, path: str) -> list[str]:
         """Return a warning for each dict or list subclass that would arrive as a plain one."""
-        return (
-            list(self.types.lost_subclass_warnings(input, path)) if isinstance(input, dict) else []
-        )
+        if not isinstance(input, dict):
+            return []
+        return list(self.types.lost_subclass_warnings(input, path))
 
     def output(self, value: Any, losses: list[str]) -> tuple[Any, str]:
         """Return a result as JSON, and the note of which fields were left to their defaults."""
@@ -272,10 +279,9 @@ class Parameters(WholeInputParameters):
         is_wanted = self._wants_context or (
             self._requires_context and CONTEXT_PARAMETER not in arguments
         )
+        extra = {CONTEXT_PARAMETER: context} if is_wanted else {}
         try:
-            return self._function(
-                **arguments, **({CONTEXT_PARAMETER: context} if is_wanted else {})
-            )
+            return self._function(**arguments, **extra)
         except TypeError as error:
             # The signature alone does not tell, since a decorator may take arguments of its own.
             for name in self._unknown_names(arguments):
@@ -296,9 +302,9 @@ class Parameters(WholeInputParameters):
 
 def _without_defaults(arguments: dict[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
     return {
-        key: each
-        for key, each in arguments.items()
-        if key not in defaults or payload.canonical(each) != payload.canonical(defaults[key])
+        key: value
+        for key, value in arguments.items()
+        if key not in defaults or payload.canonical(value) != payload.canonical(defaults[key])
     }
 
 
@@ -321,11 +327,11 @@ def _takes_context(function: Callable[..., Any], name: str) -> bool:
 
 
 def _require_named_parameters(signature: inspect.Signature, name: str) -> None:
-    for each in signature.parameters.values():
-        if each.kind in (each.POSITIONAL_ONLY, each.VAR_POSITIONAL):
+    for parameter in signature.parameters.values():
+        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL):
             raise ConfigurationError(
                 f"{name} can't be a task: its arguments are stored by name, and "
-                f"{each.name!r} can't be passed by name."
+                f"{parameter.name!r} can't be passed by name."
             )
     if next(iter(signature.parameters), "") == "self":
         raise ConfigurationError(
@@ -351,9 +357,9 @@ def _accepts_task_context(parameter: inspect.Parameter, function: Callable[..., 
     except Exception:  # noqa: BLE001 -- an annotation can be any expression
         return bool(re.search(r"TaskContext|\b(Context|Ctx)\b|^Any\b", str(parameter.annotation)))
     return any(
-        each in (parameter.empty, Any, object)
-        or Protocol in getattr(each, "__bases__", ())
+        member in (parameter.empty, Any, object)
+        or Protocol in getattr(member, "__bases__", ())
         # By name, since the worker's layer is above this one.
-        or "TaskContext" in (base.__name__ for base in getattr(each, "__mro__", ()))
-        for each in hints.union_members(hint)
+        or "TaskContext" in (base.__name__ for base in getattr(member, "__mro__", ()))
+        for member in hints.union_members(hint)
     )

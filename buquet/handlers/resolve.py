@@ -158,7 +158,8 @@ def needs(given: Any) -> PackedDependencies:
         raise InvalidOptions(
             "depends_on takes submitted tasks, not prepared ones. Submit it first."
         )
-    if len(given := as_tuple(given)) > dependencies.MAX_DEPENDENCIES:
+    given = as_tuple(given)
+    if len(given) > dependencies.MAX_DEPENDENCIES:
         raise InvalidOptions(
             f"depends_on has {len(given):,} tasks; the limit is "
             f"{dependencies.MAX_DEPENDENCIES:,}. Join them in groups, and depend on those joins."
@@ -173,7 +174,8 @@ def _dependency_id(given: Any) -> str:
             "depends_on takes a submitted task, its id, or a list of either, not a value of type "
             f"{type(given).__name__}."
         )
-    if not keys.is_task_id(task_id := text.strip().lower()):
+    task_id = text.strip().lower()
+    if not keys.is_task_id(task_id):
         raise UnknownDependency(text)
     return task_id
 
@@ -229,7 +231,8 @@ def _resolve_time(given: Mapping[str, Any], start: datetime, *names: str) -> dat
         return None
     if len(named) > 1:
         raise InvalidOptions(f"Pass {named[0]} or {named[1]}, not both.")
-    name, value = named[0], given[named[0]]
+    name = named[0]
+    value = given[name]
     if name in ("schedule_at", "expires_at"):
         return moment(value, name)
     # A computed one may have just passed. But a `ttl` of -1 means "never" in other queues.
