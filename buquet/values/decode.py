@@ -60,7 +60,8 @@ def decode(value: Any, hint: Any, path: str = "") -> Any:
 @lru_cache(maxsize=1024)
 def _reader_for(hint: Any) -> tuple[Reader | None, Any]:
     hint = hints.strip_wrappers(hint)
-    return None if hints.has_only_json_types(hint) else _READERS[hints.form_of(hint)], hint
+    read = None if hints.has_only_json_types(hint) else _READERS[hints.form_of(hint)]
+    return read, hint
 
 
 def _read_enum(value: Any, kind: Any) -> Any:
@@ -95,8 +96,8 @@ def _keep_unconverted(value: Any, hint: Any) -> Any:
     """
     forms = (Form.COLLECTION, Form.MAPPING, Form.PYDANTIC_SCALAR, Form.OTHER)
     if all(
-        hints.form_of(each) in forms and all(map(hints.has_only_json_types, get_args(each)))
-        for each in hints.union_members(hint)
+        hints.form_of(member) in forms and all(map(hints.has_only_json_types, get_args(member)))
+        for member in hints.union_members(hint)
     ):
         return value
     raise hints.invalid_value(hint)
@@ -153,7 +154,8 @@ def _read_typed_dict(value: Any, hint: Any) -> Any:
 
 
 def _read_named_tuple(value: Any, hint: Any) -> Any:
-    kind, kinds = hints.class_of(hint), hints.field_hints(hint)
+    kind = hints.class_of(hint)
+    kinds = hints.field_hints(hint)
     if isinstance(value, dict):
         return kind(**_read_typed_dict(value, hint))
     if not isinstance(value, list):
@@ -166,12 +168,13 @@ def _read_named_tuple(value: Any, hint: Any) -> Any:
 def _read_record(value: Any, hint: Any) -> Any:
     if not isinstance(value, dict):
         raise hints.invalid_value(hint)
-    kind, kinds = hints.class_of(hint), hints.field_hints(hint)
-    if unknown := _unknown_keys(value, hint) - defaults.members(
-        value, defaults.FIELD_IS_DEFAULT_BIT
-    ):
+    kind = hints.class_of(hint)
+    kinds = hints.field_hints(hint)
+    defaulted = defaults.members(value, defaults.FIELD_IS_DEFAULT_BIT)
+    if unknown := _unknown_keys(value, hint) - defaulted:
         raise hints.unknown_field(min(unknown), hint)
-    found, errors = [], []
+    found = []
+    errors = []
     for field in hints.fields(kind):
         name = field.name
         try:
@@ -187,7 +190,8 @@ def _read_record(value: Any, hint: Any) -> Any:
 
 
 def _construct_record(kind: Any, found: list[tuple[Any, Any]]) -> Any:
-    record = kind(**{getattr(it, "alias", it.name): item for it, item in found if it.init})
+    arguments = {getattr(field, "alias", field.name): item for field, item in found if field.init}
+    record = kind(**arguments)
     for field, item in found:
         if not field.init:
             object.__setattr__(record, field.name, item)  # the class may be frozen
@@ -208,12 +212,14 @@ def _read_union(value: Any, hint: Any) -> Any:
     if hints.accepts_unconverted(hint, value):
         return value
     members = [
-        it
-        for it in members
-        if not hints.pydantic_scalar_class(it) or _read_pydantic_scalar(value, it) is not value
+        member
+        for member in members
+        if not hints.pydantic_scalar_class(member)
+        or _read_pydantic_scalar(value, member) is not value
     ]
     tried = _decoded_union_cache.get({})
-    token, key = _decoded_union_cache.set(tried), (id(value), hint)
+    key = (id(value), hint)
+    token = _decoded_union_cache.set(tried)
     try:
         if key not in tried:  # the value is kept, so that no other gets its id
             tried[key] = value, _read_best_member(value, hint, members)
@@ -221,7 +227,8 @@ def _read_union(value: Any, hint: Any) -> Any:
         tried[key] = value, error
     finally:
         _decoded_union_cache.reset(token)
-    if isinstance(found := tried[key][1], Misfit):
+    _, found = tried[key]
+    if isinstance(found, Misfit):
         raise found
     return found
 

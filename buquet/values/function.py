@@ -71,9 +71,9 @@ class Annotations:
         """The annotations by parameter name, as they are written."""
         self._unresolved: dict[str, str] = {}
         """Why an annotation can't be resolved, by parameter name."""
-        for each in signature.parameters.values():
-            name = _KWARGS_KEY if each.kind is each.VAR_KEYWORD else each.name
-            self._add(name, each.annotation, function)
+        for parameter in signature.parameters.values():
+            name = _KWARGS_KEY if parameter.kind is parameter.VAR_KEYWORD else parameter.name
+            self._add(name, parameter.annotation, function)
         self.are_plain = all(each is Any for each in self._hints.values())
         """Whether no argument needs conversion."""
         self._add(_RETURN_HINT_KEY, signature.return_annotation, function)
@@ -89,7 +89,8 @@ class Annotations:
             }
             self._declared |= found
         except Exception as error:  # noqa: BLE001 -- an annotation can be any expression
-            self._hints[name], self._unresolved[name] = Any, str(error)
+            self._hints[name] = Any
+            self._unresolved[name] = str(error)
 
     @property
     def may_resolve_forward_refs(self) -> bool:
@@ -107,9 +108,11 @@ class Annotations:
         Raises:
             InvalidPayload: naming a value that can't be stored, or would not arrive as it is.
         """
-        document, flags = {}, {}
+        document = {}
+        flags = {}
         for name, value in arguments.items():
-            hint, place = self._hint(name), f"{path}.{name}"
+            hint = self._hint(name)
+            place = f"{path}.{name}"
             if hint is Any and isinstance(schema, type):
                 with suppress(NameError):
                     hint = hints.field_hints(schema).get(name, Any)
@@ -152,14 +155,17 @@ class Annotations:
 
         So the same call keeps its unique key after a class gains a field with a default.
         """
-        return {
-            name: each if self._hint(name) is Any else round_trip.normalized(each, self._hint(name))
-            for name, each in input.items()
-        }
+        found = {}
+        for name, value in input.items():
+            hint = self._hint(name)
+            found[name] = value if hint is Any else round_trip.normalized(value, hint)
+        return found
 
     def arguments(self, input: Mapping[str, Any]) -> dict[str, Any]:
         """Convert a stored input to the function's arguments, or raise `Misfit`."""
-        arguments, errors, with_scalars = {}, [], members(input, HAD_PYDANTIC_TYPES_BIT)
+        arguments = {}
+        errors = []
+        with_scalars = members(input, HAD_PYDANTIC_TYPES_BIT)
         for name, value in input.items():
             try:
                 arguments[name] = decode_as_sent(
@@ -176,7 +182,8 @@ class Annotations:
 
     def result(self, output: Any, note: str) -> Any:
         """Convert a stored output to the function's return type, or raise `InvalidPayload`."""
-        whole, hint = with_flags_from_note({"output": output}, note), self._hints[_RETURN_HINT_KEY]
+        whole = with_flags_from_note({"output": output}, note)
+        hint = self._hints[_RETURN_HINT_KEY]
         has_pydantic_scalars = bool(members(whole, HAD_PYDANTIC_TYPES_BIT))
         try:
             return decode_as_sent(

@@ -176,15 +176,16 @@ def field_hints(hint: Any) -> dict[str, Any]:
     kind = class_of(hint)
     if is_model(kind):
         return {name: each.annotation for name, each in kind.model_fields.items()}
-    found, own = get_type_hints(kind), inspect.get_annotations(kind)
+    found = get_type_hints(kind)
+    own = inspect.get_annotations(kind)
     if form_of(kind) is Form.RECORD:
         found = {each.name: each.type or Any for each in fields(kind)} | found
         for base in reversed(vars(kind).get("__orig_bases__", kind.__bases__)):
             # The base's hints come with its type variables filled in.
-            for name, each in unwrapped_field_hints(base).items():
+            for name, inherited in unwrapped_field_hints(base).items():
                 variables = getattr(found[name], "__parameters__", ())
                 if name not in own and (variables or isinstance(found[name], TypeVar)):
-                    found[name] = each
+                    found[name] = inherited
     return {name: _substitute_type_variables(each, hint) for name, each in found.items()}
 
 
@@ -202,9 +203,9 @@ def unwrapped_field_hints(hint: Any) -> dict[str, Any]:
 
 def item_hints(hint: Any) -> abc.Iterator[Any]:
     """Return an endless iterator over the annotations of a list's or tuple's items."""
-    parts = [*unwrapped_field_hints(hint).values()] or [
-        strip_wrappers(each) for each in get_args(hint) if each is not ...
-    ]
+    parts = [*unwrapped_field_hints(hint).values()]
+    if not parts:
+        parts = [strip_wrappers(each) for each in get_args(hint) if each is not ...]
     return repeat(parts[0]) if len(parts) == 1 else chain(parts, repeat(Any))
 
 
@@ -212,9 +213,9 @@ def item_hints(hint: Any) -> abc.Iterator[Any]:
 def nested_hints(hint: Any) -> list[Any]:
     """Return an annotation and all that are nested in it, without wrappers like `Annotated`."""
     found = [strip_wrappers(hint)]
-    for each in found:
-        parts = () if form_of(each) is Form.LITERAL else map(strip_wrappers, get_args(each))
-        found.extend({*parts, *unwrapped_field_hints(each).values()}.difference(found))
+    for outer in found:
+        parts = () if form_of(outer) is Form.LITERAL else map(strip_wrappers, get_args(outer))
+        found.extend({*parts, *unwrapped_field_hints(outer).values()}.difference(found))
     return found
 
 
@@ -251,7 +252,9 @@ def has_only_json_types(hint: Any) -> bool:
 
 def _has_only_json_types(hint: Any, seen: set[Any]) -> bool:
     hint = strip_wrappers(hint)
-    form, kind, parts = form_of(hint), class_of(hint), get_args(hint)
+    form = form_of(hint)
+    kind = class_of(hint)
+    parts = get_args(hint)
     if form is Form.OTHER or hint in seen:
         return True
     seen.add(hint)
@@ -294,10 +297,12 @@ def matches_shape(value: Any, hint: Any) -> bool:
 
 def matches_literal_fields(value: Any, hint: Any) -> bool:
     """Return whether a JSON object agrees with all `Literal` fields of a class."""
-    return not isinstance(value, dict) or all(
-        matches_shape(value[name], each)
-        for name, each in unwrapped_field_hints(hint).items()
-        if name in value and get_origin(each) is Literal
+    if not isinstance(value, dict):
+        return True
+    return all(
+        matches_shape(value[name], field_hint)
+        for name, field_hint in unwrapped_field_hints(hint).items()
+        if name in value and get_origin(field_hint) is Literal
     )
 
 
@@ -344,7 +349,7 @@ def error_to_report(errors: abc.Iterable[Misfit]) -> Misfit:
 
     `UnknownMember` wins because it suggests that newer code could accept the whole value.
     """
-    return max(errors, key=lambda each: isinstance(each, UnknownMember))
+    return max(errors, key=lambda error: isinstance(error, UnknownMember))
 
 
 def type_name(kind: Any) -> str:

@@ -33,31 +33,40 @@ def read(document: Any, kind: Any) -> Any:
     except Misfit:
         if lean == readable:
             raise
-        model, readable = _validate(lean, kind), lean
+        model = _validate(lean, kind)
+        readable = lean
     if lean != readable:  # a validator may have renamed an unset field, and so have set it
         with suppress(Exception):  # and may raise anything without it
             _restore_unset_fields(model, _validate(lean, kind), document)
     used = set()
     for value, stored, path in _nested_models(model, document, ""):
         own: Any = type(value)
-        names = _field_names_by_key(own)
-        unknown = stored.keys() - names.keys() - defaults.members(stored, FIELD_IS_DEFAULT_BIT)
-        for key in () if own.model_config.get("extra") else sorted(unknown):
-            if key not in own.model_computed_fields and (own, key) not in used:
+        for key in _dropped_keys(stored, own):
+            if (own, key) not in used:
                 if not _is_used_by_validator(stored, key, document, kind):
                     raise unknown_field(key, own).with_path_prefix(path)
                 used.add((own, key))
-        value.model_fields_set.difference_update(
-            map(names.get, defaults.members(stored, FIELD_UNSET_BIT))
-        )
+        names = _field_names_by_key(own)
+        unset = defaults.members(stored, FIELD_UNSET_BIT)
+        value.model_fields_set.difference_update(map(names.get, unset))
     return model
 
 
+def _dropped_keys(stored: dict[str, Any], kind: Any) -> list[str]:
+    """Return the keys that a model has no field for, unless it has its own rule for such keys."""
+    if kind.model_config.get("extra"):
+        return []
+    passed = stored.keys() - defaults.members(stored, FIELD_IS_DEFAULT_BIT)
+    unknown = passed - _field_names_by_key(kind).keys()
+    return sorted(key for key in unknown if key not in kind.model_computed_fields)
+
+
 def _restore_unset_fields(model: Any, lean: Any, document: Any) -> None:
-    models, lean_models = _nested_models(model, document, ""), _nested_models(lean, document, "")
-    for (one, *_), (other, *_) in zip(models, lean_models, strict=False):
-        if type(one) is type(other):
-            one.model_fields_set.intersection_update(other.model_fields_set)
+    models = _nested_models(model, document, "")
+    lean_models = _nested_models(lean, document, "")
+    for (part, *_), (lean_part, *_) in zip(models, lean_models, strict=False):
+        if type(part) is type(lean_part):
+            part.model_fields_set.intersection_update(lean_part.model_fields_set)
 
 
 def _validate(document: Any, kind: Any, **options: Any) -> Any:
@@ -87,7 +96,8 @@ def _is_used_by_validator(part: dict[str, Any], key: str, document: Any, kind: A
             return model.model_dump(exclude_unset=True, warnings=False)
         return None
 
-    usual, whole = outcome(), dict(part)
+    usual = outcome()
+    whole = dict(part)
     if outcome(extra="forbid") == usual:
         return True
     is_repeatable = outcome() == usual
@@ -107,19 +117,22 @@ def _to_validation_aliases(value: Any, hint: Any, ignored: int = 0) -> Any:
         return value
     hint, *others = hints.union_members(hint)
     if others:
-        hint = min(hint, *others, key=lambda each: _union_member_rank(value, each))
-    form, kinds = hints.form_of(hint), hints.unwrapped_field_hints(hint)
+        hint = min(hint, *others, key=lambda member: _union_member_rank(value, member))
+    form = hints.form_of(hint)
+    kinds = hints.unwrapped_field_hints(hint)
     if _is_root_model(hint):
         return _to_validation_aliases(value, kinds["root"], ignored)
     if isinstance(value, list):
         items = hints.item_hints(hint)
         return [_to_validation_aliases(each, next(items), ignored) for each in value]
     names = _field_names_by_key(hint)
-    rest = hints.strip_wrappers((Any, *get_args(hint))[-1]) if form is Form.MAPPING else Any
+    rest: Any = Any
+    if form is Form.MAPPING and get_args(hint):
+        rest = hints.strip_wrappers(get_args(hint)[-1])
     gone = defaults.members(value, ignored) - names.keys() if names else ()
     found = {
-        key: _to_validation_aliases(each, kinds.get(names.get(key, ""), rest), ignored)
-        for key, each in value.items()
+        key: _to_validation_aliases(item, kinds.get(names.get(key, ""), rest), ignored)
+        for key, item in value.items()
         if key not in gone
     }
     for key, (first, *steps) in _alias_paths(hint).items():
@@ -136,32 +149,42 @@ def _set_at_path(value: Any, steps: list[Any], into: Any) -> Any:
     if isinstance(step, str):
         into = {step: None, **(into or {})}
     else:
-        into = [*(into or ()), *[None] * (abs(step) + 1 - len(into or ()))]
+        into = list(into or ())
+        missing = abs(step) + 1 - len(into)
+        into += [None] * missing
     into[step] = _set_at_path(value, rest, into[step])
     return into
 
 
 def _union_member_rank(value: Any, hint: Any) -> tuple[bool, int, int]:
-    """Return a sort key for a union's member: the better the JSON fits it, the lower."""
-    is_container = hints.form_of(hint) in (
-        Form.COLLECTION,
-        Form.MAPPING,
-    ) or hints.unwrapped_field_hints(hint)
+    """Return a sort key for a union's member: the better the JSON fits it, the lower.
+
+    It is whether the shape is wrong, the number of unknown keys, and the number of renamed keys.
+    """
+    form = hints.form_of(hint)
+    is_container = form in (Form.COLLECTION, Form.MAPPING) or hints.unwrapped_field_hints(hint)
     if not is_container or not hints.matches_literal_fields(value, hint):
         return True, 0, 0
-    is_list = hints.form_of(hint) in (Form.COLLECTION, Form.NAMED_TUPLE)
-    if isinstance(value, list) or is_list or _is_root_model(hint):
-        return not _is_root_model(hint) and isinstance(value, list) != is_list, 0, 0
-    return False, len(value.keys() - (_field_names_by_key(hint) or value)), len(_alias_paths(hint))
+    if _is_root_model(hint):
+        return False, 0, 0
+    wants_list = form in (Form.COLLECTION, Form.NAMED_TUPLE)
+    if isinstance(value, list) or wants_list:
+        return isinstance(value, list) != wants_list, 0, 0
+    names = _field_names_by_key(hint)
+    unknown = len(value.keys() - names) if names else 0
+    return False, unknown, len(_alias_paths(hint))
 
 
 def _validation_paths(kind: Any, name: str) -> list[list[Any]]:
     """Return the JSON paths from which a model reads a field."""
-    alias, config = kind.model_fields[name].validation_alias, kind.model_config
-    has_alias = alias and config.get("validate_by_alias", True)
-    aliases = getattr(alias, "choices", [alias]) if has_alias else []
-    by_name = not has_alias or config.get("populate_by_name") or config.get("validate_by_name")
-    return [getattr(each, "path", [each]) for each in aliases] + ([[name]] if by_name else [])
+    alias = kind.model_fields[name].validation_alias
+    config = kind.model_config
+    if not (alias and config.get("validate_by_alias", True)):
+        return [[name]]
+    paths = [getattr(choice, "path", [choice]) for choice in getattr(alias, "choices", [alias])]
+    if config.get("populate_by_name") or config.get("validate_by_name"):
+        paths.append([name])
+    return paths
 
 
 @lru_cache(maxsize=1024)

@@ -95,7 +95,8 @@ def _exact_type_hook(*allowed: type) -> Callable[[Any, Any], Any]:
 def _list_hook(kind: Any, converter: Converter) -> Callable[[Any, Any], Any]:
     """Return the cattrs hook for a list, tuple or set. It accepts only a list, not a string."""
     as_list: Any = GenericAlias(list, next(iter(get_args(kind)), Any))
-    read, require_list = list_structure_factory(as_list, converter), _exact_type_hook(list)
+    read = list_structure_factory(as_list, converter)
+    require_list = _exact_type_hook(list)
     return lambda value, _: read(require_list(value, kind), as_list)
 
 
