@@ -132,12 +132,12 @@ class FakeEvent:
 
     def _wait_until(self, end: float) -> None:
         is_test = threading.current_thread() is threading.main_thread()
-        while not self._is_set and (now := self._clock.monotonic()) < end:
-            if (
-                not self._moved.wait(MAX_REAL_WAIT_SECONDS)
-                and is_test
-                and now == self._clock.monotonic()
-            ):
+        while not self._is_set:
+            now = self._clock.monotonic()
+            if not now < end:  # also if the timeout is NaN
+                return
+            was_woken = self._moved.wait(MAX_REAL_WAIT_SECONDS)
+            if is_test and not was_woken and now == self._clock.monotonic():
                 raise TimeoutError(
                     f"Waiting on a fake clock that has not moved for "
                     f"{MAX_REAL_WAIT_SECONDS:.0f} seconds. "

@@ -366,7 +366,8 @@ def _resend_if_unclear(
     This is needed because MinIO may close the connection after a conflict.
     """
     if isinstance(outcome, StoreUnclear):
-        outcome, stored = store.commit(change), store.get(change.key)
+        outcome = store.commit(change)
+        stored = store.get(change.key)
         return stored.etag if stored and stored.body == change.body else outcome
     if isinstance(outcome, StoreError):
         raise outcome

@@ -64,14 +64,16 @@ class Redirect:
 
     def queue_to_use(self, configured: Queue) -> Queue:
         """Return the replacement for the configured queue, or that queue if there is none."""
-        queue, sandbox = self._bound or configured, _current_sandbox() or Sandbox()
+        queue = self._bound or configured
+        sandbox = _current_sandbox() or Sandbox()
         if self in sandbox.bound:
             return sandbox.bound[self]
-        if not isinstance(queue.store, MemoryStore):
-            return sandbox.queue or queue
-        with _lock:
-            _memory_stores.add(queue.store)
-        return queue if queue.immediate else sandbox.queue or queue
+        if isinstance(queue.store, MemoryStore):
+            with _lock:
+                _memory_stores.add(queue.store)
+            if queue.immediate:
+                return queue
+        return sandbox.queue or queue
 
 
 @contextmanager
@@ -101,7 +103,7 @@ def after_test(cleanup: Callable[[], object]) -> bool:
 def is_importing() -> bool:
     """Return whether this thread is running a module's top-level code, even within a test."""
     own = takewhile(
-        lambda each: not _module_name(each).startswith(_TEST_RUNNER_MODULES),
+        lambda frame: not _module_name(frame).startswith(_TEST_RUNNER_MODULES),
         _stack(inspect.currentframe()),
     )
     return any(it.f_code.co_name == "<module>" and _module_name(it) != "__main__" for it in own)
@@ -127,8 +129,10 @@ def require_store_of_test(queue: Queue, advice: str) -> None:
 
     If not, raise `ConfigurationError`, with `advice` in its message.
     """
-    meant, url = os.environ.get(TEST_STORE_VARIABLE), url_of(queue.store)
-    if meant and (meant != url or meant == "memory:") and not is_test_run():
+    meant = os.environ.get(TEST_STORE_VARIABLE)
+    url = url_of(queue.store)
+    is_same_store = url == meant and url != "memory:"
+    if meant and not is_same_store and not is_test_run():
         own = "a separate queue in memory" if url == "memory:" else url
         raise ConfigurationError(
             f"The test uses {meant}, but its worker process would serve {own}. "
