@@ -32,8 +32,11 @@ def chunks(source: BinaryIO) -> Iterator[bytes]:
     """Yield a stream in chunks, with Unix line endings, and UTF-16 or UTF-32 converted to UTF-8."""
     chunk = source.read(4)
     encoding = json.detect_encoding(chunk) if any(chunk) else "utf-8"
-    # Latin-1 passes bytes through, so that the caller can say which line is not UTF-8.
-    given, wanted = ("latin-1",) * 2 if encoding.startswith("utf-8") else (encoding, "utf-8")
+    if encoding.startswith("utf-8"):
+        # Latin-1 passes bytes through, so that the caller can say which line is not UTF-8.
+        given = wanted = "latin-1"
+    else:
+        given, wanted = encoding, "utf-8"
     decoder = IncrementalNewlineDecoder(codecs.getincrementaldecoder(given)(), translate=True)
     read = getattr(source, "read1", source.read)  # does not wait for a slow pipe to fill a chunk
     chunk = chunk.removeprefix(codecs.BOM_UTF8)
@@ -58,14 +61,16 @@ def joined(parts: Iterable[bytes], label: str, limit: int = READ_LIMIT_BYTES) ->
 
 def lines(parts: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
     """Split chunks into numbered lines. Raise `InvalidOptions` as soon as a line is too long."""
-    number, pending = 1, bytearray()
+    number = 1
+    pending = bytearray()
     for part in parts:
         first, *others = part.split(b"\n")
         pending += first
         if len(pending) > READ_LIMIT_BYTES:
             raise _too_large_error(f"Line {number:,}", READ_LIMIT_BYTES)
         for other in others:
-            line, pending = bytes(pending), bytearray(other)
+            line = bytes(pending)
+            pending = bytearray(other)
             yield number, line
             number += 1
     yield number, bytes(pending)

@@ -102,8 +102,8 @@ class Selector:
         Durations count back from `now`. `default` gives the statuses if `--status` is not set.
         """
         since, until = (
-            times.earlier(now, each) if isinstance(each, timedelta) else each
-            for each in (self.since, self.until)
+            times.earlier(now, bound) if isinstance(bound, timedelta) else bound
+            for bound in (self.since, self.until)
         )
         return {
             "status": self.statuses or default,
@@ -177,7 +177,13 @@ _CSV_DELIMITER = re.compile(r"[,;]")
 
 def _with_ids_from_stdin(given: Iterable[str]) -> list[str]:
     """Return the given ids, with `-` replaced by the ids on stdin."""
-    return [found for each in given for found in (_ids_from_stdin() if each == "-" else [each])]
+    ids: list[str] = []
+    for text in given:
+        if text == "-":
+            ids += _ids_from_stdin()
+        else:
+            ids.append(text)
+    return ids
 
 
 def _ids_from_stdin() -> Iterator[str]:
@@ -220,9 +226,9 @@ def resolve_ids(queue: Queue, typed: Iterable[str]) -> tuple[list[str], list[Buq
     """Return the full ids, and an error for each that was not found. `-` reads ids from stdin."""
     found: list[str] = []
     errors: list[BuquetError] = []
-    for each in _with_ids_from_stdin(typed):
+    for text in _with_ids_from_stdin(typed):
         try:
-            found.append(queue.inspector.resolve_id(each))
+            found.append(queue.inspector.resolve_id(text))
         except StoreError:
             raise
         except BuquetError as error:

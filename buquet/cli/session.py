@@ -65,7 +65,7 @@ class Site:
     """Submits the rows that are left in the site's outbox."""
     relaying: Callable[[], AbstractContextManager[object]] = nullcontext
     """Returns a context manager that submits the site's outbox rows in the background."""
-    checks: Callable[[], Iterable[tuple[str, str, str]]] = tuple
+    checks: Callable[[], Iterable[tuple[str, str, str]]] = lambda: ()
     """Yields the site's own checks for `doctor`. Each is a tuple of its name, the problem that it
     found (empty if none), and the text to show if it found none."""
 
@@ -140,7 +140,8 @@ class Session:
             if not (options and queue.opener):
                 return queue
             own = queue.opener(**options)
-            own.intake.handlers, own.intake.on_site = queue.intake.handlers, queue.intake.on_site
+            own.intake.handlers = queue.intake.handlers
+            own.intake.on_site = queue.intake.on_site
             return own
         if self.url is None:
             _raise_if_django_project("No store specified.", "pass --url")
@@ -250,11 +251,12 @@ def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable
         function(session, **given)  # type: ignore[call-arg]  # typer has parsed the arguments
 
     *common, _ = _parameters(run)
-    options = [
-        option
-        for each in own
-        for option in (_parameters(each.annotation) if each.name in groups else [each])
-    ]
+    options = []
+    for parameter in own:
+        if parameter.name in groups:
+            options += _parameters(parameter.annotation)
+        else:
+            options.append(parameter)
     update_wrapper(run, function)
     run.__signature__ = inspect.Signature([*options, *common])  # type: ignore[attr-defined]
     run.__annotations__ = {each.name: each.annotation for each in (*options, *common)}
@@ -286,7 +288,11 @@ def check_url(url: str | None) -> None:
     Raise `ConfigurationError` instead if the URL would create a new SQLite file. Other URLs only
     get the warning, since a queue may already exist under that literal name.
     """
-    if url is None or not (variable := _UNEXPANDED_VARIABLE.search(url.rpartition("@")[2])):
+    if url is None:
+        return
+    without_credentials = url.rpartition("@")[2]
+    variable = _UNEXPANDED_VARIABLE.search(without_credentials)
+    if not variable:
         return
     hint = (
         f"buquet does not expand {variable[0]} in a URL. Write the value itself, or set BUQUET_URL "
@@ -301,7 +307,8 @@ def check_url(url: str | None) -> None:
 
 def warn_if_store_has_no_queue(store: Store) -> None:
     """Warn if a store holds no queue, since a mistyped name looks like an empty one."""
-    if isinstance(path := getattr(store, "path", None), Path):
+    path = getattr(store, "path", None)
+    if isinstance(path, Path):
         if is_missing(path):
             show.warn(f"There is no file {str(path)!r} yet, so the queue is empty.")
         return

@@ -12,7 +12,6 @@ import sys
 import tomllib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from itertools import starmap
 from pathlib import Path
 from typing import Any
 
@@ -74,9 +73,9 @@ def configurable_options(command: Any) -> dict[str, Any]:
     """Return the options of a command that can have defaults, by names such as `max_tasks`."""
     options = (each for each in command.params if each.param_type_name == "option")
     return {
-        max(each.opts, key=len).lstrip("-").replace("-", "_"): each
-        for each in options
-        if not each.is_eager
+        max(option.opts, key=len).lstrip("-").replace("-", "_"): option
+        for option in options
+        if not option.is_eager
     }
 
 
@@ -96,17 +95,17 @@ def config_file_of(context: Any) -> ConfigFile:
 
 def env_override_warnings(context: Any) -> Iterator[str]:
     """Yield a warning for each profile setting that an environment variable overrides."""
-    for each in (context.find_root(), context):
-        for option in configurable_options(each.command).values():
-            setting = config_file_of(each).options.get(
-                (*each.command_path.split()[1:], option.name)
+    for level in (context.find_root(), context):
+        for option in configurable_options(level.command).values():
+            setting = config_file_of(level).options.get(
+                (*level.command_path.split()[1:], option.name)
             )
             if setting is None or not setting.dotted_key.startswith(f"{PROFILES_SECTION}."):
                 continue
             is_typed_later = parameter_source(context, option.name) == "COMMANDLINE"
-            if parameter_source(each, option.name) != "ENVIRONMENT" or is_typed_later:
+            if parameter_source(level, option.name) != "ENVIRONMENT" or is_typed_later:
                 continue
-            if (value := option.resolve_envvar_value(each)) != setting.value:
+            if (value := option.resolve_envvar_value(level)) != setting.value:
                 both = f"{option.envvar}={value} overrides {setting.dotted_key}={setting.value}"
                 if option.name == "token" or "@" in both:  # keep secrets out of logs
                     both = f"{option.envvar} overrides {setting.dotted_key}"
@@ -116,9 +115,9 @@ def env_override_warnings(context: Any) -> Iterator[str]:
 def is_on_command_line(context: Any, *names: str) -> bool:
     """Return whether any of these options is among the arguments, before or after the command."""
     return any(
-        option.name in names and parameter_source(each, option.name) == "COMMANDLINE"
-        for each in (context.find_root(), context)
-        for option in each.command.params
+        option.name in names and parameter_source(level, option.name) == "COMMANDLINE"
+        for level in (context.find_root(), context)
+        for option in level.command.params
     )
 
 
@@ -145,28 +144,33 @@ class _ConfigReader:
 
     def load(self, profile: str | None) -> ConfigFile:
         """Read the file for the current folder, with a profile's settings on top."""
-        table, program = self._find_nearest_settings(), self.context.command
+        table = self._find_nearest_settings()
         if self.mistakes:
             return ConfigFile(self.path, mistakes=self.mistakes)
-        profiles, schedules = table.pop(PROFILES_SECTION, {}), table.pop(SCHEDULES_SECTION, {})
+        profiles = table.pop(PROFILES_SECTION, {})
+        schedules = table.pop(SCHEDULES_SECTION, {})
+        program = self.context.command
         found = self._read_options(program, table)
-        by_profile = {
-            name: self._read_options(program, each, at=f"{PROFILES_SECTION}.{name}")
-            for name, each in (profiles.items() if isinstance(profiles, Mapping) else ())
-        }
+        by_profile = {}
+        if isinstance(profiles, Mapping):
+            for name, options in profiles.items():
+                place = f"{PROFILES_SECTION}.{name}"
+                by_profile[name] = self._read_options(program, options, at=place)
         if profile is not None and profile not in by_profile:
             names = ", ".join(by_profile)
             hint = f"Available profiles: {names}" if by_profile else "No profiles are configured"
             self.add_mistake(PROFILES_SECTION, f"Unknown profile {profile!r}. {hint}")
         found |= by_profile.get(profile or "", {})
-        declared = starmap(
-            self._read_schedule, self._as_toml_table(schedules, SCHEDULES_SECTION).items()
-        )
-        return ConfigFile(self.path, found, [each for each in declared if each], self.mistakes)
+        declared = []
+        for name, options in self._as_toml_table(schedules, SCHEDULES_SECTION).items():
+            if schedule := self._read_schedule(name, options):
+                declared.append(schedule)
+        return ConfigFile(self.path, found, declared, self.mistakes)
 
     def _find_nearest_settings(self) -> dict[str, Any]:
         """Return the settings of the first file that has any, from the current folder upwards."""
-        for self.path in _config_files_nearest_first():
+        for path in _config_files_nearest_first():
+            self.path = path
             try:
                 table: Any = _read_toml(self.path)
                 if self.path.name == PYPROJECT:
@@ -210,9 +214,10 @@ class _ConfigReader:
 
     def _read_schedule(self, name: str, table: Any) -> Periodic | None:
         """Read a schedule, which has the options of `buquet schedule add`; None if invalid."""
-        place, mistakes = f"{SCHEDULES_SECTION}.{name}", len(self.mistakes)
+        place = f"{SCHEDULES_SECTION}.{name}"
+        mistakes_before = len(self.mistakes)
         given = self._as_toml_table(table, place)
-        if len(self.mistakes) > mistakes:
+        if len(self.mistakes) > mistakes_before:
             return None
         program: Any = self.context.command
         add = program.commands["schedule"].commands["add"]
@@ -223,7 +228,7 @@ class _ConfigReader:
         found = self._read_options(add, given, at=place)
         if "type" not in given:
             self.add_mistake(place, "Add a type, which decides which handler runs its tasks")
-        if len(self.mistakes) > mistakes:
+        if len(self.mistakes) > mistakes_before:
             return None
         parameters = {each.name: each for each in add.params}
         options: Any = {
@@ -293,10 +298,10 @@ def _suggest_correction(command: Any, name: str) -> str:
 
 def _config_files_nearest_first() -> Iterator[Path]:
     try:
-        folder = Path.cwd()
+        current = Path.cwd()
     except OSError:  # it has been removed
         return
-    for each in (folder, *folder.parents):
-        yield from (
-            each / name for name in (CONFIG_FILE_NAME, PYPROJECT) if (each / name).is_file()
-        )
+    for folder in (current, *current.parents):
+        for name in (CONFIG_FILE_NAME, PYPROJECT):
+            if (folder / name).is_file():
+                yield folder / name

@@ -232,14 +232,16 @@ class _BulkCommand:
                 show.say_json([task.to_dict() for task in tasks])
             show.report_new_tasks(tasks, queue.now(), as_json=as_json)
             return
-        for task in tasks if self.action == "cancel" and not self.is_dry_run else ():
-            if task.status is TaskStatus.RUNNING:
-                show.note(f"{task.id} is running: its handler was asked to stop.")
+        if self.action == "cancel" and not self.is_dry_run:
+            for task in tasks:
+                if task.status is TaskStatus.RUNNING:
+                    show.note(f"{task.id} is running: its handler was asked to stop.")
         lists.show_list(tasks, queue.now(), lists.Layout.JSON if as_json else None)
 
     def print_summary(self, outcome: _JsonReport) -> None:
         """Print how many tasks were changed, or with `--json` their ids and the errors."""
-        done, would_be = ACTIONS[self.action].done, "would be " if self.is_dry_run else ""
+        done = ACTIONS[self.action].done
+        would_be = "would be " if self.is_dry_run else ""
         summary = f"{texts.count(len(outcome[done]), 'task')} {would_be}{done}"
         if self.action == "cancel":
             summary += f"; {len(outcome['requested']):,} running {would_be}asked to stop"

@@ -45,7 +45,8 @@ class _DashboardServer(ThreadingMixIn, WSGIServer):
     def server_bind(self) -> None:
         """Bind to the address without the usual DNS lookup, which may be slow."""
         TCPServer.server_bind(self)
-        self.server_name, self.server_port = str(self.server_address[0]), self.server_address[1]
+        self.server_name = str(self.server_address[0])
+        self.server_port = self.server_address[1]
         self.setup_environ()
 
 
@@ -113,7 +114,9 @@ def _open_queues(session: Session, urls: Sequence[str | None]) -> Iterator[dict[
             with suppress(StoreError):  # its pages report a store that is down
                 warn_if_store_has_no_queue(queue.store)
             name = _queue_name(queue)
-            queues[name if name not in queues else f"{name}-{len(queues) + 1}"] = queue
+            if name in queues:
+                name = f"{name}-{len(queues) + 1}"
+            queues[name] = queue
         yield queues
 
 

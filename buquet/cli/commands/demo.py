@@ -185,7 +185,8 @@ def _run_scenes(queue: Queue, update: Callable[[_DemoState], None]) -> _DemoStat
 
     `update` is called regularly with their current state.
     """
-    worker, clock = _make_worker(queue), queue.store.clock
+    worker = _make_worker(queue)
+    clock = queue.store.clock
     thread = threading.Thread(target=worker.run, name="buquet-demo-worker")
     for scene in SCENES:
         queue.submit_many([(scene.task_type, scene.input)] * scene.count, **scene.options)

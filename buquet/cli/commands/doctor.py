@@ -132,23 +132,27 @@ def _check_overdue_tasks(queue: Queue) -> Iterator[Finding]:
     found = queue.inspector.stats(queue.workers())
     # A kind is the type, and for a Django task its function too.
     held_back = {kind.split(" ")[-1] for each in live_workers(queue) for kind in each.held_back}
-    overdue = [
-        (each.name in held_back, due, each.task_type)
-        for each in found.by_name
-        if (due := each.unfinished.oldest_due_at) and now - due > TASK_OVERDUE_AFTER
-        if not (found.is_paused(each) or ALL_TASK_TYPES in found.paused)  # another check says so
-    ]
-    is_limited, oldest, task_type = min(overdue, default=(False, now, ""))
-    fault = f"A task of type {task_type} has been due since {texts.when(oldest, now)}. " + (
-        "It waits for its limit. If that takes too long, raise the limit."
-        if is_limited
-        else "Start more workers that handle it."
-        if found.workers  # only they know the limits
-        else "No worker is alive."
-    )
+    overdue = []
+    for counts in found.by_name:
+        if found.is_paused(counts) or ALL_TASK_TYPES in found.paused:
+            continue  # another check says so
+        due = counts.unfinished.oldest_due_at
+        if due and now - due > TASK_OVERDUE_AFTER:
+            overdue.append((counts.name in held_back, due, counts.task_type))
+    fault = ""
+    if overdue:
+        is_limited, oldest, task_type = min(overdue)
+        if is_limited:
+            advice = "It waits for its limit. If that takes too long, raise the limit."
+        elif found.workers:  # only they know the limits
+            advice = "Start more workers that handle it."
+        else:
+            advice = "No worker is alive."
+        fault = f"A task of type {task_type} has been due since {texts.when(oldest, now)}. {advice}"
     fine = f"No task is long overdue{', unless it is paused' if found.paused else ''}."
-    yield ok_or_problem("due tasks", fault if overdue else "", fine)
-    if (late := total_late(found)).notice:
+    yield ok_or_problem("due tasks", fault, fine)
+    late = total_late(found)
+    if late.notice:
         yield ok_or_problem("deadlines", f"{late.notice} {late.advice('buquet sweep')}", "")
 
 
@@ -177,10 +181,12 @@ def _check_pauses(queue: Queue) -> Iterator[Finding]:
 
 
 def _check_schedules(queue: Queue) -> Iterator[Finding]:
-    now, schedules = queue.now(), list(queue.schedules)
+    now = queue.now()
+    schedules = list(queue.schedules)
     if not schedules:
         return
-    faults, served = [], _types_with_live_workers(queue)
+    faults = []
+    served = _types_with_live_workers(queue)
     if dropped := undeclared_schedules(queue, schedules):
         faults.append(describe_undeclared(dropped))
     unserved = [
@@ -195,5 +201,7 @@ def _check_schedules(queue: Queue) -> Iterator[Finding]:
     if late:
         advice = "Let the workers sweep, or start" if served else "Start a worker, or"
         faults.append(f"Runs of {', '.join(late)} are overdue. {advice} `buquet sweeper`.")
-    for fault in faults or [""]:
-        yield ok_or_problem("schedules", fault, "No orphaned or overdue schedules.")
+    for fault in faults:
+        yield Finding(Level.WARN, "schedules", fault)
+    if not faults:
+        yield Finding(Level.OK, "schedules", "No orphaned or overdue schedules.")

@@ -60,9 +60,8 @@ class LifecycleRules:
                 yield f"A rule deletes {place}, which must stay: {names}. Limit it to other keys."
         ages = {place: self._expiry_days(place) for place in FINISHED_TASK_PREFIXES}
         first = min(ages, key=ages.__getitem__)
-        if longer := ", ".join(
-            place for place in FINISHED_TASK_PREFIXES if ages[place] > ages[first]
-        ):
+        longer = ", ".join(place for place in FINISHED_TASK_PREFIXES if ages[place] > ages[first])
+        if longer:
             yield (
                 f"A rule deletes objects under {first} and leaves those under {longer}, which "
                 "belong to the same tasks. Put the same rule on all three, or use buquet prune."
@@ -97,20 +96,23 @@ class LifecycleRules:
     def _rules_affecting(self, places: Iterable[str], has_action: RulePredicate) -> list[Rule]:
         """Return the rules that pass `has_action` and can match an object under these prefixes."""
         starts = [self.prefix + place for place in places]
-        return [
-            rule
-            for rule in self.rules
-            if has_action(rule)
-            and _filter_conditions(rule).get("ObjectSizeGreaterThan", 0) < LARGEST_OBJECT_BYTES
-            and (own := _rule_prefix(rule)) is not None
-            and any(start.startswith(own) or own.startswith(start) for start in starts)
-        ]
+        return [rule for rule in self.rules if has_action(rule) and _can_match(rule, starts)]
 
     def _prefixes_without_rule(self, places: Iterable[str], has_action: RulePredicate) -> str:
         """Return the prefixes that no rule with the wanted action fully covers, comma-separated."""
         whole = [rule for rule in self.rules if has_action(rule) and not _filters_by_size(rule)]
         covered = tuple(own for own in map(_rule_prefix, whole) if own is not None)
         return ", ".join(each for each in places if not (self.prefix + each).startswith(covered))
+
+
+def _can_match(rule: Rule, starts: Iterable[str]) -> bool:
+    """Return whether a rule can match a queue's object whose key has one of these starts."""
+    if _filter_conditions(rule).get("ObjectSizeGreaterThan", 0) >= LARGEST_OBJECT_BYTES:
+        return False
+    prefix = _rule_prefix(rule)
+    if prefix is None:
+        return False
+    return any(start.startswith(prefix) or prefix.startswith(start) for start in starts)
 
 
 def _rule_names(rules: Iterable[Rule]) -> str:

@@ -227,7 +227,8 @@ def _refresh_until_quit(
 
 
 def _screen_lines(queue: Queue, width: int, names: tuple[str, ...] | None = None) -> list[Text]:
-    workers, now = queue.inspector.with_task_names(queue.workers()), queue.now()
+    workers = queue.inspector.with_task_names(queue.workers())
+    now = queue.now()
     only = QueueFilter(names, queue.inspector.queue_by_type(workers)) if names else None
     found = queue.inspector.stats(workers, only)
     lately = ended_per_minute(workers, now, minutes=ENDED_TASKS_WINDOW_MINUTES)
@@ -239,12 +240,14 @@ def _screen_lines(queue: Queue, width: int, names: tuple[str, ...] | None = None
         (f"last {ENDED_TASKS_WINDOW_MINUTES} minutes: {ended}", ""),
         (f"  as live workers report{' for all queues' if names else ''}", "dim"),
     ]
-    notices = [
-        f"paused: {', '.join(found.paused)}" if found.paused else "",
-        *textwrap.wrap(only.notice if only else "", width),
-        stats.no_handler_notice(found, width) if found.unserved else "",
-        total_late(found).notice,
-    ]
+    notices = []
+    if found.paused:
+        notices.append(f"paused: {', '.join(found.paused)}")
+    if only:
+        notices += textwrap.wrap(only.notice, width)
+    if found.unserved:
+        notices.append(stats.no_handler_notice(found, width))
+    notices.append(total_late(found).notice)
     head += [(line, "yellow") for line in notices if line]
     running = [
         (task_id, record)
@@ -265,7 +268,12 @@ def _screen_lines(queue: Queue, width: int, names: tuple[str, ...] | None = None
 
 def _running_task_lines(tasks: Iterable[tuple[str, WorkerRecord]], width: int) -> Iterator[Text]:
     """Yield a line for each running task and its worker. Tasks that report progress come first."""
-    for task_id, record in sorted(tasks, key=lambda each: each[0] not in each[1].progress):
+
+    def lacks_progress(task: tuple[str, WorkerRecord]) -> bool:
+        task_id, record = task
+        return task_id not in record.progress
+
+    for task_id, record in sorted(tasks, key=lacks_progress):
         line = append_if_room(
             running_task_line(record, task_id, width), texts.clean(record.id), width
         )

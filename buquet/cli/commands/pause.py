@@ -34,7 +34,8 @@ def pause(session: Session, *, task_type: TaskType = None, queue_name: QueueName
     with session.queue(is_new=True) as queue:
         path = getattr(queue.store, "path", None)
         is_created = isinstance(path, Path) and is_missing(path)
-        workers, now = queue.workers(), queue.now()
+        workers = queue.workers()
+        now = queue.now()
         alive = [each for each in workers if not each.is_lapsed_at(now)]
         served = {name for each in alive for name in each.task_types}
         queues = queue.inspector.queue_by_type(alive)
@@ -58,7 +59,8 @@ def pause(session: Session, *, task_type: TaskType = None, queue_name: QueueName
         show.note(f"If it is a queue, run: buquet pause --queue-name {task_type}")
     if unknown := [name for name in names or () if name not in known]:
         show.note(f"Check the spelling. No live worker knows the queue {', '.join(unknown)}.")
-    if names and (notice := old_workers_warning(alive)):
+    notice = old_workers_warning(alive)
+    if names and notice:
         show.warn(notice)
 
 
@@ -73,12 +75,13 @@ def resume(session: Session, *, task_type: TaskType = None, queue_name: QueueNam
         paused = queue.paused()
         queue.resume(task_type, queue_name=names)
         ends_all = task_type is None and names is None
-        left = (
-            []
-            if ends_all
-            else _pauses_left_after_resume(queue, paused.keys() - asked, task_type, names)
-        )
-    if ended := asked if ends_all and paused else [key for key in asked if key in paused]:
+        if ends_all:
+            ended = asked if paused else []
+            left = []
+        else:
+            ended = [key for key in asked if key in paused]
+            left = _pauses_left_after_resume(queue, paused.keys() - asked, task_type, names)
+    if ended:
         _print_result(session, "resumed", ended)
     elif session.as_json:
         show.say_json({"resumed": None})
@@ -96,7 +99,8 @@ def _pauses_left_after_resume(
 
     For example, a type that was resumed may belong to a named queue that is still paused.
     """
-    if not (paused and (names or any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused))):
+    has_paused_queue = any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused)
+    if not paused or not (names or has_paused_queue):
         return []
     known = queue.inspector.queue_by_type()
     if task_type is None:

@@ -32,13 +32,14 @@ def report(session: Session, *, selector: Selector) -> None:
             tasks, code = read_tasks(queue, selector.task_ids)
             reports = report_on(tasks, queue.now())
         else:
-            reports, code = _report_on_matches(session, queue, selector), DONE
+            reports = _report_on_matches(session, queue, selector)
+            code = DONE
     if session.as_json:
         show.say_json({name: each.to_dict() for name, each in reports.items()})
     elif screen := show.terminal():
-        for number, (name, each) in enumerate(reports.items()):
+        for number, (name, sums) in enumerate(reports.items()):
             show.say(Text.assemble("\n" if number else "", (clean(name), "bold")))
-            for label, text in _rows(each):
+            for label, text in _rows(sums):
                 show.say(
                     fill(
                         text,
@@ -48,8 +49,8 @@ def report(session: Session, *, selector: Selector) -> None:
                     )
                 )
     else:
-        for name, each in reports.items():
-            for row in _rows(each):
+        for name, sums in reports.items():
+            for row in _rows(sums):
                 show.print_fields(clean(name), *row)
     if not reports:
         show.note(
@@ -85,10 +86,10 @@ def _rows(found: TypeReport) -> list[tuple[str, str]]:
         ("waited", str(found.waited)),
         ("ran", str(found.ran)),
         ("deadlines", found.deadline_text),
-        *(("expired", f"{count:,} {reason}") for reason, count in found.expiries.most_common()),
-        *(
-            ("failed", f"{count:,} {error}{place and f' ({place})'}")
-            for (error, place), count in found.failures.most_common()
-        ),
     ]
+    for reason, count in found.expiries.most_common():
+        rows.append(("expired", f"{count:,} {reason}"))
+    for (error, place), count in found.failures.most_common():
+        where = f" ({place})" if place else ""
+        rows.append(("failed", f"{count:,} {error}{where}"))
     return [(label, clean(text)) for label, text in rows if text]

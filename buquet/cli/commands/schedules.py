@@ -192,7 +192,8 @@ def sync(
         in_file.append(
             (Owner(name=CONFIG_FILE_OWNER, folder=str(file.path.parent)), file.schedules)
         )
-    if in_file and (file.schedules or prune) and not (target or session.app):
+    has_app = target or session.app
+    if in_file and (file.schedules or prune) and not has_app:
         with session.queue(is_new=True) as queue:
             _sync_and_report(session, queue, in_file, prune=prune)
         return
@@ -206,13 +207,13 @@ def _sync_and_report(
     session: Session, queue: Queue, given: list[OwnerAndSchedules], *, prune: bool
 ) -> None:
     report = sync_schedules(queue, given, prune=prune)
-    saved, now = report.saved, queue.now()
+    now = queue.now()
     for name in report.deleted:
         show.note(f"{name}: deleted")
     if session.as_json:
-        show.say_json([_as_json(schedule, now) for schedule in saved])
+        show.say_json([_as_json(schedule, now) for schedule in report.saved])
     else:
-        for schedule in saved:
+        for schedule in report.saved:
             show.print_fields(*_list_row(schedule, now))
 
 
@@ -239,10 +240,12 @@ def _reason_for_no_next_run(schedule: Schedule) -> str:
 def _list_row(schedule: Schedule, now: datetime) -> tuple[str, ...]:
     following = schedule.next_run(now)
     if show.terminal():
-        rhythm, task = schedule.zoned_rhythm, schedule.task_name
+        rhythm = schedule.zoned_rhythm
+        task = schedule.task_name
         next_run = following and texts.relative(following, now, units=1)
     else:
-        rhythm, task = schedule.rhythm, schedule.task_type
+        rhythm = schedule.rhythm
+        task = schedule.task_type
         next_run = following and texts.absolute(following)
     return (
         schedule.name,

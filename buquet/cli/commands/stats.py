@@ -78,8 +78,8 @@ def _as_json(found: Stats) -> dict[str, Any]:
         "unfinished": backlog_as_json(found.unfinished),
         "ended": {str(status): dict(found.ended.get(status, {})) for status in _ENDED_STATUSES},
         "by_name": [
-            _counts_as_json(each) | {"queue_name": found.queue_of(each.task_type)}
-            for each in found.by_name
+            _counts_as_json(counts) | {"queue_name": found.queue_of(counts.task_type)}
+            for counts in found.by_name
         ],
         "by_queue": [_counts_as_json(each, "task_type") for each in found.by_queue.values()],
         "unserved": list(found.unserved),
@@ -106,10 +106,10 @@ def show_stats(found: Stats, now: datetime) -> None:
     console.print(worker_summary_line(found))
     print_pause_notice(found.paused)
     if lines := list(table_lines(found, now, console.width)):
-        legend = Text(_legend(lines[0].plain.split()), "dim")
-        console.print(
-            *filter(None, [*lines, legend]), *shared_limit_lines(found, console.width), sep="\n"
-        )
+        if legend := _legend(lines[0].plain.split()):
+            lines.append(Text(legend, "dim"))
+        lines += shared_limit_lines(found, console.width)
+        console.print(*lines, sep="\n")
         if found.unserved:
             show.note(no_handler_notice(found))
         show.print_late_tasks_notice(total_late(found))
@@ -122,13 +122,18 @@ def show_stats(found: Stats, now: datetime) -> None:
 def _legend(headings: list[str]) -> str:
     """Explain those of the headings that need it."""
     ended = ", ".join(each for each in headings if each.startswith(("CANCEL", "EXPIRED", "FAILED")))
-    near = "NEAR: deadline within 5 minutes. " * ("NEAR" in headings)
-    return (near + (ended and f"{ended}: in the last day.")).strip()
+    sentences = []
+    if "NEAR" in headings:
+        sentences.append("NEAR: deadline within 5 minutes.")
+    if ended:
+        sentences.append(f"{ended}: in the last day.")
+    return " ".join(sentences)
 
 
 def worker_summary_line(found: Stats) -> str:
     """Return a line with the numbers of workers and running tasks."""
-    workers, tasks = texts.count(found.workers, "worker"), texts.count(found.running, "task")
+    workers = texts.count(found.workers, "worker")
+    tasks = texts.count(found.running, "task")
     about = "about " if found.is_estimate and found.workers else ""
     return f"{workers} alive, {about}{tasks} running"
 
@@ -152,21 +157,26 @@ def _tab_separated_rows(found: Stats) -> Iterator[tuple[str, str, int]]:
     yield "workers", "-", found.workers
     for task_type in found.paused:
         yield "paused", texts.clean(task_type), 1
-    for task_type, each in sorted(found.unfinished.items()):
+    for task_type, backlog in sorted(found.unfinished.items()):
         name = texts.clean(task_type)
         for field in ("ready", "scheduled", "retrying", "waiting", "near_expiration", "running"):
-            yield field, name, getattr(each, field)
-        if each.late:
-            yield "late", name, each.late
+            yield field, name, getattr(backlog, field)
+        if backlog.late:
+            yield "late", name, backlog.late
     for status in _ENDED_STATUSES:
         for task_type, number in sorted(found.ended.get(status, {}).items()):
             yield str(status), texts.clean(task_type), number
-    for queue_name, counts in found.by_queue.items() if found.has_named_queues else ():
-        yield "queue_pending", texts.clean(queue_name), counts.unfinished.pending
-        yield "queue_running", texts.clean(queue_name), counts.unfinished.running
+    if found.has_named_queues:
+        yield from _tab_separated_queue_rows(found)
     for limit in found.limits:
         yield "limit_held", texts.clean(limit.label), sum(limit.holders.values())
         yield "limit_ready", texts.clean(limit.label), limit.ready
+
+
+def _tab_separated_queue_rows(found: Stats) -> Iterator[tuple[str, str, int]]:
+    for queue_name, counts in found.by_queue.items():
+        yield "queue_pending", texts.clean(queue_name), counts.unfinished.pending
+        yield "queue_running", texts.clean(queue_name), counts.unfinished.running
 
 
 def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
@@ -191,9 +201,9 @@ def table_lines(found: Stats, now: datetime, width: int) -> Iterator[Text]:
         if not fits:
             yield Text(truncate_middle(row[0], width), "bold" if is_bold else "")
         line = Text(set_cell_size(name if fits else "", first), "bold" if is_bold else "")
-        for text, each, style in zip(row[1:], widths, _NUMBER_COLUMN_STYLES, strict=True):
-            if each:
-                line.append(f"  {text:>{each}}", "" if row is rows[0] else style)
+        for text, column_width, style in zip(row[1:], widths, _NUMBER_COLUMN_STYLES, strict=True):
+            if column_width:
+                line.append(f"  {text:>{column_width}}", "" if row is rows[0] else style)
         yield line
     yield from _footnotes(found)
 
@@ -245,12 +255,12 @@ def _shortened_name(name: str, width: int) -> str:
 
 def shared_limit_lines(found: Stats, width: int) -> Iterator[Text]:
     """Yield a line for each shared limit in use, and one for the workers that hold its slots."""
-    for each in found.limits:
-        ready = f"{found.marked(each.ready, TaskStatus.PENDING)} ready"
-        state = texts.clean(", ".join(filter(None, (each.terms, ready))))
-        label = truncate_middle(texts.clean(f"Limit {each.label}"), width - len(state) - 2)
+    for limit in found.limits:
+        ready = f"{found.marked(limit.ready, TaskStatus.PENDING)} ready"
+        state = texts.clean(", ".join(filter(None, (limit.terms, ready))))
+        label = truncate_middle(texts.clean(f"Limit {limit.label}"), width - len(state) - 2)
         yield Text.assemble((f"{label}: ", "bold"), state)
-        if holders := ", ".join(f"{name} ({slots})" for name, slots in each.holders.items()):
+        if holders := ", ".join(f"{name} ({slots})" for name, slots in limit.holders.items()):
             yield Text(truncate(f"  held by {texts.clean(holders)}", width), "dim")
     if found.other_limits:
         yield Text(f"and {texts.count(found.other_limits, 'more limit')}", "dim")
@@ -260,14 +270,20 @@ def _table_row(found: Stats, counts: Counts, now: datetime) -> tuple[str, ...]:
     def shown(number: int, status: TaskStatus = TaskStatus.PENDING) -> str:
         return found.marked(number, status) if number else ""
 
-    each = counts.unfinished
-    oldest = each.oldest_due_at
-    pending = (each.ready, each.postponed, each.retrying, each.waiting, each.near_expiration)
+    backlog = counts.unfinished
+    oldest = backlog.oldest_due_at
+    pending = (
+        backlog.ready,
+        backlog.postponed,
+        backlog.retrying,
+        backlog.waiting,
+        backlog.near_expiration,
+    )
     return (
         texts.clean(counts.name),
         *map(shown, pending),
-        shown(each.late),
+        shown(backlog.late),
         texts.relative(oldest, now, units=1).removesuffix(" ago") if oldest else "",
-        shown(each.running, TaskStatus.RUNNING),
+        shown(backlog.running, TaskStatus.RUNNING),
         *(shown(counts.ended[status], status) for status in _ENDED_STATUSES),
     )

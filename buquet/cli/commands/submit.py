@@ -160,12 +160,14 @@ class _TaskFile:
             size += len(line)
             if len(lines) == LINES_PER_CHUNK or size > MAX_BUFFERED_BYTES:
                 yield self._parse_chunk(lines)
-                lines, size = {}, 0
+                lines = {}
+                size = 0
         if lines:
             yield self._parse_chunk(lines)
 
     def _numbered_lines(self) -> Iterator[tuple[int, bytes]]:
-        rest, start = reading.chunks(self.source), b""
+        rest = reading.chunks(self.source)
+        start = b""
         for chunk in rest:
             start += chunk
             if start.strip() or len(start) > reading.MIB:
@@ -270,7 +272,7 @@ def _parse_task(given: Any, find: Callable[[str], str]) -> Call:
                 f"unknown field {name!r}; valid fields: {', '.join(_VALID_LINE_FIELDS)}"
             )
     if (ids := given.get("depends_on")) is not None:
-        found["depends_on"] = [
-            find(str(each)) for each in (ids if isinstance(ids, list) else [ids])
-        ]
+        if not isinstance(ids, list):
+            ids = [ids]
+        found["depends_on"] = [find(str(typed)) for typed in ids]
     return given["type"], given.get("input"), cast(SubmitOptions, found)

@@ -56,31 +56,33 @@ def status(session: Session, *, task_ids: TaskIds) -> None:
             documents = [_status_as_json(queue, task, alive) for task in tasks]
             is_one = len(task_ids) == 1 and task_ids != ["-"]
             show.say_json(documents[0] if is_one else documents)
-        paused = cache(queue.paused)
-        import_app_for_queue_names = cache(
-            partial(selection.import_app_for_queue_names, session, queue)
-        )
-        for number, task in enumerate(() if session.as_json else tasks):
-            if number:
-                show.say()
-            _show_status(queue, task, alive)
-            if task.status is TaskStatus.PENDING:
-                queues = queue.inspector.queue_by_type(alive())
-                may_be_paused = any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused())
-                if (
-                    may_be_paused
-                    and not queue_of(task.task_type, queues)
-                    and import_app_for_queue_names()
-                ):
-                    queues = queue.inspector.queue_by_type(alive())
-                print_pause_notice(pauses_that_apply(paused(), task.task_type, task.name, queues))
-                if not any(task.task_type in each.task_types for each in alive()):
-                    show.note(f"No running worker has a handler for {texts.clean(task.task_type)}.")
+        else:
+            _show_statuses(session, queue, tasks, alive)
     raise typer.Exit(code)
 
 
 GetLiveWorkers = Callable[[], Sequence[WorkerRecord]]
 """A function that returns the records of live workers, and reads them only once."""
+
+
+def _show_statuses(
+    session: Session, queue: Queue, tasks: Sequence[Task], alive: GetLiveWorkers
+) -> None:
+    """Show tasks, and say if a pause or the lack of a handler keeps one pending."""
+    paused = cache(queue.paused)
+    import_app = cache(partial(selection.import_app_for_queue_names, session, queue))
+    for number, task in enumerate(tasks):
+        if number:
+            show.say()
+        _show_status(queue, task, alive)
+        if task.status is TaskStatus.PENDING:
+            queues = queue.inspector.queue_by_type(alive())
+            may_be_paused = any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused())
+            if may_be_paused and not queue_of(task.task_type, queues) and import_app():
+                queues = queue.inspector.queue_by_type(alive())
+            print_pause_notice(pauses_that_apply(paused(), task.task_type, task.name, queues))
+            if not any(task.task_type in each.task_types for each in alive()):
+                show.note(f"No running worker has a handler for {texts.clean(task.task_type)}.")
 
 
 def _status_as_json(queue: Queue, task: Task, alive: GetLiveWorkers) -> dict[str, object]:
@@ -97,7 +99,8 @@ def _status_as_json(queue: Queue, task: Task, alive: GetLiveWorkers) -> dict[str
 
 
 def _show_status(queue: Queue, task: Task, alive: GetLiveWorkers) -> None:
-    now, progress = timing.now_or_last_change(task, queue.now()), queue.inspector.progress(task)
+    now = timing.now_or_last_change(task, queue.now())
+    progress = queue.inspector.progress(task)
     task = _with_current_lease_expiry(queue, task)
     tables.show_task(task, now, progress, _describe_blocking_limit(queue, task, alive))
     tables.show_tree(queue.inspector.tree(task))
@@ -110,12 +113,14 @@ def _show_status(queue: Queue, task: Task, alive: GetLiveWorkers) -> None:
 def _describe_blocking_limit(queue: Queue, task: Task, alive: GetLiveWorkers) -> str:
     """Describe the limit that holds back a due task; empty if none is known."""
     now = timing.now_or_last_change(task, queue.now())
-    if not timing.is_due(task, now) or task.is_waiting or task.is_expired_at(now) or not alive():
+    may_start = timing.is_due(task, now) and not task.is_waiting and not task.is_expired_at(now)
+    if not may_start or not alive():
         return ""
-    is_held_back = any(task.kind in each.held_back for each in alive())
     limit = queue.inspector.limit_of(task, alive())
     if limit is None:
-        return "the limit of its function in each worker (concurrency or rate)" * is_held_back
+        if any(task.kind in record.held_back for record in alive()):
+            return "the limit of its function in each worker (concurrency or rate)"
+        return ""
     is_full = sum(limit.holders.values()) >= (limit.concurrency or math.inf)
     return f"the limit {limit.label} ({limit.terms})" if is_full or limit.rate else ""
 
@@ -182,7 +187,8 @@ def wait(
         clock = queue.store.clock
         end = math.inf if timeout is None else clock.monotonic() + timeout.total_seconds()
         for task in _wait_for_each(queue, ids, lambda: max(end - clock.monotonic(), 0)):
-            code = code or (DONE if task.status is TaskStatus.COMPLETED else FAILED)
+            if code == DONE and task.status is not TaskStatus.COMPLETED:
+                code = FAILED
             documents.append(lists.as_json(task, ("id", "status", "output", "last_error")))
             if not session.as_json:
                 tables.show_result(task)

@@ -125,7 +125,8 @@ class WorkerOptions:
             raise typer.BadParameter("--burst and --reload can't be combined: use one")
         if self.max_time == timedelta(0):  # a supervisor would stop before a worker could say so
             raise typer.BadParameter("--max-time must be more than 0")
-        target, settings = session.worker(self.target), self.settings()
+        target = session.worker(self.target)
+        settings = self.settings()
         if self.health_file is not None:
             settings["health_file"] = _checked_health_file(self.health_file)
         file = config_file_of(session.root_context).path if session.root_context else None

@@ -31,7 +31,8 @@ def workers(session: Session) -> None:
         found = sorted(queue.workers(), key=lambda record: (record.host, record.started_at))
         if session.as_json or show.terminal():
             found = list(queue.inspector.with_task_names(found))
-        now, paused = queue.now(), queue.paused()
+        now = queue.now()
+        paused = queue.paused()
     print_pause_notice(paused)
     if session.as_json:
         show.say_json([_as_json(record, now) for record in found])
@@ -52,7 +53,8 @@ def _as_json(record: WorkerRecord, now: datetime) -> dict[str, Any]:
     """
     last: tuple[str, ...] = ()
     if record.is_lapsed_at(now):
-        last, record = record.running, evolve(record, running=(), names={}, progress={})
+        last = record.running
+        record = evolve(record, running=(), names={}, progress={})
     return fields_as_json(record, "recent") | {
         "state": _healthy_or_lapsed(record, now),
         "last_running": last,

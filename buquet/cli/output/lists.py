@@ -130,7 +130,8 @@ def _header(width: int) -> str:
 
 def _task_lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
     """Yield a task's table row, then extra lines for a name that did not fit and for an error."""
-    name, when = clean(task.name), set_cell_size(_when_column_text(task, now), _WHEN_COLUMN_WIDTH)
+    name = clean(task.name)
+    when = set_cell_size(_when_column_text(task, now), _WHEN_COLUMN_WIDTH)
     row = Text.assemble(f"{clean(task.id)}  ", tables.status_cell(task.status), f"  {when}  ")
     for span in (timing.waited(task, now), timing.ran(task, now)):
         largest_unit = "" if span is None else format_duration(span).split()[0]
@@ -141,7 +142,8 @@ def _task_lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
         yield row.append(name)
     else:
         row.rstrip()
-        yield from (row, Text(f"  {tables.truncate_middle(name, width - 2)}"))
+        yield row
+        yield Text(f"  {tables.truncate_middle(name, width - 2)}")
     reasons = (task.expiry_reason, task.cancel_reason, task.last_error)
     if problem := ": ".join(filter(None, reasons)):
         yield Text(tables.truncate(f"  {clean(problem[:width])}", width), "red")
@@ -155,8 +157,10 @@ def _when_column_text(task: Task, now: datetime) -> str:
         return "cancelling"
     if task.status is TaskStatus.RUNNING:
         return relative(task.started_at or now, now, units=1)
-    if task.is_expired_at(now) or task.is_waiting:
-        return "too late" if task.is_expired_at(now) else "waiting"
+    if task.is_expired_at(now):
+        return "too late"
+    if task.is_waiting:
+        return "waiting"
     is_due = task.available_at <= now
     if is_due and task.expires_at is not None:
         return f"expires {relative(task.expires_at, now, units=1)}"

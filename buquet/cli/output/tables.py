@@ -51,8 +51,9 @@ def show_task(task: Task, now: datetime, progress: Progress | None = None, limit
     if task.last_error is not None:
         _show_field("last_error", task.last_error)
         lines = (task.last_traceback or "").splitlines()
-        for line in lines if len(lines) > 1 else ():  # a single line only repeats the error
-            show.say(f"  {clean(line)}")
+        if len(lines) > 1:  # a single line only repeats the error
+            for line in lines:
+                show.say(f"  {clean(line)}")
     _show_field("input", _payload_text(task.input))
     if task.status is TaskStatus.COMPLETED or task.output is not None:
         _show_field("output", _payload_text(task.output))
@@ -204,9 +205,8 @@ class _TruncatedCell:
         return Measurement(1, cell_len(self.text))
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        yield Segment(
-            (truncate if " " in self.text else truncate_middle)(self.text, options.max_width)
-        )
+        shorten = truncate if " " in self.text else truncate_middle
+        yield Segment(shorten(self.text, options.max_width))
 
 
 def status_cell(status: TaskStatus) -> Text:
@@ -231,7 +231,8 @@ def truncate_middle(name: str, width: int) -> str:
     width = max(width, 4)
     if cell_len(name) <= width:
         return name
-    room, function = width - 2, name.rpartition(".")[2]
+    room = width - 2
+    function = name.rpartition(".")[2]
     if function != name and cell_len(function) > room:
         return truncate_middle(function, width)
     end = max(room - room // 2, cell_len(function) if function != name else 0)
@@ -247,11 +248,11 @@ def show_tree(node: Node, indent: str = "") -> None:
         return
     summary = node.progress if node.children else f"{node.total:,}, not shown"
     show.say(Text.assemble(indent, ("dependencies: ", "dim" if indent else "bold"), summary))
-    for each in node.children:
-        task = each.task
+    for child in node.children:
+        task = child.task
         details = (show.status(task.status), f"  {clean(task.name)}") if task else ("gone",)
-        show.say(Text.assemble(f"{indent}- {clean(each.id)}  ", *details))
-        show_tree(each, f"{indent}  ")
+        show.say(Text.assemble(f"{indent}- {clean(child.id)}  ", *details))
+        show_tree(child, f"{indent}  ")
     if node.children and node.omitted_count:
         show.say(f"{indent}- and {node.omitted_count:,} more")
 
@@ -260,12 +261,12 @@ def tree_as_json(node: Node) -> dict[str, Any] | None:
     """Return a dependency tree as JSON values; None if there are no dependencies."""
     tasks = [
         {
-            "id": each.id,
-            "name": each.task.name if each.task else None,
-            "status": each.task.status if each.task else None,
-            "dependencies": tree_as_json(each),
+            "id": child.id,
+            "name": child.task.name if child.task else None,
+            "status": child.task.status if child.task else None,
+            "dependencies": tree_as_json(child),
         }
-        for each in node.children
+        for child in node.children
     ]
     counts = {"total": node.total, "completed": node.completed, "is_exact": node.is_exact}
     return {**counts, "tasks": tasks} if node.total else None
