@@ -71,7 +71,8 @@ class ChangeRequest:
         self._selection = self._build_selection(now)
 
     def _build_selection(self, now: datetime) -> Selection:
-        view, action = self._view, self._action
+        view = self._view
+        action = self._action
         selection = filters.selection(view, self._filters, self._asked_at, action.default_statuses)
         if action.selects_only_not_yet_due:
             selection = evolve(selection, due_after=now)
@@ -135,8 +136,8 @@ class ChangeRequest:
         report = self._apply_to(self._ids)
         if report.errors and report.changed:  # some of its dependents were refused
             return self._result_page(report.changed, report.errors)
-        for error in report.errors.values():
-            raise error
+        if report.errors:
+            raise next(iter(report.errors.values()))
         task_id = report.changed[0].id if report.changed else self._ids[0]
         return Redirect(self._view.link("tasks", task_id))
 
@@ -195,7 +196,9 @@ class ChangeRequest:
 
 def _parse_ttl_option(ttl: str) -> dict[str, timedelta | None]:
     """Parse the deadline field. If it is empty, the function's own deadline applies."""
-    return {"ttl": None if ttl.lower() == "none" else parse_duration(ttl)} if ttl else {}
+    if not ttl:
+        return {}
+    return {"ttl": None if ttl.lower() == "none" else parse_duration(ttl)}
 
 
 def deadline_field() -> Markup:

@@ -32,9 +32,9 @@ def chart(minutes: Sequence[Ended]) -> Markup:
         text = f"Workers report no tasks that ended in the last {len(minutes)} minutes."
         return tag.p(f"{text} {INCOMPLETE_DATA_NOTICE}", class_="empty")
     bars = [
-        tag.g(tag.title(_tooltip(each)), _stacked_bar(each, index * MINUTE_WIDTH, most))
-        for index, each in enumerate(minutes)
-        if any(_counts_by_status(each))
+        tag.g(tag.title(_tooltip(minute)), _stacked_bar(minute, index * MINUTE_WIDTH, most))
+        for index, minute in enumerate(minutes)
+        if any(_counts_by_status(minute))
     ]
     legend = [
         tag.span(f"{sum(numbers):,} {name}", class_=f"key {name}")

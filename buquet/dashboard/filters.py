@@ -62,7 +62,8 @@ def selection(
 
     Durations count back from `now`. `default` gives the statuses if none is chosen.
     """
-    name, only = chosen.get("type"), chosen.get("only")
+    name = chosen.get("type")
+    only = chosen.get("only")
     if only not in (None, *PENDING_SUBSTATUSES):
         raise InvalidOptions(
             f"The filter 'only' must be {' or '.join(PENDING_SUBSTATUSES)}, not {only!r}."

@@ -85,18 +85,13 @@ def _bulk_pause_form(view: View, found: QueueSnapshot) -> Markup | None:
     The table of types lists Django functions, so it has no row with a button for their queue. These
     buttons are left out if the page has a table of queues, which has its own.
     """
-    counted = found.stats.by_name
-    queues = {each.task_type for each in counted} - {each.name for each in counted}
-    return view.form(
-        hidden_field("do", "pause"),
-        button("Pause all"),
-        [
-            button(f"Pause {name}", name="type", value=name)
-            for name in sorted(queues.difference(found.stats.paused))
-            if not found.stats.has_named_queues  # otherwise the queue table has these buttons
-        ],
-        to="pause",
-    )
+    buttons = [button("Pause all")]
+    if not found.stats.has_named_queues:
+        counted = found.stats.by_name
+        queues = {each.task_type for each in counted} - {each.name for each in counted}
+        unpaused = sorted(queues.difference(found.stats.paused))
+        buttons += [button(f"Pause {name}", name="type", value=name) for name in unpaused]
+    return view.form(hidden_field("do", "pause"), buttons, to="pause")
 
 
 def _all_paused_banner(view: View) -> Markup:
@@ -162,7 +157,8 @@ def _sort_key(column: str, counts: Counts) -> object:
 
 
 def _type_row(view: View, found: QueueSnapshot, counts: Counts) -> tuple[object, ...]:
-    name, stats = counts.name, found.stats
+    name = counts.name
+    stats = found.stats
     is_unserved = counts.unfinished.pending and stats.workers and counts.task_type in stats.unserved
     caption = counts.task_type if name != counts.task_type else None
     if caption is None and stats.has_named_queues:
@@ -200,7 +196,8 @@ def _count_cells(view: View, found: QueueSnapshot, counts: Counts, **chosen: str
 
 def _pause_form(view: View, field: str, name: str, *, is_paused: bool) -> Markup | None:
     do = "resume" if is_paused else "pause"
-    label = f"{do.capitalize()} {QUEUE_PAUSE_PREFIX * (field == 'queue')}{name}"
+    prefix = QUEUE_PAUSE_PREFIX if field == "queue" else ""
+    label = f"{do.capitalize()} {prefix}{name}"
     submit = button(do.capitalize(), aria_label=label)
     return view.form(hidden_field(field, name), hidden_field("do", do), submit, to="pause")
 
@@ -208,15 +205,15 @@ def _pause_form(view: View, field: str, name: str, *, is_paused: bool) -> Markup
 def _limit_table(view: View, stats: Stats) -> Markup:
     rows = [
         (
-            widgets.with_wrap_points(each.label),
-            each.terms,
-            stats.marked(each.ready, TaskStatus.PENDING),
+            widgets.with_wrap_points(limit.label),
+            limit.terms,
+            stats.marked(limit.ready, TaskStatus.PENDING),
             tag.ul(
                 tag.li(view.link_to_list(name, status="running", worker=name), f" ({slots})")
-                for name, slots in each.holders.items()
+                for name, slots in limit.holders.items()
             ),
         )
-        for each in stats.limits
+        for limit in stats.limits
     ]
     more = f"And {texts.count(stats.other_limits, 'more limit')}."
     return markup(
@@ -260,7 +257,8 @@ NO_WORKERS_WARNING = "Tasks are ready, but no worker is alive. Start one to run 
 
 def _summary_tiles(view: View, found: QueueSnapshot) -> Markup:
     """Return the totals over all types. Each links to the list of its tasks."""
-    stats, backlog = found.stats, total("", found.stats.by_name).unfinished
+    stats = found.stats
+    backlog = total("", stats.by_name).unfinished
 
     def tile(name: str, value: int, caption: object, status: TaskStatus, **query: str) -> Markup:
         link = view.link_to_list(stats.marked(value, status), status=status, **query)
@@ -271,7 +269,8 @@ def _summary_tiles(view: View, found: QueueSnapshot) -> Markup:
         ended = sum(stats.ended.get(status, {}).values())
         return tile(status.capitalize(), ended, "in the last day", status)
 
-    oldest, near = backlog.oldest_due_at, backlog.near_expiration
+    oldest = backlog.oldest_due_at
+    near = backlog.near_expiration
     since = markup("oldest: ", ago(oldest, found.now)) if oldest else None
     by = f"on {texts.count(stats.workers, 'worker')}"
     return markup(
@@ -326,7 +325,8 @@ def _start_page_row(view: View) -> tuple[object, ...]:
         found = view.snapshots.snapshot()
     except BuquetError as error:  # the other queues are still shown
         return markup(link, tag.div(error, class_="error")), *[""] * len(START_PAGE_COLUMNS)
-    stats, backlog = found.stats, total("", found.stats.by_name).unfinished
+    stats = found.stats
+    backlog = total("", stats.by_name).unfinished
     ended = [sum(getattr(each, name) for each in found.ended) for name in CHARTED_STATUSES]
     return (
         link,

@@ -176,7 +176,8 @@ def _handle_form(view: View, parts: Sequence[str], form: Parameters) -> Page | R
 
 
 def _handle_pause_form(view: View, form: Parameters) -> Redirect:
-    task_type, do = form.get("type", [None])[0], first_value(form, "do")
+    task_type = form.get("type", [None])[0]
+    do = first_value(form, "do")
     if do == "pause":
         view.queue.pause(task_type, queue_name=form.get("queue"), by=view.request.viewer.name)
     elif do == "resume":

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from itertools import islice
 
-from buquet.client.query.report import STATUSES, UNIQUE_KEY_CAVEAT, TypeReport, report_on
+from buquet.client.query.report import STATUSES, UNIQUE_KEY_CAVEAT, Durations, TypeReport, report_on
 from buquet.core import texts
 from buquet.dashboard import filters, tasks
 from buquet.dashboard.markup import Markup, markup, tag
@@ -20,7 +20,8 @@ MAX_TASKS_REPORTED = 10_000
 
 def report(view: View) -> Page:
     """Return the report on the tasks that match the filters."""
-    chosen, now = filters.from_parameters(view.request.query), view.queue.now()
+    chosen = filters.from_parameters(view.request.query)
+    now = view.queue.now()
     form = markup(tasks.status_links(view, chosen), tasks.filter_form(view, chosen, (), "report"))
     further = tasks.further_clicks(view)
     factor = tasks.SEARCH_FURTHER_BUDGET_FACTOR**further
@@ -56,24 +57,22 @@ def _tables(view: View, reports: Mapping[str, TypeReport], chosen: Mapping[str, 
     types = [
         (
             link(name),
-            *(f"{each.tasks[status]:,}" if each.tasks[status] else None for status in STATUSES),
-            *(
-                text and tag.div(map(tag.div, text.split(", ")))
-                for text in map(str, (each.waited, each.ran))
-            ),
-            each.deadline_text,
+            *(f"{sums.tasks[status]:,}" if sums.tasks[status] else None for status in STATUSES),
+            _durations_cell(sums.waited),
+            _durations_cell(sums.ran),
+            sums.deadline_text,
         )
-        for name, each in reports.items()
+        for name, sums in reports.items()
     ]
     expiries = [
         (link(name), reason, f"{count:,}")
-        for name, each in reports.items()
-        for reason, count in each.expiries.most_common()
+        for name, sums in reports.items()
+        for reason, count in sums.expiries.most_common()
     ]
     failures = [
         (link(name), with_wrap_points(error), with_wrap_points(place), f"{count:,}")
-        for name, each in reports.items()
-        for (error, place), count in each.failures.most_common()
+        for name, sums in reports.items()
+        for (error, place), count in sums.failures.most_common()
     ]
     header = ("Type", *counted, "Wait", "Run time", "Deadlines")
     return markup(
@@ -88,6 +87,12 @@ def _tables(view: View, reports: Mapping[str, TypeReport], chosen: Mapping[str, 
         _section("Expiries", ("Type", "Reason", "Tasks"), expiries),
         _section("Failures", ("Type", "Error", "Place", "Tasks"), failures),
     )
+
+
+def _durations_cell(durations: Durations) -> Markup | None:
+    """Return the percentiles, each on a line of its own."""
+    text = str(durations)
+    return tag.div(map(tag.div, text.split(", "))) if text else None
 
 
 def _section(title: str, header: Sequence[str], rows: Sequence[Sequence[object]]) -> Markup | None:

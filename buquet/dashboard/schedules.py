@@ -17,14 +17,14 @@ def schedules(view: View) -> Page:
     now = view.queue.now()
     rows = [
         (
-            with_wrap_points(each.name),
-            each.zoned_rhythm,
-            ago(each.next_run(now), now) or ("over" if each.is_enabled else "disabled"),
-            _last_run_link(view, each, now),
-            view.link_to_list(with_wrap_points(each.task_name), type=each.task_name),
-            _schedule_form(view, each.name, is_enabled=each.is_enabled),
+            with_wrap_points(schedule.name),
+            schedule.zoned_rhythm,
+            ago(schedule.next_run(now), now) or ("over" if schedule.is_enabled else "disabled"),
+            _last_run_link(view, schedule, now),
+            view.link_to_list(with_wrap_points(schedule.task_name), type=schedule.task_name),
+            _schedule_form(view, schedule.name, is_enabled=schedule.is_enabled),
         )
-        for each in view.queue.schedules
+        for schedule in view.queue.schedules
     ]
     header = ("Name", "Runs", "Next", "Last run", "Type", "")
     body = table("Schedules", header, rows, empty="There are no schedules.")
@@ -50,7 +50,8 @@ def _schedule_form(view: View, name: str, *, is_enabled: bool) -> Markup | None:
 
 def change_schedule(view: View, form: Parameters) -> Redirect:
     """Enable, disable or trigger a schedule."""
-    name, do = first_value(form, "name"), first_value(form, "do")
+    name = first_value(form, "name")
+    do = first_value(form, "do")
     if do == "trigger":
         return Redirect(view.link("tasks", view.queue.schedules.trigger(name).id))
     if do == "enable":

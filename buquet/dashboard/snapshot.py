@@ -67,7 +67,8 @@ class SnapshotCache:
             if found is None or is_old:
                 found, spent = self._take_snapshot()
                 pause = max(REFRESH_SECONDS, spent / MAX_STORE_REQUESTS_PER_SECOND)
-                self._cached, self._expires_at = found, clock.monotonic() + pause
+                self._expires_at = clock.monotonic() + pause
+                self._cached = found
         if isinstance(found, BuquetError):
             raise found
         return found
@@ -77,7 +78,8 @@ class SnapshotCache:
         self._cached = None
 
     def _take_snapshot(self) -> tuple[QueueSnapshot | BuquetError, int]:
-        queue, store = self._queue, MeteredStore(self._queue.store)
+        queue = self._queue
+        store = MeteredStore(queue.store)
         if not isinstance(queue.store, SqlStore):  # SQLite's reads are free, and not metered
             queue = Queue(cast(Store, store))
         try:

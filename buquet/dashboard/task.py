@@ -72,7 +72,8 @@ def _labelled_fields(view: View, found: Task, now: datetime) -> dict[str, object
     def when(moment: datetime) -> Markup:
         return markup(tag.time(texts.absolute(moment)), f" ({texts.relative(moment, now)})")
 
-    progress, worker = view.queue.inspector.progress(found), found.worker_id
+    progress = view.queue.inspector.progress(found)
+    worker = found.worker_id
     return {
         "Status": badge(found.status),
         "Why it expired": found.expiry_reason or None,
@@ -178,11 +179,11 @@ def _dependents_section(view: View, task: Task) -> Markup | None:
 def _tree_list(view: View, node: Node) -> Markup | None:
     items = [
         tag.li(
-            _status_and_link(view, each.task) if each.task else f"{short_id(each.id)} is gone",
-            tag.span(f" {each.progress}", class_="note") if each.children else None,
-            _tree_list(view, each),
+            _status_and_link(view, child.task) if child.task else f"{short_id(child.id)} is gone",
+            tag.span(f" {child.progress}", class_="note") if child.children else None,
+            _tree_list(view, child),
         )
-        for each in node.children
+        for child in node.children
     ]
     more = tag.li(f"{node.omitted_count:,} more", class_="note") if node.omitted_count else None
     return tag.ul(items, more, class_="tree") if node.total else None

@@ -59,13 +59,11 @@ _LABEL_AND_HINT_BY_FILTER = {
 
 def tasks(view: View) -> Page | Redirect:
     """Return a page of the task list, or a redirect to the task whose id was entered."""
-    if task_id := first_value(view.request.query, "task").strip():
-        return Redirect(
-            view.link(
-                "tasks", view.queue.inspector.resolve_id(expand_batch_prefix_to_task_id(task_id))
-            )
-        )
-    chosen, order = filters.from_parameters(view.request.query), _sort_order(view)
+    if typed := first_value(view.request.query, "task").strip():
+        task_id = view.queue.inspector.resolve_id(expand_batch_prefix_to_task_id(typed))
+        return Redirect(view.link("tasks", task_id))
+    chosen = filters.from_parameters(view.request.query)
+    order = _sort_order(view)
     page = _clamped_parameter(view, "page", 1, 10_000)
     try:
         wanted = filters.selection(view, chosen, view.queue.now())
@@ -135,7 +133,8 @@ def _search(
     search = view.queue.inspector.tasks(wanted, requests * SEARCH_FURTHER_BUDGET_FACTOR**further)
     start = (page - 1) * TASKS_PER_PAGE
     end = start + TASKS_PER_PAGE + 1
-    tasks, note = iter(search), None
+    tasks = iter(search)
+    note = None
     if order.chosen == order.default:
         found = list(islice(tasks, start, end))
     else:
@@ -256,7 +255,8 @@ def _details_cell(task: Task, now: datetime) -> Markup:
     given = without_unread_payloads(task).input
     if task.name != task.task_type and isinstance(given, dict):  # the function has its own column
         given = {name: given[name] for name in ("args", "kwargs") if given.get(name)} or None
-    reason, error = task.cancel_reason, task.last_error
+    reason = task.cancel_reason
+    error = task.last_error
     return markup(
         None if given is None else tag.code(texts.payload(given)[:MAX_INPUT_CHARACTERS]),
         tag.div("due ", ago(task.available_at, now), class_="note") if is_early else None,

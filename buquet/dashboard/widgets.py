@@ -82,7 +82,7 @@ def short_id(task_id: str) -> str:
 def late_tasks_warning(late: LateCount) -> Markup | None:
     """Return a warning about late tasks that wait for a sweep, if any."""
     advice = late.advice("the command buquet sweep")
-    return warning(late.notice and f"{late.notice} {advice}")
+    return warning(f"{late.notice} {advice}") if late.notice else None
 
 
 def warning(text: str) -> Markup | None:
@@ -102,7 +102,12 @@ def badge(status: str) -> Markup:
 
 def status_badge(task: Task) -> Markup:
     """Return a task's status badge. A pending task may show as waiting or retrying."""
-    kind = "waiting" if task.is_waiting else "retrying" if is_retrying(task) else task.status
+    if task.is_waiting:
+        kind = "waiting"
+    elif is_retrying(task):
+        kind = "retrying"
+    else:
+        kind = task.status
     return tag.span(kind, class_=f"badge {task.status}")
 
 

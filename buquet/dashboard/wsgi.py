@@ -84,7 +84,8 @@ class Dashboard:
         read_only: bool = False,
         is_local: bool = False,
     ) -> None:
-        if not (token if viewer is None else callable(viewer)):
+        has_access_control = bool(token) if viewer is None else callable(viewer)
+        if not has_access_control:
             raise ConfigurationError(
                 "The dashboard needs access control: pass a token, or a function as viewer."
             )
@@ -124,7 +125,8 @@ class Dashboard:
 
     def _serve_page(self, environ: WSGIEnvironment, path: str, query: Parameters) -> _Response:
         """Authorize a request, and render its page."""
-        viewer, method = self._viewer(environ), environ["REQUEST_METHOD"]
+        viewer = self._viewer(environ)
+        method = environ["REQUEST_METHOD"]
         if not isinstance(viewer, Viewer | None):
             raise ConfigurationError(f"viewer must return a Viewer or None, not {viewer!r}.")
         if viewer is None:
@@ -162,7 +164,8 @@ class Dashboard:
         terms = f"; HttpOnly; SameSite=Lax{'; Secure' if scheme == 'https' else ''}"
         # Built from the root, so that no path can lead to another site.
         start = root_url(path) + quote(path.lstrip("/")) if path else f"{mounted_at}/"
-        start += f"?{urlencode(query, doseq=True)}" if query else ""
+        if query:
+            start += f"?{urlencode(query, doseq=True)}"
         return HTTPStatus.SEE_OTHER, {"Location": start, "Set-Cookie": cookie + terms}, b""
 
     def _viewer_from_cookie(self, environ: WSGIEnvironment) -> Viewer | None:
@@ -188,9 +191,10 @@ def _is_same_origin(environ: WSGIEnvironment) -> bool:
 
     Browsers send `Sec-Fetch-Site` to https and to this machine, and `Origin` to all others.
     """
-    site, origin = environ.get("HTTP_SEC_FETCH_SITE"), environ.get("HTTP_ORIGIN", "")
+    site = environ.get("HTTP_SEC_FETCH_SITE")
     if site is not None:
         return bool(site == "same-origin")
+    origin = environ.get("HTTP_ORIGIN", "")
     return bool(origin) and urlsplit(origin).netloc == environ.get("HTTP_HOST")
 
 
