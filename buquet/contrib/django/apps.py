@@ -67,15 +67,13 @@ def check_time_zones(**_: Any) -> list[checks.CheckMessage]:
     import_urls()  # Django's own check of them may come later
     with suppress(Exception):  # a module that only workers can import must not block `migrate`
         import_tasks()
-    return [
-        checks.Warning(
-            f"Schedule {each.name!r} runs at {line!r} in UTC, but TIME_ZONE is {zone!r}.",
-            hint="Pass timezone=settings.TIME_ZONE to @tasks.periodic, or timezone='UTC' to keep "
-            "its times.",
-            id="buquet.W002",
-        )
-        for each in tasks.schedules.values()
-        if (line := each.options.get("cron"))
-        and "TZ=" not in line
-        and "timezone" not in each.options
-    ]
+    hint = (
+        "Pass timezone=settings.TIME_ZONE to @tasks.periodic, or timezone='UTC' to keep its times."
+    )
+    found = []
+    for schedule in tasks.schedules.values():
+        line = schedule.options.get("cron")
+        if line and "TZ=" not in line and "timezone" not in schedule.options:
+            text = f"Schedule {schedule.name!r} runs at {line!r} in UTC, but TIME_ZONE is {zone!r}."
+            found.append(checks.Warning(text, hint=hint, id="buquet.W002"))
+    return found

@@ -39,9 +39,13 @@ def _import_from_each_package(module: str, *names: str) -> tuple[Any, ...]:
 
     Missing names are skipped, since names differ between versions.
     """
-    modules = (f"{package}.{module}" for package in _INSTALLED_TASK_PACKAGES)
-    found = (vars(import_module(each)) for each in modules if find_spec(each))
-    return tuple(dict.fromkeys(each[name] for each in found for name in names if name in each))
+    found = []
+    for package in _INSTALLED_TASK_PACKAGES:
+        path = f"{package}.{module}"
+        if find_spec(path):
+            members = vars(import_module(path))
+            found += [members[name] for name in names if name in members]
+    return tuple(dict.fromkeys(found))
 
 
 def _combined_error_class(*names: str) -> Any:

@@ -44,7 +44,8 @@ class QueueConfig:
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         self.alias = alias
         params = read_iterators(params)  # each thread makes its own backend from them
-        names, options = params.get("QUEUES", [DEFAULT_QUEUE]), params.get("OPTIONS", {})
+        names = params.get("QUEUES", [DEFAULT_QUEUE])
+        options = params.get("OPTIONS", {})
         is_list = isinstance(names, Collection) and not isinstance(names, str)
         if not is_list or not all(isinstance(name, str) for name in names):
             setting = self._setting_name("QUEUES")
@@ -64,7 +65,8 @@ class QueueConfig:
             ConfigurationError: if `OPTIONS` names no store, or has an option that does not exist.
         """
         if unknown := self.options.keys() - _KNOWN_OPTIONS:
-            name, known = min(unknown), sorted(_KNOWN_OPTIONS)
+            name = min(unknown)
+            known = sorted(_KNOWN_OPTIONS)
             hint = did_you_mean(name.lower(), known) or f"Valid options: {', '.join(known)}."
             raise ConfigurationError(
                 f"Unknown option {name!r}. {resolve.OPTION_HINTS.get(name, hint)}"

@@ -31,12 +31,12 @@ def ensuring_usable_connections() -> Iterator[None]:
     that `DEBUG` keeps starts empty.
     """
     in_use = {each.alias for each in _initialized_connections() if each.in_atomic_block}
-    for each in _initialized_connections():
-        if not each.force_debug_cursor:  # as in `assertNumQueries`
-            each.queries_log.clear()
-        if each.alias not in in_use:
-            _close_if_obsolete(each)
-            _close_if_dropped(each)
+    for connection in _initialized_connections():
+        if not connection.force_debug_cursor:  # as in `assertNumQueries`
+            connection.queries_log.clear()
+        if connection.alias not in in_use:
+            _close_if_obsolete(connection)
+            _close_if_dropped(connection)
     _check_async_connections()
     try:
         with _restoring_tenants(), ExitStack() as stack:
@@ -46,10 +46,10 @@ def ensuring_usable_connections() -> Iterator[None]:
                 stack.enter_context(_in_savepoint(connections[alias]))
             yield
     finally:
-        for each in _initialized_connections():
-            if each.alias not in in_use:
-                _close_if_broken(each)
-                _connections_of_thread()[each.alias] = each
+        for connection in _initialized_connections():
+            if connection.alias not in in_use:
+                _close_if_broken(connection)
+                _connections_of_thread()[connection.alias] = connection
 
 
 def _check_async_connections() -> None:
@@ -60,8 +60,8 @@ def _check_async_connections() -> None:
 
     def check() -> None:
         _queued_check.release()
-        for each in _initialized_connections():
-            _close_if_dropped(each)
+        for connection in _initialized_connections():
+            _close_if_dropped(connection)
 
     executor = SyncToAsync.single_thread_executor
     # Never start that thread: after a fork, its executor would hang.
@@ -76,9 +76,12 @@ def _restoring_tenants() -> Iterator[None]:
 
     def tenants() -> dict[str, tuple[Any, bool]]:
         return {
-            each.alias: (each.tenant, getattr(each, "include_public_schema", True))
-            for each in _initialized_connections()
-            if hasattr(each, "set_tenant")
+            connection.alias: (
+                connection.tenant,
+                getattr(connection, "include_public_schema", True),
+            )
+            for connection in _initialized_connections()
+            if hasattr(connection, "set_tenant")
         }
 
     before = tenants()
@@ -99,7 +102,8 @@ def _own_thread_for_coroutines() -> Iterator[None]:
     Under `asyncio.run`, all tasks would share one connection, and so one tenant's schema.
     asgiref starts the thread on demand. Its own way to do this needs a running loop.
     """
-    token = SyncToAsync.thread_sensitive_context.set(owner := ThreadSensitiveContext())
+    owner = ThreadSensitiveContext()
+    token = SyncToAsync.thread_sensitive_context.set(owner)
     try:
         yield
     finally:
@@ -128,30 +132,25 @@ def _in_savepoint(connection: Any) -> Iterator[None]:
     def is_open() -> bool:
         return connection.connection is not None and not connection.closed_in_transaction
 
-    ops, may_save = connection.ops, connection.features.uses_savepoints
-    is_saved = (
-        may_save
-        and is_open()
-        and not connection.needs_rollback
-        and execute(ops.savepoint_create_sql)
-    )
+    ops = connection.ops
+    may_save = connection.features.uses_savepoints and is_open() and not connection.needs_rollback
+    is_saved = may_save and execute(ops.savepoint_create_sql)
     try:
         yield
     finally:
-        # After an error in raw SQL, only PostgreSQL itself knows, and refuses the release.
-        is_saved = is_saved and is_open()
-        is_broken = is_saved and (
-            connection.needs_rollback or not execute(ops.savepoint_commit_sql)
-        )
-        if is_broken and execute(ops.savepoint_rollback_sql):
-            execute(ops.savepoint_commit_sql)
-            connection.set_rollback(False)
+        if is_saved and is_open():
+            # After an error in raw SQL, only PostgreSQL itself knows, and refuses the release.
+            is_broken = connection.needs_rollback or not execute(ops.savepoint_commit_sql)
+            if is_broken and execute(ops.savepoint_rollback_sql):
+                execute(ops.savepoint_commit_sql)
+                connection.set_rollback(False)
 
 
 def warn_of_unfit_databases(threads: int) -> None:
     """Warn of each database whose settings make tasks fail, if so many threads use it."""
     for alias, database in connections.settings.items():
-        if (size := _pool_size(database)) and size < threads:
+        size = _pool_size(database)
+        if size and size < threads:
             logger.warning(
                 "This worker has %d threads for tasks, hooks and its own work, but the connection "
                 "pool of database %r holds at most %d, so tasks and hooks may fail while they wait "
@@ -170,11 +169,12 @@ def warn_of_unfit_databases(threads: int) -> None:
 
 
 def _fails_at_once_if_locked(database: Mapping[str, Any]) -> bool:
-    return (
-        ("sqlite" in database["ENGINE"] or "spatialite" in database["ENGINE"])
-        and not (database["NAME"] == ":memory:" or "mode=memory" in str(database["NAME"]))
-        and (database["OPTIONS"].get("transaction_mode") or "DEFERRED").upper() == "DEFERRED"
-    )
+    if "sqlite" not in database["ENGINE"] and "spatialite" not in database["ENGINE"]:
+        return False
+    if database["NAME"] == ":memory:" or "mode=memory" in str(database["NAME"]):
+        return False
+    mode = database["OPTIONS"].get("transaction_mode") or "DEFERRED"
+    return mode.upper() == "DEFERRED"
 
 
 def _pool_size(database: Mapping[str, Any]) -> int | None:
@@ -214,10 +214,12 @@ def _close_if_obsolete(connection: Any) -> None:
 def _connections_of_thread() -> dict[str, Any]:
     """Return the connections to close when this thread ends, by alias."""
     if not hasattr(_thread_state, "kept"):
-        _thread_state.kept, _thread_state.sentinel = {}, _ThreadEndSentinel()
-        finalize(
+        _thread_state.sentinel = _ThreadEndSentinel()
+        _thread_state.kept = {}
+        finalizer = finalize(
             _thread_state.sentinel, _close_at_thread_end, _thread_state.kept, os.getpid()
-        ).atexit = False
+        )
+        finalizer.atexit = False
     return cast(dict[str, Any], _thread_state.kept)
 
 
@@ -226,8 +228,10 @@ class _ThreadEndSentinel:
 
 
 def _close_at_thread_end(kept: dict[str, Any], pid: int) -> None:
-    # A fork ends the other threads, whose connections the parent still uses.
-    for each in kept.values() if os.getpid() == pid else ():
-        if each.connection is not None and not each.allow_thread_sharing:
-            with suppress(each.Database.Error):
-                each.connection.close()  # Django's own `close` skips a SQLite database in memory
+    if os.getpid() != pid:
+        return  # a fork ends the other threads, whose connections the parent still uses
+    for connection in kept.values():
+        if connection.connection is not None and not connection.allow_thread_sharing:
+            with suppress(connection.Database.Error):
+                # Django's own `close` skips a SQLite database in memory.
+                connection.connection.close()

@@ -13,7 +13,6 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from inspect import Parameter, Signature, iscoroutinefunction
-from itertools import starmap, takewhile
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import async_to_sync
@@ -147,7 +146,8 @@ class DjangoParameters(Parameters):
         declared = signature_of_task(task).parameters.values()
         signature = Signature([each.replace(annotation=Any) for each in declared])
         self._set_signature(task.func, task.name, signature)
-        self._backend, self._path = task.backend, task.module_path
+        self._backend = task.backend
+        self._path = task.module_path
         self._wrapper_signature = signature_of_task(task, follow_wrapped=False)
         positional = [each for each in declared if each.kind <= Parameter.POSITIONAL_OR_KEYWORD]
         self._positional = [each.name for each in positional]
@@ -157,7 +157,9 @@ class DjangoParameters(Parameters):
         """Return the arguments of a stored call, positional ones too, by parameter name."""
         named = dict(zip(self._positional, input["args"], strict=False))
         rest = tuple(input["args"][len(named) :])
-        return {**named, **dict.fromkeys(self._star_args if rest else (), rest), **input["kwargs"]}
+        if rest:
+            named |= dict.fromkeys(self._star_args, rest)
+        return {**named, **input["kwargs"]}
 
     def read(self, input: Any) -> Mapping[str, Any]:
         """Return a stored call's arguments by name. An unused `*args` parameter gets `()`."""
@@ -168,20 +170,30 @@ class DjangoParameters(Parameters):
 
         The first of them passes the required arguments by position.
         """
-        as_made, names = {**input, "task": name}, self._positional[: len(input["args"])]
+        as_made = {**input, "task": name}
+        names = self._positional[: len(input["args"])]
         declared = as_made | {"backend": self._backend}  # backends may share a store
         if len(names) < len(input["args"]) or input["kwargs"].keys() & names:
             return [declared, as_made]  # names alone don't tell it from other calls
 
         def spelled(arguments: dict[str, Any], by_position: Collection[str]) -> Any:
             kwargs = dict(arguments)
-            args = [kwargs.pop(each) for each in takewhile(arguments.__contains__, by_position)]
+            args = []
+            for parameter in by_position:
+                if parameter not in kwargs:
+                    break
+                args.append(kwargs.pop(parameter))
             return declared | {"args": args, "kwargs": kwargs}
 
         shortest, _, longest, *_ = super().equivalent_inputs(self.input_to_validate(input), name)
         required = [each for each in self._positional if each not in self.defaults]
-        usual = [(shortest, self._positional), (shortest, ()), (longest, required)]
-        return [spelled(shortest, required), as_made, *starmap(spelled, usual)]
+        return [
+            spelled(shortest, required),
+            as_made,
+            spelled(shortest, self._positional),
+            spelled(shortest, ()),
+            spelled(longest, required),
+        ]
 
     def stored(self, input: Any, path: str, schema: Any) -> Any:  # noqa: ARG002 -- as its base
         """Return the input unchanged."""

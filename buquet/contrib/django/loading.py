@@ -68,5 +68,6 @@ def import_tasks() -> None:
 
 def import_urls() -> None:
     """Import the URL configuration, and with it the views."""
-    if isinstance(module := getattr(settings, "ROOT_URLCONF", None), str):
+    module = getattr(settings, "ROOT_URLCONF", None)
+    if isinstance(module, str):
         import_module(module)

@@ -69,15 +69,17 @@ class _TestAwareHookList(list[Any]):
 
     def __init__(self, hooks: Iterable[Hook], kind: str, aliases: set[str]) -> None:
         super().__init__(hooks)
-        self._kind, self._aliases = kind, aliases
+        self._kind = kind
+        self._aliases = aliases
 
     def append(self, hook: Hook) -> None:
         super().append(hook)
-        if sandbox.is_importing() or not (
-            sandbox.after_test(partial(self._discard, hook)) or _settings_override_count
-        ):
-            for alias in tuple(self._aliases):
-                _non_test_hooks_by_backend[alias][self._kind].append(hook)
+        if not sandbox.is_importing():
+            ends_with_test = sandbox.after_test(partial(self._discard, hook))
+            if ends_with_test or _settings_override_count:
+                return
+        for alias in tuple(self._aliases):
+            _non_test_hooks_by_backend[alias][self._kind].append(hook)
 
     def _discard(self, hook: Hook) -> None:
         with suppress(ValueError):
@@ -98,7 +100,8 @@ def open_queue(options: Mapping[str, Any], alias: str = DEFAULT_ALIAS) -> Queue:
         if is_test_run and _is_forbidden_in_tests(queue, options):
             queue = _in_memory_queue_for(queue, options)
         queue = redirect.queue_to_use(queue)
-        if is_new := queue not in _backend_aliases_by_queue:
+        is_new = queue not in _backend_aliases_by_queue
+        if is_new:
             aliases = _backend_aliases_by_queue[queue] = set()
             queue.hooks.expired = _TestAwareHookList(queue.hooks.expired, "expired", aliases)
             queue.intake.middleware = _TestAwareHookList(
@@ -148,8 +151,13 @@ def configured_backends() -> dict[str, Mapping[str, Any]]:
     for something else.
     """
     given = getattr(settings, "TASKS", None)
-    entries = given.items() if isinstance(given, Mapping) else ()
-    return {alias: it for alias, it in entries if isinstance(it, Mapping) and "BACKEND" in it}
+    if not isinstance(given, Mapping):
+        return {}
+    return {
+        alias: entry
+        for alias, entry in given.items()
+        if isinstance(entry, Mapping) and "BACKEND" in entry
+    }
 
 
 @cache
@@ -157,18 +165,21 @@ def real_store_locations() -> list[dict[str, Any]]:
     """Return the locations of the site's stores. Call it before a test changes the settings."""
     places = [{}, *_real_locations_by_backend().values()]
     return [
-        _default_store_options(each) | each or {"url": os.environ.get("BUQUET_URL")}
-        for each in places
+        _default_store_options(place) | place or {"url": os.environ.get("BUQUET_URL")}
+        for place in places
     ]
 
 
 @cache
 def _real_locations_by_backend() -> dict[str, dict[str, Any]]:
-    return {
-        alias: {name: options[name] for name in sandbox.LOCATION_OPTIONS if name in options}
-        for alias, each in configured_backends().items()
-        if isinstance(options := each.get("OPTIONS", {}), Mapping)
-    }
+    found = {}
+    for alias, entry in configured_backends().items():
+        options = entry.get("OPTIONS", {})
+        if isinstance(options, Mapping):
+            found[alias] = {
+                name: options[name] for name in sandbox.LOCATION_OPTIONS if name in options
+            }
+    return found
 
 
 @cache

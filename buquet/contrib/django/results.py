@@ -142,9 +142,12 @@ def _task_errors(stored: StoredTask, problem: TaskNotCompleted | None) -> Iterat
     """Yield the last attempt's error, and then the expiry or cancellation that ended the task."""
     if stored.last_error is not None:
         frames, _, name = (stored.last_traceback or "").rstrip().rpartition("\n")
-        path = name if "." in name else f"builtins.{name}" if name else _class_path(TaskFailed)
         if _NON_JSON_RESULT_ERROR.match(stored.last_error):
             path = _class_path(TypeError)  # as Django's own backends report it
+        elif not name:
+            path = _class_path(TaskFailed)
+        else:
+            path = name if "." in name else f"builtins.{name}"
         head = f"Traceback (most recent call last):\n{frames}\n" if frames else ""
         text = _ERROR_LOCATION.sub("", stored.last_error)
         yield TaskError(exception_class_path=path, traceback=f"{head}{text}\n")

@@ -158,9 +158,12 @@ def _with_site_defaults(queue: Queue, handler: Handler) -> Handler:
 
 
 def _set_up_intake(*, queue: Queue, **_: Any) -> None:
-    queue.intake.site_defaults = lambda task_type, input: _backend_defaults(
-        queue, str(input["backend"]) if is_django_call(task_type, input) else None
-    )[0]
+    def site_defaults(task_type: str, input: Any) -> SubmitOptions:
+        alias = str(input["backend"]) if is_django_call(task_type, input) else None
+        submit_options, _ = _backend_defaults(queue, alias)
+        return submit_options
+
+    queue.intake.site_defaults = site_defaults
     queue.intake.on_site = partial(_with_site_defaults, queue)
     queue.intake.promises_ids = True  # for `submit_on_commit`
 
@@ -285,10 +288,11 @@ class SiteRegistry(Registry):
     def _bind(self, queue: Queue, *, unless_bound: bool) -> None:
         """Send all tasks of the site to a queue. In a test, this lasts until the test ends."""
         super()._bind(queue, unless_bound=False)
+        if unless_bound:
+            return
         # Bound to its own queue at startup, the site would keep that queue in its tests.
-        if not (
-            unless_bound or (queues.is_site_queue(queue) and [*get_queues().values()] == [queue])
-        ):
+        is_own = queues.is_site_queue(queue) and [*get_queues().values()] == [queue]
+        if not is_own:
             queues.redirect.bind(queue)
 
 

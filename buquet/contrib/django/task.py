@@ -88,7 +88,8 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
             )
         require_known_options(options, DJANGO_OPTIONS)
         own, others = resolve.split(read_iterators(options), EXTRA_SUBMIT_OPTIONS)
-        task, call_options = Task.using(self, **others), resolve.merged(self.call_options, own)
+        task = Task.using(self, **others)
+        call_options = resolve.merged(self.call_options, own)
         if others.get("priority") is not None:
             call_options = call_options | {"priority": int(task.priority)}
         if "delay" in own and others.get("run_after") is None:  # the later of the two wins
@@ -101,7 +102,8 @@ class BuquetTask(Task):  # type: ignore[misc]  # Django has no types
         Raises:
             TypeError: if an argument is not JSON.
         """
-        backend, queue = self.get_backend(), None
+        backend = self.get_backend()
+        queue = None
         with suppress(ConfigurationError):  # the submit reports it
             queue = getattr(backend, "queue", None)
         return capture.prepare(queue, build_stored_call(self, backend, args, kwargs))

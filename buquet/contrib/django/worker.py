@@ -66,7 +66,8 @@ def make_worker(
     require_store_of_test(
         queue, "name a store in a settings module for tests, with BUQUET_REAL_QUEUE_IN_TESTS = True"
     )
-    worker = _make_site_worker(queue, names := as_tuple(queue_names), **settings)
+    names = as_tuple(queue_names)
+    worker = _make_site_worker(queue, names, **settings)
     worker.settings = evolve(worker.settings, factory=partial(make_worker, alias, names))
     return worker
 
@@ -123,10 +124,10 @@ class SiteWorker(Worker):
 
     def _run_until(self, ends_at: float, *, burst: bool) -> RunReport:
         """Run tasks as `Worker.run` does, and meanwhile submit the rows in the outbox."""
-        # The settings are final only now. One more thread relays the outbox.
-        warn_of_unfit_databases(
-            count_user_threads(self.settings, burst=burst) + table.is_installed()
-        )
+        threads = count_user_threads(self.settings, burst=burst)  # the settings are final only now
+        if table.is_installed():
+            threads += 1  # which relays the outbox
+        warn_of_unfit_databases(threads)
         self._outbox_backlog = backlog = Backlog(self.queue, ends_at=ends_at)
         if burst:
             backlog.relay()
@@ -154,9 +155,9 @@ class _WorkerRegistry(Registry):
         self._task_hooks = queues.site_registry_hooks
         self._is_default_store = _is_default_store(queue)
         self.backends = {
-            alias: each
-            for alias, each in usable_backends().items()
-            if have_same_store(each.queue, queue)
+            alias: backend
+            for alias, backend in usable_backends().items()
+            if have_same_store(backend.queue, queue)
         }
         serves_all = queue.immediate and names is None
         parts = [queues.handler_by_task_type if serves_all else self._handlers_of_queues(names)]

@@ -67,7 +67,9 @@ class Backlog:
         ends_at: float = math.inf,
     ) -> None:
         self.stopping = threading.Event()
-        self._queue, self._rows_per_round, self._ends_at = queue, rows_per_round, ends_at
+        self._queue = queue
+        self._rows_per_round = rows_per_round
+        self._ends_at = ends_at
         # A queue in memory would take the rows of other processes, and lose them.
         self._databases = [] if url_of(queue.store) == "memory:" else table.databases()
         self._failing_databases: set[str] = set()
@@ -77,9 +79,13 @@ class Backlog:
 
         With `retry_now`, also retry failed rows whose retry is planned for later.
         """
-        databases, wanted = self._databases_with_rows(), _due_rows_filter(retry_now=retry_now)
-        # A row may depend on one in a later database.
-        while sum(self._relay_database(each, wanted) for each in databases) and databases[1:]:
+        databases = self._databases_with_rows()
+        wanted = _due_rows_filter(retry_now=retry_now)
+        while True:
+            submitted = sum(self._relay_database(database, wanted) for database in databases)
+            if not submitted or len(databases) == 1:
+                return
+            # Go round again, since a row may depend on one in a later database.
             wanted = Q(error="")
 
     def _databases_with_rows(self) -> list[str]:
@@ -93,7 +99,8 @@ class Backlog:
         found = []
         for database, answer in answers.items():
             with self._logging_errors(database):
-                found += [database] if answer() else []
+                if answer():
+                    found.append(database)
         return found
 
     def _relay_database(self, database: str, wanted: Q) -> int:
@@ -115,9 +122,11 @@ class Backlog:
         Each row is tried once, unless another process submits it first.
         """
         relay = Relay(database, lambda submit: threads.start(submit).result)
-        last, size = 0, 1  # the first round shows whether the store is up
+        last = 0
+        size = 1  # the first round shows whether the store is up
         while ids := list(rows.filter(pk__gt=last).values_list("pk", flat=True)[:ROWS_PER_PAGE]):
-            page, last = _RowPage(rows.filter(pk__range=(ids[0], ids[-1]))), ids[-1]
+            last = ids[-1]
+            page = _RowPage(rows.filter(pk__range=(ids[0], last)))
             while left := page.untried_rows():
                 if self.stopping.is_set() or self._queue.store.clock.monotonic() >= self._ends_at:
                     return
@@ -161,17 +170,17 @@ class Backlog:
         Each database gets its own thread, so that one that hangs does not hold up the others.
         """
         pollers = [
-            threading.Thread(target=self._poll, args=[each], name="buquet-outbox", daemon=True)
-            for each in self._databases
+            threading.Thread(target=self._poll, args=[database], name="buquet-outbox", daemon=True)
+            for database in self._databases
         ]
-        for each in pollers:
-            each.start()
+        for poller in pollers:
+            poller.start()
         try:
             yield
         finally:
             self.stopping.set()
-            for each in pollers:
-                each.join(1 / len(pollers))  # a relay is safe to abandon at any point
+            for poller in pollers:
+                poller.join(1 / len(pollers))  # a relay is safe to abandon at any point
 
     def _poll(self, database: str) -> None:
         while not self.stopping.is_set():
@@ -212,7 +221,8 @@ class _RowPage:
         for pk, key, claim in left:
             is_next = key not in earlier and earlier.isdisjoint(self._blocked_by.get(pk, ()))
             is_claimable = is_next and self._is_claimable(pk, claim)
-            if is_claimable and (row := self._rows.filter(pk=pk).first()):
+            row = self._rows.filter(pk=pk).first() if is_claimable else None
+            if row:
                 self._blocked_by[pk] = earlier & table.dependencies(row)
                 if not self._blocked_by[pk] and (row.error or self._write_claim(pk, claim)):
                     self._tried.add(pk)

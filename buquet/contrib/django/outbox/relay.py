@@ -94,7 +94,8 @@ class Relay:
         try:
             queue = get_queue(row.backend)
             item, receipt = table.read(row, queue.intake)
-            key, delivery = unique.key_of(item), AtMostOnceSubmit(queue.ledger, item, receipt)
+            key = unique.key_of(item)
+            delivery = AtMostOnceSubmit(queue.ledger, item, receipt)
         except Exception as error:  # noqa: BLE001 -- an import or a schema may raise anything
             return partial(self._record_or_raise_error, row, error, raises=raises)
         first = self.start(delivery.submit)
@@ -123,7 +124,8 @@ class Relay:
         Return None if the row has been deleted meanwhile, or if a task that it depends on is still
         in an outbox.
         """
-        this, missed = table.rows(self.database).filter(pk=row.pk), set()
+        this = table.rows(self.database).filter(pk=row.pk)
+        missed = set()
         while True:
             try:
                 if task := submit():
@@ -182,11 +184,13 @@ class Relay:
         if raises:
             table.delete(self.database, row.pk)
             raise error
-        now, text = timezone.now(), texts.clean(f"{type(error).__name__}: {error}")
+        now = timezone.now()
+        text = texts.clean(f"{type(error).__name__}: {error}")
         retry_at = None if is_final else now + min(now - row.created_at, MAX_RETRY_DELAY)
         unchanged = table.rows(self.database).filter(pk=row.pk, error=row.error)
         if unchanged.update(error=text, retry_at=retry_at) and not row.error:
-            row.error, row.retry_at = text, retry_at
+            row.error = text
+            row.retry_at = retry_at
             logger.error("%s", describe_refused_row(self.database, row))
 
 
@@ -209,7 +213,9 @@ class AtMostOnceSubmit:
     """
 
     def __init__(self, ledger: Ledger, item: Item, receipt: str) -> None:
-        self._ledger, self._item, self._receipt = ledger, item, receipt
+        self._ledger = ledger
+        self._item = item
+        self._receipt = receipt
         self._dependencies = id_runs.by_batch(item.needs)
         self._newest_seen = ""
 
@@ -245,13 +251,8 @@ class AtMostOnceSubmit:
             if len(receipts) >= MAX_RECEIPTS_PER_BATCH and self._newest_seen not in receipts:
                 self._newest_seen = receipts[-1]
                 raise _UnknownIfAlreadyStored
-            return changed(
-                new,
-                extra={
-                    **new.extra,
-                    "receipts": [*receipts, self._receipt][-MAX_RECEIPTS_PER_BATCH:],
-                },
-            )
+            latest = [*receipts, self._receipt][-MAX_RECEIPTS_PER_BATCH:]
+            return changed(new, extra={**new.extra, "receipts": latest})
 
         return edit_once
 

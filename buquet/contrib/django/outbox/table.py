@@ -119,7 +119,8 @@ def write(database: str, backend: str, item: Item, now: datetime) -> Any:
     A delay or a ttl is saved as an absolute time. Like all changes of outbox rows, this sends no
     Django model signal.
     """
-    terms, key = resolve.terms(item.options, now), unique.key_of(item)
+    terms = resolve.terms(item.options, now)
+    key = unique.key_of(item)
     is_scheduled = item.options.get("schedule_at") is not None or terms.available_at > now
     resolved: Any = {
         "schedule_at": terms.available_at if is_scheduled else None,

@@ -48,7 +48,8 @@ def start_query(
         and not _timed_out_query_by_database[database].done()
     ):
         raise timeout_error
-    deadline, future = _clock.monotonic() + seconds, start_outside_of_request(query)
+    deadline = _clock.monotonic() + seconds
+    future = start_outside_of_request(query)
 
     def answer() -> T:
         if not wait([future], max(deadline - _clock.monotonic(), 0)).done:

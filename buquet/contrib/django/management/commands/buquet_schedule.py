@@ -35,7 +35,8 @@ class Command(QueueCommand):
 
     def handle(self, **options: Any) -> None:
         """Perform the action, then list the schedules. `trigger` prints the task's id instead."""
-        action, name = options["action"], options["name"]
+        action = options["action"]
+        name = options["name"]
         if (action in SCHEDULE_ACTIONS) != (name is not None):
             raise CommandError(
                 f"A schedule name is required for {', '.join(SCHEDULE_ACTIONS)}, "
@@ -54,7 +55,8 @@ class Command(QueueCommand):
             getattr(queue.schedules, action)(name)
         if action != "list" and not options["verbosity"]:
             return
-        now, schedules = queue.now(), list(queue.schedules)
+        now = queue.now()
+        schedules = list(queue.schedules)
         if not schedules:
             hint = "" if action == "sync" else " Run sync to save those declared in code."
             self.stderr.write(f"There are no schedules.{hint}")

@@ -69,7 +69,8 @@ class Command(base.QueueCommand):
         options = WorkerOptions(**chosen)
         if self._called_from_command_line or options.is_supervised:
             flags = ["--debug"] if given["traceback"] else []
-            flags += [] if given["verbosity"] else ["--quiet"]
+            if not given["verbosity"]:
+                flags.append("--quiet")
             with (
                 children_confined_to(get_queue(given["backend"]))
                 if is_test_run()
