@@ -71,7 +71,8 @@ class _AppQueueCache:
 
     def queue(self, app: Flask) -> Queue:
         """Return the app's queue. Open a new one if the app's configuration has changed."""
-        options, initial = _connect_options_of(app), self._initial_options
+        options = _connect_options_of(app)
+        initial = self._initial_options
         is_real = not self._was_testing and all(
             options.get(name) == initial.get(name) for name in sandbox.LOCATION_OPTIONS
         )
@@ -83,7 +84,8 @@ class _AppQueueCache:
             queue = _connect(options)
             sandbox.copy_hooks(self._queue, queue)
             self._queue.close()
-            self._queue, self.options = queue, options
+            self._queue = queue
+            self.options = options
         return self._queue
 
 
@@ -279,7 +281,8 @@ def __getattr__(name: str) -> Worker:
         return _make_app_worker(_current_app())
     worker = _make_app_worker(ScriptInfo(os.environ.get("FLASK_APP")).load_app())
     sandbox.require_store_of_test(worker.queue, "set FLASK_APP to an app with the test's store")
-    url, meant = url_of(worker.queue.store), os.environ.get("BUQUET_URL")
+    url = url_of(worker.queue.store)
+    meant = os.environ.get("BUQUET_URL")
     if os.environ.get("BUQUET_APP") == WORKER_IMPORT_PATH and meant not in (None, url):
         logger.warning(
             "This process has loaded an app that uses %s, but the command's app uses %s. "

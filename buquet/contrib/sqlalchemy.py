@@ -144,9 +144,11 @@ def _note_commit(session: Session) -> None:
 @event.listens_for(Session, "after_transaction_end")
 def _submit_or_drop(session: Session, transaction: SessionTransaction) -> None:
     """Act on the end of a transaction. Only from now on can the session be used again."""
-    state = vars(session).get("_buquet", {}).pop(transaction, None) or _Transaction()
-    for each in state.sessions_to_close:
-        each.close()
+    state = vars(session).get("_buquet", {}).pop(transaction, None)
+    if state is None:
+        return
+    for spared in state.sessions_to_close:
+        spared.close()
     if state.is_committed and transaction.parent is None:
         _store_all(deque(state.calls))
     elif state.is_committed:
@@ -177,14 +179,14 @@ def _store_all(calls: deque[tuple[Queue, Captured]]) -> None:
                     store(queue, call.item)
                 calls.popleft()
         except (StoreError, SubmitUnclear) as error:
-            is_unclear = isinstance(error, SubmitUnclear)
-            kind = (
-                StoreUnavailable
-                if is_unclear or isinstance(error, StoreUnavailable)
-                else StoreError
-            )
-            raise kind(
-                "The transaction is committed and its data is saved, but these tasks were not "
-                f"submitted{', except perhaps the first' * is_unclear}: "
-                f"{', '.join(call.name for _, call in calls)}. Submit them again. {error}"
-            ) from error
+            raise _unsubmitted_error([call.name for _, call in calls], error) from error
+
+
+def _unsubmitted_error(names: list[str], error: StoreError | SubmitUnclear) -> StoreError:
+    caveat = ", except perhaps the first" if isinstance(error, SubmitUnclear) else ""
+    may_pass = isinstance(error, SubmitUnclear | StoreUnavailable)
+    kind = StoreUnavailable if may_pass else StoreError
+    return kind(
+        "The transaction is committed and its data is saved, but these tasks were not "
+        f"submitted{caveat}: {', '.join(names)}. Submit them again. {error}"
+    )

@@ -107,18 +107,21 @@ def _current_session(scoped: scoped_session[Any]) -> Session | None:
 def _must_be_lent(session: Session) -> bool:
     """Return whether a session may hold locks, or is bound to the transaction of a fixture."""
     with suppress(SQLAlchemyError):  # the transaction has failed, and lost its locks
-        return bool(
-            isinstance(session.bind, Connection)
-            or (session.is_active and transaction_of(session).has_flushed)
-            or _sqlite_writes(session, Pool)
-            or any(
-                # A transaction gets an id when it first writes or locks a row.
-                each.exec_driver_sql("SELECT txid_current_if_assigned()").scalar()
-                for each in transaction_of(session).connections
-                if each.dialect.name == "postgresql" and each.in_transaction()
-            )
-        )
+        if isinstance(session.bind, Connection):
+            return True
+        if session.is_active and transaction_of(session).has_flushed:
+            return True
+        if _sqlite_writes(session, Pool):
+            return True
+        return any(map(_has_postgresql_locks, transaction_of(session).connections))
     return False
+
+
+def _has_postgresql_locks(connection: Connection) -> bool:
+    if connection.dialect.name != "postgresql" or not connection.in_transaction():
+        return False
+    # A transaction gets an id when it first writes or locks a row.
+    return bool(connection.exec_driver_sql("SELECT txid_current_if_assigned()").scalar())
 
 
 def _sqlite_writes(session: Session, pools: Any = StaticPool | SingletonThreadPool) -> list[int]:
@@ -126,14 +129,15 @@ def _sqlite_writes(session: Session, pools: Any = StaticPool | SingletonThreadPo
 
     The default `pools` are those of databases in memory, where all sessions share one connection.
     """
-    used: list[Any] = [
-        each.connection.dbapi_connection
-        for each in transaction_of(session).connections
-        if isinstance(each.engine.pool, pools)
-        and not (each.closed or each.invalidated)
-        and each.dialect.driver == "pysqlite"
-    ]
-    return [each.total_changes for each in used if each.in_transaction]
+    counters = []
+    for connection in transaction_of(session).connections:
+        if connection.closed or connection.invalidated:
+            continue
+        if connection.dialect.driver == "pysqlite" and isinstance(connection.engine.pool, pools):
+            sqlite: Any = connection.connection.dbapi_connection
+            if sqlite.in_transaction:
+                counters.append(sqlite.total_changes)
+    return counters
 
 
 @contextmanager
@@ -160,16 +164,19 @@ def _dropping_failed_work(session: Session) -> Iterator[None]:
     Within the caller's transaction, only unflushed rows can go. A savepoint would flush, and fire
     the app's listeners.
     """
-    rows, pending, callers = list(session), session.new, session.get_transaction()
+    rows = list(session)
+    pending = session.new
+    callers_transaction = session.get_transaction()
     try:
         yield
     except BaseException:
-        for each in filter(session.__contains__, session.new - pending):  # expunging cascades
-            session.expunge(each)
-        if session.get_transaction() not in (None, callers) or (
-            # Later tasks need a fixture's session. Any other must refuse to commit half its work.
-            not session.is_active and isinstance(session.bind, Connection)
-        ):
+        for row in session.new - pending:
+            if row in session:  # expunging cascades
+                session.expunge(row)
+        has_own_transaction = session.get_transaction() not in (None, callers_transaction)
+        # Later tasks need a fixture's session. Any other must refuse to commit half its work.
+        has_broken_fixture = not session.is_active and isinstance(session.bind, Connection)
+        if has_own_transaction or has_broken_fixture:
             rows = [each for each in rows if each in session]
             session.expire_all()
             session.close()  # a rollback could end the transaction of a fixture
@@ -184,13 +191,14 @@ def _end_session(scoped: scoped_session[Any]) -> None:
 
 def _show_changes(callers: Session, commits_before: int) -> None:
     """If a task or a hook has committed, let the caller's objects show its changes."""
+    if getattr(this_thread, "commits", 0) <= commits_before:
+        return
     changed = callers.new | callers.dirty | callers.deleted
-    has_committed = getattr(this_thread, "commits", 0) > commits_before
-    for each in callers.identity_map.values() if has_committed else ():
+    for row in callers.identity_map.values():
         # Expiry cascades to children, and would drop their changes.
-        children = inspect(each).mapper.cascade_iterator("refresh-expire", inspect(each))
-        if each not in changed and not any(child in changed for child, *_ in children):
-            callers.expire(each)
+        children = inspect(row).mapper.cascade_iterator("refresh-expire", inspect(row))
+        if row not in changed and not any(child in changed for child, *_ in children):
+            callers.expire(row)
 
 
 def warn_of_small_pools(engines: Iterable[Engine], needed: int) -> None:
