@@ -120,7 +120,7 @@ class Heartbeat:
             StoreError: if the record could not be written. The lease is unchanged.
         """
         self._write_record()
-        self.read_control(math.inf)
+        self.read_control_now()
 
     def _write_record(self) -> None:
         now = self._ledger.now()
@@ -153,8 +153,8 @@ class Heartbeat:
 
     def _recent_end_time_by_batch(self) -> dict[str, int]:
         return {
-            batch_id_of_task(each): int(at.timestamp())
-            for each, at in self._recently_ended_tasks.copy()
+            batch_id_of_task(task_id): int(at.timestamp())
+            for task_id, at in self._recently_ended_tasks.copy()
         }
 
     def save_recent_batches(self) -> None:
@@ -167,18 +167,22 @@ class Heartbeat:
     def read_control(self, now: float) -> None:
         """Read the control record, unless its copy is still fresh at `now`, in monotonic seconds.
 
-        Any thread may call this. It waits for a read that is under way. A heartbeat passes
-        infinity.
+        Any thread may call this. It waits for a read that is under way.
         """
         if now >= self._control_fresh_until:
             with taking_turns(self):
                 if now >= self._control_fresh_until:
-                    # Only a heartbeat's read warns, or an outage would flood the log.
-                    self._read_control(logging.WARNING if now == math.inf else logging.DEBUG)
+                    self._read_control(logging.DEBUG)  # or an outage would flood the log
+
+    def read_control_now(self) -> None:
+        """Read the control record even if its copy is fresh, and warn if that fails."""
+        with taking_turns(self):
+            self._read_control(logging.WARNING)
 
     def _read_control(self, error_level: int) -> None:
         try:
-            before, self.control = self.control, self._ledger.control.read()
+            before = self.control
+            self.control = self._ledger.control.read()
             self._claims.control_read(self.control, before)
         except BuquetError as error:  # the lease is renewed all the same
             logger.log(
@@ -208,21 +212,17 @@ class Heartbeat:
     def run(self, claims: Claims) -> None:
         """Beat until `stop` is called. New progress causes extra writes, but no extra reads."""
         store = self._ledger.store
-        clock, interval = store.clock, (self._lease.span / BEATS_PER_LEASE).total_seconds()
+        clock = store.clock
+        interval = (self._lease.span / BEATS_PER_LEASE).total_seconds()
         gap = LOCAL_PROGRESS_GAP_SECONDS if store.shares_commits else REMOTE_PROGRESS_GAP_SECONDS
         begun = clock.monotonic()
         write_at = read_at = begun + interval
-        earliest = begun + gap
+        progress_at = begun + gap
         while not self._is_stopped:
             metrics.observe_claims(self._record.id, (each.task.task_type for each in claims.all()))
-            check_at = (
-                self._control_fresh_until
-                if begun < self._control_fresh_until
-                else begun + self._control_gap
-            )
-            due = min(
-                write_at, read_at, check_at, earliest if self._has_new_progress() else math.inf
-            )
+            due = min(write_at, read_at, self._next_control_check(begun))
+            if self._has_new_progress():
+                due = min(due, progress_at)
             if self._woken.wait(max(due - clock.monotonic(), 0)):
                 self._woken.clear()
                 # A stream of reports must not put off what is due.
@@ -231,11 +231,12 @@ class Heartbeat:
             begun = max(clock.monotonic(), due)
             self._handle_lapsed_lease(claims)  # a thread may be suspended for longer than a lease
             try:
-                if begun >= write_at or (begun >= earliest and self._has_new_progress()):
+                if begun >= write_at or (begun >= progress_at and self._has_new_progress()):
                     self._write_record()
-                    write_at, earliest = begun + interval, begun + gap
+                    write_at = begun + interval
+                    progress_at = begun + gap
                 if begun >= read_at:
-                    self.read_control(math.inf)
+                    self.read_control_now()
                     claims.refresh()
                     read_at = begun + interval
                 elif claims.has_work(self.control.paused):
@@ -243,12 +244,20 @@ class Heartbeat:
                     claims.refresh(everything=False)
             except BuquetError as error:
                 # Sooner than usual, to have several tries before the lease lapses.
-                write_at = earliest = clock.monotonic() + interval / 4
+                write_at = progress_at = clock.monotonic() + interval / 4
                 read_at = max(read_at, write_at)
-                logger.warning("A heartbeat of worker %s failed: %s", self._record.id, error)
-                self._handle_lapsed_lease(claims)
-                self._on_write_error(error)
-                metrics.count_store_error("heartbeat")
+                self._handle_failure(claims, error)
+
+    def _handle_failure(self, claims: Claims, error: BuquetError) -> None:
+        logger.warning("A heartbeat of worker %s failed: %s", self._record.id, error)
+        self._handle_lapsed_lease(claims)
+        self._on_write_error(error)
+        metrics.count_store_error("heartbeat")
+
+    def _next_control_check(self, last_check: float) -> float:
+        if last_check < self._control_fresh_until:
+            return self._control_fresh_until
+        return last_check + self._control_gap
 
     def _has_new_progress(self) -> bool:
         return any(claim.has_new_progress for claim in self._claims.all())

@@ -24,7 +24,8 @@ class JustSubmitted:
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
-        latest, now = ledger.latest(), ledger.now()  # in this order, an exact clock has no lead
+        latest = ledger.latest()  # first, so that an exact clock has no lead
+        now = ledger.now()
         self._until = now.timestamp() + STORE_TIME_PRECISION_SECONDS if latest > now else 0.0
         self._polled_at = math.inf
         self._nearly_due: list[tuple[keys.Entry, datetime]] = []
@@ -32,7 +33,8 @@ class JustSubmitted:
     @contextmanager
     def polling(self) -> Iterator[None]:
         """Collect the nearly due entries that a poll within the block lists."""
-        self._polled_at, self._nearly_due = self._ledger.now().timestamp(), []
+        self._polled_at = self._ledger.now().timestamp()
+        self._nearly_due = []
         try:
             yield
         finally:
@@ -40,7 +42,9 @@ class JustSubmitted:
 
     def note_page(self, page: Sequence[Listed]) -> None:
         """Remember the listed entries that are almost due."""
-        for listed in page if self._polled_at < self._until else ():
+        if self._polled_at >= self._until:
+            return
+        for listed in page:
             entry = keys.parse_entry(listed.key)
             if entry and not entry.is_waiting and self._polled_at < entry.due <= self._until:
                 self._nearly_due.append((entry, listed.modified))

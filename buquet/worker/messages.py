@@ -41,7 +41,8 @@ LIMIT_REASONS = (WaitReason.LOCAL_LIMIT, WaitReason.SHARED_RATE, WaitReason.SHAR
 def is_paused(kind: str, paused: Collection[str], handlers: Mapping[str, Handler]) -> bool:
     """Return whether tasks of a kind are paused: by type, function, alias, queue or `*`."""
     names = kind.split(" ")
-    handler, of_type = handlers.get(kind), handlers.get(names[0])
+    handler = handlers.get(kind)
+    of_type = handlers.get(names[0])
     pauses = [*names, handler.task_type if handler else kind, ALL_TASK_TYPES]
     if of_type:  # a task of a Django function stays in the queue to which it was submitted
         pauses.append(QUEUE_PAUSE_PREFIX + of_type.queue_name)
@@ -110,8 +111,10 @@ class Candidate(NamedTuple):
     @classmethod
     def listed(cls, entry: Entry, modified: datetime, polled_at: float = 0.0) -> Candidate:
         """Make a candidate from an index entry whose batch has not been read."""
-        deadline, due = math.inf if entry.expires is None else entry.expires, entry.due
-        kind, tasks = kind_of(entry.task_type, entry.function), max(entry.count, 1)
+        due = entry.due
+        deadline = math.inf if entry.expires is None else entry.expires
+        kind = kind_of(entry.task_type, entry.function)
+        tasks = max(entry.count, 1)
         return cls(entry, modified, due, deadline, tasks, due, kind, entry.limit, polled_at)
 
     @classmethod

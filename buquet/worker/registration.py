@@ -64,8 +64,12 @@ class Registration(Forkable):
         *,
         keeps_postponed: bool,
     ) -> None:
-        self._queue, self._settings, self._hooks = queue, settings, hooks
-        self._heartbeat, self._id, self._pid = heartbeat, settings.id, os.getpid()
+        self._queue = queue
+        self._settings = settings
+        self._hooks = hooks
+        self._heartbeat = heartbeat
+        self._id = settings.id
+        self._pid = os.getpid()
         self.postponed: dict[str, datetime] = {}
         """The due time of each task that this worker has postponed, by id."""
         self._keeps_postponed = keeps_postponed
@@ -74,7 +78,8 @@ class Registration(Forkable):
     @contextmanager
     def registered(self, first_beat: Callable[[], object], observer: Observer) -> Iterator[None]:
         """Call the startup hooks and `first_beat`. After the block, unregister the worker."""
-        queue, worker_id = self._queue, self._id
+        queue = self._queue
+        worker_id = self._id
         try:
             self._call_hooks(queue.hooks.call, self._hooks.startup)
             self._settings.on_starting()
@@ -115,9 +120,9 @@ class Registration(Forkable):
 
     def _stop_observing(self) -> None:
         self._queue.reporter.running.pop(self._id, None)
-        for each in self._observers:
+        for observer in self._observers:
             with suppress(ValueError):  # a process that has forked removes them twice
-                self._queue.ledger.observers.remove(each)
+                self._queue.ledger.observers.remove(observer)
 
     def _call_hooks(self, call: Callable[[Hook], None], hooks: Iterable[Hook]) -> None:
         try:

@@ -133,7 +133,10 @@ def selected_types(handlers: Mapping[str, Handler], settings: Settings) -> tuple
     if settings.queue_names is not None:
         names = set(settings.queue_names)
         known = {each.queue_name for each in handlers.values()}
-        if unknown := names - known - ({DEFAULT_QUEUE} if names & known else set()):
+        unknown = names - known
+        if names & known:
+            unknown.discard(DEFAULT_QUEUE)
+        if unknown:
             there = ", ".join(sorted(known)) or "none"
             raise ConfigurationError(f"Unknown queue {min(unknown)!r}. Configured queues: {there}.")
         handlers = {key: each for key, each in handlers.items() if each.queue_name in names}

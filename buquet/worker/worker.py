@@ -132,7 +132,8 @@ class Worker(HookDecorators):
         self._stop = queue.store.clock.event()
         if queue.immediate is not None:
             queue.immediate.workers.append(self._running_drain_in)
-        self._has_checked_store = self._has_ended_burst = False
+        self._has_checked_store = False
+        self._has_ended_burst = False
         self._run: Run | Drain | None = None
         self._called_startup_hooks: list[Callable[..., object]] = []
         """In immediate mode, the startup hooks that have been called."""
@@ -230,9 +231,9 @@ class Worker(HookDecorators):
         if task_types is None:
             return hooks
         served = [
-            hooks_of(each)
-            for each in with_included(self._registries)
-            if not each.handlers or not each.handlers.keys().isdisjoint(task_types)
+            hooks_of(registry)
+            for registry in with_included(self._registries)
+            if not registry.handlers or not registry.handlers.keys().isdisjoint(task_types)
         ]
         for event in _LIFECYCLE_EVENTS:
             for hook in getattr(self._adopted_hooks, event):
@@ -366,9 +367,10 @@ class Worker(HookDecorators):
             with self._running_drain_in(loop, retries=retries) as run:
                 loop.drain(self._running_drain_in, run)
             loop.run()  # what shutdown hooks have submitted in immediate mode
-        for task_id, error in run.errors.items() if raise_errors else ():
-            if run.ends.get(task_id) is TaskStatus.FAILED or not retries:
-                raise error
+        if raise_errors:
+            for task_id, error in run.errors.items():
+                if run.ends.get(task_id) is TaskStatus.FAILED or not retries:
+                    raise error
         return run.report()
 
     @contextmanager
@@ -397,7 +399,8 @@ class Worker(HookDecorators):
         for hook in self._hooks_for(self.task_types).startup:
             was_called_elsewhere = is_fallback and hook in immediate.started
             if not (hook in self._called_startup_hooks or was_called_elsewhere):
-                immediate.started += [] if is_fallback else [hook]
+                if not is_fallback:
+                    immediate.started.append(hook)
                 self._called_startup_hooks.append(hook)  # first, since it may submit a task
                 immediate.on_close(self._shut_down)
                 try:
@@ -407,7 +410,9 @@ class Worker(HookDecorators):
                     raise
 
     def _shut_down(self) -> None:
-        for hook in self._hooks_for(self.task_types).shutdown if self._called_startup_hooks else ():
+        if not self._called_startup_hooks:
+            return
+        for hook in self._hooks_for(self.task_types).shutdown:
             self.queue.hooks.call_and_log_errors(hook)
         self._called_startup_hooks.clear()
 
@@ -497,11 +502,10 @@ def drain_starter_of(worker: Worker) -> WorkerStarter:
 
 def worker_parts_of(worker: Worker, task_types: Collection[str] | None = None) -> WorkerParts:
     """Return the parts of a worker that attempts of `task_types` (None for all) need."""
-    registries, handlers = tuple(with_included(worker._registries)), worker._registry  # noqa: SLF001
     return WorkerParts(
         worker=worker,
         queue=worker.queue,
-        registries=registries,
-        handlers=handlers,
+        registries=tuple(with_included(worker._registries)),  # noqa: SLF001
+        handlers=worker._registry,  # noqa: SLF001
         task_hooks=worker._hooks_for(task_types),  # noqa: SLF001
     )

@@ -61,15 +61,21 @@ class TaskChooser:
             version = task.id, task.version
             if task.status is TaskStatus.PENDING and version not in self._limit_key_by_task_version:
                 self._limit_key_by_task_version[version] = registry.limit_key(task, handler.limit)
+        return self._choose_limit_key(tasks, ending)
+
+    def _choose_limit_key(
+        self, tasks: Sequence[Task], ending: Sequence[Claim]
+    ) -> tuple[list[Task], LimitKey]:
+        """Return the tasks of one key: preferably one that `ending` frees, or that has room."""
         by_key: dict[LimitKey, list[Task]] = {}
         for task in tasks:
-            by_key.setdefault(self._limit_key_by_task_version[task.id, task.version], []).append(
-                task
-            )
-        freed, kind = {claim.limit for claim in ending}, tasks[0].kind
+            limit = self._limit_key_by_task_version[task.id, task.version]
+            by_key.setdefault(limit, []).append(task)
+        freed = {claim.limit for claim in ending}
+        kind = tasks[0].kind
         with self._dispatcher.scheduling() as scheduler:
-            full = {each for each in by_key if scheduler.verdict(kind, each.key).reason}
-        best = min(by_key, key=lambda each: (each.key not in freed, each in full))
+            full = {limit for limit in by_key if scheduler.verdict(kind, limit.key).reason}
+        best = min(by_key, key=lambda limit: (limit.key not in freed, limit in full))
         return by_key[best], best
 
     def with_pending_task_details(
@@ -90,10 +96,9 @@ class TaskChooser:
         if not self._limit_key_by_task_version:
             return candidate
         limits = {self._limit_key_by_task_version.get((task.id, task.version)) for task in pending}
-        if len(limits) == 1 and (only := limits.pop()):
-            return candidate._replace(limit=only.key)
-        if not limits:
-            return candidate
+        if len(limits) == 1:
+            [limit] = limits
+            return candidate._replace(limit=limit.key) if limit else candidate
         candidate = candidate._replace(limit="", needs_free_thread=True)
         verdicts = [scheduler.verdict(task.kind, self.limit_key_of(task)) for task in due]
         if not verdicts or not all(each.reason for each in verdicts):

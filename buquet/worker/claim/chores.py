@@ -71,8 +71,8 @@ class Chores:
 
     def do_overdue(self, now: float) -> None:
         """Do a chore that no pool thread has taken in time, and the deletes that are due."""
-        context, due_by = self._context, now - MAX_CHORE_WAIT_SECONDS
-        if chore := context.dispatcher.take_chore(due_by):
+        context = self._context
+        if chore := context.dispatcher.take_chore(due_by=now - MAX_CHORE_WAIT_SECONDS):
             self.do(chore)
         if self.delete_entries_at <= now:
             self.delete_entries_at = math.inf
@@ -81,8 +81,12 @@ class Chores:
 
     def finish(self) -> None:
         """Do the chores that a stopping worker has left, and give back its slots."""
-        clock, dispatcher = self._context.ledger.store.clock, self._context.dispatcher
+        clock = self._context.ledger.store.clock
+        dispatcher = self._context.dispatcher
         end = clock.monotonic() + FINAL_CHORES_SECONDS
         dispatcher.release_idle_slots(at_once=True)
-        while clock.monotonic() < end and (chore := dispatcher.take_chore(math.inf)):
+        while clock.monotonic() < end:
+            chore = dispatcher.take_chore(due_by=math.inf)
+            if chore is None:
+                return
             self.do(chore)

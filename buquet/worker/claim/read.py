@@ -30,7 +30,8 @@ def read_and_claim(context: ClaimContext, first: Candidate) -> None:
 
     On SQLite, similar one-task batches are read and claimed along with it.
     """
-    dispatcher, candidates = context.dispatcher, [first]
+    dispatcher = context.dispatcher
+    candidates = [first]
     won: Sequence[Candidate] = ()
     try:
         with dispatcher.scheduling() as scheduler:
@@ -50,16 +51,17 @@ def _read_claimable_batches(
 
     The other candidates go back to the scheduler, unless their entries are stale.
     """
-    first_entries, found, now = {}, [], context.ledger.now()
+    now = context.ledger.now()
+    first_entries = {}
     if len(candidates) > 1 and is_alone:
         unread = ((each.entry, each.modified) for each in candidates if each.is_unread)
         first_entries = context.ledger.read_first_entries(unread)
+    found = []
     for candidate in candidates:
         try:
             already_read = first_entries.get(candidate.entry.key)
-            if held := _read_claimable_batch(
-                context, candidate, already_read, now, is_alone=is_alone
-            ):
+            held = _read_claimable_batch(context, candidate, already_read, now, is_alone=is_alone)
+            if held:
                 found.append((candidate, held))
         except BuquetError as error:
             _skip_after_error(context, candidate, error)
@@ -70,8 +72,9 @@ def _claim_tasks(
     context: ClaimContext, found: Sequence[tuple[Candidate, ClaimedBatch]]
 ) -> list[Candidate]:
     """Claim tasks in the batches of `found`. Return the candidates in which that succeeded."""
-    writes, won = [Write(held, is_for_claiming=True) for _, held in found], []
+    writes = [Write(held, is_for_claiming=True) for _, held in found]
     write_group(context, writes)
+    won = []
     for (candidate, _), write in zip(found, writes, strict=True):
         claimers = {task.worker_id for task in write.held.batch.tasks if task.worker_id}
         if write.error:
@@ -163,9 +166,8 @@ def _load_batch(
     """Return the batch of a candidate; None if its entry is stale, or its commit is unfinished."""
     # Beside peers a batch may have changed, and a GET costs a twelfth of a refused PUT.
     age = (now - candidate.modified).total_seconds()
-    if candidate.loaded and age < (
-        COMMIT_TIME_LIMIT / 2 if is_alone else ENTRY_TO_BATCH_WRITE_SECONDS
-    ):
+    max_age = COMMIT_TIME_LIMIT / 2 if is_alone else ENTRY_TO_BATCH_WRITE_SECONDS
+    if candidate.loaded and age < max_age:
         return candidate.loaded
     found = context.ledger.read_entry(
         candidate.entry,
@@ -222,10 +224,12 @@ def refresh(context: ClaimContext, held: ClaimedBatch) -> None:
         return
     ledger = context.ledger
     try:
-        held.refreshed_at, held.needs_refresh = ledger.now(), False
+        held.refreshed_at = ledger.now()
+        held.needs_refresh = False
         if current := ledger.load(held.batch.id, unless=held.loaded):
             held.adopt_stored_batch(current)
-        facts, lease_ids = ledger.facts(context.worker_id), held.lease_ids()
+        facts = ledger.facts(context.worker_id)
+        lease_ids = held.lease_ids()
         batch = with_outcomes(held.batch, [], lease_ids, facts)
         if not held.outcomes and all(task.id in lease_ids for task in batch.active):
             batch = index.parked(batch, facts.now, facts.tail) or batch

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 
 from buquet.core import index
+from buquet.core.model import Batch
 from buquet.core.slots import RATE_RESERVATION_SECONDS
 from buquet.errors import BuquetError
 from buquet.ledger.reader import Loaded
@@ -34,7 +35,8 @@ def postpone(context: ClaimContext, candidate: Candidate, seconds: float) -> Non
 
 def requeue_unclaimed(context: ClaimContext, batches: Sequence[ClaimedBatch]) -> None:
     """Return the unclaimed tasks of batches to the scheduler, and close batches without claims."""
-    ended, taken = [], []
+    ended = []
+    taken = []
     for held in batches:
         if held.outcomes:
             context.dispatcher.timer.wake(held.seconds_until_flush())
@@ -74,7 +76,8 @@ def requeue(
     context: ClaimContext, loaded: Loaded, contended_until: float, chooser: TaskChooser
 ) -> None:
     """Schedule the next read of a batch in which this worker has no claims."""
-    batch, now = loaded.batch, context.ledger.now()
+    batch = loaded.batch
+    now = context.ledger.now()
     candidate = Candidate.of(batch, now)
     if candidate.entry.is_waiting and not candidate.entry.has_expired_at(now):
         return  # whoever unblocks the batch moves its entry
@@ -84,17 +87,28 @@ def requeue(
         postpone(context, candidate, REREAD_PAUSE_SECONDS)
         return
     with context.dispatcher.scheduling() as scheduler:
-        reasons = [scheduler.verdict(kind).reason for kind in {each.kind for each in batch.active}]
-        served = [each not in (WaitReason.PAUSED, WaitReason.NO_HANDLER) for each in reasons]
-        next_time = index.next_attention_time if all(served) else index.next_deadline_or_lease_end
-        moment = next_time(batch, leases)
-        not_before = moment.timestamp() if moment else now.timestamp() + DAMAGED_REREAD_SECONDS
-        if any(served) and not all(served):
-            not_before = now.timestamp() + REREAD_PAUSE_SECONDS
-        contended_until = 0.0 if candidate.is_fully_claimed else contended_until
+        not_before = _next_read_at(scheduler, batch, leases, now.timestamp())
+        if candidate.is_fully_claimed:
+            contended_until = 0.0
         candidate = candidate._replace(not_before=not_before, contended_until=contended_until)
         candidate = chooser.with_pending_task_details(scheduler, candidate, batch)
         kept_for = RATE_RESERVATION_SECONDS if candidate.waits_for is WaitReason.SHARED_RATE else 0
         if candidate.not_before <= now.timestamp() + kept_for:
             candidate = candidate._replace(loaded=loaded)
         offer(context, candidate)
+
+
+def _next_read_at(
+    scheduler: Scheduler, batch: Batch, leases: Mapping[str, datetime], now: float
+) -> float:
+    """Return when a batch is next worth a read, given which of its kinds this worker serves."""
+    kinds = {task.kind for task in batch.active}
+    reasons = [scheduler.verdict(kind).reason for kind in kinds]
+    served = [reason not in (WaitReason.PAUSED, WaitReason.NO_HANDLER) for reason in reasons]
+    if all(served):
+        moment = index.next_attention_time(batch, leases)
+    elif any(served):
+        return now + REREAD_PAUSE_SECONDS
+    else:
+        moment = index.next_deadline_or_lease_end(batch, leases)
+    return moment.timestamp() if moment else now + DAMAGED_REREAD_SECONDS

@@ -50,7 +50,8 @@ class SharedLimits:
             now = self._ledger.store.clock.monotonic()
             self._cache = {key: each for key, each in self._cache.items() if now < each.fresh_until}
             cached = self._cache.pop(request.key, None)
-        saved, pause = cached.saved if cached and request.tasks else None, REREAD_PAUSE_SECONDS
+        saved = cached.saved if cached and request.tasks else None
+        pause = REREAD_PAUSE_SECONDS
         written = None
         try:
             for _ in self._ledger.tries(MAX_WRITE_TRIES):
@@ -76,7 +77,9 @@ class SharedLimits:
         self, request: LimitRequest, saved: SavedLimit
     ) -> tuple[bool, LimitWrite | None]:
         """Try a request once. Return whether it is done, and the write that took effect, if any."""
-        ledger, key, record = self._ledger, request.key, saved.record
+        ledger = self._ledger
+        key = request.key
+        record = saved.record
         if record.holders:
             with self._dispatcher.scheduling() as scheduler:
                 is_short = scheduler.is_short_of_slots(request, record)

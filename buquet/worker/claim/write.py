@@ -125,13 +125,15 @@ def _begin_write(context: ClaimContext, write: Write) -> bool:
         closed = write.held  # by another thread, since the read
         write.held = context.batches.open(context, closed.loaded)
         write.held.contended_until = closed.contended_until
-    write.outcomes, write.has_begun = outcomes, True
+    write.outcomes = outcomes
+    write.has_begun = True
     return True
 
 
 def _requeue_or_write_again(context: ClaimContext, writes: Sequence[Write]) -> list[Write]:
     """Return new writes for the batches that have more results, and requeue the others."""
-    more, done = [], []
+    more = []
+    done = []
     for write in writes:
         if write.error:
             context.batches.close(write.held)
@@ -172,8 +174,10 @@ def _try_commit(context: ClaimContext, writes: Sequence[Write], *, may_claim: bo
     try:
         _reserve(context, drafts)
         sent = [draft for draft in drafts if draft.batch is not draft.write.held.batch]
-        changes = [_commit_arguments(draft) for draft in sent]
-        answers = dict(zip(sent, context.ledger.commit_many(changes), strict=True)) if sent else {}
+        answers = {}
+        if sent:
+            changes = [_commit_arguments(draft) for draft in sent]
+            answers = dict(zip(sent, context.ledger.commit_many(changes), strict=True))
         for draft in drafts:
             _apply_commit_result(context, draft, answers.get(draft))
     finally:
@@ -185,7 +189,8 @@ def _draft(
     context: ClaimContext, write: Write, facts: Facts, *, may_claim: bool, may_ask: bool = True
 ) -> _Draft:
     """Apply results to a batch, settle it, and find the tasks that could be claimed."""
-    ledger, held = context.ledger, write.held
+    ledger = context.ledger
+    held = write.held
     batch = with_outcomes(held.batch, write.outcomes, held.lease_ids(), facts)
     if write.checks_dependencies:
         batch = ledger.dependencies.check(batch, facts)
@@ -258,14 +263,16 @@ def _reserve(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
         has_ended = not batch.unfinished and batch is not draft.write.held.batch
         # `Batch.taken` tells peers which other entries have nothing left to claim.
         if draft.reserved.tasks:
-            batch, taken = _claim_reserved(draft, context.lease), hints
+            batch = _claim_reserved(draft, context.lease)
+            taken = hints
         else:  # new hints alone are not worth a write, and nobody reads those of an ended batch
             taken = "" if has_ended else batch.taken
         draft.batch = batch if taken == batch.taken else changed(batch, taken=taken)
 
 
 def _claim_reserved(draft: _Draft, lease: Lease) -> Batch:
-    ids, facts = {task.id for task in draft.reserved.tasks}, draft.facts
+    ids = {task.id for task in draft.reserved.tasks}
+    facts = draft.facts
     claim = partial(transitions.claim, lease_id=draft.lease_id, lease_expires_at=lease.expires_at)
     return transitions.change_tasks(
         draft.batch, facts, lambda task: claim(task, facts) if task.id in ids else task
@@ -273,7 +280,8 @@ def _claim_reserved(draft: _Draft, lease: Lease) -> Batch:
 
 
 def _commit_arguments(draft: _Draft) -> tuple[Loaded, Batch, Facts, Errors]:
-    held, outcomes = draft.write.held, draft.write.outcomes
+    held = draft.write.held
+    outcomes = draft.write.outcomes
     errors = {}
     if outcomes and any(each.error for each in outcomes):
         stored = _outcomes_by_task(held.still_claimed(outcomes))
@@ -320,8 +328,9 @@ def _dispatch_claims(context: ClaimContext, drafts: Sequence[_Draft]) -> None:
         is_open = dispatcher.end_claiming([claim for each in reserving for claim in each.claims])
     if any(draft.reserved.is_limited for draft in reserving):
         dispatcher.timer.wake()
-    for draft in () if is_open else reserving:
-        draft.write.held.add(released(claim) for claim in draft.claims)
+    if not is_open:
+        for draft in reserving:
+            draft.write.held.add(released(claim) for claim in draft.claims)
 
 
 # --- errors
@@ -333,7 +342,8 @@ def _handle_error(context: ClaimContext, write: Write) -> None:
     If the write had results, only their batch waits before the next try. If it only claimed, the
     worker delays all claims, unless the error concerns just this batch.
     """
-    held, backoff = write.held, context.dispatcher.backoff
+    held = write.held
+    backoff = context.dispatcher.backoff
     if write.error:
         context.batches.failed_writes.append(held.batch.id)
         context.on_write_error(write.error)
@@ -344,7 +354,8 @@ def _handle_error(context: ClaimContext, write: Write) -> None:
     if write.error is None:
         held.backoff.succeed()
     elif write.outcomes:
-        count, pause = len(held.still_claimed(write.outcomes)), held.backoff.fail(write.error)
+        count = len(held.still_claimed(write.outcomes))
+        pause = held.backoff.fail(write.error)
         warn_of_unwritten_results(held.batch.id, count, pause, write.error)
         write.error = None
     else:

@@ -55,8 +55,10 @@ class Agenda:
     def first(self, now: float) -> Step | None:
         """Return the first step that is due and not held back."""
         while self._delayed and self._delayed[0][0] <= now:
-            heappush(self._due, heappop(self._delayed)[1])
-        for name in [name for name, each in self._verdicts.items() if each.until <= now]:
+            _, step = heappop(self._delayed)
+            heappush(self._due, step)
+        opened = [name for name, verdict in self._verdicts.items() if verdict.until <= now]
+        for name in opened:
             heappush(self._due, heappop(self._lanes[name]))
             if not self._lanes[name]:
                 del self._lanes[name], self._verdicts[name]
@@ -95,10 +97,14 @@ class Agenda:
 
     def held_tasks(self) -> set[str]:
         """Return the ids of the tasks that limits hold back; for an unread batch, a guess."""
-        names = (name for name, each in self._verdicts.items() if each.reason in LIMIT_REASONS)
-        return {
-            step.task_id or keys.task_id(step.batch_id, number)
-            for name in names
-            for step in self._lanes[name]
-            for number in range(step.listed.entry.count if step.listed else 1)
-        }
+        task_ids = set()
+        for name, verdict in self._verdicts.items():
+            if verdict.reason not in LIMIT_REASONS:
+                continue
+            for step in self._lanes[name]:
+                if step.task_id:
+                    task_ids.add(step.task_id)
+                else:
+                    count = step.listed.entry.count if step.listed else 1
+                    task_ids.update(keys.task_id(step.batch_id, number) for number in range(count))
+        return task_ids

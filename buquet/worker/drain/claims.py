@@ -60,9 +60,11 @@ class DrainClaims:
         """Yield whether a task's limits let it start. If they do, it has room within the block."""
         local = self._registry.usage.limit_of(self._registry.handler_of(task))
         now = self._ledger.store.clock.monotonic()
+        opens_in = None
         with self._registry.usage_lock:
-            opens_in = local.opens_in(now) if local and local.room(now) <= 0 else None
-            if local and opens_in is None:
+            if local and local.room(now) <= 0:
+                opens_in = local.opens_in(now)
+            elif local:
                 local.take(1, now)
         if opens_in is not None:
             yield MayStartVerdict(WaitReason.LOCAL_LIMIT, self._ledger.now().timestamp() + opens_in)
@@ -78,16 +80,21 @@ class DrainClaims:
 
     def _take_shared(self, key: LimitKey) -> MayStartVerdict:
         """Take a slot and a start of a shared limit, if it has both now."""
-        ledger, limit = self._ledger, key.limit
+        ledger = self._ledger
+        limit = key.limit
         for _ in ledger.tries(MAX_TRIES):
-            saved, now = ledger.limits.read(key.key), ledger.now()
+            saved = ledger.limits.read(key.key)
+            now = ledger.now()
             old = ledger.limits.without_expired_holders(key.key, saved.record, now)
             if limit.concurrency and not old.slots_allowed_for(self._worker_id, limit.concurrency):
                 break
-            if limit.spacing and (start := old.last_start + limit.spacing) > now.timestamp():
-                return MayStartVerdict(WaitReason.SHARED_RATE, start)
+            if limit.spacing:
+                next_start = old.last_start + limit.spacing
+                if next_start > now.timestamp():
+                    return MayStartVerdict(WaitReason.SHARED_RATE, next_start)
+            slots = 1 if limit.concurrency else None
             new = evolve(
-                old.with_holder(self._worker_id, limit.concurrency and 1, self._lease.expires_at),
+                old.with_holder(self._worker_id, slots, self._lease.expires_at),
                 name=limit.name,
                 value=key.value[:200],
                 concurrency=limit.concurrency,
@@ -115,11 +122,12 @@ class DrainClaims:
         """Claim a task unless it has changed, call `run`, and store the outcome."""
 
         def claim(batch: Batch, facts: Facts) -> Batch:
-            def claimed(each: Task) -> Task:
-                if (each.id, each.version) != (task.id, task.version):
-                    return each
-                lease_id, until = f"{facts.by}/{facts.tail}", self._lease.expires_at
-                return transitions.claim(each, facts, lease_id=lease_id, lease_expires_at=until)
+            def claimed(stored: Task) -> Task:
+                if (stored.id, stored.version) != (task.id, task.version):
+                    return stored
+                lease_id = f"{facts.by}/{facts.tail}"
+                until = self._lease.expires_at
+                return transitions.claim(stored, facts, lease_id=lease_id, lease_expires_at=until)
 
             return transitions.change_tasks(batch, facts, claimed)
 
@@ -145,7 +153,8 @@ class DrainClaims:
             except BuquetError as error:
                 if backoff.failures + 1 >= MAX_WRITE_FAILURES:
                     raise
-                warn_of_unwritten_results(loaded.batch.id, 1, backoff.fail(error), error)
+                pause = backoff.fail(error)
+                warn_of_unwritten_results(loaded.batch.id, 1, pause, error)
                 self._ledger.store.clock.sleep(backoff.left())
 
     def _write_outcome(self, loaded: Loaded, outcome: Outcome) -> None:
@@ -160,7 +169,8 @@ class DrainClaims:
 
     def _apply(self, loaded: Loaded, outcome: Outcome) -> None:
         def edit(batch: Batch, facts: Facts) -> Batch:
-            if not ((task := batch.task(outcome.claim.task.id)) and outcome.claim.holds(task)):
+            task = batch.task(outcome.claim.task.id)
+            if not (task and outcome.claim.holds(task)):
                 warn_of_lost_task(outcome.claim, task, self._worker_id)
             return with_outcomes(batch, [outcome], {}, facts)
 

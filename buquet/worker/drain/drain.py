@@ -66,9 +66,13 @@ class Drain:
         loop: Loop,
         retries: bool,
     ) -> None:
-        self._queue, self._loop, self._retries, self._id = queue, loop, retries, settings.id
+        self._queue = queue
+        self._loop = loop
+        self._retries = retries
+        self._id = settings.id
         ledger = self._ledger = queue.ledger
-        self._registry, self._order = registry.only(settings.task_types), order_of(ledger.store)
+        self._registry = registry.only(settings.task_types)
+        self._order = order_of(ledger.store)
         self._record = first_record(queue, settings, registry)
         lease = self._lease = Lease(settings.lease, ledger.now())
         self.claims = DrainClaims(settings.id, ledger, self._registry, lease, self._note_stored)
@@ -80,7 +84,8 @@ class Drain:
         self._runner = Runner(
             queue, self._registry, lease, unwatched, hooks, defers_tasks_for_newer_code=False
         )
-        self._agenda, self._just_submitted = Agenda(), JustSubmitted(ledger)
+        self._agenda = Agenda()
+        self._just_submitted = JustSubmitted(ledger)
         self._clock = ledger.store.clock
         self._known_types = set(self._record.queue_by_type)
         self._known_entries: set[str] = set()
@@ -132,9 +137,11 @@ class Drain:
         with self._just_submitted.polling():
             for count, listed in enumerate(walk(self._ledger.store, keys.READY), 1):
                 self._just_submitted.note_page([listed])
-                if listed.key not in self._known_entries and (new := keys.parse_entry(listed.key)):
+                is_new = listed.key not in self._known_entries
+                entry = keys.parse_entry(listed.key) if is_new else None
+                if entry:
                     self._known_entries.add(listed.key)
-                    self._plan_entry(ListedEntry(new, listed.modified))
+                    self._plan_entry(ListedEntry(entry, listed.modified))
                 if count % PAGE == 0 and listed.key > future:
                     break
 
@@ -199,7 +206,8 @@ class Drain:
 
     def _apply(self, commit: Commit) -> None:
         """Take note of a commit of this process."""
-        self._has_worked, batch = True, commit.new
+        self._has_worked = True
+        batch = commit.new
         for task, revision in commit.revisions:
             error = commit.errors.get(task.id) if revision.by == self._id else None
             if error and error.is_failure:
@@ -223,13 +231,15 @@ class Drain:
 
     def _keep(self, loaded: Loaded) -> None:
         """Cache a batch that was just read or written, and have its next steps planned."""
-        self._cache[loaded.batch.id], self._unplanned[loaded.batch.id] = loaded, loaded.batch
+        self._cache[loaded.batch.id] = loaded
+        self._unplanned[loaded.batch.id] = loaded.batch
         if len(self._cache) > MAX_CACHED_BATCHES:
             self._cache.popitem(last=False)
 
     def _plan_entry(self, listed: ListedEntry) -> None:
         """Plan when to read a listed batch: to run its tasks, to unblock them or to expire them."""
-        entry, now = listed.entry, self._ledger.now()
+        entry = listed.entry
+        now = self._ledger.now()
         plan = partial(self._plan_read, entry.batch_id, listed=listed)
         if entry.expires is not None:
             plan(AFTER_ALL - entry.priority, entry.expires)
@@ -253,9 +263,9 @@ class Drain:
         due = listed.entry.due if listed and listed.entry.is_first else 0
         sort_key = self._order.earliest_sort_key(batch_id, negated_priority, due)
         sort_key = self._loop.eager.virtual_sort_key(sort_key)
-        self._agenda.add(
-            Step(sort_key, batch_id, at, "", kind, listed.entry.key if listed else "", listed)
-        )
+        entry_key = listed.entry.key if listed else ""
+        step = Step(sort_key, batch_id, at, kind=kind, entry_key=entry_key, listed=listed)
+        self._agenda.add(step)
 
     def _plan_batch(self, batch: Batch) -> None:
         """Plan a step for each pending task of a batch, and for its next deadline or lease end."""
@@ -285,10 +295,13 @@ class Drain:
             self._order.submitting_loop_of(step.batch_id)
         )
         lane = f"{step.kind} {step.listed.entry.limit if step.listed else ''}"
-        verdict: MayStartVerdict | None = MayStartVerdict(WaitReason.PAUSED)
+        verdict: MayStartVerdict | None
         if is_others or (step.task_id and self._loop.eager.is_not_yet_due(step.sort_key)):
             lane = step.task_id or step.batch_id
-        elif not (step.kind and self._is_paused(step.kind)):
+            verdict = MayStartVerdict(WaitReason.PAUSED)
+        elif step.kind and self._is_paused(step.kind):
+            verdict = MayStartVerdict(WaitReason.PAUSED)
+        else:
             verdict = self._agenda.verdict(lane, self._ledger.now().timestamp())
         if verdict:
             self._agenda.hold(step, lane, verdict)
@@ -353,15 +366,17 @@ class Drain:
 
         The sleep ends earlier for any other task. Return False if no postponed task can start.
         """
-        now, postponed = self._ledger.now(), self._registration.postponed
+        now = self._ledger.now()
+        postponed = self._registration.postponed
         opens_at = self._agenda.next_opening(*LIMIT_REASONS)
         is_held = opens_at < math.inf and postponed.keys() & self._agenda.held_tasks()
         if not (is_held or any(due > now for due in postponed.values())):
             postponed.clear()  # they are paused, or another worker has taken them
             return False
         until = min(self._agenda.next_delayed_at(), opens_at + SLEEP_MARGIN_SECONDS)
-        if until < math.inf:
-            self._clock.sleep(max(until - now.timestamp(), 0))
-            self.heartbeat.beat()
-            self.poll()
-        return until < math.inf
+        if until == math.inf:
+            return False
+        self._clock.sleep(max(until - now.timestamp(), 0))
+        self.heartbeat.beat()
+        self.poll()
+        return True

@@ -29,15 +29,17 @@ _PYTHON_FLAGS = {
 
 def python_command() -> list[str]:
     """Return the command for another interpreter with the flags of this one."""
-    options = sys._xoptions.items()  # noqa: SLF001 -- documented, despite its name
-    return [
-        sys.executable,
-        "-P",  # or a user's module that is named like one of Python's would be imported
-        *(flag for flag, name in _PYTHON_FLAGS.items() for _ in range(getattr(sys.flags, name))),
-        *(["-u"] if getattr(sys.__stdout__, "write_through", False) else []),
-        *(f"-W{each}" for each in sys.warnoptions if each),
-        *(f"-X{name}" if value is True else f"-X{name}={value}" for name, value in options),
-    ]
+    # Without -P, a user's module that is named like one of Python's would be imported.
+    command = [sys.executable, "-P"]
+    for flag, name in _PYTHON_FLAGS.items():
+        level = getattr(sys.flags, name)
+        command += [flag] * level
+    if getattr(sys.__stdout__, "write_through", False):
+        command.append("-u")
+    command += [f"-W{option}" for option in sys.warnoptions if option]
+    for name, value in sys._xoptions.items():  # noqa: SLF001 -- documented, despite its name
+        command.append(f"-X{name}" if value is True else f"-X{name}={value}")
+    return command
 
 
 def current_folder() -> Path:

@@ -90,7 +90,8 @@ class Runner:
             return Outcome(claim, partial(transitions.release, delay=INPUT_RETRY_DELAY))
         except BuquetError as error:
             return self._outcome_of_error(error, claim)
-        handler, children = self._registry.handler_of(task), self._children
+        handler = self._registry.handler_of(task)
+        children = self._children
         if children is None or not handler.options.get("isolate"):
             return self._attempt(claim, handler)
         try:  # first, since starting a child may take beyond the deadline
@@ -108,7 +109,8 @@ class Runner:
         self, claim: Claim, handler: Handler, child: Child | None = None
     ) -> Outcome | None:
         """Call the handler, in this thread or in `child`, unless the task may no longer start."""
-        task, latest = claim.task, self._queue.ledger.latest()
+        task = claim.task
+        latest = self._queue.ledger.latest()
         if claim.cancel_requested:  # a release cancels it, and gives back the attempt
             return Outcome(claim, transitions.release)
         if task.is_expired_at(latest):
@@ -130,7 +132,8 @@ class Runner:
         self, attempt: TimedAttempt, result: Transition | BaseException, seconds: float
     ) -> Outcome | None:
         """Return the outcome for a task, given its transition or what its handler raised."""
-        claim, task = attempt.claim, attempt.claim.task
+        claim = attempt.claim
+        task = claim.task
         problem = result if isinstance(result, BaseException) else None
         exit_if_forked(self._pid, problem)
         if problem is not None and is_ctrl_c(problem):

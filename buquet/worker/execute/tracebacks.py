@@ -68,7 +68,8 @@ def describe(error: BaseException, handler: str | None = None) -> str:
 
 def summary(error: BaseException) -> str:
     """Return the class and the message of an error."""
-    kind, text = type(error).__name__, _cut_middle(_safe_str(error))
+    kind = type(error).__name__
+    text = _cut_middle(_safe_str(error))
     return f"{kind}: {text}" if text else kind
 
 
@@ -104,11 +105,7 @@ def exc_info(error: BaseException) -> tuple[type[BaseException], BaseException, 
 def shortened_for_log(error: BaseException) -> BaseException:
     """Return `error`, or a shortened copy for the log if its text or that of a cause is huge."""
     chain = [error, *(each for each, _ in _causes(error) if not isinstance(each, ChildTraceback))]
-    if all(
-        len(text(each)) <= MAX_LOGGED_CHARS
-        for each in chain
-        for text in (_safe_str, _exception_notes_text)
-    ):
+    if not any(map(_is_too_long_for_log, chain)):
         return error
     copies: dict[int, BaseException] = {}
 
@@ -124,11 +121,19 @@ def shortened_for_log(error: BaseException) -> BaseException:
             copies[id(of)] = made.with_traceback(of.__traceback__)
         return copies[id(of)]
 
-    for each, made in [(each, copy(each)) for each in chain]:
-        made.__cause__ = copies.get(id(each.__cause__), each.__cause__)
-        made.__context__ = copies.get(id(each.__context__))
-        made.__suppress_context__ = each.__suppress_context__
+    pairs = [(original, copy(original)) for original in chain]  # all exist before they are linked
+    for original, made in pairs:
+        made.__cause__ = copies.get(id(original.__cause__), original.__cause__)
+        made.__context__ = copies.get(id(original.__context__))
+        made.__suppress_context__ = original.__suppress_context__
     return copy(error)
+
+
+def _is_too_long_for_log(error: BaseException) -> bool:
+    return (
+        len(_safe_str(error)) > MAX_LOGGED_CHARS
+        or len(_exception_notes_text(error)) > MAX_LOGGED_CHARS
+    )
 
 
 def _exception_notes_text(error: BaseException) -> str:
@@ -151,14 +156,16 @@ def traceback_of(error: BaseException) -> str:
     """
     if isinstance(error.__cause__, ChildTraceback):
         return error.__cause__.stored
-    frames, kind = _user_frames(error), type(error)
+    frames = _user_frames(error)
+    kind = type(error)
     module = "" if kind.__module__ == "builtins" else f"{kind.__module__}."
     causes = list(_causes(error)) if frames else []
     del causes[MAX_CAUSES - 1 : -1]  # the root cause says most
     parts = [
         (_user_frames(cause), f"{summary(cause)[:MAX_CAUSE_CHARS]}\n\n{link}\n\n")
         for cause, link in reversed(causes)
-    ] + [(frames, f"{module}{kind.__qualname__}")]
+    ]
+    parts.append((frames, f"{module}{kind.__qualname__}"))
     spare = _library_frames([each for stack, _ in reversed(parts) for each in stack])
 
     def without(count: int) -> list[str]:
@@ -168,12 +175,20 @@ def traceback_of(error: BaseException) -> str:
     def fits(count: int) -> bool:
         return sum(map(len, without(count))) <= MAX_TRACEBACK_CHARS
 
-    texts, room = without(bisect_left(range(len(spare)), True, key=fits)), MAX_TRACEBACK_CHARS
-    # Short parts come first, and leave the rest of their share to the others.
-    for done, (index, text) in enumerate(sorted(enumerate(texts), key=lambda each: len(each[1]))):
-        texts[index] = _cut_middle(text, room // (len(texts) - done))
-        room -= len(texts[index])
-    return "".join(texts).encode("utf-8", "replace").decode()
+    fewest_dropped = bisect_left(range(len(spare)), True, key=fits)
+    text = _join_within(without(fewest_dropped), MAX_TRACEBACK_CHARS)
+    return text.encode("utf-8", "replace").decode()
+
+
+def _join_within(texts: Sequence[str], room: int) -> str:
+    """Join texts, each cut to its share of `room`. Short ones leave the rest to the others."""
+    cut = list(texts)
+    shortest_first = sorted(range(len(texts)), key=lambda index: len(texts[index]))
+    for done, index in enumerate(shortest_first):
+        share = room // (len(texts) - done)
+        cut[index] = _cut_middle(texts[index], share)
+        room -= len(cut[index])
+    return "".join(cut)
 
 
 def _user_frames(error: BaseException) -> list[traceback.FrameSummary]:
@@ -193,12 +208,12 @@ def _library_frames(frames: list[traceback.FrameSummary]) -> list[traceback.Fram
     """
     packages: dict[str, list[traceback.FrameSummary]] = {}
     of_python = []
-    for each in frames:
-        if package := _INSTALLED_PACKAGE.search(each.filename):
-            packages.setdefault(package[1], []).append(each)
-        elif is_library_file(each.filename):
-            of_python.append(each)
-    return [each for group in (*packages.values(), of_python) for each in group][::-1]
+    for frame in frames:
+        if package := _INSTALLED_PACKAGE.search(frame.filename):
+            packages.setdefault(package[1], []).append(frame)
+        elif is_library_file(frame.filename):
+            of_python.append(frame)
+    return [frame for group in (*packages.values(), of_python) for frame in group][::-1]
 
 
 def _format_frames(frames: list[traceback.FrameSummary], dropped: set[int]) -> Iterator[str]:
@@ -216,15 +231,16 @@ def exception_group_members(error: BaseException) -> Sequence[BaseException]:
 
 def _causes(error: BaseException) -> Iterator[tuple[BaseException, str]]:
     """Yield an error's causes, nearest first, each with the traceback line that links it."""
-    found, seen = [error], {id(error)}
-    for each in found:
-        context = None if each.__suppress_context__ else each.__context__
-        links = [(member, _GROUP_MEMBER_SEPARATOR) for member in exception_group_members(each)]
-        for cause, link in (
-            *links,
-            (each.__cause__, _CAUSE_SEPARATOR),
-            (context, _CONTEXT_SEPARATOR),
-        ):
+    found = [error]
+    seen = {id(error)}
+    for effect in found:  # it grows meanwhile
+        links: list[tuple[BaseException | None, str]] = [
+            (member, _GROUP_MEMBER_SEPARATOR) for member in exception_group_members(effect)
+        ]
+        links.append((effect.__cause__, _CAUSE_SEPARATOR))
+        if not effect.__suppress_context__:
+            links.append((effect.__context__, _CONTEXT_SEPARATOR))
+        for cause, link in links:
             if cause is not None and id(cause) not in seen:
                 seen.add(id(cause))
                 found.append(cause)

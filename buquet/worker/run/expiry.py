@@ -91,7 +91,8 @@ class Expiry:
     def _expire_entry(self, listed: ListedEntry) -> None:
         if self._dispatcher.is_closed:
             return
-        entry, deadline = listed.entry, math.inf
+        entry = listed.entry
+        deadline = math.inf
         try:
             found = self._ledger.read_entry(entry, listed.modified, tidy=False)
             batch = self._expire_when_hooks_allow(found) if isinstance(found, Loaded) else None
@@ -106,20 +107,24 @@ class Expiry:
         self._next_deadline_by_entry[entry.key] = deadline
 
     def _expire_when_hooks_allow(self, loaded: Loaded) -> Batch | None:
-        batch, latest = loaded.batch, self._ledger.latest()
+        batch = loaded.batch
+        latest = self._ledger.latest()
         late = sum(task.is_expired_at(latest) for task in batch.unfinished)
         with self._hook_threads.room_for(late if self._has_hooks(batch.task_type) else 0):
             return batch if self._dispatcher.is_closed else self._expire_batch(loaded)
 
     def _expire_batch(self, current: Loaded) -> Batch | None:
         """Expire the late tasks of a batch, and return it."""
-        ledger, worker_id = self._ledger, self._record.id
+        ledger = self._ledger
+        worker_id = self._record.id
         why_late = partial(self._explain_expiry, index.entry_of(current.batch).limit)
         for _ in ledger.tries(MAX_WRITE_TRIES):
             facts = ledger.facts(worker_id)
             batch = ledger.dependencies.check(current.batch, facts)
             batch = ledger.settle(batch, facts, but=worker_id, why_late=why_late)
-            result = current if batch is current.batch else ledger.commit(current, batch, facts)
+            if batch is current.batch:
+                return batch
+            result = ledger.commit(current, batch, facts)
             if isinstance(result, Loaded):
                 return result.batch
             if result.current is None:

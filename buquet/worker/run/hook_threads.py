@@ -28,9 +28,11 @@ class HookThreads:
         self._tasks: deque[Sequence[Call]] = deque()
         self._expected_tasks = 0  # from the writes in progress
         self._begun_at: dict[threading.Thread, float] = {}  # of the busy threads
-        self._is_limiting, self._is_closed = True, False
+        self._is_limiting = True
+        self._is_closed = False
         lock = threading.RLock()
-        self._has_calls, self._changed = threading.Condition(lock), threading.Condition(lock)
+        self._has_calls = threading.Condition(lock)
+        self._changed = threading.Condition(lock)
 
     def add(self, calls: Sequence[Call]) -> None:
         """Queue the calls for one task, which one thread makes in order."""
@@ -47,9 +49,8 @@ class HookThreads:
             while self._is_limiting and self._is_full(tasks):
                 are_all_busy = len(self._begun_at) == THREAD_COUNT
                 now = self._clock.monotonic()
-                hung_at = (
-                    max(self._begun_at.values()) if are_all_busy else now
-                ) + HUNG_HOOK_SECONDS
+                last_begun_at = max(self._begun_at.values()) if are_all_busy else now
+                hung_at = last_begun_at + HUNG_HOOK_SECONDS
                 if now >= hung_at:
                     return
                 self._changed.wait(hung_at - now)

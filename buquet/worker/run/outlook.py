@@ -59,16 +59,11 @@ class Outlook:
     def _soonest(self) -> float:
         ledger = self._context.ledger
         ledger.store.flush()  # or the entries of finished batches would be read
-        at, control = ledger.now(), ledger.control.read()
+        at = ledger.now()
+        control = ledger.control.read()
         with self._context.dispatcher.scheduling() as scheduler:
             scheduler.pauses_read(control.paused)
-        schedules = self._schedules if control.has_schedules else ()
-        # A missed run that its schedule skips is never planned.
-        runs = (
-            it.next_run(it.planned_until if it.to_plan(at, at) else max(it.planned_until, at))
-            for it in schedules
-        )
-        soonest = min(((it - PLANNING_LEAD).timestamp() for it in runs if it), default=math.inf)
+        soonest = self._next_planning(at) if control.has_schedules else math.inf
         for listed in ledger.entries():
             if soonest <= max(at.timestamp(), listed.entry.minute * 60):
                 break
@@ -78,17 +73,28 @@ class Outlook:
                 ledger.log_skipped(listed.entry.batch_id, error)
         return soonest
 
+    def _next_planning(self, now: datetime) -> float:
+        """Return when the next run of a schedule should be planned."""
+        soonest = math.inf
+        for schedule in self._schedules:
+            after = schedule.planned_until
+            if not schedule.to_plan(now, now):  # a missed run that it skips is never planned
+                after = max(after, now)
+            if run_at := schedule.next_run(after):
+                soonest = min(soonest, (run_at - PLANNING_LEAD).timestamp())
+        return soonest
+
     def _of_entry(self, listed: ListedEntry, now: float) -> float:
-        each = Candidate.listed(*listed)
-        opens_at = self._opens_at(each.kind, each.limit)
-        is_blocked = min(opens_at, each.deadline) > now and not each.entry.is_waiting
-        if each.due > now or is_blocked:
-            return max(each.due, min(opens_at, each.deadline))
-        if each.entry.is_waiting and next(self._waiting_batches) >= MAX_WAITING_BATCHES_READ:
+        candidate = Candidate.listed(*listed)
+        opens_at = self._opens_at(candidate.kind, candidate.limit)
+        is_blocked = min(opens_at, candidate.deadline) > now and not candidate.entry.is_waiting
+        if candidate.due > now or is_blocked:
+            return max(candidate.due, min(opens_at, candidate.deadline))
+        if candidate.entry.is_waiting and next(self._waiting_batches) >= MAX_WAITING_BATCHES_READ:
             # A run checks all batches that have waited for this long when it starts.
             recheck_at = listed.modified + DEPENDENCY_RECHECK_INTERVAL
             was_checked = recheck_at <= self._context.record.started_at
-            return min(math.inf if was_checked else recheck_at.timestamp(), each.deadline)
+            return min(math.inf if was_checked else recheck_at.timestamp(), candidate.deadline)
         found = self._context.ledger.read_entry(*listed, tidy=False)
         if not isinstance(found, Loaded):
             # Its commit may be in progress, or abandoned. So wait as long again as it has existed.
@@ -103,15 +109,14 @@ class Outlook:
         leases = ledger.workers.leases(batch, facts.now)
         # A batch that can't start is read, and its lost tasks recovered, only for a deadline.
         read_at = listed.entry.expires or math.inf
-        moments = [
-            max(task.available_at.timestamp(), self._task_opens_at(task))
-            if task.status is TaskStatus.PENDING
-            else max(
-                index.claim_expires_at(task, leases).timestamp(),
-                min(self._task_opens_at(task), read_at),
-            )
-            for task in batch.active
-        ]
+        moments = []
+        for task in batch.active:
+            opens_at = self._task_opens_at(task)
+            if task.status is TaskStatus.PENDING:
+                moments.append(max(task.available_at.timestamp(), opens_at))
+            else:
+                lost_at = index.claim_expires_at(task, leases).timestamp()
+                moments.append(max(lost_at, min(opens_at, read_at)))
         # As in the key of an entry, by which a burst knows of a deadline.
         moments += [
             math.ceil(task.expires_at.timestamp())

@@ -48,7 +48,7 @@ class Poller:
     """The error of each kind of scan whose last try has failed."""
     is_pruning: bool = field(default=False, init=False)
     """Whether a burst must go on, since another of its threads prunes."""
-    _should_stop: Callable[[], bool] = field(default=bool, init=False)
+    _should_stop: Callable[[], bool] = field(default=lambda: False, init=False)
     _doorbell_reading: DoorbellReading | None = field(default=None, init=False)
     _read_doorbell_at: float = field(default=0.0, init=False)
     _rung_since: float = field(default=0.0, init=False)
@@ -119,12 +119,14 @@ class Poller:
             return scheduler.plan()
 
     def _read_doorbell(self) -> None:
-        doorbell, begun = self._ledger.doorbell, self._ledger.now().timestamp()
+        doorbell = self._ledger.doorbell
+        begun = self._ledger.now().timestamp()
         reading = doorbell.read() if self._reads_doorbell else doorbell.revision()
         self._doorbell_reading = reading
         with self._dispatcher.scheduling() as scheduler:
             scheduler.doorbell_read(reading, begun)
-        if reading and reading.ring and self._health_file and ScanKind.POLL not in self.problems:
+        is_healthy = reading and reading.ring and ScanKind.POLL not in self.problems
+        if is_healthy and self._health_file:
             self._health_file.touch()
 
     def _ring_for_peers(self, since: float) -> None:
@@ -134,7 +136,8 @@ class Poller:
         """
         self._rung_since = since
         self._read_doorbell()
-        if (reading := self._doorbell_reading) and reading.ring and reading.ring.until < since:
+        reading = self._doorbell_reading
+        if reading and reading.ring and reading.ring.until < since:
             self._ledger.doorbell.ring()
 
     def poll_once(self) -> None:
@@ -164,8 +167,8 @@ class Poller:
         self.poll_once()
         if self._dispatcher.reads != reads or not self._has_nothing_to_do():
             return False
-        for problem in tuple(self.problems.values()):
-            raise problem  # a failed scan may have missed due tasks
+        if problems := list(self.problems.values()):
+            raise problems[0]  # a failed scan may have missed due tasks
         return not self._just_submitted.wait()
 
     def _has_nothing_to_do(self) -> bool:

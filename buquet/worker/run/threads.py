@@ -42,7 +42,8 @@ class Threads:
         """Why the run must end: usually what the first dead thread raised."""
         self.lost = 0
         """How many threads were abandoned after a timeout, and are still running."""
-        self._clock, self._timer = clock, timer
+        self._clock = clock
+        self._timer = timer
         self._lock = threading.Lock()
         self._numbers = {group: count(1) for group in Group}
         self._running: dict[threading.Thread, Group] = {}

@@ -170,7 +170,8 @@ class Blueprint:
         cls, parts: WorkerParts, settings: Settings, task_types: Iterable[str], folder: Path
     ) -> Blueprint:
         """Describe a worker whose handlers of these types are isolated."""
-        factory, handlers = settings.factory, parts.handlers.handlers
+        factory = settings.factory
+        handlers = parts.handlers.handlers
         is_loaded = not settings.handles_signals  # by the command line, whose factory does the same
         return cls(
             argv=sys.argv,
@@ -221,10 +222,11 @@ def _main_script() -> Script | None:
 
 
 def _logger_states() -> list[LoggerState]:
+    loggers = [logging.root, *logging.root.manager.loggerDict.copy().values()]
     return [
-        LoggerState(each.name, each.level, each.propagate, _has_handlers(each))
-        for each in (logging.root, *logging.root.manager.loggerDict.copy().values())
-        if isinstance(each, logging.Logger)
+        LoggerState(logger.name, logger.level, logger.propagate, _has_handlers(logger))
+        for logger in loggers
+        if isinstance(logger, logging.Logger)
     ]
 
 

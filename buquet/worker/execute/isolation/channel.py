@@ -157,7 +157,8 @@ class LogForwarder(logging.Handler):
             self.format(record)  # fills in `message` and `exc_text`
             fields = vars(record) | {"msg": record.message, "args": None, "exc_info": None}
             pickled = {
-                name: try_dumps(it) or try_dumps(reprlib.repr(it)) for name, it in fields.items()
+                name: try_dumps(value) or try_dumps(reprlib.repr(value))
+                for name, value in fields.items()
             }
             self._channel.send(LogMessage(self._logger, pickled))
         except Exception:  # noqa: BLE001 -- as in every log handler

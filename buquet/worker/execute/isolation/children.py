@@ -76,7 +76,8 @@ class Child:
 
     def __init__(self, blueprint: Blueprint) -> None:
         self._lock = threading.Lock()
-        self.is_ready = self._is_killed = False
+        self.is_ready = False
+        self._is_killed = False
         self._kill_at = math.inf  # until a handler is interrupted
         ours, theirs = socket.socketpair()
         with theirs, ExitStack() as undo:
@@ -105,7 +106,8 @@ class Child:
         end = _monotonic() + CHILD_START_TIMEOUT_SECONDS
         try:
             while not (self.is_ready or gives_up()):
-                if isinstance(message := self._receive(), StartupMessage):
+                message = self._receive()
+                if isinstance(message, StartupMessage):
                     if message.problem is not None:
                         raise ConfigurationError(message.problem)
                     self.is_ready = True
@@ -132,21 +134,26 @@ class Child:
         except BaseException:
             self.kill()
             raise
+        was_interrupted = self._kill_at < math.inf
         # An interrupt may have struck inside a library, and left it in any state.
-        if self._kill_at < math.inf or finished.has_leftover_processes:
+        if was_interrupted or finished.has_leftover_processes:
             self.stop(REPLACED_CHILD_EXIT_SECONDS)
-        if self._kill_at < math.inf and not attempt.is_interrupted:  # even if it caught the cancel
+        if was_interrupted and not attempt.is_interrupted:  # even if it caught the cancel
             raise CancelledError(attempt.claim.task.id)
         if finished.failure is not None:
             raise finished.failure.rebuild(handler)
         return finished.output
 
     def _supervise(self, attempt: TimedAttempt, timeout_at: float) -> AttemptResultMessage:
-        claim, sent, interrupt_at = attempt.claim, ClaimState(), timeout_at
+        claim = attempt.claim
+        sent = ClaimState()
+        interrupt_at = timeout_at
         self._channel.post(claim.task)
         while _monotonic() < self._kill_at:
-            if (flags := ClaimState(claim.cancel_requested, claim.lease_lost)) != sent:
-                self._channel.post(sent := flags)
+            state = ClaimState(claim.cancel_requested, claim.lease_lost)
+            if state != sent:
+                self._channel.post(state)
+                sent = state
             message = self._receive()
             if isinstance(message, AttemptResultMessage):
                 return message
@@ -198,8 +205,10 @@ class Child:
             with suppress(EOFError):
                 while _monotonic() < end:
                     message = self._receive()
-                    self.is_ready |= message == StartupMessage()
-                    end = end if self.is_ready or message else 0
+                    if message == StartupMessage():
+                        self.is_ready = True
+                    if not (self.is_ready or message):
+                        end = 0  # it is still starting
             return self._process.wait(max(end - _monotonic(), 0))
         except subprocess.TimeoutExpired:
             return None
@@ -253,7 +262,9 @@ class ChildPool(AbstractContextManager["ChildPool"]):
         isolated = sorted({each.task_type for each in served if each.options.get("isolate")})
         # Made on demand, since a function of `django.tasks` is unknown until a task names it.
         self._blueprint = cache(partial(Blueprint.of, parts, settings, isolated, current_folder()))
-        self._has_isolated_handlers = bool(isolated and self._blueprint())
+        self._has_isolated_handlers = bool(isolated)
+        if isolated:
+            self._blueprint()  # describes the worker as it is before its startup hooks
         self._lock = threading.Lock()
         self._idle: list[Child] = []  # the last is taken first
         self._busy: set[Child] = set()

@@ -78,9 +78,9 @@ class ErrorClass:
             return same
         bases = [each.find(handler) for each in self.bases]
         alike = [
-            each
-            for each in bases[0].__subclasses__()
-            if name_of(each) == name and _exception_bases(each) == bases and each not in listed
+            kind
+            for kind in bases[0].__subclasses__()
+            if name_of(kind) == name and _exception_bases(kind) == bases and kind not in listed
         ]
         if len(alike) == 1:
             return alike[0]
@@ -94,9 +94,11 @@ def _exception_bases(kind: type) -> list[type]:
 
 
 def _retry_classes_named(name: str, handler: Handler) -> list[type]:
-    options = (handler.options.get(each, ()) for each in ("retry_on", "give_up_on"))
-    kinds = (each for given in options for each in (given if isinstance(given, tuple) else [given]))
-    return [each for each in kinds if name_of(each) == name]
+    kinds: list[type] = []
+    for option in ("retry_on", "give_up_on"):
+        given = handler.options.get(option, ())
+        kinds.extend(given if isinstance(given, tuple) else [given])
+    return [kind for kind in kinds if name_of(kind) == name]
 
 
 @frozen(kw_only=True)
@@ -151,9 +153,9 @@ class PickledError:
             with suppress(Exception):
                 error: BaseException = base.__new__(kind, *args)
                 BaseException.__init__(error, *args)
-                for name, each in self.attributes.items():
+                for name, pickled in self.attributes.items():
                     with suppress(Exception):  # read-only
-                        BaseException.__setattr__(error, name, try_loads(each))
+                        BaseException.__setattr__(error, name, try_loads(pickled))
                 return error
         return BaseException(self.summary)
 
