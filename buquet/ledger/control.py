@@ -36,7 +36,8 @@ class ControlRecord:
 
     def read(self) -> Control:
         """Read `control.json`, and remember the result in `self.last`."""
-        self.last = control = self._read()[0]
+        control, _ = self._read()
+        self.last = control
         return control
 
     def _read(self) -> tuple[Control, str | None]:

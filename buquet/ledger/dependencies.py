@@ -34,10 +34,12 @@ class Dependencies:
         """Return the ids of a task's dependencies, as one string from `id_runs.pack`."""
         if "needs" not in unread_payloads(task):
             return task.needs or ""
-        digest, cached = task.apart["needs"], self._cached_lists
-        if len(cached) > MAX_CACHED_DEPENDENCY_LISTS:
-            cached.clear()
-        return cached.get(digest) or cached.setdefault(digest, task.needs or "")
+        digest = task.apart["needs"]
+        if len(self._cached_lists) > MAX_CACHED_DEPENDENCY_LISTS:
+            self._cached_lists.clear()
+        if cached := self._cached_lists.get(digest):
+            return cached
+        return self._cached_lists.setdefault(digest, task.needs or "")
 
     def check(
         self,
@@ -98,7 +100,8 @@ class Dependencies:
         """Read the dependents of these tasks, a batch at a time."""
         ids = set(task_ids)
         names_one = cache(lambda runs: not ids.isdisjoint(id_runs.unpack(runs)))
-        own = filter(None, map(self._reader.batch, sorted({*map(keys.batch_id_of_task, ids)})))
+        batch_ids = sorted({keys.batch_id_of_task(task_id) for task_id in ids})
+        own = filter(None, map(self._reader.batch, batch_ids))
         marked = [mark.batch_id for batch in own for mark in batch.marks if names_one(mark.tasks)]
         for batch in filter(None, map(self._reader.batch, dict.fromkeys(marked))):
             yield from (task for task in batch.tasks if names_one(self.needs(task)))
@@ -108,9 +111,11 @@ class Dependencies:
         is_recent = now - mark.at < dependencies.MARK_LIFETIME
         try:
             batch = self._reader.batch(mark.batch_id)
+            if batch is None:  # it may be about to be stored
+                return is_recent
             dependents = [
                 task
-                for task in (batch.tasks if batch else ())
+                for task in batch.tasks
                 if mark.tasks in id_runs.by_batch(self.needs(task)).values()
             ]
         except DamagedObject:

@@ -67,12 +67,15 @@ class Doorbell:
     def revision(self) -> DoorbellReading | None:
         """Return `Store.revision`, which changes with each write, as a reading; None if absent."""
         revision = self._store.revision()
-        self.is_rung &= revision is None
-        return None if revision is None else DoorbellReading(revision)
+        if revision is None:
+            return None
+        self.is_rung = False
+        return DoorbellReading(revision)
 
     def read(self) -> DoorbellReading | None:
         """Read the doorbell; None if it is off, or can't be read."""
-        if (revision := self.revision()) or not self.is_rung:
+        revision = self.revision()
+        if revision or not self.is_rung:
             return revision
         return self._try_request("read", self._read)
 
@@ -86,7 +89,8 @@ class Doorbell:
         """Ring for an entry that has just been written, unless the last ring covers it."""
         if self.revision() or self._is_paused("ring") or self._last_ring_covers_now():
             return
-        clock, limit = self._store.clock, self._store.give_up_after or math.inf
+        clock = self._store.clock
+        limit = self._store.give_up_after or math.inf
         # Writes that wait for this one need time too.
         longest = min(RING_TIMEOUT_SECONDS, limit / 2)
         seconds = min(longest, begin_operation(clock) + limit - clock.monotonic())
@@ -149,10 +153,9 @@ class Doorbell:
 
     def _pause_after_failure(self, action: str, error: Exception, seconds: float) -> None:
         may_pass = isinstance(error, StoreUnavailable)
-        pause = min(
-            PAUSE_AFTER_FAILURE_FACTOR * seconds if may_pass else math.inf,
-            PAUSE_AFTER_REFUSAL_SECONDS,
-        )
+        pause = PAUSE_AFTER_REFUSAL_SECONDS
+        if may_pass:
+            pause = min(PAUSE_AFTER_FAILURE_FACTOR * seconds, pause)
         self._paused_until[action] = self._store.clock.monotonic() + pause
         # A producer needs no right to read it.
         level = logging.WARNING if action == "ring" and not may_pass else logging.DEBUG

@@ -52,9 +52,9 @@ class LimitRecords:
     def without_expired_holders(self, key: str, record: LimitRecord, now: datetime) -> LimitRecord:
         """Return a limit without the holders whose leases had expired at `now`."""
         valid = (
-            each
-            for each in record.holders
-            if now < each.until
-            or slots.worker_renews_slots(key, self._workers.read(each.worker_id), now)
+            holder
+            for holder in record.holders
+            if now < holder.until
+            or slots.worker_renews_slots(key, self._workers.read(holder.worker_id), now)
         )
         return evolve(record, holders=tuple(valid))

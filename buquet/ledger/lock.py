@@ -32,9 +32,11 @@ class Lock:
         Acquiring it again while more than half of the span is left costs no request.
         """
         is_due = self._etag and not self._is_mine and self._until <= self._ledger.now()
-        # Its holder has probably renewed it, and a read costs a twelfth of a refused write.
-        if is_due and (renewed := self._ledger.store.get(self._key, unless=self._etag)):
-            self._remember_holder(renewed, span)
+        if is_due:
+            # Its holder has probably renewed it, and a read costs a twelfth of a refused write.
+            renewed = self._ledger.store.get(self._key, unless=self._etag)
+            if renewed:
+                self._remember_holder(renewed, span)
         for _ in range(2):
             now = self._ledger.now()
             # If it is further ahead than the span, the clock has been set back since.
@@ -49,7 +51,10 @@ class Lock:
 
     def release(self) -> None:
         """Let another process acquire the lock at once, if this process holds it."""
-        if self._is_mine and (now := self._ledger.now()) < self._until:
+        if not self._is_mine:
+            return
+        now = self._ledger.now()
+        if now < self._until:
             self._write(now, timedelta(0))
 
     def _write(self, until: datetime, span: timedelta) -> bool:
@@ -59,19 +64,22 @@ class Lock:
         )
         self._is_mine = isinstance(result, str)
         if isinstance(result, str):
-            self._etag, self._until = result, until
+            self._etag = result
+            self._until = until
         else:
             self._remember_holder(result.current, span)
         return self._is_mine
 
     def _remember_holder(self, current: Stored | None, span: timedelta) -> None:
         if current is None:
-            self._etag, self._until = None, EPOCH
+            self._etag = None
+            self._until = EPOCH
             return
         now = self._ledger.now()
         # Nobody may hold it for longer than `span`: a process that does the chore once a day,
         # or had a wrong clock, must not keep out those that do it each minute.
-        self._etag, self._until = current.etag, min(_parse_lease_end(current.body, now), now + span)
+        self._until = min(_parse_lease_end(current.body, now), now + span)
+        self._etag = current.etag
 
 
 def _parse_lease_end(body: bytes, now: datetime) -> datetime:

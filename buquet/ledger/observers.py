@@ -62,7 +62,9 @@ class UnclearCommits(Forkable):
         found = None
         for write, (commit, expected) in self._by_write.copy().items():
             is_decided = commit.new.id == batch.id and etag != expected
-            kept = self._by_write.pop(write, None) if is_decided else None
+            if not is_decided:
+                continue
+            kept = self._by_write.pop(write, None)  # another thread may have resolved it
             if kept and write in batch.writes:
                 found = commit
         return found

@@ -58,7 +58,8 @@ class ScheduleRecords:
 
     def listed(self) -> list[Listed]:
         """List the schedules, and drop deleted schedules from the cache."""
-        found, known = list(walk(self._store, keys.SCHEDULES)), self._cache
+        found = list(walk(self._store, keys.SCHEDULES))
+        known = self._cache
         self._cache = {each.key: known[each.key] for each in found if each.key in known}
         return found
 
@@ -78,7 +79,8 @@ class ScheduleRecords:
 
     def write(self, schedule: Schedule, etag: str | None) -> SavedSchedule | None:
         """Replace the schedule with this etag; None if another write came first."""
-        key, body = keys.schedule_key(schedule.name), codec.encode_record(schedule)
+        key = keys.schedule_key(schedule.name)
+        body = codec.encode_record(schedule)
         result = put_if_unchanged(self._store, key, body, expected=etag, tries=self._tries)
         return None if isinstance(result, Lost) else SavedSchedule(schedule, result)
 

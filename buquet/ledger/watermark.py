@@ -32,7 +32,8 @@ class Watermark:
         was_set_back = self._after > lowest_new_entry_key(now)
         is_due = rescans != self._rescans or now - self._last_full_scan_at >= FULL_SCAN_INTERVAL
         if was_set_back or is_due:
-            self._last_full_scan_at, self._rescans = now, rescans
+            self._last_full_scan_at = now
+            self._rescans = rescans
             self._after = keys.ready_minute_prefix(0)
         return self._after
 
@@ -41,9 +42,9 @@ class Watermark:
 
         That scan found no useful entry up to the key `after`, or none at all if `after` is None.
         """
-        self._after = min(
-            lowest_new_entry_key(now), max(self._after, after or lowest_new_entry_key(now))
-        )
+        lowest_new = lowest_new_entry_key(now)
+        reached = max(self._after, after or lowest_new)
+        self._after = min(reached, lowest_new)
 
 
 def lowest_new_entry_key(now: datetime) -> str:

@@ -69,7 +69,8 @@ class WorkerRecords:
 
         The write is conditional, so that a delayed request can't overwrite a newer record.
         """
-        key, body = keys.worker_key(record.id), codec.encode_record(record)
+        key = keys.worker_key(record.id)
+        body = codec.encode_record(record)
         for _ in self._tries(MAX_TRIES):
             result = put_if_unchanged(self._store, key, body, expected=etag, tries=self._tries)
             if isinstance(result, str):
@@ -88,9 +89,14 @@ class WorkerRecords:
         """
         for _ in self._tries(2 * MAX_TRIES, within=2.0):
             earlier, etag = self._read_stopped()
-            both = [each for one in (*earlier, record) for each in one.recent.items()]
-            latest = sorted((each for each in both if isinstance(each[1], int)), key=itemgetter(1))
-            left = evolve(record, recent=dict(latest[-most:]), running=(), names={}, progress={})
+            ends = [
+                (batch_id, ended_at)
+                for worker in (*earlier, record)
+                for batch_id, ended_at in worker.recent.items()
+                if isinstance(ended_at, int)
+            ]
+            ends.sort(key=itemgetter(1))
+            left = evolve(record, recent=dict(ends[-most:]), running=(), names={}, progress={})
             body = codec.encode_record(left)
             with suppress(StoreUnclear):  # that is how Ceph answers the loser of a race
                 result = self._store.put(
@@ -119,8 +125,9 @@ class WorkerRecords:
             return None
         record = self.read(task.worker_id)
         found = record.progress.get(task.id) if record else None
-        # The record may still be about an earlier attempt by the same worker.
-        return found if found and found.at >= (task.started_at or found.at) else None
+        if found and task.started_at and found.at < task.started_at:
+            return None  # the record is still about an earlier attempt by the same worker
+        return found
 
     # --- all workers
 
@@ -132,7 +139,9 @@ class WorkerRecords:
         With `silent_at`, skip workers that wrote a heartbeat within `ALIVE_IF_SEEN_WITHIN` before
         that time. `listing` saves a request if the records have just been listed.
         """
-        for listed in walk(self._store, keys.WORKERS) if listing is None else listing:
+        if listing is None:
+            listing = walk(self._store, keys.WORKERS)
+        for listed in listing:
             if silent_at is None or silent_at - listed.modified >= ALIVE_IF_SEEN_WITHIN:
                 record = self.read(listed.key.removeprefix(keys.WORKERS).removesuffix(".json"))
                 if record is not None:
@@ -143,12 +152,14 @@ class WorkerRecords:
 
         Each record is read only once, since a worker's types and lease duration never change.
         """
-        known, live = {}, []
+        known = {}
+        live = []
         for listed in walk(self._store, keys.WORKERS):
             name = listed.key.removeprefix(keys.WORKERS).removesuffix(".json")
             silence = now - listed.modified
             if name != but and silence < GONE_IF_SILENT_FOR:
-                record = known[name] = self._cache[name] if name in self._cache else self.read(name)
+                record = self._cache[name] if name in self._cache else self.read(name)
+                known[name] = record
                 if record and not record.is_lapsed_at(min(record.heartbeat_at, now) + silence):
                     live.append(record)
         self._cache = known
@@ -161,7 +172,8 @@ class WorkerRecords:
         lapsed: dict[str, datetime] = {}
         for task in batch.unfinished:
             if task.status is TaskStatus.RUNNING and task.is_lease_expired_at(now):
-                worker, until = task.worker_id or "", task.lease_expires_at or now
+                worker = task.worker_id or ""
+                until = task.lease_expires_at or now
                 lapsed[worker] = max(lapsed.get(worker, until), until)
         return {
             worker: self._lease_end(worker, until, now)
