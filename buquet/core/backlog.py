@@ -57,17 +57,20 @@ class Backlog:
         self, number: int, due_at: datetime, now: datetime, *, is_near: bool, is_retry: bool
     ) -> None:
         """Add ready or scheduled tasks that share a due time."""
-        self.near_expiration += number * (is_near and (is_retry or due_at <= now))
+        if is_near and (is_retry or due_at <= now):
+            self.near_expiration += number
         if due_at > now:
             self.scheduled += number
-            self.retrying += number * is_retry
+            if is_retry:
+                self.retrying += number
         elif number:
             self.ready += number
             self._update_oldest_due(due_at)
 
     def add_waiting(self, number: int, *, is_near: bool) -> None:
         """Add tasks that wait for dependencies."""
-        self.near_expiration += number * is_near
+        if is_near:
+            self.near_expiration += number
         self.waiting += number
 
     def merge(self, other: Backlog) -> None:
@@ -119,7 +122,8 @@ class Backlog:
                 self.running += 1
             elif not task.is_expired_at(now):
                 is_near = task.is_expired_at(now + NEAR_DEADLINE)
-                due_at = min(due_at, now) if is_due(task, now) else due_at
+                if is_due(task, now):
+                    due_at = min(due_at, now)
                 self.add(1, due_at, now, is_near=is_near, is_retry=is_retrying(task))
 
     def _update_oldest_due(self, due_at: datetime) -> None:

@@ -68,10 +68,14 @@ def to_standard_cron(line: Any, timezone: Any) -> tuple[Any, Any]:
     if found := _CRON_WITH_TZ_PREFIX.fullmatch(line):
         if timezone not in ("UTC", found[1]):
             raise InvalidOptions(f"Got two time zones, {found[1]!r} and {timezone!r}. Remove one.")
-        timezone, line = _zone_name(found[1]), found[2]
+        timezone = _zone_name(found[1])
+        line = found[2]
     given = line.split()
-    plain = list(map(_normalize_field, _FIELDS, given)) if len(given) == len(_FIELDS) else given
-    return (line if plain == given else " ".join(plain)), timezone
+    if len(given) == len(_FIELDS):
+        plain = list(map(_normalize_field, _FIELDS, given))
+        if plain != given:
+            line = " ".join(plain)
+    return line, timezone
 
 
 def _zone_name(given: Any) -> Any:

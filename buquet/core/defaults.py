@@ -83,9 +83,9 @@ def note_of(value: Any) -> str:
     if DictWithFieldFlags not in map(type, objects):
         return ""
     flags = bytes(
-        each.flags.get(key, 0) if type(each) is DictWithFieldFlags else 0
-        for each in objects
-        for key in sorted(each)
+        mapping.flags.get(key, 0) if type(mapping) is DictWithFieldFlags else 0
+        for mapping in objects
+        for key in sorted(mapping)
     )
     return f"{_digest(payload.copy(value))}:{b64encode(zlib.compress(flags)).decode()}"
 
@@ -111,8 +111,10 @@ def input_with_field_flags(task: Task) -> Any:
 def input_note(task: Task) -> str:
     """Return the note that says which input fields are defaults; empty if it is out of date."""
     note = task.input_defaults
+    if not note:
+        return ""
     # Version 0.2 keeps the note when it replaces the input, perhaps by equal JSON that means more.
-    replaced = note and [each.version for each in task.history if each.event == "replaced"]
+    replaced = [revision.version for revision in task.history if revision.event == "replaced"]
     is_outdated = replaced and not note.endswith(f":{replaced[-1]}")
     return "" if is_outdated else ":".join(note.split(":")[:2])
 
@@ -125,9 +127,10 @@ def _walk_objects(value: Any) -> Iterator[dict[str, Any]]:
     if isinstance(value, dict):
         yield value
         value = [value[key] for key in sorted(value)]
-    for each in value if isinstance(value, list | tuple) else ():
-        if isinstance(each, dict | list | tuple):
-            yield from _walk_objects(each)
+    if isinstance(value, list | tuple):
+        for item in value:
+            if isinstance(item, dict | list | tuple):
+                yield from _walk_objects(item)
 
 
 def _with_field_flags(value: Any, flags: Iterator[int]) -> Any:

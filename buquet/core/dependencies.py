@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import timedelta
+from functools import partial
 
 from buquet.core import id_runs, transitions
 from buquet.core.model import DEPENDENCIES, Batch, Mark, Task, TaskStatus, changed
@@ -61,34 +62,46 @@ def checked(
     `read` loads a batch; its second argument lists batches worth prefetching. The batches in
     `failures` are read first, since a dependency has failed in them.
     """
-    runs, is_strict = id_runs.by_batch(needs), task.on_dependency_failure != "run"
-    order, cursor = list(runs), task.cursor or 0
+    runs = id_runs.by_batch(needs)
+    order = list(runs)
+    cursor = task.cursor or 0
+    is_strict = task.on_dependency_failure != "run"
     end = len(order) * _check_rounds_needed(is_strict)
+    ended_by_failure_in = partial(_ended_by_failure, task, facts, read, runs)
 
-    def failure(batch_id: str) -> Task | None:
-        awaited = tasks_in(read(batch_id, ()), runs[batch_id]) if is_strict else {}
-        for task_id, each in awaited.items():
-            if has_failed(each):
-                return transitions.cascade(task, facts, dependency_id=task_id, dependency=each)
-        return None
-
-    if ended := next(filter(None, map(failure, sorted(runs.keys() & failures))), None):
+    if ended := ended_by_failure_in(sorted(runs.keys() & failures)):
         return ended
     for place in range(cursor, min(end, cursor + MAX_READS_PER_CHECK)):
         reached = place % len(order)
         prefetched = min((place - cursor) // 2, READ_AHEAD_BATCHES)
         batch_id, *ahead = order[reached : reached + 1 + prefetched]
         batch = read(batch_id, ahead)
-        if ended := failure(batch_id):
+        if ended := ended_by_failure_in([batch_id]):
             return ended
         if not _have_ended(tasks_in(batch, runs[batch_id]).values()):
-            rest = _later_batches_to_check(order, reached)
+            if ended := ended_by_failure_in(_later_batches_to_check(order, reached)):
+                return ended
             keeps_cursor = 0 <= reached - cursor < MIN_BATCHES_TO_SAVE_PROGRESS
-            waiting = task if keeps_cursor else changed(task, cursor=reached)
-            return next(filter(None, map(failure, rest)), waiting)
+            return task if keeps_cursor else changed(task, cursor=reached)
     if cursor + MAX_READS_PER_CHECK < end:
         return changed(task, cursor=cursor + MAX_READS_PER_CHECK)
     return transitions.unblock(task, facts)
+
+
+def _ended_by_failure(
+    task: Task, facts: Facts, read: ReadBatch, runs: dict[str, str], batch_ids: Iterable[str]
+) -> Task | None:
+    """Return the task as a failed dependency in these batches ends it; None if none does."""
+    if task.on_dependency_failure == "run":
+        return None
+    for batch_id in batch_ids:
+        batch = read(batch_id, ())
+        for task_id, dependency in tasks_in(batch, runs[batch_id]).items():
+            if has_failed(dependency):
+                return transitions.cascade(
+                    task, facts, dependency_id=task_id, dependency=dependency
+                )
+    return None
 
 
 def _check_rounds_needed(is_strict: bool) -> int:
@@ -114,16 +127,7 @@ def with_marks(batch: Batch, marks: Collection[Mark]) -> Batch:
 
 def batches_to_wake(old: Batch, new: Batch) -> BatchesToWake:
     """Return the batches whose waiting tasks must be checked after `old` has changed to `new`."""
-    wakes: BatchesToWake = {}
-    if new.marks:
-        ended = {task.id for task in old.unfinished} - {task.id for task in new.unfinished}
-        for mark in new.marks if ended else ():
-            awaited = tasks_in(new, mark.tasks)
-            news = [awaited[task_id] for task_id in ended & awaited.keys()]
-            if any(map(has_failed, news)):
-                wakes[mark.batch_id] = {new.id}
-            elif news and _have_ended(awaited.values()):
-                wakes.setdefault(mark.batch_id, set())
+    wakes = _dependents_to_wake(old, new) if new.marks else {}
     if DEPENDENCIES in new.requires:
         # A task has begun to wait, or its check was cut short.
         before = {task.id: task.cursor or 0 for task in old.waiting}
@@ -132,4 +136,19 @@ def batches_to_wake(old: Batch, new: Batch) -> BatchesToWake:
             for task in new.waiting
         ):
             wakes.setdefault(new.id, set())
+    return wakes
+
+
+def _dependents_to_wake(old: Batch, new: Batch) -> BatchesToWake:
+    ended = {task.id for task in old.unfinished} - {task.id for task in new.unfinished}
+    if not ended:
+        return {}
+    wakes: BatchesToWake = {}
+    for mark in new.marks:
+        awaited = tasks_in(new, mark.tasks)
+        news = [awaited[task_id] for task_id in ended & awaited.keys()]
+        if any(map(has_failed, news)):
+            wakes[mark.batch_id] = {new.id}
+        elif news and _have_ended(awaited.values()):
+            wakes.setdefault(mark.batch_id, set())
     return wakes

@@ -14,14 +14,17 @@ _PACKED_IDS = re.compile(rf"{_RUN_PATTERN}(?: {_RUN_PATTERN})*+")
 def pack(ids: Iterable[str]) -> str:
     """Pack ids into a string, in their order."""
     runs: list[str] = []
-    first, more = "", 0
-    for each in ids:
-        if first[:-4] == each[:-4] and int(each[-4:], 16) == int(first[-4:], 16) + more + 1:
+    first = ""
+    more = 0
+    for task_id in ids:
+        is_same_batch = first[:-4] == task_id[:-4]
+        if is_same_batch and int(task_id[-4:], 16) == int(first[-4:], 16) + more + 1:
             more += 1
             runs[-1] = f"{first}+{more}"
         else:
-            first, more = each, 0
-            runs.append(each)
+            first = task_id
+            more = 0
+            runs.append(task_id)
     return " ".join(runs)
 
 

@@ -35,9 +35,8 @@ class Owner:
         a task type or their folder. Many containers use `/app`, so the folder counts only if none
         of the old task types is in `served`, the types that live workers run.
         """
-        if (
-            self.name == CONFIG_FILE_OWNER
-        ):  # it may schedule the tasks of any app, so types prove nothing
+        if self.name == CONFIG_FILE_OWNER:
+            # It may schedule the tasks of any app, so types prove nothing.
             is_related = self.folder == old.folder or self.declared.items() & old.declared.items()
             return old.name == CONFIG_FILE_OWNER and bool(is_related)
         types = set(old.task_types)
@@ -66,14 +65,16 @@ class Owners:
         schedules that it does not declare, and `served` the task types of live workers.
         """
         mine = [each for each in self.owners if new.is_later_deploy_of(each, served)]
-        before, owned = _fingerprints_by_name(mine), _fingerprints_by_name(self.owners)
-        dropped = {
-            each.name: fingerprint(each)
-            for each in others
-            if before.get(each.name) == fingerprint(each)
+        before = _fingerprints_by_name(mine)
+        owned = _fingerprints_by_name(self.owners)
+        dropped = {}
+        for schedule in others:
+            mark = fingerprint(schedule)
+            was_mine = before.get(schedule.name) == mark
             # Older versions of buquet record no owner.
-            or (each.name not in owned and each.is_declared and each.task_type in new.task_types)
-        }
+            lacks_owner = schedule.is_declared and schedule.name not in owned
+            if was_mine or (lacks_owner and schedule.task_type in new.task_types):
+                dropped[schedule.name] = mark
         new = evolve(new, dropped=dropped, extra=mine[0].extra if mine else {})
         rest = (_without_schedules(each, new.declared) for each in self.owners if each not in mine)
         kept = [each for each in (*rest, new) if each.declared or each.dropped]
@@ -88,14 +89,14 @@ def fingerprint(schedule: Schedule) -> str:
 
 
 def _fingerprints_by_name(owners: Iterable[Owner]) -> dict[str, str]:
-    return {
-        name: mark for each in owners for name, mark in {**each.declared, **each.dropped}.items()
-    }
+    found: dict[str, str] = {}
+    for owner in owners:
+        found.update(owner.declared)
+        found.update(owner.dropped)
+    return found
 
 
 def _without_schedules(owner: Owner, names: Collection[str]) -> Owner:
-    declared, dropped = (
-        {name: mark for name, mark in each.items() if name not in names}
-        for each in (owner.declared, owner.dropped)
-    )
+    declared = {name: mark for name, mark in owner.declared.items() if name not in names}
+    dropped = {name: mark for name, mark in owner.dropped.items() if name not in names}
     return evolve(owner, declared=declared, dropped=dropped)

@@ -158,8 +158,10 @@ class Control:
     def may_have_noted(self, batch_id: str, *, since: Control) -> bool:
         """Return whether a batch has got a cancel note since an earlier state, or may have."""
         new = self.cancel_note_count - since.cancel_note_count
+        if new == 0:
+            return False
         has_all = 0 < new <= len(self.cancel_notes)
-        return batch_id in self.cancel_notes[-new:] if has_all else new != 0
+        return not has_all or batch_id in self.cancel_notes[-new:]
 
 
 def queue_names(given: Any) -> tuple[str, ...]:
@@ -193,6 +195,7 @@ def pauses_that_apply(
 
     Each is a member of `paused`: `*`, the type, the name, or `queue NAME`.
     """
-    queue = queue_of(task_type, queue_by_type)
-    keys = dict.fromkeys((ALL_TASK_TYPES, task_type, name, queue and QUEUE_PAUSE_PREFIX + queue))
-    return [key for key in keys if key and key in paused]
+    keys = [ALL_TASK_TYPES, task_type, name]
+    if queue := queue_of(task_type, queue_by_type):
+        keys.append(QUEUE_PAUSE_PREFIX + queue)
+    return [key for key in dict.fromkeys(keys) if key and key in paused]

@@ -168,7 +168,7 @@ class Schedule:
         """The timing in words: the interval, or the cron line and time zone."""
         if self.every_seconds is not None:
             return f"every {format_duration(timedelta(seconds=self.every_seconds))}"
-        return f"{self.cron}{'' if self.timezone == 'UTC' else f' {self.timezone}'}"
+        return f"{self.cron}" if self.timezone == "UTC" else f"{self.cron} {self.timezone}"
 
     @property
     def zoned_rhythm(self) -> str:
@@ -233,7 +233,8 @@ class Schedule:
             return []
         missed = takewhile(lambda due: due > self.planned_until, self.back_from(now))
         coming = takewhile(lambda due: due <= until, self.after(max(now, self.planned_until)))
-        return [*reversed(list(islice(missed, _CATCH_UP_RUNS[self.catch_up]))), *coming]
+        made_up = list(islice(missed, _CATCH_UP_RUNS[self.catch_up]))
+        return [*reversed(made_up), *coming]
 
     def unrecorded_batch_ids(self, now: datetime) -> list[str]:
         """Return the batch ids of the past runs that a planner may still store or withdraw."""

@@ -23,7 +23,7 @@ def clean(value: Any) -> str:
     if text.isprintable():
         return text
     return "".join(
-        each if each.isprintable() else each.encode("unicode_escape").decode() for each in text
+        char if char.isprintable() else char.encode("unicode_escape").decode() for char in text
     )
 
 
@@ -47,8 +47,10 @@ def relative(moment: datetime, now: datetime, *, units: int = 2) -> str:
     if seconds == 0:
         return "now"
     # To the nearest of the smallest unit shown: what is 2h 59m away should not read "in 2h".
-    step = [each for each in _UNIT_SECONDS if each <= abs(seconds)][:units][-1]
-    span = format_duration(timedelta(seconds=(abs(seconds) + (step - 1) // 2) // step * step))
+    shown_units = [unit for unit in _UNIT_SECONDS if unit <= abs(seconds)][:units]
+    step = shown_units[-1]
+    rounded = (abs(seconds) + (step - 1) // 2) // step * step
+    span = format_duration(timedelta(seconds=rounded))
     return f"in {span}" if seconds > 0 else f"{span} ago"
 
 
@@ -77,7 +79,9 @@ def count(number: int, noun: str, plural: str | None = None) -> str:
     >>> count(1, "task"), count(2000, "task"), count(2, "batch", "batches")
     ('1 task', '2,000 tasks', '2 batches')
     """
-    return f"{number:,} {noun if number == 1 else plural or f'{noun}s'}"
+    if number != 1:
+        noun = plural or f"{noun}s"
+    return f"{number:,} {noun}"
 
 
 def some(names: Sequence[str], width: int = 160) -> str:
@@ -87,8 +91,11 @@ def some(names: Sequence[str], width: int = 160) -> str:
     ('resize, send, sync', 'resize and 2 more')
     """
     fitting = sum(end - 2 <= width for end in accumulate(len(name) + 2 for name in names))
-    shown, rest = names[: fitting or 1], names[fitting or 1 :]
-    return ", ".join(shown) + (f" and {len(rest):,} more" if rest else "")
+    shown = names[: max(fitting, 1)]
+    text = ", ".join(shown)
+    if more := len(names) - len(shown):
+        text += f" and {more:,} more"
+    return text
 
 
 def task_types(names: Sequence[str]) -> str:

@@ -29,9 +29,9 @@ def waited(task: Task, now: datetime) -> timedelta | None:
 
     The wait lasts until the task started, or else until it ended, or else until `now`.
     """
-    span = (_last_attempt_started_at(task) or task.ended_at or now) - max(
-        task.available_at, task.created_at
-    )
+    start = max(task.available_at, task.created_at)
+    end = _last_attempt_started_at(task) or task.ended_at or now
+    span = end - start
     if span >= timedelta(0):
         return span
     # By a clock that is ahead, it came due before this one's now, or before its end.
@@ -77,9 +77,10 @@ def why_late(
     if is_paused(task.task_type, task.name, paused, workers, deadline):
         return "paused"
     serving = [
-        each
-        for each in workers
-        if task.task_type in each.task_types and each.started_at < deadline <= each.lease_expires_at
+        worker
+        for worker in workers
+        if task.task_type in worker.task_types
+        and worker.started_at < deadline <= worker.lease_expires_at
     ]
     if not serving and pauses_that_apply(paused, task.task_type, task.name, declared or {}):
         return "paused"
@@ -99,6 +100,8 @@ def is_paused(
 
     Their queue name comes from the workers that are alive at the time `at`.
     """
-    has_queues = any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused)
-    alive = (each for each in workers if has_queues and at <= each.lease_expires_at)
-    return bool(pauses_that_apply(paused, task_type, name, reported_queue_by_type(alive)))
+    queue_by_type = {}
+    if any(key.startswith(QUEUE_PAUSE_PREFIX) for key in paused):
+        alive = (worker for worker in workers if at <= worker.lease_expires_at)
+        queue_by_type = reported_queue_by_type(alive)
+    return bool(pauses_that_apply(paused, task_type, name, queue_by_type))
