@@ -115,10 +115,13 @@ def _race(
     put = partial(_put_once, store, key, etag)
     writers = [call_in_thread(put, secrets.token_bytes(8), name="race") for _ in range(RACERS)]
     done, waiting = wait(writers, seconds)
-    won = [answer for each in done if isinstance(answer := each.result(), str)]
+    answers = [writer.result() for writer in done]
+    won = [answer for answer in answers if isinstance(answer, str)]
     problem = f"let {len(won)} of {RACERS} competing writes win, so tasks would run twice"
     _require(len(won) <= 1, UPDATE_FEATURE if etag else CREATE_FEATURE, problem)
-    return None if waiting else next(iter(won), etag)
+    if waiting:
+        return None
+    return won[0] if won else etag
 
 
 def _put_once(store: Store, key: str, etag: str | None, body: bytes) -> str | Conflict:

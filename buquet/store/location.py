@@ -113,7 +113,10 @@ def open_store(
         s3_options |= {"give_up_after": seconds, "clock": clock, "on_request": on_request}
         return S3Store(location.name, location.prefix, **s3_options)
     if location.prefix or s3_options:
-        what = ", ".join(["prefix"] * bool(location.prefix) + sorted(s3_options))
+        names = sorted(s3_options)
+        if location.prefix:
+            names.insert(0, "prefix")
+        what = ", ".join(names)
         raise ConfigurationError(
             f"A {location.scheme} store takes no {what}: that is for S3. Remove it."
         )
@@ -138,7 +141,8 @@ def url_of(store: Store) -> str:
 
 def require_separate(source: Store, target: Store) -> None:
     """Raise `ConfigurationError` if the target of a copy is its source, or lies inside it."""
-    ours, theirs = (getattr(each, "path", None) for each in (source, target))
+    ours = getattr(source, "path", None)
+    theirs = getattr(target, "path", None)
     is_inside = source is target
     if ours and theirs:
         with suppress(OSError):  # one of them does not exist
@@ -191,17 +195,24 @@ def _location_from_arguments(
         if not isinstance(path, str | PathLike):
             raise ConfigurationError(f"path must be a string or a Path, not {path!r}.")
         return Location("sqlite", os.fspath(path), prefix)
-    if url is None and not (url := os.environ.get("BUQUET_URL")):
-        raise ConfigurationError(
-            "No store specified. Set the environment variable BUQUET_URL, or pass a URL, for "
-            f"example {EXAMPLE_URLS}."
-        )
+    if url is None:
+        url = _url_from_environment()
     location = parse_url(url)
     if location.prefix and prefix:
         raise ConfigurationError(
             f"{url!r} has a prefix, but prefix={prefix!r} differs from it. Pass one of them."
         )
     return evolve(location, prefix=location.prefix or prefix)
+
+
+def _url_from_environment() -> str:
+    url = os.environ.get("BUQUET_URL")
+    if not url:
+        raise ConfigurationError(
+            "No store specified. Set the environment variable BUQUET_URL, or pass a URL, for "
+            f"example {EXAMPLE_URLS}."
+        )
+    return url
 
 
 def _check_prefix(prefix: str) -> None:

@@ -36,7 +36,9 @@ class MemoryStore(Store):
         """Write an object, on a condition if one is given; return its new etag."""
         with self._lock:
             old = self.get(key)
-            if (if_absent and old) or (if_match and (old is None or old.etag != if_match)):
+            if if_absent and old:
+                return Conflict()
+            if if_match and (old is None or old.etag != if_match):
                 return Conflict()
             if old is None:
                 insort(self._keys, key)
@@ -60,9 +62,10 @@ class MemoryStore(Store):
         """Delete an object if it has this etag; return whether that was so."""
         with self._lock:
             stored = self.get(key)
-            is_same = stored is not None and stored.etag == etag
-            self.delete([key] if is_same else [])
-            return is_same
+            if stored is None or stored.etag != etag:
+                return False
+            self.delete([key])
+            return True
 
     def list(self, prefix: str, *, after: str = "", limit: int = PAGE) -> list[Listed]:
         """Return the keys that start with `prefix` and sort after `after`, in order."""

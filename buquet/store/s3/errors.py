@@ -232,7 +232,8 @@ def check_response(response: Any, operation: str) -> None:
     Neither http.client nor botocore checks this, so half a response would be taken for another one:
     an empty listing, or a missing bucket. The same goes for the error page of a proxy.
     """
-    status, headers = response.status_code, response.headers
+    status = response.status_code
+    headers = response.headers
     is_stream = operation == "GetObject" and status < 300  # which is checked while it is read
     body = None if is_stream else response.content
     if not _is_response_complete(operation, status, headers, body):
@@ -253,8 +254,9 @@ def _is_response_complete(operation: str, status: int, headers: Any, body: bytes
     has_length = length.isdigit() and (body is None or len(body) == int(length))
     is_chunked = headers.get("Transfer-Encoding", "").lower() == "chunked"
     has_end = has_length or is_chunked or status in (204, 304) or MOTO_HEADER in headers
+    needs_etag = status == 200 and operation in OPERATIONS_WITH_ETAG
     has_half_etag = headers.get("ETag", "").count('"') == 1
-    return has_end and not (status == 200 and operation in OPERATIONS_WITH_ETAG and has_half_etag)
+    return has_end and not (needs_etag and has_half_etag)
 
 
 def _is_from_s3(operation: str, status: int, headers: Any, body: bytes) -> bool:

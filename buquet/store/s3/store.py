@@ -152,7 +152,8 @@ class S3Store(Store, Forkable):
 
     def get(self, key: str, *, unless: str | None = None) -> Stored | None:
         """Read an object; None if there is none, or if its etag is `unless`."""
-        params, expected = {"Key": self.prefix + key}, [ErrorKind.NO_SUCH_KEY]
+        params = {"Key": self.prefix + key}
+        expected = [ErrorKind.NO_SUCH_KEY]
         if unless:
             params["IfNoneMatch"] = unless
             expected.append(ErrorKind.NOT_MODIFIED)
@@ -196,8 +197,8 @@ class S3Store(Store, Forkable):
         """Delete objects in bulk; missing ones are fine."""
         objects = [{"Key": self.prefix + key} for key in keys]
         if len(objects) <= MAX_KEYS_DELETED_ONE_BY_ONE:
-            for each in objects:
-                self._request("delete_object", each, expected=[ErrorKind.NO_SUCH_KEY])
+            for params in objects:
+                self._request("delete_object", params, expected=[ErrorKind.NO_SUCH_KEY])
             return
         for begin in range(0, len(objects), MAX_KEYS_PER_DELETE):
             bulk = {"Objects": objects[begin : begin + MAX_KEYS_PER_DELETE], "Quiet": True}
@@ -225,8 +226,8 @@ class S3Store(Store, Forkable):
             response = self._request("list_objects_v2", params | start)
             try:
                 page = [
-                    Listed(each["Key"][len(self.prefix) :], _to_utc(each["LastModified"]))
-                    for each in response.get("Contents", ())
+                    Listed(listed["Key"][len(self.prefix) :], _to_utc(listed["LastModified"]))
+                    for listed in response.get("Contents", ())
                 ]
             except KeyError as error:
                 raise StoreUnsuitable(
@@ -320,7 +321,8 @@ class S3Store(Store, Forkable):
         ask = partial(
             self._request, expected=(ErrorKind.PRECONDITION_FAILED, ErrorKind.NO_SUCH_KEY)
         )
-        bare, wants_bare = etag.strip('"'), self._wants_bare_etags.get(operation)
+        bare = etag.strip('"')
+        wants_bare = self._wants_bare_etags.get(operation)
         response = ask(operation, params | {"IfMatch": bare if wants_bare else etag})
         if response is ErrorKind.PRECONDITION_FAILED and wants_bare is None and bare != etag:
             # Only if the condition holds: another store might ignore a header without quotes.
@@ -398,8 +400,8 @@ class S3Store(Store, Forkable):
         """Raise the error of the first key that a bulk delete has not deleted."""
         from botocore.exceptions import ClientError
 
-        for each in undeleted:
-            error = ClientError({"Error": each}, "DeleteObjects")
+        for failure in undeleted:
+            error = ClientError({"Error": failure}, "DeleteObjects")
             kind = classify(error)
             if kind is not ErrorKind.NO_SUCH_KEY:
                 raise to_store_error(error, kind, self._describe(), "delete_objects") from error
@@ -485,7 +487,8 @@ class BucketSettings:
 
 def read_settings(store: S3Store) -> BucketSettings:
     """Look up the settings of a bucket."""
-    client, failures = store.client, [""]
+    client = store.client
+    failures = []
 
     def ask(operation: Callable[..., Any]) -> Any:
         try:
@@ -497,12 +500,15 @@ def read_settings(store: S3Store) -> BucketSettings:
 
     versions = ask(client.get_bucket_versioning)
     lifecycle = ask(client.get_bucket_lifecycle_configuration)
+    rules = None
+    if lifecycle is not None:
+        rules = tuple(
+            rule for rule in lifecycle.get("Rules", ()) if rule.get("Status") == "Enabled"
+        )
     return BucketSettings(
         region=client.meta.region_name,
         endpoint=client.meta.endpoint_url,
         versioning=None if versions is None else versions.get("Status", ""),
-        rules=None
-        if lifecycle is None
-        else tuple(rule for rule in lifecycle.get("Rules", ()) if rule.get("Status") == "Enabled"),
-        failure=failures[-1],
+        rules=rules,
+        failure=failures[-1] if failures else "",
     )

@@ -55,10 +55,8 @@ def compact(path: Path) -> None:
         layouts = connection.execute(_SELECT_SCHEMA).fetchall()
         if not layouts:
             raise StoreNotFound(f"{str(path)!r} holds no queue. Check the URL.")
-        size, disk = (
-            int(connection.execute(_SELECT_SIZE).fetchone()[0]),
-            disk_that_fills_first(path),
-        )
+        size = int(connection.execute(_SELECT_SIZE).fetchone()[0])
+        disk = disk_that_fills_first(path)
         if disk.free < disk.copies * size:
             raise disk.no_space_error(path, size)
         try:

@@ -51,7 +51,8 @@ def require_space(connection: sqlite3.Connection, path: Path, size: int) -> None
     if size < LARGE_WRITE_BYTES:
         return
     [(unused,)] = connection.execute(_SELECT_UNUSED_BYTES)
-    needed, free = size + max(size - unused, 0), free_space(path)
+    needed = size + max(size - unused, 0)
+    free = free_space(path)
     if free < needed:
         raise StoreUnavailable(
             f"{str(path)!r} can't grow: its disk has {_megabytes(free)} MB free, and a write needs "
@@ -87,8 +88,10 @@ def disk_that_fills_first(path: Path) -> Disk:
     Compaction writes a journal beside the file, and a copy in the temporary directory. Each is as
     large as the compacted file.
     """
-    folder, temporary = path.resolve().parent, temporary_directory()
-    free, temporary_free = free_space(folder), free_space(temporary)
+    folder = path.resolve().parent
+    temporary = temporary_directory()
+    free = free_space(folder)
+    temporary_free = free_space(temporary)
     name = f"the temporary directory {str(temporary)!r}"
     advice = f"Free some space or set {SQLITE_TMPDIR_VARIABLES[0]} to a directory on another disk"
     if are_on_same_disk(folder, temporary):
