@@ -82,7 +82,8 @@ class BlockedBatches:
         others = {each.id: _Snapshot.of(each, now) for each in awaited if each and each.unfinished}
         if others or not batch.waiting:
             self._awaited.update(others)
-            self._by_key[own.entry.key] = own, {k: each.unfinished for k, each in others.items()}
+            unfinished = {batch_id: other.unfinished for batch_id, other in others.items()}
+            self._by_key[own.entry.key] = own, unfinished
             self._listed_keys.add(own.entry.key)
 
     def count_pending(self, entry: Entry, now: datetime) -> int | None:
@@ -99,7 +100,8 @@ class BlockedBatches:
 
     def forget(self) -> None:
         """Forget all batches, so that they are read again."""
-        self._by_key, self._awaited = {}, {}
+        self._by_key = {}
+        self._awaited = {}
 
     def forget_changed(self, now: datetime) -> None:
         """Before a sweep, forget the batches that may have changed, or whose dependencies have."""
@@ -107,12 +109,16 @@ class BlockedBatches:
         self._listed_keys = set()
         if self._reviewed_at <= now < self._reviewed_at + DEPENDENCY_RECHECK_INTERVAL:
             return
-        since, self._reviewed_at = min(self._reviewed_at, now), now
-        before, awaited = self._by_key, self._awaited
+        since = min(self._reviewed_at, now)
+        self._reviewed_at = now
+        before = self._by_key
+        awaited = self._awaited
         self.forget()  # first, so that nothing outdated remains if a request fails
+        if len(before) <= MAX_BLOCKED_TO_REREAD_ALL:
+            return
         blocked = [
             (own, others)
-            for own, others in (before.values() if len(before) > MAX_BLOCKED_TO_REREAD_ALL else ())
+            for own, others in before.values()
             if own.entry.is_waiting or self._is_unserved(own.entry)
         ]
         if not blocked:
@@ -156,13 +162,8 @@ class BlockedBatches:
                 return None
             return _Snapshot.of(loaded.batch, now) if loaded else None
 
-        there = self._find_in_index(
-            sorted(
-                each.entry.key
-                for each in awaited
-                if self._would_entry_move_on_completion(each, now)
-            )
-        )
+        provable = [old for old in awaited if self._would_entry_move_on_completion(old, now)]
+        there = self._find_in_index(sorted(old.entry.key for old in provable))
         same = [each for each in awaited if each.entry.key in there]
         others = [each for each in awaited if each.entry.key not in there]
         fresh = act_on_each(read, others, threads=self._threads, name="sweep")
@@ -187,5 +188,6 @@ class BlockedBatches:
             page = [each.key for each in listed]
             end = bisect_right(wanted, page[-1]) if len(page) >= PAGE else len(wanted)
             found.update(set(page).intersection(wanted[place:end]))
-            place, pages = end, pages + 1
+            place = end
+            pages += 1
         return found

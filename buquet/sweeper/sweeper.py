@@ -112,9 +112,11 @@ class Sweeper:
     ) -> None:
         self._ledger: Ledger = queue.ledger
         self._schedules = queue.schedules
-        self._hooks, self._has_expiry_hooks = queue.hooks, queue.reporter.has_expiry_hooks
-        self._should_stop: Callable[[], bool] = bool
-        self._declared_queues, self._intake = queue.inspector.declared_queues, queue.intake
+        self._hooks = queue.hooks
+        self._has_expiry_hooks = queue.reporter.has_expiry_hooks
+        self._should_stop: Callable[[], bool] = lambda: False
+        self._declared_queues = queue.inspector.declared_queues
+        self._intake = queue.intake
         self._threads = threads
         self._next_visits: dict[str, tuple[datetime, int]] = {}
         """For each batch already read, by its entry's key: when it next needs a visit, and how many
@@ -147,7 +149,7 @@ class Sweeper:
         Raises:
             StoreError: if the index can't be read. A batch that can't be read is only counted.
         """
-        self._should_stop = stop.is_set if stop else bool
+        self._should_stop = stop.is_set if stop else lambda: False
         report = self._plan_and_sweep(seconds(ahead, what="ahead"), full=full)
         if self._pruner is not None:
             try:
@@ -171,7 +173,8 @@ class Sweeper:
 
     def _sweep(self, report: SweepReport, ahead: timedelta, *, full: bool) -> None:
         now = self._sweep_began_at = self._ledger.now()
-        self._has_lost_a_race, self._workers = False, None
+        self._has_lost_a_race = False
+        self._workers = None
         self._worker_listing = list(walk(self._ledger.store, keys.WORKERS))
         silent = self._ledger.workers.all(silent_at=now, listing=self._worker_listing)
         lapsed = [each for each in silent if each.is_lapsed_at(now)]
@@ -203,7 +206,8 @@ class Sweeper:
         """
         paused = self._ledger.control.last.paused
         declared = self._declared_queues() if paused else {}
-        free, limited = Counter[str](), set()
+        free = Counter[str]()
+        limited = set()
         for (task_type, name, has_limit), number in ready.items():
             if number and not pauses_that_apply(paused, task_type, name, declared):
                 handler = self._intake.handlers.get(task_type)  # a producer may have lacked it
@@ -215,36 +219,45 @@ class Sweeper:
 
     def _visit_due(self, report: SweepReport, ahead: timedelta, *, full: bool) -> Counter[_Group]:
         """Visit the due batches that need it, and return the numbers of ready tasks."""
-        now, self._written_keys, ready = self._sweep_began_at, set(), Counter[_Group]()
+        now = self._sweep_began_at
+        self._written_keys = set()
+        ready = Counter[_Group]()
 
         def count(entry: Entry, pending: int | None) -> None:
-            _, not_pending = self._next_visits.get(entry.key, (now, 0))
+            if pending is None:
+                _, not_pending = self._next_visits.get(entry.key, (now, 0))
+            else:
+                not_pending = entry.count - pending
             backlog = backlog_of(report.backlog, entry.task_type)
             before = backlog.ready
-            backlog.count(
-                entry, now, not_pending=not_pending if pending is None else entry.count - pending
-            )
+            backlog.count(entry, now, not_pending=not_pending)
             ready[entry.task_type, entry.name, bool(entry.limit)] += backlog.ready - before
 
-        def worth_a_visit() -> Iterator[ListedEntry]:
-            place = 0
-            for found in self._due_entries(now, report, everything=full):
-                if found.entry.key in self._written_keys:  # counted under its old key
-                    continue
-                place += not (found.entry.is_waiting or self._is_left_to_workers(found.entry))
-                pending = self._blocked.count_pending(found.entry, now)
-                if full or (pending is None and self._is_worth_a_visit(found, place, now)):
-                    yield found
-                else:
-                    count(found.entry, pending)
-
-        for left, done in self._visit_in_rounds(worth_a_visit()):
+        chosen = self._choose_visits(report, count, full=full)
+        for left, done in self._visit_in_rounds(chosen):
             report.add(done)
             if left:
                 count(*left)
             if self._ledger.now() >= self._plan_again_at:  # a sweep with much to expire takes long
                 self._plan(report, ahead)
         return ready
+
+    def _choose_visits(
+        self, report: SweepReport, count: Callable[[Entry, int | None], None], *, full: bool
+    ) -> Iterator[ListedEntry]:
+        """Yield the due entries that are worth a visit, and `count` the others."""
+        now = self._sweep_began_at
+        place = 0
+        for found in self._due_entries(now, report, everything=full):
+            if found.entry.key in self._written_keys:  # counted under its old key
+                continue
+            if not (found.entry.is_waiting or self._is_left_to_workers(found.entry)):
+                place += 1
+            pending = self._blocked.count_pending(found.entry, now)
+            if full or (pending is None and self._is_worth_a_visit(found, place, now)):
+                yield found
+            else:
+                count(found.entry, pending)
 
     def _visit_in_rounds(self, chosen: Iterator[ListedEntry]) -> Iterator[_Visit]:
         """Visit batches, and let hooks catch up whenever a few dozen tasks may have expired.
@@ -258,8 +271,9 @@ class Sweeper:
             for found in chain([first], chosen):
                 yield found
                 entry = found.entry
-                if entry.has_expired_at(self._ledger.now()):
-                    late += entry.count * self._has_expiry_hooks(entry.task_type)
+                is_late = entry.has_expired_at(self._ledger.now())
+                if is_late and self._has_expiry_hooks(entry.task_type):
+                    late += entry.count
                 if late >= MAX_TASKS_AWAITING_HOOKS:
                     return
 
@@ -275,7 +289,8 @@ class Sweeper:
         Once `stop` is set, it ends no more tasks, calls the remaining hooks, and returns.
         """
         self._should_stop = stop.is_set
-        interval, lock = seconds(interval, what="interval"), Lock(self._ledger, "sweep")
+        interval = seconds(interval, what="interval")
+        lock = Lock(self._ledger, "sweep")
         # Another takes over after two intervals if this process dies.
         ahead = self._regular_ahead = max(3 * interval, PLAN_AHEAD)
         if ahead > PLAN_AHEAD:  # the runs planned so far may run out before the first sweep
@@ -307,10 +322,12 @@ class Sweeper:
         if everything:
             yield from self._ledger.entries()
             return
-        last, first = self._watermark.start(now, self._ledger.control.last.rescans), None
+        first = None
+        last = self._watermark.start(now, self._ledger.control.last.rescans)
         try:
             for found in self._entries_until(now, after=last):
-                first, last = first or found.entry, found.entry.key
+                first = first or found.entry
+                last = found.entry.key
                 yield found
         except StoreError as error:
             # Listing old minutes can time out among delete markers. Recent ones must not wait.
@@ -383,14 +400,18 @@ class Sweeper:
             return self._ledger.read_entry(found.entry, found.modified, optimistic=optimistic)
 
         batch, done = self._read_and_settle(found.entry.batch_id, read)
+        if done["tidied"]:
+            return None, done
         if batch is None:
-            return None if done["tidied"] else (found.entry, None), done
+            return (found.entry, None), done
         entry = index.entry_of(batch)
         if entry.key != found.entry.key and entry.due <= self._ledger.now().timestamp():
             entry = evolve(found.entry, labels=entry.labels)  # it was due when the sweep began
+        if not batch.unfinished:
+            return None, done
         pending = sum(task.status is TaskStatus.PENDING for task in batch.active)
         left = evolve(entry, count=len(batch.unfinished)), pending
-        return left if batch.unfinished else None, done
+        return left, done
 
     def _settle_dead_workers_batch(self, batch_id: str) -> Counter[str]:
         return self._read_and_settle(batch_id, lambda: self._ledger.load(batch_id))[1]
@@ -424,7 +445,8 @@ class Sweeper:
             if settled is current.batch:
                 self._blocked.remember(settled, awaited.values(), facts.now)
                 break
-            if (key := index.ready_key(settled)) and key != index.ready_key(current.batch):
+            key = index.ready_key(settled)
+            if key and key != index.ready_key(current.batch):
                 self._written_keys.add(key)
             commits = [Commit.of(current.batch, settled, facts.now)]
             result = self._ledger.commit(current, settled, facts, cascade=commits)
@@ -453,10 +475,12 @@ class Sweeper:
         paused = self._ledger.control.last.paused
         if pauses_that_apply(paused, entry.task_type, entry.name, {}):  # without reading workers
             return True
-        workers, now = self._read_workers(), self._sweep_began_at
-        return timing.is_paused(entry.task_type, entry.name, paused, workers, now) or not any(
-            entry.task_type in each.task_types and not each.is_lapsed_at(now) for each in workers
-        )
+        workers = self._read_workers()
+        now = self._sweep_began_at
+        if timing.is_paused(entry.task_type, entry.name, paused, workers, now):
+            return True
+        serving = (worker for worker in workers if entry.task_type in worker.task_types)
+        return all(worker.is_lapsed_at(now) for worker in serving)
 
     def _read_workers(self) -> Collection[WorkerRecord]:
         """Return the records of all workers, which are read at most once per sweep."""
@@ -469,16 +493,16 @@ class Sweeper:
         # Due tasks may be claimed at any moment by a worker that then dies, so always read them.
         due = index.next_attention_time(batch, self._ledger.workers.leases(batch, now))
         if batch.waiting:
-            due = min(due or now + DEPENDENCY_RECHECK_INTERVAL, now + DEPENDENCY_RECHECK_INTERVAL)
+            recheck_at = now + DEPENDENCY_RECHECK_INTERVAL
+            due = min(due, recheck_at) if due else recheck_at
         key = index.ready_key(batch)
         if key is not None and due is not None:
             # Running tasks may be pending again by their deadline, without a move of the entry.
             deadlines = [task.expires_at for task in batch.unfinished if task.expires_at]
             pending = sum(task.status is TaskStatus.PENDING for task in batch.active)
-            self._next_visits[key] = (
-                min([due, *(each for each in deadlines if each > now)]),
-                max(batch.count - pending, 0),
-            )
+            visit_at = min([due, *(deadline for deadline in deadlines if deadline > now)])
+            not_pending = max(batch.count - pending, 0)
+            self._next_visits[key] = visit_at, not_pending
 
     # --- full sweeps
 
