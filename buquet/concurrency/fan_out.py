@@ -55,7 +55,8 @@ def act_on_each(
 
     try:
         for item in items:
-            own, result = key(item), Future[R]()
+            own = key(item)
+            result = Future[R]()
             with shielded():
                 wait(future for other, future in in_flight if other == own)
                 in_flight.append((own, result))

@@ -63,8 +63,8 @@ class ForkHooks:
         """Call `before_fork` on all watched objects, and keep other threads from forking."""
         self._gate.acquire()
         holds, self._holds = tuple(self._holds), set()
-        for each in holds:
-            each.acquire(timeout=MAX_HOLD_SECONDS / len(holds))
+        for hold in holds:
+            hold.acquire(timeout=MAX_HOLD_SECONDS / len(holds))
         self._forking.extend(self._forkables)
         self._call_each("before_fork")
 
@@ -84,7 +84,8 @@ class ForkHooks:
             self._call_each("after_fork_in_child")
         finally:
             self._forking.clear()
-            self._gate, self._pid = threading.RLock(), os.getpid()
+            self._gate = threading.RLock()
+            self._pid = os.getpid()
 
     def detect_unhooked_fork(self) -> None:
         """Reset connections if C code has forked this process, as uWSGI does.
@@ -95,9 +96,11 @@ class ForkHooks:
         if os.getpid() == self._pid:
             return
         with self._gate:
-            for each in tuple(self._forkables) if os.getpid() != self._pid else ():
-                if each.has_connections:
-                    each.after_fork_in_child()
+            if os.getpid() == self._pid:  # another thread has just reset them
+                return
+            for forkable in tuple(self._forkables):
+                if forkable.has_connections:
+                    forkable.after_fork_in_child()
             self._pid = os.getpid()
 
     def _call_each(self, method: str) -> None:

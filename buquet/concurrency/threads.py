@@ -51,7 +51,8 @@ def taking_turns(owner: object) -> Iterator[None]:
     A lock would not do. One that was made before gevent patched `threading`, as under gunicorn's
     `--preload`, blocks all greenlets, also the one that holds it.
     """
-    key, own = (os.getpid(), owner), threading.Event()
+    key = os.getpid(), owner
+    own = threading.Event()
     try:
         while (other := _turns.setdefault(key, own)) is not own:
             other.wait()

@@ -30,7 +30,8 @@ def flush_output(*, patience: float = 0) -> None:
         stream: Any = current if patience or isinstance(current, IOBase) else original
         with suppress(Exception):  # closed, or its disk is full
             # A reader that stalls would hold up every task. A file has none.
-            if getattr(stream, "seekable", bool)() or has_room(stream, patience):
+            is_file = getattr(stream, "seekable", lambda: False)()
+            if is_file or has_room(stream, patience):
                 with holding_off_forks():  # a child would inherit the stream's lock, and hang
                     stream.flush()
 
