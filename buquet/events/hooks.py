@@ -114,7 +114,8 @@ class HookRunner(Forkable, AbstractContextManager[object]):
     """
 
     def __init__(self, clock: Clock, *, by_loop: bool = False) -> None:
-        self._clock, self._by_loop = clock, by_loop
+        self._clock = clock
+        self._by_loop = by_loop
         self._pending_by_loop: dict[SubmitScope, deque[Call]] = {}
         self.expired: list[Hook] = []
         self.contexts: list[Callable[[], AbstractContextManager[object]]] = []
@@ -138,19 +139,25 @@ class HookRunner(Forkable, AbstractContextManager[object]):
     def call_later(self, calls: Sequence[Call]) -> None:
         """Queue hook calls and other functions, such as those that log a line, in order."""
         loop = submit_scope.get() if self._by_loop else None
-        (self._pending_by_loop.setdefault(loop, deque()) if loop else self._pending).extend(calls)
+        pending = self._pending_by_loop.setdefault(loop, deque()) if loop else self._pending
+        pending.extend(calls)
         for worker in tuple(self.workers.values()):
             worker.wake_pool()
 
     def call_outside_pool(self, calls: Sequence[Call], author: str) -> None:
         """Queue calls for a worker's hook threads, if any has some: preferably for `author`'s."""
         call_queue = None if submit_scope.get() else self._call_queue(author)
-        (call_queue.add if call_queue else self.call_later)(calls)
+        if call_queue:
+            call_queue.add(calls)
+        else:
+            self.call_later(calls)
 
     def _call_queue(self, author: str = "") -> HookCallQueue | None:
         workers = self.workers.copy()
-        found = (each.outside_pool for each in (workers.get(author), *workers.values()) if each)
-        return next(filter(None, found), None)
+        for worker in (workers.get(author), *workers.values()):
+            if worker and worker.outside_pool:
+                return worker.outside_pool
+        return None
 
     def catch_up(self) -> None:
         """Run the pending calls, or let a worker's hook threads shorten their backlog."""
@@ -178,8 +185,9 @@ class HookRunner(Forkable, AbstractContextManager[object]):
             if not loop.is_open or loop is submit_scope.get():
                 for call in take_each(calls):
                     call()
-        for call in take_each(self._pending) if self._pending else ():
-            call()
+        if self._pending:
+            for call in take_each(self._pending):
+                call()
 
     def call(self, hook: Hook, *arguments: Any) -> None:
         """Call a hook inside the context managers from `self.contexts`.

@@ -64,7 +64,8 @@ class Reporter:
         return bool(self._hooks.expired) or any(each and each.hooks.expired for each in handlers)
 
     def _report(self, task: Task, revision: Revision, error: AttemptError | None) -> None:
-        event, calls_of = revision.event, self._hooks.calls_of
+        event = revision.event
+        calls_of = self._hooks.calls_of
         author = self.running.get(revision.by, _NO_HOOKS)
         first = self._log_error(task, revision, error) if error else []
         if error and error.is_failure:
@@ -88,10 +89,13 @@ class Reporter:
     def _report_end(
         self, task: Task, revision: Revision, author: TaskHooks, error: AttemptError | None
     ) -> list[Call]:
-        event, calls_of = revision.event, self._hooks.calls_of
-        own, calls = self._registry_hooks(task, author), self._log_end(task, revision)
+        event = revision.event
+        calls_of = self._hooks.calls_of
+        own = self._registry_hooks(task, author)
+        calls = self._log_end(task, revision)
+        has_run = task.attempt + task.reschedule_count > 0
         for prefix, hook in tuple(self.finished.items()):
-            if task.task_type.startswith(prefix) and task.attempt + task.reschedule_count:
+            if has_run and task.task_type.startswith(prefix):
                 exception = error.exception if error and error.is_failure else None
                 calls += calls_of([hook], task, exception)
         if event == "completed":
@@ -124,15 +128,17 @@ class Reporter:
 
     def _log_error(self, task: Task, revision: Revision, error: AttemptError) -> list[Call]:
         attempt = f"attempt {error.task.attempt} of {task.max_retries + 1}"
+        level = logging.WARNING
+        text = task.last_error
         if revision.event == "failed":
-            level, fate, text = logging.ERROR, f"failed permanently on {attempt}", task.last_error
+            level = logging.ERROR
+            fate = f"failed permanently on {attempt}"
         elif error.is_failure:
             fate = f"failed on {attempt}, and {_describe_next_step(task, revision)}"
-            level, text = logging.WARNING, task.last_error
         elif revision.event == "deferred":
             is_outdated = isinstance(error.exception, HandlerOutdated)
             fate = "needs a worker with newer code" if is_outdated else "has to wait"
-            level, text = logging.WARNING, revision.details["error"]
+            text = revision.details["error"]
         else:
             return []
         trace = None if revision.event == "deferred" else error.exc_info
@@ -143,7 +149,8 @@ class Reporter:
         ]
 
     def _log_end(self, task: Task, revision: Revision) -> list[Call]:
-        event, log = revision.event, self._log
+        event = revision.event
+        log = self._log
         if event == "expired":
             return log(_queue_log, logging.INFO, task, "expired: %s", expiry_error(task).reason)
         if revision.by == task.worker_id and task.started_at:
