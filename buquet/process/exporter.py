@@ -90,9 +90,10 @@ def serving_summed_metrics(
 
 def keep_metrics_in_shared_files() -> None:
     """Write this process's metrics to the files that its supervisor sums, if it serves metrics."""
-    number, pid = os.environ.pop(PROCESS_NUMBER_VARIABLE, None), os.getpid()
+    number = os.environ.pop(PROCESS_NUMBER_VARIABLE, None)
     if number is None:
         return
+    pid = os.getpid()
     multiprocess.mark_process_dead(number)  # the previous process's gauges are stale
 
     def name() -> str:

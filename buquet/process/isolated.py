@@ -168,7 +168,8 @@ class _AttemptServer:
         return AttemptResultMessage(output)
 
     def _interrupt(self, *_: object) -> None:
-        if self._is_interruptible and (claim := self._claim):
+        claim = self._claim
+        if self._is_interruptible and claim:
             self._is_interruptible = False
             raise _CancelInterrupt(claim.task.id) if claim.cancel_requested else TaskTimeout
 
@@ -189,7 +190,8 @@ class _AttemptServer:
                         self._claim.cancel_requested = message.cancel_requested
                         self._claim.lease_lost = message.lease_lost
                     elif self._claim.progress not in (None, reported):
-                        self._channel.send(reported := self._claim.progress)
+                        reported = self._claim.progress
+                        self._channel.send(reported)
         self._claims.put(None)
 
 
@@ -249,9 +251,9 @@ def _find_or_build_worker(blueprint: Blueprint) -> Worker:
         make, *arguments = (_resolve(each, f"the {each.name} object") for each in blueprint.factory)
         return cast(Worker, make(*arguments))
     registries: list[Registry] = []
-    for each in blueprint.registries:
+    for reference in blueprint.registries:
         with suppress(NotImportable):  # it is missed only if it has an isolated handler
-            registries.append(each.find())
+            registries.append(reference.find())
     return Worker(_find_or_open_queue(blueprint), *registries)
 
 
@@ -271,8 +273,8 @@ def _add_handler(worker: Worker, task_type: str, handler: HandlerReference) -> N
     if task_type not in worker.task_types:
         function = _resolve(handler.function, f"the handler {handler.function.name}")
         options = {
-            name: _resolve(each, f"the {name} of {task_type!r}")
-            for name, each in handler.options.items()
+            name: _resolve(reference, f"the {name} of {task_type!r}")
+            for name, reference in handler.options.items()
         }
         declared = Handler(task_type, function, options, takes_arguments=handler.takes_arguments)
         worker_parts_of(worker).handlers.add(declared)

@@ -132,7 +132,8 @@ class StderrHandler(logging.Handler):
             notice = logging.LogRecord(__name__, logging.WARNING, __file__, 0, text, (lines,), None)
             if self._write(notice):
                 self._dropped = 0
-        self._dropped += not self._write(record)
+        if not self._write(record):
+            self._dropped += 1
 
     def _write(self, record: logging.LogRecord) -> bool:
         try:

@@ -61,9 +61,8 @@ class SourceWatcher:
     def _watched_files(self) -> set[Path]:
         """Return the extra files, and those of imported modules outside installed packages."""
         names = {getattr(module, "__file__", None) for module in list(sys.modules.values())}
-        return {
-            Path(name) for name in names if name and not is_library_file(name)
-        } | self._extra_files
+        imported = {Path(name) for name in names if name and not is_library_file(name)}
+        return imported | self._extra_files
 
 
 def files_in_traceback(error: BaseException) -> set[Path]:

@@ -55,7 +55,8 @@ def _write_to_stream(text: str) -> bool:
 def _write_all(descriptor: int, data: memoryview, timeout: float) -> bool:
     with suppress(OSError):
         while data and has_room(descriptor, timeout):
-            data = data[os.write(descriptor, data[:_CHUNK_BYTES]) :]
+            written = os.write(descriptor, data[:_CHUNK_BYTES])
+            data = data[written:]
     return not data
 
 

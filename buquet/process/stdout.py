@@ -49,7 +49,7 @@ def reserved_for_json(is_json: bool) -> Iterator[None]:
 def flush() -> None:
     """Flush stdout, unless a handler has closed it: that flushes, too."""
     with converting_write_errors():
-        if not getattr(sys.stdout, "closed", sys.stdout is None):
+        if sys.stdout is not None and not getattr(sys.stdout, "closed", False):
             sys.stdout.flush()
 
 

@@ -179,8 +179,10 @@ class Supervisor:
                 self._start(slot)
 
     def _start(self, slot: SupervisedProcess) -> None:
-        slot.start_at, slot.spawned_at = None, self.clock.monotonic()
-        slot.announced_exit_code, slot.polls_without_message = None, 0
+        slot.start_at = None
+        slot.spawned_at = self.clock.monotonic()
+        slot.announced_exit_code = None
+        slot.polls_without_message = 0
         try:
             slot.process, slot.lifeline = self._spawn(slot.number)
         except OSError as error:  # no memory, or no more processes: that may pass
@@ -213,9 +215,10 @@ class Supervisor:
         moments += [self._stop_at, *(slot.kill_at for slot in self._slots)]
         seconds_left = max(min(moments) - self.clock.monotonic(), 0.0)
         with suppress(Empty):
-            self._events.get(timeout=min(seconds_left, POLL_SECONDS))()
+            handle = self._events.get(timeout=min(seconds_left, POLL_SECONDS))
             while True:
-                self._events.get_nowait()()
+                handle()
+                handle = self._events.get_nowait()
 
     def _kill_if_exit_overdue(self, slot: SupervisedProcess) -> None:
         if slot.process is not None and slot.kill_at <= self.clock.monotonic():
@@ -266,8 +269,11 @@ class Supervisor:
 
     def _read_messages(self, slot: SupervisedProcess) -> None:
         slot.polls_without_message += 1
-        for word, *more in slot.lifeline.poll() if slot.lifeline else ():
-            slot.polls_without_message, self._has_had_message = 0, True
+        if slot.lifeline is None:
+            return
+        for word, *more in slot.lifeline.poll():
+            slot.polls_without_message = 0
+            self._has_had_message = True
             if word == lifeline.GRACE_PERIOD_MESSAGE:
                 slot.grace_seconds = float(more[0])
                 if self._is_stopping:  # it was told to stop before it could say this
@@ -283,8 +289,10 @@ class Supervisor:
         self._read_messages(slot)
         if slot.lifeline is not None:
             slot.lifeline.close()
+        slot.process = None
+        slot.lifeline = None
         # A deadline left in the past would make the loop spin, and count the others as frozen.
-        slot.process, slot.lifeline, slot.kill_at = None, None, math.inf
+        slot.kill_at = math.inf
         if self._is_stopping:
             self._record_exit_during_stop(slot, code)
         elif code == exits.FAILED and not (slot.announced_exit_code or self._has_had_message):
@@ -330,7 +338,7 @@ class Supervisor:
 
     def _restart_later(self, slot: SupervisedProcess, code: int) -> None:
         delay = slot.schedule_restart(self.clock.monotonic())
-        self.counters["died"] += code != DONE
+        self.counters["died"] += 0 if code == DONE else 1
         level = logging.INFO if code == DONE else logging.WARNING
         text = "Process %d %s; another will replace it in %g s."
         logger.log(level, text, slot.number, describe_exit(code), delay)

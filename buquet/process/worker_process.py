@@ -164,7 +164,8 @@ class WorkerProcess:
             stdout.say_json({"worker": worker.id, "left": report.left, **report.done, **due})
         else:
             counts = [f"{number:,} {event}" for event, number in sorted(report.done.items())]
-            counts += [f"{report.left:,} left for later"] if report.left else []
+            if report.left:
+                counts.append(f"{report.left:,} left for later")
             logger.info("Tasks: %s.", ", ".join(counts) or "none")
 
     # --- stopping
