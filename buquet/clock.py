@@ -166,7 +166,8 @@ class StoreClock:
                 both = max(low, self._bounds[0] - drift), min(high, self._bounds[1] + drift)
                 if both[0] <= both[1]:
                     low, high = both
-            self._bounds, self._bounds_at = (low, high), self._local.monotonic()
+            self._bounds_at = self._local.monotonic()
+            self._bounds = low, high
             self._wall_lead = self._wall_minus_monotonic()
             self._is_known = self._is_known or high - low <= MAX_CLOCK_SYNC_RTT_SECONDS
             if self._is_known:
@@ -208,8 +209,10 @@ class StoreClock:
         with self._lock:
             lead = self._wall_minus_monotonic()
             if self._bounds is not None and abs(lead - self._wall_lead) > JUMP_THRESHOLD_SECONDS:
-                self._wall_lead, self.jumped_at = lead, self._local.monotonic()
-                self._is_known, self._undated_count = False, 0
+                self.jumped_at = self._local.monotonic()
+                self._wall_lead = lead
+                self._is_known = False
+                self._undated_count = 0
 
     def _max_drift_seconds(self) -> float:
         """Return the most seconds that the two clocks may have drifted since the last response."""

@@ -416,9 +416,8 @@ class RetryableError(HandlerSignal):
         super().__init__(*args, **more)
         if delay is not None:
             seconds = in_seconds(delay)
-            if type(seconds) is bool or not (
-                isinstance(seconds, int | float) and seconds <= 366 * 86400
-            ):
+            is_number = isinstance(seconds, int | float) and not isinstance(seconds, bool)
+            if not (is_number and seconds <= 366 * 86400):
                 raise InvalidOptions(
                     "The delay of a RetryableError must be seconds or a timedelta, of at most a "
                     f"year, not {delay!r}."
