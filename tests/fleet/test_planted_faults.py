@@ -151,6 +151,12 @@ FAULTS = [
         test_urgent.test_old_tasks_keep_a_quarter_of_the_threads,
     ),
     noticed(
+        "long old tasks use up the quarter of short ones",
+        f"{RULES}.far_outlasts",
+        returns(False),
+        test_urgent.test_short_ones_start_although_long_ones_hold_the_quarter,
+    ),
+    noticed(
         "brief old tasks never catch up",
         f"{FAIRNESS}.Fairness.room_for_old",
         with_altered("_owes_time", False),

@@ -206,6 +206,18 @@ def test_under_a_limit_they_keep_every_fourth_start_beside_long_tasks(fleet, nam
     assert [len([*same]) for _, same in groupby(started, old.__contains__)] == [3, 1] * 4
 
 
+def test_short_ones_start_although_long_ones_hold_the_quarter(fleet):
+    fleet.submit_batch([3600] * 3)
+    fleet.start(threads=4, types=[*TYPES, "mail"])
+    fleet.run(1)
+    fleet.traffic(3, 5, takes=1, task_type="code", ttl_seconds=8)
+
+    mails = [fleet.submit(0.05, "mail") for _ in range(3)]
+    fleet.traffic(3, 25, takes=1, task_type="code", ttl_seconds=8)
+
+    assert fleet.waits.keys() >= set(mails)
+
+
 # --- a busy worker listens
 
 

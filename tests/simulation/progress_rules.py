@@ -363,6 +363,7 @@ class ProgressRules(Rules):
             task
             for task in self._in_order.values()
             if (task.worker_id, task.priority) == (worker.name, claimed.priority)
+            and task.task_type == claimed.task_type
             and task.expires_at is None
             and _seconds(task.started_at) + task.input["script"][0][1] > self._now + self._slack()
         ]

@@ -61,19 +61,23 @@ class Fairness:
 
     def room_for_old(self, kind: str, priority: int) -> int:
         """Return how many more old tasks of a kind fit into their quarter of the threads."""
-        threads = math.ceil(self._threads / (URGENT_PER_OLD + 1))
-        if self._owes_time and self._rules.is_brief(kind):
-            threads *= 2  # they make up for the threads that prefetched urgent tasks have taken
+        threads = self._threads
+        running = 0
         unstarted = len(self._old_reads) + self._old_reserved
         for claim in self._rules.claims:
             if not claim.is_old or claim.task.priority > priority:
                 continue
             if claim.started_at is None:
                 unstarted += 1
+            elif self._rules.far_outlasts(claim, kind):
+                threads -= 1  # or two long imports would starve all mails
             else:
-                threads -= 1
+                running += 1
+        share = math.ceil(threads / (URGENT_PER_OLD + 1))
+        if self._owes_time and self._rules.is_brief(kind):
+            share *= 2  # they make up for the threads that prefetched urgent tasks have taken
         tasks_per_thread = 1 + self._rules.prefetch_count(kind) // self._threads
-        return threads * tasks_per_thread - unstarted
+        return (share - running) * tasks_per_thread - unstarted
 
     # --- events
 

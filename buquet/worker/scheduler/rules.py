@@ -108,6 +108,16 @@ class Rules:
         """Return whether tasks of a kind are known to free their thread within moments."""
         return self._usage.durations.get(kind, math.inf) <= MAX_RESULT_WRITE_DELAY_SECONDS
 
+    def far_outlasts(self, claim: Claim, kind: str) -> bool:
+        """Return whether a task of another kind has run ten times as long as this kind takes."""
+        if claim.kind == kind or claim.started_at is None:
+            return False
+        return self._monotonic - claim.started_at > 10 * self._expected_seconds(kind)
+
+    def _expected_seconds(self, kind: str) -> float:
+        mean = self._usage.durations.get(kind, 1.0)  # a second for a kind that has not run yet
+        return max(mean, self._running_seconds.get(kind, 0) / self._threads)
+
     def prefetch_count(self, kind: str, left: int = 1) -> int:
         """Return how many of the tasks `left` in a batch may be claimed before a thread is free."""
         seconds = max(self._usage.durations.get(kind, math.inf), 1e-6)
@@ -132,10 +142,8 @@ class Rules:
     def occupied_seconds(self, candidate: Candidate) -> OccupiedSeconds:
         """Estimate for how long a task of a batch keeps the fleet, and its limit, busy."""
         kind, workers = candidate.kind, self._roster.fleet_position(candidate.entry.task_type).size
-        # A second for a type that has not run yet, and something for the requests of a batch.
-        seconds = self._usage.durations.get(kind, 1.0)
-        seconds = max(seconds, self._running_seconds.get(kind, 0) / self._threads)
-        seconds += (0.1 if self._is_remote else 0.01) / max(candidate.entry.count, 1)
+        request_seconds = 0.1 if self._is_remote else 0.01  # for the whole batch
+        seconds = self._expected_seconds(kind) + request_seconds / max(candidate.entry.count, 1)
         local, handler = self.local_limit(kind), self.handlers.get(kind)
         spacing = local.spacing(seconds) / workers if local else 0.0
         if candidate.limit and handler and (shared := handler.limit):
