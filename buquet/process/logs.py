@@ -166,6 +166,9 @@ def log_to_stderr(
         return
     console = _make_handler(log_format, with_pid=with_pid)
     _remove_console_handlers(root)
+    for handler in root.handlers:
+        if handler.level == logging.NOTSET:  # or it would mail each record of the new level
+            handler.setLevel(root.level)
     root.addHandler(console)
     root.setLevel(logging.INFO)
     if log_format is not None:
