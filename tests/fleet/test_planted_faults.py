@@ -383,7 +383,7 @@ FAULTS = [
     ),
     noticed(
         "a batch that is being read is passed under its limit",
-        f"{SCHEDULER}.Scheduler.reserve",
+        f"{SCHEDULER}.Scheduler._wait_for_rivals_being_read",
         with_altered("_make_lower_priorities_wait", skip),
         test_scheduler.test_a_lower_priority_leaves_the_slot_to_a_batch_that_is_being_read,
     ),

@@ -83,17 +83,20 @@ class Deadlines:
         taken = nsmallest(
             MAX_LATE_BATCHES, (each for each in late if turns[each] <= now), key=turns.__getitem__
         )
-        for each in taken:
-            each.deadline = turns[each] = now + self._poll_max
+        again_at = now + self._poll_max
+        for tracked in taken:
+            tracked.deadline = turns[tracked] = again_at
         times = (turns.get(each, each.deadline) for each in self._tracked.values())
-        # The roster may give this worker an earlier turn by then.
-        self.next_expiry_at = min(*times, math.inf, now + self._poll_max if late else math.inf)
+        self.next_expiry_at = min(times, default=math.inf)
+        if late:  # the roster may give this worker an earlier turn by then
+            self.next_expiry_at = min(self.next_expiry_at, again_at)
         return [each.listed for each in taken]
 
     def set_next_deadline(self, key: str, deadline: float) -> None:
         """Set an entry's next deadline, as read from its batch; infinite if there is none."""
         if tracked := self._tracked.get(key):
-            tracked.deadline, self.next_expiry_at = deadline, min(self.next_expiry_at, deadline)
+            tracked.deadline = deadline
+            self.next_expiry_at = min(self.next_expiry_at, deadline)
 
     def _read_at(self, tracked: _TrackedEntry) -> float:
         place = self._roster.expiry_rank(tracked.listed.entry)

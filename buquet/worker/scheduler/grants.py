@@ -127,7 +127,9 @@ class Grants:
     def __init__(self, settings: Settings, roster: Roster, *, is_remote: bool) -> None:
         self.lease_lapse_count = 0
         """How many times the worker's lease has lapsed before it was renewed."""
-        self._worker_id, self._threads, self._lease = settings.id, settings.threads, settings.lease
+        self._worker_id = settings.id
+        self._threads = settings.threads
+        self._lease = settings.lease
         self._poll_max = settings.poll_max.total_seconds()
         self._roster = roster
         self._is_remote = is_remote
@@ -150,15 +152,17 @@ class Grants:
 
         It also may if the worker has no room yet, but can ask the store for some.
         """
-        closed, grant = self._closed.get(key), self._grants.get(key)
+        closed = self._closed.get(key)
         if closed and now < closed.until:
             return closed
+        grant = self._grants.get(key)
         if grant is None:
             return MayStartVerdict()
         come = bisect_right(grant.starts, now)
         starts = come - grant.count_stale_starts(now) if grant.spacing else math.inf
         room = max(min(grant.spare_slots(now, ending), starts), 0)
-        if room + grant.may_ask(now) > reading:
+        hoped_for = 1 if grant.may_ask(now) else 0
+        if room + hoped_for > reading:
             return MayStartVerdict(room=max(room - reading, 0))
         start_at = grant.starts[come] if come < len(grant.starts) else grant.ask_for_starts_at
         slot_at = grant.ask_for_slots_at if grant.ask_for_slots_at > now else math.inf
@@ -180,7 +184,8 @@ class Grants:
         """Use the slots and starts of `key` for `count` claims. Return the start times."""
         grant = self._grants[key]
         valid = grant.starts[grant.count_stale_starts(now) :]
-        grant.used, grant.starts = grant.used + count, valid[count:]
+        grant.used += count
+        grant.starts = valid[count:]
         return valid[:count]
 
     def end(self, key: str, count: int, now: float, refund: Sequence[float] = ()) -> None:
@@ -188,7 +193,8 @@ class Grants:
         grant = self._grants[key]
         if grant.used >= grant.slots:
             grant.idle_since = now
-        grant.used, grant.starts = grant.used - count, sorted([*refund, *grant.starts])
+        grant.used -= count
+        grant.starts = sorted([*refund, *grant.starts])
         if refund:
             self._closed.pop(key, None)
 
@@ -212,7 +218,8 @@ class Grants:
         """Stop using all slots, since others may have taken them while the lease had expired."""
         self.lease_lapse_count += 1
         for grant in self._grants.values():
-            grant.slots, grant.is_stored_count_certain = 0, False
+            grant.slots = 0
+            grant.is_stored_count_certain = False
 
     # --- requests: `begin`, then `decide` after each read, `note_write` after a write, and `finish`
 
@@ -222,12 +229,13 @@ class Grants:
         if request.limit is None:
             if grant.starts and grant.spacing > RATE_RESERVATION_SECONDS:
                 grant.unused_start = grant.starts[-1]
-            grant.is_busy = (
-                grant.has_unused_slots_or_starts
-            )  # claims may have used it while the request waited
-            grant.slots, grant.starts = min(grant.slots, grant.used), []
+            # Claims may have used them while the request waited.
+            grant.is_busy = grant.has_unused_slots_or_starts
+            grant.slots = min(grant.slots, grant.used)
+            grant.starts = []
             return grant.is_busy
-        grant.concurrency, grant.spacing = request.limit.concurrency, request.limit.spacing
+        grant.concurrency = request.limit.concurrency
+        grant.spacing = request.limit.spacing
         if not grant.may_ask(now):
             return False
         grant.is_busy = True
@@ -251,30 +259,32 @@ class Grants:
 
         Return the write that stores the change; None if nothing changes, or the worker must wait.
         """
-        grant, limit = self._grants[request.key], request.limit
+        grant = self._grants[request.key]
+        limit = request.limit
         if limit is None:
             return self._give_back(grant, record, now)
         free = record.slots_allowed_for(self._worker_id, grant.concurrency or 0)
         grant.slots = min(grant.slots, free)
         if grant.concurrency and free <= grant.used:
             return self._wait_for_slot(request, record, chance, now)
-        grant.slots_refused_since, next_start = math.inf, record.last_start + grant.spacing
+        grant.slots_refused_since = math.inf
+        next_start = record.last_start + grant.spacing
         if grant.lacks_starts(now) and next_start > now + RATE_RESERVATION_SECONDS:
-            # Spread out, so that few workers race. A lapsed start is about to be given back.
-            grant.ask_for_starts_at = min(
-                next_start - RATE_RESERVATION_SECONDS * (1 - chance * 0.75),
-                now + RATE_RESERVATION_SECONDS if grant.starts else math.inf,
-            )
+            ask_at = next_start - RATE_RESERVATION_SECONDS * (1 - chance * 0.75)  # so that few race
+            if grant.starts:  # a lapsed start is about to be given back
+                ask_at = min(ask_at, now + RATE_RESERVATION_SECONDS)
             if now < record.last_start + REREAD_PAUSE_SECONDS:  # that start may yet be given back
-                grant.ask_for_starts_at = min(grant.ask_for_starts_at, now + REREAD_PAUSE_SECONDS)
-            self._close(request.key, WaitReason.SHARED_RATE, grant.ask_for_starts_at, now)
+                ask_at = min(ask_at, now + REREAD_PAUSE_SECONDS)
+            grant.ask_for_starts_at = ask_at
+            self._close(request.key, WaitReason.SHARED_RATE, ask_at, now)
             return None
         if not request.tasks:
             return None
         slots = min(max(grant.used + demand.free, grant.slots), free)
         starts = self._starts_to_reserve(grant, next_start, demand, slots, now)
         if not starts and slots == grant.stored and grant.is_stored_count_certain:
-            grant.slots, grant.confirmed_at, grant.idle_since = slots, now, now
+            grant.slots = slots
+            grant.confirmed_at = grant.idle_since = now
             return None
         record = evolve(
             record,
@@ -294,7 +304,8 @@ class Grants:
         After a long wait, return a write that queues this worker for a slot, if the slot's holder
         does not serve the task's type. Otherwise return None.
         """
-        grant, reads = self._grants[request.key], self._next_reads
+        grant = self._grants[request.key]
+        reads = self._next_reads
         del reads[: bisect_right(reads, now)]
         grant.slots_refused_since = min(grant.slots_refused_since, now)
         if len(reads) >= MAX_LIMIT_READS_PER_POLL and grant.stored is None:
@@ -327,19 +338,18 @@ class Grants:
             return []
         # On a slow store, a start must not lapse before the write returns.
         soonest = now + max(self._write_seconds - RESERVED_START_VALID_SECONDS / 4, 0)
-        free, threads = demand.free, self._threads
+        free = demand.free
+        threads = self._threads
         if grant.concurrency is not None:
-            free, threads = min(free, slots - grant.used), min(threads, slots)
+            free = min(free, slots - grant.used)
+            threads = min(threads, slots)
         # Each round of its threads falls this much further behind the reserved times.
         behind = demand.seconds + 4 * self._write_seconds - threads * grant.spacing
-        usable = (
-            math.inf
-            if behind <= 0
-            else free + threads * (RESERVED_START_VALID_SECONDS / 2 // behind)
-        )
-        count = max(
-            int(min(demand.tasks, usable, RATE_RESERVATION_SECONDS / grant.spacing, 1000)), 1
-        )
+        usable = min(demand.tasks, RATE_RESERVATION_SECONDS / grant.spacing, 1000)
+        if behind > 0:
+            rounds = RESERVED_START_VALID_SECONDS / 2 // behind
+            usable = min(usable, free + threads * rounds)
+        count = max(int(usable), 1)
         return [max(next_start, soonest) + number * grant.spacing for number in range(count)]
 
     def _give_back(self, grant: _Grant, record: LimitRecord, now: float) -> LimitWrite | None:
@@ -362,27 +372,34 @@ class Grants:
         starts: Sequence[float] = (),
     ) -> LimitWrite:
         # So each heartbeat either names the key, or ends before `until`.
-        grant.stored = grant.stored if slots is None else max(slots, grant.stored or 0)
-        grant.is_stored_count_certain, until = False, datetime.fromtimestamp(now, UTC) + self._lease
+        if slots is not None:
+            grant.stored = max(slots, grant.stored or 0)
+        grant.is_stored_count_certain = False
+        until = datetime.fromtimestamp(now, UTC) + self._lease
         record = record.with_holder(self._worker_id, slots, until)
         return LimitWrite(record, slots, starts, now, self.lease_lapse_count)
 
     def note_write(self, request: LimitRequest, write: LimitWrite, now: float) -> None:
         """Record the slots and starts that a write has gained."""
         grant = self._grants[request.key]
-        grant.stored, grant.write = write.slots, write.record.write
+        grant.stored = write.slots
+        grant.write = write.record.write
         grant.is_stored_count_certain = write.lease_lapse_count == self.lease_lapse_count
-        grant.starts = [*write.starts] or grant.starts
+        if write.starts:
+            grant.starts = list(write.starts)
         if grant.is_stored_count_certain and request.tasks:
-            grant.slots, grant.confirmed_at, grant.idle_since = write.slots or 0, now, now
+            grant.slots = write.slots or 0
+            grant.confirmed_at = grant.idle_since = now
         self._write_seconds += (min(now - write.begun, 10) - self._write_seconds) / 2
 
     def finish(self, request: LimitRequest, pause: float, now: float) -> None:
         """End a request. After a failure, `pause` delays the next request for its key."""
         grant = self._grants[request.key]
-        grant.is_busy, grant.seen_at = False, now
+        grant.is_busy = False
+        grant.seen_at = now
         if request.limit is None:
-            grant.idle_since, grant.unused_start = now, 0.0
+            grant.idle_since = now
+            grant.unused_start = 0.0
             if not (grant.used or grant.slots):
                 grant.stored = None  # no heartbeat names it, so it lapses even if the write failed
         elif pause:

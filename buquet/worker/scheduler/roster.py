@@ -64,10 +64,10 @@ class FleetPosition:
         if self.size == 1:
             return polled_at + min(max(pause, FLEET_POLL_INTERVAL_SECONDS), poll_max)
         rounds = max(round(poll_max / (self.size * FLEET_POLL_INTERVAL_SECONDS)), 1)
-        length, part = poll_max / rounds, self.rank / self.size
-        idle = _next_periodic_time(
-            polled_at, poll_max, (part + round(part * (rounds - 1))) * length
-        )
+        length = poll_max / rounds
+        part = self.rank / self.size
+        idle_round = round(part * (rounds - 1))
+        idle = _next_periodic_time(polled_at, poll_max, (part + idle_round) * length)
         busy = _next_periodic_time(polled_at + max(pause - length, 0), length, part * length)
         return min(idle, busy)
 
@@ -83,12 +83,13 @@ def _watches(own: WorkerRecord, task_type: str, others: Collection[WorkerRecord]
     that joins moves nobody's watch, and none is missed while the others don't know of it yet.
     """
     are_senior = [
-        (each.started_at, each.id) < (own.started_at, own.id)
-        for each in others
-        if task_type in each.task_types and each.poll_max == own.poll_max
+        (other.started_at, other.id) < (own.started_at, own.id)
+        for other in others
+        if task_type in other.task_types and other.poll_max == own.poll_max
     ]
     rank = sum(are_senior)
-    return range(WATCHES_PER_ROUND)[rank : None if all(are_senior) else rank + 1]
+    left = range(rank, WATCHES_PER_ROUND)
+    return left if all(are_senior) else left[:1]
 
 
 @define
@@ -135,17 +136,21 @@ class Roster:
 
         Return whether this worker's share of any task type has changed.
         """
-        self.read_at, self.is_needed, self.is_stale = now, False, False
+        self.read_at = now
+        self.is_needed = False
+        self.is_stale = False
         if live is not None:
             self.records = {each.id: each for each in live if each.id != self._worker_id}
         peers = [each for each in self.records.values() if {*types} & {*each.task_types}]
-        before, positions = self._position_by_type, {}
+        before = self._position_by_type
+        positions = {}
         for name in types:
             ids = [each.id for each in peers if name in each.task_types and each.takes_turns]
             positions[name] = FleetPosition(
                 len(ids) + 1, sum(each < self._worker_id for each in ids)
             )
-        self.peers, self._position_by_type = frozenset(each.id for each in peers), positions
+        self.peers = frozenset(peer.id for peer in peers)
+        self._position_by_type = positions
         served = (name for each in self.records.values() for name in each.task_types)
         self._workers_per_type = Counter(served)
         rank = sum(each < self._worker_id for each in self.records)
@@ -154,7 +159,8 @@ class Roster:
 
     def divide_watches(self, own: WorkerRecord) -> None:
         """Choose this worker's watches, given its record as its peers see it."""
-        others, types = self.records.values(), own.task_types or [""]
+        others = self.records.values()
+        types = own.task_types or [""]
         self._watches = {each for name in types for each in _watches(own, name, others)}
 
     def next_watch(self, polled_at: float, poll_max: float) -> float:

@@ -39,10 +39,15 @@ class Rules:
         self.claims: Collection[Claim] = ()
         """The claims that run on a thread, or wait for one."""
         self._running_seconds: defaultdict[str, float] = defaultdict(float)  # by kind
-        self._threads, self._is_remote = threads, is_remote
-        self._usage, self._roster, self._grants = usage, roster, grants
+        self._threads = threads
+        self._is_remote = is_remote
+        self._usage = usage
+        self._roster = roster
+        self._grants = grants
         self._local_limits: dict[str, LocalLimit] = {}
-        self._now, self._monotonic, self._may_claim = 0.0, 0.0, False
+        self._now = 0.0
+        self._monotonic = 0.0
+        self._may_claim = False
         self._exclusive_task_id: str | None = None  # no other task may start beside this one
 
     def verdict(
@@ -78,7 +83,8 @@ class Rules:
             verdict = self._grants.verdict(limit, at or self._now, freed, needed)
             if verdict.reason:
                 return verdict
-        if self._local_limits and (local := self.local_limit(kind)):
+        local = self.local_limit(kind) if self._local_limits else None
+        if local:
             freed = sum(self.local_limit(each.kind) is local for each in ending)
             needed = sum(self.local_limit(each.kind) is local for each in reading)
             room = local.room(self._monotonic, freed) - needed
@@ -102,7 +108,9 @@ class Rules:
     def local_limit(self, kind: str) -> LocalLimit | None:
         """Return the per-process limit of a kind, if it has one."""
         limits = self._local_limits
-        return limits.get(kind) or limits.get(kind.partition(" ")[0]) if limits else None
+        if not limits:
+            return None
+        return limits.get(kind) or limits.get(kind.partition(" ")[0])
 
     def is_brief(self, kind: str) -> bool:
         """Return whether tasks of a kind are known to free their thread within moments."""
@@ -141,12 +149,15 @@ class Rules:
 
     def occupied_seconds(self, candidate: Candidate) -> OccupiedSeconds:
         """Estimate for how long a task of a batch keeps the fleet, and its limit, busy."""
-        kind, workers = candidate.kind, self._roster.fleet_position(candidate.entry.task_type).size
+        kind = candidate.kind
+        workers = self._roster.fleet_position(candidate.entry.task_type).size
         request_seconds = 0.1 if self._is_remote else 0.01  # for the whole batch
         seconds = self._expected_seconds(kind) + request_seconds / max(candidate.entry.count, 1)
-        local, handler = self.local_limit(kind), self.handlers.get(kind)
+        local = self.local_limit(kind)
         spacing = local.spacing(seconds) / workers if local else 0.0
-        if candidate.limit and handler and (shared := handler.limit):
+        handler = self.handlers.get(kind)
+        if candidate.limit and handler and handler.limit:
+            shared = handler.limit
             spacing = max(spacing, shared.spacing, seconds / (shared.concurrency or math.inf))
         return OccupiedSeconds(seconds / self._threads / workers, spacing)
 
@@ -154,7 +165,9 @@ class Rules:
 
     def set_time(self, now: float, monotonic: float, *, may_claim: bool) -> None:
         """Set the time, and whether the worker's lease and state allow claims."""
-        self._now, self._monotonic, self._may_claim = now, monotonic, may_claim
+        self._now = now
+        self._monotonic = monotonic
+        self._may_claim = may_claim
 
     def measure_running_tasks(self) -> None:
         """Note how long the running tasks have taken, since durations lag behind long tasks."""

@@ -118,14 +118,16 @@ class Table:
             candidate = candidate._replace(limit=self.limits_of_cut_entries[entry.key])
         if entry.key in self.dropped:
             candidate = candidate._replace(was_dropped=True)
-        was_known = entry.key in self.rows and self.remove(entry.key)
+        was_known = entry.key in self.rows
+        if was_known:
+            self.remove(entry.key)
         row = self._classify(candidate, now)
         if row is None or self.dropped.get(entry.key, 0) > now:
             return None
         # Most lanes of a limit key last for one read, so they get a record only when arranged.
         lane = self.lanes.get(row.lane) if row.lane.limit else self.lanes[row.lane]
-        cut = lane.cut if lane else None
-        if was_known or cut is None or entry.position < cut or row.lane is WAITING:
+        is_cut_off = lane and lane.cut and entry.position >= lane.cut
+        if was_known or not is_cut_off or row.lane is WAITING:
             self.rows[entry.key] = row
             if candidate.limit:
                 self._by_limit.setdefault(candidate.limit, {})[entry.key] = row
@@ -137,7 +139,9 @@ class Table:
 
     def _classify(self, candidate: Candidate, now: float) -> TableRow | None:
         """Return a row that puts a candidate in its lane; None if it is not worth keeping."""
-        entry, kind, not_before = candidate.entry, candidate.kind, candidate.not_before
+        entry = candidate.entry
+        kind = candidate.kind
+        not_before = candidate.not_before
         verdict = self._rules.verdict(kind, candidate.limit, is_waiting=entry.is_waiting)
         if candidate.deadline <= now and (verdict.is_long_wait or candidate.tasks == 1):
             return TableRow(candidate, LATE, max(not_before, candidate.deadline + self._late_after))
@@ -174,7 +178,8 @@ class Table:
     def take(self, key: str) -> LaneKey:
         """Take a candidate out of the ready queue while its batch is read. Return its lane."""
         row = self.rows[key]
-        row.is_being_read, row.ready_at = True, math.inf
+        row.is_being_read = True
+        row.ready_at = math.inf
         self._queue.remove(key, row.lane)
         if lane := self.lanes.get(row.lane):
             lane.reads_until_refill -= 1
@@ -184,18 +189,17 @@ class Table:
         """Return whether a row is still in the table, and has not been replaced."""
         return self.rows.get(row.candidate.entry.key) is row
 
-    def remove(self, key: str) -> bool:
-        """Remove a candidate; return whether there was one."""
+    def remove(self, key: str) -> None:
+        """Remove a candidate, if there is one."""
         row = self.rows.pop(key, None)
         if row is None:
-            return False
+            return
         self._queue.remove(key, row.lane)
         self._hints.pop(key, None)
         if limit := row.candidate.limit:
             del self._by_limit[limit][key]
             if not self._by_limit[limit]:
                 del self._by_limit[limit]
-        return True
 
     def remove_late(self) -> None:
         """Remove the candidates that are kept only to be expired."""
@@ -213,8 +217,12 @@ class Table:
     def reclassify(self, limit: str, now: float) -> None:
         """Move the candidates of a limit key to the lanes that match the key's new state."""
         for row in tuple(self._by_limit.get(limit, {}).values()):
-            new = row if row.is_being_read else self.offer(row.candidate, now)
-            if new and new.lane != row.lane and (lane := self.lanes.get(row.lane)) and lane.cut:
+            if row.is_being_read:
+                continue
+            new = self.offer(row.candidate, now)
+            has_moved = new and new.lane != row.lane
+            lane = self.lanes.get(row.lane)
+            if has_moved and lane and lane.cut:
                 lane.reads_until_refill -= 1
 
     @property
@@ -249,13 +257,13 @@ class Table:
             put_off={each.entry.batch_id: each.tasks for each in put_off},
         )
 
-    def _is_put_off(self, each: Candidate, now: float) -> bool:
-        opens_at = each.not_before if each.waits_for else self._opens_at(each)
-        return self.waits_until < opens_at and now < each.deadline
+    def _is_put_off(self, candidate: Candidate, now: float) -> bool:
+        opens_at = candidate.not_before if candidate.waits_for else self._opens_at(candidate)
+        return self.waits_until < opens_at and now < candidate.deadline
 
-    def _opens_at(self, each: Candidate | LaneKey) -> float:
+    def _opens_at(self, tasks: Candidate | LaneKey) -> float:
         """Return when a rate allows the next start; 0 if no rate is in the way."""
-        opens_at = self._rules.verdict(each.kind, each.limit).opens_at
+        opens_at = self._rules.verdict(tasks.kind, tasks.limit).opens_at
         return opens_at if opens_at < math.inf else 0
 
     def reclassify_all(self, now: float) -> None:
@@ -266,8 +274,11 @@ class Table:
         self.arrange(now)
 
     def _reclassify_row(self, row: TableRow, now: float) -> None:
-        if new := row if row.is_being_read else self._classify(row.candidate, now):
-            row.lane, row.ready_at = new.lane, new.ready_at
+        if row.is_being_read:
+            return
+        if new := self._classify(row.candidate, now):
+            row.lane = new.lane
+            row.ready_at = new.ready_at
         else:
             self.remove(row.candidate.entry.key)
 
@@ -276,14 +287,16 @@ class Table:
         for row in tuple(self.rows.values()):
             if row.lane.kind or row.candidate.deadline <= now:  # only these change lanes with time
                 self._reclassify_row(row, now)
-        due, backlog = self._trim(now), []
+        due = self._trim(now)
+        backlog = []
         for name, lane in tuple(self.lanes.items()):
             kept = [row.candidate for row in due.get(name, ())]
             self._plan_refill(name, kept)
             if kept and lane.cut and name is not WAITING:  # the last stands for those behind it
                 hidden = max(lane.tasks - sum(each.tasks for each in kept), 0)
                 kept[-1] = kept[-1]._replace(tasks=kept[-1].tasks + hidden)
-            backlog += [] if name is LATE else kept
+            if name is not LATE:
+                backlog += kept
         self._queue.assess_deadline_risk(backlog, self._rules.occupied_seconds, now)
         self._queue.remove_reorderable(now)
         self._alarms = []
@@ -292,15 +305,15 @@ class Table:
                 self._enqueue(row, now)
 
     def _plan_refill(self, name: LaneKey, kept: list[Candidate]) -> None:
-        lane, roster = self.lanes[name], self._roster
+        lane = self.lanes[name]
+        roster = self._roster
         own = sum(roster.owns(each.entry) for each in kept) if roster.peers else len(kept)
         lane.first = kept[0].entry.position if kept else None
         lane.last = kept[-1].entry.position if kept else None
+        peers_own_many = len(kept) - own > 4 * LISTING_COST_IN_READS
         if not (kept or lane.is_partial):
             del self.lanes[name]
-        elif name is not WAITING and (
-            lane.is_partial or len(kept) - own > 4 * LISTING_COST_IN_READS
-        ):
+        elif name is not WAITING and (lane.is_partial or peers_own_many):
             # Before the worker's share runs out: peers have taken much of the rest by then.
             reads = min(max(own, LISTING_COST_IN_READS), len(kept))
             lane.reads_until_refill = min(lane.reads_until_refill, math.ceil(reads * 0.75))
@@ -317,32 +330,37 @@ class Table:
         # Each priority outweighs all lower ones, and room that a short lane leaves is passed on.
         ranks = {priority: n for n, priority in enumerate(sorted({name.priority for name in due}))}
         weights = {name: max(len(due), 2) ** ranks[name.priority] for name in due}
-        room, parts = MAX_CANDIDATES, sum(weights.values())
+        room = MAX_CANDIDATES
+        parts = sum(weights.values())
         for name in sorted(due, key=lambda name: len(due[name]) / weights[name]):
-            rows, lane, kept = due[name], self.lanes[name], max(room * weights[name] // parts, 1)
+            rows = due[name]
+            lane = self.lanes[name]
+            kept = max(room * weights[name] // parts, 1)
             lane.tasks = max(lane.tasks, len(rows))
             while len(rows) > kept:
                 self._cut(lane, rows.pop().candidate)
-            room, parts = room - len(rows), parts - weights[name]
+            room -= len(rows)
+            parts -= weights[name]
         self._trim_at = len(self.rows) + MAX_CANDIDATES
         return {**due, WAITING: waiting}
 
     def _trim_waiting(self, rows: list[TableRow], now: float) -> list[TableRow]:
         """Shorten the `WAITING` lane to the candidates that can start or expire soonest."""
-        lane, room = self.lanes[WAITING], math.ceil(MAX_CANDIDATES / 5)
+        lane = self.lanes[WAITING]
+        room = math.ceil(MAX_CANDIDATES / 5)
         if len(rows) <= room:
             return rows
         lane.tasks = max(lane.tasks, len(rows))
         needed_at: dict[TableRow, float] = {}
         ahead: defaultdict[str, float] = defaultdict(float)
         for row in sorted(rows, key=lambda row: -row.candidate.entry.priority):
-            each = row.candidate
+            candidate = row.candidate
             # An entry that still shows a past deadline would be read again after each listing.
-            if each.is_unread or (each.entry.expires or math.inf) > now:
+            if candidate.is_unread or (candidate.entry.expires or math.inf) > now:
                 # With a deadline it may be at risk, and go before the older ones of its key.
-                turn = f"{each.limit} {ttl_class(each)}"
-                needed_at[row] = min(row.ready_at + ahead[turn], each.deadline)
-                ahead[turn] += self._rules.occupied_seconds(each).limit
+                turn = f"{candidate.limit} {ttl_class(candidate)}"
+                needed_at[row] = min(row.ready_at + ahead[turn], candidate.deadline)
+                ahead[turn] += self._rules.occupied_seconds(candidate).limit
         for row in sorted(needed_at, key=needed_at.__getitem__)[room:]:
             lane.refill_needed_at = min(lane.refill_needed_at, needed_at[row])
             self._cut(lane, row.candidate)
@@ -368,11 +386,14 @@ class Table:
         due = list(dict.fromkeys(due))
         end: EntrySortKey = (now, "z")
         since, until = end, (0.0, "")
-        for lane in (self.lanes[name] for name in due):
+        for name in due:
+            lane = self.lanes[name]
             first = lane.first if self._roster.peers else None  # only peers change what is kept
             since = min(since, lane.cut or end, first or end)
             until = max(until, end if lane.cut else lane.last or end)
-            lane.cut, lane.refill_needed_at, lane.is_refilling = None, math.inf, True
+            lane.cut = None
+            lane.refill_needed_at = math.inf
+            lane.is_refilling = True
         return due, since, until
 
     def increase_task_counts(self, tasks: Mapping[LaneKey, int]) -> None:
@@ -389,7 +410,8 @@ class Table:
         """Record that a scan has refilled some lanes or, if `is_whole`, listed all entries."""
         for name, lane in self.lanes.items():
             if name in refilled or (is_whole and not lane.is_partial):
-                lane.reads_until_refill, lane.is_refilling = math.inf, False
+                lane.reads_until_refill = math.inf
+                lane.is_refilling = False
 
     def remove_unlisted(self, keys: Collection[str], until: EntrySortKey) -> None:
         """Remove the candidates in `keys` that lie before `until`: a scan has not found them."""
@@ -403,7 +425,8 @@ class Table:
 
     def note_claim(self, key: str, tasks: int) -> None:
         """Record a claim of `tasks` tasks. If that is the whole batch, tell peers to skip it."""
-        if (row := self.rows.get(key)) and tasks == row.candidate.entry.count:
+        row = self.rows.get(key)
+        if row and tasks == row.candidate.entry.count:
             self._hints[key] = _hash_entry_key(key)
 
     def claim_hints(self) -> str:
@@ -415,13 +438,14 @@ class Table:
 
         A hint may be wrong, so each candidate is postponed only once.
         """
+        if not hints:
+            return
         digests = set(hints.split(" ", MAX_CLAIM_HINTS))
-        for key, row in tuple(self.rows.items()) if hints else ():
-            each = row.candidate
-            if each.is_unread and row.ready_at <= now and _hash_entry_key(key) in digests:
-                self.offer(
-                    each._replace(not_before=until, is_fully_claimed=True, is_unread=False), now
-                )
+        for key, row in tuple(self.rows.items()):
+            candidate = row.candidate
+            if candidate.is_unread and row.ready_at <= now and _hash_entry_key(key) in digests:
+                taken = candidate._replace(not_before=until, is_fully_claimed=True, is_unread=False)
+                self.offer(taken, now)
 
 
 def ttl_class(candidate: Candidate) -> int:

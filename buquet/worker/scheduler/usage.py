@@ -38,7 +38,8 @@ class LocalLimit:
     def take(self, count: int, now: float) -> None:
         """Count claims. A negative count refunds those that were not made after all."""
         self._claims += count
-        self._tokens, self._counted_at = self._tokens_at(now) - count, now
+        self._tokens = self._tokens_at(now) - count
+        self._counted_at = now
 
     def end(self) -> None:
         """Record that a claim has ended, which frees its place under the concurrency limit."""
