@@ -256,3 +256,17 @@ def failing(error: Exception) -> Callable[[Change], str]:
         raise error
 
     return fail
+
+
+def test_beside_peers_only_untouched_batches_are_read_from_their_first_entries():
+    world = World()
+    queue = world.queue()
+    untouched = queue.submit("ok")
+    first, _ = queue.submit_many([("ok", 1), ("ok", 2)])
+    listed = list(queue.ledger.entries())
+    queue.submit("ok", depends_on=first)  # its mark gives that batch an object
+
+    found = queue.ledger.read_first_entries(listed, optimistic=False)
+
+    assert [loaded.batch.id for loaded in found.values()] == [untouched.batch_id]
+    assert len(queue.ledger.read_first_entries(listed, optimistic=True)) == 2

@@ -53,9 +53,9 @@ def _read_claimable_batches(
     """
     now = context.ledger.now()
     first_entries = {}
-    if len(candidates) > 1 and is_alone:
+    if len(candidates) > 1:
         unread = ((each.entry, each.modified) for each in candidates if each.is_unread)
-        first_entries = context.ledger.read_first_entries(unread)
+        first_entries = context.ledger.read_first_entries(unread, optimistic=is_alone)
     found = []
     for candidate in candidates:
         try:
