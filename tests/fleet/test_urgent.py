@@ -218,6 +218,22 @@ def test_short_ones_start_although_long_ones_hold_the_quarter(fleet):
     assert fleet.waits.keys() >= set(mails)
 
 
+@pytest.mark.parametrize("beside", [{"ttl_seconds": 9}, {"priority": 1}], ids=["urgent", "higher"])
+def test_a_long_urgent_task_leaves_no_debt_that_shuts_out_the_next(fleet, beside):
+    for _ in range(150):
+        fleet.submit(1)
+    fleet.submit(60, "code", ttl_seconds=9)
+    fleet.start(threads=2, types=TYPES)
+    fleet.run(59)
+    fleet.submit(60, "code", **beside)
+    fleet.run(4)
+
+    code = fleet.submit(0, "code", ttl_seconds=5)
+    fleet.run(5)
+
+    assert code in fleet.waits
+
+
 # --- a busy worker listens
 
 
@@ -259,6 +275,20 @@ def test_without_submits_it_costs_only_reads_of_the_doorbell():
 
     assert calls["list"] == of_polls["list"]
     assert calls["get"] - of_polls["get"] <= 2 * (20 + POLL_MAX + 1) + 1
+
+
+def test_a_peek_lists_few_of_the_delayed_tasks(fleet):
+    for _ in range(300):
+        fleet.submit(0, delay=86400)
+    fleet.submit(60)
+    fleet.start(threads=1, sweep_interval=None)
+    fleet.run(2)
+    fleet.calls.clear()
+
+    fleet.traffic(3, 10)
+
+    assert fleet.calls["list"] > 10
+    assert fleet.calls["keys"] < 200 * fleet.calls["list"]
 
 
 def test_a_short_ttl_expires_on_time_while_every_thread_is_busy(fleet):

@@ -22,6 +22,17 @@ TOLERATED_DEBT_SECONDS = 2.0
 """How much time old tasks may be owed without effect, so that a few urgent tasks pass at once."""
 
 
+@define
+class _ThreadUse:
+    """A worker's threads, as the old tasks of one kind and priority see them."""
+
+    shared: int
+    """The threads to divide. Those of higher priorities are left out. So are those of far longer
+    old tasks, or two long imports would starve all mails."""
+    running_old: int = 0
+    unstarted_old: int = 0
+
+
 @define(eq=False)
 class Fairness:
     """What a worker owes its old tasks, and how many threads they have."""
@@ -33,15 +44,19 @@ class Fairness:
     _old_reads: set[str] = field(factory=set)  # the keys of their entries, as in the next
     _urgent_reads: set[str] = field(factory=set)
     _old_reserved: int = 0
+    _urgent_claims: int = 0
 
     def may_jump(self, urgent: Candidate, oldest: Candidate) -> bool:
         """Return whether an urgent batch goes before the oldest batch of its priority."""
         owes_start = self._jumps >= URGENT_PER_OLD
         if not self.shares_threads(urgent, oldest.kind, oldest.limit):
             return not owes_start
-        if owes_start or self._owes_time:
-            return self.room_for_old(oldest.kind, oldest.entry.priority) <= 0
-        return True
+        if not (owes_start or self._owes_time):
+            return True
+        use = self._thread_use(oldest.kind, oldest.entry.priority)
+        if use.shared <= 1 and not owes_start:  # owed time would take all that urgent tasks have
+            return True
+        return self.room_for_old(oldest.kind, oldest.entry.priority) <= 0
 
     @property
     def _owes_time(self) -> bool:
@@ -61,23 +76,26 @@ class Fairness:
 
     def room_for_old(self, kind: str, priority: int) -> int:
         """Return how many more old tasks of a kind fit into their quarter of the threads."""
-        threads = self._threads
-        running = 0
-        unstarted = len(self._old_reads) + self._old_reserved
-        for claim in self._rules.claims:
-            if not claim.is_old or claim.task.priority > priority:
-                continue
-            if claim.started_at is None:
-                unstarted += 1
-            elif self._rules.far_outlasts(claim, kind):
-                threads -= 1  # or two long imports would starve all mails
-            else:
-                running += 1
-        share = math.ceil(threads / (URGENT_PER_OLD + 1))
+        use = self._thread_use(kind, priority)
+        share = math.ceil(use.shared / (URGENT_PER_OLD + 1))
         if self._owes_time and self._rules.is_brief(kind):
-            share *= 2  # they make up for the threads that prefetched urgent tasks have taken
+            # They make up for the threads that prefetched urgent tasks have taken.
+            share = max(share, use.shared // 2)
         tasks_per_thread = 1 + self._rules.prefetch_count(kind) // self._threads
-        return (share - running) * tasks_per_thread - unstarted
+        return (share - use.running_old) * tasks_per_thread - use.unstarted_old
+
+    def _thread_use(self, kind: str, priority: int) -> _ThreadUse:
+        use = _ThreadUse(self._threads, unstarted_old=len(self._old_reads) + self._old_reserved)
+        for claim in self._rules.claims:
+            is_higher = claim.task.priority > priority
+            if claim.started_at is None:
+                if claim.is_old and not is_higher:
+                    use.unstarted_old += 1
+            elif is_higher or (claim.is_old and self._rules.far_outlasts(claim, kind)):
+                use.shared -= 1
+            elif claim.is_old:
+                use.running_old += 1
+        return use
 
     # --- events
 
@@ -90,10 +108,17 @@ class Fairness:
 
     def count_time(self, seconds: float, *, is_old: bool) -> None:
         """Count the time for which an attempt has had a thread."""
-        if is_old:
-            self._owed_seconds = max(self._owed_seconds - seconds, 0)
-        else:
+        if not is_old:
+            self._urgent_claims -= 1
             self._owed_seconds += seconds / URGENT_PER_OLD
+            return
+        # Old tasks earn no credit, except against urgent tasks that run and are not yet counted.
+        uncounted = self._rules.running_urgent_seconds() if self._urgent_claims else 0.0
+        self._owed_seconds = max(self._owed_seconds - seconds, -uncounted / URGENT_PER_OLD)
+
+    def count_urgent_claims(self, tasks: int) -> None:
+        """Count urgent tasks from their claims until `count_time`."""
+        self._urgent_claims += tasks
 
     def begin_read(self, key: str, choice: Choice) -> None:
         """Record that a batch is being read. An old batch counts as one task meanwhile."""

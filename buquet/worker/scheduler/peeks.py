@@ -56,13 +56,13 @@ class Peeks:
         """Forget a time that is now in the future, after the store's clock was set back."""
         self.begun_at = now
 
-    def begin(self, now: float, polled_at: float) -> PageRequest | None:
-        """Begin a peek, and return its first page."""
+    def begin(self, now: float, polled_at: float, limit: int) -> PageRequest | None:
+        """Begin a peek, and return its first page, of up to `limit` keys."""
         self._since = max(self.begun_at, polled_at, now - MAX_PEEK_SECONDS) - PEEK_OVERLAP_SECONDS
         self.begun_at = now
         self.request_count = 0
         self._listed = {}
-        self._advance([])
+        self.next_page = self._page_after("", limit)
         return self.next_page
 
     def merge(self, page: Sequence[Listed], now: float) -> list[ListedEntry]:
@@ -84,13 +84,16 @@ class Peeks:
         return self.begun_at + CLOCK_ERROR_SECONDS
 
     def _advance(self, page: Sequence[Listed]) -> None:
-        last = page[-1].key if page else ""
-        after = keys.next_list_after_key(last, (self._since, ""), (self._until, "z"))
+        request = self._page_after(page[-1].key, PAGE)
+        if request and skips_through_long_shards(page, request.after):
+            request = request._replace(limit=SHORT_PAGE_KEYS)
+        self.next_page = request
+
+    def _page_after(self, key: str, limit: int) -> PageRequest | None:
+        after = keys.next_list_after_key(key, (self._since, ""), (self._until, "z"))
         if after is None:
-            self.next_page = None
-            return
-        limit = SHORT_PAGE_KEYS if page and skips_through_long_shards(page, after) else PAGE
-        self.next_page = PageRequest(after, limit, due_between=(self._since, self._until))
+            return None
+        return PageRequest(after, limit, due_between=(self._since, self._until))
 
     def _queue_new_entries(self, now: float) -> list[ListedEntry]:
         found = []

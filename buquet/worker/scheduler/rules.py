@@ -122,6 +122,11 @@ class Rules:
             return False
         return self._monotonic - claim.started_at > 10 * self._expected_seconds(kind)
 
+    def running_urgent_seconds(self) -> float:
+        """Return how long the running tasks that are not old have taken so far, in all."""
+        starts = (claim.started_at for claim in self.claims if not claim.is_old)
+        return sum(max(self._monotonic - start, 0) for start in starts if start is not None)
+
     def _expected_seconds(self, kind: str) -> float:
         mean = self._usage.durations.get(kind, 1.0)  # a second for a kind that has not run yet
         return max(mean, self._running_seconds.get(kind, 0) / self._threads)
