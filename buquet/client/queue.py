@@ -211,7 +211,7 @@ class Queue:
         """
         resolve.check_batch_size(batch_size)
         now = self.now()
-        resolve.terms(options, now)
+        resolve.check_terms(options, now)
         shared = options.copy()
         with self._deferring_runs():
             with (
@@ -243,7 +243,7 @@ class Queue:
         """
         resolve.check_batch_size(batch_size)
         now = self.now()
-        resolve.terms(options, now)
+        resolve.check_terms(options, now)
         shared = options.copy()
         with self.intake.submission(shared):  # it ends before a task is stored
             items = self.intake.items(tasks, shared, now, options)
@@ -504,7 +504,7 @@ class Queue:
         """
         resolve.check_option_names(options, ReplayManyOptions)
         filters, deadline = resolve.split(options, Filters.__annotations__)
-        resolve.deadline(deadline, self.now())
+        resolve.check_deadline(deadline, self.now())
         ids = self._ids_or_matches(task_ids, filters, "replay")
         return self.change_many(
             "replay", ids, by=by, dry_run=dry_run, dependents=dependents, **deadline
@@ -555,7 +555,7 @@ class Queue:
         resolve.check_option_names(options, ResubmitManyOptions)
         filters, own = resolve.split(options, Filters.__annotations__)
         resolve.check_batch_size(batch_size)
-        resolve.terms(own, self.now())
+        resolve.check_terms(own, self.now())
         ids = self._ids_or_matches(task_ids, filters, "resubmit")
         of_each = cast(SubmitOptions, own)
         with self._deferring_runs():
@@ -637,7 +637,7 @@ class Queue:
             return self.resubmit_many(task_ids, by=by, **options)
         dependents = options.pop("dependents", False)
         if action == "replay":
-            resolve.deadline(options, self.now())
+            resolve.check_deadline(options, self.now())
         change = bulk_change(self.ledger, action, options, by, is_dry=dry_run)
         with self.hooks.running_pending_on_exit():
             ids = update.normalize_ids(task_ids)

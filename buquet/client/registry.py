@@ -428,13 +428,15 @@ class TaskFunction(Generic[P, R]):
             InvalidPayload: if the output can't be converted.
             InvalidOptions: if the task belongs to another function.
         """
-        given: object = task
+        given: object = task  # callers without a type checker may pass an id
         if not isinstance(given, Task):
             kind = type(given).__name__
             raise TypeError(f"Pass a task, such as queue.wait(id), not a value of type {kind}.")
         handler = self.handler
         is_own = task.task_type in (self.task_type, *handler.aliases)
-        if not is_own and task.task_type not in naming.aliases(handler.function, self.task_type):
+        if not is_own and task.task_type not in naming.types_by_other_module_names(
+            handler.function, self.task_type
+        ):
             raise InvalidOptions(
                 f"Task {task.id!r} is of type {task.task_type!r}, not {self.task_type!r}."
             )

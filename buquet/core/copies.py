@@ -57,7 +57,11 @@ class CopyRecord:
 
 
 def record_to_save(last: CopyRecord, new: CopyRecord, uncopied: Collection[str]) -> CopyRecord:
-    """Return the record that a copy leaves, so that the next looks at the `uncopied` keys again."""
+    """Return the record that a copy leaves.
+
+    If any keys are `uncopied`, it keeps the last `complete_until` and their last versions, so that
+    the next copy compares them again. This copy has ended, so it supersedes all `attempts`.
+    """
     if not uncopied:
         return new
     copied = {key: version for key, version in new.versions.items() if key not in uncopied}
@@ -102,8 +106,8 @@ def is_planned_further(source: Schedule, target: Schedule) -> bool:
 
 def compare_batches(source: Batch, target: Batch) -> Verdict:
     """Compare two states of a batch by the histories of their tasks."""
-    source_has_all = _has_all_changes(source, of=target)
-    target_has_all = _has_all_changes(target, of=source)
+    source_has_all = _has_all_changes(source, target)
+    target_has_all = _has_all_changes(target, source)
     if source_has_all and target_has_all:
         return _compare_writes(source, target)
     if source_has_all:
@@ -143,51 +147,54 @@ def _is_only_planned(batch: Batch) -> bool:
 
 
 def _compare_writes(source: Batch, target: Batch) -> Verdict:
-    """Compare two states with the same tasks. A mark, a receipt or the entry may still differ."""
+    """Compare two states with the same tasks, by the ids of their last few writes.
+
+    Such writes note a dependent or an outbox's row, or move the entry. No task is lost either way,
+    so the source wins unless the target is known to have its last write.
+    """
     if source.writes == target.writes:
         return Verdict.SAME
-    if source.writes and source.writes[-1] not in target.writes:
-        return Verdict.COPY
-    return Verdict.NEWER
+    has_last_write = not source.writes or source.writes[-1] in target.writes
+    return Verdict.NEWER if has_last_write else Verdict.COPY
 
 
-def _has_all_changes(batch: Batch, *, of: Batch) -> bool:
+def _has_all_changes(batch: Batch, earlier: Batch) -> bool:
     """Return whether a batch has been through every change of another state of it."""
-    if not batch.tasks or not of.tasks:
+    if not batch.tasks or not earlier.tasks:
         # A batch without tasks keeps a withdrawn run of a schedule from being stored.
-        return batch.tasks == of.tasks
+        return batch.tasks == earlier.tasks
     tasks_by_id = {task.id: task for task in batch.tasks}
-    for task in of.tasks:
+
+    def accounts_for(task: Task) -> bool:
         counterpart = tasks_by_id.get(task.id)
         if counterpart is None:
-            is_covered = _may_have_displaced(batch, task, of) or _may_have_pruned(batch, task)
-        elif counterpart.created_at != task.created_at:
-            is_covered = _may_have_pruned(batch, task)
-        else:
-            is_covered = _continues_history(counterpart, task)
-        if not is_covered:
-            return False
-    return True
+            return _may_have_displaced(batch, task, earlier) or _may_have_pruned(batch, task)
+        is_id_reused = counterpart.created_at != task.created_at
+        if is_id_reused:  # a unique key's ids begin anew after a prune
+            return _may_have_pruned(batch, task)
+        return _continues_history(counterpart, task)
+
+    return all(accounts_for(task) for task in earlier.tasks)
 
 
 def _continues_history(later: Task, earlier: Task) -> bool:
     """Return whether a task has been through an earlier state, as far as its history tells."""
-    # A long history omits the revisions that follow its first.
-    is_omitted = 1 < earlier.version <= later.history_omitted + 1
-    return is_omitted or earlier.history[-1] in later.history
+    # A long history omits the revisions that follow its first. They are assumed to match.
+    omitted_versions = range(2, 2 + later.history_omitted)
+    return earlier.version in omitted_versions or earlier.history[-1] in later.history
 
 
 def _may_have_displaced(batch: Batch, task: Task, old_batch: Batch) -> bool:
     """Return whether a unique key's batch may have dropped a task to make room for newer ones.
 
     A later task alone proves nothing, since a new queue may have taken the place of a lost one.
+    But that queue's batch begins empty, and at the first generation.
     """
-    if len(batch.tasks) < KEPT_TASKS_PER_KEY:
-        return False
-    if batch.generation <= old_batch.generation:  # each new task moves the entry
-        return False
+    is_full = len(batch.tasks) >= KEPT_TASKS_PER_KEY
+    has_gained_tasks = batch.generation > old_batch.generation  # each new task moves the entry
     newest = batch.tasks[-1]
-    return (task.updated_at, task.id) < (newest.created_at, newest.id)
+    is_before_newest = (task.updated_at, task.id) < (newest.created_at, newest.id)  # ids break ties
+    return is_full and has_gained_tasks and is_before_newest
 
 
 def _may_have_pruned(batch: Batch, task: Task) -> bool:

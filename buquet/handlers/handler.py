@@ -128,7 +128,7 @@ class Handler:
     def __attrs_post_init__(self) -> None:
         """Refuse options that would otherwise fail only in a worker."""
         resolve.check_option_names(self.options, HandlerOptions)
-        resolve.terms(submit_options(self.options), EPOCH)
+        resolve.check_terms(submit_options(self.options), EPOCH)
         for name in ("retry_on", "give_up_on"):
             _require_exception_classes(self._option(name, ()), name)
         for name in ("input_schema", "output_schema"):

@@ -34,7 +34,7 @@ def default_task_type(function: Callable[..., Any]) -> str:
     return f"{module}.{_qualified_name(function)}"
 
 
-def aliases(function: Callable[..., Any], task_type: str) -> set[str]:
+def types_by_other_module_names(function: Callable[..., Any], task_type: str) -> set[str]:
     """Return the other task types that a function would get if its module were named otherwise.
 
     For example, `shop/jobs.py` is `jobs` as a script, and `shop.jobs` when imported.

@@ -101,6 +101,11 @@ def deadline(options: Mapping[str, Any], start: datetime) -> datetime | None:
     return _resolve_time(check_option_names(options, Deadline), start, *Deadline.__annotations__)
 
 
+# The same functions, for callers that want only their errors.
+check_terms = terms
+check_deadline = deadline
+
+
 def merged(defaults: SubmitOptions, given: SubmitOptions) -> SubmitOptions:
     """Merge options over defaults. A given option wins even if it is None; headers are combined."""
     if not defaults:

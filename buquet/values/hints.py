@@ -173,20 +173,27 @@ def fields(kind: Any) -> tuple[Any, ...]:
 @lru_cache(maxsize=1024)
 def field_hints(hint: Any) -> dict[str, Any]:
     """Return the annotations of a class. Raise `NameError` if one can't be resolved."""
-    kind = class_of(hint)
-    if is_model(kind):
-        return {name: each.annotation for name, each in kind.model_fields.items()}
-    found = get_type_hints(kind)
-    own = inspect.get_annotations(kind)
-    if form_of(kind) is Form.RECORD:
-        found = {each.name: each.type or Any for each in fields(kind)} | found
-        for base in reversed(vars(kind).get("__orig_bases__", kind.__bases__)):
-            # The base's hints come with its type variables filled in.
-            for name, inherited in unwrapped_field_hints(base).items():
-                variables = getattr(found[name], "__parameters__", ())
-                if name not in own and (variables or isinstance(found[name], TypeVar)):
-                    found[name] = inherited
-    return {name: _substitute_type_variables(each, hint) for name, each in found.items()}
+    cls = class_of(hint)
+    if is_model(cls):
+        return {name: each.annotation for name, each in cls.model_fields.items()}
+    hints = get_type_hints(cls)
+    if form_of(cls) is Form.RECORD:
+        hints = {each.name: each.type or Any for each in fields(cls)} | hints
+        _fill_inherited_type_variables(cls, hints)
+    return {name: _substitute_type_variables(each, hint) for name, each in hints.items()}
+
+
+def _fill_inherited_type_variables(cls: Any, hints: dict[str, Any]) -> None:
+    """Give generic fields the types that a base such as `Page[int]` has for them."""
+    declared_here = inspect.get_annotations(cls)
+    for base in reversed(vars(cls).get("__orig_bases__", cls.__bases__)):
+        for name, inherited in unwrapped_field_hints(base).items():
+            if _has_type_variables(hints[name]) and name not in declared_here:
+                hints[name] = inherited
+
+
+def _has_type_variables(hint: Any) -> bool:
+    return isinstance(hint, TypeVar) or bool(getattr(hint, "__parameters__", ()))
 
 
 @lru_cache(maxsize=1024)

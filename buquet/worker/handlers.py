@@ -13,7 +13,7 @@ from buquet.core.model import Task
 from buquet.errors import ConfigurationError, HandlerOutdated, StoreError
 from buquet.handlers.handler import Handler
 from buquet.handlers.limit import Limit, LimitKey
-from buquet.handlers.naming import aliases
+from buquet.handlers.naming import types_by_other_module_names
 from buquet.worker.scheduler import Usage
 
 logger = logging.getLogger(__name__)
@@ -66,7 +66,7 @@ class HandlerRegistry(Forkable):
         self.version = object()
 
     def _add_module_name_aliases(self, handler: Handler) -> None:
-        for alias in aliases(handler.function, handler.task_type):
+        for alias in types_by_other_module_names(handler.function, handler.task_type):
             if alias in self._aliases:  # it could mean either function
                 self._drop_alias(alias)
             elif alias not in self.handlers:

@@ -219,16 +219,17 @@ def _footnotes(found: Stats) -> Iterator[Text]:
 
 def _column_widths(rows: Sequence[tuple[str, ...]], width: int) -> tuple[int, list[int]]:
     """Return the widths of the name column and of the other columns; 0 hides a column."""
-    longest, *widths = (max(map(cell_len, column)) for column in zip(*rows, strict=True))
-
-    def room() -> int:
-        return width - sum(2 + each for each in widths if each)
-
-    for number in reversed(range(1, len(widths))):
-        is_optional = longest > room() or _HEADER[number + 1] == "LATE"  # a healthy queue has none
-        if is_optional and not any(row[number + 1] for row in rows[1:]):
+    names, *columns = zip(*rows, strict=True)
+    longest_name = max(map(cell_len, names))
+    widths = [max(map(cell_len, column)) for column in columns]
+    room = width - sum(2 + each for each in widths)
+    for number in reversed(range(1, len(columns))):  # the number of ready tasks always shows
+        heading, *cells = columns[number]
+        is_optional = longest_name > room or heading == "LATE"  # a healthy queue has none
+        if is_optional and not any(cells):
+            room += 2 + widths[number]
             widths[number] = 0
-    return max(min(room(), longest), 0), widths
+    return max(min(room, longest_name), 0), widths
 
 
 def _grouped_by_queue(found: Stats) -> Iterator[Counts]:

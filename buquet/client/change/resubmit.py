@@ -58,36 +58,38 @@ def resubmit_many(
     If a task's dependency has a copy too, the task's copy depends on that one. This holds for
     copies that this call makes, and for earlier copies whose originals were archived.
     """
-    results = BulkChange(ledger, require_ended, is_dry=True).try_apply(ids)
-    old = [task for task in map(results.__getitem__, ids) if isinstance(task, Task)]
-    new: TaskOrErrorById = {}
+    original_or_error_by_id = BulkChange(ledger, require_ended, is_dry=True).try_apply(ids)
+    in_order = [original_or_error_by_id[task_id] for task_id in ids]
+    originals = [task for task in in_order if isinstance(task, Task)]
+    copy_or_error_by_id: TaskOrErrorById = {}
     not_archived: dict[str, BuquetError] = {}
     submit = Submit()
 
     def store(group: list[build.Item]) -> None:
-        originals = [old[item.number] for item in group]
-        old_ids = [task.id for task in originals]
+        copied = [originals[item.number] for item in group]
+        copied_ids = [task.id for task in copied]
         try:
             copies = insert.store(ledger, group, submit)
         except (InvalidOptions, SubmitUnclear, TaskNotFound, UniqueConflict) as error:
-            new.update(dict.fromkeys(old_ids, error))
+            copy_or_error_by_id.update(dict.fromkeys(copied_ids, error))
             return
-        new.update(zip(old_ids, copies, strict=True))
+        copy_or_error_by_id.update(zip(copied_ids, copies, strict=True))
         if archive:
-            for task_id, problem in _archive_copied(ledger, originals, copies, by).items():
+            for task_id, problem in _archive_copied(ledger, copied, copies, by).items():
                 not_archived[task_id] = problem
                 if isinstance(problem, CannotResubmit):
-                    new[task_id] = problem
+                    copy_or_error_by_id[task_id] = problem
 
-    numbers = {task.id: number for number, task in enumerate(old)}
+    position_by_id = {task.id: position for position, task in enumerate(originals)}
     try:
-        for level in dependency_levels({task.id: packed_dependencies(task) for task in old}):
-            tasks = {numbers[each]: old[numbers[each]] for each in level}
-            groups = build.groups(_make_copies(ledger, tasks, copy_of, new), batch_size)
-            list(act_on_each(store, groups, name="submit"))
-    except StoreError as error:
-        results |= {task.id: error for task in old}
-    report = ChangeReport.of(ids, results | new)
+        for level in dependency_levels({task.id: packed_dependencies(task) for task in originals}):
+            positions = [position_by_id[task_id] for task_id in level]
+            tasks = {position: originals[position] for position in positions}
+            items = _make_copies(ledger, tasks, copy_of, copy_or_error_by_id)
+            list(act_on_each(store, build.groups(items, batch_size), name="submit"))
+    except StoreError as error:  # it is reported for each task that has no copy yet
+        original_or_error_by_id |= {task.id: error for task in originals}
+    report = ChangeReport.of(ids, original_or_error_by_id | copy_or_error_by_id)
     return evolve(report, errors={**report.errors, **not_archived})
 
 

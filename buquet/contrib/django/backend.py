@@ -54,7 +54,7 @@ class BuquetBackend(QueueConfig, compat.BaseTaskBackend):  # type: ignore[misc]
             raise InvalidTask(describe_bad_queue_name(task.queue_name)) from error
         if own := resolve.split(getattr(task, "options", {}), EXTRA_SUBMIT_OPTIONS)[0]:
             try:
-                resolve.terms(resolve.merged(self.defaults, own), EPOCH)
+                resolve.check_terms(resolve.merged(self.defaults, own), EPOCH)
             except InvalidOptions as error:
                 raise InvalidTask(str(error)) from error
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar, copy_context
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -224,16 +224,7 @@ class S3Store(Store, Forkable):
         while len(found) < limit:
             params = {"Prefix": self.prefix + prefix, "MaxKeys": limit - len(found)}
             response = self._request("list_objects_v2", params | start)
-            try:
-                page = [
-                    Listed(listed["Key"][len(self.prefix) :], _to_utc(listed["LastModified"]))
-                    for listed in response.get("Contents", ())
-                ]
-            except KeyError as error:
-                raise StoreUnsuitable(
-                    f"{error.args[0]} in listings",
-                    f"The {self._describe()} lists objects without it.",
-                ) from error
+            page = self._parse_page(response)
             found += [each for each in page if each.key > after]  # a store may not know StartAfter
             if not response.get("IsTruncated"):  # a short page need not be the last
                 break
@@ -252,6 +243,17 @@ class S3Store(Store, Forkable):
                 )
             after = last
         return found
+
+    def _parse_page(self, response: Mapping[str, Any]) -> Sequence[Listed]:
+        try:
+            return [
+                Listed(listed["Key"][len(self.prefix) :], _to_utc(listed["LastModified"]))
+                for listed in response.get("Contents", ())
+            ]
+        except KeyError as error:
+            raise StoreUnsuitable(
+                f"{error.args[0]} in listings", f"The {self._describe()} lists objects without it."
+            ) from error
 
     def now(self) -> datetime:
         """Return the store's time. This sends a request on first use, and after a clock jump.
@@ -279,10 +281,11 @@ class S3Store(Store, Forkable):
         return self._client.hooks.store_clock.latest()
 
     def _sync_clock(self) -> None:
-        seen = self._sync_error
+        """Ask the store for its time. Threads that wait for a failing request share its error."""
+        error_before_wait = self._sync_error
         self._start_retry_timer()  # the wait for another thread counts, too
         with taking_turns(self):
-            if self._sync_error is not None and self._sync_error is not seen:
+            if self._sync_error is not None and self._sync_error is not error_before_wait:
                 raise self._sync_error  # another thread has just failed
             try:
                 while not self._client.hooks.store_clock.is_synced:
