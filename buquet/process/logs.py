@@ -11,6 +11,7 @@ import reprlib
 import sys
 from datetime import UTC, datetime
 from enum import StrEnum
+from functools import partial
 from typing import Any
 
 from buquet.core import texts
@@ -159,6 +160,7 @@ def log_to_stderr(
     """
     ours = logging.getLogger("buquet")
     _keep_our_loggers_enabled()
+    inheriting = ours if ours.level == logging.NOTSET and not debug else None
     if debug or ours.level == logging.NOTSET:
         ours.setLevel(logging.DEBUG if debug else level)
     root = logging.getLogger()
@@ -166,9 +168,9 @@ def log_to_stderr(
         return
     console = _make_handler(log_format, with_pid=with_pid)
     _remove_console_handlers(root)
-    for handler in root.handlers:
-        if handler.level == logging.NOTSET:  # or it would mail each record of the new level
-            handler.setLevel(root.level)
+    if root.level > logging.INFO:
+        for handler in root.handlers:  # or one without a level would mail each INFO record
+            handler.addFilter(partial(_was_enabled, root.level, inheriting))
     root.addHandler(console)
     root.setLevel(logging.INFO)
     if log_format is not None:
@@ -214,6 +216,18 @@ def _make_handler(log_format: LogFormat | None, *, with_pid: bool) -> logging.Ha
         in_colour = HAS_POSIX_STDERR and sys.stderr is not None and sys.stderr.isatty()
         handler.setFormatter(TextFormatter(in_colour=in_colour, with_pid=with_pid))
     return handler
+
+
+def _was_enabled(
+    root_level: int, inheriting: logging.Logger | None, record: logging.LogRecord
+) -> bool:
+    """Return whether the program's own levels allow a record. It gave `inheriting` no level."""
+    logger = logging.getLogger(record.name)
+    while logger.parent is not None:
+        if logger.level != logging.NOTSET and logger is not inheriting:
+            return True
+        logger = logger.parent
+    return record.levelno >= root_level
 
 
 def _remove_console_handlers(logger: logging.Logger) -> None:

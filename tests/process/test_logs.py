@@ -118,16 +118,20 @@ def test_a_format_replaces_only_the_handlers_of_the_console(name, propagate, cap
     assert [record.msg for record in mail.buffer] == ["failed"]
 
 
-def test_a_handler_that_relies_on_the_level_of_the_root_gets_no_more_records():
+def test_a_handler_that_relies_on_the_level_of_the_root_gets_the_same_records(caplog):
+    caplog.set_level(logging.INFO, "shop")
+    caplog.set_level(logging.NOTSET, "buquet")
     mail = BufferingHandler(10)
     with root_logger() as root:
         root.addHandler(mail)
         root.setLevel(logging.ERROR)
         log_to_stderr(debug=False, log_format=LogFormat.JSON)
         logging.getLogger("buquet").info("completed")
+        logging.getLogger("library").info("connected")
+        logging.getLogger("shop.orders").info("paid")
         logging.getLogger("buquet").error("failed")
 
-    assert [record.msg for record in mail.buffer] == ["failed"]
+    assert [record.msg for record in mail.buffer] == ["paid", "failed"]
 
 
 def test_what_other_libraries_say_of_answers_that_were_cut_short_is_not_shown(
