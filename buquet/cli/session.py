@@ -221,7 +221,7 @@ def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable
 
     A parameter whose type is an attrs class is expanded into one option for each field.
     """
-    _, *own = _parameters(function)
+    _session, *own = _parameters(function)
     groups = {each.name: each.annotation for each in own if has(each.annotation)}
 
     def run(
@@ -250,7 +250,7 @@ def with_session(function: Callable[Concatenate[Session, _P], None]) -> Callable
             given[name] = group(**{each.name: given.pop(each.name) for each in fields(group)})
         function(session, **given)  # type: ignore[call-arg]  # typer has parsed the arguments
 
-    *common, _ = _parameters(run)
+    *common, _given = _parameters(run)
     options = []
     for parameter in own:
         if parameter.name in groups:

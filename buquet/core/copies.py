@@ -149,32 +149,32 @@ def _is_only_planned(batch: Batch) -> bool:
 def _compare_writes(source: Batch, target: Batch) -> Verdict:
     """Compare two states with the same tasks, by the ids of their last few writes.
 
-    Such writes note a dependent or an outbox's row, or move the entry. No task is lost either way,
-    so the source wins unless the target is known to have its last write.
+    Only bookkeeping differs, such as the batch's entry. No task is lost either way, so
+    the source wins unless the target is known to have its last write.
     """
     if source.writes == target.writes:
         return Verdict.SAME
-    has_last_write = not source.writes or source.writes[-1] in target.writes
-    return Verdict.NEWER if has_last_write else Verdict.COPY
+    target_is_up_to_date = not source.writes or source.writes[-1] in target.writes
+    return Verdict.NEWER if target_is_up_to_date else Verdict.COPY
 
 
-def _has_all_changes(batch: Batch, earlier: Batch) -> bool:
+def _has_all_changes(batch: Batch, other: Batch) -> bool:
     """Return whether a batch has been through every change of another state of it."""
-    if not batch.tasks or not earlier.tasks:
-        # A batch without tasks keeps a withdrawn run of a schedule from being stored.
-        return batch.tasks == earlier.tasks
+    if not batch.tasks or not other.tasks:
+        # An empty batch is the tombstone of a withdrawn run, and matches only another tombstone.
+        return batch.tasks == other.tasks
     tasks_by_id = {task.id: task for task in batch.tasks}
 
     def accounts_for(task: Task) -> bool:
         counterpart = tasks_by_id.get(task.id)
         if counterpart is None:
-            return _may_have_displaced(batch, task, earlier) or _may_have_pruned(batch, task)
+            return _may_have_displaced(batch, task, other) or _may_have_pruned(batch, task)
         is_id_reused = counterpart.created_at != task.created_at
         if is_id_reused:  # a unique key's ids begin anew after a prune
             return _may_have_pruned(batch, task)
         return _continues_history(counterpart, task)
 
-    return all(accounts_for(task) for task in earlier.tasks)
+    return all(accounts_for(task) for task in other.tasks)
 
 
 def _continues_history(later: Task, earlier: Task) -> bool:
@@ -187,8 +187,8 @@ def _continues_history(later: Task, earlier: Task) -> bool:
 def _may_have_displaced(batch: Batch, task: Task, old_batch: Batch) -> bool:
     """Return whether a unique key's batch may have dropped a task to make room for newer ones.
 
-    A later task alone proves nothing, since a new queue may have taken the place of a lost one.
-    But that queue's batch begins empty, and at the first generation.
+    Only a full batch drops tasks, and only for a newer task. A higher generation suggests that it
+    continues `old_batch`, and was not made anew after the queue's file was lost.
     """
     is_full = len(batch.tasks) >= KEPT_TASKS_PER_KEY
     has_gained_tasks = batch.generation > old_batch.generation  # each new task moves the entry
@@ -198,6 +198,9 @@ def _may_have_displaced(batch: Batch, task: Task, old_batch: Batch) -> bool:
 
 
 def _may_have_pruned(batch: Batch, task: Task) -> bool:
-    """Return whether a unique key's batch may have begun anew, after a task was pruned."""
+    """Return whether a unique key's batch may have begun anew, after a task was pruned.
+
+    A prune deletes a whole batch, at least `MIN_PRUNE_AGE` after its tasks have ended.
+    """
     oldest = batch.tasks[0]
     return task.status.is_final and oldest.created_at - task.updated_at > MIN_PRUNE_AGE

@@ -51,12 +51,11 @@ def next_ring(last: Ring | None, now: float) -> Ring:
     """
     if last is None:
         return Ring(now, BUSY_RING_GAP_SECONDS)
-    gap = now - last.until
-    cover = (
-        2 * last.cover + BUSY_RING_GAP_SECONDS
-        if gap < BUSY_RING_GAP_SECONDS
-        else last.cover / 2 - gap
-    )
+    quiet_seconds = now - last.until
+    if quiet_seconds < BUSY_RING_GAP_SECONDS:
+        cover = 2 * last.cover + BUSY_RING_GAP_SECONDS
+    else:  # a short lull leaves part of the cover, and a long one none
+        cover = last.cover / 2 - quiet_seconds
     return Ring(now, min(max(cover, 0), MAX_COVER_SECONDS))
 
 

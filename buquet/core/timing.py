@@ -34,8 +34,9 @@ def waited(task: Task, now: datetime) -> timedelta | None:
     span = end - start
     if span >= timedelta(0):
         return span
-    # By a clock that is ahead, it came due before this one's now, or before its end.
-    return timedelta(0) if is_due(task, now) or task.available_at <= task.created_at else None
+    # The wait of a task that is due can be negative only because clocks differ.
+    was_never_delayed = task.available_at <= task.created_at
+    return timedelta(0) if is_due(task, now) or was_never_delayed else None
 
 
 def ran(task: Task, now: datetime) -> timedelta | None:

@@ -191,13 +191,22 @@ class Sweeper:
             self._delete_old_store_test_objects(now, report)
             if report.visited:
                 self._ledger.control.request_rescan()
+        self._forget_long_dead_workers(lapsed, now, report)
+        self._next_visits = {
+            key: (visit_at, not_pending)
+            for key, (visit_at, not_pending) in self._next_visits.items()
+            if visit_at > now
+        }
+        if metrics := lazy_metrics.load():
+            metrics.observe_sweep(report.backlog, self._count_startable(ready), lapsed, now)
+
+    def _forget_long_dead_workers(
+        self, lapsed: list[WorkerRecord], now: datetime, report: SweepReport
+    ) -> None:
         for record in lapsed:
             if now - record.lease_expires_at > DEAD_WORKER_RETENTION:
                 self._ledger.workers.forget(record.id)
                 report.tidied += 1
-        self._next_visits = {key: seen for key, seen in self._next_visits.items() if seen[0] > now}
-        if metrics := lazy_metrics.load():
-            metrics.observe_sweep(report.backlog, self._count_startable(ready), lapsed, now)
 
     def _count_startable(self, ready: Counter[_Group]) -> Counter[str]:
         """Return by type how many of the ready tasks more workers could start.

@@ -106,7 +106,7 @@ def count_tasks(
 def _restricted_to_queues(found: Stats, only: QueueFilter, alive: Iterable[WorkerRecord]) -> Stats:
     """Leave out the workers, limits and pauses of other queues."""
     names = {name for each in found.by_name for name in (each.task_type, each.name)}
-    keys = {
+    pause_keys = {
         ALL_TASK_TYPES,
         *names,
         *found.queue_by_type,
@@ -121,7 +121,8 @@ def _restricted_to_queues(found: Stats, only: QueueFilter, alive: Iterable[Worke
         found,
         running=sum(each.running for each in found.unfinished.values()),
         workers=len(serving),
-        paused=tuple(key for key in found.paused if key in keys),
+        paused=tuple(key for key in found.paused if key in pause_keys),
+        # A limit has a task name only if a counted task needs it.
         limits=tuple(each for each in found.limits if each.task_name),
     )
 

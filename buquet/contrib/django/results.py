@@ -141,6 +141,7 @@ def not_completed_error(stored: StoredTask) -> TaskNotCompleted | None:
 def _task_errors(stored: StoredTask, problem: TaskNotCompleted | None) -> Iterator[TaskError]:
     """Yield the last attempt's error, and then the expiry or cancellation that ended the task."""
     if stored.last_error is not None:
+        # A stored traceback ends with the exception's class alone.
         frames, _, name = (stored.last_traceback or "").rstrip().rpartition("\n")
         if _NON_JSON_RESULT_ERROR.match(stored.last_error):
             path = _class_path(TypeError)  # as Django's own backends report it

@@ -134,10 +134,11 @@ class Rules:
     def prefetch_count(self, kind: str, left: int = 1) -> int:
         """Return how many of the tasks `left` in a batch may be claimed before a thread is free."""
         seconds = max(self._usage.durations.get(kind, math.inf), 1e-6)
-        is_large = self._is_remote and left > 2 * self._threads
-        at_least = 1 if is_large and self.is_brief(kind) else 0
+        is_large_remote_batch = self._is_remote and left > 2 * self._threads
+        # With a task in reserve for each thread, one write carries the results of all threads.
+        min_per_thread = 1 if is_large_remote_batch and self.is_brief(kind) else 0
         per_thread = int(min(PREFETCHED_WORK_SECONDS / seconds, MAX_PREFETCH_PER_THREAD))
-        return self._threads * max(per_thread, at_least)
+        return self._threads * max(per_thread, min_per_thread)
 
     def needs_free_thread(self, task: Task) -> bool:
         """Return whether a task must not be prefetched.
