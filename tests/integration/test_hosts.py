@@ -45,9 +45,11 @@ UWSGI = (
     "--need-app --die-on-term --disable-logging"
 )
 # It gives up a reload if a new process takes five seconds to start, as on a busy machine.
+# If a process is killed during a health check, uvicorn waits out that timeout before it replaces
+# the process or takes a signal. So the timeout must be well below that of the test.
 UVICORN = (
     "python -m uvicorn on_django:asgi --port {port} --workers 2 --lifespan off "
-    "--timeout-worker-healthcheck 60"
+    "--timeout-worker-healthcheck 25"
 )
 RUNSERVER = "python on_django.py runserver 127.0.0.1:{port} --skip-checks"
 FLASK_FIRST, DJANGO, FLASK = ("flask", "django"), ("django", "django"), ("flask", "flask")
