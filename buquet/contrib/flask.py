@@ -144,7 +144,7 @@ class Buquet(Registry):
         app.extensions["buquet"] = self
         app.cli.add_command(_command)
         if _has_sqlalchemy():  # now, since its listeners can't be added while other threads commit
-            import buquet.contrib.sqlalchemy  # noqa: F401, PLC0415
+            import buquet.contrib.sqlalchemy_sessions  # noqa: F401, PLC0415
         self._queue_of(app)
 
     def submit_on_commit(self, task: NewTask, *, session: Any = None) -> str | None:

@@ -14,7 +14,8 @@ from typing import Any
 from weakref import WeakSet
 
 from attrs import define
-from sqlalchemy import inspect, orm
+from flask import current_app, has_app_context
+from sqlalchemy import event, inspect, orm
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, scoped_session
@@ -27,6 +28,17 @@ logger = logging.getLogger("buquet.contrib.sqlalchemy")
 
 _spared: WeakSet[Session] = WeakSet()
 """Sessions that have left their scope, but stay open until their caller's transaction ends."""
+
+_of_extension: WeakSet[Session] = WeakSet()
+"""Sessions that have served as `db.session`. Once closed, they look like any new session."""
+
+
+@event.listens_for(Session, "after_transaction_create")
+def _note_session_of_extension(session: Session, _: object) -> None:
+    if has_app_context():
+        scoped = getattr(current_app.extensions.get("sqlalchemy"), "session", None)
+        if isinstance(scoped, scoped_session) and _current_session(scoped) is session:
+            _of_extension.add(session)
 
 
 @define
@@ -240,7 +252,8 @@ def _may_have_others_than(known: Iterable[scoped_session[Any]]) -> bool:
         if not isinstance(session, extension_class):
             return True
         # The closed sessions of earlier requests live until they are collected.
-        if _is_in_use(session) and session not in _spared:
+        is_closed = session in _of_extension and not _is_in_use(session)
+        if not is_closed and session not in _spared:
             return True
     return False
 

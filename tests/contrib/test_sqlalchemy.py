@@ -677,8 +677,13 @@ def test_a_view_keeps_its_rows_in_an_unnamed_session_from_the_extensions_factory
     site = site("extension")
     site.session = scoped_session(site.session.session_factory)
     site.app.teardown_appcontext(lambda _: site.session.remove())
+    site.buquet.on_expired(lambda _: None)
 
-    view_with_hook(site, 1)
+    with site.app.test_request_context():
+        still_empty = site.session()
+        site.buquet.queue.mark_expired(site.job.submit(0).id)
+        still_empty.add(Row(id=1))
+        site.session.commit()
 
     assert saved(sqlite) == {1}
 
