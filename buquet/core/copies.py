@@ -187,9 +187,12 @@ def _continues_history(later: Task, earlier: Task) -> bool:
 def _may_have_displaced(batch: Batch, task: Task, old_batch: Batch) -> bool:
     """Return whether a unique key's batch may have dropped a task to make room for newer ones.
 
-    Only a full batch drops tasks, and only for a newer task. A higher generation suggests that it
-    continues `old_batch`, and was not made anew after the queue's file was lost.
+    Only a full batch drops tasks, and only for a newer task. A batch that was made anew, as after
+    the queue's file was lost, never had the task. Unfinished work must not be lost to it.
     """
+    is_made_anew = batch.created_at not in (None, old_batch.created_at)
+    if is_made_anew and not task.status.is_final:
+        return False
     is_full = len(batch.tasks) >= KEPT_TASKS_PER_KEY
     has_gained_tasks = batch.generation > old_batch.generation  # each new task moves the entry
     newest = batch.tasks[-1]

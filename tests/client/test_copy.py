@@ -529,7 +529,8 @@ def test_a_run_that_the_source_may_not_have_made_stays_pending(source, target, c
 
 
 @pytest.mark.parametrize(
-    ("old_runs", "new_runs", "replays"), [(1, 1, 0), (1, 1, 5), (25, 1, 0), (25, 12, 0)]
+    ("old_runs", "new_runs", "replays"),
+    [(1, 1, 0), (1, 1, 5), (25, 1, 0), (25, 12, 0), (1, 12, 0), (10, 10, 5), (12, 30, 0)],
 )
 def test_a_new_queue_does_not_displace_an_unfinished_task_of_the_lost_one(
     source, target, copy, clock, old_runs, new_runs, replays
