@@ -472,6 +472,21 @@ class TaskTimeout(BaseException):
     """
 
 
+class WorkerStopping(BaseException):
+    """Raised by `context.raise_if_stopping`, and in an isolated handler after the grace period.
+
+    The task is released, and uses no attempt. Not an `Exception`, so that the handler's own
+    `except Exception` lets it pass.
+    """
+
+
+def is_worker_stopping(error: BaseException | None) -> bool:
+    """Return whether an error is `WorkerStopping`, or an exception group of nothing else."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_worker_stopping, error.exceptions))
+    return isinstance(error, WorkerStopping)
+
+
 @define(slots=False, repr=False)
 class TooManyLostThreads(BuquetError):
     """Raised by `Worker.run` when too many handlers do not react to their timeouts.

@@ -20,7 +20,7 @@ from opentelemetry.util.types import AttributeValue
 
 from buquet.client.intake import Submission
 from buquet.client.queue import Queue
-from buquet.errors import CancelledError, RescheduleError
+from buquet.errors import CancelledError, RescheduleError, is_worker_stopping
 from buquet.worker import TaskContext, Worker
 
 _tracer = trace.get_tracer("buquet")
@@ -87,6 +87,8 @@ def _trace_attempt(context: TaskContext) -> Iterator[None]:
         except (CancelledError, RescheduleError):  # no failure
             raise
         except BaseException as error:
+            if is_worker_stopping(error):
+                raise
             span.record_exception(error)
             span.set_status(StatusCode.ERROR, str(error))
             span.set_attribute("error.type", type(error).__qualname__)

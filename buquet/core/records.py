@@ -40,7 +40,7 @@ class Progress:
     at: datetime = field(validator=require_timezone)
     """When the progress was reported."""
     data: Any = field(default=None, kw_only=True)
-    """Any JSON value, for programs that read the progress."""
+    """Any JSON value, for programs that read the progress, and for the task's next attempt."""
     extra: Mapping[str, Any] = field(factory=dict, repr=False)
 
 
@@ -77,6 +77,9 @@ class WorkerRecord:
     """The names of its running tasks, by task id. Workers of 0.2 and earlier report none."""
     progress: Mapping[str, Progress] = field(factory=dict)
     """The progress of its running tasks, by task id."""
+    lease_ids: Mapping[str, str] = field(factory=dict, repr=False)
+    """The claim that each report in `progress` belongs to, by task id. Workers of 0.5 and earlier
+    leave it empty."""
     counters: Mapping[str, int] = field(factory=dict)
     """How many tasks it has completed, failed, …"""
     ended: tuple[Ended, ...] = ()

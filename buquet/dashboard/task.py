@@ -72,7 +72,7 @@ def _labelled_fields(view: View, found: Task, now: datetime) -> dict[str, object
     def when(moment: datetime) -> Markup:
         return markup(tag.time(texts.absolute(moment)), f" ({texts.relative(moment, now)})")
 
-    progress = view.queue.inspector.progress(found)
+    progress = view.queue.inspector.progress(found) or found.last_progress
     worker = found.worker_id
     return {
         "Status": badge(found.status),

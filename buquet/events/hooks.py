@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol
 
-from attrs import define
+from attrs import define, evolve
 
 from buquet.clock import Clock
 from buquet.concurrency.fork import Forkable, watch_forks
@@ -246,6 +246,8 @@ def copy_for_user(task: Task) -> Task:
     copies = {
         name: payload.copy(getattr(task, name)) for name in PAYLOAD_FIELDS if name not in lazy
     }
+    if progress := task.last_progress:
+        copies["last_progress"] = evolve(progress, data=payload.copy(progress.data))
     return changed(task, headers=dict(task.headers), **copies)
 
 

@@ -46,6 +46,8 @@ class WorkerRecords:
     _store: Store
     _tries: PacedTries
     _leases: dict[str, tuple[datetime, datetime]] = field(factory=dict)
+    _lapsed: dict[str, WorkerRecord] = field(factory=dict)
+    """The records in which `leases` has found a lapsed lease, by worker id."""
     _cache: dict[str, WorkerRecord | None] = field(factory=dict)
 
     # --- one worker
@@ -96,7 +98,9 @@ class WorkerRecords:
                 if isinstance(ended_at, int)
             ]
             ends.sort(key=itemgetter(1))
-            left = evolve(record, recent=dict(ends[-most:]), running=(), names={}, progress={})
+            left = evolve(
+                record, recent=dict(ends[-most:]), running=(), names={}, progress={}, lease_ids={}
+            )
             body = codec.encode_record(left)
             with suppress(StoreUnclear):  # that is how Ceph answers the loser of a race
                 result = self._store.put(
@@ -181,6 +185,14 @@ class WorkerRecords:
             if worker
         }
 
+    def last_report(self, task: Task) -> Progress | None:
+        """Return the progress of an attempt that `leases` has shown to be lost, with no request."""
+        record = self._lapsed.get(task.worker_id or "")
+        # The record may be about an earlier attempt by that worker, which had another input.
+        if record is None or record.lease_ids.get(task.id) != task.lease_id:
+            return None
+        return record.progress.get(task.id)
+
     def _lease_end(self, worker_id: str, claimed_until: datetime, now: datetime) -> datetime:
         until, seen_at = self._leases.get(worker_id, (EPOCH, EPOCH))
         # A lease that was seen before it ran out may have been renewed since.
@@ -191,6 +203,9 @@ class WorkerRecords:
             until = record.lease_expires_at if record else EPOCH
             if len(self._leases) > 1000:
                 self._leases.clear()
+                self._lapsed.clear()
+            if record and record.is_lapsed_at(now):
+                self._lapsed[worker_id] = record
             self._leases[worker_id] = until, now
         return until
 

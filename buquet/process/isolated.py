@@ -29,7 +29,14 @@ from buquet.client.registry import Registry
 from buquet.concurrency.user_code import own_context
 from buquet.core.model import Task
 from buquet.core.records import Progress
-from buquet.errors import BuquetError, CancelledError, ConfigurationError, TaskTimeout
+from buquet.errors import (
+    BuquetError,
+    CancelledError,
+    ConfigurationError,
+    TaskTimeout,
+    WorkerStopping,
+    is_worker_stopping,
+)
 from buquet.events.hooks import as_worker_thread
 from buquet.handlers.handler import Handler
 from buquet.handlers.hooks import Hook
@@ -78,6 +85,10 @@ partial work. asyncio would keep any error but Ctrl-C and an exit as the result 
 and libraries such as scikit-learn answer Ctrl-C by returning early."""
 
 
+class _StopInterrupt(WorkerStopping, SystemExit):
+    """It strikes anywhere too, and is an exit for the same reason."""
+
+
 @as_worker_thread()
 def main() -> None:
     """Run attempts for the parent worker. The first argument is the descriptor of its socket."""
@@ -118,9 +129,11 @@ class _AttemptServer:
         self._parts = parts
         self._idle_group = idle_group
         self._pid = os.getpid()
+        self._main_thread_id = threading.get_ident()
         self._folder = current_folder()
         self._claims: SimpleQueue[Claim | None] = SimpleQueue()
         self._claim: Claim | None = None
+        self._state = ClaimState()
         self._lock = threading.Lock()
         """Keeps a progress report from arriving after the end of its attempt."""
         self._is_interruptible = False
@@ -142,6 +155,8 @@ class _AttemptServer:
         self._restore_process_state()
         with self._lock:
             self._claim = None
+        if claim.progress:  # the listener may not have sent the last report
+            self._channel.send(claim.progress)
         self._channel.send(evolve(finished, has_leftover_processes=_group_has_processes(self._pid)))
         return True
 
@@ -169,9 +184,13 @@ class _AttemptServer:
 
     def _interrupt(self, *_: object) -> None:
         claim = self._claim
-        if self._is_interruptible and claim:
-            self._is_interruptible = False
+        if not (self._is_interruptible and claim):
+            return
+        self._is_interruptible = False
+        if not self._state.is_grace_over:
             raise _CancelInterrupt(claim.task.id) if claim.cancel_requested else TaskTimeout
+        if not is_worker_stopping(sys.exception()):  # or it is cleaning up already
+            raise _StopInterrupt
 
     def _listen(self) -> None:
         """Receive the worker's messages, and send the latest progress in between."""
@@ -187,12 +206,19 @@ class _AttemptServer:
                     elif self._claim is None:
                         continue
                     elif isinstance(message, ClaimState):
-                        self._claim.cancel_requested = message.cancel_requested
-                        self._claim.lease_lost = message.lease_lost
+                        self._apply(message, self._claim)
                     elif self._claim.progress not in (None, reported):
                         reported = self._claim.progress
                         self._channel.send(reported)
         self._claims.put(None)
+
+    def _apply(self, state: ClaimState, claim: Claim) -> None:
+        self._state = state
+        claim.cancel_requested = state.cancel_requested
+        claim.lease_lost = state.lease_lost
+        claim.is_worker_stopping = lambda: state.is_worker_stopping
+        if state.is_grace_over:  # a signal from the worker might arrive before its reason
+            signal.pthread_kill(self._main_thread_id, INTERRUPT_SIGNAL)
 
 
 def _group_has_processes(group: int) -> bool:

@@ -128,6 +128,7 @@ class Heartbeat:
         claims = self._claims.all()
         for claim in claims:  # before their progress is read, so that no report is missed
             claim.has_new_progress = False
+        reports = {claim: claim.progress for claim in claims if claim.progress}
         status = self._claims.status()
         self._record = evolve(
             self._record,
@@ -135,7 +136,8 @@ class Heartbeat:
             lease_expires_at=until,
             running=tuple(claim.task.id for claim in claims),
             names={claim.task.id: claim.task.name for claim in claims},
-            progress={claim.task.id: claim.progress for claim in claims if claim.progress},
+            progress={claim.task.id: progress for claim, progress in reports.items()},
+            lease_ids={claim.task.id: claim.task.lease_id or "" for claim in reports},
             limits=status.limits,
             held_back=status.held_back,
             counters=dict(self.counters),

@@ -5,6 +5,7 @@ from datetime import date, timedelta
 import pytest
 
 from buquet import BuquetError
+from buquet.contrib.django.compat import task_finished
 from tests.contract.ways import RUN, over
 
 HOUR = timedelta(hours=1)
@@ -45,6 +46,51 @@ def test_the_end_of_an_attempt_decides_about_the_task_and_its_hooks(app):
         for n, task in zip(expected, tasks, strict=True)
     } == expected
     assert tasks[1].available_at - tasks[1].updated_at == timedelta(minutes=5)
+
+
+@over(submit=["single"], run=RUN)
+def test_a_task_resumes_from_its_last_report_and_a_stop_is_no_failure(app, caplog):
+    app.deploy(
+        """
+        context.raise_if_stopping()
+        if last := context.task.last_progress:
+            return last.data
+        context.report_progress(0.5, data=[n])
+        raise WorkerStopping
+        """
+    )
+    errors = []
+    app.worker.on_error(lambda task, error: errors.append(error))
+
+    [task] = app.run(app.submit({"n": 7}, max_retries=0))
+
+    assert (task.result(), task.attempt, task.last_progress) == ([7], 1, None)
+    assert not errors
+    assert "WorkerStopping" not in caplog.text
+
+
+@over(["django"], ["single"])
+def test_a_stop_in_a_coroutine_sends_django_no_failure(app, caplog):
+    app.deploy(
+        above="""
+        @task(takes_context=True)
+        async def resume(context):
+            if not context.task.last_progress:
+                context.report_progress(0.5)
+                raise WorkerStopping
+        """
+    )
+    ends = []
+
+    def receive(task_result, **_):
+        ends.append((task_result.status, task_result.errors))
+
+    task_finished.connect(receive)
+    app.run(app.module.resume.enqueue())
+    task_finished.disconnect(receive)
+
+    assert ends == [("SUCCESSFUL", [])]
+    assert "WorkerStopping" not in caplog.text
 
 
 @over(run=RUN)

@@ -12,7 +12,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind
 
-from buquet import InvalidOptions, RescheduleError, Worker
+from buquet import InvalidOptions, RescheduleError, Worker, WorkerStopping
 from buquet.contrib.otel import instrument
 from tests.support.helpers import World
 
@@ -117,6 +117,18 @@ def test_a_task_that_puts_itself_off_has_not_failed(world: World, spans: Spans) 
     (run,) = spans()
     assert run.status.is_unset
     assert not run.events
+
+
+@pytest.mark.parametrize("stop", [WorkerStopping(), BaseExceptionGroup("", [WorkerStopping()])])
+def test_a_stop_is_no_failure(world: World, spans: Spans, stop: BaseException) -> None:
+    def handler(input: Any) -> None:
+        if not spans():
+            raise stop
+
+    world.queue().submit("mail")
+    make_worker(world, handler).drain()
+
+    assert [(run.status.is_unset, len(run.events)) for run in spans()] == [(True, 0)] * 2
 
 
 def test_the_run_of_a_schedule_begins_a_trace(world: World, spans: Spans) -> None:

@@ -6,7 +6,7 @@ import re
 from html import unescape
 from urllib.parse import urljoin
 
-from buquet import Queue, Registry
+from buquet import Queue, Registry, Worker
 from buquet.core.keys import minute_of
 from buquet.core.records import Ended
 from buquet.ledger.payloads import MAX_INLINE_BYTES
@@ -96,6 +96,20 @@ def test_the_overview_is_sorted_by_the_column_that_people_click(
     assert types(page) == ["mail", "pay", "scan"]
     assert types(click(page, "Running")) == ["mail", "pay", "scan"]
     assert "refresh=off" in page.url
+
+
+def test_a_failed_task_shows_how_far_it_got(browser: Browser, queue: Queue) -> None:
+    worker = Worker(queue)
+
+    @worker.task("import")
+    def give_up(input, context):
+        context.report_progress(0.4, "row 400", data=400)
+        raise OSError
+
+    task = queue.submit("import", max_retries=0)
+    worker.drain()
+
+    assert "40% row 400" in browser.get(f"/tasks/{task.id}").text
 
 
 def test_the_overview_shows_workers_and_the_progress_of_their_tasks(

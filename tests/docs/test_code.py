@@ -239,8 +239,9 @@ def test_the_program_and_the_commands_of_the_readme_run_as_they_stand(tmp_path: 
         terminals.play(f"$ export BUQUET_URL=sqlite:///queue.db\n{first_screen}")
 
 
-def test_the_tests_in_the_page_on_testing_pass(tmp_path: Path) -> None:
-    code = "\n".join(blocks(ROOT / "docs" / "testing.md", "python"))
+@pytest.mark.parametrize("page", ["testing.md", "long-tasks.md"])
+def test_the_tests_in_a_page_pass(tmp_path: Path, page: str) -> None:
+    code = "\n".join(blocks(ROOT / "docs" / page, "python"))
     (tmp_path / "test_page.py").write_text(code)
     command = [sys.executable, "-m", "pytest", "-p", "buquet.testing.plugin", "-q"]
     env = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}

@@ -85,6 +85,7 @@ def _parser() -> argparse.ArgumentParser:
         ("features", "short plans that all use Limit and depends_on"),
         ("progress", "short plans that check progress and order"),
         ("prompt", "quiet plans that check when tasks start and expire"),
+        ("resume", "plans whose handlers report progress, and resume"),
     ):
         parser.add_argument(
             f"--{family}", action="store_const", dest="family", const=family, help=text

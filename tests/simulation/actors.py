@@ -34,6 +34,7 @@ from buquet.core.index import INDEXED_STATUSES
 from buquet.errors import HandlerOutdated, InvalidOptions, InvalidTransition, StoreError
 from buquet.store import Stored
 from buquet.testing import Crash
+from tests.simulation import resuming
 from tests.simulation.dependency_rules import DependencyRules
 from tests.simulation.engine import START, Process, sleep_until
 from tests.simulation.limit_rules import LimitRules
@@ -376,7 +377,9 @@ class Part:
         if task.version >= 3 * len(script):
             ending = "ok"
         with self.limits.running(task), self.progress.running(self.plan):
-            if seconds:
+            if self.plan.resumes:
+                resuming.work_in_steps(self.server, context, seconds)
+            elif seconds:
                 sleep_until(self.process.engine.time + seconds)
         self._check_cancel(context)
         self._end(ending, context)

@@ -120,7 +120,7 @@ class Actor:
     """Whether its sweeps prune."""
     acts: tuple[Act, ...] = ()
     is_old: bool = False
-    """Whether the batches that it creates have format 2."""
+    """Whether its new batches have format 2, and it keeps the progress of an input it replaces."""
     roster: str = "true"
     """What it takes for the live workers: the `true` ones, `nobody`, or `ghosts` beside them."""
     lies: bool = False
@@ -144,6 +144,8 @@ class Actor:
     """Which of `get` and `put` the store refuses it for the doorbell."""
     reads_pauses: float | None = None
     """When another thread in a worker's process asks what is paused; None if never."""
+    resumes: bool = False
+    """Whether its handlers work in steps, which report progress and heed a stop."""
 
     @property
     def leaves(self) -> float:

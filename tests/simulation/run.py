@@ -15,13 +15,20 @@ from unittest import mock
 from attrs import define, evolve, field, frozen
 
 from buquet import Task, TaskStatus
-from buquet.core import index, keys
+from buquet.core import index, keys, transitions
 from buquet.core.keys import READY
 from buquet.ledger.worker_records import WorkerRecords
 from buquet.sweeper import Sweeper
 from buquet.worker.execute.watchdog import TimedAttempt
 from buquet.worker.scheduler import table
-from tests.simulation import doorbell_plans, feature_plans, progress_plans, prompt_plans, stop_rules
+from tests.simulation import (
+    doorbell_plans,
+    feature_plans,
+    progress_plans,
+    prompt_plans,
+    resuming,
+    stop_rules,
+)
 from tests.simulation.actors import Part
 from tests.simulation.constants import shrunk
 from tests.simulation.dependency_rules import DependencyRules
@@ -51,6 +58,7 @@ FAMILIES = {
     "features": feature_plans.make,
     "progress": progress_plans.make,
     "prompt": prompt_plans.make,
+    "resume": resuming.make,
 }
 
 THREADED = (
@@ -186,13 +194,18 @@ class _World:
         self.server.kept = self.plan.constants.get("tasks per key", KEPT)
         self.limits = LimitRules(self.server, self.plan)
         self.dependencies = DependencyRules(self.server, self.plan)
-        self.server.rules += [self.limits, self.dependencies]
+        self.server.rules += [
+            self.limits,
+            self.dependencies,
+            resuming.ResumeRules(self.server, self.plan),
+        ]
         self.progress = ProgressRules(self.server, self.plan)
 
     @contextmanager
     def varied(self) -> Iterator[None]:
         """Give each process the format, the roster and the hints that the plan has for it."""
         new_batch, live, taken = index.new_batch, WorkerRecords.live, table.Table.claim_hints
+        replace = transitions.replace
 
         def actor() -> Actor:
             return next(part.plan for part in self.parts if part.process is current().process)
@@ -200,6 +213,10 @@ class _World:
         def in_its_format(*arguments, **options):
             batch = new_batch(*arguments, **options)
             return evolve(batch, requires=()) if actor().is_old else batch
+
+        def as_its_version_does(task, facts, **terms):
+            new = replace(task, facts, **terms)
+            return resuming.with_unknown_progress(new, task) if actor().is_old else new
 
         def as_it_believes(records, now, *, but):
             found = live(records, now, but=but)
@@ -213,6 +230,7 @@ class _World:
 
         with (
             mock.patch.object(index, "new_batch", in_its_format),
+            mock.patch.object(transitions, "replace", as_its_version_does),
             mock.patch.object(WorkerRecords, "live", as_it_believes),
             mock.patch.object(table.Table, "claim_hints", as_it_tells),
         ):

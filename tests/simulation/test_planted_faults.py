@@ -24,6 +24,7 @@ QUICK = {
     "a result wakes nobody",
     "tasks with a near deadline are given up",
     "no ring after a submit",
+    "a new input keeps the progress",
 }
 """The faults that `make test` plants: of each family, and of each kind of target."""
 

@@ -75,6 +75,18 @@ def test_tasks_start_and_expire_on_time(seeds: range) -> None:
 
 
 @pytest.mark.long
+def test_tasks_resume_from_their_own_progress() -> None:
+    seen: Counter[str] = Counter()
+    for seed in range(40):
+        outcome = run_seed(seed, "resume")
+        assert outcome.violation is None, f"python -m tests.simulation --resume --first {seed}"
+        seen += outcome.counts
+
+    events = ("released", "recovered", "retried", "rescheduled", "replaced")
+    assert seen.keys() >= {"resumes", *(f"{event} with progress" for event in events)}
+
+
+@pytest.mark.long
 def test_cancels_and_pauses_arrive_on_time() -> None:
     seen: Counter[str] = Counter()
     for seed in range(126, 526, 20):

@@ -100,7 +100,7 @@ def _status_as_json(queue: Queue, task: Task, alive: GetLiveWorkers) -> dict[str
 
 def _show_status(queue: Queue, task: Task, alive: GetLiveWorkers) -> None:
     now = timing.now_or_last_change(task, queue.now())
-    progress = queue.inspector.progress(task)
+    progress = queue.inspector.progress(task) or task.last_progress
     task = _with_current_lease_expiry(queue, task)
     tables.show_task(task, now, progress, _describe_blocking_limit(queue, task, alive))
     tables.show_tree(queue.inspector.tree(task))

@@ -224,6 +224,8 @@ def with_outcomes(
     def ended(task: Task) -> Task:
         outcome = by_task.get(task.id)
         if outcome is not None and outcome.claim.holds(task):
+            if outcome.claim.progress:  # saves most tasks a call
+                task = transitions.with_progress(task, outcome.claim.progress)
             return outcome.transition(task, facts)
         is_unknown_claim = task.worker_id == facts.by and task.lease_id != lease_ids.get(task.id)
         return transitions.release(task, facts) if is_unknown_claim and task.lease_id else task

@@ -18,6 +18,7 @@ from buquet.errors import (
     InvalidOptions,
     InvalidPayload,
     PermanentError,
+    WorkerStopping,
     real_as_float,
 )
 from buquet.events.hooks import copy_for_user, current_task
@@ -109,10 +110,24 @@ class TaskContext:
         if self.is_cancellation_requested():
             raise CancelledError(self._claim.task.id)
 
+    def raise_if_stopping(self) -> None:
+        """End the attempt if the worker is stopping. The task is released, and uses no attempt.
+
+        It does nothing for a task that is past its deadline, which could not start again.
+
+        Raises:
+            WorkerStopping: which the handler should not catch.
+        """
+        if not self._claim.is_worker_stopping():
+            return
+        if not self._claim.task.is_expired_at(self._queue.ledger.latest()):
+            raise WorkerStopping
+
     def report_progress(self, fraction: SupportsFloat, text: str = "", *, data: Any = None) -> None:
         """Report progress. Others see it within a second on SQLite, and within three on S3.
 
-        It does not wait for the store, so call it as often as you like.
+        It does not wait for the store, so call it as often as you like. The task's next attempt
+        finds the last report in `task.last_progress`.
 
         Args:
             fraction: from 0 to 1. A near miss is clamped.

@@ -25,6 +25,7 @@ from buquet.errors import (
     PermanentError,
     RescheduleError,
     StoreUnavailable,
+    is_worker_stopping,
     retry_delay,
 )
 from buquet.events.hooks import current_task, is_ctrl_c
@@ -37,7 +38,7 @@ from buquet.worker.execute.processes import exit_if_forked
 from buquet.worker.execute.tracebacks import describe, exc_info, traceback_of
 from buquet.worker.execute.watchdog import TimedAttempt, Watchdog
 from buquet.worker.handlers import HandlerRegistry
-from buquet.worker.jobs import Claim, Lease, Outcome, released
+from buquet.worker.jobs import Claim, Lease, Outcome, released, stopped
 
 logger = logging.getLogger(__name__)
 
@@ -139,7 +140,7 @@ class Runner:
         if problem is not None and is_ctrl_c(problem):
             raise problem
         if isinstance(problem, ChildKilledOnShutdown):
-            return released(claim)
+            return stopped(claim)
         if attempt.is_abandoned:
             logger.warning(
                 "Task %s (%s) ended after it had been abandoned: its result is dropped.",
@@ -179,6 +180,8 @@ class Runner:
         return _failed_outcome(claim, handler, error, text=f"timeout: {error}.")
 
     def _outcome_of_error(self, error: BaseException, claim: Claim) -> Outcome:
+        if is_worker_stopping(error):
+            return stopped(claim)
         if isinstance(error, CancelledError):
             return Outcome(claim, transitions.accept_cancel)
         if isinstance(error, HandlerOutdated):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Callable
 from itertools import count
 
 from buquet.client.queue import Queue
@@ -53,6 +54,8 @@ class Pool:
         self._pid = os.getpid()
         self._task_numbers = count(1)
         self.is_at_max_tasks = False
+        self.must_stop: Callable[[], bool] = lambda: False
+        """Tells whether the run has a reason to stop other than `max_tasks`."""
         self.watchdog = Watchdog(context.ledger.store.clock, self._abandon)
         self._runner = Runner(
             queue=queue,
@@ -112,6 +115,7 @@ class Pool:
             self.is_at_max_tasks = True
             self._dispatcher.timer.wake()
         claim.on_new_progress = self._heartbeat.wake
+        claim.is_worker_stopping = self._is_stopping
         is_one_too_many = max_tasks is not None and number > max_tasks
         outcome = released(claim) if is_one_too_many else self._runner.run(claim)
         if outcome is None:
@@ -131,6 +135,13 @@ class Pool:
         finally:  # other tasks may start only now
             self._dispatcher.end_attempt(outcome.claim)
             self._dispatcher.timer.wake()
+
+    def _is_stopping(self) -> bool:
+        """Return whether handlers should give up their tasks."""
+        if not self._dispatcher.is_closed:  # this worker would claim them again
+            return False
+        # A run reaches `max_tasks` as its last task starts, which might then never get anywhere.
+        return self.must_stop() or not self.is_at_max_tasks
 
     def _is_paused(self, kind: str) -> bool:
         if not self._heartbeat.control.paused:

@@ -180,15 +180,19 @@ class Run:
             BaseException: if a thread of the worker has died of it.
         """
 
-        def should_stop() -> bool:
-            is_over = self.pool.is_at_max_tasks or not self.dispatcher.seconds_left()
+        def must_stop() -> bool:
+            is_over = not self.dispatcher.seconds_left()
             return stop.is_set() or is_over or self.threads.error is not None
+
+        def should_stop() -> bool:
+            return self.pool.is_at_max_tasks or must_stop()
 
         def first_beat() -> None:
             self._children.check(should_stop)
             clock = self._ledger.store.clock
             retry_until_available(self.heartbeat.beat, clock, stop, self._ends_at)
 
+        self.pool.must_stop = must_stop
         burst = Burst(self._queue, self._context, self.poller, self.registration)
         with self._children, self.registration.registered(first_beat, self.claims.observe):
             try:

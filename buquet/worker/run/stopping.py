@@ -18,6 +18,7 @@ from buquet.worker.claim.claims import Claims
 from buquet.worker.dispatcher import Dispatcher
 from buquet.worker.execute.isolation.children import ChildPool
 from buquet.worker.heartbeat import Heartbeat
+from buquet.worker.jobs import stopped
 from buquet.worker.run.hook_threads import HookThreads
 from buquet.worker.run.pool import Pool
 from buquet.worker.run.threads import Group, Threads
@@ -89,7 +90,7 @@ class Stopper:
             claim.lease_lost = True
         clock = self._queue.ledger.store.clock
         end = clock.monotonic() + FINAL_WRITES_SECONDS
-        self._claims.release(left)
+        self._claims.release(left, stopped)
         while self._claims.count_batches_with_unwritten_results() and clock.monotonic() < end:
             clock.sleep(FINAL_WRITE_RETRY_SECONDS)
             self._claims.write_due_results(at_once=True)

@@ -251,6 +251,22 @@ def test_cancel_of_a_running_task_says_that_it_is_a_request(cli: Cli, queue: Que
     assert "cancel_requested: yes" in cli("status", task.id).stdout
 
 
+def test_status_shows_how_far_a_failed_task_got(cli: Cli, queue: Queue) -> None:
+    worker = Worker(queue)
+
+    @worker.task("import")
+    def give_up(input, context):
+        context.report_progress(0.4, "row 400", data=400)
+        raise OSError
+
+    task = queue.submit("import", max_retries=0)
+    worker.drain()
+
+    assert "\nprogress: 40% row 400 (" in cli("status", task.id).stdout
+    shown = json.loads(cli("status", task.id, "--json").stdout)
+    assert (shown["progress"], shown["last_progress"]["data"]) == (None, 400)
+
+
 def test_status_shows_the_progress_of_a_running_task(cli: Cli, queue: Queue) -> None:
     worker = Worker(queue, threads=1)
     shown: list[Any] = []

@@ -25,6 +25,7 @@ from buquet import (
     RescheduleError,
     TaskContext,
     Worker,
+    WorkerStopping,
     connect,
 )
 
@@ -222,3 +223,22 @@ def endpoint(input: None, context: TaskContext) -> str:
 @tasks.task("total", isolate=True)
 def total(context: TaskContext) -> int:
     return sum(each.result() for each in context.dependencies)
+
+
+@tasks.task(isolate=True)
+def download(how: str, context: TaskContext) -> None:
+    async def spin() -> None:
+        note("pids", os.getpid())
+        while True:
+            pass
+
+    async def gather() -> None:
+        await asyncio.gather(spin(), return_exceptions=True)
+
+    try:
+        if how == "sleep":
+            note("pids", os.getpid())
+            threading.Event().wait(600)
+        asyncio.run(gather())
+    except WorkerStopping:
+        context.report_progress(0.5, "cleaned up")

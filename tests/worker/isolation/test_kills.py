@@ -147,6 +147,19 @@ def test_a_stop_kills_the_child_and_releases_its_task(queue: Queue, worker: Work
     assert (task.status, task.attempt, task.last_error) == ("pending", 0, None)
 
 
+@pytest.mark.parametrize(
+    "how", ["sleep", pytest.param("spin in a coroutine", marks=pytest.mark.long)]
+)
+def test_a_handler_cleans_up_after_the_grace_period(queue, worker, monkeypatch, how):
+    monkeypatch.setattr(children, "CLEANUP_AT_STOP_SECONDS", 170)  # the stop ends with the handler
+    task = app.download.submit(how)
+    with at_work(worker):
+        wait_until(lambda: app.notes("pids"))
+    task = queue.get(task.id)
+    assert (task.status, task.attempt, task.last_progress.text) == ("pending", 0, "cleaned up")
+    assert not app.running(app.notes("pids"))
+
+
 def test_all_processes_end_with_a_killed_worker(queue: Queue) -> None:
     app.misbehave.submit("hold the GIL")
     with worker_process(dict(os.environ), TARGET) as process:

@@ -28,8 +28,8 @@ MAX_SOCKET_WAIT_SECONDS = 0.1
 
 # Windows lacks some signals, and producers import this module there.
 INTERRUPT_SIGNAL = getattr(signal, "SIGUSR2", signal.SIGTERM)
-"""The signal that raises `TaskTimeout` or `CancelledError` in a child. Unlike a message on the
-socket, a signal interrupts a blocking system call."""
+"""The signal that raises `TaskTimeout`, `CancelledError` or `WorkerStopping` in a child. Unlike a
+message on the socket, a signal interrupts a blocking system call."""
 
 CHILD_MAIN_MODULE_NAME = "__mp_main__"
 """The name of the worker's script in a child, as in `multiprocessing`."""
@@ -46,10 +46,12 @@ class StartupMessage:
 
 @frozen
 class ClaimState:
-    """The worker's message that the running task was cancelled, or has lost its lease."""
+    """The worker's message about a cancel of the running task, a lost lease, or a stop."""
 
     cancel_requested: bool = False
     lease_lost: bool = False
+    is_worker_stopping: bool = False
+    is_grace_over: bool = False
 
 
 @frozen

@@ -44,6 +44,9 @@ GRACE_BEFORE_KILL_SECONDS = 3.0
 GRACE_BEFORE_CANCEL_SECONDS = 3.0
 """How long a handler has to see a cancel request, before it is interrupted."""
 
+CLEANUP_AT_STOP_SECONDS = 1.0
+"""How long a handler that outlasts the worker's grace period has to clean up."""
+
 REPLACED_CHILD_EXIT_SECONDS = 1.0
 """How long a child that is being replaced has for its shutdown hooks. The result of its last task
 waits meanwhile."""
@@ -60,15 +63,15 @@ _monotonic = SystemClock().monotonic  # processes take real time, whatever clock
 
 
 class ChildKilledOnShutdown(Exception):
-    """Raised for an attempt whose child was killed because the worker is stopping."""
+    """Raised for an attempt whose child was interrupted or killed by the worker's stop."""
 
 
 class Child:
     """A child process, and the guard process that kills it if the worker dies.
 
-    One thread uses it at a time, but any may call `kill`. Between attempts, the child is in the
-    guard's process group. During an attempt, it leads its own group, so that programs left by the
-    attempt can be told from those of a startup hook.
+    One thread uses it at a time, but any may end its grace period or kill it. Between attempts, the
+    child is in the guard's process group. During an attempt, it leads its own group, so that
+    programs left by the attempt can be told from those of a startup hook.
 
     Raises:
         OSError: if the system can't start another process.
@@ -77,6 +80,8 @@ class Child:
     def __init__(self, blueprint: Blueprint) -> None:
         self._lock = threading.Lock()
         self.is_ready = False
+        self.is_grace_over = False
+        """Setting this raises `WorkerStopping` in the running handler."""
         self._is_killed = False
         self._kill_at = math.inf  # until a handler is interrupted
         ours, theirs = socket.socketpair()
@@ -122,18 +127,21 @@ class Child:
         """Run an attempt, and return its output. None of its processes outlives this call.
 
         Raises:
-            ChildKilledOnShutdown: if another thread calls `kill`.
+            ChildKilledOnShutdown: if the worker's grace period ends first.
             BaseException: a copy of the handler's exception, or an error for the child's death.
         """
         try:
             finished = self._supervise(attempt, _monotonic() + seconds)
         except EOFError:
-            if self._is_killed:
+            if self.is_grace_over:
                 raise ChildKilledOnShutdown from None
             raise RetryableError(f"The handler's process {self._describe_exit()}.") from None
         except BaseException:
             self.kill()
             raise
+        if self.is_grace_over:  # even if the handler caught the interrupt, and returned
+            self.stop(REPLACED_CHILD_EXIT_SECONDS)
+            raise ChildKilledOnShutdown
         was_interrupted = self._kill_at < math.inf
         # An interrupt may have struck inside a library, and left it in any state.
         if was_interrupted or finished.has_leftover_processes:
@@ -150,7 +158,12 @@ class Child:
         interrupt_at = timeout_at
         self._channel.post(claim.task)
         while _monotonic() < self._kill_at:
-            state = ClaimState(claim.cancel_requested, claim.lease_lost)
+            state = ClaimState(
+                claim.cancel_requested,
+                claim.lease_lost,
+                claim.is_worker_stopping(),
+                self.is_grace_over,
+            )
             if state != sent:
                 self._channel.post(state)
                 sent = state
@@ -215,6 +228,13 @@ class Child:
         finally:
             self.kill()
             self._channel.close()
+
+    def kill_after(self, seconds: float) -> None:
+        """Wait up to `seconds` for the child to exit, unless it is still starting. Then kill it."""
+        if self.is_ready:
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(max(seconds, 0))
+        self.kill()
 
     def kill(self) -> None:
         """Kill and reap the child and all its subprocesses."""
@@ -328,10 +348,14 @@ class ChildPool(AbstractContextManager["ChildPool"]):
         child.stop(0)
 
     def close(self) -> None:
-        """Kill the busy children, and ask the idle ones to exit."""
+        """Ask the idle children to exit. Interrupt the busy ones, and kill them after a moment."""
+        end = _monotonic() + CLEANUP_AT_STOP_SECONDS
         with self._lock:
             self.is_closed = True
-            for child in self._busy:
-                child.kill()
+            busy = list(self._busy)
+            for child in busy:
+                child.is_grace_over = True
             for child in self._idle:
                 child.ask_to_exit()
+        for child in busy:
+            child.kill_after(end - _monotonic())
