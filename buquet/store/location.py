@@ -38,6 +38,11 @@ MAX_THREADS = 10_000
 """The highest value of the option `threads`. It is limited because urllib3 preallocates a list with
 a place for each connection."""
 
+SITE_URL_VARIABLE = "BUQUET_STORE_OF_SITE"
+"""The environment variable in which a command of Django or Flask names the site's store, for a
+`connect()` without arguments. It must leave BUQUET_URL alone: each of its processes reads the
+site's settings again, which may depend on that variable."""
+
 S3_OPTIONS = ("client", "config", "endpoint_url", "region_name", "session", "threads")
 STRING_OPTIONS = {"url", "bucket", "prefix", "endpoint_url", "region_name"}
 OPTIONS = ("bucket", "clock", "give_up_after", "on_request", "path", "prefix", *S3_OPTIONS)
@@ -206,7 +211,7 @@ def _location_from_arguments(
 
 
 def _url_from_environment() -> str:
-    url = os.environ.get("BUQUET_URL")
+    url = os.environ.get("BUQUET_URL") or os.environ.get(SITE_URL_VARIABLE)
     if not url:
         raise ConfigurationError(
             "No store specified. Set the environment variable BUQUET_URL, or pass a URL, for "

@@ -306,3 +306,17 @@ def test_a_transaction_that_a_hook_leaves_open_does_not_swallow_the_next(
     worker.drain()
 
     assert were_inside == [False, False]
+
+
+@pytest.mark.parametrize(
+    ("url", "is_ignored"),
+    [("sqlite:///other.db", True), ("memory:", False), ("sqlite:///exported.db", False)],
+)
+def test_a_check_warns_of_a_url_setting_that_has_no_effect(url, is_ignored, monkeypatch) -> None:
+    monkeypatch.setenv("BUQUET_URL", "sqlite:///exported.db")
+    warnings = StringIO()
+
+    with override_settings(BUQUET_URL=url):
+        call_command("check", stderr=warnings)
+
+    assert ("buquet.W004" in warnings.getvalue()) == is_ignored

@@ -165,6 +165,41 @@ def test_workers_children_sweeps_and_commands_see_the_same_site(manage, tmp_path
     assert [path.name for path in tmp_path.glob("*.db")] == ["own.db"]
 
 
+URL = "__import__('os').environ.get('BUQUET_URL', 'sqlite:///own') + '.db'"
+DJANGO_WITH_DEFAULT = DJANGO | {
+    "settings.py": DJANGO["settings.py"].replace('path=BASE_DIR / "own.db"', f"url={URL}")
+}
+FLASK_WITH_DEFAULT = FLASK | {
+    "manage.py": FLASK["manage.py"].replace('PATH"] = "own.db"', f'URL"] = {URL}')
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("manage", "command"),
+    [
+        (DJANGO_WITH_DEFAULT, "buquet worker"),
+        (DJANGO_WITH_DEFAULT, "buquet_worker"),
+        (FLASK_WITH_DEFAULT, "buquet worker"),
+    ],
+    ids=["django", "django-alias", "flask"],
+    indirect=["manage"],
+)
+def test_settings_that_read_the_environment_name_one_store_everywhere(manage, command, tmp_path):
+    (tmp_path / "buquet.toml").write_text('url = "sqlite:///other.db"')
+    with (tmp_path / "shop/tasks.py").open("a") as module:
+        module.write("import buquet\ntasks.task('bare')(lambda: buquet.connect().store.path.name)")
+    with connect(path=tmp_path / "own.db") as queue:
+        isolated = queue.submit("in_child", {})
+        bare = queue.submit("bare", {})
+
+        manage(*command.split(), "--burst", "--processes=1")
+
+        assert queue.get(isolated.id).status == "completed"
+        assert queue.get(bare.id).output == "own.db"
+    assert [path.name for path in tmp_path.glob("*.db")] == ["own.db"]
+
+
 @pytest.mark.parametrize("manage", [WITHOUT_TASKS], ids=["no-tasks"], indirect=True)
 def test_a_site_without_django_tasks_has_its_settings_checked(manage, tmp_path):
     with (tmp_path / "settings.py").open("a") as settings:

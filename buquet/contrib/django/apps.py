@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from typing import Any
 
@@ -13,7 +14,13 @@ from django.core.exceptions import ImproperlyConfigured
 from buquet.contrib.django.config import QueueConfig
 from buquet.contrib.django.loading import import_tasks, import_urls
 from buquet.contrib.django.queues import queue_opened, real_store_locations
-from buquet.contrib.django.site import HAS_DJANGO_TASKS, backend_of, backend_settings, tasks
+from buquet.contrib.django.site import (
+    HAS_DJANGO_TASKS,
+    backend_of,
+    backend_settings,
+    tasks,
+    usable_backends,
+)
 from buquet.contrib.django.worker import register_site_with_queue
 
 
@@ -27,6 +34,7 @@ class BuquetConfig(AppConfig):  # type: ignore[misc]  # Django has no types
         """Record the site's real stores before tests change the settings, and register checks."""
         real_store_locations()
         checks.register(check_time_zones)
+        checks.register(check_url_setting)
         queue_opened.connect(register_site_with_queue)
         if HAS_DJANGO_TASKS:
             # Django checks TASKS only in a process that has imported its tasks.
@@ -57,6 +65,17 @@ def check_backends(**_: Any) -> list[checks.CheckMessage]:
             hint = "Install django-tasks, or name BuquetBackend itself."
             found.append(checks.Warning(text, hint=hint, id="buquet.W003"))
     return found
+
+
+def check_url_setting(**_: Any) -> list[checks.CheckMessage]:
+    """Warn of a setting `BUQUET_URL`, which only Flask reads, unless the site passes it on."""
+    url = getattr(settings, "BUQUET_URL", None)
+    used = [backend.options.get("url") for backend in usable_backends().values()]
+    if not url or url in used or url == os.environ.get("BUQUET_URL"):
+        return []
+    text = "The setting BUQUET_URL has no effect."
+    hint = "Set the environment variable BUQUET_URL, or 'url' in the OPTIONS of TASKS."
+    return [checks.Warning(text, hint=hint, id="buquet.W004")]
 
 
 def check_time_zones(**_: Any) -> list[checks.CheckMessage]:

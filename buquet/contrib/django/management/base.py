@@ -16,11 +16,12 @@ from buquet.client.queue import Queue
 from buquet.contrib.django.loading import has_run_checks, load_site
 from buquet.contrib.django.outbox import table
 from buquet.contrib.django.outbox.backlog import Backlog
-from buquet.contrib.django.queues import DEFAULT_ALIAS, open_queue
+from buquet.contrib.django.queues import DEFAULT_ALIAS
+from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
 from buquet.core.records import DEFAULT_QUEUE
 from buquet.errors import BuquetError, ConfigurationError
-from buquet.store.location import url_of
+from buquet.store.location import SITE_URL_VARIABLE, url_of
 from buquet.worker import Worker
 
 WORKER_IMPORT_PATH = "buquet.contrib.django.worker:worker"
@@ -65,9 +66,7 @@ class QueueCommand(BaseCommand):  # type: ignore[misc]  # Django has no types
 def set_worker_environment(given: Mapping[str, Any]) -> None:
     """Set the environment variables from which worker processes build the site's worker."""
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
-    with suppress(ConfigurationError):  # where each backend has a store of its own
-        # Else a configuration file, meant for `buquet list` and the like, would name another.
-        os.environ["BUQUET_URL"] = url_of(open_queue({}).store)
+    os.environ[SITE_URL_VARIABLE] = url_of(get_queue(given["backend"]).store)
     os.environ["BUQUET_BACKEND"] = given["backend"]
     os.environ["BUQUET_QUEUE_NAMES"] = ",".join(given["queue_name"] or ())
 

@@ -14,6 +14,7 @@ from django.core.management.base import CommandParser
 from buquet.cli.app import app
 from buquet.cli.commands.worker import WorkerOptions
 from buquet.cli.options import split_names
+from buquet.cli.session import Site, within
 from buquet.contrib.django.management import base
 from buquet.contrib.django.site import get_queue
 from buquet.contrib.django.worker import make_worker
@@ -76,8 +77,7 @@ class Command(base.QueueCommand):
                 if is_test_run()
                 else nullcontext()
             ):
-                base.set_worker_environment(given)
-                run_and_exit(partial(_run_buquet_worker, flags, chosen))
+                run_and_exit(partial(_run_buquet_worker, given, flags, chosen))
 
         exporter.serve(options.metrics_port, options.metrics_host)
         worker = make_worker(given["backend"], given["queue_name"])
@@ -88,14 +88,23 @@ class Command(base.QueueCommand):
         self.report({**report.done, "left for later": report.left})
 
 
-def _run_buquet_worker(flags: list[str], options: Mapping[str, Any]) -> None:
+def _run_buquet_worker(
+    given: Mapping[str, Any], flags: list[str], options: Mapping[str, Any]
+) -> None:
     """Run the command `buquet worker` with command-line `flags` and already parsed `options`.
 
     `options` bypass the command's parsers, which would refuse values that `call_command` accepts.
-    Other options come from the environment and the configuration file.
+    Other options come from the environment and the configuration file. The store is that of the
+    backend in Django's options, `given`.
     """
     program: Any = typer.main.get_command(app)
     command = program.commands["worker"]
     callback = command.callback
     command.callback = lambda **parsed: callback(**{**parsed, **options})
-    program(["worker", base.WORKER_IMPORT_PATH, *flags])
+    site = Site(
+        get_queue(given["backend"]),
+        base.WORKER_IMPORT_PATH,
+        set_environment=partial(base.set_worker_environment, given),
+    )
+    with within(site):
+        program(["worker", base.WORKER_IMPORT_PATH, *flags])
