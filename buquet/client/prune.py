@@ -10,6 +10,7 @@ when a newer task with the same unique key displaces an old one. The next pass d
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from functools import cache, partial
@@ -26,7 +27,7 @@ from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.schedule import Schedule
 from buquet.core.times import Duration, format_duration
 from buquet.core.timing import ended_at
-from buquet.errors import BuquetError, InvalidOptions
+from buquet.errors import BuquetError, InvalidOptions, StoreError, StoreUnsuitable
 from buquet.handlers.resolve import non_negative_timedelta
 from buquet.ledger.ledger import Ledger
 from buquet.ledger.lock import Lock
@@ -34,6 +35,8 @@ from buquet.ledger.payloads import payload_keys
 from buquet.ledger.reader import SINGLE_BATCH_ERRORS
 from buquet.pickles import public
 from buquet.store import PAGE, Listed, Store, check_deleting, walk
+
+logger = logging.getLogger(__name__)
 
 KEYS_BETWEEN_STOP_CHECKS = 250
 """How many keys a worker prunes between two checks for a stop: two seconds' work on S3."""
@@ -111,6 +114,8 @@ class Pruner:
         self._selection = selection
         self._is_dry = is_dry
         self._check_store = cache(partial(check_deleting, ledger.store))
+        # Only S3 servers differ in this, and the check would create a missing SQLite file.
+        self._may_warn = not is_dry and hasattr(ledger.store, "bucket")
         self._remaining_keys: Iterator[Listed] = iter(())
         self._next_pass_at = EPOCH
         self._spared_keys: set[str] = set()
@@ -126,6 +131,18 @@ class Pruner:
         for schedule in schedules:
             self._spared_keys.update(map(keys.batch_key, schedule.unrecorded_batch_ids(now)))
 
+    def warn_if_store_is_unsuitable(self) -> None:
+        """Warn once of a store that can't be pruned, without waiting for a task to grow old."""
+        if not self._may_warn:
+            return
+        self._may_warn = False
+        try:
+            self._check_store()
+        except StoreUnsuitable as error:
+            logger.warning("This store can't be pruned, so old tasks will stay. %s", error.detail)
+        except StoreError as error:
+            logger.warning("Could not check whether this store can be pruned: %s", error)
+
     def prune(self) -> PruneReport:
         """Prune the whole queue, a page at a time.
 
@@ -139,6 +156,7 @@ class Pruner:
         for found in (walk(store, keys.BATCHES), _walk_auxiliary_keys(store)):
             while page := list(islice(found, PAGE)):
                 self._prune_among(page, report)
+        self.warn_if_store_is_unsuitable()
         return report
 
     def prune_in_turn(self, plan: Callable[[], object], should_stop: Callable[[], bool]) -> None:
@@ -171,6 +189,8 @@ class Pruner:
         for start in range(0, len(page), KEYS_BETWEEN_STOP_CHECKS):
             if not should_stop():
                 self._prune_among(page[start : start + KEYS_BETWEEN_STOP_CHECKS], report)
+        if not should_stop():
+            self.warn_if_store_is_unsuitable()
         return report
 
     def _walk_from_random_key(self) -> Iterator[Listed]:

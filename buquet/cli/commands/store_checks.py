@@ -26,7 +26,7 @@ from buquet.store.check import (
 from buquet.store.s3 import S3Store
 from buquet.store.s3.store import read_settings
 from buquet.store.sqlite import SqliteStore
-from buquet.store.sqlite.disk import NETWORK_FILESYSTEMS, filesystem_of
+from buquet.store.sqlite.disk import NETWORK_FILESYSTEMS, SHARED_FOLDER_FILESYSTEMS, filesystem_of
 from buquet.store.sqlite.library import has_wal_reset_bug, require_version
 
 MAX_CLOCK_OFFSET = timedelta(seconds=5)
@@ -134,13 +134,23 @@ def _check_sqlite_file(store: SqliteStore) -> Iterator[Finding]:
     )
     fine = "This user can write to the file and its directory."
     yield ok_or_problem("rights", "" if may_write else fault, fine, Level.FAIL)
-    kind = filesystem_of(path)
-    fault = f"The file is on {kind}, where locks are unreliable. Move it to a local disk."
-    fine = f"The file is on a local disk ({kind or 'type unknown'})."
-    yield ok_or_problem("disk", fault if kind in NETWORK_FILESYSTEMS else "", fine, Level.FAIL)
+    yield _check_disk(filesystem_of(path))
     fault = "Not enabled, so readers and writers block each other. Move the file to another disk."
     yield ok_or_problem("write-ahead log", "" if has_log else fault, "Enabled.")
     yield _check_sqlite_version()
+
+
+def _check_disk(kind: str | None) -> Finding:
+    if kind in NETWORK_FILESYSTEMS:
+        text = f"The file is on {kind}, where locks are unreliable. Move it to a local disk."
+        return Finding(Level.FAIL, "disk", text)
+    if kind in SHARED_FOLDER_FILESYSTEMS:
+        text = (
+            f"The file is in a folder that is shared with the host ({kind}), where SQLite files "
+            "can be corrupted. Move it to a local disk: in Docker, a named volume."
+        )
+        return Finding(Level.WARN, "disk", text)
+    return Finding(Level.OK, "disk", f"The file is on a local disk ({kind or 'type unknown'}).")
 
 
 def _check_sqlite_version() -> Finding:

@@ -42,6 +42,9 @@ NETWORK_FILESYSTEMS = frozenset(
 )
 """The file system types on which SQLite's locks and shared memory are unreliable."""
 
+SHARED_FOLDER_FILESYSTEMS = frozenset({"virtiofs", "fakeowner", "fuse.grpcfuse", "fuse.osxfs"})
+"""The types of the folders that a virtual machine, such as Docker Desktop, shares with its host."""
+
 
 def require_space(connection: sqlite3.Connection, path: Path, size: int) -> None:
     """Refuse a large write that does not fit into both the write-ahead log and the file.

@@ -16,6 +16,7 @@ from buquet.cli.commands.store_checks import (
     Level,
     _check_bucket_settings,
     _check_conditional_deletes,
+    examine_store,
 )
 from buquet.store import walk
 from buquet.testing import FakeClock
@@ -336,3 +337,16 @@ def test_findings_are_broken_between_words_on_a_terminal(
 
     assert any(line.startswith("warn  workers: No workers are running") for line in lines)
     assert max(map(cell_len, lines)) <= width
+
+
+@pytest.mark.parametrize("kind", ["virtiofs", "fakeowner"])
+def test_a_folder_that_docker_desktop_shares_gets_a_warning(kind, tmp_path, monkeypatch) -> None:
+    (tmp_path / "mounts").write_text(f"host / {kind} rw 0 0")
+    monkeypatch.setattr("buquet.store.sqlite.disk.MOUNTS", tmp_path / "mounts")
+    with connect(path=tmp_path / "shared.db") as queue:
+        queue.submit("job")
+
+        [disk] = [finding for finding in examine_store(queue.store) if finding.check == "disk"]
+
+    assert disk.level == "warn"
+    assert "named volume" in disk.text
