@@ -18,19 +18,22 @@ from typing import Any, TypeVar, Unpack
 from attrs import evolve
 
 from buquet.client.draining.loop import ImmediateMode, Loop, WorkerStarter
+from buquet.client.prune import Pruner
 from buquet.client.queue import Queue
 from buquet.client.registry import Registry, with_included
 from buquet.client.schedule_sync import OwnerAndSchedules, sync_schedules
 from buquet.concurrency import hosts
 from buquet.concurrency.fork import renew_lock_after_fork
+from buquet.concurrency.threads import taking_turns
 from buquet.core.model import TaskStatus
 from buquet.core.schedule import Schedule
 from buquet.core.times import Duration
 from buquet.errors import ConfigurationError
 from buquet.handlers.handler import Handler, HandlerOptions
-from buquet.handlers.hooks import HookDecorators, TaskHooks, hooks_of, name_of, register
+from buquet.handlers.hooks import Hook, HookDecorators, TaskHooks, hooks_of, name_of, register
 from buquet.ledger.worker_records import host_name
 from buquet.store.check import check_store
+from buquet.worker.background import Background
 from buquet.worker.drain.drain import Drain
 from buquet.worker.execute.isolation.blueprint import WorkerParts
 from buquet.worker.execute.isolation.children import ChildPool
@@ -53,6 +56,10 @@ logger = logging.getLogger(__name__)  # users may configure it by this name
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 _LIFECYCLE_EVENTS = ("startup", "shutdown")
+
+in_isolated_child = threading.Event()
+"""Set in a child that runs isolated handlers. It imports the modules of its worker's program, and
+a worker that they started there would have children of its own, without end."""
 
 
 class Worker(HookDecorators):
@@ -138,6 +145,7 @@ class Worker(HookDecorators):
         self._called_startup_hooks: list[Callable[..., object]] = []
         """In immediate mode, the startup hooks that have been called."""
         self._run_lock = threading.Lock()
+        self._background: Background | None = None
 
     @property
     def id(self) -> str:
@@ -258,6 +266,36 @@ class Worker(HookDecorators):
         """Return the schedules of each of its registries."""
         return [each.declaration() for each in self._registries]
 
+    def start(self) -> None:
+        """Run tasks in a background thread, until `stop` is called or the program ends.
+
+        It returns once the worker is running. At its end, the program waits up to `grace` for
+        running tasks. No signal handler is installed.
+
+        It does nothing if it has already started the worker in this process, in the child of an
+        isolated handler, or while `buquet worker` imports the module that calls it.
+
+        Raises:
+            BuquetError: as `run` does at its start. A later error is logged.
+        """
+        if importing.get() or in_isolated_child.is_set():
+            return
+        with taking_turns(self):
+            earlier = self._background
+            if earlier and earlier.is_program_ending:
+                return
+            if earlier and earlier.is_alive:
+                if not self._stop.is_set() and self._is_running():
+                    return
+                earlier.wait()
+            self._background = Background(self.run, self.stop)
+            self._background.start(partial(self._is_running, other_than=self._run))
+
+    def _is_running(self, *, other_than: Run | Drain | None = None) -> bool:
+        """Return whether a run is past its startup. A forked child inherits one that seems so."""
+        run = self._run
+        return run is not other_than and isinstance(run, Run) and run.is_stoppable
+
     def stop(self, *, at_once: bool = False) -> None:
         """Claim nothing more. `run` returns when the running tasks have finished.
 
@@ -295,6 +333,8 @@ class Worker(HookDecorators):
             StoreUnsuitable: if the store lacks a feature, by its name.
             StoreError: if the store can't be used at the start, or, with `burst`, at any time.
         """
+        if in_isolated_child.is_set() and not hosts.is_main_thread(threading.current_thread()):
+            raise SystemExit  # ends the thread in silence, even if it calls `run` in a loop
         limit = evolve(self.settings, max_time=max_time).max_time or self.settings.max_time
         seconds = limit.total_seconds() if limit else math.inf
         if burst and self._has_ended_burst:
@@ -328,6 +368,8 @@ class Worker(HookDecorators):
             try:
                 if retry_until_available(self._check_store, clock, self._stop, ends_at):
                     self.declare_schedules()
+                    if not burst:  # which checks when it has the turn to prune
+                        self._warn_if_unable_to_prune()
                     with self._stopping_on_signals():
                         return self._new_run(burst=burst, ends_at=ends_at).work(self._stop)
                 is_finite = burst or ends_at < math.inf
@@ -432,6 +474,10 @@ class Worker(HookDecorators):
             check_store(self.queue.store)
             self._has_checked_store = True
 
+    def _warn_if_unable_to_prune(self) -> None:
+        if self.settings.check and self.settings.prune_after:
+            Pruner(self.queue.ledger, self.settings.prune_after).warn_if_store_is_unsuitable()
+
     def _new_id(self) -> str:
         self._pid = os.getpid()
         return f"{host_name()}-{self._pid}-{self.queue.ledger.random_hex(6)}"
@@ -460,8 +506,17 @@ class Worker(HookDecorators):
 
     def _new_run(self, *, burst: bool = False, ends_at: float = math.inf) -> Run:
         settings = self._with_selected_types(self.settings)
-        children = ChildPool(worker_parts_of(self, settings.task_types), settings)
-        hooks = self._hooks_for(settings.task_types)
+        parts = worker_parts_of(self, settings.task_types)
+        hooks = parts.task_hooks
+        if self._background and self._background.thread is threading.current_thread():
+            in_starter = self._background.call_in_starter
+            children = in_starter(ChildPool, parts, settings)
+            startup: list[Hook] = [
+                partial(in_starter, self.queue.hooks.call, hook) for hook in hooks.startup
+            ]
+            hooks = evolve(hooks, startup=startup)
+        else:
+            children = ChildPool(parts, settings)
         self._run = Run(
             self.queue,
             settings,

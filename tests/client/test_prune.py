@@ -18,6 +18,7 @@ from buquet import (
     StoreUnsuitable,
     TaskNotFound,
     TaskStatus,
+    Worker,
     connect,
 )
 from buquet.client import prune
@@ -264,6 +265,24 @@ def test_a_store_that_ignores_the_condition_is_refused_before_anything_is_delete
         Queue(CarelessStore(world.store)).prune(older_than=DAY)
 
     assert len(world.batches()) == 1
+
+
+@pytest.mark.parametrize("is_careless", [True, False])
+def test_a_bucket_that_cannot_be_pruned_is_warned_of_before_any_task_is_old(
+    is_careless, moto, monkeypatch, caplog
+) -> None:
+    with connect(moto.url(), endpoint_url=moto.endpoint) as queue:
+        if is_careless:
+            monkeypatch.setattr(type(queue.store), "delete_if", CarelessStore.delete_if)
+        worker = Worker(queue, prune_after=DAY)
+        worker.task("stop")(lambda _: worker.stop())
+
+        queue.prune(older_than=DAY)
+        worker.run(burst=True)
+        queue.submit("stop")
+        worker.run()
+
+    assert caplog.text.count("can't be pruned") == (3 if is_careless else 0)
 
 
 @pytest.mark.parametrize("call", range(1, 14))

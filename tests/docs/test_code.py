@@ -256,6 +256,7 @@ def test_the_tests_in_a_page_pass(tmp_path: Path, page: str) -> None:
 ELSEWHERE = (
     README,
     ROOT / "docs" / "migrating.md",
+    ROOT / "docs" / "one-machine.md",
     ROOT / "docs" / "tutorial.md",
     *(ROOT / "docs" / name for name in ("dashboard.md", "django.md", "observability.md")),
 )

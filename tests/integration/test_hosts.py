@@ -6,6 +6,7 @@ killed, and then reloaded. At the end, each submit that was answered must end ex
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -22,6 +23,7 @@ import psutil
 import pytest
 
 from buquet import Sweeper, Worker, connect
+from tests.docs.reading import ROOT, blocks
 from tests.integration.processes import REPO, await_true, is_gone
 from tests.support.s3_servers import free_ports
 
@@ -144,6 +146,11 @@ class Server:
         [master] = [each for each in self._processes() if each.pid in self._parents]
         master.send_signal(number)
 
+    def await_answers(self, processes):
+        """Send requests until so many live processes have answered. Return their ids."""
+        await_true(lambda: self.wave() or len(self._serving()) == processes)
+        return self._serving()
+
     def kill(self):
         """Kill all processes that have answered, so that none keeps the SQLite file open."""
         for process in self._serving():
@@ -224,6 +231,82 @@ def test_each_answered_submit_ends_once(name, store, request, tmp_path):
     # There may be more tasks, since an import may be cut short after its submit.
     assert {each: statuses.get(each, "lost") for each in wanted} == wanted
     assert sorted(ran) == sorted(each for each in statuses if statuses[each] == "completed")
+
+
+WITH_WORKER = {
+    "gunicorn-django": Host(f"{GUNICORN} --workers 2", DJANGO),
+    "gunicorn-django-preload": Host(f"{GUNICORN} --threads 4 {PRELOAD}", DJANGO),
+    "gunicorn-flask-preload": Host(f"{GUNICORN} --threads 4 {PRELOAD}", FLASK),
+    "runserver": HOSTS["runserver"],
+    "flask-run": HOSTS["flask-run"],
+}
+"""The hosts of `worker.start()`. They serve a module `wsgi` with the manual's recipe."""
+
+OUTLASTING = """
+import os, time
+
+def outlast():
+    open(f"begun-{os.getpid()}", "w").close()
+    while not os.path.exists("stopping"):
+        time.sleep(0.01)
+
+registry.task("plain")(outlast)
+registry.task("isolated", isolate=True)(outlast)
+"""
+
+NOTE_STOP = """
+import attrs, pathlib
+worker.settings = attrs.evolve(worker.settings, on_ending=pathlib.Path("stopping").touch)
+"""
+
+
+def write_recipe(folder, site, *, is_preloaded):
+    page = blocks(ROOT / "docs" / "one-machine.md", "python")
+    for_django, for_flask, for_forks = (block for block in page if "worker.start" in block)
+    if site == "flask":
+        shop = "from on_flask import application, buquet, buquet as registry\n"
+        shop += "create_app = lambda: application"
+        recipe = f"{for_flask}{NOTE_STOP}application = app"
+    else:
+        shop = "from buquet.contrib.django import tasks as registry"
+        start = for_forks if is_preloaded else "worker.start()"
+        recipe = "from on_django import application\nimport shop\n"
+        recipe += for_django.replace("worker.start()", NOTE_STOP + start)
+        settings = folder / "on_django.py"
+        settings.write_text(settings.read_text().replace("{__name__}.app", "wsgi.app"))
+        (folder / "manage.py").write_text("import on_django\non_django.execute_from_command_line()")
+    (folder / "shop.py").write_text(shop + OUTLASTING)
+    (folder / "wsgi.py").write_text(recipe)
+
+
+@pytest.mark.parametrize("name", WITH_WORKER)
+def test_each_serving_process_has_one_worker_whose_tasks_finish_at_a_stop(name, tmp_path):
+    host = WITH_WORKER[name]
+    command = host.command.replace("on_django.py", "manage.py").replace("--graceful-timeout 3", "")
+    host = host._replace(command=re.sub(r"on_\S+", "wsgi", command))
+    folder = shutil.copytree(Path(__file__).with_name("shop"), tmp_path / "shop")
+    (folder / "imports").mkdir()
+    write_recipe(folder, host.sites[0], is_preloaded="--preload" in command)
+    url = f"sqlite:///{tmp_path}/queue.db"
+    env = os.environ | LIBRARIES | {"HOME": str(tmp_path), "BUQUET_URL": url}
+
+    with closing(Server(host, host.sites[0], folder, env)) as server, connect(url) as queue:
+        server.start()
+        serving = server.await_answers(1 if host.is_for_development else 2)
+        tasks = [queue.submit(kind, {}) for kind in ("plain", "isolated")]
+        await_true(lambda: len(list(folder.glob("begun-*"))) == 2, 60)
+        workers = {worker.id for worker in queue.workers()}
+        assert sorted(int(worker.split("-")[-2]) for worker in workers) == sorted(serving)
+
+        if host.is_for_development:  # its only graceful stop: a reloader that ends kills its child
+            server.reload()
+        else:
+            server.stop()
+
+        assert workers.isdisjoint(worker.id for worker in queue.workers())
+        for task in tasks:
+            events = [revision.event for revision in queue.history(task.id)]
+            assert events == ["created", "claimed", "completed"]
 
 
 EMBEDDED = """

@@ -1,0 +1,107 @@
+"""The page "One machine" works as it is written. Plain processes stand in for its containers."""
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import psutil
+import pytest
+import yaml
+
+from buquet import connect
+from tests.docs.reading import ROOT, blocks
+from tests.integration.processes import await_true
+
+PAGE = ROOT / "docs" / "one-machine.md"
+IN_CONTAINER = re.compile(r"^docker compose (?:run|exec) (?:-\S+ )*web ")
+
+MAIL = """
+globals().pop("MAILERS", None)
+EMAIL_BACKEND = "django.core.mail.backends.filebased.EmailBackend"
+EMAIL_FILE_PATH = BASE_DIR / "mail"
+"""
+
+
+class Machine:
+    """Runs the page's commands in a folder, and does Docker's part."""
+
+    def __init__(self, folder, services):
+        self._folder = folder
+        self._services = services
+        self._running = []
+        environment = os.environ | {
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "PYTHONPATH": str(ROOT),
+            "HOME": str(folder),
+            "GUNICORN_CMD_ARGS": "--bind 127.0.0.1:0",
+        }
+        environment.pop("DJANGO_SETTINGS_MODULE", None)
+        self._options = {"cwd": folder, "env": environment}
+
+    def run(self, block):
+        for line in block.splitlines():
+            command = IN_CONTAINER.sub("", line)
+            match command.split():
+                case ["docker", "compose", "up", *_]:
+                    self._up()
+                case ["docker", "compose", "stop"]:
+                    self._stop()
+                case ["docker", "compose", "cp", source, _]:
+                    source = self._folder / source.removeprefix("web:/app/")
+                    shutil.copy(source, self._folder / "saved.db")
+                case _:
+                    assert not command.startswith("docker")
+                    subprocess.run(["sh", "-c", command], check=True, timeout=60, **self._options)
+
+    def _up(self):
+        if not self._running:  # the files don't change in between
+            for service in self._services.values():
+                self._running.append(psutil.Popen(shlex.split(service["command"]), **self._options))
+
+    def _stop(self):
+        for process in self._running:
+            process.terminate()
+            assert process.wait(60) == 0
+
+    def close(self):
+        for process in self._running:
+            if process.poll() is None:
+                for member in (process, *process.children(recursive=True)):
+                    member.kill()
+                process.wait(60)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("place", ["beside", "inside"])
+def test_the_site_runs_tasks_mails_failures_and_is_backed_up(place, tmp_path):
+    create, start, fail, back_up, stop = blocks(PAGE, "sh")
+    services = yaml.safe_load(*blocks(PAGE, "yaml"))["services"]
+    files = {"mysite/settings.py": MAIL, "shop/tasks.py": ""}
+    if place == "inside":
+        del services["worker"]
+        files["mysite/wsgi.py"] = ""
+
+    with closing(Machine(tmp_path, services)) as machine:
+        machine.run(create)
+        for name, own in files.items():
+            parts = [block for block in blocks(PAGE, "python") if block.startswith(f"# {name}")]
+            with (tmp_path / name).open("a") as file:
+                file.write("\n".join([*parts, own]))
+        machine.run(start + fail)
+        with connect(path=tmp_path / "data/queue.db") as queue:
+            await_true(lambda: all(task.status.is_final for task in queue.list()), 60)
+            assert len(queue.workers()) == 1
+            machine.run(back_up + stop)
+            assert not queue.workers()
+
+    [mail] = (tmp_path / "mail").iterdir()
+    assert "shop.tasks.broken has failed" in mail.read_text()
+    assert "ZeroDivisionError" in mail.read_text()
+    with connect(path=tmp_path / "saved.db") as backup:
+        ends = {task.status: task.output for task in backup.list()}
+    assert ends == {"completed": "Hello Ann", "failed": None}

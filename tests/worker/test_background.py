@@ -1,0 +1,192 @@
+"""`worker.start()` runs a worker in the background, until it is stopped or the program ends."""
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+
+import pytest
+
+from buquet import ConfigurationError, PermanentError, Worker, connect
+from tests.integration.processes import await_true
+
+
+@pytest.fixture
+def worker():
+    before = set(threading.enumerate())
+    worker = Worker(connect("memory:"), threads=1)
+    worker.task("double")(lambda number: 2 * number)
+    yield worker
+    worker.stop()
+    await_true(lambda: set(threading.enumerate()) <= before)
+
+
+def test_it_starts_once_and_again_after_a_stop(worker):
+    events = []
+    worker.on_startup(lambda: events.append("up"))
+    worker.on_shutdown(lambda: events.append("down"))
+    handler = signal.getsignal(signal.SIGTERM)
+
+    worker.start()
+    worker.start()
+    assert len(worker.queue.workers()) == 1
+    worker.stop()
+    worker.start()
+
+    assert events == ["up", "down", "up"]
+    assert signal.getsignal(signal.SIGTERM) is handler
+    assert worker.queue.wait(worker.queue.submit("double", 2).id, timeout=30).output == 4
+
+
+def test_a_failed_task_is_reported_once(worker):
+    failed = []
+    stopped = threading.Event()
+    worker.on_failed(lambda task: failed.append(task.id))
+    worker.on_shutdown(stopped.set)
+
+    @worker.task("fail")
+    def fail(_):
+        worker.stop()
+        raise PermanentError("No.")
+
+    task = worker.queue.submit("fail")
+    worker.start()
+
+    assert stopped.wait(30)
+    assert failed == [task.id]
+
+
+def test_it_raises_the_error_of_a_startup_hook(worker):
+    worker.on_startup(lambda: 1 / 0)
+
+    with pytest.raises(ZeroDivisionError):
+        worker.start()
+
+
+def test_it_raises_if_no_child_can_start(worker):
+    worker.task("isolated", isolate=True)(lambda _: None)
+
+    with pytest.raises(ConfigurationError, match="queue in memory"):
+        worker.start()
+
+
+def test_a_later_failure_is_logged(worker, monkeypatch, caplog):
+    worker.start()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(type(worker.queue.store), "list", lambda *_, **__: 1 / 0)
+        await_true(lambda: "The worker has failed" in caplog.text)
+
+
+JOBS = """
+import os, pathlib, signal, sys, threading, time
+from concurrent.futures import ThreadPoolExecutor
+from attrs import evolve
+from buquet import Worker, connect
+
+worker = Worker(connect(), threads=3)
+worker.settings = evolve(worker.settings, on_ending=pathlib.Path("stopping").touch)
+worker.on_startup(lambda: __import__("jobs"))
+
+def await_file(name):
+    while not os.path.exists(name):
+        time.sleep(0.01)
+
+def outlast(name):
+    pathlib.Path(name).touch()
+    await_file("stopping")
+    worker.queue.submit_many([("later", 1)] * 3, batch_size=1)  # wants threads
+
+@worker.task("in_executor")
+def in_executor(name):
+    ThreadPoolExecutor().submit(outlast, name).result()
+
+@worker.task("impatient")
+def impatient(name):
+    outlast(name)
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+    await_file("never")
+
+worker.task("plain")(outlast)
+worker.task("isolated", isolate=True)(outlast)
+
+def begin(*names):
+    for name in names:
+        worker.queue.submit(name, name, max_retries=0)
+    for name in names:
+        await_file(name)
+"""
+
+
+@pytest.fixture
+def program(request, tmp_path):
+    """Return a function that runs code after importing JOBS, and returns its tasks' statuses."""
+    env, options = {"BUQUET_URL": f"sqlite:///{tmp_path}/queue.db"}, {}
+    if getattr(request, "param", None) == "seaweed":
+        s3 = request.getfixturevalue("seaweed")
+        env, options = s3.env | {"BUQUET_URL": s3.url()}, {"endpoint_url": s3.endpoint}
+
+    def run(code, on_import="worker.start()"):
+        (tmp_path / "jobs.py").write_text(JOBS + on_import)
+        command = [sys.executable, "-Wignore", "-c", f"from jobs import *\n{code}"]
+        done = subprocess.run(
+            command,
+            cwd=tmp_path,
+            env=os.environ | env,
+            capture_output=True,
+            check=False,
+            timeout=60,
+        )
+        assert done.returncode == 0, done.stderr
+        assert b"Traceback" not in done.stderr
+        with connect(env["BUQUET_URL"], **options) as queue:
+            assert not queue.workers()
+            return [task.status for task in queue.list() if task.task_type != "later"]
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "program", ["sqlite", pytest.param("seaweed", marks=pytest.mark.long)], indirect=True
+)
+def test_running_tasks_finish_when_the_program_ends(program):
+    assert program("begin('plain', 'isolated', 'in_executor')") == ["completed"] * 3
+
+
+@pytest.mark.long
+def test_the_program_has_not_ended_while_a_thread_of_its_own_runs(program):
+    code = (
+        "threading.Thread(target=lambda: (threading.main_thread().join(), begin('plain'))).start()"
+    )
+
+    assert program(code) == ["completed"]
+
+
+@pytest.mark.long
+def test_ctrl_c_during_the_grace_period_releases_running_tasks(program):
+    code = "signal.signal(signal.SIGINT, signal.default_int_handler); begin('impatient')"
+
+    assert program(code) == ["pending"]
+
+
+FORK = """
+if not os.fork():
+    worker.start()
+    sys.exit(len(worker.queue.workers()))
+assert os.waitstatus_to_exitcode(os.wait()[1]) == 2
+begin("isolated")
+"""
+
+
+@pytest.mark.long
+def test_a_forked_child_starts_and_stops_only_its_own_worker(program):
+    assert program(FORK) == ["completed"]
+
+
+@pytest.mark.long
+def test_the_command_runs_a_worker_whose_module_starts_it(tmp_path):
+    (tmp_path / "jobs.py").write_text(JOBS + "worker.start()")
+    command = [sys.executable, "-m", "buquet", "worker", "jobs:worker", "--burst"]
+
+    subprocess.run([*command, "--url", "sqlite:///q.db"], cwd=tmp_path, check=True, timeout=60)
