@@ -38,7 +38,7 @@ from buquet.handlers.options import Deadline, SubmitOptions
 from buquet.process.exporter import PROCESS_NUMBER_VARIABLE as METRICS
 from buquet.process.lifeline import SOCKET_FD_ENV_VARIABLE as LIFELINE
 from buquet.process.service import SYS_PATH_VARIABLE
-from buquet.store.location import open_store
+from buquet.store.location import SITE_URL_VARIABLE, open_store
 from buquet.store.memory import MemoryStore
 from buquet.store.s3 import S3Store
 from buquet.testing.sandbox import TEST_STORE_VARIABLE
@@ -243,6 +243,7 @@ def test_environment_variables_that_are_named_are_read() -> None:
     assert set(VARIABLE.findall(text)) - read - of_boto3 - of_flask == {
         LIFELINE,
         METRICS,
+        SITE_URL_VARIABLE,
         SYS_PATH_VARIABLE,
         TEST_STORE_VARIABLE,
     }
