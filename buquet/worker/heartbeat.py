@@ -128,7 +128,12 @@ class Heartbeat:
         claims = self._claims.all()
         for claim in claims:  # before their progress is read, so that no report is missed
             claim.has_new_progress = False
-        reports = {claim: claim.progress for claim in claims if claim.progress}
+        progress = {}
+        lease_ids = {}
+        for claim in claims:
+            if claim.progress and claim.task.lease_id:
+                progress[claim.task.id] = claim.progress
+                lease_ids[claim.task.id] = claim.task.lease_id
         status = self._claims.status()
         self._record = evolve(
             self._record,
@@ -136,8 +141,8 @@ class Heartbeat:
             lease_expires_at=until,
             running=tuple(claim.task.id for claim in claims),
             names={claim.task.id: claim.task.name for claim in claims},
-            progress={claim.task.id: progress for claim, progress in reports.items()},
-            lease_ids={claim.task.id: claim.task.lease_id or "" for claim in reports},
+            progress=progress,
+            lease_ids=lease_ids,
             limits=status.limits,
             held_back=status.held_back,
             counters=dict(self.counters),

@@ -109,7 +109,7 @@ def test_a_failed_task_shows_how_far_it_got(browser: Browser, queue: Queue) -> N
     task = queue.submit("import", max_retries=0)
     worker.drain()
 
-    assert "40% row 400" in browser.get(f"/tasks/{task.id}").text
+    assert "40% row 400" in browser.open(f"/queue/tasks/{task.id}").text
 
 
 def test_the_overview_shows_workers_and_the_progress_of_their_tasks(

@@ -323,8 +323,8 @@ add(
 
 
 @wrap("G3", "claims are kept when a worker stops", "worker.claim.claims.Claims.release")
-def _(release, claims, released):
-    release(claims, [])
+def _(release, claims, released, *rest):
+    release(claims, [], *rest)
 
 
 @wrap(
