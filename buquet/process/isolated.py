@@ -69,7 +69,7 @@ from buquet.worker.execute.processes import (
 from buquet.worker.execute.tracebacks import describe
 from buquet.worker.jobs import Claim
 from buquet.worker.signals import signal_handlers
-from buquet.worker.worker import Worker, worker_parts_of
+from buquet.worker.worker import Worker, in_isolated_child, worker_parts_of
 
 
 class _BypassingException(type):
@@ -92,6 +92,7 @@ class _StopInterrupt(WorkerStopping, SystemExit):
 @as_worker_thread()
 def main() -> None:
     """Run attempts for the parent worker. The first argument is the descriptor of its socket."""
+    in_isolated_child.set()
     end = socket.socket(fileno=int(sys.argv[1]))
     end.set_inheritable(False)
     channel = Channel(end)
