@@ -39,7 +39,7 @@ from buquet.events.hooks import HookRunner
 from buquet.events.reporter import Reporter
 from buquet.handlers import resolve
 from buquet.handlers.hooks import Hook, register, register_middleware
-from buquet.handlers.options import Deadline, SubmitOptions
+from buquet.handlers.options import CommonOptions, Deadline, SubmitOptions
 from buquet.ledger.control import pause_names
 from buquet.ledger.ledger import Ledger
 from buquet.store import Store, open_store
@@ -53,7 +53,7 @@ class ReplayManyOptions(Filters, Deadline, total=False):
     """The options of `replay_many`: filters, and a new deadline."""
 
 
-class ResubmitManyOptions(Filters, SubmitOptions, total=False):
+class ResubmitManyOptions(Filters, CommonOptions, total=False):
     """The options of `resubmit_many`: filters, and the options of the new tasks."""
 
 
@@ -522,7 +522,7 @@ class Queue:
         """
         task = self.ledger.fill(self._change(task_id, "resubmit", None))
         copy = self.intake.copy_of(task, options)
-        return self.submit(task.task_type, copy.input_with_default_flags, **copy.options)
+        return self.submit(task.declared_type, copy.input_with_default_flags, **copy.options)
 
     def resubmit_many(
         self,

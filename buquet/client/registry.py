@@ -294,6 +294,11 @@ class Registry(HookDecorators):
                 raise TypeError(
                     f"{error} Pass it in @tasks.periodic(…, arguments={{…}})."
                 ) from None
+            if own.get("queue_name") is not None:
+                raise ConfigurationError(
+                    f"Runs of a schedule go to the queue of {handler.name}. Remove "
+                    "using(queue_name=…), or schedule a task that submits this one."
+                )
             given = Periodic(
                 name or handler.task_type, task_type, input, with_defaults(settled, own)
             )
@@ -433,12 +438,12 @@ class TaskFunction(Generic[P, R]):
             kind = type(given).__name__
             raise TypeError(f"Pass a task, such as queue.wait(id), not a value of type {kind}.")
         handler = self.handler
-        is_own = task.task_type in (self.task_type, *handler.aliases)
-        if not is_own and task.task_type not in naming.types_by_other_module_names(
+        is_own = task.declared_type in (self.task_type, *handler.aliases)
+        if not is_own and task.declared_type not in naming.types_by_other_module_names(
             handler.function, self.task_type
         ):
             raise InvalidOptions(
-                f"Task {task.id!r} is of type {task.task_type!r}, not {self.task_type!r}."
+                f"Task {task.id!r} is of type {task.declared_type!r}, not {self.task_type!r}."
             )
         return cast(R, self._parameters.types.result(task.result(), task.output_defaults))
 

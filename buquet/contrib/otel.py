@@ -66,9 +66,9 @@ def _trace_attempt(context: TaskContext) -> Iterator[None]:
     task = context.task
     submitted = propagate.extract(task.headers)
     origin = trace.get_current_span(submitted).get_span_context()
-    attributes = _span_attributes("run", "process", task.task_type)
+    attributes = _span_attributes("run", "process", task.declared_type)
     with _tracer.start_as_current_span(
-        f"run {task.task_type}",
+        f"run {task.declared_type}",
         context=submitted,
         kind=SpanKind.CONSUMER,
         attributes={
@@ -76,7 +76,7 @@ def _trace_attempt(context: TaskContext) -> Iterator[None]:
             "messaging.message.id": task.id,
             "messaging.client.id": task.worker_id or "",
             "buquet.attempt": context.attempt,
-            **({"buquet.function": task.name} if task.name != task.task_type else {}),
+            **({"buquet.function": task.name} if task.name != task.declared_type else {}),
         },
         links=[Link(origin)] if origin.is_valid else [],
         record_exception=False,

@@ -1,4 +1,4 @@
-"""Recognizes the tasks that `django.tasks` submits. The core needs nothing else of Django."""
+"""The task types that name a queue: those of `django.tasks`, and of calls that choose one."""
 
 from __future__ import annotations
 
@@ -6,6 +6,34 @@ from typing import Any
 
 DJANGO_PREFIX = "django:"
 """The prefix of the task types of `django.tasks`. All functions of a Django queue share a type."""
+
+_QUEUE_SEPARATOR = ":::"
+"""It has only characters of a task type, so that earlier versions can prune and copy such tasks."""
+
+
+def type_in_queue(task_type: str, queue_name: str | None) -> str:
+    """Return the type under which a call is stored, given the other queue that it chose, if any."""
+    return task_type + _QUEUE_SEPARATOR + queue_name if queue_name else task_type
+
+
+def without_queue(task_type: str) -> str:
+    """Undo `type_in_queue`.
+
+    A declared type may be spelt the same way. So a task and its entry say whether a call chose.
+    """
+    return task_type.rpartition(_QUEUE_SEPARATOR)[0] or task_type
+
+
+def queue_in_type(task_type: str) -> str | None:
+    """Return the queue name that `type_in_queue` has added to a type, judging by its spelling."""
+    declared, _, queue_name = task_type.rpartition(_QUEUE_SEPARATOR)
+    return queue_name if declared and queue_name else None
+
+
+def describe_type(task_type: str) -> str:
+    """Return a stored type as a message names it."""
+    queue_name = queue_in_type(task_type)
+    return f"{without_queue(task_type)} in queue {queue_name}" if queue_name else task_type
 
 
 def django_function_of(task_type: str, input: Any) -> str:

@@ -10,7 +10,7 @@ from typing import Any
 
 from attrs import evolve, field, frozen
 
-from buquet.core.calls import DJANGO_PREFIX
+from buquet.core.calls import DJANGO_PREFIX, queue_in_type
 from buquet.core.iterables import as_tuple
 from buquet.core.times import moment, require_timezone
 from buquet.errors import InvalidOptions
@@ -188,7 +188,7 @@ def queue_of(task_type: str, queue_by_type: Mapping[str, str]) -> str | None:
     """Return the queue name of a task type; None if it is unknown."""
     if task_type.startswith(DJANGO_PREFIX):
         return task_type.removeprefix(DJANGO_PREFIX)
-    return queue_by_type.get(task_type)
+    return queue_by_type.get(task_type, queue_in_type(task_type))
 
 
 def pauses_that_apply(

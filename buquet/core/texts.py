@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import accumulate
 from typing import Any
 
+from buquet.core.calls import describe_type
 from buquet.core.times import format_duration
 
 _UNIT_SECONDS = (86400, 3600, 60, 1)
@@ -100,5 +101,5 @@ def some(names: Sequence[str], width: int = 160) -> str:
 
 def task_types(names: Sequence[str]) -> str:
     """Join the names of task types, or return only their number if the list is too long."""
-    every = ", ".join(names) or "nothing"
+    every = ", ".join(map(describe_type, names)) or "nothing"
     return every if len(every) <= 200 else count(len(names), "task type")

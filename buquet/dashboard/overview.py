@@ -8,6 +8,7 @@ from functools import partial
 from buquet.client.query.stats import Counts, Stats, old_workers_warning, total, total_late
 from buquet.core import texts
 from buquet.core.backlog import Backlog
+from buquet.core.calls import describe_type
 from buquet.core.model import TaskStatus
 from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, WorkerRecord
 from buquet.dashboard import filters, widgets
@@ -88,7 +89,7 @@ def _bulk_pause_form(view: View, found: QueueSnapshot) -> Markup | None:
     buttons = [button("Pause all")]
     if not found.stats.has_named_queues:
         counted = found.stats.by_name
-        queues = {each.task_type for each in counted} - {each.name for each in counted}
+        queues = {row.declared_type for row in counted} - {row.name for row in counted}
         unpaused = sorted(queues.difference(found.stats.paused))
         buttons += [button(f"Pause {name}", name="type", value=name) for name in unpaused]
     return view.form(hidden_field("do", "pause"), buttons, to="pause")
@@ -160,7 +161,7 @@ def _type_row(view: View, found: QueueSnapshot, counts: Counts) -> tuple[object,
     name = counts.name
     stats = found.stats
     is_unserved = counts.unfinished.pending and stats.workers and counts.task_type in stats.unserved
-    caption = counts.task_type if name != counts.task_type else None
+    caption = counts.task_type if name != counts.declared_type else None
     if caption is None and stats.has_named_queues:
         caption = QUEUE_PAUSE_PREFIX + (stats.queue_of(counts.task_type) or "not known")
     label = tag.div(
@@ -169,7 +170,12 @@ def _type_row(view: View, found: QueueSnapshot, counts: Counts) -> tuple[object,
         tag.span("no worker", class_="badge paused") if is_unserved else None,
         tag.div(caption, class_="note") if caption else None,
     )
-    numbers = _count_cells(view, found, counts, type=name)
+    chosen = {"type": name}
+    queue_name = stats.queue_of(counts.task_type)
+    has_row_per_queue = sum(row.name == name for row in stats.by_name) > 1
+    if queue_name and has_row_per_queue:
+        chosen["queue"] = queue_name
+    numbers = _count_cells(view, found, counts, **chosen)
     return label, *numbers, _pause_form(view, "type", name, is_paused=name in stats.paused)
 
 
@@ -290,7 +296,8 @@ def _summary_tiles(view: View, found: QueueSnapshot) -> Markup:
 def _no_worker_for_tasks_warning(stats: Stats) -> Markup | None:
     if not stats.workers and any(each.ready for each in stats.unfinished.values()):
         return warning(NO_WORKERS_WARNING)
-    text = f"No running worker has a handler for {texts.some(stats.unserved, 400)}."
+    names = [describe_type(task_type) for task_type in stats.unserved]
+    text = f"No running worker has a handler for {texts.some(names, 400)}."
     return warning(text) if stats.unserved else None
 
 

@@ -74,12 +74,14 @@ def _labelled_fields(view: View, found: Task, now: datetime) -> dict[str, object
 
     progress = view.queue.inspector.progress(found) or found.last_progress
     worker = found.worker_id
+    queue_name = found.queue_name
     return {
         "Status": badge(found.status),
         "Why it expired": found.expiry_reason or None,
         "Why it was cancelled": found.cancel_reason or None,
         "Progress": widgets.progress_bar(progress) if progress else None,
-        "Type": view.link_to_list(found.task_type, type=found.task_type),
+        "Type": view.link_to_list(found.declared_type, type=found.declared_type),
+        "Queue": view.link_to_list(queue_name, queue=queue_name) if queue_name else None,
         "Id": tag.code(found.id),
         "Created": when(found.created_at),
         "Due": when(found.available_at),

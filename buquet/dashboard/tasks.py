@@ -253,12 +253,13 @@ def _details_cell(task: Task, now: datetime) -> Markup:
     """Return the last cell of a row: the input, and any due time, reason or error."""
     is_early = task.status is TaskStatus.PENDING and not timing.is_due(task, now)
     given = without_unread_payloads(task).input
-    if task.name != task.task_type and isinstance(given, dict):  # the function has its own column
+    if task.name != task.declared_type and isinstance(given, dict):  # the function has a column
         given = {name: given[name] for name in ("args", "kwargs") if given.get(name)} or None
     reason = task.cancel_reason
     error = task.last_error
     return markup(
         None if given is None else tag.code(texts.payload(given)[:MAX_INPUT_CHARACTERS]),
+        tag.div(f"queue {task.queue_name}", class_="note") if task.queue_name else None,
         tag.div("due ", ago(task.available_at, now), class_="note") if is_early else None,
         tag.div(f"expired: {task.expiry_reason}", class_="note") if task.expiry_reason else None,
         tag.div(reason[:MAX_ERROR_CHARACTERS], class_="note") if reason else None,

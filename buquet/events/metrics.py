@@ -19,6 +19,7 @@ from prometheus_client.metrics import MetricWrapperBase
 from buquet.concurrency.fork import Forkable, watch_forks
 from buquet.core.backlog import Backlog
 from buquet.core.commit import Commit
+from buquet.core.index import entry_of
 from buquet.core.model import Batch, Revision, Task
 from buquet.core.records import WorkerRecord
 
@@ -155,18 +156,19 @@ def observe_commit(commit: Commit) -> None:
 def _count_revision(task: Task, revision: Revision) -> None:
     counter = _COUNTERS_BY_EVENT.get(revision.event)
     name = task.name
+    task_type = name if task.queue_name else task.task_type
     if counter is not None:
-        _series_for_type(counter, task.task_type).inc()
-        if name != task.task_type:
-            _function_counters(task.task_type, name)[revision.event].inc()
+        _series_for_type(counter, task_type).inc()
+        if name != task_type:
+            _function_counters(task_type, name)[revision.event].inc()
     if revision.event == "created" and task.expires_at is not None:
         ttl = max(task.expires_at - task.available_at, timedelta(0))
-        _TTL.labels(task.task_type).observe(ttl.total_seconds())
+        _TTL.labels(task_type).observe(ttl.total_seconds())
     if revision.event in ("completed", "failed") and task.started_at is not None:
         seconds = (revision.at - task.started_at).total_seconds()
-        _series_for_type(_DURATION, task.task_type).observe(seconds)
-        if name != task.task_type:
-            _FUNCTION_DURATION.labels(task.task_type, name).observe(seconds)
+        _series_for_type(_DURATION, task_type).observe(seconds)
+        if name != task_type:
+            _FUNCTION_DURATION.labels(task_type, name).observe(seconds)
 
 
 @cache
@@ -188,7 +190,7 @@ def _function_counters(task_type: str, function: str) -> Mapping[str, Counter]:
 def count_lost_race(batch: Batch) -> None:
     """Count a commit that lost a race."""
     with _fork_guard.lock:
-        _CONFLICTS.labels(batch.task_type).inc()
+        _CONFLICTS.labels(entry_of(batch).declared_type).inc()
 
 
 def count_request(operation: str) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 
 from attrs import define, field
 
+from buquet.core.calls import without_queue
 from buquet.core.commit import AttemptError, Commit
 from buquet.core.model import Revision, Task, changed, expiry_error
 from buquet.core.times import format_duration
@@ -59,8 +60,10 @@ class Reporter:
 
     def has_expiry_hooks(self, task_type: str) -> bool:
         """Return whether this process calls a hook when a task of this type expires."""
-        running = (each.handlers for each in tuple(self.running.values()))
-        handlers = (each.get(task_type) for each in (self._handlers, *running))
+        handlers = [hooks.handlers.get(task_type) for hooks in tuple(self.running.values())]
+        handlers.append(
+            self._handlers.get(task_type) or self._handlers.get(without_queue(task_type))
+        )
         return bool(self._hooks.expired) or any(each and each.hooks.expired for each in handlers)
 
     def _report(self, task: Task, revision: Revision, error: AttemptError | None) -> None:
@@ -109,7 +112,7 @@ class Reporter:
         return calls
 
     def _registry_hooks(self, task: Task, author: TaskHooks) -> TaskHooks:
-        handler = author.handlers.get(task.task_type) or self._handlers.get(task.task_type)
+        handler = author.handlers.get(task.task_type) or self._handlers.get(task.declared_type)
         return handler.hooks if handler else _NO_HOOKS
 
     def _choose_failure_hooks(self, task: Task, author: TaskHooks) -> TaskHooks:
@@ -167,7 +170,7 @@ class Reporter:
             return []
         # Without the task itself, since a sweep may queue very many lines.
         args = (task.id, task.name, *args)
-        extra = {"task_id": task.id, "task_type": task.task_type}
+        extra = {"task_id": task.id, "task_type": task.declared_type}
 
         def log() -> None:
             with suppress(Exception):  # a broken log filter must not stop the worker

@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from typing import Any, cast
 
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from buquet.clock import EPOCH
 from buquet.core import keys, payload
+from buquet.core.calls import type_in_queue, without_queue
 from buquet.core.defaults import input_with_field_flags
 from buquet.core.iterables import as_tuple
 from buquet.core.model import Task
@@ -23,7 +24,7 @@ from buquet.errors import InvalidOptions, PermanentError, RetryableError, in_sec
 from buquet.handlers import resolve
 from buquet.handlers.hooks import TaskHooks
 from buquet.handlers.limit import Limit, LimitKey, Rate, check_limit, limit_key_for, parse_rate
-from buquet.handlers.options import SubmitOptions
+from buquet.handlers.options import CommonOptions, SubmitOptions
 from buquet.handlers.parameters import Parameters, WholeInputParameters
 from buquet.values import schemas
 from buquet.values.schemas import Validator
@@ -42,9 +43,8 @@ class HandlerOptions(SubmitOptions, total=False):
 
     aliases: Iterable[str]
     """Former names of the task type. Tasks that are stored under these run too."""
-    queue_name: str | None
-    """The named queue of the task type, by which `buquet worker --queue-name` selects it. The
-    default is `default`. It is not stored with the tasks."""
+    other_queues: Iterable[str] | None
+    """The named queues that a call may choose instead of the function's own."""
     concurrency: int | None
     """How many tasks of the type a process runs at a time."""
     rate: str | None
@@ -64,8 +64,13 @@ class HandlerOptions(SubmitOptions, total=False):
     """The schema of an output."""
 
 
-HANDLER_ONLY_OPTIONS = HandlerOptions.__annotations__.keys() - SubmitOptions.__annotations__.keys()
-"""The options that can't be set per call, since workers read them from their own code."""
+HANDLER_ONLY_OPTIONS = HandlerOptions.__annotations__.keys() - CommonOptions.__annotations__.keys()
+"""The options of a function that are no defaults for its calls: workers read them from the code."""
+
+_LIST_OPTIONS = ("aliases", "other_queues", "retry_on", "give_up_on")
+
+_OTHER_QUEUE_NAME = re.compile(r"[\w.-]+(:[\w.-]+)*", re.ASCII)
+"""It becomes part of a task type, in which more colons would look like the separator."""
 
 
 @frozen
@@ -81,8 +86,7 @@ class Output:
 
 def _with_tuples(options: Mapping[str, Any]) -> Mapping[str, Any]:
     return {
-        name: as_tuple(value) if name in ("aliases", "retry_on", "give_up_on") else value
-        for name, value in options.items()
+        name: as_tuple(value) if name in _LIST_OPTIONS else value for name, value in options.items()
     }
 
 
@@ -97,7 +101,7 @@ class Handler:
     """
 
     task_type: str
-    """The `Task.name` of the handler's tasks."""
+    """The type of the handler's tasks, or the path of their Django function."""
     function: Callable[..., Any]
     options: Mapping[str, Any] = field(factory=dict, repr=False, converter=_with_tuples)
     """See `HandlerOptions`."""
@@ -111,6 +115,8 @@ class Handler:
     parameters: WholeInputParameters = field(repr=False, kw_only=True)
     defaults: SubmitOptions = field(repr=False, kw_only=True)
     """The options with which its tasks are submitted by default."""
+    original: Handler | None = field(default=None, repr=False, kw_only=True)
+    """The declared handler, if this is its copy for one of its `other_queues`."""
 
     @parameters.default
     def _parameters(self) -> WholeInputParameters:
@@ -133,7 +139,8 @@ class Handler:
             _require_exception_classes(self._option(name, ()), name)
         for name in ("input_schema", "output_schema"):
             schemas.require_schema(self.options.get(name), name)
-        _ = self.concurrency, self.rate, self.aliases, self.queue_name  # reading validates them
+        # Reading validates them.
+        _ = self.concurrency, self.rate, self.aliases, self.queue_name, self.other_queues
         check_limit(self.limit, self.function if self.takes_arguments else None)
         if self.options.get("depends_on") is not None:
             raise InvalidOptions(
@@ -177,6 +184,34 @@ class Handler:
                 f"{given!r} is not a valid queue name. Use letters, digits, '.', '_', ':' or '-'."
             )
         return given
+
+    @cached_property
+    def other_queues(self) -> tuple[str, ...]:
+        """The names of the queues that a call may choose."""
+        given = self._option("other_queues", ())
+        for name in given:
+            if not (isinstance(name, str) and _OTHER_QUEUE_NAME.fullmatch(name)):
+                raise InvalidOptions(
+                    f"{name!r} is not a valid name in other_queues. Use ASCII letters, digits, "
+                    "'.', '_' or '-', with single colons between them."
+                )
+            keys.check_task_type(type_in_queue(self.task_type, name))  # it may be too long
+        return tuple(dict.fromkeys(map(keys.check_task_type, given)))
+
+    def in_queue(self, queue_name: str) -> Handler:
+        """Return a copy that runs the calls that chose one of its `other_queues`."""
+        options = {
+            **self.options,
+            "queue_name": queue_name,
+            "other_queues": None,
+            "aliases": [type_in_queue(alias, queue_name) for alias in self.aliases],
+        }
+        task_type = type_in_queue(self.task_type, queue_name)
+        return evolve(self, task_type=task_type, options=options, original=self)
+
+    def declared_type(self, stored_type: str) -> str:
+        """Return one of the types that this handler serves, without any queue that calls chose."""
+        return without_queue(stored_type) if self.original else stored_type
 
     @cached_property
     def timeout_seconds(self) -> float:

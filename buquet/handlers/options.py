@@ -31,8 +31,8 @@ class Deadline(TypedDict, total=False):
     """The deadline: start before this, or never."""
 
 
-class SubmitOptions(Deadline, total=False):
-    """The options of `submit`. All of them are optional."""
+class CommonOptions(Deadline, total=False):
+    """The options that mean the same for a call, as a function's default, and in a bulk action."""
 
     schedule_at: datetime | None
     """When the task is due: it does not start earlier."""
@@ -71,6 +71,14 @@ class SubmitOptions(Deadline, total=False):
     idempotency_scope: str | None
     """The namespace in which the unique or idempotency key must be unique. By default, it is the
     task's type."""
+
+
+class SubmitOptions(CommonOptions, total=False):
+    """The options of `submit`. All of them are optional."""
+
+    queue_name: str | None
+    """The named queue, by which `buquet worker --queue-name` selects tasks. A function's own is
+    `default` unless given, and is not stored. A call may choose one of its `other_queues`."""
 
 
 class OnConflict(StrEnum):

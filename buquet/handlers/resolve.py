@@ -26,8 +26,8 @@ OPTION_HINTS = {
     "name": 'Pass the name first, as in @tasks.task("send_email").',
     "retries": "Did you mean 'max_retries'?",
     "autoretry_for": "Write retry_on in the function's decorator.",
-    "queue": "Did you mean 'queue_name', in the function's decorator?",
-    "queue_name": "It belongs to a function, not to a call: write @tasks.task(queue_name=…).",
+    "queue": "Did you mean 'queue_name'?",
+    "other_queues": "It belongs to a function: write @tasks.task(other_queues=…).",
     "countdown": "Write delay.",
     "eta": "Write schedule_at.",
     "timeout": "Did you mean 'timeout_seconds'?",
@@ -197,6 +197,12 @@ def _check_dependency_options(given: Mapping[str, Any]) -> None:
         )
 
 
+class StoredQueueName(str):
+    """A queue that a stored call has chosen. It was checked by code that may be missing now."""
+
+    __slots__ = ()
+
+
 def inherited_options(task: Task | Schedule, options: SubmitOptions) -> SubmitOptions:
     """Return `options`, with defaults taken from the task or schedule that is repeated.
 
@@ -206,6 +212,8 @@ def inherited_options(task: Task | Schedule, options: SubmitOptions) -> SubmitOp
     if isinstance(task, Task) and task.needs:
         own["depends_on"] = PackedDependencies(task.needs)
         own["on_dependency_failure"] = task.on_dependency_failure
+    if isinstance(task, Task) and task.queue_name:
+        own["queue_name"] = StoredQueueName(task.queue_name)
     return merged(cast(SubmitOptions, own), options)
 
 

@@ -46,7 +46,7 @@ class TaskFilter(logging.Filter):
         if not hasattr(record, "task_id"):  # the worker's own records have it
             task = current_task.get()
             record.task_id = task.id if task else None
-            record.task_type = task.task_type if task else None
+            record.task_type = task.declared_type if task else None
         return True
 
 

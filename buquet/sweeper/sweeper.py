@@ -52,8 +52,8 @@ DEAD_WORKER_RETENTION = timedelta(hours=1)
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
-_Group = tuple[str, str, bool]
-"""A task type, a `Task.name`, and whether the tasks are known to have a shared limit."""
+_Group = tuple[str, str, str, bool]
+"""The stored and declared type of some tasks, their name, and whether their entry has a limit."""
 _Visit = tuple[tuple[Entry, int | None] | None, Counter[str]]
 
 
@@ -217,13 +217,13 @@ class Sweeper:
         declared = self._declared_queues() if paused else {}
         free = Counter[str]()
         limited = set()
-        for (task_type, name, has_limit), number in ready.items():
+        for (task_type, declared_type, name, has_limit), number in ready.items():
             if number and not pauses_that_apply(paused, task_type, name, declared):
-                handler = self._intake.handlers.get(task_type)  # a producer may have lacked it
+                handler = self._intake.handlers.get(declared_type)  # a producer may have lacked it
                 if has_limit or (handler and handler.limit):
-                    limited.add(task_type)
+                    limited.add(declared_type)
                 else:
-                    free[task_type] += number
+                    free[declared_type] += number
         return free + Counter(limited)
 
     def _visit_due(self, report: SweepReport, ahead: timedelta, *, full: bool) -> Counter[_Group]:
@@ -237,10 +237,11 @@ class Sweeper:
                 _, not_pending = self._next_visits.get(entry.key, (now, 0))
             else:
                 not_pending = entry.count - pending
-            backlog = backlog_of(report.backlog, entry.task_type)
+            backlog = backlog_of(report.backlog, entry.declared_type)
             before = backlog.ready
             backlog.count(entry, now, not_pending=not_pending)
-            ready[entry.task_type, entry.name, bool(entry.limit)] += backlog.ready - before
+            group = entry.task_type, entry.declared_type, entry.name, bool(entry.limit)
+            ready[group] += backlog.ready - before
 
         chosen = self._choose_visits(report, count, full=full)
         for left, done in self._visit_in_rounds(chosen):

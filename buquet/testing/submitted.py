@@ -40,7 +40,7 @@ def assert_submitted(
     wanted = named if isinstance(named, str) else named.module_path
     found = sorted(queue.list(), key=order_of(queue.store).submitted, reverse=True)
     for task in found:
-        given = task.input if task.task_type == wanted else _arguments(queue, task)
+        given = task.input if task.declared_type == wanted else _arguments(queue, task)
         if wanted in (task.task_type, task.name) and _input_matches(given, input):
             return task
     with_input = "" if input is ANY_INPUT else f" with the input {input!r}"
@@ -55,8 +55,8 @@ def assert_submitted(
 
 
 def _arguments(queue: Queue, task: Task) -> Any:
-    handler = queue.intake.handler(task.task_type, task.input)
-    is_call = task.name != task.task_type
+    handler = queue.intake.handler(task.declared_type, task.input)
+    is_call = task.name != task.declared_type
     return handler.parameters.arguments(task.input) if handler and is_call else task.input
 
 

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable
 from attrs import define, field
 
 from buquet.concurrency.fork import Forkable, watch_forks
+from buquet.core.calls import describe_type, type_in_queue
 from buquet.core.model import Task
 from buquet.errors import ConfigurationError, HandlerOutdated, StoreError
 from buquet.handlers.handler import Handler
@@ -44,11 +45,18 @@ class HandlerRegistry(Forkable):
         self.usage_lock = threading.RLock()
 
     def add(self, handler: Handler) -> None:
-        """Register a handler.
+        """Register a handler, and a copy of it for each of its `other_queues`.
 
         Raises:
             ConfigurationError: if the type already has a handler.
         """
+        module_aliases = types_by_other_module_names(handler.function, handler.task_type)
+        self._add(handler, module_aliases)
+        for name in handler.other_queues:
+            aliases = [type_in_queue(alias, name) for alias in module_aliases]
+            self._add(handler.in_queue(name), aliases)
+
+    def _add(self, handler: Handler, module_aliases: Iterable[str]) -> None:
         names = _declared_names(handler)
         for name in names:
             known = self.handlers.get(name)
@@ -62,11 +70,11 @@ class HandlerRegistry(Forkable):
         for name in names:
             self._drop_alias(name)
             self.handlers[name] = handler
-        self._add_module_name_aliases(handler)
+        self._add_module_name_aliases(handler, module_aliases)
         self.version = object()
 
-    def _add_module_name_aliases(self, handler: Handler) -> None:
-        for alias in types_by_other_module_names(handler.function, handler.task_type):
+    def _add_module_name_aliases(self, handler: Handler, aliases: Iterable[str]) -> None:
+        for alias in aliases:
             if alias in self._aliases:  # it could mean either function
                 self._drop_alias(alias)
             elif alias not in self.handlers:
@@ -159,7 +167,7 @@ def warn_of_unhandled(types: set[str], known: set[str]) -> None:
         _poller_logger.warning(
             "Found tasks of type %r, for which this worker has no handler. Leaving them to "
             "other workers. To run them here, import the module that defines their handler.",
-            task_type,
+            describe_type(task_type),
         )
 
 

@@ -226,7 +226,9 @@ class Heartbeat:
         write_at = read_at = begun + interval
         progress_at = begun + gap
         while not self._is_stopped:
-            metrics.observe_claims(self._record.id, (each.task.task_type for each in claims.all()))
+            metrics.observe_claims(
+                self._record.id, (claim.task.declared_type for claim in claims.all())
+            )
             due = min(write_at, read_at, self._next_control_check(begun))
             if self._has_new_progress():
                 due = min(due, progress_at)

@@ -44,6 +44,8 @@ def is_paused(kind: str, paused: Collection[str], handlers: Mapping[str, Handler
     handler = handlers.get(kind)
     of_type = handlers.get(names[0])
     pauses = [*names, handler.task_type if handler else kind, ALL_TASK_TYPES]
+    if handler and handler.original:
+        pauses += [handler.original.task_type, handler.declared_type(kind)]
     if of_type:  # a task of a Django function stays in the queue to which it was submitted
         pauses.append(QUEUE_PAUSE_PREFIX + of_type.queue_name)
     return any(each in paused for each in pauses)

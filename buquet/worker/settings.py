@@ -144,7 +144,11 @@ def selected_types(handlers: Mapping[str, Handler], settings: Settings) -> tuple
         return tuple(sorted({each.task_type for each in handlers.values()}))
     found: list[str] = []
     for pattern in settings.task_types:
-        matches = {each.task_type for key, each in handlers.items() if fnmatchcase(key, pattern)}
+        matches = {
+            handler.task_type
+            for key, handler in handlers.items()
+            if key == pattern or fnmatchcase(handler.declared_type(key), pattern)
+        }
         if not matches:
             raise ConfigurationError(
                 f"There is no handler for task type {pattern!r}. "

@@ -25,6 +25,7 @@ from buquet.client.schedule_sync import OwnerAndSchedules, sync_schedules
 from buquet.concurrency import hosts
 from buquet.concurrency.fork import renew_lock_after_fork
 from buquet.concurrency.threads import taking_turns
+from buquet.core.calls import without_queue
 from buquet.core.model import TaskStatus
 from buquet.core.schedule import Schedule
 from buquet.core.times import Duration
@@ -238,10 +239,11 @@ class Worker(HookDecorators):
         hooks = self._task_hooks
         if task_types is None:
             return hooks
+        declared = {*task_types, *map(without_queue, task_types)}
         served = [
             hooks_of(registry)
             for registry in with_included(self._registries)
-            if not registry.handlers or not registry.handlers.keys().isdisjoint(task_types)
+            if not registry.handlers or not registry.handlers.keys().isdisjoint(declared)
         ]
         for event in _LIFECYCLE_EVENTS:
             for hook in getattr(self._adopted_hooks, event):

@@ -130,3 +130,21 @@ def test_a_command_that_opens_its_own_queue_knows_the_functions_and_defaults_of_
     with Session(site=Site(queue, "")).queue(is_new=True, give_up_after=1) as own:
         assert own is not queue
         assert own.inspector.queue_by_type() == {"a": "video"}
+
+
+def test_commands_show_the_declared_type_and_the_queue_that_a_call_chose(cli, queue):
+    tasks = Registry(other_queues=["bulk"])
+    tasks.bind(queue)
+    send = tasks.task("send")(lambda: None)
+    send.submit()
+    task = send.using(queue_name="bulk").submit()
+
+    [row] = cli("list", "--type", "send", "--queue-name", "bulk").stdout.splitlines()
+    assert row.startswith(f"{task.id}\tpending\tsend\t")
+    assert row.endswith("\tbulk")
+    assert "spelling" not in cli("pause", "--queue-name", "bulk").output
+    assert "Paused: queue bulk" in cli("status", task.id).output
+    for command in (["status", task.id], ["stats"], ["report"]):
+        output = cli(*command).output
+        assert "send" in output
+        assert ":::" not in output

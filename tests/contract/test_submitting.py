@@ -215,7 +215,7 @@ def test_every_option_of_a_submit_works_on_commit(app):
         {"headers": MappingProxyType({"a": "b"}), "retry_policy": RetryPolicy(initial_seconds=7)},
         {"unique": None, "unique_for": HOUR, "on_conflict": OnConflict.DEBOUNCE},
         {"unique": None, "on_conflict": "replace", "depends_on": {step.id}},
-        {"depends_on": step, "on_dependency_failure": "run"},
+        {"depends_on": step, "on_dependency_failure": "run", "queue_name": None},
     ]
     assert set().union(*cases) == SubmitOptions.__annotations__.keys()
 

@@ -193,3 +193,14 @@ def test_a_filter_says_that_it_does_not_know_a_queue(browser: Browser, queue: Qu
     for answer in (listed, changed):
         assert "which task types queue 'mail' has" in answer.text
     assert queue.get(task.id).status == "pending"
+
+
+def test_pages_show_the_declared_type_and_the_queue_that_a_call_chose(browser, queue):
+    tasks = Registry(other_queues=["bulk"])
+    tasks.bind(queue)
+    task = tasks.task("send")(lambda to: None).using(queue_name="bulk").submit("nobody")
+
+    for page in ("", f"tasks/{task.id}", "tasks?type=send&queue=bulk"):
+        text = browser.open(f"/queue/{page}").text
+        assert ("send" in text, "bulk" in text, ":::" in text) == (True, True, False)
+    assert "nobody" in text

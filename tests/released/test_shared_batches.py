@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from buquet import RetryPolicy, Worker, connect
+from buquet import Registry, RetryPolicy, Worker, connect
 from tests.released.code import released_package
 
 
@@ -94,3 +94,24 @@ def test_0_5_waits_a_day_for_a_policy_of_this_code(queue, old):
     task = queue.submit("sync", retry_policy=RetryPolicy(initial_seconds=86400))
 
     assert old("85f78b7e", f"queue.get({task.id!r}).retry_policy.delay_seconds(1, 0)") == "86400.0"
+
+
+def test_0_5_keeps_a_call_in_another_queue_whole(queue, old, tmp_path):
+    tasks = Registry(other_queues=["bulk"])
+    tasks.bind(queue)
+    task = tasks.task("size")(lambda text: text.count("x")).using(queue_name="bulk").submit("x" * 70_000)
+    steps = [
+        "(worker := buquet.Worker(queue)).task('size')(len)",
+        "worker.run(burst=True)",
+        f"queue.replay(queue.cancel({task.id!r}).id)",
+        "buquet.Sweeper(queue).sweep_once(full=True)",
+        "setattr(queue.store, 'now', lambda now=queue.now(): now.replace(year=now.year + 4))",
+        "queue.prune(older_than=86400)",
+        "queue.copy_to(buquet.connect(path='copy.db')).errors",
+    ]
+    assert old("85f78b7e", f"[{', '.join(steps)}][-1]").endswith("[]")
+
+    with connect(path=tmp_path / "copy.db") as copy:
+        assert copy.stats().unfinished.keys() == {"size"}
+        Worker(copy, tasks, queue_names=["bulk"]).drain()
+        assert (copy.get(task.id).output, copy.get(task.id).queue_name) == (70_000, "bulk")

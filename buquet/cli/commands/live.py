@@ -172,7 +172,7 @@ def _show_change(session: Session, task: Task, revision: Revision) -> None:
     elif console := show.terminal():
         show.say(_change_row(task, revision, console.width))
     else:
-        names = (task.id, revision.status, task.task_type, revision.event, revision.by)
+        names = (task.id, revision.status, task.declared_type, revision.event, revision.by)
         show.print_fields(texts.absolute(revision.at), *map(texts.clean, names))
 
 

@@ -44,7 +44,8 @@ def pause(session: Session, *, task_type: TaskType = None, queue_name: QueueName
             queues = queue.inspector.queue_by_type(alive)
         found = queue.inspector.stats(workers)
         waiting = {*found.unfinished, *(each.name for each in found.by_name)}
-        known = {*queues.values(), *map(found.queue_of, found.unfinished)} - {None}
+        known = {*queues.values(), *(found.queue_of(counts.task_type) for counts in found.by_name)}
+        known.discard(None)
         if task_type in known - queues.keys() - served - waiting:
             raise InvalidOptions(
                 f"{task_type!r} is a queue, not a task type. Run: buquet pause --queue-name "

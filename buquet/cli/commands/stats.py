@@ -19,6 +19,7 @@ from buquet.client.query.stats import Counts, Stats, total, total_late
 from buquet.client.queue import Queue
 from buquet.core import texts
 from buquet.core.backlog import Backlog
+from buquet.core.calls import describe_type
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.model import TaskStatus
 from buquet.core.records import ALL_TASK_TYPES, QUEUE_PAUSE_PREFIX, WorkerRecord
@@ -140,7 +141,8 @@ def worker_summary_line(found: Stats) -> str:
 
 def no_handler_notice(found: Stats, width: int = 200) -> str:
     """Return a sentence that names the task types for which no worker has a handler."""
-    types = texts.some(found.unserved, width - 50)  # the rest is for the sentence
+    names = [describe_type(task_type) for task_type in found.unserved]
+    types = texts.some(names, width - 50)  # the rest is for the sentence
     return texts.clean(f"No running worker has a handler for {types}.")
 
 

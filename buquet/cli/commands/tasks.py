@@ -29,6 +29,7 @@ from buquet.client.query.stats import LateCount
 from buquet.client.queue import Queue
 from buquet.core import keys, texts, timing
 from buquet.core.backlog import is_late
+from buquet.core.calls import describe_type
 from buquet.core.commit import task_in
 from buquet.core.model import Batch, Task, TaskStatus
 from buquet.core.records import QUEUE_PAUSE_PREFIX, WorkerRecord, pauses_that_apply, queue_of
@@ -82,7 +83,8 @@ def _show_statuses(
                 queues = queue.inspector.queue_by_type(alive())
             print_pause_notice(pauses_that_apply(paused(), task.task_type, task.name, queues))
             if not any(task.task_type in each.task_types for each in alive()):
-                show.note(f"No running worker has a handler for {texts.clean(task.task_type)}.")
+                name = texts.clean(describe_type(task.task_type))
+                show.note(f"No running worker has a handler for {name}.")
 
 
 def _status_as_json(queue: Queue, task: Task, alive: GetLiveWorkers) -> dict[str, object]:

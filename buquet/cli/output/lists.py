@@ -15,6 +15,7 @@ from rich.text import Text
 from buquet.cli.output import show, tables
 from buquet.core import timing
 from buquet.core.backlog import is_retrying
+from buquet.core.calls import describe_type
 from buquet.core.model import Task, TaskStatus, changed, unread_payloads
 from buquet.core.texts import absolute, clean, payload, relative
 from buquet.core.times import format_duration, rfc3339
@@ -26,14 +27,14 @@ _SENSITIVE_FIELDS = frozenset({"input", "output", "last_error", "last_traceback"
 _DEFAULT_FIELDS_IF_PIPED = (
     "id",
     "status",
-    "task_type",
+    "declared_type",
     "created_at",
     "available_at",
     "expires_at",
     "ended_at",
 )
-"""The fields that a list prints by default if stdout is a pipe. For a Django task, the function's
-name is added at the end, so that the other columns keep their positions."""
+"""The fields that a list prints by default if stdout is a pipe. A Django task's function, or the
+queue that a call chose, is added at the end, so that the other columns keep their positions."""
 
 _INTERNAL_FIELDS = ("extra", "function", "needs", "cursor")
 
@@ -105,13 +106,16 @@ def show_list(
         elif layout is Layout.JSONL:
             show.say_json(as_json(task, names), on_one_line=True)
         else:
-            usual = (
-                _DEFAULT_FIELDS_IF_PIPED
-                if task.name == task.task_type
-                else (*_DEFAULT_FIELDS_IF_PIPED, "name")
-            )
-            show.print_fields(*(_field_text(task, name) for name in names or usual))
+            show.print_fields(*(_field_text(task, name) for name in names or _piped_fields(task)))
     return number
+
+
+def _piped_fields(task: Task) -> tuple[str, ...]:
+    if task.queue_name:
+        return *_DEFAULT_FIELDS_IF_PIPED, "queue_name"
+    if task.name != task.task_type:
+        return *_DEFAULT_FIELDS_IF_PIPED, "name"
+    return _DEFAULT_FIELDS_IF_PIPED
 
 
 def _header(width: int) -> str:
@@ -130,7 +134,7 @@ def _header(width: int) -> str:
 
 def _task_lines(task: Task, now: datetime, width: int) -> Iterator[Text]:
     """Yield a task's table row, then extra lines for a name that did not fit and for an error."""
-    name = clean(task.name)
+    name = clean(describe_type(task.task_type) if task.queue_name else task.name)
     when = set_cell_size(_when_column_text(task, now), _WHEN_COLUMN_WIDTH)
     row = Text.assemble(f"{clean(task.id)}  ", tables.status_cell(task.status), f"  {when}  ")
     for span in (timing.waited(task, now), timing.ran(task, now)):

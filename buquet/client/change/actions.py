@@ -18,7 +18,7 @@ from buquet.core.model import Task, TaskStatus
 from buquet.core.transitions import Facts
 from buquet.errors import InvalidOptions
 from buquet.handlers import resolve
-from buquet.handlers.options import Deadline, SubmitOptions
+from buquet.handlers.options import CommonOptions, Deadline
 from buquet.ledger.ledger import Ledger
 
 
@@ -111,7 +111,7 @@ ACTIONS: Mapping[str, Action] = {
         done="resubmitted",
         meaning="Copies run, as new tasks.",
         transition=require_ended,
-        options=(*SubmitOptions.__annotations__, "archive"),
+        options=(*CommonOptions.__annotations__, "archive"),
         statuses=_FINAL_STATUSES,
         default_statuses=INDEXED_STATUSES,
         reruns_tasks=True,

@@ -58,7 +58,7 @@ class ArgumentFilter:
         # Finding a function may take an import, so do that only if the task may match.
         others = [value for name, value in self.values.items() if name not in kwargs]
         if others and all(value in args for value in others):
-            if handler := self._handler_of(task.task_type, task.input):
+            if handler := self._handler_of(task.declared_type, task.input):
                 return handler.parameters.input_to_validate(task.input)
             self._unknown_functions.add(task.name)
         return kwargs

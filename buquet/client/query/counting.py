@@ -83,7 +83,8 @@ def count_tasks(
     )
     census.count_ended(listing.MAX_FIRST_PAGE_REQUESTS - len(limits) - census.late_sample_requests)
     running = sum(backlog.running for backlog in unfinished.values())
-    pending_types = {name for name, each in unfinished.items() if each.pending}
+    by_name = census.tally.by_name()
+    pending_types = {counts.task_type for counts in by_name if counts.unfinished.pending}
     served_types = {task_type for record in alive for task_type in record.task_types}
     found = Stats(
         unfinished=unfinished,
@@ -92,7 +93,7 @@ def count_tasks(
         ended=census.tally.ended_by_type(),
         paused=tuple(ledger.control.read().paused),
         is_estimate=census.is_estimate,
-        by_name=census.tally.by_name(),
+        by_name=by_name,
         unserved=tuple(sorted(pending_types - served_types)),
         limits=limits,
         other_limits=other_limits,

@@ -30,7 +30,7 @@ from buquet.client.query.stats import Tally, may_be_late
 from buquet.clock import EPOCH
 from buquet.core import keys
 from buquet.core.backlog import NEAR_DEADLINE, Backlog
-from buquet.core.calls import DJANGO_PREFIX, django_function_of
+from buquet.core.calls import DJANGO_PREFIX, django_function_of, without_queue
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import EndedKey, Entry
 from buquet.core.model import DEPENDENCIES, FLAT_KEYS, TaskStatus
@@ -64,7 +64,7 @@ _IS_COUNTABLE_IN_SQL = (
 )
 _BODY_JSON = f"CASE WHEN json_valid({_BODY}) THEN {_BODY} ELSE '{{}}' END"
 _EACH_TASK = f"json_each({_BODY_JSON}, '$.tasks')"
-_NAME_FIELDS = "json_extract(value, '$.task_type', '$.function', '$.input.task')"
+_NAME_FIELDS = "json_extract(value, '$.task_type', '$.function', '$.input.task', '$.queue_name')"
 
 
 def has_more_keys_than(store: SqlStore, prefix: str, number: int) -> bool:
@@ -331,6 +331,8 @@ def _task_rows_clause(where: str) -> str:
 
 
 def _type_and_name(names: str) -> tuple[str, str]:
-    task_type, stored, called = json.loads(names)
+    task_type, stored, called, queue_name = json.loads(names)
+    if queue_name:
+        return str(task_type), without_queue(str(task_type))
     name = django_function_of(str(task_type), {"task": called}) or stored or task_type
     return str(task_type), str(name)

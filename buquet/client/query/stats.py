@@ -12,7 +12,7 @@ from attrs import define, field, frozen
 
 from buquet.core import texts
 from buquet.core.backlog import Backlog, backlog_of
-from buquet.core.calls import DJANGO_PREFIX
+from buquet.core.calls import DJANGO_PREFIX, without_queue
 from buquet.core.index import INDEXED_STATUSES
 from buquet.core.keys import Entry, minute_of
 from buquet.core.model import TaskStatus
@@ -113,10 +113,15 @@ class Counts:
 
     task_type: str
     name: str
-    """The function of a Django task, otherwise the type."""
+    """The function of a Django task, otherwise the declared type."""
     unfinished: Backlog
     ended: Counter[TaskStatus] = field(factory=Counter)
     """Failed, cancelled and expired tasks of the last day."""
+
+    @property
+    def declared_type(self) -> str:
+        """The type without the queue that the calls chose."""
+        return self.name if self.name == without_queue(self.task_type) else self.task_type
 
 
 @public
@@ -225,15 +230,16 @@ class Tally:
         """Add up the unfinished tasks of each type that has been counted so far."""
         found: dict[str, Backlog] = {}
         for counts in self._counts.values():
-            backlog_of(found, counts.task_type).merge(counts.unfinished)
+            backlog_of(found, counts.declared_type).merge(counts.unfinished)
         return found
 
     def ended_by_type(self) -> dict[TaskStatus, dict[str, int]]:
         """Add up the tasks that ended, by status and type."""
         found: dict[TaskStatus, dict[str, int]] = {status: {} for status in INDEXED_STATUSES}
         for counts in self._counts.values():
+            task_type = counts.declared_type
             for status, number in counts.ended.items():
-                found[status][counts.task_type] = found[status].get(counts.task_type, 0) + number
+                found[status][task_type] = found[status].get(task_type, 0) + number
         return found
 
 
@@ -283,13 +289,15 @@ def ended_per_minute(
 def possible_task_types(record: WorkerRecord, task_id: str, counted: Iterable[Counts]) -> list[str]:
     """Return the task types that a running task may have, judging by its worker's heartbeat.
 
-    A heartbeat names only the function of a Django task. Its type depends on its queue, which may
-    be any that the worker serves.
+    A heartbeat has only the task's name. Its type may depend on its queue, which may be any that
+    the worker serves.
     """
     name = record.names.get(task_id)
-    if name is None or name in record.task_types:
-        return [name] if name else list(record.task_types)
-    served = [each for each in record.task_types if each.startswith(DJANGO_PREFIX)]
+    if name is None:
+        return list(record.task_types)
+    served = [stored for stored in record.task_types if name in (stored, without_queue(stored))]
+    if not served:
+        served = [stored for stored in record.task_types if stored.startswith(DJANGO_PREFIX)]
     met = [each.task_type for each in counted if each.name == name and each.task_type in served]
     return met or served
 

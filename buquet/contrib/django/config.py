@@ -22,7 +22,7 @@ from buquet.core.records import DEFAULT_QUEUE
 from buquet.errors import BuquetError, ConfigurationError, InvalidOptions, did_you_mean
 from buquet.handlers import resolve
 from buquet.handlers.handler import HANDLER_ONLY_OPTIONS
-from buquet.handlers.options import SubmitOptions
+from buquet.handlers.options import CommonOptions, SubmitOptions
 from buquet.store import location
 
 BACKEND_PATH = "buquet.contrib.django.backend.BuquetBackend"
@@ -30,7 +30,7 @@ BACKEND_PATH = "buquet.contrib.django.backend.BuquetBackend"
 STORE_OPTIONS = signature(connect).parameters.keys() - {"options"} | set(location.OPTIONS)
 """The options of `connect`."""
 
-_SUBMIT_OPTIONS = SubmitOptions.__annotations__.keys()
+_SUBMIT_OPTIONS = CommonOptions.__annotations__.keys()
 _KNOWN_OPTIONS = STORE_OPTIONS | _SUBMIT_OPTIONS | HANDLER_ONLY_OPTIONS
 
 

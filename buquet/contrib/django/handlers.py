@@ -105,7 +105,8 @@ def make_handler(task: Task) -> Handler:
     own: Any = {key: it for key, it in getattr(task, "options", {}).items() if key not in per_call}
     backend = task.get_backend()
     defaults: Any = {**getattr(backend, "defaults", {}), **getattr(backend, "handler_defaults", {})}
-    options = {**resolve.merged(defaults, own), "queue_name": None}  # Django's own is in the type
+    # Django has its own queue names, which are in the type.
+    options = {**resolve.merged(defaults, own), "queue_name": None, "other_queues": None}
     if options.get("limit"):
         _backend_by_limited_function[task.module_path] = task.backend
     # Django gives 0 to a function without a priority, and that must not override the site's.

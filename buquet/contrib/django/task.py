@@ -20,22 +20,23 @@ from buquet.core.iterables import read_iterators
 from buquet.errors import ConfigurationError, InvalidOptions, did_you_mean
 from buquet.handlers import resolve
 from buquet.handlers.handler import HANDLER_ONLY_OPTIONS
-from buquet.handlers.options import SubmitOptions
+from buquet.handlers.options import CommonOptions, SubmitOptions
 from buquet.values.round_trip import evaluate_lazy_strings, warn_of_losses
 
-EXTRA_SUBMIT_OPTIONS = SubmitOptions.__annotations__.keys() - {"priority", "schedule_at"}
+EXTRA_SUBMIT_OPTIONS = CommonOptions.__annotations__.keys() - {"priority", "schedule_at"}
 """The submit options that buquet adds to Django's `Task`. Django has the other two already, as
 `priority` and `run_after`."""
 
 DJANGO_OPTIONS = {each.name for each in fields(Task)}
 """The fields of Django's own `Task`."""
 
-EXTRA_HANDLER_OPTIONS = HANDLER_ONLY_OPTIONS - DJANGO_OPTIONS
+EXTRA_HANDLER_OPTIONS = HANDLER_ONLY_OPTIONS - DJANGO_OPTIONS - {"other_queues"}
 
 _HINT_BY_UNKNOWN_OPTION = resolve.OPTION_HINTS | {
     "bind": "Write takes_context=True, or call current_context().",
     "name": "A task is named by its path. List former ones in aliases.",
     "eta": "Write run_after.",
+    "other_queues": "A call may choose any of the backend's QUEUES.",
 }
 
 

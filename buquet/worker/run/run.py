@@ -234,7 +234,8 @@ class Run:
                 "server.",
                 green_library(),
             )
-        metrics.initialize_counters(self._registry.handlers)
+        handlers = self._registry.handlers
+        metrics.initialize_counters(handler.declared_type(key) for key, handler in handlers.items())
         start = self.threads.start
         hooks = self._queue.hooks
         interval = self._sweep_interval

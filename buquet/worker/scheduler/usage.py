@@ -63,7 +63,8 @@ class Usage:
         self.durations[kind] = mean + 0.2 * (seconds - mean)
 
     def limit_of(self, handler: Handler) -> LocalLimit | None:
-        """Return a handler's per-process limit, if it has one. Its aliases share the limit."""
+        """Return a handler's per-process limit, if it has one. Its aliases and queues share it."""
         if handler.concurrency is None and handler.rate is None:
             return None
-        return self._limits.setdefault(handler, LocalLimit(handler.concurrency, handler.rate))
+        declared = handler.original or handler
+        return self._limits.setdefault(declared, LocalLimit(handler.concurrency, handler.rate))

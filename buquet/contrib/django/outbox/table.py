@@ -43,6 +43,7 @@ _JSON_CONVERTERS_BY_OPTION: dict[str, tuple[Callable[[Any], Any], Callable[[Any]
     "unique_for": _TIMEDELTA_CONVERTERS,
     "idempotency_ttl": _TIMEDELTA_CONVERTERS,
     "retry_policy": (asdict, lambda fields: RetryPolicy(**fields)),
+    "queue_name": ("".join, resolve.StoredQueueName),
     "depends_on": (str, resolve.PackedDependencies),
     "headers": (dict, dict),
 }
@@ -135,7 +136,9 @@ def write(database: str, backend: str, item: Item, now: datetime) -> Any:
         for name, (to_json, _) in _JSON_CONVERTERS_BY_OPTION.items()
         if written.get(name) is not None
     }
-    call = {"type": item.task_type, "input": item.input, "note": item.note, "options": written}
+    if not item.queue_name:  # version 0.5 can't relay a row that has this option
+        written.pop("queue_name", None)
+    call = {"type": item.declared_type, "input": item.input, "note": item.note, "options": written}
     receipt = token_hex(8)
     row = rows(database).model(
         created_at=timezone.now(),
